@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::access::topic::CompiledTopicPermission;
 use crate::objects::Name;
 use crate::objects::user::User;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 use crate::state::{CompiledPermission, State};
 
 pub mod password;
@@ -14,6 +14,7 @@ pub(crate) mod topic;
 /// A snapshot of a user's permissions in a vhost.
 ///
 /// Keep an instance per connection or channel and call [`Access::refresh`] when the state changes.
+/// The `check_…` methods refuse with 403.
 #[derive(Debug, Clone)]
 pub struct Access {
     pub user: Arc<User>,
@@ -74,9 +75,6 @@ impl State {
     /// `from_loopback` is true if the peer has a loopback address, including an IPv4-mapped
     /// address. `loopback_users` may only connect from such an address. The password is hashed even
     /// if the user is unknown, so that timing does not reveal which users exist.
-    ///
-    /// # Errors
-    /// Returns the reason for the failure, which must not be sent to the client.
     pub fn authenticate(
         &self,
         user: &str,
@@ -91,15 +89,11 @@ impl State {
         if !password::verify(record, password) {
             return Err(LoginRefusal::WrongPassword);
         }
-        Self::check_loopback(user, from_loopback, loopback_users)?;
-        Ok(Arc::clone(record))
+        self.identify(user, from_loopback, loopback_users)
     }
 
     /// Logs in a user without a password, for identities that come from a client certificate or the
     /// configuration.
-    ///
-    /// # Errors
-    /// Fails if the user does not exist or may not connect from this address.
     pub fn identify(
         &self,
         user: &str,
@@ -107,19 +101,10 @@ impl State {
         loopback_users: &[String],
     ) -> Result<Arc<User>, LoginRefusal> {
         let record = self.users.get(user).ok_or(LoginRefusal::UnknownUser)?;
-        Self::check_loopback(user, from_loopback, loopback_users)?;
-        Ok(Arc::clone(record))
-    }
-
-    fn check_loopback(
-        user: &str,
-        from_loopback: bool,
-        loopback_users: &[String],
-    ) -> Result<(), LoginRefusal> {
         if !from_loopback && loopback_users.iter().any(|name| name == user) {
             return Err(LoginRefusal::LoopbackOnly);
         }
-        Ok(())
+        Ok(Arc::clone(record))
     }
 
     /// The current record of a user who logged in earlier. `None` if the user was deleted, even if
@@ -132,7 +117,7 @@ impl State {
     ///
     /// # Errors
     /// 530 `vhost … not found`.
-    pub fn check_vhost(&self, vhost: &str) -> Result<(), Refusal> {
+    pub fn check_vhost(&self, vhost: &str) -> Result {
         if self.vhosts.contains_key(vhost) {
             Ok(())
         } else {
@@ -145,7 +130,7 @@ impl State {
     ///
     /// # Errors
     /// 530 if the vhost does not exist or the user has no permission in it.
-    pub fn access(&self, user: &str, vhost: &str) -> Result<Access, Refusal> {
+    pub fn access(&self, user: &str, vhost: &str) -> Result<Access> {
         self.check_vhost(vhost)?;
         let refusal =
             || Refusal::not_allowed(format!("access to vhost '{vhost}' refused for user '{user}'"));
@@ -216,7 +201,7 @@ impl Access {
     ///
     /// # Errors
     /// 403 if access was revoked.
-    pub fn check_not_revoked(&self) -> Result<(), Refusal> {
+    pub fn check_not_revoked(&self) -> Result {
         if self.permission.is_some() {
             return Ok(());
         }
@@ -227,67 +212,36 @@ impl Access {
     /// Checks a right on an exchange. The default exchange is matched as `amq.default`.
     ///
     /// Costs one regex match, except for the common pattern `.*`.
-    ///
-    /// # Errors
-    /// 403 if the user lacks the right.
-    pub fn check_exchange(&self, right: Right, exchange: &str) -> Result<(), Refusal> {
+    pub fn check_exchange(&self, right: Right, exchange: &str) -> Result {
         let name = if exchange.is_empty() { "amq.default" } else { exchange };
         self.check(right, "exchange", name)
     }
 
     /// Checks a right on a queue.
-    ///
-    /// # Errors
-    /// 403 if the user lacks the right.
-    pub fn check_queue(&self, right: Right, queue: &str) -> Result<(), Refusal> {
+    pub fn check_queue(&self, right: Right, queue: &str) -> Result {
         self.check(right, "queue", queue)
     }
 
     /// Checks that the user has at least one right on a queue, as a passive declare requires.
-    ///
-    /// # Errors
-    /// 403 if the user has no right on the queue.
-    pub fn check_queue_any(&self, queue: &str) -> Result<(), Refusal> {
+    pub fn check_queue_any(&self, queue: &str) -> Result {
         self.check_any("queue", queue)
     }
 
     /// Checks that the user has at least one right on an exchange, as a passive declare requires.
-    ///
-    /// # Errors
-    /// 403 if the user has no right on the exchange.
-    pub fn check_exchange_any(&self, exchange: &str) -> Result<(), Refusal> {
+    pub fn check_exchange_any(&self, exchange: &str) -> Result {
         self.check_any("exchange", if exchange.is_empty() { "amq.default" } else { exchange })
     }
 
     /// Checks a routing key against the topic permissions: `Write` for publishing, `Read` for
     /// binding. All keys are allowed if the exchange has no topic permission. Call this only for
     /// topic exchanges.
-    ///
-    /// # Errors
-    /// 403 if the key does not match.
-    pub fn check_topic(
-        &self,
-        right: Right,
-        exchange: &str,
-        routing_key: &str,
-    ) -> Result<(), Refusal> {
-        let Some(compiled) = self
-            .topic_permissions
-            .iter()
-            .find(|compiled| &*compiled.permission.exchange == exchange)
-        else {
-            return Ok(());
-        };
-        if compiled.allows(right, routing_key) {
+    pub fn check_topic(&self, right: Right, exchange: &str, routing_key: &str) -> Result {
+        let mut permissions = self.topic_permissions.iter();
+        let compiled = permissions.find(|compiled| &*compiled.permission.exchange == exchange);
+        if compiled.is_none_or(|compiled| compiled.allows(right, routing_key)) {
             return Ok(());
         }
-        Err(Refusal::access_refused(format!(
-            "{} access to topic '{routing_key}' in exchange '{exchange}' in vhost '{}' refused for \
-             user '{}'",
-            right.as_str(),
-            self.vhost,
-            self.user.name
-        )))
+        Err(self.refusal(right, &format!("topic '{routing_key}' in exchange"), exchange))
     }
 
     /// Whether the user has any topic permissions. If not, routing keys need not be checked.
@@ -295,18 +249,16 @@ impl Access {
         !self.topic_permissions.is_empty()
     }
 
-    fn check(&self, right: Right, object_type: &str, name: &str) -> Result<(), Refusal> {
+    fn check(&self, right: Right, object_type: &str, name: &str) -> Result {
         if self.allows(right, name) {
             return Ok(());
         }
         Err(self.refusal(right, object_type, name))
     }
 
-    fn check_any(&self, object_type: &str, name: &str) -> Result<(), Refusal> {
-        if [Right::Configure, Right::Write, Right::Read]
-            .into_iter()
-            .any(|right| self.allows(right, name))
-        {
+    fn check_any(&self, object_type: &str, name: &str) -> Result {
+        let rights = [Right::Configure, Right::Write, Right::Read];
+        if rights.into_iter().any(|right| self.allows(right, name)) {
             return Ok(());
         }
         Err(self.refusal(Right::Configure, object_type, name))

@@ -3,7 +3,7 @@
 //! Clients encode the same number in different widths, so integers are compared by value.
 
 use std::borrow::Cow;
-use std::fmt::Write as _;
+use std::fmt::{self, Write as _};
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 
@@ -42,29 +42,30 @@ pub fn tables_equal(left: &FieldTable, right: &FieldTable) -> bool {
 /// empty table yields the empty string.
 pub fn canonical(table: &FieldTable) -> String {
     let mut out = String::new();
-    write_table(&mut out, table);
+    write_table(&mut out, table).expect("writing to a string does not fail");
     out
 }
 
 /// Returns a string that is identical for two values if and only if [`values_equal`] holds.
 pub fn canonical_value(value: &AMQPValue) -> String {
     let mut out = String::new();
-    write_value(&mut out, value);
+    write_value(&mut out, value).expect("writing to a string does not fail");
     out
 }
 
-fn write_table(out: &mut String, table: &FieldTable) {
+fn write_table(out: &mut String, table: &FieldTable) -> fmt::Result {
     for (key, value) in table {
         let key = key.as_str();
-        write!(out, "{}:{key}=", key.len()).expect("writing to a string does not fail");
-        write_value(out, value);
+        write!(out, "{}:{key}=", key.len())?;
+        write_value(out, value)?;
     }
+    Ok(())
 }
 
 /// Writes a type tag and a terminated or length-prefixed payload, which keeps sequences of values
 /// unambiguous.
-fn write_value(out: &mut String, value: &AMQPValue) {
-    let result = if let Some(integer) = as_integer(value) {
+fn write_value(out: &mut String, value: &AMQPValue) -> fmt::Result {
+    if let Some(integer) = as_integer(value) {
         write!(out, "i{integer};")
     } else if let Some(float) = as_float(value) {
         write!(out, "f{:x};", float.to_bits())
@@ -72,7 +73,7 @@ fn write_value(out: &mut String, value: &AMQPValue) {
         if let Ok(text) = std::str::from_utf8(bytes) {
             write!(out, "s{}:{text}", text.len())
         } else {
-            write!(out, "x{}:", bytes.len()).expect("writing to a string does not fail");
+            write!(out, "x{}:", bytes.len())?;
             bytes.iter().try_for_each(|byte| write!(out, "{byte:02x}"))
         }
     } else {
@@ -83,21 +84,16 @@ fn write_value(out: &mut String, value: &AMQPValue) {
                 write!(out, "D{}e{};", decimal.value, decimal.scale)
             }
             AMQPValue::FieldArray(array) => {
-                write!(out, "A{}:", array.as_slice().len())
-                    .expect("writing to a string does not fail");
-                array.as_slice().iter().for_each(|value| write_value(out, value));
-                Ok(())
+                write!(out, "A{}:", array.as_slice().len())?;
+                array.as_slice().iter().try_for_each(|value| write_value(out, value))
             }
             AMQPValue::FieldTable(table) => {
-                write!(out, "F{}:", table.inner().len())
-                    .expect("writing to a string does not fail");
-                write_table(out, table);
-                Ok(())
+                write!(out, "F{}:", table.inner().len())?;
+                write_table(out, table)
             }
             _ => write!(out, "V"),
         }
-    };
-    result.expect("writing to a string does not fail");
+    }
 }
 
 /// Widens a value of any integer type to `i64`.
@@ -233,9 +229,6 @@ pub mod text {
     use serde::{Deserialize, Deserializer, Serializer};
 
     /// Serializes a table as a string.
-    ///
-    /// # Errors
-    /// Fails if the table cannot be encoded or the serializer fails.
     pub fn serialize<S: Serializer>(table: &FieldTable, serializer: S) -> Result<S::Ok, S::Error> {
         if table.inner().is_empty() {
             return serializer.serialize_str("");
@@ -249,9 +242,6 @@ pub mod text {
     }
 
     /// Deserializes a string written by [`serialize`].
-    ///
-    /// # Errors
-    /// Fails if the string is not a base64-encoded field table.
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<FieldTable, D::Error> {
         let text = std::borrow::Cow::<'_, str>::deserialize(deserializer)?;
         if text.is_empty() {

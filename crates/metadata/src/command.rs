@@ -14,15 +14,16 @@ use serde::{Deserialize, Serialize};
 
 use crate::boot::Bootstrap;
 use crate::coordination::CoordinationCommand;
+use crate::ids;
 use crate::objects::Name;
 use crate::objects::binding::Binding;
 use crate::objects::limit::{UserLimit, VhostLimit};
 use crate::objects::member::Member;
-use crate::objects::node::{NodeRole, home};
+use crate::objects::node::NodeRole;
 use crate::objects::parameter::{GlobalParameter, Parameter};
 use crate::objects::permission::{Permission, TopicPermission};
 use crate::objects::policy::Policy;
-use crate::objects::queue::{Queue, connection_id, queue_id};
+use crate::objects::queue::Queue;
 use crate::objects::user::User;
 use crate::objects::vhost::Vhost;
 
@@ -87,7 +88,7 @@ pub enum Command {
     },
     /// Deletes the exclusive queues of a closed connection.
     DeleteExclusiveQueues {
-        #[serde(with = "plain_connection_id")]
+        #[serde(with = "ids::Connection")]
         owner: ConnectionId,
     },
     /// `queue.bind` or `exchange.bind`. A no-op if the binding exists.
@@ -289,25 +290,21 @@ pub struct DeclareQueue {
     /// Delete the queue when its last consumer is cancelled.
     pub auto_delete: bool,
     /// The declaring connection, if the queue is exclusive.
-    #[serde(default, with = "connection_id", skip_serializing_if = "Option::is_none")]
+    #[serde(default, with = "ids::optional_connection", skip_serializing_if = "Option::is_none")]
     pub exclusive_owner: Option<ConnectionId>,
     #[serde(with = "crate::arguments::text")]
     pub arguments: FieldTable,
     /// The declaring user.
     pub user: Name,
     /// The home node of a classic queue; 0 on a standalone node.
-    #[serde(
-        default = "home::none",
-        with = "crate::objects::node::node_id",
-        skip_serializing_if = "home::is_none"
-    )]
+    #[serde(default = "ids::no_node", with = "ids::Node", skip_serializing_if = "ids::is_no_node")]
     pub home: NodeId,
     /// The member nodes of a quorum queue, initial leader first. See [`crate::placement`].
-    #[serde(default, with = "home::members", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, with = "ids::nodes", skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<NodeId>,
     /// The subset of `members` that is down. These members do not bootstrap the group and start
     /// when their node returns.
-    #[serde(default, with = "home::members", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, with = "ids::nodes", skip_serializing_if = "Vec::is_empty")]
     pub offline_members: Vec<NodeId>,
 }
 
@@ -329,7 +326,7 @@ impl MemberRef {
 /// A serializable [`QueueId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct SerdeQueueId(#[serde(with = "queue_id")] pub QueueId);
+pub struct SerdeQueueId(#[serde(with = "ids::Queue")] pub QueueId);
 
 /// The error returned by [`Command::decode`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -355,9 +352,6 @@ impl Command {
     }
 
     /// Decodes the output of [`Command::encode`].
-    ///
-    /// # Errors
-    /// Fails if the version is unknown or the bytes are malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, CommandDecodeError> {
         match bytes.split_first() {
             Some((&Self::VERSION, json)) => serde_json::from_slice(json)
@@ -365,25 +359,5 @@ impl Command {
             Some((version, _)) => Err(CommandDecodeError::UnknownVersion(*version)),
             None => Err(CommandDecodeError::Malformed("empty command".into())),
         }
-    }
-}
-
-/// Serializes a connection ID as a plain number.
-mod plain_connection_id {
-    use model::id::ConnectionId;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
-    pub(super) fn serialize<S: Serializer>(
-        id: &ConnectionId,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        id.0.serialize(serializer)
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<ConnectionId, D::Error> {
-        u64::deserialize(deserializer).map(ConnectionId)
     }
 }

@@ -37,30 +37,23 @@ impl<K: Ord + Clone, V: Clone> CompactMap<K, V> {
         self.len() == 0
     }
 
-    pub(crate) fn get<Q>(&self, key: &Q) -> Option<&V>
+    pub(crate) fn get<Q: Ord + ?Sized>(&self, key: &Q) -> Option<&V>
     where
         K: Borrow<Q>,
-        Q: Ord + ?Sized,
     {
         match self {
-            Self::List(entries) => {
-                let index =
-                    entries.binary_search_by(|(entry_key, _)| entry_key.borrow().cmp(key)).ok()?;
-                Some(&entries[index].1)
-            }
+            Self::List(entries) => Some(&entries[search(entries, key).ok()?].1),
             Self::Tree(map) => map.get(key),
         }
     }
 
-    pub(crate) fn get_mut<Q>(&mut self, key: &Q) -> Option<&mut V>
+    pub(crate) fn get_mut<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<&mut V>
     where
         K: Borrow<Q>,
-        Q: Ord + ?Sized,
     {
         match self {
             Self::List(entries) => {
-                let index =
-                    entries.binary_search_by(|(entry_key, _)| entry_key.borrow().cmp(key)).ok()?;
+                let index = search(entries, key).ok()?;
                 Some(&mut entries[index].1)
             }
             Self::Tree(map) => map.get_mut(key),
@@ -89,15 +82,13 @@ impl<K: Ord + Clone, V: Clone> CompactMap<K, V> {
         }
     }
 
-    pub(crate) fn remove<Q>(&mut self, key: &Q) -> Option<V>
+    pub(crate) fn remove<Q: Ord + ?Sized>(&mut self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
-        Q: Ord + ?Sized,
     {
         match self {
             Self::List(entries) => {
-                let index =
-                    entries.binary_search_by(|(entry_key, _)| entry_key.borrow().cmp(key)).ok()?;
+                let index = search(entries, key).ok()?;
                 Some(entries.remove(index).1)
             }
             Self::Tree(map) => {
@@ -118,6 +109,10 @@ impl<K: Ord + Clone, V: Clone> CompactMap<K, V> {
             Self::Tree(map) => map.iter().for_each(|(key, value)| visit(key, value)),
         }
     }
+}
+
+fn search<K: Borrow<Q>, V, Q: Ord + ?Sized>(entries: &[(K, V)], key: &Q) -> Result<usize, usize> {
+    entries.binary_search_by(|(entry_key, _)| entry_key.borrow().cmp(key))
 }
 
 #[cfg(test)]

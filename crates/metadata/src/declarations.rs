@@ -104,9 +104,6 @@ impl Declarations {
     }
 
     /// Parses a declarations file.
-    ///
-    /// # Errors
-    /// Fails if the file is truncated, corrupt or has an unsupported version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DeclarationsDecodeError> {
         let invalid = |reason: &str| DeclarationsDecodeError(reason.to_owned());
         let text = std::str::from_utf8(bytes).map_err(|_| invalid("invalid UTF-8"))?;

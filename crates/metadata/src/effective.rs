@@ -106,11 +106,6 @@ impl State {
     pub fn exchange_policy(&self, exchange: &Exchange) -> Option<&Policy> {
         self.vhosts.get(&exchange.vhost)?.exchange_policy(exchange)
     }
-
-    /// Returns the effective alternate exchange. The argument takes precedence over the policy.
-    pub fn alternate_exchange(&self, exchange: &Exchange) -> Option<Name> {
-        self.vhosts.get(&exchange.vhost)?.alternate_exchange(exchange)
-    }
 }
 
 impl VhostState {
@@ -183,17 +178,13 @@ fn best_match<'p>(
 
 fn merge_operator_policy(definition: &mut Map<String, Value>, operator: &Map<String, Value>) {
     for (key, value) in operator {
+        let is_lower_bound = key == "delayed-retry-min" || key == TARGET_SIZE_KEY;
         let merged = match (definition.get(key).and_then(Value::as_i64), value.as_i64()) {
             // A negative delivery limit means unlimited, so the other value is stricter.
             (Some(regular), Some(operator)) if regular < 0 => operator.into(),
             (Some(regular), Some(operator)) if operator < 0 => regular.into(),
             // For a lower bound, the larger value is stricter.
-            (Some(regular), Some(operator)) if key == "delayed-retry-min" => {
-                regular.max(operator).into()
-            }
-            (Some(regular), Some(operator)) if key == TARGET_SIZE_KEY => {
-                regular.max(operator).into()
-            }
+            (Some(regular), Some(operator)) if is_lower_bound => regular.max(operator).into(),
             (Some(regular), Some(operator)) => regular.min(operator).into(),
             _ => value.clone(),
         };
@@ -215,10 +206,9 @@ fn resolve_settings(
         let policy = definition.get(key).and_then(Value::as_i64);
         [argument, policy].into_iter().flatten().filter_map(|value| u64::try_from(value).ok()).min()
     };
+    let policy_text = |key: &str| definition.get(key).and_then(Value::as_str).map(Name::from);
     let text = |argument: &str, key: &str| {
-        arguments::string(arguments, argument)
-            .map(|text| Name::from(text.as_ref()))
-            .or_else(|| definition.get(key).and_then(Value::as_str).map(Name::from))
+        arguments::string(arguments, argument).map(Name::from).or_else(|| policy_text(key))
     };
     let millis = |argument: &str, key: &str| number(argument, key).map(Millis);
     let delayed_retry = || {
@@ -241,11 +231,7 @@ fn resolve_settings(
     let overflow = match kind {
         QueueKind::Classic => text("x-overflow", "overflow"),
         // For quorum queues, the policy takes precedence over the argument.
-        QueueKind::Quorum => definition
-            .get("overflow")
-            .and_then(Value::as_str)
-            .map(Name::from)
-            .or_else(|| text("x-overflow", "overflow")),
+        QueueKind::Quorum => policy_text("overflow").or_else(|| text("x-overflow", "overflow")),
     };
     let overflow = match (kind, overflow.and_then(|name| Overflow::parse(&name))) {
         // Quorum queues do not support this mode and fall back to the default.

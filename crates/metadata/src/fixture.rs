@@ -196,7 +196,7 @@ impl StateExt for State {
 pub(crate) fn records(state: &State) -> Vec<crate::store::WriteOp> {
     let mut out = Vec::new();
     crate::store::record::visit_all(state, &mut |record| {
-        out.push(crate::store::record::put(&record))
+        out.push(crate::store::record::put(&record));
     });
     out.sort_by_key(|write| format!("{write:?}"));
     out

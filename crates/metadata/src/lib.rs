@@ -40,6 +40,7 @@ pub mod store;
 mod compact_map;
 #[cfg(test)]
 mod fixture;
+mod ids;
 mod quoted;
 #[cfg(test)]
 mod tests;

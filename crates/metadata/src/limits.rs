@@ -14,7 +14,7 @@ use crate::objects::binding::Binding;
 use crate::objects::exchange::Exchange;
 use crate::objects::parameter::Parameter;
 use crate::objects::queue::Queue;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 use crate::state::{CompiledPolicy, State};
 use crate::state_machine::users;
 
@@ -47,7 +47,7 @@ impl Command {
     ///
     /// # Errors
     /// 406 (HTTP 400) with the reason. The command must not be proposed or stored.
-    pub fn encode_checked(&self) -> Result<Bytes, Refusal> {
+    pub fn encode_checked(&self) -> Result<Bytes> {
         self.check_limits()?;
         let bytes = self.encode();
         // Bulk commands list objects that were already accepted individually.
@@ -75,7 +75,7 @@ impl Command {
     }
 
     /// Checks the size and depth of names and values.
-    pub(crate) fn check_limits(&self) -> Result<(), Refusal> {
+    pub(crate) fn check_limits(&self) -> Result {
         match self {
             Self::DeclareExchange(declare) => check_arguments(&declare.arguments),
             Self::DeclareQueue(declare) => check_arguments(&declare.arguments),
@@ -104,7 +104,7 @@ impl State {
     ///
     /// # Errors
     /// 406 (HTTP 400) if the capacity is exhausted and the command would use more.
-    pub fn check_capacity(&self, command: &Command, capacity: usize) -> Result<(), Refusal> {
+    pub fn check_capacity(&self, command: &Command, capacity: usize) -> Result {
         let name = match command {
             Command::DeclareExchange(declare) => &declare.vhost,
             Command::DeclareQueue(declare) => &declare.vhost,
@@ -188,23 +188,23 @@ impl Footprint for Parameter {
 ///
 /// # Errors
 /// 406 if the table is too large or nested too deeply. The error text begins with `label`.
-pub fn check_session_table(label: &str, table: &FieldTable) -> Result<(), Refusal> {
+pub fn check_session_table(label: &str, table: &FieldTable) -> Result {
     table_size(table).check(label, MAX_SESSION_TABLE_BYTES).map_err(Refusal::precondition)
 }
 
-fn check_arguments(arguments: &FieldTable) -> Result<(), Refusal> {
+fn check_arguments(arguments: &FieldTable) -> Result {
     table_size(arguments)
         .check("the argument table", MAX_VALUE_BYTES)
         .map_err(Refusal::precondition)
 }
 
-fn check_json<'a>(values: impl IntoIterator<Item = &'a Value>) -> Result<(), Refusal> {
+fn check_json<'a>(values: impl IntoIterator<Item = &'a Value>) -> Result {
     ValueSize::from_items(values.into_iter().map(json_size))
         .check("the value", MAX_VALUE_BYTES)
         .map_err(Refusal::invalid)
 }
 
-fn check_name(name: &str) -> Result<(), Refusal> {
+fn check_name(name: &str) -> Result {
     if name.len() > MAX_NAME_BYTES {
         return Err(Refusal::invalid(format!("the name is longer than {MAX_NAME_BYTES} bytes")));
     }

@@ -10,6 +10,7 @@ use crate::objects::binding::Binding;
 use crate::objects::exchange::Exchange;
 use crate::objects::queue::Queue;
 use crate::store::WriteOp;
+use crate::store::record::{self, Record};
 
 /// The changes made by a command, for the driver to act on. Object lists are in no particular
 /// order.
@@ -45,4 +46,14 @@ pub struct Outcome {
     pub routes_changed: bool,
     /// The writes that persist the changes; see [`crate::store::save`].
     pub records: Vec<WriteOp>,
+}
+
+impl Outcome {
+    pub(crate) fn put_record(&mut self, record: Record<'_>) {
+        self.records.push(record::put(&record));
+    }
+
+    pub(crate) fn delete_record(&mut self, record: Record<'_>) {
+        self.records.push(record::delete(&record));
+    }
 }

@@ -47,9 +47,6 @@ impl Matcher {
     }
 
     /// Compiles a policy pattern or a filter: the empty expression matches everything.
-    ///
-    /// # Errors
-    /// Fails if the expression is invalid, too long or too complex.
     pub fn pattern(expression: &str) -> Result<Self, PatternError> {
         if matches!(expression, "" | ".*" | "^.*" | "^.*$" | ".*$" | "^") {
             return Ok(Self(Kind::Constant(true)));

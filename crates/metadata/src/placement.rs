@@ -3,16 +3,14 @@
 //! The declaring node decides once and records the result in the command, because the inputs may
 //! change before the command is applied.
 
+use amq_protocol_types::FieldTable;
 use model::id::NodeId;
 
 use crate::arguments;
 use crate::command::DeclareQueue;
-use crate::objects::node::{Node, NodeRole};
+use crate::objects::node::Node;
 use crate::objects::queue::QueueKind;
 use crate::state::State;
-
-/// The default number of members of a quorum queue.
-pub const DEFAULT_GROUP_SIZE: u64 = 3;
 
 /// With more queues than this, balanced placement uses a hash instead of counting queues per node.
 const MAX_COUNTED_QUEUES: usize = 1000;
@@ -55,11 +53,11 @@ pub fn choose_members(
     declaring_node: NodeId,
     vhost: &str,
     queue: &str,
-    table: &amq_protocol_types::FieldTable,
+    table: &FieldTable,
     size: u64,
     is_up: impl Fn(NodeId) -> bool,
 ) -> Vec<NodeId> {
-    let full_nodes = || state.nodes().filter(|node| node.role == NodeRole::Full && !node.lost);
+    let full_nodes = || state.nodes().filter(|node| node.can_host_queues());
     let mut nodes: Vec<&Node> =
         full_nodes().filter(|node| node.accepts_new_queues()).map(AsRef::as_ref).collect();
     if nodes.is_empty() {
@@ -70,11 +68,8 @@ pub fn choose_members(
     }
     let balanced = is_balanced(state, QueueKind::Quorum, vhost, queue, table);
     nodes.sort_by_key(|node| {
-        (
-            !is_up(node.id),
-            balanced || node.id != declaring_node,
-            placement_hash(vhost, queue, node.id),
-        )
+        let is_preferred = !balanced && node.id == declaring_node;
+        (!is_up(node.id), !is_preferred, placement_hash(vhost, queue, node.id))
     });
     let size = usize::try_from(declared_size(table, size)).unwrap_or(usize::MAX).min(nodes.len());
     spread_across_zones(nodes, size - usize::from(size % 2 == 0), is_up)
@@ -82,7 +77,7 @@ pub fn choose_members(
 
 /// Returns the group size that a quorum queue's arguments request: `x-quorum-initial-group-size`,
 /// or else `default`, rounded down to an odd number of at least 1.
-pub fn declared_size(table: &amq_protocol_types::FieldTable, default: u64) -> u64 {
+pub fn declared_size(table: &FieldTable, default: u64) -> u64 {
     let requested = arguments::integer(table, "x-quorum-initial-group-size");
     let size = requested.and_then(|size| u64::try_from(size).ok()).unwrap_or(default);
     size.saturating_sub(1) | 1
@@ -94,7 +89,7 @@ fn is_balanced(
     kind: QueueKind,
     vhost: &str,
     queue: &str,
-    table: &amq_protocol_types::FieldTable,
+    table: &FieldTable,
 ) -> bool {
     if let Some(locator) = arguments::string(table, "x-queue-leader-locator") {
         return locator == "balanced";
@@ -140,13 +135,15 @@ fn placement_hash(vhost: &str, queue: &str, node: NodeId) -> u64 {
 mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
-    use amq_protocol_types::FieldTable;
     use serde_json::json;
 
     use super::*;
     use crate::command::{Command, PutNode};
     use crate::fixture::{integer, policy, table, text};
+    use crate::objects::node::NodeRole;
     use crate::objects::vhost::Vhost;
+
+    const DEFAULT_GROUP_SIZE: u64 = 3;
 
     fn cluster(full: u64, witnesses: u64) -> State {
         let mut state = State::new();

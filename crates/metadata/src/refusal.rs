@@ -1,9 +1,11 @@
 //! Errors returned to clients for refused commands and requests.
 
-use std::fmt;
+/// The result of an operation that can be refused.
+pub type Result<T = (), E = Refusal> = std::result::Result<T, E>;
 
 /// A rejected request, with RabbitMQ's reply code and error text.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{} - {}", self.code_name(), self.text)]
 pub struct Refusal {
     pub kind: RefusalKind,
     /// The AMQP reply code. 403, 404, 405 and 406 close the channel; other codes close the
@@ -85,12 +87,3 @@ impl Refusal {
         }
     }
 }
-
-impl fmt::Display for Refusal {
-    /// Formats the full reply text: `PRECONDITION_FAILED - …`.
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} - {}", self.code_name(), self.text)
-    }
-}
-
-impl std::error::Error for Refusal {}

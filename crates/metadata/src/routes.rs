@@ -174,14 +174,14 @@ impl VhostRoutes {
     /// If the source or destination is missing. The state machine checks both first.
     pub(crate) fn bind(&mut self, binding: &Binding) {
         let hop = self.hop(&binding.destination);
-        self.source_mut(binding).bind(hop, binding);
+        self.source_mut(binding).table.bind(hop, binding);
     }
 
     /// # Panics
     /// If the source or destination is missing. The state machine removes bindings first.
     pub(crate) fn unbind(&mut self, binding: &Binding) {
         let hop = self.hop(&binding.destination);
-        self.source_mut(binding).unbind(&hop, binding);
+        self.source_mut(binding).table.unbind(&hop, binding);
     }
 
     fn source_mut(&mut self, binding: &Binding) -> &mut ExchangeRoutes {

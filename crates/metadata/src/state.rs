@@ -245,19 +245,6 @@ impl State {
         bindings.into_iter().flatten()
     }
 
-    /// Looks up a binding by its [`Binding::properties_key`].
-    pub fn binding_by_properties(
-        &self,
-        vhost: &str,
-        source: &str,
-        destination: &Destination,
-        properties_key: &str,
-    ) -> Option<&Arc<Binding>> {
-        self.bindings_to(vhost, destination).find(|binding| {
-            &*binding.source == source && binding.properties_key() == properties_key
-        })
-    }
-
     /// Whether exactly this binding exists.
     pub fn has_binding(&self, binding: &Binding) -> bool {
         let Some(vhost) = self.vhosts.get(&binding.vhost) else { return false };

@@ -3,7 +3,6 @@
 //! Each command is atomic: it is either fully applied or refused. The `primitives` module keeps the
 //! indexes, the routing table and the store records consistent with each other.
 
-mod bindings;
 mod bootstrap;
 mod coordination;
 mod exchanges;
@@ -21,7 +20,7 @@ use model::id::NodeId;
 
 use crate::command::Command;
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::Result;
 use crate::state::State;
 
 impl State {
@@ -29,90 +28,81 @@ impl State {
     ///
     /// # Errors
     /// Returns the refusal to send to the client. A refused command leaves the state unchanged.
-    pub fn apply(&mut self, command: Command) -> Result<Outcome, Refusal> {
+    pub fn apply(&mut self, command: Command) -> Result<Outcome> {
         command.check_limits()?;
-        let mut out = Outcome::default();
+        let mut outcome = Outcome::default();
+        let out = &mut outcome;
         match command {
-            Command::Bootstrap(bootstrap) => self.bootstrap(bootstrap, &mut out)?,
-            Command::PutVhost(vhost) => self.put_vhost(vhost, &mut out)?,
-            Command::DeleteVhost { name } => self.delete_vhost(&name, &mut out)?,
-            Command::SetTracing { vhost, enabled } => {
-                self.set_tracing(&vhost, enabled, &mut out)?
-            }
-            Command::PutUser(user) => self.put_user(user, &mut out)?,
-            Command::DeleteUser { name } => self.delete_user(&name, &mut out)?,
-            Command::PutPermission(permission) => self.put_permission(permission, &mut out)?,
+            Command::Bootstrap(bootstrap) => self.bootstrap(bootstrap, out)?,
+            Command::PutVhost(vhost) => self.put_vhost(vhost, out)?,
+            Command::DeleteVhost { name } => self.delete_vhost(&name, out)?,
+            Command::SetTracing { vhost, enabled } => self.set_tracing(&vhost, enabled, out)?,
+            Command::PutUser(user) => self.put_user(user, out)?,
+            Command::DeleteUser { name } => self.delete_user(&name, out)?,
+            Command::PutPermission(permission) => self.put_permission(permission, out)?,
             Command::DeletePermission { vhost, user } => {
-                self.delete_permission(&vhost, &user, &mut out)?;
+                self.delete_permission(&vhost, &user, out)?;
             }
             Command::PutTopicPermission(permission) => {
-                self.put_topic_permission(permission, &mut out)?;
+                self.put_topic_permission(permission, out)?;
             }
             Command::DeleteTopicPermission { vhost, user, exchange } => {
-                self.delete_topic_permission(&vhost, &user, exchange.as_deref(), &mut out)?;
+                self.delete_topic_permission(&vhost, &user, exchange.as_deref(), out)?;
             }
-            Command::DeclareExchange(declare) => self.declare_exchange(declare, &mut out)?,
+            Command::DeclareExchange(declare) => self.declare_exchange(declare, out)?,
             Command::DeleteExchange { vhost, name, if_unused } => {
-                self.delete_exchange(&vhost, &name, if_unused, &mut out)?;
+                self.delete_exchange(&vhost, &name, if_unused, out)?;
             }
-            Command::DeclareQueue(declare) => self.declare_queue(declare, &mut out)?,
+            Command::DeclareQueue(declare) => self.declare_queue(declare, out)?,
             Command::DeleteQueue { vhost, name, id } => {
-                self.delete_queue(&vhost, &name, id.map(|id| id.0), &mut out);
+                self.delete_queue(&vhost, &name, id.map(|id| id.0), out);
             }
-            Command::DeleteExclusiveQueues { owner } => {
-                self.delete_exclusive_queues(owner, &mut out)
-            }
-            Command::Bind(binding) => self.bind(binding, &mut out)?,
-            Command::Unbind(binding) => self.unbind(binding, &mut out),
-            Command::PutPolicy(policy) => self.put_policy(policy, false, &mut out)?,
+            Command::DeleteExclusiveQueues { owner } => self.delete_exclusive_queues(owner, out),
+            Command::Bind(binding) => self.bind(binding, out)?,
+            Command::Unbind(binding) => self.unbind(binding, out),
+            Command::PutPolicy(policy) => self.put_policy(policy, false, out)?,
             Command::DeletePolicy { vhost, name } => {
-                self.delete_policy(&vhost, &name, false, &mut out)?;
+                self.delete_policy(&vhost, &name, false, out)?;
             }
-            Command::PutOperatorPolicy(policy) => self.put_policy(policy, true, &mut out)?,
+            Command::PutOperatorPolicy(policy) => self.put_policy(policy, true, out)?,
             Command::DeleteOperatorPolicy { vhost, name } => {
-                self.delete_policy(&vhost, &name, true, &mut out)?;
+                self.delete_policy(&vhost, &name, true, out)?;
             }
             Command::PutVhostLimit { vhost, limit, value } => {
-                self.put_vhost_limit(&vhost, limit, value, &mut out)?;
+                self.put_vhost_limit(&vhost, limit, value, out)?;
             }
             Command::DeleteVhostLimit { vhost, limit } => {
-                self.delete_vhost_limit(&vhost, limit, &mut out)?;
+                self.delete_vhost_limit(&vhost, limit, out)?;
             }
             Command::PutUserLimit { user, limit, value } => {
-                self.put_user_limit(&user, limit, value, &mut out)?;
+                self.put_user_limit(&user, limit, value, out)?;
             }
             Command::DeleteUserLimit { user, limit } => {
-                self.delete_user_limit(&user, limit, &mut out)?;
+                self.delete_user_limit(&user, limit, out)?;
             }
-            Command::PutParameter(parameter) => self.put_parameter(parameter, &mut out)?,
+            Command::PutParameter(parameter) => self.put_parameter(parameter, out)?,
             Command::DeleteParameter { component, vhost, name } => {
-                self.delete_parameter(&component, &vhost, &name, &mut out)?;
+                self.delete_parameter(&component, &vhost, &name, out)?;
             }
-            Command::PutGlobalParameter(parameter) => {
-                self.put_global_parameter(parameter, &mut out);
-            }
-            Command::DeleteGlobalParameter { name } => {
-                self.delete_global_parameter(&name, &mut out)?;
-            }
-            Command::Restarted => self.on_restarted(&mut out),
-            Command::PutNode(put) => self.put_node(put, &mut out)?,
-            Command::BootEnded { id, boot } => self.on_boot_ended(NodeId(id), boot, &mut out),
-            Command::ForgetNode { id } => self.forget_node(NodeId(id), &mut out)?,
+            Command::PutGlobalParameter(parameter) => self.put_global_parameter(parameter, out),
+            Command::DeleteGlobalParameter { name } => self.delete_global_parameter(&name, out)?,
+            Command::Restarted => self.on_restarted(out),
+            Command::PutNode(put) => self.put_node(put, out)?,
+            Command::BootEnded { id, boot } => self.on_boot_ended(NodeId(id), boot, out),
+            Command::ForgetNode { id } => self.forget_node(NodeId(id), out)?,
             Command::SetMaintenance { id, enabled } => {
-                self.set_maintenance(NodeId(id), enabled, &mut out)?;
+                self.set_maintenance(NodeId(id), enabled, out)?;
             }
-            Command::AddMember { queue, node } => {
-                self.add_member(queue.0, NodeId(node), &mut out)?;
-            }
-            Command::MembersStarted(members) => self.mark_members_started(&members, &mut out),
-            Command::MemberLost(member) => self.mark_member_lost(member, &mut out),
-            Command::ForceShrink(member) => self.force_shrink(member, &mut out)?,
-            Command::RemoveMember(member) => self.remove_member(member, &mut out),
-            Command::WithdrawMember(member) => self.withdraw_member(member, &mut out),
-            Command::Coordinate(change) => self.coordinate(change, &mut out)?,
-            Command::ChangeJournal(change) => self.change_journal(change, &mut out)?,
+            Command::AddMember { queue, node } => self.add_member(queue.0, NodeId(node), out)?,
+            Command::MembersStarted(members) => self.mark_members_started(&members, out),
+            Command::MemberLost(member) => self.mark_member_lost(member, out),
+            Command::ForceShrink(member) => self.force_shrink(member, out)?,
+            Command::RemoveMember(member) => self.remove_member(member, out),
+            Command::WithdrawMember(member) => self.withdraw_member(member, out),
+            Command::Coordinate(change) => self.coordinate(change, out)?,
+            Command::ChangeJournal(change) => self.change_journal(change, out)?,
         }
-        Ok(out)
+        Ok(outcome)
     }
 }
 

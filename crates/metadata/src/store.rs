@@ -13,19 +13,12 @@ mod load;
 pub(crate) mod record;
 
 /// A failure to read, write or decode stored metadata.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
+#[error("{reason}")]
 pub struct StoreError {
     /// The failed operation and its cause.
     pub reason: String,
 }
-
-impl std::fmt::Display for StoreError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.reason)
-    }
-}
-
-impl std::error::Error for StoreError {}
 
 /// An operation in a write batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,43 +34,22 @@ pub type ScanVisitor<'v> = dyn FnMut(&[u8], &[u8]) -> bool + 'v;
 
 /// An ordered key-value store.
 pub trait KvStore: Send + Sync {
-    /// Returns the value of a key.
-    ///
-    /// # Errors
-    /// If the store cannot be read.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
     /// Writes a batch atomically. The batch survives a process crash, but survives a power failure
     /// only after [`KvStore::flush`].
-    ///
-    /// # Errors
-    /// If the store cannot be written.
     fn write(&self, batch: Vec<WriteOp>) -> Result<(), StoreError>;
 
     /// Visits the entries whose keys start with `prefix`, in key order.
-    ///
-    /// # Errors
-    /// If the store cannot be read.
     fn scan(&self, prefix: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), StoreError>;
 
     /// Blocks until all previous writes are durable.
-    ///
-    /// # Errors
-    /// If the store cannot be written.
     fn flush(&self) -> Result<(), StoreError>;
 
-    /// Puts one value.
-    ///
-    /// # Errors
-    /// If the store cannot be written.
     fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
         self.write(vec![WriteOp::Put(key.to_vec(), value.to_vec())])
     }
 
-    /// Removes one key.
-    ///
-    /// # Errors
-    /// If the store cannot be written.
     fn delete(&self, key: &[u8]) -> Result<(), StoreError> {
         self.write(vec![WriteOp::Delete(key.to_vec())])
     }
@@ -99,9 +71,6 @@ pub fn save(kv: &dyn KvStore, outcome: &Outcome, applied: u64) -> Result<(), Sto
 }
 
 /// Replaces the contents of the store with `state`.
-///
-/// # Errors
-/// If the store cannot be written.
 pub fn save_all(kv: &dyn KvStore, state: &State, applied: u64) -> Result<(), StoreError> {
     let mut batch = Vec::new();
     kv.scan(&[], &mut |key, _| {
@@ -119,9 +88,6 @@ fn put_applied(applied: u64) -> WriteOp {
 
 /// Loads the state and the position of the last applied command. Returns `None` if the store is
 /// empty.
-///
-/// # Errors
-/// If the store cannot be read or contains a corrupt or unsupported record.
 pub fn load(kv: &dyn KvStore) -> Result<Option<(State, u64)>, StoreError> {
     let Some(applied) = last_applied(kv)? else { return Ok(None) };
     let mut state = State::new();
@@ -135,9 +101,6 @@ pub fn load(kv: &dyn KvStore) -> Result<Option<(State, u64)>, StoreError> {
 }
 
 /// Returns the position of the last command saved to the store.
-///
-/// # Errors
-/// If the store cannot be read.
 pub fn last_applied(kv: &dyn KvStore) -> Result<Option<u64>, StoreError> {
     let Some(bytes) = kv.get(&[record::APPLIED])? else { return Ok(None) };
     let bytes = <[u8; 8]>::try_from(bytes.as_slice()).map_err(|_| StoreError {

@@ -17,13 +17,9 @@ pub(crate) struct CompiledTopicPermission {
 impl CompiledTopicPermission {
     pub(crate) fn new(permission: Arc<TopicPermission>) -> Self {
         let matcher = |expression: &str| {
+            let expanded = expand_placeholders(expression, &permission.user, &permission.vhost);
             // Expansion can make a valid pattern invalid. Deny all keys in that case.
-            Matcher::permission(&expand_placeholders(
-                expression,
-                &permission.user,
-                &permission.vhost,
-            ))
-            .unwrap_or(Matcher::NOTHING)
+            Matcher::permission(&expanded).unwrap_or(Matcher::NOTHING)
         };
         let (write, read) = (matcher(&permission.write), matcher(&permission.read));
         Self { permission, write, read }

@@ -4,7 +4,7 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 
 use crate::arguments;
 use crate::objects::queue::QueueKind;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 
 /// Maximum value of a duration argument: ten years.
 const MAX_DURATION_MS: i64 = 10 * 365 * 24 * 3600 * 1000;
@@ -66,7 +66,7 @@ type Validator = fn(&AMQPValue, &FieldTable) -> Result<(), String>;
 
 const VALIDATORS: &[(&str, Validator)] = &[
     ("x-expires", check_expires),
-    ("x-message-ttl", check_ttl),
+    ("x-message-ttl", check_duration),
     ("x-dead-letter-exchange", check_string),
     ("x-dead-letter-routing-key", check_dead_letter_key),
     ("x-max-length", check_count),
@@ -77,15 +77,15 @@ const VALIDATORS: &[(&str, Validator)] = &[
     ("x-single-active-consumer", check_boolean),
     ("x-queue-leader-locator", check_locator),
     ("x-delivery-limit", check_delivery_limit),
-    ("x-consumer-timeout", check_consumer_timeout),
+    ("x-consumer-timeout", check_duration),
     ("x-dead-letter-strategy", check_strategy),
     ("x-max-in-memory-length", check_count),
     ("x-max-in-memory-bytes", check_count),
     ("x-quorum-initial-group-size", check_group_size),
     ("x-quorum-target-group-size", check_count),
     ("x-delayed-retry-type", check_retry),
-    ("x-delayed-retry-min", check_ttl),
-    ("x-delayed-retry-max", check_ttl),
+    ("x-delayed-retry-min", check_duration),
+    ("x-delayed-retry-max", check_duration),
     (JOURNAL_KEY, check_string),
 ];
 
@@ -99,15 +99,11 @@ pub(crate) fn requested_kind(table: &FieldTable) -> QueueKind {
 /// Returns `false` if the argument is specific to another queue type. Unknown arguments are
 /// allowed.
 pub(super) fn is_allowed(kind: QueueKind, key: &str) -> bool {
-    !unsupported_keys(kind).any(|unsupported| *unsupported == key)
-}
-
-fn unsupported_keys(kind: QueueKind) -> impl Iterator<Item = &'static &'static str> {
     let other_type_keys = match kind {
         QueueKind::Classic => QUORUM_ONLY_KEYS,
         QueueKind::Quorum => CLASSIC_ONLY_KEYS,
     };
-    other_type_keys.iter().chain(STREAM_ONLY_KEYS)
+    !other_type_keys.contains(&key) && !STREAM_ONLY_KEYS.contains(&key)
 }
 
 /// Whether `x-queue-type` matches `kind`. A missing argument matches any queue, because the vhost's
@@ -119,13 +115,9 @@ pub(super) fn matches_kind(table: &FieldTable, kind: QueueKind) -> bool {
     arguments::string(table, "x-queue-type").is_some_and(|name| name == kind.as_str())
 }
 
-pub(super) fn is_supported_type(name: &str) -> bool {
-    QueueKind::parse(name).is_some()
-}
-
 /// Validates the queue type, then the values of known arguments, and finally rejects arguments of
 /// other queue types.
-pub(super) fn check(object: &str, table: &FieldTable) -> Result<(), Refusal> {
+pub(super) fn check(object: &str, table: &FieldTable) -> Result {
     let invalid = |key: &str, error: String| {
         Refusal::precondition(format!("invalid arg '{key}' for {object}: {error}"))
     };
@@ -151,7 +143,7 @@ pub(super) fn check(object: &str, table: &FieldTable) -> Result<(), Refusal> {
 fn check_type(value: &AMQPValue) -> Result<(), String> {
     let name = require_string(value)?;
     // An empty name selects the default type and is stored unchanged.
-    if name.is_empty() || is_supported_type(&name) {
+    if name.is_empty() || QueueKind::parse(&name).is_some() {
         Ok(())
     } else {
         Err(format!("\"unsupported queue type '{name}'\""))
@@ -165,11 +157,7 @@ fn check_expires(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
     }
 }
 
-fn check_ttl(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    check_millis(require_integer(value)?)
-}
-
-fn check_consumer_timeout(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
+fn check_duration(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
     check_millis(require_integer(value)?)
 }
 

@@ -5,12 +5,12 @@ use model::id::ConnectionId;
 
 use crate::access::{Access, Right};
 use crate::checks::check_not_default_exchange;
-use crate::checks::queue::resource_locked;
+use crate::checks::queue::check_exclusive;
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::exchange::{Exchange, ExchangeKind};
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 use crate::state::State;
-use crate::{arguments, quoted, routes};
+use crate::{arguments, routes};
 
 impl State {
     /// Validates `queue.bind` or `exchange.bind`. Returns `true` if the binding already exists, so
@@ -24,32 +24,20 @@ impl State {
         binding: &Binding,
         connection: Option<ConnectionId>,
         access: Option<&Access>,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool> {
         self.check_vhost_not_deleted(&binding.vhost)?;
         self.check_binding_rights(binding, access)?;
-        let Some(source) = self.exchange(&binding.vhost, &binding.source) else {
-            return Err(missing_exchange(binding, &binding.source));
-        };
+        let source = self.require_exchange(&binding.vhost, &binding.source)?;
         match &binding.destination {
             Destination::Queue(name) => {
-                let Some(queue) = self.queue(&binding.vhost, name) else {
-                    return Err(Refusal::not_found(format!(
-                        "no {}",
-                        quoted::queue(&binding.vhost, name)
-                    )));
-                };
+                let queue = self.require_queue(&binding.vhost, name)?;
                 // Exclusivity is enforced only for client requests.
-                if access.is_some()
-                    && queue.exclusive_owner.is_some()
-                    && queue.exclusive_owner != connection
-                {
-                    return Err(resource_locked(queue));
+                if access.is_some() {
+                    check_exclusive(queue, connection)?;
                 }
             }
             Destination::Exchange(name) => {
-                if self.exchange(&binding.vhost, name).is_none() {
-                    return Err(missing_exchange(binding, name));
-                }
+                self.require_exchange(&binding.vhost, name)?;
             }
         }
         check_for_exchange_type(source, binding)?;
@@ -66,7 +54,7 @@ impl State {
         binding: &Binding,
         connection: Option<ConnectionId>,
         access: Option<&Access>,
-    ) -> Result<bool, Refusal> {
+    ) -> Result<bool> {
         self.check_binding_rights(binding, access)?;
         if !self.has_binding(binding) {
             return Ok(false);
@@ -74,19 +62,13 @@ impl State {
         if let Destination::Queue(name) = &binding.destination
             && access.is_some()
             && let Some(queue) = self.queue(&binding.vhost, name)
-            && queue.exclusive_owner.is_some()
-            && queue.exclusive_owner != connection
         {
-            return Err(resource_locked(queue));
+            check_exclusive(queue, connection)?;
         }
         Ok(true)
     }
 
-    fn check_binding_rights(
-        &self,
-        binding: &Binding,
-        access: Option<&Access>,
-    ) -> Result<(), Refusal> {
+    fn check_binding_rights(&self, binding: &Binding, access: Option<&Access>) -> Result {
         if let Some(access) = access {
             match &binding.destination {
                 Destination::Queue(name) => access.check_queue(Right::Write, name)?,
@@ -108,12 +90,8 @@ impl State {
     }
 }
 
-fn missing_exchange(binding: &Binding, name: &str) -> Refusal {
-    Refusal::not_found(format!("no {}", quoted::exchange(&binding.vhost, name)))
-}
-
 /// Applies the exchange type's restrictions on binding keys and arguments.
-fn check_for_exchange_type(source: &Exchange, binding: &Binding) -> Result<(), Refusal> {
+fn check_for_exchange_type(source: &Exchange, binding: &Binding) -> Result {
     match source.kind {
         ExchangeKind::Topic => check_wildcards(&binding.routing_key),
         ExchangeKind::Headers => check_x_match(binding),
@@ -122,12 +100,12 @@ fn check_for_exchange_type(source: &Exchange, binding: &Binding) -> Result<(), R
         | ExchangeKind::Fanout
         | ExchangeKind::ModulusHash
         | ExchangeKind::Random => Ok(()),
-        ExchangeKind::LocalRandom => check_empty_key(binding),
+        ExchangeKind::LocalRandom => check_empty_key(&binding.routing_key),
     }
 }
 
 /// Every `#` stays active for the rest of a routing key, so it multiplies the work of matching.
-fn check_wildcards(key: &str) -> Result<(), Refusal> {
+fn check_wildcards(key: &str) -> Result {
     match key.split('.').filter(|word| *word == "#").count() {
         0..=2 => Ok(()),
         count => Err(Refusal::precondition(format!(
@@ -136,7 +114,7 @@ fn check_wildcards(key: &str) -> Result<(), Refusal> {
     }
 }
 
-fn check_x_match(binding: &Binding) -> Result<(), Refusal> {
+fn check_x_match(binding: &Binding) -> Result {
     match binding.arguments.inner().get("x-match") {
         None => Ok(()),
         Some(value @ (AMQPValue::LongString(_) | AMQPValue::ShortString(_))) => {
@@ -156,17 +134,14 @@ fn check_x_match(binding: &Binding) -> Result<(), Refusal> {
     }
 }
 
-fn check_empty_key(binding: &Binding) -> Result<(), Refusal> {
-    if binding.routing_key.is_empty() {
+fn check_empty_key(key: &str) -> Result {
+    if key.is_empty() {
         return Ok(());
     }
-    Err(Refusal::precondition(format!(
-        "Non empty binding '{}' key not permitted",
-        binding.routing_key
-    )))
+    Err(Refusal::precondition(format!("Non empty binding '{key}' key not permitted")))
 }
 
-fn check_weight(binding: &Binding) -> Result<(), Refusal> {
+fn check_weight(binding: &Binding) -> Result {
     if routes::rendezvous::parse_weight(&binding.routing_key).is_some() {
         return Ok(());
     }

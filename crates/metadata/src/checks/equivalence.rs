@@ -3,7 +3,7 @@
 use amq_protocol_types::{AMQPValue, FieldTable};
 
 use crate::arguments;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 
 /// Compares a mandatory property, such as `durable`.
 pub(super) fn check_property(
@@ -11,7 +11,7 @@ pub(super) fn check_property(
     object: &str,
     current: &impl ToString,
     received: &impl ToString,
-) -> Result<(), Refusal> {
+) -> Result {
     let (current, received) = (current.to_string(), received.to_string());
     if current == received {
         return Ok(());
@@ -25,7 +25,7 @@ pub(super) fn check_argument(
     object: &str,
     current: &FieldTable,
     received: &FieldTable,
-) -> Result<(), Refusal> {
+) -> Result {
     let (current, received) = (current.inner().get(key), received.inner().get(key));
     match (current, received) {
         (None, None) => Ok(()),

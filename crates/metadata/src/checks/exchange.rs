@@ -2,13 +2,12 @@
 
 use std::sync::Arc;
 
-use amq_protocol_types::AMQPValue;
-
 use crate::access::{Access, Right};
-use crate::checks::{check_not_default_exchange, check_not_reserved, equivalence};
+use crate::checks::equivalence::{check_argument, check_property};
+use crate::checks::{check_not_default_exchange, check_not_reserved, string_argument};
 use crate::command::DeclareExchange;
 use crate::objects::exchange::{Exchange, ExchangeKind};
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 use crate::state::State;
 use crate::{arguments, quoted};
 
@@ -24,7 +23,7 @@ impl State {
         &self,
         declare: &DeclareExchange,
         access: Option<&Access>,
-    ) -> Result<Option<Arc<Exchange>>, Refusal> {
+    ) -> Result<Option<Arc<Exchange>>> {
         self.check_vhost_not_deleted(&declare.vhost)?;
         let kind = ExchangeKind::parse(&declare.kind).ok_or_else(|| {
             Refusal::precondition(format!("unknown exchange type '{}'", declare.kind))
@@ -51,13 +50,16 @@ impl State {
         vhost: &str,
         name: &str,
         access: Option<&Access>,
-    ) -> Result<Arc<Exchange>, Refusal> {
+    ) -> Result<Arc<Exchange>> {
         check_not_default_exchange(name)?;
         if let Some(access) = access {
             access.check_exchange_any(name)?;
         }
+        self.require_exchange(vhost, name).cloned()
+    }
+
+    pub(super) fn require_exchange(&self, vhost: &str, name: &str) -> Result<&Arc<Exchange>> {
         self.exchange(vhost, name)
-            .map(Arc::clone)
             .ok_or_else(|| Refusal::not_found(format!("no {}", quoted::exchange(vhost, name))))
     }
 
@@ -72,7 +74,7 @@ impl State {
         name: &str,
         if_unused: bool,
         access: Option<&Access>,
-    ) -> Result<Option<Arc<Exchange>>, Refusal> {
+    ) -> Result<Option<Arc<Exchange>>> {
         check_not_default_exchange(name)?;
         if name.starts_with("amq.") {
             return Err(Refusal::access_refused(format!(
@@ -91,69 +93,41 @@ impl State {
     }
 }
 
-fn check_equivalent(
-    existing: &Exchange,
-    declare: &DeclareExchange,
-    kind: ExchangeKind,
-) -> Result<(), Refusal> {
+fn check_equivalent(existing: &Exchange, declare: &DeclareExchange, kind: ExchangeKind) -> Result {
     let object = quoted::exchange(&existing.vhost, &existing.name);
-    equivalence::check_property("type", &object, &existing.kind, &kind)?;
-    equivalence::check_property("durable", &object, &existing.durable, &declare.durable)?;
-    equivalence::check_property(
-        "auto_delete",
-        &object,
-        &existing.auto_delete,
-        &declare.auto_delete,
-    )?;
-    equivalence::check_property("internal", &object, &existing.internal, &declare.internal)?;
-    equivalence::check_argument(
-        "alternate-exchange",
-        &object,
-        &existing.arguments,
-        &declare.arguments,
-    )
+    check_property("type", &object, &existing.kind, &kind)?;
+    check_property("durable", &object, &existing.durable, &declare.durable)?;
+    check_property("auto_delete", &object, &existing.auto_delete, &declare.auto_delete)?;
+    check_property("internal", &object, &existing.internal, &declare.internal)?;
+    check_argument("alternate-exchange", &object, &existing.arguments, &declare.arguments)
 }
 
 fn check_new_exchange(
     declare: &DeclareExchange,
     kind: ExchangeKind,
     access: Option<&Access>,
-) -> Result<(), Refusal> {
-    if let Some(alternate) = declare.arguments.inner().get("alternate-exchange") {
-        let Some(name) = arguments::string(&declare.arguments, "alternate-exchange") else {
-            return Err(Refusal::precondition(format!(
-                "invalid type '{}' for arg 'alternate-exchange' in {}",
-                arguments::type_name(alternate),
-                quoted::exchange(&declare.vhost, &declare.name)
-            )));
-        };
-        if let Some(access) = access {
-            access.check_exchange(Right::Read, &declare.name)?;
-            access.check_exchange(Right::Write, &name)?;
-        }
+) -> Result {
+    let object = quoted::exchange(&declare.vhost, &declare.name);
+    if let Some(alternate) = string_argument(&declare.arguments, "alternate-exchange", &object)?
+        && let Some(access) = access
+    {
+        access.check_exchange(Right::Read, &declare.name)?;
+        access.check_exchange(Right::Write, &alternate)?;
     }
     if kind == ExchangeKind::ConsistentHash {
-        check_hash_source(declare)?;
+        check_hash_source(declare, &object)?;
     }
     Ok(())
 }
 
 /// A consistent-hash exchange hashes the routing key, a header, or one of three properties.
-fn check_hash_source(declare: &DeclareExchange) -> Result<(), Refusal> {
+fn check_hash_source(declare: &DeclareExchange, object: &str) -> Result {
     let header = declare.arguments.inner().get("hash-header");
     let property = declare.arguments.inner().get("hash-property");
     if header.is_some() && property.is_some() {
         return Err(Refusal::precondition("hash-header and hash-property are mutually exclusive"));
     }
-    if let Some(value) = header
-        && !matches!(value, AMQPValue::LongString(_) | AMQPValue::ShortString(_))
-    {
-        return Err(Refusal::precondition(format!(
-            "invalid type '{}' for arg 'hash-header' in {}",
-            arguments::type_name(value),
-            quoted::exchange(&declare.vhost, &declare.name)
-        )));
-    }
+    string_argument(&declare.arguments, "hash-header", object)?;
     if let Some(value) = property {
         let name = arguments::format_value(value);
         if !matches!(name.as_str(), "message_id" | "correlation_id" | "timestamp") {

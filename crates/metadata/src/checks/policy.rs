@@ -2,11 +2,12 @@
 
 use serde_json::{Map, Value};
 
+use self::Constraint::{Age, AtLeast, Integer, OneOf, Positive, Text};
 use crate::limits::MAX_NAME_BYTES;
 use crate::objects::policy::Policy;
 use crate::objects::queue::QueueKind;
 use crate::pattern::Matcher;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 
 /// The values accepted for a policy key.
 #[derive(Clone, Copy)]
@@ -65,58 +66,46 @@ const RETRY_TYPE_DESCRIPTION: &str =
 const LOCATORS: &[&str] = &["client-local", "balanced"];
 
 const SETTINGS: &[Setting] = &[
-    setting("alternate-exchange", Constraint::Text, "alternate exchange name"),
-    setting("consumer-timeout", Constraint::AtLeast(0), "consumer timeout"),
-    setting("dead-letter-exchange", Constraint::Text, "dead letter exchange name"),
-    setting("dead-letter-routing-key", Constraint::Text, "dead letter routing key"),
-    setting(
-        "dead-letter-strategy",
-        Constraint::OneOf(DEAD_LETTER_STRATEGIES),
-        "dead letter strategy",
-    )
-    .not_classic(),
-    setting("delivery-limit", Constraint::Integer, "delivery limit").for_operators(),
-    setting("expires", Constraint::AtLeast(1), "queue expiry").for_operators(),
-    setting("message-ttl", Constraint::AtLeast(0), "message TTL").for_operators(),
-    setting("max-length", Constraint::AtLeast(0), "maximum length").for_operators(),
-    setting("max-length-bytes", Constraint::AtLeast(0), "maximum length in bytes").for_operators(),
-    setting("max-in-memory-length", Constraint::AtLeast(0), "maximum memory in bytes")
+    setting("alternate-exchange", Text, "alternate exchange name"),
+    setting("consumer-timeout", AtLeast(0), "consumer timeout"),
+    setting("dead-letter-exchange", Text, "dead letter exchange name"),
+    setting("dead-letter-routing-key", Text, "dead letter routing key"),
+    setting("dead-letter-strategy", OneOf(DEAD_LETTER_STRATEGIES), "dead letter strategy")
+        .not_classic(),
+    setting("delivery-limit", Integer, "delivery limit").for_operators(),
+    setting("expires", AtLeast(1), "queue expiry").for_operators(),
+    setting("message-ttl", AtLeast(0), "message TTL").for_operators(),
+    setting("max-length", AtLeast(0), "maximum length").for_operators(),
+    setting("max-length-bytes", AtLeast(0), "maximum length in bytes").for_operators(),
+    setting("max-in-memory-length", AtLeast(0), "maximum memory in bytes")
         .for_operators()
         .not_classic(),
-    setting("max-in-memory-bytes", Constraint::AtLeast(0), "maximum memory in bytes")
+    setting("max-in-memory-bytes", AtLeast(0), "maximum memory in bytes")
         .for_operators()
         .not_classic(),
-    setting("overflow", Constraint::OneOf(OVERFLOW_MODES), "overflow value").for_operators(),
-    setting("queue-mode", Constraint::OneOf(&["default", "lazy"]), "queue-mode value").not_quorum(),
-    setting("queue-version", Constraint::AtLeast(1), "queue version").for_operators().not_quorum(),
-    setting("max-age", Constraint::Age, "max age").not_classic().not_quorum(),
-    setting("stream-max-segment-size-bytes", Constraint::AtLeast(0), "segment size")
-        .not_classic()
-        .not_quorum(),
-    setting("stream-filter-size-bytes", Constraint::AtLeast(0), "filter size")
-        .not_classic()
-        .not_quorum(),
-    setting("queue-leader-locator", Constraint::OneOf(LOCATORS), "queue leader locator value"),
-    setting("initial-cluster-size", Constraint::AtLeast(0), "cluster size")
-        .not_classic()
-        .not_quorum(),
-    setting("target-group-size", Constraint::AtLeast(0), "target count")
+    setting("overflow", OneOf(OVERFLOW_MODES), "overflow value").for_operators(),
+    setting("queue-mode", OneOf(&["default", "lazy"]), "queue-mode value").not_quorum(),
+    setting("queue-version", AtLeast(1), "queue version").for_operators().not_quorum(),
+    setting("max-age", Age, "max age").not_classic().not_quorum(),
+    setting("stream-max-segment-size-bytes", AtLeast(0), "segment size").not_classic().not_quorum(),
+    setting("stream-filter-size-bytes", AtLeast(0), "filter size").not_classic().not_quorum(),
+    setting("queue-leader-locator", OneOf(LOCATORS), "queue leader locator value"),
+    setting("initial-cluster-size", AtLeast(0), "cluster size").not_classic().not_quorum(),
+    setting("target-group-size", AtLeast(0), "target count").for_operators().not_classic(),
+    setting("delayed-retry-type", OneOf(RETRY_TYPES), RETRY_TYPE_DESCRIPTION)
         .for_operators()
         .not_classic(),
-    setting("delayed-retry-type", Constraint::OneOf(RETRY_TYPES), RETRY_TYPE_DESCRIPTION)
+    setting("delayed-retry-min", Positive, "delayed retry minimum delay")
         .for_operators()
         .not_classic(),
-    setting("delayed-retry-min", Constraint::Positive, "delayed retry minimum delay")
+    setting("delayed-retry-max", Positive, "delayed retry maximum delay")
         .for_operators()
         .not_classic(),
-    setting("delayed-retry-max", Constraint::Positive, "delayed retry maximum delay")
-        .for_operators()
-        .not_classic(),
-    setting("x-journal", Constraint::Text, "journal name").not_quorum(),
+    setting("x-journal", Text, "journal name").not_quorum(),
 ];
 
 /// Validates a policy and compiles its pattern.
-pub(crate) fn compile(policy: &Policy, operator: bool) -> Result<Matcher, Refusal> {
+pub(crate) fn compile(policy: &Policy, operator: bool) -> Result<Matcher> {
     let pattern = Matcher::pattern(&policy.pattern).map_err(|error| {
         validation_failed(&format!("pattern should be regular expression but is invalid: {error}"))
     })?;
@@ -150,14 +139,11 @@ fn check_definition(definition: &Map<String, Value>, operator: bool) -> Result<(
             None => unknown.push(format!("{{<<\"{key}\">>,{}}}", format_erlang_term(value))),
             Some(setting) if !satisfies(setting.constraint, value) => {
                 let hint = match setting.constraint {
-                    Constraint::Positive => ". Must be a positive integer",
+                    Positive => ". Must be a positive integer",
                     _ => "",
                 };
-                return Err(format!(
-                    "{} is not a valid {}{hint}",
-                    format_erlang_term(value),
-                    setting.description
-                ));
+                let value = format_erlang_term(value);
+                return Err(format!("{value} is not a valid {}{hint}", setting.description));
             }
             Some(_) => {}
         }
@@ -190,13 +176,13 @@ fn check_retry(definition: &Map<String, Value>) -> Result<(), String> {
 
 fn satisfies(constraint: Constraint, value: &Value) -> bool {
     match constraint {
-        Constraint::AtLeast(min) => value.as_i64().is_some_and(|value| value >= min),
-        Constraint::Positive => value.as_i64().is_some_and(|value| value > 0),
-        Constraint::Integer => value.is_i64() || value.is_u64(),
+        AtLeast(min) => value.as_i64().is_some_and(|value| value >= min),
+        Positive => value.as_i64().is_some_and(|value| value > 0),
+        Integer => value.is_i64() || value.is_u64(),
         // Limit the length, because every matching queue stores a copy.
-        Constraint::Text => value.as_str().is_some_and(|text| text.len() <= MAX_NAME_BYTES),
-        Constraint::OneOf(allowed) => value.as_str().is_some_and(|value| allowed.contains(&value)),
-        Constraint::Age => value.as_str().is_some_and(is_age),
+        Text => value.as_str().is_some_and(|text| text.len() <= MAX_NAME_BYTES),
+        OneOf(allowed) => value.as_str().is_some_and(|value| allowed.contains(&value)),
+        Age => value.as_str().is_some_and(is_age),
     }
 }
 

@@ -2,17 +2,20 @@
 
 use std::sync::Arc;
 
-use amq_protocol_types::{AMQPValue, FieldTable, LongString, ShortString};
+use amq_protocol_types::{AMQPValue, FieldTable};
 use model::id::ConnectionId;
 
 use crate::access::{Access, Right};
-use crate::checks::{arguments as queue_arguments, check_not_reserved, equivalence};
+use crate::checks::equivalence::{check_argument, check_property};
+use crate::checks::{
+    arguments as queue_arguments, check_not_reserved, invalid_property, string_argument,
+};
 use crate::command::DeclareQueue;
 use crate::objects::limit::VhostLimit;
 use crate::objects::queue::{Queue, QueueKind};
-use crate::refusal::Refusal;
+use crate::quoted;
+use crate::refusal::{Refusal, Result};
 use crate::state::State;
-use crate::{arguments, quoted};
 
 impl State {
     /// Validates `queue.declare`. Returns the existing queue if it is equivalent, or `None` if
@@ -26,7 +29,7 @@ impl State {
         &self,
         declare: &DeclareQueue,
         access: Option<&Access>,
-    ) -> Result<Option<Arc<Queue>>, Refusal> {
+    ) -> Result<Option<Arc<Queue>>> {
         self.check_vhost_not_deleted(&declare.vhost)?;
         if !declare.generated {
             check_not_reserved("queue", &declare.name)?;
@@ -53,7 +56,7 @@ impl State {
         name: &str,
         connection: Option<ConnectionId>,
         access: Option<&Access>,
-    ) -> Result<Arc<Queue>, Refusal> {
+    ) -> Result<Arc<Queue>> {
         if let Some(access) = access {
             access.check_queue_any(name)?;
         }
@@ -72,7 +75,7 @@ impl State {
         name: &str,
         connection: Option<ConnectionId>,
         access: Option<&Access>,
-    ) -> Result<Arc<Queue>, Refusal> {
+    ) -> Result<Arc<Queue>> {
         if let Some(access) = access {
             access.check_queue(Right::Read, name)?;
         }
@@ -90,17 +93,13 @@ impl State {
         name: &str,
         connection: Option<ConnectionId>,
         access: Option<&Access>,
-    ) -> Result<Option<Arc<Queue>>, Refusal> {
+    ) -> Result<Option<Arc<Queue>>> {
         if let Some(access) = access {
             access.check_queue(Right::Configure, name)?;
         }
-        match self.queue(vhost, name) {
-            None => Ok(None),
-            Some(queue) => {
-                check_exclusive(queue, connection)?;
-                Ok(Some(Arc::clone(queue)))
-            }
-        }
+        let Some(queue) = self.queue(vhost, name) else { return Ok(None) };
+        check_exclusive(queue, connection)?;
+        Ok(Some(Arc::clone(queue)))
     }
 
     fn check_existing_queue(
@@ -108,32 +107,23 @@ impl State {
         vhost: &str,
         name: &str,
         connection: Option<ConnectionId>,
-    ) -> Result<Arc<Queue>, Refusal> {
-        let queue = self
-            .queue(vhost, name)
-            .ok_or_else(|| Refusal::not_found(format!("no {}", quoted::queue(vhost, name))))?;
+    ) -> Result<Arc<Queue>> {
+        let queue = self.require_queue(vhost, name)?;
         check_exclusive(queue, connection)?;
         Ok(Arc::clone(queue))
     }
 
-    fn check_new_queue(
-        &self,
-        declare: &DeclareQueue,
-        access: Option<&Access>,
-    ) -> Result<(), Refusal> {
+    pub(super) fn require_queue(&self, vhost: &str, name: &str) -> Result<&Arc<Queue>> {
+        self.queue(vhost, name)
+            .ok_or_else(|| Refusal::not_found(format!("no {}", quoted::queue(vhost, name))))
+    }
+
+    fn check_new_queue(&self, declare: &DeclareQueue, access: Option<&Access>) -> Result {
         let object = quoted::queue(&declare.vhost, &declare.name);
-        if let Some(value) = declare.arguments.inner().get("x-dead-letter-exchange") {
-            let Some(exchange) = arguments::string(&declare.arguments, "x-dead-letter-exchange")
-            else {
-                return Err(Refusal::precondition(format!(
-                    "invalid type '{}' for arg 'x-dead-letter-exchange' in {object}",
-                    arguments::type_name(value)
-                )));
-            };
-            if let Some(access) = access {
-                access.check_queue(Right::Read, &declare.name)?;
-                access.check_exchange(Right::Write, &exchange)?;
-            }
+        let exchange = string_argument(&declare.arguments, "x-dead-letter-exchange", &object)?;
+        if let (Some(exchange), Some(access)) = (exchange, access) {
+            access.check_queue(Right::Read, &declare.name)?;
+            access.check_exchange(Right::Write, &exchange)?;
         }
         let arguments = self.resolve_queue_arguments(declare);
         queue_arguments::check(&object, &arguments)?;
@@ -165,51 +155,45 @@ impl State {
         let default = self.vhost(&declare.vhost).and_then(|vhost| vhost.default_queue_type.clone());
         if let Some(name) = default
             && !arguments.contains_key("x-queue-type")
-            && queue_arguments::is_supported_type(&name)
+            && let Some(kind) = QueueKind::parse(&name)
         {
-            let is_eligible = QueueKind::parse(&name)
-                .is_none_or(|kind| kind.capabilities().temporary)
+            let is_eligible = kind.capabilities().temporary
                 || (declare.durable && !declare.auto_delete && declare.exclusive_owner.is_none());
             let name = if is_eligible { name } else { QueueKind::Classic.as_str().to_owned() };
-            arguments.insert(
-                ShortString::from("x-queue-type"),
-                AMQPValue::LongString(LongString::from(name)),
-            );
+            arguments.insert("x-queue-type".into(), AMQPValue::LongString(name.into()));
         }
         arguments
     }
 }
 
 /// Rejects properties that quorum queues do not support, in RabbitMQ's order.
-fn check_quorum_properties(object: &str, declare: &DeclareQueue) -> Result<(), Refusal> {
+fn check_quorum_properties(object: &str, declare: &DeclareQueue) -> Result {
     if declare.generated && declare.name.starts_with("amq.gen-") {
         return Err(Refusal::precondition(
             "Cannot declare a server-named queue for type rabbit_quorum_queue",
         ));
     }
-    let invalid =
-        |property| Refusal::precondition(format!("invalid property '{property}' for {object}"));
     if declare.auto_delete {
-        return Err(invalid("auto-delete"));
+        return Err(invalid_property("auto-delete", object));
     }
     if declare.exclusive_owner.is_some() {
-        return Err(invalid("exclusive-owner"));
+        return Err(invalid_property("exclusive-owner", object));
     }
     if !declare.durable {
-        return Err(invalid("non-durable"));
+        return Err(invalid_property("non-durable", object));
     }
     Ok(())
 }
 
 /// Rejects access to another connection's exclusive queue.
-fn check_exclusive(queue: &Queue, connection: Option<ConnectionId>) -> Result<(), Refusal> {
+pub(super) fn check_exclusive(queue: &Queue, connection: Option<ConnectionId>) -> Result {
     if queue.exclusive_owner.is_none() || queue.exclusive_owner == connection {
         return Ok(());
     }
     Err(resource_locked(queue))
 }
 
-pub(super) fn resource_locked(queue: &Queue) -> Refusal {
+fn resource_locked(queue: &Queue) -> Refusal {
     Refusal::locked(format!(
         "cannot obtain exclusive access to locked {}. It could be originally declared on another \
          connection or the exclusive property value does not match that of the original \
@@ -218,19 +202,14 @@ pub(super) fn resource_locked(queue: &Queue) -> Refusal {
     ))
 }
 
-fn check_equivalent(existing: &Queue, declare: &DeclareQueue) -> Result<(), Refusal> {
+fn check_equivalent(existing: &Queue, declare: &DeclareQueue) -> Result {
     if existing.exclusive_owner != declare.exclusive_owner {
         return Err(resource_locked(existing));
     }
     let object = quoted::queue(&existing.vhost, &existing.name);
     let durable = declare.durable && declare.exclusive_owner.is_none();
-    equivalence::check_property("durable", &object, &existing.durable, &durable)?;
-    equivalence::check_property(
-        "auto_delete",
-        &object,
-        &existing.auto_delete,
-        &declare.auto_delete,
-    )?;
+    check_property("durable", &object, &existing.durable, &durable)?;
+    check_property("auto_delete", &object, &existing.auto_delete, &declare.auto_delete)?;
     for key in queue_arguments::EQUIVALENCE_KEYS {
         let (current, received) = (&existing.arguments, &declare.arguments);
         if *key == "x-queue-type" && queue_arguments::matches_kind(received, existing.kind) {
@@ -239,7 +218,7 @@ fn check_equivalent(existing: &Queue, declare: &DeclareQueue) -> Result<(), Refu
         if !queue_arguments::is_allowed(existing.kind, key) {
             continue;
         }
-        equivalence::check_argument(key, &object, current, received)?;
+        check_argument(key, &object, current, received)?;
     }
     Ok(())
 }

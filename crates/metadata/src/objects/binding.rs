@@ -24,10 +24,9 @@ pub struct Binding {
 
 /// The destination of a binding, in the same vhost as the source.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Destination {
-    #[serde(rename = "queue")]
     Queue(Name),
-    #[serde(rename = "exchange")]
     Exchange(Name),
 }
 
@@ -53,15 +52,12 @@ impl Binding {
     /// destination: the percent-encoded routing key, `key~hash` if there are arguments, or `~` if
     /// both are empty.
     pub fn properties_key(&self) -> String {
+        let key = percent_encode(&self.routing_key);
         if self.arguments.inner().is_empty() {
-            return if self.routing_key.is_empty() {
-                "~".into()
-            } else {
-                percent_encode(&self.routing_key)
-            };
+            return if key.is_empty() { "~".into() } else { key };
         }
         let hash = Sha256::digest(arguments::canonical(&self.arguments).as_bytes());
-        format!("{}~{}", percent_encode(&self.routing_key), URL_SAFE_NO_PAD.encode(&hash[..16]))
+        format!("{key}~{}", URL_SAFE_NO_PAD.encode(&hash[..16]))
     }
 }
 

@@ -27,18 +27,15 @@ pub struct Exchange {
 
 /// The exchange type, which determines the routing algorithm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ExchangeKind {
     /// Matches bindings whose key equals the routing key.
-    #[serde(rename = "direct")]
     Direct,
     /// Matches every binding.
-    #[serde(rename = "fanout")]
     Fanout,
     /// Matches dot-separated patterns with the wildcards `*` and `#`.
-    #[serde(rename = "topic")]
     Topic,
     /// Matches message headers against binding arguments.
-    #[serde(rename = "headers")]
     Headers,
     /// Selects one destination by hash, in proportion to the binding weights.
     #[serde(rename = "x-consistent-hash")]

@@ -3,8 +3,8 @@
 use model::id::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::ids;
 use crate::objects::Name;
-use crate::objects::node::home;
 
 /// The metadata record of a named journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,14 +16,10 @@ pub struct Journal {
     pub uid: Name,
     /// The first of the two nodes that may have a copy, initially the node on which the journal was
     /// created.
-    #[serde(with = "crate::objects::node::node_id")]
+    #[serde(with = "ids::Node")]
     pub node: NodeId,
     /// The second node, or 0 if there is no backup.
-    #[serde(
-        default = "home::none",
-        with = "crate::objects::node::node_id",
-        skip_serializing_if = "home::is_none"
-    )]
+    #[serde(default = "ids::no_node", with = "ids::Node", skip_serializing_if = "ids::is_no_node")]
     pub backup: NodeId,
     /// Whether the journal has a register. Stays set after the backup is removed.
     pub paired: bool,

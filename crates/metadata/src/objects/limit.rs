@@ -4,10 +4,9 @@ use serde::{Deserialize, Serialize};
 
 /// A resource limit that can be set on a vhost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum VhostLimit {
-    #[serde(rename = "max-connections")]
     MaxConnections,
-    #[serde(rename = "max-queues")]
     MaxQueues,
 }
 
@@ -27,10 +26,9 @@ impl VhostLimit {
 
 /// A resource limit that can be set on a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub enum UserLimit {
-    #[serde(rename = "max-connections")]
     MaxConnections,
-    #[serde(rename = "max-channels")]
     MaxChannels,
 }
 

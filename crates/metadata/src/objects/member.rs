@@ -15,28 +15,20 @@
 use model::id::{NodeId, QueueId, StreamId};
 use serde::{Deserialize, Serialize};
 
+use crate::ids;
+
 /// A member of a quorum queue's Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    #[serde(with = "super::node::node_id")]
+    #[serde(with = "ids::Node")]
     pub node: NodeId,
     /// The member's stream in the node's journal.
-    #[serde(with = "StreamIdDef")]
+    #[serde(with = "ids::Stream")]
     pub stream: StreamId,
     pub stage: MemberStage,
     /// The Raft group ID. 0 stands for the queue ID, which is used until the group is force-shrunk.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "ids::is_zero")]
     pub group: u64,
-}
-
-/// Serializes a stream ID as a plain number.
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "StreamId")]
-struct StreamIdDef(u64);
-
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
 }
 
 /// The lifecycle stage of a member.

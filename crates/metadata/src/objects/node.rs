@@ -3,6 +3,7 @@
 use model::id::NodeId;
 use serde::{Deserialize, Serialize};
 
+use crate::ids;
 use crate::objects::Name;
 
 /// A registered node. A node whose data directory was wiped registers as a new incarnation with the
@@ -10,7 +11,7 @@ use crate::objects::Name;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     /// Identifies this incarnation of the node.
-    #[serde(with = "node_id")]
+    #[serde(with = "ids::Node")]
     pub id: NodeId,
     pub name: Name,
     /// A compact ID used in connection IDs. Starts at 1 and is never reused.
@@ -21,7 +22,7 @@ pub struct Node {
     /// The latest registered boot number.
     pub boot: u64,
     /// The random nonce of that boot, or 0 if the node did not report a nonce.
-    #[serde(default, skip_serializing_if = "is_zero")]
+    #[serde(default, skip_serializing_if = "ids::is_zero")]
     pub boot_nonce: u64,
     /// The failure domain, such as a rack, used to spread quorum queue members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -58,19 +59,13 @@ impl Node {
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
-fn is_zero(number: &u64) -> bool {
-    *number == 0
-}
-
 /// The role of a node in the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum NodeRole {
     /// Replicates the metadata and hosts queues.
-    #[serde(rename = "full")]
     Full,
     /// Votes in the metadata Raft group but hosts no queues.
-    #[serde(rename = "witness")]
     Witness,
 }
 
@@ -80,57 +75,6 @@ impl NodeRole {
         match self {
             Self::Full => "full",
             Self::Witness => "witness",
-        }
-    }
-}
-
-/// Serializes a node ID as a plain number.
-pub(crate) mod node_id {
-    use model::id::NodeId;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
-    pub(crate) fn serialize<S: Serializer>(id: &NodeId, serializer: S) -> Result<S::Ok, S::Error> {
-        id.0.serialize(serializer)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<NodeId, D::Error> {
-        u64::deserialize(deserializer).map(NodeId)
-    }
-}
-
-/// Serde helpers for node IDs and member lists, which a standalone node omits from its records.
-pub(crate) mod home {
-    use model::id::NodeId;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    /// The placeholder for an omitted node ID.
-    pub(crate) fn none() -> NodeId {
-        NodeId(0)
-    }
-
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
-    pub(crate) fn is_none(id: &NodeId) -> bool {
-        id.0 == 0
-    }
-
-    pub(crate) mod members {
-        use super::{Deserialize, Deserializer, NodeId, Serialize, Serializer};
-
-        pub(crate) fn serialize<S: Serializer>(
-            ids: &[NodeId],
-            serializer: S,
-        ) -> Result<S::Ok, S::Error> {
-            let ids: Vec<u64> = ids.iter().map(|id| id.0).collect();
-            ids.serialize(serializer)
-        }
-
-        pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-            deserializer: D,
-        ) -> Result<Vec<NodeId>, D::Error> {
-            Ok(Vec::<u64>::deserialize(deserializer)?.into_iter().map(NodeId).collect())
         }
     }
 }

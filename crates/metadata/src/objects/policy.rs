@@ -22,22 +22,17 @@ pub struct Policy {
 
 /// The object types that a policy applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ApplyTo {
     /// Exchanges and queues.
     #[default]
-    #[serde(rename = "all")]
     All,
-    #[serde(rename = "exchanges")]
     Exchanges,
     /// Queues of every type.
-    #[serde(rename = "queues")]
     Queues,
-    #[serde(rename = "classic_queues")]
     ClassicQueues,
-    #[serde(rename = "quorum_queues")]
     QuorumQueues,
     /// Accepted for compatibility. Matches nothing, because stream queues are not implemented.
-    #[serde(rename = "streams")]
     Streams,
 }
 

@@ -6,15 +6,15 @@ use amq_protocol_types::FieldTable;
 use model::id::{ConnectionId, NodeId, QueueId, StreamId};
 use serde::{Deserialize, Serialize};
 
+use crate::ids;
 use crate::objects::Name;
 use crate::objects::member::Member;
-use crate::objects::node::home;
 
 /// A declared queue.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Queue {
     /// Never reused, not even for a queue of the same name.
-    #[serde(with = "queue_id")]
+    #[serde(with = "ids::Queue")]
     pub id: QueueId,
     pub vhost: Name,
     pub name: Name,
@@ -25,18 +25,14 @@ pub struct Queue {
     pub auto_delete: bool,
     /// The only connection that may use the queue. The queue is deleted when that connection
     /// closes.
-    #[serde(default, with = "connection_id", skip_serializing_if = "Option::is_none")]
+    #[serde(default, with = "ids::optional_connection", skip_serializing_if = "Option::is_none")]
     pub exclusive_owner: Option<ConnectionId>,
     #[serde(with = "crate::arguments::text")]
     pub arguments: FieldTable,
     /// The declaring user.
     pub user_who_performed_action: Name,
     /// The home node of a classic queue; 0 on a standalone node.
-    #[serde(
-        default = "home::none",
-        with = "crate::objects::node::node_id",
-        skip_serializing_if = "home::is_none"
-    )]
+    #[serde(default = "ids::no_node", with = "ids::Node", skip_serializing_if = "ids::is_no_node")]
     pub home: NodeId,
     /// The named journal that stores a classic queue. The journal's active node is the home node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -74,12 +70,11 @@ impl Queue {
 
 /// The queue type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum QueueKind {
     /// Served by a single home node.
-    #[serde(rename = "classic")]
     Classic,
     /// Replicated by a Raft group.
-    #[serde(rename = "quorum")]
     Quorum,
 }
 
@@ -144,42 +139,5 @@ impl QueueKind {
 impl fmt::Display for QueueKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.as_str())
-    }
-}
-
-/// Serializes a queue ID as a plain number.
-pub(crate) mod queue_id {
-    use model::id::QueueId;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    #[expect(clippy::trivially_copy_pass_by_ref, reason = "signature required by serde")]
-    pub(crate) fn serialize<S: Serializer>(id: &QueueId, serializer: S) -> Result<S::Ok, S::Error> {
-        id.0.serialize(serializer)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<QueueId, D::Error> {
-        u64::deserialize(deserializer).map(QueueId)
-    }
-}
-
-/// Serializes an optional connection ID as a plain number.
-pub(crate) mod connection_id {
-    use model::id::ConnectionId;
-    use serde::{Deserialize, Deserializer, Serialize, Serializer};
-
-    #[expect(clippy::ref_option, reason = "signature required by serde")]
-    pub(crate) fn serialize<S: Serializer>(
-        id: &Option<ConnectionId>,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        id.map(|id| id.0).serialize(serializer)
-    }
-
-    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Option<ConnectionId>, D::Error> {
-        Ok(Option::<u64>::deserialize(deserializer)?.map(ConnectionId))
     }
 }

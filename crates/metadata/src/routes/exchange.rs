@@ -3,9 +3,7 @@
 use std::sync::Arc;
 
 use crate::objects::Name;
-use crate::objects::binding::Binding;
 use crate::objects::exchange::{Exchange, ExchangeKind};
-use crate::routes::hop::Hop;
 use crate::routes::table::BindingTable;
 
 /// The bindings of an exchange and the properties needed for publishing.
@@ -31,13 +29,5 @@ impl ExchangeRoutes {
             alternate,
             table: BindingTable::new(exchange),
         }
-    }
-
-    pub(super) fn bind(&mut self, hop: Hop, binding: &Binding) {
-        self.table.bind(hop, binding);
-    }
-
-    pub(super) fn unbind(&mut self, hop: &Hop, binding: &Binding) {
-        self.table.unbind(hop, binding);
     }
 }

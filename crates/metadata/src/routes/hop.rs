@@ -1,7 +1,9 @@
 //! Binding destinations as stored in the routing tables.
 
+use crate::arguments;
 use crate::compact_map::CompactMap;
 use crate::objects::Name;
+use crate::objects::binding::Binding;
 use crate::routes::targets::Target;
 
 /// The next destination of a message: a queue or another exchange.
@@ -9,6 +11,21 @@ use crate::routes::targets::Target;
 pub(crate) enum Hop {
     Queue(Target),
     Exchange(Name),
+}
+
+/// Identifies a binding within its source exchange.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct BindingId {
+    pub(super) hop: Hop,
+    pub(super) key: Name,
+    pub(super) arguments: Name,
+}
+
+impl BindingId {
+    pub(super) fn new(hop: Hop, binding: &Binding) -> Self {
+        let arguments = arguments::canonical(&binding.arguments).into();
+        Self { hop, key: Name::clone(&binding.routing_key), arguments }
+    }
 }
 
 /// A reference-counted set of hops. Bindings that differ only in their arguments share a hop, which

@@ -3,35 +3,26 @@
 
 use imbl::Vector;
 
-use crate::arguments;
-use crate::objects::Name;
 use crate::objects::binding::Binding;
-use crate::routes::hop::Hop;
+use crate::routes::hop::{BindingId, Hop};
 use crate::routes::index;
 
 /// A sorted list of bindings, so that the selection does not depend on insertion order.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ModuloTable {
-    entries: Vector<Entry>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Entry {
-    hop: Hop,
-    key: Name,
-    arguments: Name,
+    entries: Vector<BindingId>,
 }
 
 impl ModuloTable {
     pub(crate) fn bind(&mut self, hop: Hop, binding: &Binding) {
-        let entry = Entry::new(hop, binding);
+        let entry = BindingId::new(hop, binding);
         if let Err(position) = self.entries.binary_search(&entry) {
             self.entries.insert(position, entry);
         }
     }
 
     pub(crate) fn unbind(&mut self, hop: &Hop, binding: &Binding) {
-        if let Ok(position) = self.entries.binary_search(&Entry::new(hop.clone(), binding)) {
+        if let Ok(position) = self.entries.binary_search(&BindingId::new(hop.clone(), binding)) {
             self.entries.remove(position);
         }
     }
@@ -49,15 +40,5 @@ impl ModuloTable {
         let position = usize::try_from(number.checked_rem(count)?)
             .expect("the remainder is less than the length");
         self.entries.get(position).map(|entry| &entry.hop)
-    }
-}
-
-impl Entry {
-    fn new(hop: Hop, binding: &Binding) -> Self {
-        Self {
-            hop,
-            key: Name::clone(&binding.routing_key),
-            arguments: arguments::canonical(&binding.arguments).into(),
-        }
     }
 }

@@ -15,13 +15,13 @@ use crate::limits::field_size;
 use crate::objects::Name;
 use crate::objects::binding::Binding;
 use crate::routes::content::Content;
-use crate::routes::hop::Hop;
+use crate::routes::hop::{BindingId, Hop};
 use crate::routes::index;
 
 #[derive(Debug, Clone)]
 pub(crate) struct RendezvousTable {
     source: HashSource,
-    candidates: CompactMap<Entry, Candidate>,
+    candidates: CompactMap<BindingId, Candidate>,
 }
 
 /// The part of a message that is hashed.
@@ -32,14 +32,6 @@ enum HashSource {
     MessageId,
     CorrelationId,
     Timestamp,
-}
-
-/// Identifies a binding within the exchange.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Entry {
-    hop: Hop,
-    weight: Name,
-    arguments: Name,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -76,13 +68,13 @@ impl RendezvousTable {
 
     pub(crate) fn bind(&mut self, hop: Hop, binding: &Binding) {
         let weight = f64::from(parse_weight(&binding.routing_key).unwrap_or(1));
-        let entry = Entry::new(hop, binding);
+        let entry = BindingId::new(hop, binding);
         let hash = entry.hash();
         self.candidates.get_or_insert_with(entry, || Candidate { hash, weight });
     }
 
     pub(crate) fn unbind(&mut self, hop: &Hop, binding: &Binding) {
-        self.candidates.remove(&Entry::new(hop.clone(), binding));
+        self.candidates.remove(&BindingId::new(hop.clone(), binding));
     }
 
     /// The cost of [`RendezvousTable::choose`]: hashing the header, if any, and scoring each
@@ -141,24 +133,16 @@ fn hash_value(value: Option<&AMQPValue>) -> u64 {
     }
 }
 
-impl Entry {
-    fn new(hop: Hop, binding: &Binding) -> Self {
-        Self {
-            hop,
-            weight: Name::clone(&binding.routing_key),
-            arguments: arguments::canonical(&binding.arguments).into(),
-        }
-    }
-
-    /// Includes the weight, so that two bindings to the same queue are scored independently and
-    /// their weights add up.
+impl BindingId {
+    /// Includes the key (the weight), so that two bindings to the same queue are scored
+    /// independently and their weights add up.
     fn hash(&self) -> u64 {
         let destination = match &self.hop {
             Hop::Queue(target) => target.id.0,
             Hop::Exchange(name) => index::hash(name) ^ 1 << 63,
         };
         index::mix(destination.wrapping_add(1))
-            ^ index::hash(&self.weight).rotate_left(1)
+            ^ index::hash(&self.key).rotate_left(1)
             ^ index::hash(&self.arguments).rotate_left(2)
     }
 }

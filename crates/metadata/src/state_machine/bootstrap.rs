@@ -6,15 +6,11 @@ use crate::objects::permission::Permission;
 use crate::objects::user::{HashingAlgorithm, User};
 use crate::objects::vhost::Vhost;
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::Result;
 use crate::state::State;
 
 impl State {
-    pub(super) fn bootstrap(
-        &mut self,
-        bootstrap: Bootstrap,
-        out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    pub(super) fn bootstrap(&mut self, bootstrap: Bootstrap, out: &mut Outcome) -> Result {
         if self.is_bootstrapped() {
             return Ok(());
         }

@@ -9,9 +9,9 @@ use crate::objects::Name;
 use crate::objects::lock::{Lock, LockHolder};
 use crate::objects::register::{Register, RegisterAdoption};
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 use crate::state::State;
-use crate::store::record::{self, Record};
+use crate::store::record::Record;
 
 impl State {
     /// Minimum lease duration.
@@ -23,11 +23,7 @@ impl State {
     /// Maximum length of a lock or register ID.
     pub const MAX_COORDINATION_ID_BYTES: usize = 255;
 
-    pub(super) fn coordinate(
-        &mut self,
-        change: CoordinationCommand,
-        out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    pub(super) fn coordinate(&mut self, change: CoordinationCommand, out: &mut Outcome) -> Result {
         let result = match change {
             CoordinationCommand::Acquire { id, node, boot, attempt, lease_ms } => {
                 check_id(&id)?;
@@ -38,11 +34,8 @@ impl State {
                         Self::MAX_LEASE_MS
                     )));
                 }
-                self.acquire_lock(
-                    &id,
-                    LockHolder { node, boot, attempt, lease_ms, renewals: 0 },
-                    out,
-                )
+                let requester = LockHolder { node, boot, attempt, lease_ms, renewals: 0 };
+                self.acquire_lock(&id, requester, out)
             }
             CoordinationCommand::Renew { id, token } => self.renew_lock(&id, token, out),
             CoordinationCommand::Release { id, token } => self.release_lock(&id, token, out),
@@ -65,17 +58,12 @@ impl State {
                 initial_node,
             } => {
                 check_id(&id)?;
-                let existing =
+                let initial_node =
                     self.registers.get(&id).map_or(initial_node, |existing| existing.initial_node);
                 let adopted = Some(RegisterAdoption { incarnation: adopted_incarnation, value });
-                let register = Register {
-                    id,
-                    value,
-                    incarnation,
-                    adopted,
-                    initial_node: existing,
-                    cluster_id: self.cluster_id,
-                };
+                let cluster_id = self.cluster_id;
+                let register =
+                    Register { id, value, incarnation, adopted, initial_node, cluster_id };
                 self.force_register(register, expected, out)
             }
             CoordinationCommand::Remove { id } => {
@@ -99,13 +87,12 @@ impl State {
         boot: u64,
         out: &mut Outcome,
     ) {
-        let is_earlier = |holder: &LockHolder| holder.node == node && holder.boot < boot;
-        let stale_locks: Vec<Arc<Lock>> = self
-            .locks()
-            .filter(|lock| lock.holder.as_ref().is_some_and(is_earlier))
-            .map(Arc::clone)
-            .collect();
-        for lock in stale_locks {
+        self.release_locks(|holder| holder.node == node && holder.boot < boot, out);
+    }
+
+    fn release_locks(&mut self, predicate: impl Fn(&LockHolder) -> bool, out: &mut Outcome) {
+        let matching = self.locks().filter(|lock| lock.holder.as_ref().is_some_and(&predicate));
+        for lock in matching.cloned().collect::<Vec<_>>() {
             self.put_lock(Lock { holder: None, ..Lock::clone(&lock) }, out);
         }
     }
@@ -129,7 +116,7 @@ impl State {
         }
         // All locks share one counter, so tokens keep increasing even after a lock is removed.
         self.last_token += 1;
-        out.records.push(record::put(&Record::LastToken(self.last_token)));
+        out.put_record(Record::LastToken(self.last_token));
         let token = self.last_token;
         self.put_lock(Lock { id: Arc::clone(id), token, holder: Some(requester) }, out);
         CoordinationResult::Granted { token }
@@ -174,7 +161,7 @@ impl State {
     }
 
     fn put_lock(&mut self, lock: Lock, out: &mut Outcome) {
-        out.records.push(record::put(&Record::Lock(&lock)));
+        out.put_record(Record::Lock(&lock));
         self.locks.insert(Arc::clone(&lock.id), Arc::new(lock));
     }
 
@@ -198,12 +185,7 @@ impl State {
             };
         }
         out.created = true;
-        let cluster_id = self.cluster_id;
-        let id = Arc::clone(id);
-        self.put_register(
-            Register { id, value: 0, incarnation, adopted: None, initial_node, cluster_id },
-            out,
-        );
+        self.put_new_register(id, initial_node, incarnation, out);
         CoordinationResult::Set { incarnation }
     }
 
@@ -255,30 +237,39 @@ impl State {
         CoordinationResult::Set { incarnation }
     }
 
-    pub(super) fn put_register(&mut self, register: Register, out: &mut Outcome) {
-        out.records.push(record::put(&Record::Register(&register)));
+    pub(super) fn put_new_register(
+        &mut self,
+        id: &Name,
+        initial_node: u64,
+        incarnation: u64,
+        out: &mut Outcome,
+    ) {
+        let (id, cluster_id) = (Arc::clone(id), self.cluster_id);
+        let register =
+            Register { id, value: 0, incarnation, adopted: None, initial_node, cluster_id };
+        self.put_register(register, out);
+    }
+
+    fn put_register(&mut self, register: Register, out: &mut Outcome) {
+        out.put_record(Record::Register(&register));
         self.registers.insert(Arc::clone(&register.id), Arc::new(register));
     }
 
     pub(super) fn remove_coordination(&mut self, id: &Name, out: &mut Outcome) {
         if let Some(lock) = self.locks.remove(id) {
-            out.records.push(record::delete(&Record::Lock(&lock)));
+            out.delete_record(Record::Lock(&lock));
             out.deleted = true;
         }
         if let Some(register) = self.registers.remove(id) {
-            out.records.push(record::delete(&Record::Register(&register)));
+            out.delete_record(Record::Register(&register));
             out.deleted = true;
         }
     }
 
     fn set_cluster_id(&mut self, cluster_id: u64, out: &mut Outcome) {
         self.cluster_id = cluster_id;
-        out.records.push(record::put(&Record::ClusterId(cluster_id)));
-        let held: Vec<Arc<Lock>> =
-            self.locks().filter(|lock| lock.holder.is_some()).map(Arc::clone).collect();
-        for lock in held {
-            self.put_lock(Lock { holder: None, ..Lock::clone(&lock) }, out);
-        }
+        out.put_record(Record::ClusterId(cluster_id));
+        self.release_locks(|_| true, out);
     }
 
     /// Reads the register and the lock with this ID. The result may be stale on a lagging replica;
@@ -293,7 +284,7 @@ impl State {
     }
 }
 
-fn check_id(id: &str) -> Result<(), Refusal> {
+fn check_id(id: &str) -> Result {
     if id.is_empty() || id.len() > State::MAX_COORDINATION_ID_BYTES {
         return Err(Refusal::invalid(format!(
             "invalid lock or register ID of {} bytes: must be 1 to {} bytes",

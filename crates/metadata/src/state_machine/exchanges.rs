@@ -1,20 +1,21 @@
-//! Declaring and deleting exchanges.
+//! Declaring and deleting exchanges and their bindings.
 
 use std::sync::Arc;
 
 use crate::command::DeclareExchange;
+use crate::objects::binding::Binding;
 use crate::objects::exchange::{Exchange, ExchangeKind};
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::Result;
 use crate::state::State;
-use crate::store::record::{self, Record};
+use crate::store::record::Record;
 
 impl State {
     pub(super) fn declare_exchange(
         &mut self,
         declare: DeclareExchange,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         if self.check_declare_exchange(&declare, None)?.is_some() {
             return Ok(());
         }
@@ -30,7 +31,7 @@ impl State {
         });
         out.created = true;
         out.routes_changed = true;
-        out.records.push(record::put(&Record::Exchange(&exchange)));
+        out.put_record(Record::Exchange(&exchange));
         self.insert_exchange(&exchange);
         out.exchanges_created.push(exchange);
         Ok(())
@@ -42,11 +43,31 @@ impl State {
         name: &str,
         if_unused: bool,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         if let Some(exchange) = self.check_delete_exchange(vhost, name, if_unused, None)? {
             self.drop_exchange(&exchange, out);
             out.deleted = true;
         }
         Ok(())
+    }
+
+    pub(super) fn bind(&mut self, binding: Binding, out: &mut Outcome) -> Result {
+        if self.check_bind(&binding, None, None)? {
+            return Ok(());
+        }
+        let binding = Arc::new(binding);
+        out.created = true;
+        out.routes_changed = true;
+        out.put_record(Record::Binding(&binding));
+        self.insert_binding(Arc::clone(&binding));
+        out.bindings_created.push(binding);
+        Ok(())
+    }
+
+    pub(super) fn unbind(&mut self, binding: Binding, out: &mut Outcome) {
+        if self.has_binding(&binding) {
+            self.remove_bindings(vec![Arc::new(binding)], out);
+            out.deleted = true;
+        }
     }
 }

@@ -9,22 +9,17 @@ use crate::command::JournalChange;
 use crate::objects::Name;
 use crate::objects::journal::{ActiveBoot, Journal};
 use crate::objects::queue::Queue;
-use crate::objects::register::Register;
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 use crate::state::State;
 use crate::state_machine::primitives::not_found;
-use crate::store::record::{self, Record};
+use crate::store::record::Record;
 
 impl State {
     /// Maximum length of a journal name, which becomes part of a directory name.
     pub const MAX_JOURNAL_NAME_BYTES: usize = 100;
 
-    pub(super) fn change_journal(
-        &mut self,
-        change: JournalChange,
-        out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    pub(super) fn change_journal(&mut self, change: JournalChange, out: &mut Outcome) -> Result {
         match change {
             JournalChange::Create { name, uid, node, backup, incarnation } => {
                 self.create_journal(name, uid, NodeId(node), NodeId(backup), incarnation, out)
@@ -73,14 +68,12 @@ impl State {
         backup: NodeId,
         incarnation: u64,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         self.check_new_journal(&name, &uid, node)?;
-        if backup.0 != 0 {
-            self.check_backup(node, backup)?;
-        }
         let paired = backup.0 != 0;
         if paired {
-            self.put_new_register(&uid, node, incarnation, out);
+            self.check_backup(node, backup)?;
+            self.put_new_register(&uid, node.0, incarnation, out);
         }
         out.created = true;
         let journal = Journal { name, uid, node, backup, paired, active: None, term: 0 };
@@ -88,7 +81,7 @@ impl State {
         Ok(())
     }
 
-    fn check_new_journal(&self, name: &Name, uid: &Name, node: NodeId) -> Result<(), Refusal> {
+    fn check_new_journal(&self, name: &Name, uid: &Name, node: NodeId) -> Result {
         check_name(name)?;
         if uid.len() != 32 || !uid.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return Err(Refusal::invalid("journal UID must be 32 hexadecimal digits"));
@@ -110,7 +103,7 @@ impl State {
         node: NodeId,
         queues: Vec<Queue>,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         self.check_new_journal(&name, &uid, node)?;
         let mut names = BTreeSet::new();
         let mut ids = BTreeSet::new();
@@ -147,11 +140,11 @@ impl State {
         }
         for queue in queues {
             let queue = Arc::new(Queue { journal: Some(Name::clone(&name)), home: node, ..queue });
-            out.records.push(record::put(&Record::Queue(&queue)));
+            out.put_record(Record::Queue(&queue));
             self.insert_queue(Arc::clone(&queue));
             out.queues_created.push(queue);
         }
-        out.records.push(record::put(&Record::LastQueue(QueueId(self.last_queue_id))));
+        out.put_record(Record::LastQueue(QueueId(self.last_queue_id)));
         out.created = true;
         out.routes_changed = true;
         let (backup, paired) = (NodeId(0), false);
@@ -163,26 +156,19 @@ impl State {
     /// together with its queues.
     pub(super) fn forget_copies(&mut self, id: NodeId, out: &mut Outcome) {
         let is_on_node = |journal: &&Arc<Journal>| journal.is_on(id);
-        let journals: Vec<Arc<Journal>> =
-            self.journals().filter(is_on_node).map(Arc::clone).collect();
+        let journals: Vec<Arc<Journal>> = self.journals().filter(is_on_node).cloned().collect();
         for journal in journals {
             // Until the journal is paired, only the initial node has data.
             let other = journal.peer_of(id).filter(|_| journal.paired || journal.node != id);
             let Some(other) = other else {
-                let queues: Vec<_> =
-                    self.queues_in_journal(&journal.name).map(Arc::clone).collect();
-                for queue in queues {
-                    self.drop_queue(&queue, out);
-                }
+                self.drop_queues(|queue| queue.journal.as_ref() == Some(&journal.name), out);
                 self.drop_journal(&journal, out);
                 continue;
             };
             let active = journal.active.filter(|active| active.node != id.0);
             let backup = NodeId(0);
-            self.put_journal(
-                Journal { node: other, backup, active, ..Journal::clone(&journal) },
-                out,
-            );
+            let remaining = Journal { node: other, backup, active, ..Journal::clone(&journal) };
+            self.put_journal(remaining, out);
         }
     }
 
@@ -197,8 +183,7 @@ impl State {
             let has_other_copy = journal.backup.0 != 0 && (journal.paired || journal.backup == old);
             journal.is_on(old) && has_other_copy && !journal.is_on(new)
         };
-        let journals: Vec<Arc<Journal>> =
-            self.journals().filter(should_move).map(Arc::clone).collect();
+        let journals: Vec<Arc<Journal>> = self.journals().filter(should_move).cloned().collect();
         for journal in journals {
             self.reset_register_if_never_served(&journal, old, new, out);
             let mut journal = Journal::clone(&journal);
@@ -230,11 +215,11 @@ impl State {
             });
         if never_served {
             // Node IDs are never reused, so the ID is also a unique register incarnation.
-            self.put_new_register(&journal.uid, new, new.0, out);
+            self.put_new_register(&journal.uid, new.0, new.0, out);
         }
     }
 
-    fn set_backup(&mut self, name: &Name, node: NodeId, out: &mut Outcome) -> Result<(), Refusal> {
+    fn set_backup(&mut self, name: &Name, node: NodeId, out: &mut Outcome) -> Result {
         let journal = self.require_journal(name)?;
         if journal.peer_of(journal.home()) == Some(node) {
             return Ok(());
@@ -251,7 +236,7 @@ impl State {
     }
 
     /// Leaves the backup's data on disk. The active node detects the change from the metadata.
-    fn remove_backup(&mut self, name: &Name, out: &mut Outcome) -> Result<(), Refusal> {
+    fn remove_backup(&mut self, name: &Name, out: &mut Outcome) -> Result {
         let journal = self.require_journal(name)?;
         if journal.backup.0 == 0 {
             return Err(Refusal::invalid(format!("journal '{name}' has no backup")));
@@ -274,7 +259,7 @@ impl State {
         initial_node: NodeId,
         incarnation: u64,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         let journal = self.require_journal_by_uid(uid)?;
         if journal.node != initial_node {
             return Err(Refusal::invalid(format!(
@@ -292,7 +277,7 @@ impl State {
                 Err(Refusal::invalid(format!("journal '{}' already has a register", journal.name)))
             };
         }
-        self.put_new_register(uid, initial_node, incarnation, out);
+        self.put_new_register(uid, initial_node.0, incarnation, out);
         self.put_journal(Journal { paired: true, ..journal }, out);
         Ok(())
     }
@@ -304,19 +289,16 @@ impl State {
         boot: u64,
         token: u64,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         let journal = self.require_journal_by_uid(uid)?;
+        let name = &journal.name;
         if !journal.is_on(node) {
-            return Err(Refusal::invalid(format!(
-                "node {node} has no copy of journal '{}'",
-                journal.name
-            )));
+            return Err(Refusal::invalid(format!("node {node} has no copy of journal '{name}'")));
         }
         let holds_lock = self.coordination_view(uid).lock_token == Some(token);
         if journal.paired && !holds_lock {
             return Err(Refusal::invalid(format!(
-                "node {node} does not hold the lock of journal '{}'",
-                journal.name
+                "node {node} does not hold the lock of journal '{name}'"
             )));
         }
         let active = Some(ActiveBoot { node: node.0, boot });
@@ -325,21 +307,18 @@ impl State {
         }
         let term = journal.term + 1;
         // The active node becomes the home node of the journal's queues.
-        let queues: Vec<_> = self
-            .queues_in_journal(&journal.name)
-            .filter(|queue| queue.home != node)
-            .map(Arc::clone)
-            .collect();
+        let queues: Vec<_> =
+            self.queues_in_journal(name).filter(|queue| queue.home != node).cloned().collect();
         for queue in queues {
             let queue = Arc::new(Queue { home: node, ..Queue::clone(&queue) });
-            out.records.push(record::put(&Record::Queue(&queue)));
+            out.put_record(Record::Queue(&queue));
             self.replace_queue(queue);
         }
         self.put_journal(Journal { active, term, ..journal }, out);
         Ok(())
     }
 
-    fn delete_journal(&mut self, name: &Name, out: &mut Outcome) -> Result<(), Refusal> {
+    fn delete_journal(&mut self, name: &Name, out: &mut Outcome) -> Result {
         let journal = self.require_journal(name)?;
         let queues = self.queues_in_journal(name).count();
         if queues > 0 {
@@ -354,48 +333,30 @@ impl State {
     fn drop_journal(&mut self, journal: &Journal, out: &mut Outcome) {
         self.remove_coordination(&journal.uid, out);
         self.journals.remove(&journal.name);
-        out.records.push(record::delete(&Record::Journal(journal)));
+        out.delete_record(Record::Journal(journal));
         out.deleted = true;
         out.journals_changed.push(Name::clone(&journal.name));
     }
 
-    fn put_new_register(
-        &mut self,
-        uid: &Name,
-        initial_node: NodeId,
-        incarnation: u64,
-        out: &mut Outcome,
-    ) {
-        let register = Register {
-            id: Name::clone(uid),
-            value: 0,
-            incarnation,
-            adopted: None,
-            initial_node: initial_node.0,
-            cluster_id: self.cluster_id,
-        };
-        self.put_register(register, out);
-    }
-
     fn put_journal(&mut self, journal: Journal, out: &mut Outcome) {
-        out.records.push(record::put(&Record::Journal(&journal)));
+        out.put_record(Record::Journal(&journal));
         out.journals_changed.push(Name::clone(&journal.name));
         let queues: Vec<_> = self.queues_in_journal(&journal.name).map(|queue| queue.id).collect();
         out.queues_changed.extend(queues);
         self.journals.insert(Name::clone(&journal.name), Arc::new(journal));
     }
 
-    fn require_journal(&self, name: &Name) -> Result<Journal, Refusal> {
+    fn require_journal(&self, name: &Name) -> Result<Journal> {
         let journal = self.journals.get(name).map(|journal| Journal::clone(journal));
         journal.ok_or_else(|| not_found("journal", name))
     }
 
-    fn require_journal_by_uid(&self, uid: &Name) -> Result<Journal, Refusal> {
+    fn require_journal_by_uid(&self, uid: &Name) -> Result<Journal> {
         let journal = self.journal_by_uid(uid).map(|journal| Journal::clone(journal));
         journal.ok_or_else(|| not_found("journal", uid))
     }
 
-    fn check_backup(&self, node: NodeId, backup: NodeId) -> Result<(), Refusal> {
+    fn check_backup(&self, node: NodeId, backup: NodeId) -> Result {
         if node == backup {
             return Err(Refusal::invalid(format!(
                 "node {} cannot be the backup of a journal that it already hosts",
@@ -406,8 +367,8 @@ impl State {
     }
 
     /// Checks that the node exists and can store a journal copy.
-    fn check_can_host(&self, node: NodeId) -> Result<(), Refusal> {
-        let record = self.node(node).ok_or_else(|| not_found("node", &node.to_string().into()))?;
+    fn check_can_host(&self, node: NodeId) -> Result {
+        let record = self.require_node(node)?;
         if record.can_host_queues() {
             Ok(())
         } else {
@@ -420,7 +381,7 @@ impl State {
     }
 }
 
-fn check_name(name: &str) -> Result<(), Refusal> {
+fn check_name(name: &str) -> Result {
     let is_valid_byte =
         |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_' || byte == b'.';
     let invalid_length = name.is_empty() || name.len() > State::MAX_JOURNAL_NAME_BYTES;

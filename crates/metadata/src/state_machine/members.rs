@@ -9,34 +9,23 @@ use crate::objects::member::{Member, MemberStage};
 use crate::objects::node::NodeRole;
 use crate::objects::queue::Queue;
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 use crate::state::State;
-use crate::store::record::{self, Record};
+use crate::store::record::Record;
 
 impl State {
-    pub(super) fn add_member(
-        &mut self,
-        id: QueueId,
-        node: NodeId,
-        out: &mut Outcome,
-    ) -> Result<(), Refusal> {
-        let queue = self.queue_by_id(id).map(Arc::clone);
+    pub(super) fn add_member(&mut self, id: QueueId, node: NodeId, out: &mut Outcome) -> Result {
+        let queue = self.queue_by_id(id).cloned();
         let queue = queue.ok_or_else(|| Refusal::not_found(format!("no {id}")))?;
         if !queue.kind.capabilities().raft_group {
             return Err(Refusal::precondition("only quorum queues have members"));
         }
-        match self.node(node) {
-            None => return Err(Refusal::not_found(format!("no node '{node}'"))),
-            Some(record) if record.lost => {
-                return Err(Refusal::not_allowed(format!("node {node} was replaced")));
-            }
-            Some(record) if record.role != NodeRole::Full => {
-                return Err(Refusal::not_allowed(format!(
-                    "node '{}' cannot host queues",
-                    record.name
-                )));
-            }
-            Some(_) => {}
+        let host = self.require_node(node)?;
+        if host.lost {
+            return Err(Refusal::not_allowed(format!("node {node} was replaced")));
+        }
+        if host.role != NodeRole::Full {
+            return Err(Refusal::not_allowed(format!("node '{}' cannot host queues", host.name)));
         }
         if queue.member(node).is_some_and(|member| member.stage != MemberStage::Lost) {
             out.queue = Some(queue);
@@ -45,7 +34,7 @@ impl State {
         // Queue and stream IDs share a counter, because the initial members use the queue ID as
         // their stream ID.
         self.last_queue_id += 1;
-        out.records.push(record::put(&Record::LastQueue(QueueId(self.last_queue_id))));
+        out.put_record(Record::LastQueue(QueueId(self.last_queue_id)));
         let mut changed = Queue::clone(&queue);
         changed.members.retain(|member| member.node != node);
         // All members have the same group ID.
@@ -88,29 +77,20 @@ impl State {
         self.change_members(changed, out);
     }
 
-    pub(super) fn force_shrink(
-        &mut self,
-        member_ref: MemberRef,
-        out: &mut Outcome,
-    ) -> Result<(), Refusal> {
-        let queue = self.queue_by_id(member_ref.queue.0).map(Arc::clone);
-        let queue =
-            queue.ok_or_else(|| Refusal::not_found(format!("no {}", member_ref.queue.0)))?;
-        let member =
-            queue.members.iter().find(|candidate| matches_ref(candidate, &member_ref)).copied();
-        let member = member.ok_or_else(|| {
-            Refusal::not_found(format!(
-                "node {} has no member of {}",
-                member_ref.node, member_ref.queue.0
-            ))
-        })?;
+    pub(super) fn force_shrink(&mut self, member_ref: MemberRef, out: &mut Outcome) -> Result {
+        let (id, node) = (member_ref.queue.0, member_ref.node);
+        let queue = self.queue_by_id(id).cloned();
+        let queue = queue.ok_or_else(|| Refusal::not_found(format!("no {id}")))?;
+        let member = queue.members.iter().find(|candidate| matches_ref(candidate, &member_ref));
+        let Some(&member) = member else {
+            return Err(Refusal::not_found(format!("node {node} has no member of {id}")));
+        };
         if !matches!(
             member.stage,
             MemberStage::Initial | MemberStage::Started | MemberStage::SoleSurvivor
         ) {
             return Err(Refusal::precondition(format!(
-                "the member of {} on node {} has no data to recover from",
-                member_ref.queue.0, member_ref.node
+                "the member of {id} on node {node} has no data to recover from"
             )));
         }
         if member.stage == MemberStage::SoleSurvivor && queue.members.len() == 1 {
@@ -119,7 +99,7 @@ impl State {
         }
         // Allocate the group ID from the queue ID counter, so that it is unique.
         self.last_queue_id += 1;
-        out.records.push(record::put(&Record::LastQueue(QueueId(self.last_queue_id))));
+        out.put_record(Record::LastQueue(QueueId(self.last_queue_id)));
         let mut changed = Queue::clone(&queue);
         changed.members =
             vec![Member { stage: MemberStage::SoleSurvivor, group: self.last_queue_id, ..member }];
@@ -153,7 +133,7 @@ impl State {
 
     fn change_members(&mut self, queue: Queue, out: &mut Outcome) -> Arc<Queue> {
         let queue = Arc::new(queue);
-        out.records.push(record::put(&Record::Queue(&queue)));
+        out.put_record(Record::Queue(&queue));
         self.replace_queue(Arc::clone(&queue));
         if !out.queues_changed.contains(&queue.id) {
             out.queues_changed.push(queue.id);

@@ -8,22 +8,22 @@ use crate::command::PutNode;
 use crate::objects::node::Node;
 use crate::objects::queue::Queue;
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 use crate::state::State;
 use crate::state_machine::primitives::not_found;
-use crate::store::record::{self, Record};
+use crate::store::record::Record;
 
 impl State {
     /// Maximum number of nodes that can ever join. The node number must fit into a connection ID.
     pub const MAX_NODES: u16 = 4095;
 
-    pub(super) fn put_node(&mut self, put: PutNode, out: &mut Outcome) -> Result<(), Refusal> {
+    pub(super) fn put_node(&mut self, put: PutNode, out: &mut Outcome) -> Result {
         let PutNode { id, name, address, role, boot, boot_nonces, zone } = put;
         let id = NodeId(id);
         if self.was_forgotten(id) {
             return Err(Refusal::not_allowed(format!("node {id} was forgotten")));
         }
-        let number = match self.node(id).map(Arc::clone) {
+        let number = match self.node(id).cloned() {
             Some(existing) if existing.lost => {
                 return Err(Refusal::not_allowed(format!(
                     "node {id} was replaced by a new node named '{}'",
@@ -53,17 +53,13 @@ impl State {
                     )));
                 }
                 self.last_node_number += 1;
-                out.records.push(record::put(&Record::LastNode(self.last_node_number)));
+                out.put_record(Record::LastNode(self.last_node_number));
                 out.created = true;
                 self.last_node_number
             }
         };
-        let replaced: Vec<Arc<Node>> = self
-            .nodes()
-            .filter(|node| node.name == name && node.id != id)
-            .map(Arc::clone)
-            .collect();
-        for old in replaced.into_iter().filter(|node| !node.lost) {
+        let replaced = self.nodes().filter(|node| node.name == name && node.id != id && !node.lost);
+        for old in replaced.cloned().collect::<Vec<_>>() {
             self.drop_transient_queues(&old, out);
             self.insert_node(Node { lost: true, ..Node::clone(&old) }, out);
         }
@@ -85,12 +81,8 @@ impl State {
 
     /// Assigns the journal copies of a wiped node's previous incarnations to its new incarnation.
     fn inherit_copies(&mut self, name: &str, id: NodeId, out: &mut Outcome) {
-        let wiped: Vec<NodeId> = self
-            .nodes()
-            .filter(|node| node.lost && *node.name == *name)
-            .map(|node| node.id)
-            .collect();
-        for old in wiped {
+        let wiped = self.nodes().filter(|node| node.lost && *node.name == *name);
+        for old in wiped.map(|node| node.id).collect::<Vec<_>>() {
             self.reassign_copies(old, id, out);
         }
     }
@@ -100,9 +92,8 @@ impl State {
         id: NodeId,
         enabled: bool,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
-        let node = self.node(id).map(Arc::clone);
-        let node = node.ok_or_else(|| not_found("node", &id.to_string().into()))?;
+    ) -> Result {
+        let node = self.require_node(id)?;
         if node.maintenance != enabled {
             self.insert_node(Node { maintenance: enabled, ..Node::clone(&node) }, out);
         }
@@ -111,36 +102,34 @@ impl State {
 
     pub(super) fn on_boot_ended(&mut self, id: NodeId, boot: u64, out: &mut Outcome) {
         // If a later boot is registered, the transient queues belong to that boot.
-        if let Some(node) = self.node(id).filter(|node| node.boot <= boot).map(Arc::clone) {
+        if let Some(node) = self.node(id).filter(|node| node.boot <= boot).cloned() {
             self.drop_transient_queues(&node, out);
         }
     }
 
-    pub(super) fn forget_node(&mut self, id: NodeId, out: &mut Outcome) -> Result<(), Refusal> {
-        let node = self
-            .node(id)
-            .map(Arc::clone)
-            .ok_or_else(|| not_found("node", &id.to_string().into()))?;
+    pub(super) fn forget_node(&mut self, id: NodeId, out: &mut Outcome) -> Result {
+        let node = self.require_node(id)?;
         self.drop_transient_queues(&node, out);
-        // Delete the classic queues stored only on this node.
-        self.drop_queues(
-            |queue| {
-                queue.kind.capabilities().home_node && queue.home == id && queue.journal.is_none()
-            },
-            out,
-        );
+        let is_stored_only_on_node = |queue: &Queue| {
+            queue.kind.capabilities().home_node && queue.home == id && queue.journal.is_none()
+        };
+        self.drop_queues(is_stored_only_on_node, out);
         self.forget_copies(id, out);
         self.nodes.remove(&id.0);
-        out.records.push(record::delete(&Record::Node(&node)));
+        out.delete_record(Record::Node(&node));
         self.forgotten.insert(id.0);
-        out.records.push(record::put(&Record::Forgotten(id)));
+        out.put_record(Record::Forgotten(id));
         out.deleted = true;
         Ok(())
     }
 
+    pub(super) fn require_node(&self, id: NodeId) -> Result<Arc<Node>> {
+        self.node(id).cloned().ok_or_else(|| not_found("node", &id.to_string()))
+    }
+
     fn insert_node(&mut self, node: Node, out: &mut Outcome) {
         let node = Arc::new(node);
-        out.records.push(record::put(&Record::Node(&node)));
+        out.put_record(Record::Node(&node));
         self.nodes.insert(node.id.0, node);
     }
 
@@ -153,14 +142,6 @@ impl State {
     /// Whether any queue would be deleted by a restart of the node.
     pub fn has_transient_queues(&self, node: &Node) -> bool {
         self.all_queues().any(|queue| is_transient_on(queue, node))
-    }
-
-    fn drop_queues(&mut self, predicate: impl Fn(&Queue) -> bool, out: &mut Outcome) {
-        let to_delete: Vec<_> =
-            self.all_queues().filter(|queue| predicate(queue)).map(Arc::clone).collect();
-        for queue in to_delete {
-            self.drop_queue(&queue, out);
-        }
     }
 }
 

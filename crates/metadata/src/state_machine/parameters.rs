@@ -6,20 +6,16 @@ use crate::limits::Footprint as _;
 use crate::objects::Name;
 use crate::objects::parameter::{GlobalParameter, Parameter};
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::Result;
 use crate::state::State;
 use crate::state_machine::primitives::not_found;
-use crate::store::record::{self, Record};
+use crate::store::record::Record;
 
 impl State {
-    pub(super) fn put_parameter(
-        &mut self,
-        parameter: Parameter,
-        out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    pub(super) fn put_parameter(&mut self, parameter: Parameter, out: &mut Outcome) -> Result {
         self.require_vhost_mut(&parameter.vhost)?;
         let parameter = Arc::new(parameter);
-        out.records.push(record::put(&Record::Parameter(&parameter)));
+        out.put_record(Record::Parameter(&parameter));
         out.created = self.insert_parameter(parameter);
         Ok(())
     }
@@ -29,11 +25,8 @@ impl State {
         let key = (Arc::clone(&parameter.component), Arc::clone(&parameter.name));
         let vhost = self.vhost_mut(&parameter.vhost).expect("the vhost was checked");
         vhost.footprint += parameter.footprint();
-        vhost
-            .parameters
-            .insert(key, parameter)
-            .inspect(|old| vhost.footprint -= old.footprint())
-            .is_none()
+        let replaced = vhost.parameters.insert(key, parameter);
+        replaced.inspect(|old| vhost.footprint -= old.footprint()).is_none()
     }
 
     pub(super) fn delete_parameter(
@@ -42,35 +35,29 @@ impl State {
         vhost: &Name,
         name: &Name,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         let vhost_state = self.require_vhost_mut(vhost)?;
         let key = (Arc::clone(component), Arc::clone(name));
         let old =
             vhost_state.parameters.remove(&key).ok_or_else(|| not_found("parameter", name))?;
         vhost_state.footprint -= old.footprint();
         out.deleted = true;
-        out.records.push(record::delete(&Record::Parameter(&old)));
+        out.delete_record(Record::Parameter(&old));
         Ok(())
     }
 
     pub(super) fn put_global_parameter(&mut self, parameter: GlobalParameter, out: &mut Outcome) {
         let parameter = Arc::new(parameter);
-        out.records.push(record::put(&Record::GlobalParameter(&parameter)));
+        out.put_record(Record::GlobalParameter(&parameter));
         let name = Arc::clone(&parameter.name);
         out.created = self.global_parameters.insert(name, parameter).is_none();
     }
 
-    pub(super) fn delete_global_parameter(
-        &mut self,
-        name: &Name,
-        out: &mut Outcome,
-    ) -> Result<(), Refusal> {
-        let old = self
-            .global_parameters
-            .remove(name)
-            .ok_or_else(|| not_found("global parameter", name))?;
+    pub(super) fn delete_global_parameter(&mut self, name: &Name, out: &mut Outcome) -> Result {
+        let old = self.global_parameters.remove(name);
+        let old = old.ok_or_else(|| not_found("global parameter", name))?;
         out.deleted = true;
-        out.records.push(record::delete(&Record::GlobalParameter(&old)));
+        out.delete_record(Record::GlobalParameter(&old));
         Ok(())
     }
 }

@@ -7,10 +7,10 @@ use crate::limits::Footprint as _;
 use crate::objects::Name;
 use crate::objects::policy::Policy;
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::Result;
 use crate::state::{CompiledPolicy, State};
-use crate::state_machine::primitives::{not_found, vhost_not_found};
-use crate::store::record::{self, Record};
+use crate::state_machine::primitives::not_found;
+use crate::store::record::Record;
 
 impl State {
     pub(super) fn put_policy(
@@ -18,14 +18,12 @@ impl State {
         policy: Policy,
         operator: bool,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
-        if !self.vhosts.contains_key(&policy.vhost) {
-            return Err(vhost_not_found(&policy.vhost));
-        }
+    ) -> Result {
+        self.check_vhost_not_deleted(&policy.vhost)?;
         let pattern = check::compile(&policy, operator)?;
         let vhost = Arc::clone(&policy.vhost);
         let new = Arc::new(CompiledPolicy { policy, pattern });
-        out.records.push(record::put(&Record::Policy(&new.policy, operator)));
+        out.put_record(Record::Policy(&new.policy, operator));
         let old = self.insert_policy(Arc::clone(&new), operator);
         out.created = old.is_none();
         self.on_policies_changed(&vhost, &[Some(new), old], out);
@@ -52,14 +50,14 @@ impl State {
         name: &Name,
         operator: bool,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         let vhost_state = self.require_vhost_mut(vhost)?;
         let policies =
             if operator { &mut vhost_state.operator_policies } else { &mut vhost_state.policies };
         let old = policies.remove(name).ok_or_else(|| not_found("policy", name))?;
         vhost_state.footprint -= old.footprint();
         out.deleted = true;
-        out.records.push(record::delete(&Record::Policy(&old.policy, operator)));
+        out.delete_record(Record::Policy(&old.policy, operator));
         self.on_policies_changed(vhost, &[Some(old)], out);
         Ok(())
     }

@@ -1,16 +1,17 @@
 //! Primitive mutations that keep the indexes, routing table and store records consistent.
+//!
+//! Inserting or replacing an object panics if its vhost is missing.
 
 use std::sync::Arc;
 
 use crate::limits::Footprint as _;
-use crate::objects::Name;
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::exchange::Exchange;
 use crate::objects::queue::Queue;
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 use crate::state::{ByDestination, BySource, State, VhostState};
-use crate::store::record::{self, Record};
+use crate::store::record::Record;
 
 impl State {
     /// Returns a vhost for mutation, making a shallow copy if a snapshot shares it.
@@ -19,12 +20,10 @@ impl State {
     }
 
     /// Like `vhost_mut`, but refuses with 404 if the vhost is missing.
-    pub(super) fn require_vhost_mut(&mut self, name: &str) -> Result<&mut VhostState, Refusal> {
+    pub(super) fn require_vhost_mut(&mut self, name: &str) -> Result<&mut VhostState> {
         self.vhost_mut(name).ok_or_else(|| vhost_not_found(name))
     }
 
-    /// # Panics
-    /// If the vhost is missing.
     pub(crate) fn insert_exchange(&mut self, exchange: &Arc<Exchange>) {
         let vhost = self.vhost_mut(&exchange.vhost).expect("the vhost was checked");
         let alternate = vhost.alternate_exchange(exchange);
@@ -33,8 +32,6 @@ impl State {
         self.routes.vhost_mut(&exchange.vhost).add_exchange(exchange, alternate);
     }
 
-    /// # Panics
-    /// If the vhost is missing.
     pub(crate) fn insert_queue(&mut self, queue: Arc<Queue>) {
         self.last_queue_id = self.last_queue_id.max(queue.id.0);
         if let Some(owner) = queue.exclusive_owner {
@@ -48,9 +45,6 @@ impl State {
     }
 
     /// Replaces the record of an existing queue without changing its routes.
-    ///
-    /// # Panics
-    /// If the vhost is missing.
     pub(super) fn replace_queue(&mut self, queue: Arc<Queue>) {
         self.queues_by_id.insert(queue.id.0, Arc::clone(&queue));
         let vhost = self.vhost_mut(&queue.vhost).expect("a queue has a vhost");
@@ -78,10 +72,10 @@ impl State {
             vhost.footprint -= binding.footprint();
             vhost.by_destination.remove(&ByDestination(Arc::clone(&binding)));
             let was_last = vhost.bindings_from(&binding.source).next().is_none();
-            let source = vhost.exchanges.get(&binding.source).map(Arc::clone);
+            let source = vhost.exchanges.get(&binding.source).cloned();
             self.routes.vhost_mut(&binding.vhost).unbind(&binding);
             out.routes_changed = true;
-            out.records.push(record::delete(&Record::Binding(&binding)));
+            out.delete_record(Record::Binding(&binding));
             if let Some(source) = source.filter(|source| was_last && source.auto_delete) {
                 to_delete.extend(self.remove_exchange(&source, out));
             }
@@ -97,21 +91,18 @@ impl State {
     ) -> Vec<Arc<Binding>> {
         let vhost = self.vhost_mut(&exchange.vhost).expect("an exchange has a vhost");
         vhost.footprint -= vhost.exchanges.remove(&exchange.name).map_or(0, |old| old.footprint());
-        let incoming = vhost
-            .bindings_to(&Destination::Exchange(Arc::clone(&exchange.name)))
-            .map(Arc::clone)
-            .collect();
+        let destination = Destination::Exchange(Arc::clone(&exchange.name));
+        let incoming = vhost.bindings_to(&destination).cloned().collect();
         self.routes.vhost_mut(&exchange.vhost).remove_exchange(&exchange.name);
         out.routes_changed = true;
-        out.records.push(record::delete(&Record::Exchange(exchange)));
+        out.delete_record(Record::Exchange(exchange));
         out.exchanges_deleted.push(Arc::clone(exchange));
         incoming
     }
 
     /// Removes an exchange with all bindings from and to it.
     pub(super) fn drop_exchange(&mut self, exchange: &Arc<Exchange>, out: &mut Outcome) {
-        let outgoing =
-            self.bindings_from(&exchange.vhost, &exchange.name).map(Arc::clone).collect();
+        let outgoing = self.bindings_from(&exchange.vhost, &exchange.name).cloned().collect();
         self.remove_bindings(outgoing, out);
         // An auto-delete exchange was already removed with its last binding.
         if self.exchange(&exchange.vhost, &exchange.name).is_some() {
@@ -120,12 +111,18 @@ impl State {
         }
     }
 
+    pub(super) fn drop_queues(&mut self, predicate: impl Fn(&Queue) -> bool, out: &mut Outcome) {
+        let to_delete: Vec<_> =
+            self.all_queues().filter(|queue| predicate(queue)).cloned().collect();
+        for queue in to_delete {
+            self.drop_queue(&queue, out);
+        }
+    }
+
     /// Removes a queue with all bindings to it.
     pub(super) fn drop_queue(&mut self, queue: &Arc<Queue>, out: &mut Outcome) {
-        let incoming = self
-            .bindings_to(&queue.vhost, &Destination::Queue(Arc::clone(&queue.name)))
-            .map(Arc::clone)
-            .collect();
+        let destination = Destination::Queue(Arc::clone(&queue.name));
+        let incoming = self.bindings_to(&queue.vhost, &destination).cloned().collect();
         self.remove_bindings(incoming, out);
         if let Some(owner) = queue.exclusive_owner {
             self.exclusive_by_owner.remove(&(owner.0, queue.id.0));
@@ -135,7 +132,7 @@ impl State {
         let vhost = self.vhost_mut(&queue.vhost).expect("a queue has a vhost");
         vhost.footprint -= vhost.queues.remove(&queue.name).map_or(0, |old| old.footprint());
         out.routes_changed = true;
-        out.records.push(record::delete(&Record::Queue(queue)));
+        out.delete_record(Record::Queue(queue));
         out.queues_deleted.push(Arc::clone(queue));
     }
 }
@@ -144,6 +141,6 @@ pub(super) fn vhost_not_found(name: &str) -> Refusal {
     Refusal::not_found(format!("vhost '{name}' not found"))
 }
 
-pub(super) fn not_found(object_type: &str, name: &Name) -> Refusal {
+pub(super) fn not_found(object_type: &str, name: &str) -> Refusal {
     Refusal::not_found(format!("no {object_type} '{name}'"))
 }

@@ -9,16 +9,12 @@ use crate::command::DeclareQueue;
 use crate::objects::member::Member;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::Result;
 use crate::state::State;
-use crate::store::record::{self, Record};
+use crate::store::record::Record;
 
 impl State {
-    pub(super) fn declare_queue(
-        &mut self,
-        declare: DeclareQueue,
-        out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    pub(super) fn declare_queue(&mut self, declare: DeclareQueue, out: &mut Outcome) -> Result {
         if let Some(existing) = self.check_declare_queue(&declare, None)? {
             out.queue = Some(existing);
             return Ok(());
@@ -62,8 +58,8 @@ impl State {
         });
         out.created = true;
         out.routes_changed = true;
-        out.records.push(record::put(&Record::LastQueue(id)));
-        out.records.push(record::put(&Record::Queue(&queue)));
+        out.put_record(Record::LastQueue(id));
+        out.put_record(Record::Queue(&queue));
         self.insert_queue(Arc::clone(&queue));
         out.queue = Some(Arc::clone(&queue));
         out.queues_created.push(queue);
@@ -87,7 +83,7 @@ impl State {
     }
 
     pub(super) fn delete_exclusive_queues(&mut self, owner: ConnectionId, out: &mut Outcome) {
-        let to_delete: Vec<_> = self.exclusive_queues(owner).map(Arc::clone).collect();
+        let to_delete: Vec<_> = self.exclusive_queues(owner).cloned().collect();
         for queue in to_delete {
             self.drop_queue(&queue, out);
             out.deleted = true;
@@ -96,23 +92,10 @@ impl State {
 
     /// Deletes exclusive queues and non-durable queues and exchanges, along with their bindings.
     pub(super) fn on_restarted(&mut self, out: &mut Outcome) {
-        let queues: Vec<_> = self
-            .queues_by_id
-            .values()
-            .filter(|queue| !queue.durable || queue.exclusive_owner.is_some())
-            .map(Arc::clone)
-            .collect();
-        for queue in queues {
-            self.drop_queue(&queue, out);
-        }
-        let exchanges: Vec<_> = self
-            .vhosts
-            .values()
-            .flat_map(|vhost| vhost.exchanges.values())
-            .filter(|exchange| !exchange.durable)
-            .map(Arc::clone)
-            .collect();
-        for exchange in exchanges {
+        self.drop_queues(|queue| !queue.durable || queue.exclusive_owner.is_some(), out);
+        let exchanges = self.vhosts.values().flat_map(|vhost| vhost.exchanges.values());
+        let transient: Vec<_> = exchanges.filter(|exchange| !exchange.durable).cloned().collect();
+        for exchange in transient {
             // The exchange may have been auto-deleted in an earlier iteration.
             if self.exchange(&exchange.vhost, &exchange.name).is_some() {
                 self.drop_exchange(&exchange, out);

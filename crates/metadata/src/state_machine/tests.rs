@@ -321,7 +321,10 @@ fn bindings_are_idempotent_and_distinguished_by_arguments() {
     for candidate in [binding.clone(), with_argument(integer(2)), wide] {
         assert_eq!(state.route_to_names("e", "a/b~", &NoContent), ["q"]);
         let key = candidate.properties_key();
-        let found = state.binding_by_properties("/", "e", &destination, &key).unwrap();
+        let found = state
+            .bindings_to("/", &destination)
+            .find(|binding| &*binding.source == "e" && binding.properties_key() == key)
+            .unwrap();
         let found = Binding::clone(found);
         assert_eq!(found.properties_key(), key);
         assert!(state.drop_binding(found).deleted);

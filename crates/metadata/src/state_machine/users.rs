@@ -9,34 +9,34 @@ use crate::objects::permission::{Permission, TopicPermission};
 use crate::objects::user::User;
 use crate::outcome::Outcome;
 use crate::pattern::Matcher;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 use crate::state::{CompiledPermission, State};
-use crate::state_machine::primitives::{not_found, vhost_not_found};
-use crate::store::record::{self, Record};
+use crate::state_machine::primitives::not_found;
+use crate::store::record::Record;
 
 impl State {
-    pub(super) fn put_user(&mut self, mut user: User, out: &mut Outcome) -> Result<(), Refusal> {
+    pub(super) fn put_user(&mut self, mut user: User, out: &mut Outcome) -> Result {
         if user.name.is_empty() {
             return Err(Refusal::invalid("user name must not be empty"));
         }
         let existing = self.user(&user.name).map(|user| user.incarnation);
         user.incarnation = existing.unwrap_or_else(|| self.next_incarnation(out));
         let user = Arc::new(user);
-        out.records.push(record::put(&Record::User(&user)));
+        out.put_record(Record::User(&user));
         out.created = self.users.insert(Arc::clone(&user.name), user).is_none();
         Ok(())
     }
 
     pub(super) fn next_incarnation(&mut self, out: &mut Outcome) -> u64 {
         self.last_incarnation += 1;
-        out.records.push(record::put(&Record::LastIncarnation(self.last_incarnation)));
+        out.put_record(Record::LastIncarnation(self.last_incarnation));
         self.last_incarnation
     }
 
-    pub(super) fn delete_user(&mut self, name: &Name, out: &mut Outcome) -> Result<(), Refusal> {
+    pub(super) fn delete_user(&mut self, name: &Name, out: &mut Outcome) -> Result {
         let Some(user) = self.users.remove(name) else { return Err(not_found("user", name)) };
-        out.records.push(record::delete(&Record::User(&user)));
-        let vhosts: Vec<Name> = self.vhosts.keys().map(Arc::clone).collect();
+        out.delete_record(Record::User(&user));
+        let vhosts: Vec<Name> = self.vhosts.keys().cloned().collect();
         for vhost in vhosts {
             self.remove_permission(&vhost, name, out);
             self.remove_topic_permissions(&vhost, name, None, out);
@@ -47,14 +47,10 @@ impl State {
         Ok(())
     }
 
-    pub(super) fn put_permission(
-        &mut self,
-        permission: Permission,
-        out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    pub(super) fn put_permission(&mut self, permission: Permission, out: &mut Outcome) -> Result {
         self.check_vhost_and_user(&permission.vhost, &permission.user)?;
         let compiled = compile_permission(permission)?;
-        out.records.push(record::put(&Record::Permission(&compiled.permission)));
+        out.put_record(Record::Permission(&compiled.permission));
         out.created = self.insert_permission(compiled);
         out.access_changed = true;
         Ok(())
@@ -73,7 +69,7 @@ impl State {
         vhost: &Name,
         user: &Name,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         self.check_vhost_and_user(vhost, user)?;
         self.remove_permission(vhost, user, out);
         if out.deleted { Ok(()) } else { Err(not_found("permission of user", user)) }
@@ -84,7 +80,7 @@ impl State {
         if let Some(compiled) = vhost.permissions.remove(user) {
             out.access_changed = true;
             out.deleted = true;
-            out.records.push(record::delete(&Record::Permission(&compiled.permission)));
+            out.delete_record(Record::Permission(&compiled.permission));
         }
     }
 
@@ -92,11 +88,11 @@ impl State {
         &mut self,
         permission: TopicPermission,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         self.check_vhost_and_user(&permission.vhost, &permission.user)?;
         check_topic_permission(&permission)?;
         let permission = Arc::new(permission);
-        out.records.push(record::put(&Record::TopicPermission(&permission)));
+        out.put_record(Record::TopicPermission(&permission));
         out.created = self.insert_topic_permission(permission);
         Ok(())
     }
@@ -115,7 +111,7 @@ impl State {
         user: &Name,
         exchange: Option<&str>,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         self.check_vhost_and_user(vhost, user)?;
         self.remove_topic_permissions(vhost, user, exchange, out);
         if out.deleted { Ok(()) } else { Err(not_found("topic permission of user", user)) }
@@ -140,7 +136,7 @@ impl State {
         for key in to_delete {
             if let Some(compiled) = vhost.topic_permissions.remove(&key) {
                 out.deleted = true;
-                out.records.push(record::delete(&Record::TopicPermission(&compiled.permission)));
+                out.delete_record(Record::TopicPermission(&compiled.permission));
             }
         }
     }
@@ -151,12 +147,10 @@ impl State {
         limit: UserLimit,
         value: i64,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
-        if !self.users.contains_key(user) {
-            return Err(not_found("user", user));
-        }
+    ) -> Result {
+        self.check_user(user)?;
         out.created = self.user_limits.insert((Arc::clone(user), limit), value).is_none();
-        out.records.push(record::put(&Record::UserLimit(user, limit, value)));
+        out.put_record(Record::UserLimit(user, limit, value));
         Ok(())
     }
 
@@ -165,10 +159,8 @@ impl State {
         user: &Name,
         limit: Option<UserLimit>,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
-        if !self.users.contains_key(user) {
-            return Err(not_found("user", user));
-        }
+    ) -> Result {
+        self.check_user(user)?;
         self.remove_user_limits(user, limit, out);
         if limit.is_some() && !out.deleted {
             return Err(not_found("limit of user", user));
@@ -183,23 +175,22 @@ impl State {
             }
             if let Some(value) = self.user_limits.remove(&(Arc::clone(user), candidate)) {
                 out.deleted = true;
-                out.records.push(record::delete(&Record::UserLimit(user, candidate, value)));
+                out.delete_record(Record::UserLimit(user, candidate, value));
             }
         }
     }
 
-    fn check_vhost_and_user(&self, vhost: &Name, user: &Name) -> Result<(), Refusal> {
-        if !self.vhosts.contains_key(vhost) {
-            return Err(vhost_not_found(vhost));
-        }
-        if !self.users.contains_key(user) {
-            return Err(not_found("user", user));
-        }
-        Ok(())
+    fn check_vhost_and_user(&self, vhost: &Name, user: &Name) -> Result {
+        self.check_vhost_not_deleted(vhost)?;
+        self.check_user(user)
+    }
+
+    fn check_user(&self, user: &str) -> Result {
+        if self.users.contains_key(user) { Ok(()) } else { Err(not_found("user", user)) }
     }
 }
 
-pub(crate) fn compile_permission(permission: Permission) -> Result<CompiledPermission, Refusal> {
+pub(crate) fn compile_permission(permission: Permission) -> Result<CompiledPermission> {
     Ok(CompiledPermission {
         configure: compile_pattern(&permission.configure)?,
         write: compile_pattern(&permission.write)?,
@@ -209,7 +200,7 @@ pub(crate) fn compile_permission(permission: Permission) -> Result<CompiledPermi
 }
 
 /// Checks that both expressions compile.
-pub(crate) fn check_topic_permission(permission: &TopicPermission) -> Result<(), Refusal> {
+pub(crate) fn check_topic_permission(permission: &TopicPermission) -> Result {
     for expression in [&permission.write, &permission.read] {
         // Placeholders are not valid regex syntax, so substitute arbitrary text.
         let expression = expression.replace("{username}", "u").replace("{vhost}", "v");
@@ -218,7 +209,7 @@ pub(crate) fn check_topic_permission(permission: &TopicPermission) -> Result<(),
     Ok(())
 }
 
-fn compile_pattern(expression: &str) -> Result<Matcher, Refusal> {
+fn compile_pattern(expression: &str) -> Result<Matcher> {
     Matcher::permission(expression)
         .map_err(|error| Refusal::invalid(format!("invalid regexp '{expression}': {error}")))
 }

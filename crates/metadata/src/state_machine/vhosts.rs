@@ -7,13 +7,13 @@ use crate::objects::Name;
 use crate::objects::limit::VhostLimit;
 use crate::objects::vhost::Vhost;
 use crate::outcome::Outcome;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, Result};
 use crate::state::{State, VhostState};
 use crate::state_machine::primitives::{not_found, vhost_not_found};
 use crate::store::record::{self, Record};
 
 impl State {
-    pub(super) fn put_vhost(&mut self, mut vhost: Vhost, out: &mut Outcome) -> Result<(), Refusal> {
+    pub(super) fn put_vhost(&mut self, mut vhost: Vhost, out: &mut Outcome) -> Result {
         vhost.default_queue_type = match vhost.default_queue_type.as_deref() {
             Some("") => {
                 return Err(Refusal::invalid("default_queue_type must not be an empty string"));
@@ -30,7 +30,7 @@ impl State {
         let existing = self.vhost(&vhost.name).map(|vhost| vhost.incarnation);
         vhost.incarnation = existing.unwrap_or_else(|| self.next_incarnation(out));
         let vhost = Arc::new(vhost);
-        out.records.push(record::put(&Record::Vhost(&vhost)));
+        out.put_record(Record::Vhost(&vhost));
         if let Some(existing) = self.vhost_mut(&vhost.name) {
             existing.vhost = vhost;
             return Ok(());
@@ -40,7 +40,7 @@ impl State {
         self.insert_vhost(Arc::clone(&vhost));
         for exchange in boot::predeclared_exchanges(&vhost.name) {
             let exchange = Arc::new(exchange);
-            out.records.push(record::put(&Record::Exchange(&exchange)));
+            out.put_record(Record::Exchange(&exchange));
             self.insert_exchange(&exchange);
             out.exchanges_created.push(exchange);
         }
@@ -53,7 +53,7 @@ impl State {
         self.vhosts.insert(name, Arc::new(VhostState::new(vhost)));
     }
 
-    pub(super) fn delete_vhost(&mut self, name: &Name, out: &mut Outcome) -> Result<(), Refusal> {
+    pub(super) fn delete_vhost(&mut self, name: &Name, out: &mut Outcome) -> Result {
         let vhost = self.vhosts.get(name).ok_or_else(|| vhost_not_found(name))?;
         if vhost.vhost.protected {
             return Err(Refusal::protected(format!(
@@ -70,24 +70,19 @@ impl State {
             }
             out.queues_deleted.push(Arc::clone(queue));
         }
-        out.exchanges_deleted.extend(vhost.exchanges.values().map(Arc::clone));
+        out.exchanges_deleted.extend(vhost.exchanges.values().cloned());
         out.bindings_deleted.extend(vhost.by_source.iter().map(|entry| Arc::clone(&entry.0)));
-        record::visit_vhost(&vhost, &mut |record| out.records.push(record::delete(&record)));
+        record::visit_vhost(&vhost, &mut |record| out.delete_record(record));
         out.deleted = true;
         out.routes_changed = true;
         out.access_changed = true;
         Ok(())
     }
 
-    pub(super) fn set_tracing(
-        &mut self,
-        name: &str,
-        enabled: bool,
-        out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    pub(super) fn set_tracing(&mut self, name: &str, enabled: bool, out: &mut Outcome) -> Result {
         let vhost = self.require_vhost_mut(name)?;
         let changed = Arc::new(Vhost { tracing: enabled, ..Vhost::clone(&vhost.vhost) });
-        out.records.push(record::put(&Record::Vhost(&changed)));
+        out.put_record(Record::Vhost(&changed));
         vhost.vhost = changed;
         Ok(())
     }
@@ -98,10 +93,10 @@ impl State {
         limit: VhostLimit,
         value: i64,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         let vhost = self.require_vhost_mut(name)?;
         out.created = vhost.limits.insert(limit, value).is_none();
-        out.records.push(record::put(&Record::VhostLimit(name, limit, value)));
+        out.put_record(Record::VhostLimit(name, limit, value));
         Ok(())
     }
 
@@ -110,7 +105,7 @@ impl State {
         name: &Name,
         limit: Option<VhostLimit>,
         out: &mut Outcome,
-    ) -> Result<(), Refusal> {
+    ) -> Result {
         let vhost = self.require_vhost_mut(name)?;
         let to_delete: Vec<_> = match limit {
             Some(limit) => vec![limit],
@@ -119,7 +114,7 @@ impl State {
         for limit in to_delete {
             if let Some(value) = vhost.limits.remove(&limit) {
                 out.deleted = true;
-                out.records.push(record::delete(&Record::VhostLimit(name, limit, value)));
+                out.delete_record(Record::VhostLimit(name, limit, value));
             }
         }
         if limit.is_some() && !out.deleted {

@@ -26,9 +26,6 @@ pub fn write(state: &State, out: &mut BytesMut) {
 }
 
 /// Decodes a snapshot produced by [`write()`].
-///
-/// # Errors
-/// Fails if the snapshot is truncated or contains an invalid record.
 pub fn read(mut bytes: &[u8]) -> Result<State, StoreError> {
     let mut state = State::new();
     while bytes.has_remaining() {

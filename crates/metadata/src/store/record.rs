@@ -10,6 +10,7 @@
 use std::sync::Arc;
 
 use model::id::{NodeId, QueueId};
+use serde_json::to_writer;
 
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::exchange::Exchange;
@@ -150,33 +151,27 @@ fn encode_value(record: &Record<'_>) -> Vec<u8> {
     let mut out = vec![VERSION];
     let writer = &mut out;
     let result = match record {
-        Record::LastQueue(id) => serde_json::to_writer(writer, &id.0),
-        Record::LastIncarnation(number) => serde_json::to_writer(writer, number),
-        Record::LastNode(number) => serde_json::to_writer(writer, number),
-        Record::Node(node) => serde_json::to_writer(writer, node),
-        Record::ClusterId(number) | Record::LastToken(number) => {
-            serde_json::to_writer(writer, number)
-        }
-        Record::Lock(lock) => serde_json::to_writer(writer, lock),
-        Record::Register(register) => serde_json::to_writer(writer, register),
-        Record::Journal(journal) => serde_json::to_writer(writer, journal),
-        Record::Forgotten(node) => serde_json::to_writer(writer, &node.0),
-        Record::GlobalParameter(parameter) => serde_json::to_writer(writer, parameter),
-        Record::User(user) => serde_json::to_writer(writer, user),
-        Record::UserLimit(user, limit, value) => {
-            serde_json::to_writer(writer, &(user, limit, value))
-        }
-        Record::Vhost(vhost) => serde_json::to_writer(writer, vhost),
-        Record::VhostLimit(vhost, limit, value) => {
-            serde_json::to_writer(writer, &(vhost, limit, value))
-        }
-        Record::Permission(permission) => serde_json::to_writer(writer, permission),
-        Record::TopicPermission(permission) => serde_json::to_writer(writer, permission),
-        Record::Parameter(parameter) => serde_json::to_writer(writer, parameter),
-        Record::Policy(policy, _) => serde_json::to_writer(writer, policy),
-        Record::Exchange(exchange) => serde_json::to_writer(writer, exchange),
-        Record::Queue(queue) => serde_json::to_writer(writer, queue),
-        Record::Binding(binding) => serde_json::to_writer(writer, binding),
+        Record::LastQueue(id) => to_writer(writer, &id.0),
+        Record::LastIncarnation(number) => to_writer(writer, number),
+        Record::LastNode(number) => to_writer(writer, number),
+        Record::Node(node) => to_writer(writer, node),
+        Record::ClusterId(number) | Record::LastToken(number) => to_writer(writer, number),
+        Record::Lock(lock) => to_writer(writer, lock),
+        Record::Register(register) => to_writer(writer, register),
+        Record::Journal(journal) => to_writer(writer, journal),
+        Record::Forgotten(node) => to_writer(writer, &node.0),
+        Record::GlobalParameter(parameter) => to_writer(writer, parameter),
+        Record::User(user) => to_writer(writer, user),
+        Record::UserLimit(user, limit, value) => to_writer(writer, &(user, limit, value)),
+        Record::Vhost(vhost) => to_writer(writer, vhost),
+        Record::VhostLimit(vhost, limit, value) => to_writer(writer, &(vhost, limit, value)),
+        Record::Permission(permission) => to_writer(writer, permission),
+        Record::TopicPermission(permission) => to_writer(writer, permission),
+        Record::Parameter(parameter) => to_writer(writer, parameter),
+        Record::Policy(policy, _) => to_writer(writer, policy),
+        Record::Exchange(exchange) => to_writer(writer, exchange),
+        Record::Queue(queue) => to_writer(writer, queue),
+        Record::Binding(binding) => to_writer(writer, binding),
     };
     result.expect("records contain only string map keys");
     out
@@ -185,10 +180,9 @@ fn encode_value(record: &Record<'_>) -> Vec<u8> {
 /// Visits every record of a state.
 pub(crate) fn visit_all(state: &State, visit: &mut dyn FnMut(Record<'_>)) {
     visit(Record::LastQueue(QueueId(state.last_queue_id)));
-    state
-        .global_parameters
-        .values()
-        .for_each(|parameter| visit(Record::GlobalParameter(parameter)));
+    for parameter in state.global_parameters.values() {
+        visit(Record::GlobalParameter(parameter));
+    }
     state.users.values().for_each(|user| visit(Record::User(user)));
     for ((user, limit), value) in &state.user_limits {
         visit(Record::UserLimit(user, *limit, *value));
@@ -220,16 +214,14 @@ pub(crate) fn visit_vhost(vhost: &Arc<VhostState>, visit: &mut dyn FnMut(Record<
         visit(Record::VhostLimit(&vhost.vhost.name, *limit, *value));
     }
     vhost.permissions.values().for_each(|compiled| visit(Record::Permission(&compiled.permission)));
-    vhost
-        .topic_permissions
-        .values()
-        .for_each(|compiled| visit(Record::TopicPermission(&compiled.permission)));
+    for compiled in vhost.topic_permissions.values() {
+        visit(Record::TopicPermission(&compiled.permission));
+    }
     vhost.parameters.values().for_each(|parameter| visit(Record::Parameter(parameter)));
     vhost.policies.values().for_each(|compiled| visit(Record::Policy(&compiled.policy, false)));
-    vhost
-        .operator_policies
-        .values()
-        .for_each(|compiled| visit(Record::Policy(&compiled.policy, true)));
+    for compiled in vhost.operator_policies.values() {
+        visit(Record::Policy(&compiled.policy, true));
+    }
     vhost.exchanges.values().for_each(|exchange| visit(Record::Exchange(exchange)));
     vhost.queues.values().for_each(|queue| visit(Record::Queue(queue)));
     vhost.by_source.iter().for_each(|entry| visit(Record::Binding(&entry.0)));
