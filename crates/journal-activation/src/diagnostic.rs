@@ -62,13 +62,11 @@ impl fmt::Display for Diagnostic {
             Self::Candidate(class, value) => {
                 write!(f, "this copy is {class} (coordinated {value}) and may be served")
             }
-            Self::NotCandidate(class, value) => {
-                write!(
-                    f,
-                    "this copy is {class} (coordinated {}), so it is not served",
-                    register(value)
-                )
-            }
+            Self::NotCandidate(class, value) => write!(
+                f,
+                "this copy is {class} (coordinated {}), so it is not served",
+                register(value)
+            ),
             Self::Blocked(reason, value) => write!(
                 f,
                 "this copy is held: {reason} (coordinated {}); it is neither served nor \
@@ -83,20 +81,16 @@ impl fmt::Display for Diagnostic {
                 };
                 write!(f, "serving without a replica at sequence {sequence}: {cause}")
             }
-            Self::SwapRefused(to, found) => {
-                write!(
-                    f,
-                    "failed to set the coordinated sequence to {to}: refused, current value is {}",
-                    register(found)
-                )
-            }
-            Self::SwapUnknown(to) => {
-                write!(
-                    f,
-                    "no response to setting the coordinated sequence to {to}; restarting \
-                     activation"
-                )
-            }
+            Self::SwapRefused(to, found) => write!(
+                f,
+                "failed to set the coordinated sequence to {to}: refused, current value is {}",
+                register(found)
+            ),
+            Self::SwapUnknown(to) => write!(
+                f,
+                "no response to setting the coordinated sequence to {to}; restarting \
+                 activation"
+            ),
             Self::WriteFailed(sequence) => write!(
                 f,
                 "failed to write sequence {sequence} to the state file; stopping this node. If \
@@ -110,23 +104,19 @@ impl fmt::Display for Diagnostic {
             Self::ReplicaInSync(sequence) => {
                 write!(f, "the replica is in sync at sequence {sequence}")
             }
-            Self::ReplicaLost(sequence) => {
-                write!(
-                    f,
-                    "lost the replica at sequence {sequence}; holding confirms until the next \
-                     sequence is committed"
-                )
-            }
+            Self::ReplicaLost(sequence) => write!(
+                f,
+                "lost the replica at sequence {sequence}; holding confirms until the next \
+                 sequence is committed"
+            ),
             Self::InSync(sequence) => {
                 write!(f, "in sync with the active node at sequence {sequence}")
             }
-            Self::TakingOver(sequence) => {
-                write!(
-                    f,
-                    "the active node was lost or stepped down; attempting takeover at sequence \
-                     {sequence}"
-                )
-            }
+            Self::TakingOver(sequence) => write!(
+                f,
+                "the active node was lost or stepped down; attempting takeover at sequence \
+                 {sequence}"
+            ),
             Self::FailbackNotAllowed => {
                 f.write_str("the preferred node is in sync, but failback is disabled")
             }

@@ -36,13 +36,8 @@ pub enum Event {
     /// Response to a successful [`crate::output::Output::Swap`].
     Swapped { to: Register },
     /// Response to [`crate::output::Output::Swap`]: the value did not match or the fencing token is
-    /// outdated. The register is unchanged.
-    SwapRefused {
-        /// The requested value.
-        to: Register,
-        /// The current value.
-        found: Option<Register>,
-    },
+    /// outdated. The register still holds `found`.
+    SwapRefused { to: Register, found: Option<Register> },
     /// Response to [`crate::output::Output::CreateRegister`]: the register exists with this
     /// incarnation, and this node is its initial member.
     RegisterCreated(Incarnation),

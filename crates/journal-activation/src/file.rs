@@ -34,15 +34,19 @@ const VERSION: u8 = 1;
 pub struct JournalUid(pub u128);
 
 /// An error from decoding a state file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StateFileError {
+    #[error("the state file has {0} bytes, expected {LENGTH}")]
     Length(usize),
+    #[error("the state file has an invalid magic number")]
     Magic,
+    #[error("the state file has unsupported version {0}, expected {VERSION}")]
     Version(u8),
+    #[error("the checksum of the state file is wrong")]
     Checksum,
-    /// The checksum matches, but a field is invalid.
+    #[error("the state file contains an invalid field")]
     Fields,
-    /// The file belongs to the given other journal.
+    #[error("the state file belongs to another journal ({0})")]
     WrongJournal(JournalUid),
 }
 
@@ -77,16 +81,9 @@ pub fn decode(journal: JournalUid, bytes: &[u8]) -> Result<StateRecord, StateFil
 }
 
 /// Decodes a state file without checking which journal it belongs to.
-///
-/// # Errors
-/// Returns an error if the file is corrupt or has an unsupported version.
 pub fn decode_any(bytes: &[u8]) -> Result<(JournalUid, StateRecord), StateFileError> {
-    if bytes.get(..4) != Some(&MAGIC[..]) {
-        return Err(if bytes.len() < 4 {
-            StateFileError::Length(bytes.len())
-        } else {
-            StateFileError::Magic
-        });
+    if bytes.first_chunk::<4>().is_some_and(|magic| *magic != MAGIC) {
+        return Err(StateFileError::Magic);
     }
     if let Some(version) = bytes.get(4).filter(|version| **version != VERSION) {
         return Err(StateFileError::Version(*version));
@@ -145,27 +142,6 @@ impl fmt::Display for JournalUid {
         write!(f, "{:032x}", self.0)
     }
 }
-
-impl fmt::Display for StateFileError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Length(bytes) => {
-                write!(f, "the state file has {bytes} bytes, expected {LENGTH}")
-            }
-            Self::Magic => f.write_str("the state file has an invalid magic number"),
-            Self::Version(version) => {
-                write!(f, "the state file has unsupported version {version}, expected {VERSION}")
-            }
-            Self::Checksum => f.write_str("the checksum of the state file is wrong"),
-            Self::Fields => f.write_str("the state file contains an invalid field"),
-            Self::WrongJournal(journal) => {
-                write!(f, "the state file belongs to another journal ({journal})")
-            }
-        }
-    }
-}
-
-impl std::error::Error for StateFileError {}
 
 #[cfg(test)]
 mod tests {

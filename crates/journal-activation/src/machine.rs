@@ -75,50 +75,34 @@ pub struct ActivationMachine {
 /// The current phase of an [`ActivationMachine`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Phase {
+    /// Not started yet, or stopped by [`Event::Stop`].
     Stopped,
     /// The journal has no register. `serving` is set once its queues are loaded.
-    Unpaired {
-        serving: bool,
-    },
+    Unpaired { serving: bool },
     /// An unpaired journal is getting its register and first sequence.
     Pairing(PairingStep),
     /// The quorum is unreachable.
     AwaitingQuorum,
     /// Reading the register without the lock.
-    Reading {
-        linearizable: bool,
-    },
+    Reading { linearizable: bool },
     /// The initial member writes sequence 0 before it first requests the lock.
     Bootstrapping,
     /// The lock is busy; waiting to retry.
     Backoff,
+    /// Waiting for the response to [`Output::Acquire`].
     Acquiring,
     /// Rereading the register under the lock.
     Revalidating(FencingToken),
     /// Loading the queues. This precedes the increment so that a failure changes nothing.
     Loading(FencingToken),
     /// Incrementing the sequence. `reason` determines the confirm gate.
-    Incrementing {
-        token: FencingToken,
-        step: IncrementStep,
-        reason: IncrementReason,
-    },
+    Incrementing { token: FencingToken, step: IncrementStep, reason: IncrementReason },
     /// Serving clients.
-    Active {
-        token: FencingToken,
-        mode: ActiveMode,
-    },
-    /// Closing the queues.
-    Closing {
-        /// The lock to release afterwards, if held.
-        token: Option<FencingToken>,
-        after_close: AfterClose,
-    },
-    /// This node stepped down and waits for the successor to commit a new sequence.
-    AwaitingSuccessor {
-        /// The sequence at which this node stepped down.
-        sequence: ActivationSequence,
-    },
+    Active { token: FencingToken, mode: ActiveMode },
+    /// Closing the queues. The lock, if held, is released afterwards.
+    Closing { token: Option<FencingToken>, after_close: AfterClose },
+    /// This node stepped down at `sequence` and waits for the successor to commit a later value.
+    AwaitingSuccessor { sequence: ActivationSequence },
     /// Not serving; replicating from the active node if there is one.
     Passive(PassivePhase),
     /// Idle until an operator intervenes or the copy's class changes.
@@ -167,26 +151,20 @@ pub enum IncrementReason {
     Pairing,
 }
 
-/// The replication state of an active node.
+/// The replication state of an active node. `preferred` means that the replica is the preferred
+/// node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ActiveMode {
+    /// No replica is attached.
     Unreplicated,
     /// The initial sync is running. The replica cannot take over yet.
-    Syncing {
-        /// Whether the replica is the preferred node.
-        preferred: bool,
-    },
+    Syncing { preferred: bool },
     /// The end of the initial sync was sent but not acknowledged. The replica may already be able
     /// to take over.
-    MaybeInSync {
-        /// Whether the replica is the preferred node.
-        preferred: bool,
-    },
-    /// The replica is in sync and can take over.
-    Replicated {
-        /// Whether to switch over once the replica is announced as the backup.
-        failback: bool,
-    },
+    MaybeInSync { preferred: bool },
+    /// The replica is in sync and can take over. With `failback`, this node switches over once the
+    /// replica is announced as the backup.
+    Replicated { failback: bool },
 }
 
 /// The action to take once the queues are closed.
@@ -209,7 +187,8 @@ pub enum AfterClose {
     },
 }
 
-/// The replication state of a passive node.
+/// The replication state of a passive node. `active_lost` means that the active node was lost
+/// during the state file write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum PassivePhase {
     /// Searching for the active node.
@@ -217,17 +196,11 @@ pub enum PassivePhase {
     /// Registered; checking with a linearizable read that the copy may be overwritten.
     Verifying,
     /// Writing [`CopyState::Syncing`] to the state file.
-    Invalidating {
-        /// Whether the active node was lost during the write.
-        active_lost: bool,
-    },
+    Invalidating { active_lost: bool },
     /// Receiving the initial sync.
     Copying,
     /// The copy is complete and durable; writing its sequence to the state file.
-    Persisting {
-        /// Whether the active node was lost during the write.
-        active_lost: bool,
-    },
+    Persisting { active_lost: bool },
     /// Ready to take over if the active node is lost.
     InSync,
 }
@@ -499,11 +472,8 @@ impl ActivationMachine {
             }
             Phase::Passive(passive) => self.on_passive_written(passive, out),
             Phase::Closing { token, after_close: AfterClose::AwaitWrite { stop } } => {
-                self.finish_close(
-                    token,
-                    if stop { AfterClose::Stop } else { AfterClose::Restart },
-                    out,
-                );
+                let after_close = if stop { AfterClose::Stop } else { AfterClose::Restart };
+                self.finish_close(token, after_close, out);
             }
             // The queues are still closing, or the node is stopping.
             Phase::Closing { .. } | Phase::Stopped | Phase::Failed => {}
