@@ -91,8 +91,7 @@ impl ConfirmTracker {
         self.acked = through;
     }
 
-    /// Applies [`journal_activation::output::Output::SetGate`]. Returns the number of unconfirmed batches
-    /// dropped by closing the gate.
+    /// Changes the gate. Returns the number of unconfirmed batches dropped by closing it.
     pub fn set_gate(&mut self, gate: ConfirmGate) -> u64 {
         self.gate = gate;
         if gate.is_open() {

@@ -11,8 +11,8 @@
 //! ```
 //!
 //! Neither side reads a clock or a socket: callers pass in the time, and [`wire`] encodes the
-//! messages. [`journal_activation::machine`] decides which node may serve and when the activation sequence
-//! is incremented. This crate reports replication progress to it.
+//! messages. [`journal_activation::machine`] decides which node may serve and when the activation
+//! sequence is incremented. This crate reports replication progress to it.
 
 pub mod message;
 pub mod wire;

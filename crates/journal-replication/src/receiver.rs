@@ -112,11 +112,7 @@ impl Receiver {
                 self.phase = Phase::Ended;
                 out.push(Effect::NotAccepted);
             }
-            (ActiveMessage::Accepted | ActiveMessage::Refused, _)
-            | (
-                ActiveMessage::Request(..) | ActiveMessage::Stopping | ActiveMessage::SwitchedOver,
-                Phase::Waiting,
-            ) => {
+            (ActiveMessage::Accepted | ActiveMessage::Refused, _) | (_, Phase::Waiting) => {
                 self.end(EndReason::ProtocolViolation, out);
             }
             (ActiveMessage::Request(number, request), _) => self.on_request(number, request, out),
@@ -145,11 +141,8 @@ impl Receiver {
     /// # Panics
     /// Panics if `through` was never received.
     pub fn on_durable(&mut self, through: RequestNumber, out: &mut Vec<Effect>) {
-        assert!(
-            through <= self.received,
-            "durable {through:?} exceeds received {:?}",
-            self.received
-        );
+        let received = self.received;
+        assert!(through <= received, "durable {through:?} exceeds received {received:?}");
         if self.phase == Phase::Ended || through <= self.durable {
             return;
         }

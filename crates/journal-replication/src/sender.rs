@@ -186,7 +186,7 @@ impl Sender {
         }
     }
 
-    /// Sends `SyncDone` once confirms are paused ([`journal_activation::output::Output::SendSyncDone`]).
+    /// Sends `SyncDone`. Call once confirms are paused.
     ///
     /// # Panics
     /// Panics unless [`Effect::SyncSent`] was emitted.

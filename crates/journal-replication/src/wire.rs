@@ -18,7 +18,7 @@
 //!
 //! A node that receives a different version rejects the connection before storing anything.
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use journal_activation::file::JournalUid;
 use journal_activation::sequence::ActivationSequence;
 
@@ -27,7 +27,7 @@ use crate::message::{ActiveMessage, BackupMessage, Request, RequestNumber};
 /// The only supported format version.
 pub const VERSION: u8 = 1;
 
-/// The reason a message could not be decoded.
+/// The reason a message could not be decoded. The caller must close the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DecodeError {
     /// The peer runs a release with a different format version.
@@ -36,6 +36,12 @@ pub enum DecodeError {
     UnexpectedKind(u8),
     /// The message is truncated, has trailing bytes or contains an invalid value.
     InvalidFields,
+}
+
+impl From<TryGetError> for DecodeError {
+    fn from(_: TryGetError) -> Self {
+        Self::InvalidFields
+    }
 }
 
 /// Encodes a message from the backup.
@@ -84,16 +90,10 @@ pub fn encode_active_message(message: &ActiveMessage, out: &mut BytesMut) {
 }
 
 /// Decodes a message from the backup.
-///
-/// # Errors
-/// Fails if the message is invalid. The caller must close the connection.
 pub fn decode_backup_message(mut bytes: Bytes) -> Result<BackupMessage, DecodeError> {
     let message = match decode_header(&mut bytes)? {
-        1 => {
-            let journal = bytes.try_get_u128().map_err(|_| DecodeError::InvalidFields)?;
-            BackupMessage::Register { journal: JournalUid(journal) }
-        }
-        2 => BackupMessage::Durable(RequestNumber(get_u64(&mut bytes)?)),
+        1 => BackupMessage::Register { journal: JournalUid(bytes.try_get_u128()?) },
+        2 => BackupMessage::Durable(RequestNumber(bytes.try_get_u64()?)),
         3 => BackupMessage::InSync,
         kind => return Err(DecodeError::UnexpectedKind(kind)),
     };
@@ -101,26 +101,23 @@ pub fn decode_backup_message(mut bytes: Bytes) -> Result<BackupMessage, DecodeEr
 }
 
 /// Decodes a message from the active node. The payload shares the input buffer.
-///
-/// # Errors
-/// Fails if the message is invalid. The caller must close the connection.
 pub fn decode_active_message(mut bytes: Bytes) -> Result<ActiveMessage, DecodeError> {
     let message = match decode_header(&mut bytes)? {
         16 => ActiveMessage::Accepted,
         17 => ActiveMessage::Refused,
         18 => {
-            let (number, stream) = (RequestNumber(get_u64(&mut bytes)?), get_u64(&mut bytes)?);
-            let offset = get_u64(&mut bytes)?;
+            let (number, stream) = (RequestNumber(bytes.try_get_u64()?), bytes.try_get_u64()?);
+            let offset = bytes.try_get_u64()?;
             let bytes = std::mem::take(&mut bytes);
             ActiveMessage::Request(number, Request::Chunk { stream, offset, bytes })
         }
         19 => {
-            let (number, position) = (RequestNumber(get_u64(&mut bytes)?), get_u64(&mut bytes)?);
+            let (number, position) = (RequestNumber(bytes.try_get_u64()?), bytes.try_get_u64()?);
             let bytes = std::mem::take(&mut bytes);
             ActiveMessage::Request(number, Request::Batch { position, bytes })
         }
         20 => {
-            let (number, sequence) = (RequestNumber(get_u64(&mut bytes)?), get_u64(&mut bytes)?);
+            let (number, sequence) = (RequestNumber(bytes.try_get_u64()?), bytes.try_get_u64()?);
             let sequence = ActivationSequence::new(sequence).ok_or(DecodeError::InvalidFields)?;
             ActiveMessage::Request(number, Request::SyncDone { sequence })
         }
@@ -132,14 +129,10 @@ pub fn decode_active_message(mut bytes: Bytes) -> Result<ActiveMessage, DecodeEr
 }
 
 fn decode_header(bytes: &mut Bytes) -> Result<u8, DecodeError> {
-    match bytes.try_get_u8().map_err(|_| DecodeError::InvalidFields)? {
-        VERSION => bytes.try_get_u8().map_err(|_| DecodeError::InvalidFields),
+    match bytes.try_get_u8()? {
+        VERSION => Ok(bytes.try_get_u8()?),
         version => Err(DecodeError::UnsupportedVersion(version)),
     }
-}
-
-fn get_u64(bytes: &mut Bytes) -> Result<u64, DecodeError> {
-    bytes.try_get_u64().map_err(|_| DecodeError::InvalidFields)
 }
 
 #[cfg(test)]
