@@ -27,8 +27,7 @@ pub fn dry_run(desired: &DesiredState, mut observed: ObservedState, limit: usize
 /// Updates `observed` as if `action` had succeeded.
 pub fn apply_action(observed: &mut ObservedState, action: &Action) {
     match action {
-        Action::Add { node } => add_voter(observed, node.id),
-        Action::Promote { node } => add_voter(observed, node.id),
+        Action::Add { node } | Action::Promote { node } => add_voter(observed, node.id),
         Action::Remove { node } => remove_member(observed, node.id),
         Action::Replace { lost, replacement } => {
             remove_member(observed, lost.id);

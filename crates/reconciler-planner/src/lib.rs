@@ -16,17 +16,10 @@
 //! removes a member if the running voters would not be a majority afterwards.
 
 pub mod desired;
-
-pub mod observed;
-
-pub mod step;
-
-pub mod skip_reason;
-
-pub mod plan;
-
-pub mod placement;
-
 pub mod dry_run;
-
+pub mod observed;
+pub mod placement;
+pub mod plan;
 pub mod scheduler;
+pub mod skip_reason;
+pub mod step;

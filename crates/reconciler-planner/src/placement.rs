@@ -11,12 +11,8 @@ use crate::observed::{Node, ObservedState, ReplicaData};
 /// Returns the best candidate, or `None` if there are none.
 pub fn choose(candidates: &[&Node], observed: &ObservedState) -> Option<NodeId> {
     let best = candidates.iter().min_by_key(|node| {
-        (
-            members_in_zone(node, observed),
-            node.load,
-            placement_hash(observed.queue, node.id),
-            node.id,
-        )
+        let tie_breaker = placement_hash(observed.queue, node.id);
+        (members_in_zone(node, observed), node.load, tie_breaker, node.id)
     });
     best.map(|node| node.id)
 }

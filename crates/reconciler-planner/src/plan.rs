@@ -40,9 +40,7 @@ impl Plan {
     /// Whether growth is waiting for a follower's replication progress. A hibernating leader does
     /// not track progress, so the driver must wake the group.
     pub fn awaits_progress(&self) -> bool {
-        self.skip_reasons
-            .iter()
-            .any(|skip_reason| matches!(skip_reason, SkipReason::MemberLags { .. }))
+        self.skip_reasons.iter().any(|reason| matches!(reason, SkipReason::MemberLags { .. }))
     }
 
     /// Whether there are fewer voters than the target size.
@@ -76,7 +74,7 @@ struct Planner<'p> {
     skip_reasons: Vec<SkipReason>,
 }
 
-impl Planner<'_> {
+impl<'p> Planner<'p> {
     fn check_preconditions(&self) -> Result<(), SkipReason> {
         let Self { desired, observed, .. } = self;
         if !desired.enabled {
@@ -124,7 +122,7 @@ impl Planner<'_> {
     }
 
     /// Members whose node has left the cluster, including after being wiped.
-    fn dangling(&self) -> impl Iterator<Item = &Member> {
+    fn dangling(&self) -> impl Iterator<Item = &'p Member> + use<'p> {
         let observed = self.observed;
         observed.members.iter().filter(move |member| match member.data {
             ReplicaData::Intact => observed.node(member.node).is_none(),
@@ -135,21 +133,15 @@ impl Planner<'_> {
     /// Replaces a member that lost its data and whose node is still in the cluster.
     fn plan_replace(&mut self) -> Option<Step> {
         let observed = self.observed;
-        let mut skip_reasons = Vec::new();
-        let mut step = None;
         for member in &observed.members {
             let ReplicaData::Lost { replacement } = member.data else { continue };
             let Some(node) = observed.node(replacement) else { continue };
             match self.replacement_step(member, node) {
-                Ok(found) => {
-                    step = Some(found);
-                    break;
-                }
-                Err(skip_reason) => skip_reasons.push(skip_reason),
+                Ok(step) => return Some(step),
+                Err(skip_reason) => self.skip_reasons.push(skip_reason),
             }
         }
-        self.skip_reasons.append(&mut skip_reasons);
-        step
+        None
     }
 
     fn replacement_step(&self, member: &Member, node: &Node) -> Result<Step, SkipReason> {
@@ -176,34 +168,26 @@ impl Planner<'_> {
 
     /// Removes a dangling member if `auto_remove` is on.
     fn plan_remove(&mut self) -> Option<Step> {
-        let mut skip_reasons = Vec::new();
-        let mut step = None;
         for member in self.dangling() {
             let node = self.observed.label(member.node);
             if !self.desired.auto_remove {
-                skip_reasons.push(SkipReason::Dangling { node });
+                self.skip_reasons.push(SkipReason::Dangling { node });
                 continue;
             }
             match self.check_removable(member) {
                 Ok(()) => {
-                    step = Some(Step {
-                        action: Action::Remove { node },
-                        reason: StepReason::Dangling,
-                    });
-                    break;
+                    let action = Action::Remove { node };
+                    return Some(Step { action, reason: StepReason::Dangling });
                 }
-                Err(skip_reason) => skip_reasons.push(skip_reason),
+                Err(skip_reason) => self.skip_reasons.push(skip_reason),
             }
         }
-        self.skip_reasons.append(&mut skip_reasons);
-        step
+        None
     }
 
     /// Adds a member on a node that was down when the queue was declared.
     fn plan_unstarted(&mut self) -> Option<Step> {
         let observed = self.observed;
-        let mut skip_reasons = Vec::new();
-        let mut step = None;
         for id in &observed.unstarted {
             let Some(node) = observed.node(*id) else { continue };
             if observed.member(*id).is_some() || !node.hosts_queues {
@@ -211,16 +195,13 @@ impl Planner<'_> {
             }
             match self.check_node_ready(node).and_then(|()| self.check_group_healthy()) {
                 Ok(()) => {
-                    let node = observed.label(*id);
-                    step =
-                        Some(Step { action: Action::Add { node }, reason: StepReason::Unstarted });
-                    break;
+                    let action = Action::Add { node: observed.label(*id) };
+                    return Some(Step { action, reason: StepReason::Unstarted });
                 }
-                Err(skip_reason) => skip_reasons.push(skip_reason),
+                Err(skip_reason) => self.skip_reasons.push(skip_reason),
             }
         }
-        self.skip_reasons.append(&mut skip_reasons);
-        step
+        None
     }
 
     /// Promotes a caught-up learner. The leader that added it may have failed before doing so.

@@ -168,24 +168,20 @@ impl Scheduler {
         match event {
             Event::LeadershipGained(queue) => {
                 self.queues.entry(queue).or_default();
-                self.schedule_after(now, queue, self.config.trigger_interval);
+                self.schedule_recheck(now, queue);
             }
             Event::LeadershipLost(queue) => self.remove_queue(queue),
             Event::Trigger => self.trigger(now),
-            Event::QueueChanged(queue) => {
-                self.schedule_after(now, queue, self.config.trigger_interval)
-            }
+            Event::QueueChanged(queue) => self.schedule_recheck(now, queue),
             Event::NodeUp(node) => {
                 for (queue, state) in &mut self.queues {
                     if state.avoided.remove(&node).is_none() {
                         continue;
                     }
                     state.reset_backoff();
-                    if let Some(at) =
-                        state.recheck_at.filter(|at| *at > now + self.config.trigger_interval)
-                    {
+                    let sooner = now + self.config.trigger_interval;
+                    if let Some(at) = state.recheck_at.filter(|at| *at > sooner) {
                         // The recheck was delayed by the backoff; bring it forward.
-                        let sooner = now + self.config.trigger_interval;
                         self.rechecks.remove(&(at, *queue));
                         self.rechecks.insert((sooner, *queue));
                         state.recheck_at = Some(sooner);
@@ -297,8 +293,8 @@ impl Scheduler {
         self.stats.on_disabled();
     }
 
-    fn schedule_after(&mut self, now: Timestamp, queue: QueueId, after: Millis) {
-        self.schedule_at(queue, now + after);
+    fn schedule_recheck(&mut self, now: Timestamp, queue: QueueId) {
+        self.schedule_at(queue, now + self.config.trigger_interval);
     }
 
     fn schedule_at(&mut self, queue: QueueId, until: Timestamp) {
@@ -354,7 +350,7 @@ impl Scheduler {
             self.ready.insert(queue, step.clone());
         }
         if !plan.is_settled() {
-            self.schedule_after(now, queue, self.config.trigger_interval);
+            self.schedule_recheck(now, queue);
         }
     }
 
@@ -368,9 +364,9 @@ impl Scheduler {
                 state.failures = 0;
                 state.not_before = Timestamp(0);
                 state.avoided.retain(|_, until| *until > now);
-                self.schedule_after(now, queue, min_delay);
+                self.schedule_recheck(now, queue);
             }
-            Outcome::NotStarted => self.schedule_after(now, queue, min_delay),
+            Outcome::NotStarted => self.schedule_recheck(now, queue),
             Outcome::Failed => {
                 let factor = 1_u64 << state.failures.min(20);
                 let delay = Millis(min_delay.0.saturating_mul(factor).min(max_delay.0));

@@ -7,79 +7,42 @@ use crate::observed::NodeLabel;
 /// The reason a step was not planned. The `Display` output is shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum SkipReason {
+    /// Reconciliation is switched off in the configuration.
     Disabled,
     /// The list of the cluster's nodes could not be read.
     NodesUnknown,
     /// The planning node is not in the list of the cluster's nodes.
     NotInCluster,
     /// The local node is not the queue's leader.
-    NotLeader {
-        leader: Option<NodeLabel>,
-    },
+    NotLeader { leader: Option<NodeLabel> },
     /// The leadership check timed out.
     Unconfirmed,
     /// The leader's node is in maintenance.
-    Maintenance {
-        node: NodeLabel,
-    },
+    Maintenance { node: NodeLabel },
     /// Another membership change is in progress.
     Changing,
     /// The member's node has left the cluster, but `auto_remove` is off.
-    Dangling {
-        node: NodeLabel,
-    },
-    /// Removing the member on `node` would leave no running majority.
-    NoMajority {
-        node: NodeLabel,
-        /// Running voters after the removal.
-        running: u64,
-        /// Total voters after the removal.
-        remaining: u64,
-    },
+    Dangling { node: NodeLabel },
+    /// Removing the member on `node` would leave only `running` of `remaining` voters running.
+    NoMajority { node: NodeLabel, running: u64, remaining: u64 },
     /// The destination node is down.
-    NodeDown {
-        node: NodeLabel,
-    },
+    NodeDown { node: NodeLabel },
     /// The destination node is in maintenance.
-    NodeDrained {
-        node: NodeLabel,
-    },
+    NodeDrained { node: NodeLabel },
     /// No node is eligible for a new member.
-    NoCandidate {
-        size: u64,
-        target: u64,
-    },
+    NoCandidate { size: u64, target: u64 },
     /// Only one node is eligible, and adding it would leave the group with an even size.
-    EvenSize {
-        size: u64,
-        target: u64,
-    },
+    EvenSize { size: u64, target: u64 },
     /// Growth is blocked by a member that is down.
-    MemberDown {
-        node: NodeLabel,
-    },
+    MemberDown { node: NodeLabel },
     /// Growth is blocked by a learner that has not been promoted.
-    MemberWithoutVote {
-        node: NodeLabel,
-    },
-    /// Growth is blocked by a lagging member.
-    MemberLags {
-        node: NodeLabel,
-        /// The lag in log entries, if known.
-        lag: Option<u64>,
-        limit: u64,
-    },
-    /// The data to copy to a new member exceeds the limit.
-    LogTooLarge {
-        /// Size of the log and the message bodies.
-        bytes: u64,
-        limit: u64,
-    },
-    /// Adding a member recently failed on every eligible node.
-    Avoided {
-        /// The first such node.
-        node: NodeLabel,
-    },
+    MemberWithoutVote { node: NodeLabel },
+    /// Growth is blocked by a member that is `lag` log entries behind (`None` if unknown).
+    MemberLags { node: NodeLabel, lag: Option<u64>, limit: u64 },
+    /// The log and message bodies to copy to a new member exceed the limit.
+    LogTooLarge { bytes: u64, limit: u64 },
+    /// Adding a member recently failed on every eligible node, of which `node` is the first.
+    Avoided { node: NodeLabel },
 }
 
 /// The variant of a [`SkipReason`], used as a key in statistics.

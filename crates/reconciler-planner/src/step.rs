@@ -62,8 +62,6 @@ pub enum ActionKind {
 }
 
 impl ActionKind {
-    pub const ALL: [Self; 4] = [Self::Add, Self::Promote, Self::Remove, Self::Replace];
-
     /// The stable name used in metrics and machine-readable output.
     pub fn as_str(self) -> &'static str {
         match self {

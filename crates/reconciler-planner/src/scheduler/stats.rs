@@ -7,7 +7,8 @@ use model::time::{Millis, Timestamp};
 
 use crate::plan::Plan;
 use crate::scheduler::Outcome;
-use crate::{skip_reason, step};
+use crate::skip_reason::{SkipKind, SkipReason};
+use crate::step::ActionKind;
 
 /// Reconciliation statistics of this node.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -17,11 +18,11 @@ pub struct SchedulerStats {
     /// Queues that had fewer voters than their target when last examined.
     pub below_target: u64,
     /// Number of blocked queues by skip reason.
-    pub blocked: BTreeMap<skip_reason::SkipKind, u64>,
+    pub blocked: BTreeMap<SkipKind, u64>,
     /// Steps completed since the node started.
-    pub done: BTreeMap<step::ActionKind, u64>,
+    pub done: BTreeMap<ActionKind, u64>,
     /// Steps that failed since the node started.
-    pub failed: BTreeMap<step::ActionKind, u64>,
+    pub failed: BTreeMap<ActionKind, u64>,
     /// Steps in progress.
     pub running: u64,
     /// Queues waiting to be examined.
@@ -43,7 +44,7 @@ pub struct SchedulerStats {
 pub struct StatsCollector {
     counts: SchedulerStats,
     below_target: BTreeSet<QueueId>,
-    blocked: BTreeMap<QueueId, Vec<skip_reason::SkipKind>>,
+    blocked: BTreeMap<QueueId, Vec<SkipKind>>,
 }
 
 impl StatsCollector {
@@ -66,8 +67,7 @@ impl StatsCollector {
         } else {
             self.below_target.remove(&queue);
         }
-        let mut kinds: Vec<_> =
-            plan.skip_reasons.iter().map(skip_reason::SkipReason::kind).collect();
+        let mut kinds: Vec<_> = plan.skip_reasons.iter().map(SkipReason::kind).collect();
         kinds.sort_unstable();
         kinds.dedup();
         if kinds.is_empty() {
@@ -77,7 +77,7 @@ impl StatsCollector {
         }
     }
 
-    pub(super) fn on_finished(&mut self, kind: step::ActionKind, outcome: Outcome) {
+    pub(super) fn on_finished(&mut self, kind: ActionKind, outcome: Outcome) {
         let counts = match outcome {
             Outcome::Done => &mut self.counts.done,
             Outcome::Failed => &mut self.counts.failed,
