@@ -30,7 +30,7 @@ use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
 use parking_lot::Mutex;
 use raft::api::Role;
-use raft::change;
+use raft::change::MembershipChange;
 use raft::host::GroupError;
 use raft::status::GroupStatus;
 use tokio::time::Instant;
@@ -101,9 +101,6 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     /// Applies `change` to a queue that this node leads.
-    ///
-    /// # Errors
-    /// See [`MemberError`].
     pub async fn execute(
         &self,
         queue: QueueId,
@@ -137,9 +134,6 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     ///
     /// The metadata is updated first and assigns a new group address, which fences off the former
     /// members if they return.
-    ///
-    /// # Errors
-    /// See [`MemberError`].
     pub async fn force_shrink(&self, id: QueueId) -> MemberChangeResult {
         let local_id = self.backend.local_id();
         self.validate(id, local_id, MemberChange::Delete { force: true })?;
@@ -176,21 +170,16 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             voters = voters.len(), running,
             "force-shrinking quorum queue to the local member"
         );
-        self.backend
-            .submit(Command::ForceShrink(MemberRef::new(id, &member)))
-            .await
-            .map_err(unavailable_error)?;
+        let command = Command::ForceShrink(MemberRef::new(id, &member));
+        self.backend.submit(command).await.map_err(unavailable_error)?;
         let deadline = Instant::now() + CHANGE_TIMEOUT;
-        loop {
-            let is_done = self.leader_status(id).is_ok_and(|status| status.members.len() == 1);
-            if is_done {
-                return Ok(MemberChangeOutcome { changed: true, size: 1 });
-            }
+        while !self.leader_status(id).is_ok_and(|status| status.members.len() == 1) {
             if Instant::now() > deadline {
                 return Err(MemberError::TimedOut);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+        Ok(MemberChangeOutcome { changed: true, size: 1 })
     }
 
     async fn add_member(&self, id: QueueId, node: NodeId) -> MemberChangeResult {
@@ -313,7 +302,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         let node = member.node;
         let target_index = self.leader_status(id)?.last;
         if self.leader_status(id)?.members.iter().all(|peer| peer.node != node) {
-            self.commit_change(id, change::MembershipChange::AddLearner(node)).await?;
+            self.commit_change(id, MembershipChange::AddLearner(node)).await?;
         }
         self.wait_for_catch_up(id, node, target_index).await?;
         // The member may vote from here on, so it must never again start without its data.
@@ -336,7 +325,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         if running * 2 <= voters.len() {
             return Err(MemberError::NoQuorum { running, voters: voters.len() });
         }
-        self.commit_change(id, change::MembershipChange::Promote(node)).await
+        self.commit_change(id, MembershipChange::Promote(node)).await
     }
 
     async fn wait_for_catch_up(
@@ -398,7 +387,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
                 self.transfer_leadership(&view).await?;
                 return Err(MemberError::NotLeader);
             }
-            self.commit_change(id, change::MembershipChange::Remove(node)).await?;
+            self.commit_change(id, MembershipChange::Remove(node)).await?;
         }
         if let Some(member) = &recorded {
             // The removal is committed. If this fails, change recovery removes the record later.
@@ -474,7 +463,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     ) -> Result<(), MemberError> {
         let view = self.leader_view(id)?;
         self.check_removal(&view, node, force).await?;
-        self.commit_change(id, change::MembershipChange::Remove(node)).await
+        self.commit_change(id, MembershipChange::Remove(node)).await
     }
 
     /// Transfers leadership to the reachable voter with the longest log, preferring nodes that are
@@ -495,18 +484,17 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     pub(crate) async fn commit_change(
         &self,
         id: QueueId,
-        change: change::MembershipChange,
+        change: MembershipChange,
     ) -> Result<(), MemberError> {
         let commit = self.backend.change_membership(id, change);
         match tokio::time::timeout(CHANGE_TIMEOUT, commit).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(GroupError::NotStarted(_))) => Err(MemberError::NotLeader),
-            Ok(Err(GroupError::Interrupted)) => Err(MemberError::TimedOut),
+            Ok(Err(GroupError::Interrupted)) | Err(_) => Err(MemberError::TimedOut),
             Ok(Err(GroupError::Refused(_))) if self.leader_status(id).is_err() => {
                 Err(MemberError::NotLeader)
             }
             Ok(Err(GroupError::Refused(reason))) => Err(MemberError::Failed(reason)),
-            Err(_) => Err(MemberError::TimedOut),
         }
     }
 

@@ -68,7 +68,8 @@ fn on_joined<W: ReconcileLoop>(driver: &W, result: Result<W::StepOutput, tokio::
     }
 }
 
-async fn sleep_until(deadline: Option<Instant>) {
+/// Sleeps forever if there is no deadline.
+pub(crate) async fn sleep_until(deadline: Option<Instant>) {
     match deadline {
         None => std::future::pending().await,
         Some(deadline) => tokio::time::sleep_until(deadline).await,

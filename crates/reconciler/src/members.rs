@@ -26,11 +26,10 @@ use std::time::Duration;
 
 use admin_api::admin_request::{self, AdminRequest, MemberChangeResult};
 use admin_api::members::MemberError;
-use admin_api::view::raft::{RaftMember, RaftRole};
-use bytes::Bytes;
+use admin_api::view::raft::RaftRole;
+use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
 use cluster::proposer::no_majority;
-use cluster::{Cluster, channel};
 use metadata::command::Command;
 use metadata::objects::member::MemberStage;
 use metadata::objects::queue::Queue;
@@ -44,13 +43,11 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::change_executor::{ChangeExecutor, MemberChange};
-use crate::membership_backend::{MembershipBackend as _, NodeBackend};
+use crate::membership_backend::{MembershipBackend as _, NodeBackend, fetch_member, request_peer};
 use crate::triggers::Triggers;
 
 /// Timeout for a forwarded change. Exceeds the leader's catch-up timeout.
 const REMOTE_CHANGE_TIMEOUT: Duration = Duration::from_mins(11);
-/// Timeout for fetching the status of a peer's replica.
-const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_CONCURRENT_TRANSFERS: usize = 64;
 /// How long a change is retried while the queue has no leader.
 const LEADER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -103,9 +100,6 @@ impl MembershipService {
 
     /// Makes the replica on `node` the only member of a queue that has permanently lost its
     /// majority.
-    ///
-    /// # Errors
-    /// See [`MemberError`].
     pub async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
         if node == self.cluster.local.node {
             return self.force_shrink_local(queue).await;
@@ -114,23 +108,10 @@ impl MembershipService {
         if !self.is_up(node) {
             return Err(MemberError::NodeNotRunning);
         }
-        let request = Bytes::from(AdminRequest::ForceShrink(queue).encode());
-        match self
-            .cluster
-            .transport
-            .request(node, channel::ADMIN_REQUESTS, request, REMOTE_CHANGE_TIMEOUT)
-            .await
-        {
-            Some(response) => admin_request::decode::<MemberChangeResult>(&response)
-                .unwrap_or_else(|error| Err(MemberError::Failed(error.to_string()))),
-            None => Err(MemberError::TimedOut),
-        }
+        self.forward(node, AdminRequest::ForceShrink(queue)).await
     }
 
     /// Force-shrinks `queue` to the local replica.
-    ///
-    /// # Errors
-    /// See [`MemberError`].
     pub async fn force_shrink_local(&self, queue: QueueId) -> MemberChangeResult {
         self.executor.force_shrink(queue).await
     }
@@ -149,7 +130,15 @@ impl MembershipService {
                 Some(leader) if leader == self.cluster.local.node => {
                     self.executor.execute(queue, node, change).await
                 }
-                Some(leader) => self.forward(leader, queue, node, change).await,
+                Some(leader) => {
+                    let request = match change {
+                        MemberChange::Add => AdminRequest::AddMember { queue, node },
+                        MemberChange::Delete { force } => {
+                            AdminRequest::DeleteMember { queue, node, force }
+                        }
+                    };
+                    self.forward(leader, request).await
+                }
                 None => Err(MemberError::NoLeader),
             };
             match result {
@@ -184,13 +173,9 @@ impl MembershipService {
         }
         let mut requests = JoinSet::new();
         for peer in self.cluster.connected_peers() {
-            let request = Bytes::from(AdminRequest::MemberStatus(queue).encode());
-            let transport = self.cluster.transport.clone();
+            let cluster = Arc::clone(&self.cluster);
             requests.spawn(async move {
-                let response = transport
-                    .request(peer.id, channel::ADMIN_REQUESTS, request, STATUS_TIMEOUT)
-                    .await?;
-                let member: Option<RaftMember> = admin_request::decode(&response).ok()?;
+                let member = fetch_member(&cluster, queue, peer.id).await;
                 let claim = member.filter(|member| member.role == RaftRole::Leader)?;
                 Some((claim.term, peer.id))
             });
@@ -198,42 +183,21 @@ impl MembershipService {
         newest_leader(requests).await
     }
 
-    async fn forward(
-        &self,
-        leader: NodeId,
-        queue: QueueId,
-        node: NodeId,
-        change: MemberChange,
-    ) -> MemberChangeResult {
-        let request = match change {
-            MemberChange::Add => AdminRequest::AddMember { queue, node },
-            MemberChange::Delete { force } => AdminRequest::DeleteMember { queue, node, force },
-        };
-        let request = Bytes::from(request.encode());
-        let transport = &self.cluster.transport;
-        match transport
-            .request(leader, channel::ADMIN_REQUESTS, request, REMOTE_CHANGE_TIMEOUT)
-            .await
-        {
+    async fn forward(&self, to: NodeId, request: AdminRequest) -> MemberChangeResult {
+        match request_peer(&self.cluster, to, request, REMOTE_CHANGE_TIMEOUT).await {
             Some(response) => admin_request::decode::<MemberChangeResult>(&response)
                 .unwrap_or_else(|error| Err(MemberError::Failed(error.to_string()))),
-            // The outcome is unknown: the leader may have applied the change before failing.
+            // The outcome is unknown: the peer may have applied the change before failing.
             None => Err(MemberError::TimedOut),
         }
     }
 
     /// Adds a member to a queue that this node leads.
-    ///
-    /// # Errors
-    /// See [`MemberError`].
     pub async fn add_as_leader(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
         self.executor.execute(queue, node, MemberChange::Add).await
     }
 
     /// Removes a member from a queue that this node leads.
-    ///
-    /// # Errors
-    /// See [`MemberError`].
     pub async fn delete_as_leader(
         &self,
         queue: QueueId,
@@ -272,8 +236,7 @@ impl MembershipService {
     /// Fails if the node is running or unknown, or if no majority is reachable.
     pub async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {
         let state = self.metadata.state();
-        let record = state.node(node);
-        let Some(record) = record else {
+        let Some(record) = state.node(node) else {
             return Err(Refusal::not_found(format!("no node '{node}'")));
         };
         if self.is_up(node) {

@@ -128,29 +128,38 @@ impl MembershipBackend for NodeBackend {
     }
 
     async fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> bool {
-        self.fetch_role(queue, node).await == Some(RaftRole::Lost)
+        let member = fetch_member(&self.cluster, queue, node).await;
+        member.is_some_and(|member| member.role == RaftRole::Lost)
     }
 
     async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {
-        matches!(self.fetch_role(queue, node).await, Some(RaftRole::Lost | RaftRole::Failed))
+        let member = fetch_member(&self.cluster, queue, node).await;
+        member.is_some_and(|member| matches!(member.role, RaftRole::Lost | RaftRole::Failed))
     }
 }
 
-impl NodeBackend {
-    /// Fetches the role of a peer's replica. Returns `None` if the request fails, there is no
-    /// replica, or `node` is the local node.
-    async fn fetch_role(&self, queue: QueueId, node: NodeId) -> Option<RaftRole> {
-        if node == self.cluster.local.node {
-            return None;
-        }
-        let request = Bytes::from(AdminRequest::MemberStatus(queue).encode());
-        let response = self
-            .cluster
-            .transport
-            .request(node, channel::ADMIN_REQUESTS, request, STATUS_TIMEOUT)
-            .await;
-        let member: Option<RaftMember> =
-            response.and_then(|bytes| admin_request::decode(&bytes).ok()?);
-        member.map(|member| member.role)
+/// Sends an admin request to a peer. Returns `None` if there is no response.
+pub(crate) async fn request_peer(
+    cluster: &Cluster,
+    node: NodeId,
+    request: AdminRequest,
+    timeout: Duration,
+) -> Option<Bytes> {
+    let payload = Bytes::from(request.encode());
+    cluster.transport.request(node, channel::ADMIN_REQUESTS, payload, timeout).await
+}
+
+/// Fetches the status of a peer's replica. Returns `None` if the request fails, there is no
+/// replica, or `node` is the local node.
+pub(crate) async fn fetch_member(
+    cluster: &Cluster,
+    queue: QueueId,
+    node: NodeId,
+) -> Option<RaftMember> {
+    if node == cluster.local.node {
+        return None;
     }
+    let request = AdminRequest::MemberStatus(queue);
+    let response = request_peer(cluster, node, request, STATUS_TIMEOUT).await?;
+    admin_request::decode::<Option<RaftMember>>(&response).ok()?
 }

@@ -10,7 +10,7 @@ use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::time::{Millis, Timestamp};
 use raft::api::Role;
-use raft::status::{GroupStatus, MemberStatus};
+use raft::status::MemberStatus;
 use reconciler_planner::desired::{DesiredState, TargetSize};
 use reconciler_planner::observed::{Leadership, Member, Node, ObservedState, ReplicaData};
 
@@ -149,7 +149,10 @@ impl Observer {
         let observed = ObservedState {
             queue: id,
             local_id: backend.local_id(),
-            leadership: leadership(&status),
+            leadership: match status.role {
+                Role::Leader { .. } => Leadership::Local,
+                Role::Follower { leader, .. } => Leadership::Elsewhere(leader),
+            },
             nodes: nodes.into(),
             unstarted: unstarted.map(|member| member.node).collect(),
             members,
@@ -163,15 +166,7 @@ impl Observer {
 }
 
 fn standalone_node(id: NodeId, name: Arc<str>) -> Node {
-    let (is_up, is_drained, hosts_queues) = (true, false, true);
-    Node { id, name, is_up, is_drained, hosts_queues, zone: None, load: 0 }
-}
-
-fn leadership(status: &GroupStatus) -> Leadership {
-    match status.role {
-        Role::Leader { .. } => Leadership::Local,
-        Role::Follower { leader, .. } => Leadership::Elsewhere(leader),
-    }
+    Node { id, name, is_up: true, is_drained: false, hosts_queues: true, zone: None, load: 0 }
 }
 
 #[cfg(test)]

@@ -168,14 +168,14 @@ impl MembershipBackend for FakeBackend {
     async fn change_membership(
         &self,
         _: QueueId,
-        change: change::MembershipChange,
+        change: MembershipChange,
     ) -> Result<(), GroupError> {
         self.run_step(|fixture| {
             fixture.hibernating = false;
             if fixture.interrupt_changes {
                 return Err(GroupError::Interrupted);
             }
-            if let (true, change::MembershipChange::AddLearner(node)) =
+            if let (true, MembershipChange::AddLearner(node)) =
                 (fixture.depose_on_add_learner, change)
             {
                 fixture.promote_by_new_leader(node, false);
@@ -184,17 +184,17 @@ impl MembershipBackend for FakeBackend {
                 return Err(GroupError::Refused("stale leader".into()));
             }
             match change {
-                change::MembershipChange::AddLearner(node) => {
+                MembershipChange::AddLearner(node) => {
                     // A new replica must not reuse the record of its predecessor.
                     let stage = fixture.queue().member(node).map(|member| member.stage);
                     assert!(stage.is_some_and(is_unstarted), "{node} starts as {stage:?}");
                     fixture.group.insert(node, false);
                 }
-                change::MembershipChange::Promote(node) => {
+                MembershipChange::Promote(node) => {
                     assert!(fixture.has_data(node), "{node} votes without data");
                     fixture.group.insert(node, true);
                 }
-                change::MembershipChange::Remove(node) => {
+                MembershipChange::Remove(node) => {
                     fixture.group.remove(&node);
                 }
             }

@@ -6,7 +6,7 @@ use admin_api::view::reconciliation::{
 use model::address::qualified_node_name;
 use model::id::QueueId;
 use reconciler_planner::dry_run::dry_run;
-use reconciler_planner::observed::{Member, ObservedState, ReplicaData};
+use reconciler_planner::observed::{Leadership, Member, ObservedState, ReplicaData};
 use reconciler_planner::skip_reason::SkipReason;
 use reconciler_planner::step::Step;
 use runtime::clock;
@@ -19,7 +19,8 @@ const MAX_DRY_RUN_STEPS: usize = 64;
 impl Reconciler {
     /// Returns the settings and counters of this node's reconciler.
     pub fn report(&self) -> ReconciliationReport {
-        let (settings, counts) = (self.settings(), self.counts());
+        let settings = self.settings();
+        let counts = self.scheduler.lock().stats();
         ReconciliationReport {
             node: qualified_node_name(&self.cluster.name),
             now: clock::now().0,
@@ -44,7 +45,7 @@ impl Reconciler {
     /// Returns a dry run of the steps for `queue`, or `None` if this node does not lead it.
     pub fn plan_report(&self, queue: QueueId) -> Option<PlanReport> {
         let (desired, observed) = self.observe(queue)?;
-        if observed.leadership != reconciler_planner::observed::Leadership::Local {
+        if observed.leadership != Leadership::Local {
             return None;
         }
         let members = observed.members.iter().map(|member| member_report(&observed, member));

@@ -1,0 +1,396 @@
+//! Runs the scheduler and the planner against the cluster.
+
+mod report;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::admin_request::{self, AdminRequest};
+use admin_api::members::MemberError;
+use cluster::Cluster;
+use cluster::metadata_store::MetadataStore;
+use metadata::objects::node::Node;
+use metadata::objects::policy::Policy;
+use metadata::state::State;
+use model::id::{NodeId, QueueId};
+use model::time::Timestamp;
+use parking_lot::Mutex;
+use raft::api::Role;
+use raft::group::GroupId;
+use rand::Rng as _;
+use reconciler_planner::desired::DesiredState;
+use reconciler_planner::observed::ObservedState;
+use reconciler_planner::plan::{Plan, plan};
+use reconciler_planner::scheduler::{Event, Outcome, Scheduler, Task};
+use reconciler_planner::skip_reason::SkipReason;
+use reconciler_planner::step::{Action, Step};
+use runtime::clock;
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::config::ReconciliationConfig;
+use crate::event_loop::{ReconcileLoop, run_loop, sleep_until};
+use crate::lost_replicas::LostReplicaPoller;
+use crate::members::MembershipService;
+use crate::membership_backend::request_peer;
+use crate::observer::{ObserveContext, Observer};
+
+/// How long a majority may take to confirm that this node leads.
+const LEADERSHIP_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for fetching a peer's list of lost replicas.
+const POLL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of scheduler tasks handled before yielding to the runtime.
+const TASKS_PER_YIELD: u32 = 32;
+
+/// Feeds cluster events to the scheduler and executes the tasks that it returns.
+#[derive(Debug)]
+pub struct Reconciler {
+    cluster: Arc<Cluster>,
+    metadata: Arc<MetadataStore>,
+    members: Arc<MembershipService>,
+    settings: Mutex<ReconciliationConfig>,
+    scheduler: Mutex<Scheduler>,
+    observer: Mutex<Observer>,
+    /// The error of each queue whose last step failed.
+    failures: Mutex<BTreeMap<QueueId, String>>,
+    poller: Mutex<LostReplicaPoller>,
+    /// Wakes the lost-replica polling task after its schedule has changed.
+    poll_wakeup: Notify,
+    last_inputs: Mutex<ReconcileInputs>,
+}
+
+/// The nodes, policies and connections last seen, used to detect relevant changes.
+#[derive(Debug, Default)]
+pub struct ReconcileInputs {
+    nodes: Vec<Arc<Node>>,
+    policies: Vec<Policy>,
+    /// `(node, boot number)` of each connected peer.
+    connected: BTreeSet<(NodeId, u64)>,
+}
+
+/// A step and its result. `Ok(true)` means that the membership changed.
+type FinishedStep = (QueueId, Step, Result<bool, StepError>);
+
+/// The reason why a step did not complete.
+#[derive(Debug)]
+pub(crate) enum StepError {
+    /// A transient condition prevented the step. Not counted as a failure.
+    NotStarted(String),
+    /// The step failed or its outcome is unknown.
+    Failed(String),
+}
+
+impl Reconciler {
+    pub fn new(members: Arc<MembershipService>, settings: ReconciliationConfig) -> Self {
+        let scheduler = Scheduler::new(clock::now(), settings.timing(), jitter());
+        Self {
+            cluster: Arc::clone(&members.cluster),
+            metadata: Arc::clone(&members.metadata),
+            members,
+            settings: Mutex::new(settings),
+            scheduler: Mutex::new(scheduler),
+            observer: Mutex::default(),
+            failures: Mutex::default(),
+            poller: Mutex::default(),
+            poll_wakeup: Notify::new(),
+            last_inputs: Mutex::default(),
+        }
+    }
+
+    /// Applies reloaded settings.
+    pub fn reload(&self, settings: ReconciliationConfig) {
+        let before = std::mem::replace(&mut *self.settings.lock(), settings);
+        if before != settings {
+            tracing::info!(?settings, "membership reconciliation settings changed");
+            self.dispatch(Event::Reloaded(settings.timing()));
+            self.members.triggers.on_metadata_changed();
+        }
+    }
+
+    pub fn settings(&self) -> ReconciliationConfig {
+        *self.settings.lock()
+    }
+
+    /// Runs until shutdown. Returns immediately on a standalone node.
+    pub async fn run(self: Arc<Self>) {
+        if self.cluster.metadata_group.is_none() {
+            return;
+        }
+        tokio::join!(run_loop(&self), self.poll_lost_replicas());
+    }
+
+    fn on_leadership_lost(&self, queue: QueueId) {
+        self.failures.lock().remove(&queue);
+        self.dispatch(Event::LeadershipLost(queue));
+    }
+
+    fn dispatch(&self, event: Event) {
+        self.scheduler.lock().on_event(clock::now(), event, jitter());
+    }
+
+    /// Plans the next step for `queue`. Returns `None` if the queue is deleted or not led by this
+    /// node.
+    async fn examine(&self, queue: QueueId) -> Option<Plan> {
+        match self.cluster.host.role(GroupId::from(queue))? {
+            Role::Leader { .. } => {}
+            Role::Follower { .. } => return None,
+        }
+        let (desired, observed) = self.observe(queue)?;
+        let plan = plan(&desired, &observed);
+        self.log_skip_reasons(&observed, &plan);
+        if plan.awaits_progress() {
+            // A group that fails to wake logs the error itself.
+            drop(self.cluster.host.wake(GroupId::from(queue)).await);
+        }
+        Some(plan)
+    }
+
+    /// Calls [`Observer::observe`] with the current settings and scheduler state.
+    pub fn observe(&self, id: QueueId) -> Option<(DesiredState, ObservedState)> {
+        let now = clock::now();
+        let cx = ObserveContext {
+            now,
+            settings: self.settings(),
+            is_busy: self.members.is_busy(id),
+            avoided: self.scheduler.lock().avoided(now, id),
+        };
+        self.observer.lock().observe(&self.members.executor.backend, id, cx)
+    }
+
+    fn log_skip_reasons(&self, observed: &ObservedState, plan: &Plan) {
+        // Warn about conditions that do not resolve themselves and are not logged elsewhere.
+        for skip_reason in &plan.skip_reasons {
+            let state = self.metadata.state();
+            let queue = state.queue_by_id(observed.queue);
+            let (vhost, name) =
+                queue.map(|queue| (&*queue.vhost, &*queue.name)).unwrap_or_default();
+            if matches!(skip_reason, SkipReason::Dangling { .. } | SkipReason::NoMajority { .. }) {
+                tracing::warn!(vhost, queue = name, reason = %skip_reason, "cannot reconcile queue membership");
+            } else {
+                tracing::debug!(vhost, queue = name, reason = %skip_reason, "skipped membership change");
+            }
+        }
+    }
+
+    /// Confirms leadership and executes `step`. Returns whether the membership changed.
+    async fn perform(&self, queue: QueueId, step: &Step) -> Result<bool, StepError> {
+        let confirmation = self.cluster.host.read_index(GroupId::from(queue));
+        match tokio::time::timeout(LEADERSHIP_CHECK_TIMEOUT, confirmation).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => return Err(StepError::NotStarted(error.to_string())),
+            Err(_) => return Err(StepError::NotStarted(SkipReason::Unconfirmed.to_string())),
+        }
+        let result = match &step.action {
+            // For a replacement, the add finds the old member in the metadata and removes it first.
+            Action::Add { node }
+            | Action::Promote { node }
+            | Action::Replace { replacement: node, .. } => {
+                self.members.add_as_leader(queue, node.id).await
+            }
+            Action::Remove { node } => self.members.delete_as_leader(queue, node.id, false).await,
+        };
+        Ok(result?.changed)
+    }
+
+    /// Polls the connected peers for replicas that have lost their data although the node kept its
+    /// identity.
+    async fn poll_lost_replicas(&self) {
+        let mut requests = JoinSet::new();
+        loop {
+            let (due, deadline) = {
+                let mut poller = self.poller.lock();
+                (poller.take_due(clock::now()), poller.deadline())
+            };
+            for boot in due {
+                let cluster = Arc::clone(&self.cluster);
+                requests.spawn(async move {
+                    let request = AdminRequest::LostMembers;
+                    (boot, request_peer(&cluster, boot.0, request, POLL_TIMEOUT).await)
+                });
+            }
+            tokio::select! {
+                () = self.poll_wakeup.notified() => {}
+                () = sleep_until(deadline.map(to_instant)) => {}
+                Some(response) = requests.join_next(), if !requests.is_empty() => match response {
+                    Ok((boot, response)) => self.on_poll_response(boot, response.as_deref()),
+                    Err(error) => tracing::error!(%error, "lost-replica poll task panicked or was cancelled"),
+                },
+            }
+        }
+    }
+
+    fn on_poll_response(&self, boot: (NodeId, u64), response: Option<&[u8]>) {
+        let node = boot.0;
+        let lost = response.map(admin_request::decode::<Vec<u64>>);
+        self.poller.lock().on_poll_finished(clock::now(), boot, matches!(lost, Some(Ok(_))));
+        match lost {
+            Some(Ok(lost)) => self.on_lost_replicas(node, lost.into_iter().map(QueueId).collect()),
+            Some(Err(error)) => {
+                tracing::warn!(%node, %error, "failed to decode the peer's list of lost replicas")
+            }
+            None => {}
+        }
+    }
+
+    fn on_lost_replicas(&self, node: NodeId, lost: BTreeSet<QueueId>) {
+        let newly_lost = self.observer.lock().set_lost(node, lost);
+        for queue in &newly_lost {
+            self.dispatch(Event::QueueChanged(*queue));
+        }
+        if !newly_lost.is_empty() {
+            // Wake the loop, because the scheduler's deadline has moved forward.
+            self.members.triggers.on_metadata_changed();
+        }
+    }
+}
+
+impl ReconcileLoop for Arc<Reconciler> {
+    type StepOutput = FinishedStep;
+
+    async fn wait_for_trigger(&self) {
+        self.members.triggers.notified().await;
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        self.scheduler.lock().deadline().map(to_instant)
+    }
+
+    /// Converts pending triggers into scheduler events.
+    fn process_triggers(&self) {
+        let pending = self.members.triggers.take();
+        for (queue, is_leader) in pending.leadership {
+            if is_leader {
+                self.dispatch(Event::LeadershipGained(queue));
+            } else {
+                self.on_leadership_lost(queue);
+            }
+        }
+        let mut last_inputs = self.last_inputs.lock();
+        if pending.metadata_changed {
+            let current = ReconcileInputs {
+                connected: std::mem::take(&mut last_inputs.connected),
+                ..ReconcileInputs::from_state(&self.metadata.state())
+            };
+            if !current.same_metadata(&last_inputs) {
+                self.dispatch(Event::Trigger);
+            }
+            *last_inputs = current;
+        }
+        if pending.peers_changed {
+            self.dispatch(Event::Trigger);
+            let connected: Vec<(NodeId, u64)> =
+                self.cluster.connected_peers().iter().map(|peer| (peer.id, peer.boot)).collect();
+            for boot in connected.iter().filter(|boot| !last_inputs.connected.contains(boot)) {
+                self.dispatch(Event::NodeUp(boot.0));
+            }
+            self.poller.lock().set_peers(clock::now(), &connected);
+            self.poll_wakeup.notify_one();
+            last_inputs.connected = connected.into_iter().collect();
+        }
+        if pending.pass_requested {
+            self.dispatch(Event::RunNow);
+            self.poller.lock().poll_all_now(clock::now());
+            self.poll_wakeup.notify_one();
+        }
+    }
+
+    async fn run_due_tasks(&self, steps: &mut JoinSet<FinishedStep>) {
+        for count in 1_u32.. {
+            let task = self.scheduler.lock().next_task(clock::now());
+            match task {
+                None => return,
+                Some(Task::Examine(queue)) => match self.examine(queue).await {
+                    Some(plan) => self.dispatch(Event::Examined(queue, Box::new(plan))),
+                    None => self.on_leadership_lost(queue),
+                },
+                Some(Task::Perform(queue, step)) => {
+                    if let Some(node) = step.action.target_node() {
+                        self.observer.lock().add_expected_member(node);
+                    }
+                    let this = Arc::clone(self);
+                    steps.spawn(async move {
+                        let task_step = step.clone();
+                        let work = async move { this.perform(queue, &task_step).await };
+                        // The nested task ensures that a panic does not leak the queue's
+                        // concurrency slot.
+                        let result = tokio::spawn(work).await;
+                        let result = result.map_err(|error| StepError::Failed(error.to_string()));
+                        (queue, step, result.flatten())
+                    });
+                }
+            }
+            if count.is_multiple_of(TASKS_PER_YIELD) {
+                tokio::task::yield_now().await;
+            }
+        }
+    }
+
+    fn on_step_finished(&self, (queue, step, result): FinishedStep) {
+        let state = self.metadata.state();
+        let record = state.queue_by_id(queue);
+        let (vhost, name) = record.map(|queue| (&*queue.vhost, &*queue.name)).unwrap_or_default();
+        let outcome = match result {
+            Ok(changed) => {
+                self.failures.lock().remove(&queue);
+                if let Some(node) = step.action.target_node() {
+                    // If the node's replica was lost, this step has replaced it.
+                    self.observer.lock().clear_lost(node, queue);
+                }
+                if changed {
+                    tracing::info!(vhost, queue = name, step = %step.action, reason = %step.reason, "reconciliation step completed");
+                }
+                Outcome::Done
+            }
+            Err(StepError::NotStarted(cause)) => {
+                tracing::info!(vhost, queue = name, step = %step.action, reason = %step.reason, cause, "reconciliation step not started");
+                Outcome::NotStarted
+            }
+            Err(StepError::Failed(error)) => {
+                tracing::warn!(vhost, queue = name, step = %step.action, reason = %step.reason, error, "reconciliation step failed");
+                // If leadership has moved, the new leader reports on this queue.
+                if self.scheduler.lock().is_leader(queue) {
+                    self.failures.lock().insert(queue, format!("{}: {error}", step.action));
+                }
+                Outcome::Failed
+            }
+        };
+        self.dispatch(Event::Finished { queue, step, outcome });
+    }
+}
+
+impl From<MemberError> for StepError {
+    fn from(error: MemberError) -> Self {
+        match error {
+            MemberError::ChangeInProgress
+            | MemberError::NotLeader
+            | MemberError::NoLeader
+            | MemberError::Unavailable(_) => Self::NotStarted(error.to_string()),
+            _ => Self::Failed(error.to_string()),
+        }
+    }
+}
+
+impl ReconcileInputs {
+    pub fn from_state(state: &State) -> Self {
+        let policies = state.vhosts().flat_map(|vhost| {
+            state.policies(&vhost.name).chain(state.operator_policies(&vhost.name)).cloned()
+        });
+        let connected = BTreeSet::new();
+        Self { nodes: state.nodes().cloned().collect(), policies: policies.collect(), connected }
+    }
+
+    pub fn same_metadata(&self, other: &Self) -> bool {
+        self.nodes == other.nodes && self.policies == other.policies
+    }
+}
+
+/// Returns a random jitter in thousandths of the interval, at most ±10%.
+fn jitter() -> i16 {
+    rand::rng().random_range(-100..=100)
+}
+
+fn to_instant(at: Timestamp) -> Instant {
+    Instant::now() + Duration::from_millis(at.0.saturating_sub(clock::now().0))
+}
