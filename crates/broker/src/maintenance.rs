@@ -54,7 +54,7 @@ pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
                 let name =
                     journal.map_or_else(|| uid.to_string(), |journal| journal.name.to_string());
                 tracing::warn!(journal = %name, %reason, "failed to switch over journal during drain");
-                journals_remaining.push((name, reason));
+                journals_remaining.push((name, reason.to_string()));
             }
         }
     }

@@ -11,12 +11,27 @@ use journal::disk::real::RealDisk;
 use journal::error::OpenError;
 use journal::inspect::inspect;
 use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
-use journal_activation::file::{self, JournalUid};
+use journal_activation::file::{self, JournalUid, StateFileError};
 use journal_activation::sequence::ActivationSequence;
-use metadata::declarations::Declarations;
+use metadata::declarations::{Declarations, DeclarationsDecodeError};
 use metadata::state::State;
 
 use crate::dir::{DECLARATIONS_FILE, STATE_FILE};
+
+/// The reason the declarations of an abandoned journal cannot be read.
+#[derive(Debug, thiserror::Error)]
+pub enum DeclarationsError {
+    #[error("no such journal on this node")]
+    UnknownJournal,
+    #[error("the journal has no declarations file")]
+    Missing,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Decode(#[from] DeclarationsDecodeError),
+    #[error(transparent)]
+    Journal(#[from] OpenError),
+}
 
 /// A journal directory found on disk.
 pub struct AbandonedJournal {
@@ -26,9 +41,6 @@ pub struct AbandonedJournal {
 }
 
 /// Lists all journal directories in `data_dir`, abandoned or not. Blocks.
-///
-/// # Errors
-/// Fails on an I/O error.
 pub fn list_dirs(data_dir: &Path) -> io::Result<Vec<AbandonedJournal>> {
     let journals = data_dir.join("journals");
     let names = match RealDisk.list(&journals) {
@@ -51,63 +63,44 @@ pub fn list_dirs(data_dir: &Path) -> io::Result<Vec<AbandonedJournal>> {
 }
 
 /// Lists the journals on disk that are missing from `state`. Blocks.
-///
-/// # Errors
-/// Fails on an I/O error.
 pub fn list(data_dir: &Path, state: &State) -> io::Result<Vec<AbandonedJournalInfo>> {
     let mut abandoned = Vec::new();
     for dir in list_dirs(data_dir)? {
         if state.journal_by_uid(&dir.uid.to_string()).is_some() {
             continue;
         }
-        let record = dir.read_state()?;
+        let copy_state = dir.read_state()?.map(|record| record.state);
         let declared = dir.read_declarations();
         abandoned.push(AbandonedJournalInfo {
             name: dir.name.clone(),
             uid: dir.uid.to_string(),
-            sequence: record
-                .as_ref()
-                .ok()
-                .and_then(|record| record.state.sequence())
-                .map(ActivationSequence::get),
-            standing: record.as_ref().map_or_else(String::clone, |record| record.state.to_string()),
+            sequence: copy_state.ok().and_then(CopyState::sequence).map(ActivationSequence::get),
+            standing: copy_state.map_or_else(|error| error.to_string(), |state| state.to_string()),
             queues: declared.as_ref().ok().map(|declarations| declarations.queues.len()),
-            reason: declared.err(),
+            reason: declared.err().map(|error| error.to_string()),
         });
     }
     Ok(abandoned)
 }
 
 /// Returns a journal's encoded declarations, including the highest queue ID in its data. Blocks.
-///
-/// # Errors
-/// Fails if no journal has this UID, or if its declarations or data cannot be read.
-pub fn read_declarations(data_dir: &Path, uid: &str) -> Result<String, String> {
-    let dirs = list_dirs(data_dir).map_err(|error| error.to_string())?;
-    let dir = dirs.into_iter().find(|dir| dir.uid.to_string() == uid);
-    let dir = dir.ok_or("no such journal on this node")?;
+pub fn read_declarations(data_dir: &Path, uid: &str) -> Result<String, DeclarationsError> {
+    let dir = list_dirs(data_dir)?.into_iter().find(|dir| dir.uid.to_string() == uid);
+    let dir = dir.ok_or(DeclarationsError::UnknownJournal)?;
     let declared = dir.read_declarations()?;
-    let last_queue_id = dir.highest_queue_id().map_err(|error| error.to_string())?;
-    Ok(Declarations { last_queue_id, ..declared }.encode())
+    Ok(Declarations { last_queue_id: dir.highest_queue_id()?, ..declared }.encode())
 }
 
 impl AbandonedJournal {
     /// Returns the content of the state file, or the decoding error. Blocks.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub(crate) fn read_state(&self) -> io::Result<Result<StateRecord, String>> {
-        Ok(match atomic_file::peek(&RealDisk, &self.path, STATE_FILE)? {
-            None => Ok(StateRecord::NONE),
-            Some(bytes) => file::decode(self.uid, &bytes).map_err(|error| error.to_string()),
-        })
+    fn read_state(&self) -> io::Result<Result<StateRecord, StateFileError>> {
+        let bytes = atomic_file::peek(&RealDisk, &self.path, STATE_FILE)?;
+        Ok(bytes.map_or(Ok(StateRecord::NONE), |bytes| file::decode(self.uid, &bytes)))
     }
 
-    fn read_declarations(&self) -> Result<Declarations, String> {
-        let bytes = atomic_file::peek(&RealDisk, &self.path, DECLARATIONS_FILE);
-        let bytes = bytes.map_err(|error| error.to_string())?;
-        let bytes = bytes.ok_or("the journal has no declarations file")?;
-        Declarations::decode(&bytes).map_err(|error| error.to_string())
+    fn read_declarations(&self) -> Result<Declarations, DeclarationsError> {
+        let bytes = atomic_file::peek(&RealDisk, &self.path, DECLARATIONS_FILE)?;
+        Ok(Declarations::decode(&bytes.ok_or(DeclarationsError::Missing)?)?)
     }
 
     /// Returns the highest ID of a queue that has or had messages in the journal. Blocks.
@@ -121,9 +114,6 @@ impl AbandonedJournal {
     }
 
     /// Marks the copy as set aside, because it may be stale. Blocks.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
     pub fn mark_reincarnated(&self) -> io::Result<()> {
         let record = self.read_state()?.unwrap_or(StateRecord::NONE);
         let state = CopyState::Marked(CopyMark::Reincarnated, record.state.sequence());
@@ -173,7 +163,7 @@ mod tests {
             abandoned[0].standing,
             "set aside at 5 (the data directory was restored or copied)"
         );
-        let error = read_declarations(tmp.path(), "0").unwrap_err();
+        let error = read_declarations(tmp.path(), "0").unwrap_err().to_string();
         assert!(error.contains("no such journal"), "{error}");
     }
 

@@ -79,9 +79,6 @@ pub struct PairContext {
 }
 
 /// Opens the journal in directory `data`. Blocks.
-///
-/// # Errors
-/// Fails on an I/O error or if the journal is corrupt.
 pub(crate) fn open_journal(
     cx: &PairContext,
     name: &str,
@@ -129,26 +126,21 @@ pub(crate) struct ActiveJournal {
 
 impl ActiveJournal {
     /// Recovers the journal and restores its queues without serving them. Blocks.
-    ///
-    /// # Errors
-    /// Fails on an I/O error or if the journal is corrupt.
     pub(crate) fn open(
         cx: &PairContext,
         uid: JournalUid,
         name: &Name,
-        (dir, io_progress): (&dyn JournalDir, &IoProgress),
-        deadline: &Arc<LeaseDeadline>,
-        transport: Arc<dyn PairTransport>,
+        dir: &dyn JournalDir,
+        io_progress: &IoProgress,
+        deadline: Arc<LeaseDeadline>,
         driver: UnboundedSender<Input>,
     ) -> Result<Self, OpenFailure> {
         let (journal, recovery, listener) = dir.open(cx, name, io_progress)?;
         let report = recovery.report();
         if !report.quarantined.is_empty() {
             // A copy with missing data does not match its activation sequence.
-            let count = report.quarantined.len();
-            return Err(OpenFailure::other(format_args!(
-                "{count} parts of the journal are damaged"
-            )));
+            let reason = format!("{} parts of the journal are damaged", report.quarantined.len());
+            return Err(OpenFailure::other(reason));
         }
         let inbox = Arc::<Inbox>::default();
         // From here on, changes to the journal's queues are buffered in the inbox.
@@ -159,19 +151,15 @@ impl ActiveJournal {
             queues.map(|queue| QueueSpec::new(state, queue, timeout)).collect::<Vec<_>>()
         });
         let now = clock::now();
-        let highest: BTreeMap<StreamId, Seq> = recovery
-            .streams()
-            .iter()
-            .map(|summary| (summary.stream, summary.highest_seq))
-            .collect();
-        let mut queues: BTreeMap<StreamId, ClassicQueue> = specs
-            .into_iter()
-            .map(|spec| {
-                let stream = StreamId::from(spec.id);
-                let next = highest.get(&stream).map_or(Seq(1), |highest| highest.next());
-                (stream, ClassicQueue::for_recovery(spec, next, None, now))
-            })
-            .collect();
+        let streams = recovery.streams();
+        let highest: BTreeMap<StreamId, Seq> =
+            streams.iter().map(|summary| (summary.stream, summary.highest_seq)).collect();
+        let mut queues = BTreeMap::new();
+        for spec in specs {
+            let stream = StreamId::from(spec.id);
+            let next = highest.get(&stream).map_or(Seq(1), |highest| highest.next());
+            queues.insert(stream, ClassicQueue::for_recovery(spec, next, None, now));
+        }
         let (mut spilled, mut orphaned) = (Vec::new(), BTreeSet::new());
         recovery
             .for_each(|stream, seq, meta, _| match queues.get_mut(&stream) {
@@ -200,9 +188,9 @@ impl ActiveJournal {
         let replicated = ReplicatedJournal::new(
             journal,
             listener.watch_durable(),
-            Arc::clone(deadline),
+            deadline,
             Arc::clone(&inbox),
-            transport,
+            Arc::clone(&cx.transport),
             driver,
             cx.observer.clone(),
         );
@@ -262,7 +250,7 @@ impl ActiveJournal {
     /// Stops the shard, waits for the remaining short-lived references to the journal, and closes
     /// it cleanly.
     pub(crate) async fn close(self, pairs: &PairRegistry) {
-        let Self { uid, replicated, inbox, task, .. } = self;
+        let Self { uid, mut replicated, inbox, task, .. } = self;
         pairs.unregister_inbox(uid);
         if let Some(task) = task {
             let (reply_tx, reply_rx) = oneshot::channel();
@@ -271,7 +259,6 @@ impl ActiveJournal {
             drop(task.await);
         }
         inbox.close();
-        let mut replicated = replicated;
         let journal = loop {
             match Arc::try_unwrap(replicated) {
                 Ok(replicated) => break replicated.into_journal(),
@@ -287,8 +274,7 @@ impl ActiveJournal {
 
 /// Closes a journal on a blocking thread.
 pub(crate) async fn close_journal(journal: Box<dyn JournalStore>) {
-    let closed = task::spawn_blocking(move || journal.close()).await;
-    match closed {
+    match task::spawn_blocking(move || journal.close()).await {
         Ok(Ok(())) => {}
         // Records that were waiting for disk space were never confirmed.
         Ok(Err(error)) if storage::is_resource_exhausted(&error) => {

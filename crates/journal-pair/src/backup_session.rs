@@ -101,10 +101,8 @@ impl BackupSession {
             let mut follow_ups = Vec::new();
             match effect {
                 Effect::Send(message) => {
-                    if !self
-                        .transport
-                        .send(self.session.peer, self.session.encode_to_active(&message))
-                    {
+                    let frame = self.session.encode_to_active(&message);
+                    if !self.transport.send(self.session.peer, frame) {
                         self.receiver.on_closed(&mut follow_ups);
                     }
                 }

@@ -23,6 +23,10 @@ use journal_activation::file::{self, JournalUid};
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
 
+use crate::active::{self, PairContext};
+use crate::io_progress::IoProgress;
+use crate::storage::{JournalDir, OpenFailure, OpenedJournal};
+
 pub const STATE_FILE: &str = "activation";
 pub const DECLARATIONS_FILE: &str = "declarations";
 const PREVIOUS_STATE_FILE: &str = "activation.before";
@@ -76,11 +80,8 @@ impl FsJournalDir {
         self.path.join("data")
     }
 
-    /// Reads the state file and lists the saved copies.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub(crate) fn inspect(&self) -> io::Result<DirContents> {
+    /// Reads the state file and lists the saved copies, without checking for data loss.
+    fn read_contents(&self) -> io::Result<DirContents> {
         let (record, state_file_error) = self.read_state()?;
         let vacant = self.is_vacant()?;
         Ok(DirContents { record, state_file_error, vacant, saved: self.saved_copies()? })
@@ -108,34 +109,17 @@ impl FsJournalDir {
         }
     }
 
-    /// Durably replaces the state file. If `record` marks the copy as syncing, the previous state
-    /// is kept in a separate file until the copy is set aside.
-    ///
-    /// # Errors
-    /// Fails on an I/O error. The file may then hold either the old or the new state.
-    pub(crate) fn write_state(&self, record: &StateRecord) -> io::Result<()> {
-        if record.state == CopyState::Syncing {
-            let state = match atomic_file::peek(&RealDisk, &self.path, STATE_FILE)? {
-                None => StateRecord::NONE,
-                // A copy with a corrupt state file is still worth saving.
-                Some(bytes) => file::decode(self.journal, &bytes).unwrap_or(StateRecord::NONE),
-            };
-            // If the copy is already marked as syncing, keep the state recorded at that time.
-            if state.state != CopyState::Syncing {
-                let state = file::encode(self.journal, &state);
-                atomic_file::replace(&RealDisk, &self.path, PREVIOUS_STATE_FILE, &state)?;
-            }
-        }
-        atomic_file::replace(&RealDisk, &self.path, STATE_FILE, &file::encode(self.journal, record))
+    /// Returns the content of the state file and its description for the audit log.
+    fn describe_state(&self) -> io::Result<(StateRecord, String)> {
+        let DirContents { record, state_file_error, .. } = self.read_contents()?;
+        Ok(match state_file_error {
+            None => (record, record.state.to_string()),
+            Some(_) => (record, "a damaged state file".to_owned()),
+        })
     }
 
-    /// Overrides the copy's activation sequence. Returns a description of the previous state.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub(crate) fn set_sequence(&self, to: ActivationSequence, forced: bool) -> io::Result<String> {
-        let DirContents { record, state_file_error, .. } = self.inspect()?;
-        let before = describe_state(&record, state_file_error.as_ref());
+    fn record_sequence(&self, to: ActivationSequence, forced: bool) -> io::Result<String> {
+        let (record, before) = self.describe_state()?;
         let forced = if forced { " forced" } else { "" };
         self.append_audit(&format!("local sequence from {before} to {to}{forced}"))?;
         let incarnation = record.incarnation;
@@ -143,143 +127,22 @@ impl FsJournalDir {
         Ok(before)
     }
 
-    /// Makes the copy authoritative at `sequence` for an upcoming incarnation of the register.
-    /// Returns a description of the previous state.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub(crate) fn adopt(
+    fn record_adoption(
         &self,
         sequence: ActivationSequence,
         incarnation: Incarnation,
     ) -> io::Result<String> {
-        let DirContents { record, state_file_error, .. } = self.inspect()?;
-        let before = describe_state(&record, state_file_error.as_ref());
+        let (_, before) = self.describe_state()?;
         self.append_audit(&format!("adopted: from {before} to {sequence}"))?;
         let state = CopyState::Valid(sequence);
         self.write_state(&StateRecord { state, incarnation: Some(incarnation) })?;
         Ok(before)
     }
 
-    /// Sets the copy aside regardless of its state. Returns a description of that state.
-    ///
-    /// # Errors
-    /// Fails on an I/O error. A retry resumes the operation.
-    pub(crate) fn discard(&self) -> io::Result<String> {
-        let DirContents { record, state_file_error, .. } = self.inspect()?;
-        let before = describe_state(&record, state_file_error.as_ref());
-        self.append_audit(&format!("discarded: {before}"))?;
-        // Clear the state file first, so that it never vouches for missing data.
-        self.write_state(&StateRecord::NONE)?;
-        self.set_aside(&record)?;
-        Ok(before)
-    }
-
-    /// Replaces the current copy with a saved copy. Returns a description of the previous state.
-    ///
-    /// # Errors
-    /// Fails if the saved copy is missing or on an I/O error. A retry resumes the operation.
-    pub(crate) fn restore(&self, name: &str) -> io::Result<String> {
-        let matches_name =
-            |path: &Path| path.file_name().is_some_and(|file_name| file_name == name);
-        let entry = self.list_saved()?.into_iter().find(|(_, path)| matches_name(path));
-        let (_, from) = entry.ok_or_else(|| {
-            io::Error::other(format!("no saved copy named {name} exists on this node"))
-        })?;
-        let saved = match atomic_file::peek(&RealDisk, &from, STATE_FILE)? {
-            Some(bytes) => file::decode(self.journal, &bytes).map_err(io::Error::other)?,
-            None => return Err(io::Error::other(format!("copy {name} has no state file"))),
-        };
-        let DirContents { record, state_file_error, .. } = self.inspect()?;
-        let before = describe_state(&record, state_file_error.as_ref());
-        self.append_audit(&format!("restored: {name} in the place of {before}"))?;
-        let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
-        if from.join("data").exists() {
-            self.write_state(&syncing)?;
-            self.set_aside(&record)?;
-            RealDisk.rename(&from.join("data"), &self.data_path())?;
-            RealDisk.sync_dir(&from)?;
-            RealDisk.sync_dir(&self.path)?;
-        } else if record != syncing && record != saved {
-            return Err(io::Error::other(format!("copy {name} has no data")));
-        }
-        // If the data had already moved, an earlier attempt was interrupted in the last two steps.
-        self.write_state(&saved)?;
-        std::fs::remove_dir_all(&from)?;
-        Ok(before)
-    }
-
-    /// Describes the saved copies, oldest first.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub(crate) fn saved_copies(&self) -> io::Result<Vec<SavedCopy>> {
-        let mut copies = Vec::new();
-        for (_, path) in self.list_saved()? {
-            let record = match atomic_file::peek(&RealDisk, &path, STATE_FILE)? {
-                None => Err("there is no state file".to_owned()),
-                Some(bytes) => {
-                    file::decode(self.journal, &bytes).map_err(|error| error.to_string())
-                }
-            };
-            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            let state = record.as_ref().ok();
-            copies.push(SavedCopy {
-                name,
-                sequence: state
-                    .and_then(|record| record.state.sequence())
-                    .map(ActivationSequence::get),
-                standing: record
-                    .as_ref()
-                    .map_or_else(String::clone, |record| record.state.to_string()),
-                incarnation: state
-                    .and_then(|record| record.incarnation)
-                    .map(|incarnation| format!("{:016x}", incarnation.0)),
-                bytes: dir_size(&path.join("data"))?,
-            });
-        }
-        Ok(copies)
-    }
-
-    /// Durably replaces the declarations file.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub(crate) fn write_declarations(&self, text: &str) -> io::Result<()> {
-        atomic_file::replace(&RealDisk, &self.path, DECLARATIONS_FILE, text.as_bytes())
-    }
-
     /// Logs an operator action before it is carried out.
     fn append_audit(&self, action: &str) -> io::Result<()> {
         let line = format!("journal {} {action}", self.journal);
         audit::append(&RealDisk, &self.path, AUDIT_FILE, &line)
-    }
-
-    /// Moves the copy and its last known state to `saved/`. The state file must already have
-    /// invalidated the copy.
-    ///
-    /// A retry resumes an interrupted call, because the previous state is removed only after the
-    /// data has moved.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub(crate) fn set_aside(&self, state: &StateRecord) -> io::Result<()> {
-        let previous = atomic_file::peek(&RealDisk, &self.path, PREVIOUS_STATE_FILE)?;
-        let previous = previous.map(|bytes| file::decode(self.journal, &bytes));
-        let state = match &previous {
-            // Save the data even if its previous state cannot be decoded.
-            Some(before) if state.state == CopyState::Syncing => {
-                before.unwrap_or(StateRecord::NONE)
-            }
-            // Any recorded previous state is stale: the copy was not marked as syncing after all.
-            _ => *state,
-        };
-        self.move_aside(&state)?;
-        if previous.is_some() {
-            RealDisk.remove(&self.path.join(PREVIOUS_STATE_FILE))?;
-            RealDisk.sync_dir(&self.path)?;
-        }
-        Ok(())
     }
 
     fn move_aside(&self, state: &StateRecord) -> io::Result<()> {
@@ -307,20 +170,6 @@ impl FsJournalDir {
         Ok(())
     }
 
-    /// Removes the oldest saved copies in excess of `max_copies`. `None` keeps all.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
-    pub(crate) fn prune(&self, max_copies: Option<u64>) -> io::Result<()> {
-        let Some(max_copies) = max_copies else { return Ok(()) };
-        let saved = self.list_saved()?;
-        let surplus = saved.len().saturating_sub(usize::try_from(max_copies).unwrap_or(usize::MAX));
-        for (_, path) in &saved[..surplus] {
-            std::fs::remove_dir_all(path)?;
-        }
-        Ok(())
-    }
-
     /// Returns the number and path of each saved copy, oldest first.
     fn list_saved(&self) -> io::Result<Vec<(u64, PathBuf)>> {
         let saved = self.path.join("saved");
@@ -342,6 +191,155 @@ impl FsJournalDir {
     }
 }
 
+impl JournalDir for FsJournalDir {
+    fn inspect(&self) -> io::Result<DirContents> {
+        self.mark_if_incomplete()?;
+        self.read_contents()
+    }
+
+    fn set_sequence(&self, to: ActivationSequence, forced: bool) -> io::Result<String> {
+        self.prepare_adoption()?;
+        self.record_sequence(to, forced)
+    }
+
+    fn adopt(&self, sequence: ActivationSequence, incarnation: Incarnation) -> io::Result<String> {
+        self.prepare_adoption()?;
+        self.record_adoption(sequence, incarnation)
+    }
+
+    fn write_state(&self, record: &StateRecord) -> io::Result<()> {
+        if record.state == CopyState::Syncing {
+            let state = match atomic_file::peek(&RealDisk, &self.path, STATE_FILE)? {
+                None => StateRecord::NONE,
+                // A copy with a corrupt state file is still worth saving.
+                Some(bytes) => file::decode(self.journal, &bytes).unwrap_or(StateRecord::NONE),
+            };
+            // If the copy is already marked as syncing, keep the state recorded at that time.
+            if state.state != CopyState::Syncing {
+                let state = file::encode(self.journal, &state);
+                atomic_file::replace(&RealDisk, &self.path, PREVIOUS_STATE_FILE, &state)?;
+            }
+        }
+        atomic_file::replace(&RealDisk, &self.path, STATE_FILE, &file::encode(self.journal, record))
+    }
+
+    /// A retry resumes an interrupted call, because the previous state is removed only after the
+    /// data has moved.
+    fn set_aside(&self, state: &StateRecord) -> io::Result<()> {
+        let previous = atomic_file::peek(&RealDisk, &self.path, PREVIOUS_STATE_FILE)?;
+        let previous = previous.map(|bytes| file::decode(self.journal, &bytes));
+        let state = match &previous {
+            // Save the data even if its previous state cannot be decoded.
+            Some(before) if state.state == CopyState::Syncing => {
+                before.unwrap_or(StateRecord::NONE)
+            }
+            // Any recorded previous state is stale: the copy was not marked as syncing after all.
+            _ => *state,
+        };
+        self.move_aside(&state)?;
+        if previous.is_some() {
+            RealDisk.remove(&self.path.join(PREVIOUS_STATE_FILE))?;
+            RealDisk.sync_dir(&self.path)?;
+        }
+        Ok(())
+    }
+
+    fn prune(&self, max_copies: Option<u64>) -> io::Result<()> {
+        let Some(max_copies) = max_copies else { return Ok(()) };
+        let saved = self.list_saved()?;
+        let surplus = saved.len().saturating_sub(usize::try_from(max_copies).unwrap_or(usize::MAX));
+        for (_, path) in &saved[..surplus] {
+            std::fs::remove_dir_all(path)?;
+        }
+        Ok(())
+    }
+
+    /// A retry resumes an interrupted call.
+    fn discard(&self) -> io::Result<String> {
+        let (record, before) = self.describe_state()?;
+        self.append_audit(&format!("discarded: {before}"))?;
+        // Clear the state file first, so that it never vouches for missing data.
+        self.write_state(&StateRecord::NONE)?;
+        self.set_aside(&record)?;
+        Ok(before)
+    }
+
+    /// A retry resumes an interrupted call.
+    fn restore(&self, name: &str) -> io::Result<String> {
+        let matches_name =
+            |path: &Path| path.file_name().is_some_and(|file_name| file_name == name);
+        let entry = self.list_saved()?.into_iter().find(|(_, path)| matches_name(path));
+        let (_, from) = entry.ok_or_else(|| {
+            io::Error::other(format!("no saved copy named {name} exists on this node"))
+        })?;
+        let saved = match atomic_file::peek(&RealDisk, &from, STATE_FILE)? {
+            Some(bytes) => file::decode(self.journal, &bytes).map_err(io::Error::other)?,
+            None => return Err(io::Error::other(format!("copy {name} has no state file"))),
+        };
+        let (record, before) = self.describe_state()?;
+        self.append_audit(&format!("restored: {name} in the place of {before}"))?;
+        let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
+        if from.join("data").exists() {
+            self.write_state(&syncing)?;
+            self.set_aside(&record)?;
+            RealDisk.rename(&from.join("data"), &self.data_path())?;
+            RealDisk.sync_dir(&from)?;
+            RealDisk.sync_dir(&self.path)?;
+        } else if record != syncing && record != saved {
+            return Err(io::Error::other(format!("copy {name} has no data")));
+        }
+        // If the data had already moved, an earlier attempt was interrupted in the last two steps.
+        self.write_state(&saved)?;
+        std::fs::remove_dir_all(&from)?;
+        Ok(before)
+    }
+
+    fn saved_copies(&self) -> io::Result<Vec<SavedCopy>> {
+        let mut copies = Vec::new();
+        for (_, path) in self.list_saved()? {
+            let record = match atomic_file::peek(&RealDisk, &path, STATE_FILE)? {
+                None => Err("there is no state file".to_owned()),
+                Some(bytes) => {
+                    file::decode(self.journal, &bytes).map_err(|error| error.to_string())
+                }
+            };
+            let decoded = record.clone().unwrap_or(StateRecord::NONE);
+            copies.push(SavedCopy {
+                name: path.file_name().unwrap_or_default().to_string_lossy().into_owned(),
+                sequence: decoded.state.sequence().map(ActivationSequence::get),
+                standing: record.err().unwrap_or_else(|| decoded.state.to_string()),
+                incarnation: decoded.incarnation.map(|id| format!("{:016x}", id.0)),
+                bytes: dir_size(&path.join("data"))?,
+            });
+        }
+        Ok(copies)
+    }
+
+    fn write_declarations(&self, text: &str) -> io::Result<()> {
+        atomic_file::replace(&RealDisk, &self.path, DECLARATIONS_FILE, text.as_bytes())
+    }
+
+    fn open(
+        &self,
+        cx: &PairContext,
+        name: &str,
+        io_progress: &IoProgress,
+    ) -> Result<OpenedJournal, OpenFailure> {
+        let to_failure = |error: io::Error| OpenFailure::io(&error, error.to_string());
+        let state = cx.router.state();
+        if let Some(single) = state.journal(name).filter(|journal| !journal.paired) {
+            // A nonzero term means that the journal has been served, so its data must exist.
+            self.accept_loss(single.term > 0).map_err(to_failure)?;
+        } else if self.mark_if_incomplete().map_err(to_failure)? {
+            let failure = OpenFailure::other("the copy has lost data");
+            return Err(OpenFailure { incomplete: true, ..failure });
+        }
+        let (journal, recovery, listener) =
+            active::open_journal(cx, name, self.data_path(), io_progress)?;
+        Ok((Box::new(cx.pairs.journals.register(journal)), recovery, listener))
+    }
+}
+
 /// Returns the total size in bytes of the files in `dir`, or 0 if it does not exist.
 fn dir_size(dir: &Path) -> io::Result<u64> {
     let entries = match std::fs::read_dir(dir) {
@@ -354,10 +352,6 @@ fn dir_size(dir: &Path) -> io::Result<u64> {
         bytes += entry?.metadata()?.len();
     }
     Ok(bytes)
-}
-
-fn describe_state(record: &StateRecord, state_file_error: Option<&String>) -> String {
-    state_file_error.map_or_else(|| record.state.to_string(), |_| "a damaged state file".to_owned())
 }
 
 #[cfg(test)]
@@ -377,12 +371,12 @@ mod tests {
     fn state_file_round_trips_and_corruption_is_reported() {
         let tmp = tempfile::tempdir().unwrap();
         let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
-        let contents = dir.inspect().unwrap();
+        let contents = dir.read_contents().unwrap();
         assert_eq!((contents.record, contents.vacant), (StateRecord::NONE, true));
         dir.write_state(&record(5)).unwrap();
-        assert_eq!(dir.inspect().unwrap().record, record(5));
+        assert_eq!(dir.read_contents().unwrap().record, record(5));
         std::fs::write(dir.path.join(STATE_FILE), b"nonsense").unwrap();
-        assert!(dir.inspect().unwrap().state_file_error.is_some());
+        assert!(dir.read_contents().unwrap().state_file_error.is_some());
         let error = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap_err();
         assert!(error.to_string().contains("in use by process"), "{error}");
     }
@@ -442,7 +436,10 @@ mod tests {
             assert!(error.to_string().contains("no saved copy named"), "{other}: {error}");
         }
         assert_eq!(dir.restore("3-1").unwrap(), "5");
-        assert_eq!((dir.inspect().unwrap().record, content(&dir)), (record(3), "old".to_owned()));
+        assert_eq!(
+            (dir.read_contents().unwrap().record, content(&dir)),
+            (record(3), "old".to_owned())
+        );
         let saved = dir.saved_copies().unwrap();
         assert_eq!((saved.len(), saved[0].sequence), (1, Some(5)));
         // A partial copy is replaced without being saved.
@@ -451,7 +448,10 @@ mod tests {
         dir.set_aside(&syncing).unwrap();
         fill(&dir, "half");
         dir.restore(&saved[0].name).unwrap();
-        assert_eq!((dir.inspect().unwrap().record, content(&dir)), (record(5), "new".to_owned()));
+        assert_eq!(
+            (dir.read_contents().unwrap().record, content(&dir)),
+            (record(5), "new".to_owned())
+        );
         let saved = dir.saved_copies().unwrap();
         assert_eq!((saved.len(), saved[0].sequence), (1, Some(3)));
         let audit = std::fs::read_to_string(dir.path.join(AUDIT_FILE)).unwrap();
@@ -470,20 +470,29 @@ mod tests {
         dir.set_aside(&syncing).unwrap();
         fill(&dir, "half");
         dir.restore("3-1").unwrap();
-        assert_eq!((dir.inspect().unwrap().record, content(&dir)), (record(3), "old".to_owned()));
+        assert_eq!(
+            (dir.read_contents().unwrap().record, content(&dir)),
+            (record(3), "old".to_owned())
+        );
         // Interrupted after moving the data.
         dir.set_aside(&record(3)).unwrap();
         dir.write_state(&syncing).unwrap();
         let saved = dir.path.join("saved/3-1");
         std::fs::rename(saved.join("data"), dir.data_path()).unwrap();
         dir.restore("3-1").unwrap();
-        assert_eq!((dir.inspect().unwrap().record, content(&dir)), (record(3), "old".to_owned()));
+        assert_eq!(
+            (dir.read_contents().unwrap().record, content(&dir)),
+            (record(3), "old".to_owned())
+        );
         assert!(!saved.exists());
         // Interrupted before removing the saved directory.
         dir.set_aside(&record(3)).unwrap();
         std::fs::rename(saved.join("data"), dir.data_path()).unwrap();
         dir.restore("3-1").unwrap();
-        assert_eq!((dir.inspect().unwrap().record, content(&dir)), (record(3), "old".to_owned()));
+        assert_eq!(
+            (dir.read_contents().unwrap().record, content(&dir)),
+            (record(3), "old".to_owned())
+        );
         assert!(!saved.exists());
         // The saved copy has lost its data and is not the current copy.
         dir.set_aside(&record(3)).unwrap();
@@ -510,7 +519,7 @@ mod tests {
             dir.write_state(&syncing).unwrap();
             drop(dir);
             let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
-            let state = dir.inspect().unwrap().record;
+            let state = dir.read_contents().unwrap().record;
             assert_eq!(state, syncing);
             dir.write_state(&syncing).unwrap();
             dir.set_aside(&state).unwrap();
@@ -593,14 +602,14 @@ mod tests {
         fill(&dir, "data");
         std::fs::write(dir.path.join(STATE_FILE), b"nonsense").unwrap();
         assert_eq!(
-            dir.adopt(ActivationSequence::new(6).unwrap(), Incarnation(9)).unwrap(),
+            dir.record_adoption(ActivationSequence::new(6).unwrap(), Incarnation(9)).unwrap(),
             "a damaged state file"
         );
-        let adopted = dir.inspect().unwrap().record;
+        let adopted = dir.read_contents().unwrap().record;
         assert_eq!(adopted, StateRecord { incarnation: Some(Incarnation(9)), ..record(6) });
-        assert_eq!(dir.set_sequence(ActivationSequence::new(4).unwrap(), true).unwrap(), "6");
+        assert_eq!(dir.record_sequence(ActivationSequence::new(4).unwrap(), true).unwrap(), "6");
         assert_eq!(dir.discard().unwrap(), "4");
-        let contents = dir.inspect().unwrap();
+        let contents = dir.read_contents().unwrap();
         assert_eq!(
             (contents.record, contents.vacant, contents.saved.len()),
             (StateRecord::NONE, true, 1)

@@ -7,6 +7,7 @@
 
 pub mod amend;
 mod backup;
+mod declarations;
 mod outputs;
 pub mod report;
 pub mod switchover;
@@ -36,7 +37,7 @@ use metadata::objects::journal::Journal as JournalEntry;
 use model::id::{NodeId, QueueId, Seq};
 use model::time::Millis;
 use queue_shard::command;
-use runtime::{lease_clock, task};
+use runtime::lease_clock;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -47,17 +48,17 @@ use crate::backup_session::BackupSession;
 use crate::config::JournalConfig;
 use crate::dir::DirContents;
 use crate::driver::backup::ResetResult;
-use crate::driver::switchover::DeclarationsState;
+use crate::driver::declarations::DeclarationsState;
 use crate::driver::watchdog::DiskWatchdog;
 use crate::io_progress::IoProgress;
 use crate::lease_deadline::LeaseDeadline;
 use crate::listener::JournalListener;
 use crate::lock_client::LockClient;
-use crate::replicated_journal::ReplicationEvent;
-use crate::storage::{self, JournalDir, OpenFailure};
-use crate::transport::{PairSession, PairTransport};
+use crate::replicated_journal::{ReplicatedJournal, ReplicationEvent};
+use crate::storage::{JournalDir, OpenFailure};
+use crate::transport::PairSession;
 
-pub use amend::AmendResult;
+pub use amend::{AmendError, AmendResult};
 pub use report::CopyReport;
 pub use switchover::SwitchoverResult;
 
@@ -75,7 +76,7 @@ const WRITE_RETRY_DELAY: Millis = Millis(1000);
 /// How long a stopping driver waits for the lock release to complete.
 const LOCK_RELEASE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A message to a [`Driver`].
+/// A message to a journal's driver.
 #[derive(Debug)]
 pub enum Input {
     /// An event for the activation state machine.
@@ -118,7 +119,7 @@ pub enum Input {
     /// This record could not be written to the state file because the disk is full.
     StateWriteDeferred(StateRecord),
     /// The directory contents after an attempted amendment.
-    Amended(Result<DirContents, String>),
+    Amended(io::Result<DirContents>),
     /// The node is stopping or no longer hosts the journal. The reply is sent once the journal is
     /// closed.
     Stop(oneshot::Sender<()>),
@@ -127,7 +128,6 @@ pub enum Input {
 /// Arguments of [`Driver::new`].
 pub(crate) struct DriverParams {
     pub(crate) cx: PairContext,
-    pub(crate) transport: Arc<dyn PairTransport>,
     pub(crate) dir: Arc<dyn JournalDir>,
     pub(crate) entry: Arc<JournalEntry>,
     pub(crate) uid: JournalUid,
@@ -140,7 +140,6 @@ pub(crate) struct DriverParams {
 /// Runs the activation state machine of one journal and owns the local copy.
 pub(crate) struct Driver {
     cx: PairContext,
-    transport: Arc<dyn PairTransport>,
     name: Name,
     uid: JournalUid,
     local_id: NodeId,
@@ -213,20 +212,17 @@ pub(crate) struct Driver {
 impl Driver {
     /// Creates a driver and the receiver to pass to [`Self::run`].
     pub(crate) fn new(params: DriverParams) -> (Self, UnboundedReceiver<Input>) {
-        let DriverParams { cx, transport, dir, entry, uid, local_state, state_file_error, saved } =
-            params;
+        let DriverParams { cx, dir, entry, uid, local_state, state_file_error, saved } = params;
         let (sender, inputs) = mpsc::unbounded_channel();
         let local = cx.local;
-        let lease_duration = to_millis(cx.settings.lease);
-        let limits =
-            Limits { replica_timeout: to_millis(cx.settings.replica_timeout), ..Limits::DEFAULT };
+        let lease_duration = Millis::from(cx.settings.lease);
+        let replica_timeout = Millis::from(cx.settings.replica_timeout);
         let id = Name::clone(&entry.uid);
         let lock_client =
             Arc::new(LockClient::new(Arc::clone(&cx.metadata), id, local, lease_duration));
         let settings = settings(&cx, &entry);
         let driver = Self {
             cx,
-            transport,
             name: Name::clone(&entry.name),
             uid,
             local_id: local.node,
@@ -234,7 +230,7 @@ impl Driver {
             state_file_error,
             lock_client,
             machine: ActivationMachine::new(settings, local_state),
-            limits,
+            limits: Limits { replica_timeout, ..Limits::DEFAULT },
             lease_duration,
             lease: None,
             is_lease_published: false,
@@ -302,9 +298,7 @@ impl Driver {
                 break;
             }
         }
-        if let Some(close_task) = self.close_task.take() {
-            drop(close_task.await);
-        }
+        join(self.close_task.take()).await;
         if let Some(release_task) = self.release_task.take() {
             // If the release times out, the lease expires anyway.
             drop(tokio::time::timeout(LOCK_RELEASE_TIMEOUT, release_task).await);
@@ -316,18 +310,10 @@ impl Driver {
         }
     }
 
-    /// Writes pending declaration changes before the driver exits.
-    async fn flush_declarations(&mut self) {
-        let is_dirty = self.declarations.is_dirty() || self.declarations.is_writing;
-        let text = self
-            .encode_declarations()
-            .filter(|text| is_dirty && *text != self.declarations.last_written);
-        let Some(text) = text else { return };
-        let dir = Arc::clone(&self.dir);
-        let result = task::spawn_blocking(move || dir.write_declarations(&text)).await;
-        if let Ok(Err(error)) = result {
-            tracing::error!(journal = %self.name, %error, "failed to write the journal's declarations file");
-        }
+    /// Stops the node.
+    fn fail(&self, reason: String) {
+        tracing::error!(%reason, "stopping the node after a journal failure");
+        self.cx.failed.send_replace(Some(reason));
     }
 
     fn start(&mut self) {
@@ -343,13 +329,12 @@ impl Driver {
         matches!(self.machine.phase(), Phase::Stopped | Phase::Failed) && self.load_task.is_none()
     }
 
-    async fn handle_input(&mut self, received: Input) {
-        match received {
+    async fn handle_input(&mut self, input: Input) {
+        match input {
             Input::Event(event) => self.step(event),
             Input::LockResponse(request_id, event) if request_id == self.request_id => {
                 self.step(event)
             }
-            Input::LockResponse(..) => {}
             Input::AcquireResponse(request_id, event, sent_at) => {
                 self.on_acquire_response(request_id, event, sent_at)
             }
@@ -362,10 +347,11 @@ impl Driver {
             Input::Durable(generation, lsn) if generation == self.generation => {
                 self.with_backup(|backup, effects| backup.on_durable(lsn, effects));
             }
-            Input::Durable(..) => {}
+            // Superseded by a later request or generation.
+            Input::LockResponse(..) | Input::Durable(..) => {}
             Input::PeerMessage(session, message) => self.on_peer_message(session, message),
             Input::Replication(session, event) => self.on_replication_event(session, event),
-            Input::NodeUp => self.retry_seek(),
+            Input::NodeUp => self.retry_discovery(),
             Input::NodeDown(node) => self.on_node_down(node),
             Input::Timer(timer, timer_id) => {
                 if self.timers.get(&timer) == Some(&timer_id) {
@@ -383,26 +369,7 @@ impl Driver {
             }
             Input::ConfigReloaded(settings) => self.on_config_reloaded(settings),
             Input::DeclarationsChanged => self.declarations.mark_dirty(),
-            Input::DeclarationsWritten(result) => {
-                self.declarations.is_writing = false;
-                match result {
-                    Ok(text) => self.declarations.last_written = text,
-                    Err(error) if storage::is_resource_exhausted(&error) => {
-                        tracing::warn!(journal = %self.name, %error, "failed to write the declarations file; will retry");
-                        self.declarations
-                            .mark_dirty_at(Millis(lease_clock::now().0 + WRITE_RETRY_DELAY.0));
-                    }
-                    // Any other write error is fatal.
-                    Err(error) => {
-                        let reason = format!(
-                            "failed to write the declarations file of journal {}: {error}",
-                            self.name
-                        );
-                        tracing::error!(%reason, "stopping the node after a journal failure");
-                        self.cx.failed.send_replace(Some(reason));
-                    }
-                }
-            }
+            Input::DeclarationsWritten(result) => self.on_declarations_written(result),
             Input::StateWriteDeferred(record) => self.defer_state_write(record),
             Input::Stop(reply_tx) => {
                 self.stop_waiters.push(reply_tx);
@@ -412,9 +379,9 @@ impl Driver {
     }
 
     /// Feeds an event to the state machine and executes its outputs.
-    fn step(&mut self, machine_event: Event) {
+    fn step(&mut self, event: Event) {
         let mut outputs = Vec::new();
-        self.machine.step(machine_event, &mut outputs);
+        self.machine.step(event, &mut outputs);
         let mut follow_ups = Vec::new();
         for output in outputs {
             self.execute(output, &mut follow_ups);
@@ -427,11 +394,10 @@ impl Driver {
 
     fn on_config_reloaded(&mut self, settings: JournalConfig) {
         self.cx.settings = self.cx.settings.with_reloadable_from(settings);
-        self.limits.replica_timeout = to_millis(self.cx.settings.replica_timeout);
+        self.limits.replica_timeout = Millis::from(self.cx.settings.replica_timeout);
         self.machine.set_allow_failback(self.cx.settings.allow_failback);
-        if let Some(active) = &self.active {
-            active.replicated.set_replica_timeout(self.limits.replica_timeout);
-        }
+        let timeout = self.limits.replica_timeout;
+        self.with_replicated(|replicated| replicated.set_replica_timeout(timeout));
     }
 
     /// Returns the journal's entry in the local metadata state.
@@ -439,8 +405,13 @@ impl Driver {
         self.cx.router.state().journal(&self.name).map(Arc::clone)
     }
 
-    fn settings(&self, entry: &JournalEntry) -> Settings {
-        settings(&self.cx, entry)
+    /// Returns the session of the backup that is attached to this node.
+    fn attached_session(&self) -> Option<PairSession> {
+        self.active.as_ref()?.replicated.session()
+    }
+
+    fn is_discovering(&self) -> bool {
+        *self.machine.phase() == Phase::Passive(PassivePhase::Discovering)
     }
 
     /// Returns the other node of the pair.
@@ -506,13 +477,9 @@ impl Driver {
                 self.renew_lease(token);
             }
         }
-        if let Some(active) = &self.active {
-            active.replicated.tick();
-        }
+        self.with_replicated(ReplicatedJournal::tick);
         self.check_disk_stall(now);
-        if self.registration_deadline.is_some_and(|until| until <= now)
-            && *self.machine.phase() == Phase::Passive(PassivePhase::Discovering)
-        {
+        if self.registration_deadline.is_some_and(|until| until <= now) && self.is_discovering() {
             self.end_backup_session();
             self.step(Event::NotAccepted);
         }
@@ -531,7 +498,8 @@ impl Driver {
         );
         let since = self.active.as_ref().and_then(|active| active.replicated.stalled_since());
         let Some(since) = since.filter(|_| is_replicated) else { return };
-        let max_stall_ms = self.limits.replica_timeout.0 + to_millis(self.cx.settings.sync_delay).0;
+        let max_stall_ms =
+            self.limits.replica_timeout.0 + Millis::from(self.cx.settings.sync_delay).0;
         if since.0 + max_stall_ms <= now.0 {
             // Stop renewing and let the lease expire.
             self.lease = None;
@@ -542,7 +510,7 @@ impl Driver {
 
     /// Makes an in-sync backup leave the pair after one lease duration without a metadata quorum.
     fn check_quorum(&mut self, now: Millis) {
-        if self.transport.has_quorum() {
+        if self.cx.transport.has_quorum() {
             self.no_quorum_since = None;
             return;
         }
@@ -584,24 +552,23 @@ impl Driver {
             self.read_failure.as_ref().is_some_and(|(until, _)| lease_clock::now() < *until);
         if self.peer() != Some(session.peer) || self.active.is_none() || is_backing_off {
             let refused = ActiveMessage::Refused;
-            self.transport.send(session.peer, session.encode_to_backup(&refused));
+            self.cx.transport.send(session.peer, session.encode_to_backup(&refused));
             return;
         }
-        if let Some(active) = &self.active
-            && active.replicated.session().is_some_and(|current| current.peer == session.peer)
-        {
+        if self.attached_session().is_some_and(|current| current.peer == session.peer) {
             // The backup opened a new session before this node noticed the end of the old session.
-            active.replicated.on_closed();
+            self.with_replicated(ReplicatedJournal::on_closed);
         }
         self.pending_registration = Some(session);
-        self.step(Event::Registration { preferred: self.is_preferred(session.peer) });
+        let preferred = self.entry().is_some_and(|entry| entry.node == session.peer);
+        self.step(Event::Registration { preferred });
     }
 
-    fn on_replication_event(&mut self, session: PairSession, stream_event: ReplicationEvent) {
-        if self.active.as_ref().and_then(|active| active.replicated.session()) != Some(session) {
+    fn on_replication_event(&mut self, session: PairSession, event: ReplicationEvent) {
+        if self.attached_session() != Some(session) {
             return;
         }
-        match stream_event {
+        match event {
             ReplicationEvent::Unreadable(queue, seq) => self.on_unreadable_message(queue, seq),
             ReplicationEvent::SyncSent => self.step(Event::CopySent),
             ReplicationEvent::InSync => {
@@ -618,23 +585,18 @@ impl Driver {
     /// Postpones initial sync, which cannot complete without the message. The read error may be
     /// transient, or an operator may remove the message.
     fn on_unreadable_message(&mut self, queue: QueueId, seq: Seq) {
-        let state = self.cx.router.state();
-        let name = state
-            .queue_by_id(queue)
-            .map_or_else(|| queue.to_string(), |entry| entry.name.to_string());
+        let (_, name) = self.cx.router.state().queue_label(queue);
         let reason = format!(
             "message {seq} of queue {name} cannot be read; the backup cannot sync until the \
              message is readable or removed"
         );
         tracing::error!(journal = %self.name, %reason, "initial sync failed");
-        self.read_failure = Some((Millis(lease_clock::now().0 + READ_RETRY_DELAY.0), reason));
+        self.read_failure = Some((deadline_after(READ_RETRY_DELAY), reason));
     }
 
     fn on_node_down(&mut self, node: NodeId) {
-        if let Some(active) = &self.active
-            && active.replicated.session().is_some_and(|session| session.peer == node)
-        {
-            active.replicated.on_closed();
+        if self.attached_session().is_some_and(|session| session.peer == node) {
+            self.with_replicated(ReplicatedJournal::on_closed);
         }
         if self.backup.as_ref().is_some_and(|backup| backup.session().peer == node) {
             self.with_backup(BackupSession::on_closed);
@@ -643,26 +605,23 @@ impl Driver {
 
     fn on_metadata_changed(&mut self) {
         let Some(entry) = self.entry() else { return };
-        let is_single = *self.machine.phase() == (Phase::Unpaired { serving: true });
-        if is_single && !entry.paired && entry.backup.0 != 0 {
+        let is_unpaired = *self.machine.phase() == (Phase::Unpaired { serving: true });
+        if is_unpaired && !entry.paired && entry.backup.0 != 0 {
             self.step(Event::Pair);
         }
-        if let Some(active) = &self.active
-            && active.replicated.session().is_some_and(|current| Some(current.peer) != self.peer())
-        {
+        if self.attached_session().is_some_and(|current| Some(current.peer) != self.peer()) {
             // An operator removed the backup from the pair.
-            active.replicated.on_closed();
+            self.with_replicated(ReplicatedJournal::on_closed);
         }
-        self.retry_seek();
+        self.retry_discovery();
     }
 
-    /// Fires the seek timer early, because an active node may have become available.
-    fn retry_seek(&mut self) {
+    /// Fires the discovery timer early, because an active node may have become available.
+    fn retry_discovery(&mut self) {
         if self.backup.is_none()
-            && self.timers.contains_key(&Timer::Discovery)
-            && *self.machine.phase() == Phase::Passive(PassivePhase::Discovering)
+            && self.is_discovering()
+            && self.timers.remove(&Timer::Discovery).is_some()
         {
-            self.timers.remove(&Timer::Discovery);
             self.step(Event::Timer(Timer::Discovery));
         }
     }
@@ -672,8 +631,14 @@ fn settings(cx: &PairContext, entry: &JournalEntry) -> Settings {
     Settings { paired: entry.paired, allow_failback: cx.settings.allow_failback }
 }
 
-fn to_millis(duration: Duration) -> Millis {
-    Millis(u64::try_from(duration.as_millis()).unwrap_or(u64::MAX))
+/// Returns the time on the lease clock `delay` from now.
+fn deadline_after(delay: Millis) -> Millis {
+    Millis(delay.0 + lease_clock::now().0)
+}
+
+/// Waits for `task`, if any. Returns `None` if it panicked or was cancelled.
+async fn join<T>(task: Option<JoinHandle<T>>) -> Option<T> {
+    task?.await.ok()
 }
 
 #[cfg(test)]

@@ -147,10 +147,10 @@ impl InitialSync {
                 }
                 None
             }
-            Op::UpdateMeta { seq, meta: bytes, .. } => {
+            Op::UpdateMeta { seq, meta: updated, .. } => {
                 if let Some(chunk) = &mut chunk {
                     if let Some(meta) = chunk.records.get_mut(seq) {
-                        *meta = *bytes;
+                        *meta = *updated;
                         return None;
                     }
                     if chunk.is_last && *seq > chunk.last_scanned {

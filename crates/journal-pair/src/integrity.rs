@@ -13,6 +13,7 @@ use journal_activation::sequence::ActivationSequence;
 
 use crate::dir::FsJournalDir;
 use crate::loss_log;
+use crate::storage::JournalDir as _;
 
 impl FsJournalDir {
     /// Marks a copy as damaged if it lacks data that its state file vouches for. Returns whether
@@ -31,10 +32,8 @@ impl FsJournalDir {
              the other node; if that copy is gone too, use `leveretctl journal adopt`",
             self.data_path().display()
         );
-        self.write_state(&StateRecord {
-            state: CopyState::Marked(CopyMark::Damaged, Some(sequence)),
-            ..record
-        })?;
+        let state = CopyState::Marked(CopyMark::Damaged, Some(sequence));
+        self.write_state(&StateRecord { state, ..record })?;
         Ok(true)
     }
 

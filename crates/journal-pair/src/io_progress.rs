@@ -19,8 +19,10 @@ impl IoProgress {
         self.0.load(Ordering::Relaxed)
     }
 
-    fn increment(&self) {
+    /// Counts the operation that produced `result`.
+    fn track<T>(&self, result: T) -> T {
         self.0.fetch_add(1, Ordering::Relaxed);
+        result
     }
 }
 
@@ -33,23 +35,18 @@ pub(crate) struct MonitoredDisk<D> {
 
 impl<D: Disk> MonitoredDisk<D> {
     fn wrap_file(&self, file: Arc<dyn File>) -> Arc<dyn File> {
-        self.io_progress.increment();
+        let file = self.io_progress.track(file);
         Arc::new(MonitoredFile { file, io_progress: self.io_progress.clone() })
-    }
-
-    fn track<T>(&self, result: T) -> T {
-        self.io_progress.increment();
-        result
     }
 }
 
 impl<D: Disk> Disk for MonitoredDisk<D> {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        self.track(self.disk.create_dir(dir))
+        self.io_progress.track(self.disk.create_dir(dir))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.track(self.disk.list(dir))
+        self.io_progress.track(self.disk.list(dir))
     }
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn File>> {
@@ -61,19 +58,19 @@ impl<D: Disk> Disk for MonitoredDisk<D> {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.track(self.disk.rename(from, to))
+        self.io_progress.track(self.disk.rename(from, to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.track(self.disk.remove(path))
+        self.io_progress.track(self.disk.remove(path))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.track(self.disk.sync_dir(dir))
+        self.io_progress.track(self.disk.sync_dir(dir))
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        self.track(self.disk.free_bytes(dir))
+        self.io_progress.track(self.disk.free_bytes(dir))
     }
 
     fn random(&self) -> u64 {
@@ -81,11 +78,11 @@ impl<D: Disk> Disk for MonitoredDisk<D> {
     }
 
     fn lock(&self, path: &Path) -> io::Result<LockResult> {
-        self.track(self.disk.lock(path))
+        self.io_progress.track(self.disk.lock(path))
     }
 
     fn lock_holder(&self, path: &Path) -> io::Result<Option<u32>> {
-        self.track(self.disk.lock_holder(path))
+        self.io_progress.track(self.disk.lock_holder(path))
     }
 }
 
@@ -95,28 +92,21 @@ struct MonitoredFile {
     io_progress: IoProgress,
 }
 
-impl MonitoredFile {
-    fn track<T>(&self, result: T) -> T {
-        self.io_progress.increment();
-        result
-    }
-}
-
 impl File for MonitoredFile {
     fn length(&self) -> io::Result<u64> {
-        self.track(self.file.length())
+        self.io_progress.track(self.file.length())
     }
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.track(self.file.read_at(buffer, offset))
+        self.io_progress.track(self.file.read_at(buffer, offset))
     }
 
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.track(self.file.write_at(bytes, offset))
+        self.io_progress.track(self.file.write_at(bytes, offset))
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.track(self.file.sync())
+        self.io_progress.track(self.file.sync())
     }
 }
 

@@ -15,6 +15,7 @@ use journal_activation::register::{FencingToken, Incarnation, Register, Register
 use metadata::command::{Command, JournalChange};
 use metadata::coordination::{CoordinationCommand, CoordinationResult};
 use metadata::objects::Name;
+use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
@@ -112,8 +113,8 @@ impl LockClient {
         };
         match self.coordinate(swap).await {
             Some(CoordinationResult::Set { .. }) => Event::Swapped { to },
-            Some(CoordinationResult::NotSet { current: found, .. }) => {
-                Event::SwapRefused { to, found: found.and_then(Register::from_signed) }
+            Some(CoordinationResult::NotSet { current, .. }) => {
+                Event::SwapRefused { to, found: current.and_then(Register::from_signed) }
             }
             _ => Event::Unavailable,
         }
@@ -149,17 +150,13 @@ impl LockClient {
         };
         match self.metadata.submit(Command::ChangeJournal(serve)).await {
             Ok(_) => {}
-            Err(refusal) if refusal.kind == metadata::refusal::RefusalKind::Unavailable => {
-                return Ok(None);
-            }
+            Err(refusal) if refusal.kind == RefusalKind::Unavailable => return Ok(None),
             Err(refusal) => return Err(refusal.text),
         }
         let state = self.metadata.state();
         let journal = state.journal_by_uid(&self.id).ok_or("the journal has been deleted")?;
-        let served = journal.active.is_some_and(|served| {
-            (served.node, served.boot) == (self.local.node.0, self.local.boot)
-        });
-        if served {
+        let local = (self.local.node.0, self.local.boot);
+        if journal.active.is_some_and(|active| (active.node, active.boot) == local) {
             Ok(Some(journal.term))
         } else {
             Err("the journal is already active on another node".into())
@@ -172,7 +169,7 @@ impl LockClient {
 }
 
 /// Returns the local view of a journal's register, or `None` if the UID is unknown.
-pub(crate) fn register_view(state: &State, id: &str) -> Option<RegisterView> {
+fn register_view(state: &State, id: &str) -> Option<RegisterView> {
     state.journal_by_uid(id)?;
     Some(admin_api::view::copy::register_view(state, id))
 }

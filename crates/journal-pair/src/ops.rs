@@ -63,9 +63,6 @@ pub(crate) fn encode(op: &Op, out: &mut BytesMut) {
 }
 
 /// Decodes a sequence of operations. Payloads share the input buffer.
-///
-/// # Errors
-/// Fails if the input is truncated or invalid.
 pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Op>, DecodeError> {
     let mut ops = Vec::new();
     while bytes.has_remaining() {
@@ -87,11 +84,10 @@ pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Op>, DecodeError> {
                 let payload = Payload::Bytes(bytes.split_to(length));
                 Op::Put { stream, seq, class, meta, payload }
             }
-            2 => Op::UpdateMeta {
-                stream,
-                seq: Seq(get_u64(&mut bytes)?),
-                meta: get_meta(&mut bytes)?,
-            },
+            2 => {
+                let seq = Seq(get_u64(&mut bytes)?);
+                Op::UpdateMeta { stream, seq, meta: get_meta(&mut bytes)? }
+            }
             3 => {
                 let (first, last) = (Seq(get_u64(&mut bytes)?), Seq(get_u64(&mut bytes)?));
                 if first > last {

@@ -16,7 +16,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{Notify, oneshot};
 
 use crate::config::JournalConfig;
-use crate::driver::{AmendResult, CopyReport, Input, SwitchoverResult};
+use crate::driver::{AmendError, AmendResult, CopyReport, Input, SwitchoverResult};
 use crate::transport::PairSession;
 
 /// The drivers, shard inboxes and status reports of the named journals on this node.
@@ -152,8 +152,7 @@ impl PairRegistry {
         }
         let mut results = Vec::new();
         for (journal, reply_rx) in pending {
-            let result = reply_rx.await.unwrap_or(Ok(false));
-            results.push((journal, result));
+            results.push((journal, reply_rx.await.unwrap_or(Ok(false))));
         }
         results
     }
@@ -161,12 +160,9 @@ impl PairRegistry {
     /// Applies an operator's change to a copy that is not in use.
     pub async fn amend(&self, journal: JournalUid, amendment: CopyAmendment) -> AmendResult {
         let (reply_tx, reply_rx) = oneshot::channel();
-        let driver = self.inner.lock().drivers.get(&journal).cloned();
-        let sent = driver.map(|driver| driver.send(Input::Amend(amendment, reply_tx)));
-        if !matches!(sent, Some(Ok(()))) {
-            return Err("this node has no copy of the journal".to_owned());
-        }
-        reply_rx.await.unwrap_or_else(|_| Err("the journal is closing on this node".to_owned()))
+        let driver = self.inner.lock().drivers.get(&journal).cloned().ok_or(AmendError::NoCopy)?;
+        driver.send(Input::Amend(amendment, reply_tx)).map_err(|_| AmendError::NoCopy)?;
+        reply_rx.await.unwrap_or(Err(AmendError::Closing))
     }
 
     pub fn report(&self, journal: JournalUid, report: CopyReport) {

@@ -28,7 +28,7 @@ use model::time::Millis;
 use parking_lot::Mutex;
 use queue_classic::local_queues::{ClassicEvent, ScanCallback};
 use queue_classic::persistence::MessageScan;
-use queue_core::meta::MessageMeta as MessageHead;
+use queue_core::meta::MessageMeta;
 use queue_shard::command::{Batch, Command};
 use queue_shard::inbox::Inbox;
 use queue_shard::storage::ShardStorage;
@@ -78,6 +78,13 @@ struct ReplicationState {
     stream: Option<BackupStream>,
 }
 
+impl ReplicationState {
+    /// Returns the stream, unless `session` has ended.
+    fn stream_of(&mut self, session: PairSession) -> Option<&mut BackupStream> {
+        self.stream.as_mut().filter(|stream| stream.session == session)
+    }
+}
+
 /// The replication stream to the backup.
 #[derive(Debug)]
 struct BackupStream {
@@ -107,7 +114,7 @@ pub(crate) struct Backlog {
     /// Number of unconfirmed batches.
     pub(crate) unconfirmed: u64,
     pub(crate) unacked_bytes: usize,
-    /// When the oldest unacknowledged request was sent, on [`clock`].
+    /// When the oldest unacknowledged request was sent, on [`lease_clock`].
     pub(crate) unacked_since: Option<Millis>,
 }
 
@@ -333,20 +340,15 @@ impl ReplicatedJournal {
         let (replicated, session) = (Arc::clone(self), stream.session);
         let callback =
             ScanCallback(Box::new(move |scan| replicated.on_scanned(session, stream_id, scan)));
-        let queue = QueueId(stream_id.0);
-        self.inbox.post(Batch::single(Command::internal(
-            queue,
-            ClassicEvent::Scan { from, max_records: MAX_CHUNK_RECORDS, callback },
-        )));
+        let scan = ClassicEvent::Scan { from, max_records: MAX_CHUNK_RECORDS, callback };
+        self.inbox.post(Batch::single(Command::internal(QueueId(stream_id.0), scan)));
     }
 
     /// Reads and sends the scanned records. Called by the shard between two submissions.
     fn on_scanned(self: Arc<Self>, session: PairSession, stream_id: StreamId, scan: MessageScan) {
         let mut state = self.state.lock();
         let last_lsn = state.last_lsn;
-        let Some(stream) = state.stream.as_mut().filter(|stream| stream.session == session) else {
-            return;
-        };
+        let Some(stream) = state.stream_of(session) else { return };
         let records = stream.initial_sync.on_scanned(stream_id, scan);
         drop(state);
         let mut durable = self.durable.clone();
@@ -379,9 +381,7 @@ impl ReplicatedJournal {
     /// Aborts the initial sync, because a copy with a missing message is invalid.
     fn on_read_failed(self: &Arc<Self>, session: PairSession, stream_id: StreamId, seq: Seq) {
         let mut state = self.state.lock();
-        let Some(stream) = state.stream.as_mut().filter(|stream| stream.session == session) else {
-            return;
-        };
+        let Some(stream) = state.stream_of(session) else { return };
         self.notify_driver(ReplicationEvent::Unreadable(QueueId(stream_id.0), seq), session);
         let mut effects = Vec::new();
         stream.sender.on_read_failed(&mut effects);
@@ -396,28 +396,20 @@ impl ReplicatedJournal {
         up_to: Option<Seq>,
     ) {
         let mut state = self.state.lock();
-        let Some(stream) = state.stream.as_mut().filter(|stream| stream.session == session) else {
-            return;
-        };
+        let Some(stream) = state.stream_of(session) else { return };
         let offset = payloads.first().map_or(0, |(seq, _)| seq.0);
-        let mut out = BytesMut::new();
-        for op in stream.initial_sync.on_read(payloads, up_to) {
-            ops::encode(&op, &mut out);
-        }
+        let bytes = encode_ops(&stream.initial_sync.on_read(payloads, up_to));
         let mut effects = Vec::new();
-        stream.sender.send_chunk(
-            lease_clock::now(),
-            Some((stream_id.0, offset, out.freeze())),
-            &mut effects,
-        );
+        let chunk = Some((stream_id.0, offset, bytes));
+        stream.sender.send_chunk(lease_clock::now(), chunk, &mut effects);
         self.execute(&mut state, effects);
     }
 
     fn append_batch(&self, state: &mut ReplicationState, ops: Vec<Op>) -> u64 {
         let bytes = match &mut state.stream {
             None => None,
-            Some(stream) if stream.is_live => Some(encode_ops(ops.iter())),
-            Some(stream) => Some(encode_ops(stream.initial_sync.filter_live(ops.clone()).iter())),
+            Some(stream) if stream.is_live => Some(encode_ops(&ops)),
+            Some(stream) => Some(encode_ops(&stream.initial_sync.filter_live(ops.clone()))),
         };
         let position = state.confirms.append();
         if let Some(observer) = &self.observer {
@@ -508,8 +500,8 @@ fn count_fitting(records: &[(Seq, RecordMeta)], max_bytes: usize) -> usize {
     let mut bytes = 0;
     let fits = |(_, meta): &&(Seq, RecordMeta)| {
         let is_first = bytes == 0;
-        let header = meta.as_slice().get(..MessageHead::LEN);
-        let header = header.and_then(|encoded| MessageHead::decode(encoded).ok());
+        let header = meta.as_slice().get(..MessageMeta::LEN);
+        let header = header.and_then(|encoded| MessageMeta::decode(encoded).ok());
         // Assume that a record of unknown size is large.
         bytes += 1 + header.map_or(TARGET_CHUNK_BYTES, |header| header.bytes as usize);
         is_first || bytes <= max_bytes
@@ -517,9 +509,11 @@ fn count_fitting(records: &[(Seq, RecordMeta)], max_bytes: usize) -> usize {
     records.iter().take(MAX_READ_RECORDS).take_while(fits).count()
 }
 
-fn encode_ops<'o>(batch: impl Iterator<Item = &'o Op> + Clone) -> Bytes {
-    let mut out = BytesMut::with_capacity(batch.clone().map(ops::estimated_size).sum());
-    batch.for_each(|op| ops::encode(op, &mut out));
+fn encode_ops(batch: &[Op]) -> Bytes {
+    let mut out = BytesMut::with_capacity(batch.iter().map(ops::estimated_size).sum());
+    for op in batch {
+        ops::encode(op, &mut out);
+    }
     out.freeze()
 }
 
@@ -639,7 +633,7 @@ mod tests {
 
     fn record_meta(bytes: usize) -> RecordMeta {
         let bytes = u32::try_from(bytes).unwrap();
-        let header = MessageHead {
+        let header = MessageMeta {
             properties: queue_core::meta::SizeClass::default(),
             bytes,
             priority: 0,

@@ -17,7 +17,7 @@ use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
 use model::id::{Seq, StreamId};
 
-use crate::active::{self, PairContext};
+use crate::active::PairContext;
 use crate::dir::{DirContents, FsJournalDir};
 use crate::io_progress::IoProgress;
 use crate::listener::JournalListener;
@@ -39,15 +39,9 @@ pub trait JournalDirs: fmt::Debug + Send + Sync + 'static {
 pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
     /// Reads the state file and lists the saved copies. May mark a copy that has lost data as
     /// damaged.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
     fn inspect(&self) -> io::Result<DirContents>;
 
     /// Overrides the copy's activation sequence. Returns a description of the previous state.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
     fn set_sequence(&self, to: ActivationSequence, forced: bool) -> io::Result<String>;
 
     /// Durably replaces the state file. If `record` marks the copy as syncing, the previous state
@@ -60,46 +54,25 @@ pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
 
     /// Saves the copy with its last known state, unless it is empty, to make way for a new copy.
     /// The state file must already have invalidated the copy.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
     fn set_aside(&self, state: &StateRecord) -> io::Result<()>;
 
     /// Removes the oldest saved copies in excess of `max_copies`. `None` keeps all.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
     fn prune(&self, max_copies: Option<u64>) -> io::Result<()>;
 
     /// Makes the copy authoritative at `sequence` for this incarnation of the register. Returns a
     /// description of the previous state.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
     fn adopt(&self, sequence: ActivationSequence, incarnation: Incarnation) -> io::Result<String>;
 
     /// Sets the copy aside regardless of its state. Returns a description of that state.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
     fn discard(&self) -> io::Result<String>;
 
     /// Replaces the current copy with a saved copy. Returns a description of the previous state.
-    ///
-    /// # Errors
-    /// Fails if the saved copy is missing or on an I/O error.
     fn restore(&self, name: &str) -> io::Result<String>;
 
     /// Describes the saved copies, oldest first.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
     fn saved_copies(&self) -> io::Result<Vec<SavedCopy>>;
 
     /// Durably replaces the declarations file.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
     fn write_declarations(&self, text: &str) -> io::Result<()>;
 
     /// Opens or creates the journal, counting its disk operations in `io_progress`.
@@ -125,7 +98,7 @@ pub(crate) fn is_resource_exhausted(error: &io::Error) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenFailure {
     pub reason: String,
-    /// The failure is retryable; see [`is_resource_exhausted`].
+    /// The failure is retryable: disk space, quota or file descriptors ran out.
     pub(crate) disk_full: bool,
     /// The copy has lost data, and its state file now says so.
     pub incomplete: bool,
@@ -156,9 +129,6 @@ pub trait JournalStore: fmt::Debug + Send + Sync + 'static {
     fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>);
 
     /// Syncs and closes the journal. Blocks.
-    ///
-    /// # Errors
-    /// Fails on an I/O error.
     fn close(self: Box<Self>) -> io::Result<()>;
 }
 
@@ -191,74 +161,7 @@ impl JournalDirs for FsJournalDirs {
         journal: JournalUid,
     ) -> io::Result<(Arc<dyn JournalDir>, DirContents)> {
         let dir = FsJournalDir::open(&self.0, name, journal)?;
-        let contents = JournalDir::inspect(&dir)?;
+        let contents = dir.inspect()?;
         Ok((Arc::new(dir), contents))
-    }
-}
-
-impl JournalDir for FsJournalDir {
-    fn inspect(&self) -> io::Result<DirContents> {
-        self.mark_if_incomplete()?;
-        FsJournalDir::inspect(self)
-    }
-
-    fn set_sequence(&self, to: ActivationSequence, forced: bool) -> io::Result<String> {
-        self.prepare_adoption()?;
-        FsJournalDir::set_sequence(self, to, forced)
-    }
-
-    fn write_state(&self, record: &StateRecord) -> io::Result<()> {
-        FsJournalDir::write_state(self, record)
-    }
-
-    fn set_aside(&self, state: &StateRecord) -> io::Result<()> {
-        FsJournalDir::set_aside(self, state)
-    }
-
-    fn prune(&self, max_copies: Option<u64>) -> io::Result<()> {
-        FsJournalDir::prune(self, max_copies)
-    }
-
-    fn adopt(&self, sequence: ActivationSequence, incarnation: Incarnation) -> io::Result<String> {
-        self.prepare_adoption()?;
-        FsJournalDir::adopt(self, sequence, incarnation)
-    }
-
-    fn discard(&self) -> io::Result<String> {
-        FsJournalDir::discard(self)
-    }
-
-    fn restore(&self, name: &str) -> io::Result<String> {
-        FsJournalDir::restore(self, name)
-    }
-
-    fn saved_copies(&self) -> io::Result<Vec<SavedCopy>> {
-        FsJournalDir::saved_copies(self)
-    }
-
-    fn write_declarations(&self, text: &str) -> io::Result<()> {
-        FsJournalDir::write_declarations(self, text)
-    }
-
-    fn open(
-        &self,
-        cx: &PairContext,
-        name: &str,
-        io_progress: &IoProgress,
-    ) -> Result<OpenedJournal, OpenFailure> {
-        let to_failure = |error: io::Error| OpenFailure::io(&error, error.to_string());
-        let state = cx.router.state();
-        if let Some(single) = state.journal(name).filter(|journal| !journal.paired) {
-            // A nonzero term means that the journal has been served, so its data must exist.
-            self.accept_loss(single.term > 0).map_err(to_failure)?;
-        } else if self.mark_if_incomplete().map_err(to_failure)? {
-            return Err(OpenFailure {
-                incomplete: true,
-                ..OpenFailure::other("the copy has lost data")
-            });
-        }
-        let (journal, recovery, listener) =
-            active::open_journal(cx, name, self.data_path(), io_progress)?;
-        Ok((Box::new(cx.pairs.journals.register(journal)), recovery, listener))
     }
 }

@@ -43,12 +43,6 @@ pub async fn run(cx: PairContext, mut stop: oneshot::Receiver<oneshot::Sender<()
     let mut stopping = StoppingDrivers::new();
     loop {
         let converged = reconcile(&cx, &mut running, &mut stopping).await;
-        let retry = async {
-            if converged {
-                std::future::pending::<()>().await;
-            }
-            tokio::time::sleep(START_RETRY_DELAY).await;
-        };
         tokio::select! {
             biased;
             request = &mut stop => {
@@ -62,7 +56,7 @@ pub async fn run(cx: PairContext, mut stop: oneshot::Receiver<oneshot::Sender<()
                 return;
             }
             () = cx.pairs.changed.notified() => {}
-            () = retry => {}
+            () = tokio::time::sleep(START_RETRY_DELAY), if !converged => {}
         }
     }
 }
@@ -82,12 +76,8 @@ async fn reconcile(
             assigned.insert(uid, Arc::clone(entry));
         }
     }
-    let removed: Vec<JournalUid> =
-        running.keys().filter(|uid| !assigned.contains_key(uid)).copied().collect();
-    for uid in removed {
-        if let Some(handle) = running.remove(&uid) {
-            stopping.insert(uid, task::spawn(stop_drivers(BTreeMap::from([(uid, handle)]))));
-        }
+    for (uid, handle) in running.extract_if(.., |uid, _| !assigned.contains_key(uid)) {
+        stopping.insert(uid, task::spawn(stop_drivers(BTreeMap::from([(uid, handle)]))));
     }
     let mut converged = true;
     for (uid, entry) in assigned {
@@ -144,7 +134,6 @@ async fn start_driver(
     let local_state = local_state(&state, &entry, local_id, &contents);
     let (driver, inputs) = Driver::new(DriverParams {
         cx: cx.clone(),
-        transport: Arc::clone(&cx.transport),
         dir,
         entry,
         uid,

@@ -3,7 +3,6 @@
 use admin_api::admin_request::{self, AdminRequest};
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use journal_pair::abandoned;
-use journal_pair::driver::AmendResult;
 use queue_shard::spec::parse_uid;
 use runtime::lease_clock;
 
@@ -33,9 +32,13 @@ pub(super) async fn all_copies(node: &Node) -> Vec<NodeCopies> {
 }
 
 /// Applies an operator's amendment to a local copy.
-pub(super) async fn amend(node: &Node, uid: &str, amendment: CopyAmendment) -> AmendResult {
+pub(super) async fn amend(
+    node: &Node,
+    uid: &str,
+    amendment: CopyAmendment,
+) -> Result<String, String> {
     let uid = parse_uid(uid).ok_or("invalid journal uid")?;
-    node.subsystems.pairs.amend(uid, amendment).await
+    node.subsystems.pairs.amend(uid, amendment).await.map_err(|error| error.to_string())
 }
 
 /// Lists the journals in the data directory that are unknown to the metadata.
@@ -73,5 +76,5 @@ pub(super) async fn abandoned_declarations(node: &Node, uid: String) -> Result<S
     let data_dir = node.config.data_dir.clone();
     let result =
         tokio::task::spawn_blocking(move || abandoned::read_declarations(&data_dir, &uid)).await;
-    result.unwrap_or_else(|error| Err(error.to_string()))
+    result.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }

@@ -3,6 +3,7 @@
 //! The state machine is stopped, the files are changed, and a new state machine starts from the
 //! resulting directory contents, as it does at boot.
 
+use std::io;
 use std::sync::Arc;
 
 use admin_api::view::copy::CopyAmendment;
@@ -15,12 +16,27 @@ use runtime::task;
 use tokio::sync::oneshot;
 
 use crate::dir::DirContents;
-use crate::driver::{Driver, Input};
+use crate::driver::{Driver, Input, join, settings};
 use crate::storage::JournalDir;
 use crate::supervisor;
 
-/// A description of the copy's previous state, or an error message.
-pub type AmendResult = Result<String, String>;
+/// On success, a description of the copy's previous state.
+pub type AmendResult = Result<String, AmendError>;
+
+/// The reason an amendment failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AmendError {
+    #[error("this node has no copy of the journal")]
+    NoCopy,
+    #[error("the journal is closing on this node")]
+    Closing,
+    #[error("the copy is in use ({0})")]
+    InUse(&'static str),
+    #[error("the activation sequence is out of range")]
+    InvalidSequence,
+    #[error("{0}")]
+    Storage(String),
+}
 
 impl Driver {
     /// Applies an amendment, unless the copy is active, activating or being replicated to.
@@ -38,7 +54,7 @@ impl Driver {
         );
         if !is_idle || !self.stop_waiters.is_empty() {
             let state = self.last_report.as_ref().map_or("stopping", |report| report.state);
-            return command::send_reply(reply_tx, Err(format!("the copy is in use ({state})")));
+            return command::send_reply(reply_tx, Err(AmendError::InUse(state)));
         }
         self.restart_after(Some((amendment, reply_tx)));
     }
@@ -58,26 +74,24 @@ impl Driver {
         let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
         // Stored as the close task so that shutdown waits for the amendment.
         self.close_task = Some(task::spawn(async move {
-            if let Some(close_task) = close_task {
-                drop(close_task.await);
-            }
+            join(close_task).await;
             let change = move || {
                 let amended = amendment.map(|amendment| apply_amendment(&*dir, &amendment));
                 (amended, dir.inspect())
             };
             let result = task::spawn_blocking(change).await;
             let (amended, contents) = result.unwrap_or_else(|error| {
-                (Some(Err(error.to_string())), Err(std::io::Error::other(error)))
+                (Some(Err(AmendError::Storage(error.to_string()))), Err(io::Error::other(error)))
             });
             if let Some((reply_tx, amended)) = reply_tx.zip(amended) {
                 command::send_reply(reply_tx, amended);
             }
-            drop(sender.send(Input::Amended(contents.map_err(|error| error.to_string()))));
+            drop(sender.send(Input::Amended(contents)));
         }));
     }
 
     /// Starts a new state machine from the directory contents.
-    pub(super) fn on_amended(&mut self, contents: Result<DirContents, String>) {
+    pub(super) fn on_amended(&mut self, contents: io::Result<DirContents>) {
         if !self.stop_waiters.is_empty() {
             return;
         }
@@ -92,7 +106,7 @@ impl Driver {
         };
         let local_state =
             supervisor::local_state(&self.cx.router.state(), &entry, self.local_id, &contents);
-        self.machine = ActivationMachine::new(self.settings(&entry), local_state);
+        self.machine = ActivationMachine::new(settings(&self.cx, &entry), local_state);
         self.state_file_error = contents.state_file_error;
         self.previous_record = local_state.record;
         self.saved = contents.saved;
@@ -101,6 +115,8 @@ impl Driver {
 }
 
 fn apply_amendment(dir: &dyn JournalDir, amendment: &CopyAmendment) -> AmendResult {
+    let parse_sequence =
+        |number| ActivationSequence::new(number).ok_or(AmendError::InvalidSequence);
     let result = match *amendment {
         CopyAmendment::SetSequence { to, forced } => dir.set_sequence(parse_sequence(to)?, forced),
         CopyAmendment::Adopt { sequence, incarnation } => {
@@ -109,10 +125,5 @@ fn apply_amendment(dir: &dyn JournalDir, amendment: &CopyAmendment) -> AmendResu
         CopyAmendment::Discard => dir.discard(),
         CopyAmendment::Restore { ref name } => dir.restore(name),
     };
-    result.map_err(|error| error.to_string())
-}
-
-fn parse_sequence(number: u64) -> Result<ActivationSequence, String> {
-    ActivationSequence::new(number)
-        .ok_or_else(|| "the activation sequence is out of range".to_owned())
+    result.map_err(|error| AmendError::Storage(error.to_string()))
 }

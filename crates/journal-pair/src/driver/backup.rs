@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use journal::op::Lsn;
 use journal_activation::event::Event;
-use journal_activation::machine::{PassivePhase, Phase};
 use journal_replication::receiver::Effect;
 use model::time::Millis;
 use runtime::{lease_clock, task};
@@ -12,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::active;
 use crate::backup_session::BackupSession;
-use crate::driver::{Driver, Input, REGISTRATION_TIMEOUT};
+use crate::driver::{Driver, Input, REGISTRATION_TIMEOUT, deadline_after, join};
 use crate::listener::JournalListener;
 use crate::storage::{JournalStore, OpenFailure};
 use crate::transport::PairSession;
@@ -25,10 +24,11 @@ pub(super) type ResetResult = Result<(Box<dyn JournalStore>, Arc<JournalListener
 
 impl Driver {
     /// Registers with the other node as its backup.
-    pub(super) fn seek(&mut self, follow_ups: &mut Vec<Event>) {
+    pub(super) fn discover_active(&mut self, follow_ups: &mut Vec<Event>) {
         self.end_backup_session();
         let may_register = self.disk_full_until.is_none_or(|until| until <= lease_clock::now());
-        let reachable_peer = self.peer().filter(|node| may_register && self.transport.is_up(*node));
+        let reachable_peer =
+            self.peer().filter(|node| may_register && self.cx.transport.is_up(*node));
         let Some(peer) = reachable_peer else {
             follow_ups.push(Event::NotAccepted);
             return;
@@ -36,8 +36,8 @@ impl Driver {
         let session = PairSession { journal: self.uid, peer, id: task::random() };
         let mut effects = Vec::new();
         self.backup =
-            Some(BackupSession::register(session, Arc::clone(&self.transport), &mut effects));
-        self.set_registration_timeout(REGISTRATION_TIMEOUT);
+            Some(BackupSession::register(session, Arc::clone(&self.cx.transport), &mut effects));
+        self.registration_deadline = Some(deadline_after(REGISTRATION_TIMEOUT));
         self.execute_backup_effects(effects, follow_ups);
     }
 
@@ -51,7 +51,7 @@ impl Driver {
         if self.backup_listener.take().is_some_and(|listener| listener.is_full()) {
             // An immediate retry would fill the disk again.
             tracing::warn!(journal = %self.name, "not enough disk space for the backup copy; will retry");
-            self.disk_full_until = Some(Millis(lease_clock::now().0 + DISK_FULL_RETRY_DELAY.0));
+            self.disk_full_until = Some(deadline_after(DISK_FULL_RETRY_DELAY));
         }
         let (backup, reset_task) = (self.backup.take(), self.reset_task.take());
         if backup.is_none() && reset_task.is_none() {
@@ -64,13 +64,8 @@ impl Driver {
         }
         let previous = self.close_task.take();
         self.close_task = Some(task::spawn(async move {
-            if let Some(previous) = previous {
-                drop(previous.await);
-            }
-            let reset = match reset_task {
-                Some(reset_task) => reset_task.await.ok().and_then(Result::ok),
-                None => None,
-            };
+            join(previous).await;
+            let reset = join(reset_task).await.and_then(Result::ok);
             for journal in journal.into_iter().chain(reset.map(|(journal, _)| journal)) {
                 active::close_journal(journal).await;
             }
@@ -102,9 +97,7 @@ impl Driver {
                 Effect::Stopping => Some(Event::ActiveStopping),
                 Effect::SwitchedOver => Some(Event::SwitchedOver),
                 // No active node had accepted the registration, so none was lost.
-                Effect::Ended(_) if *self.machine.phase() == Phase::Passive(PassivePhase::Discovering) => {
-                    Some(Event::NotAccepted)
-                }
+                Effect::Ended(_) if self.is_discovering() => Some(Event::NotAccepted),
                 Effect::Ended(reason) => {
                     tracing::warn!(journal = %self.name, ?reason, "replication session with the active node ended");
                     Some(Event::ActiveLost)
@@ -119,29 +112,17 @@ impl Driver {
 
     /// Sets the old copy aside and opens an empty journal.
     pub(super) fn reset_copy(&mut self) {
-        self.generation += 1;
-        let (generation, sender, close_task) =
-            (self.generation, self.sender.clone(), self.close_task.take());
         let (cx, name, dir) = (self.cx.clone(), self.name.clone(), Arc::clone(&self.dir));
         let previous = self.previous_record;
         let (saved_tx, io_progress) = (self.sender.clone(), self.io_progress.clone());
-        self.reset_task = Some(task::spawn(async move {
-            if let Some(close_task) = close_task {
-                drop(close_task.await);
+        self.reset_task = Some(self.spawn_open(Input::CopyReset, move || {
+            dir.set_aside(&previous).map_err(|error| OpenFailure::io(&error, error.to_string()))?;
+            if let Ok(saved) = dir.saved_copies() {
+                drop(saved_tx.send(Input::SavedCopies(saved)));
             }
-            let open = move || {
-                let result = dir.set_aside(&previous);
-                result.map_err(|error| OpenFailure::io(&error, error.to_string()))?;
-                if let Ok(saved) = dir.saved_copies() {
-                    drop(saved_tx.send(Input::SavedCopies(saved)));
-                }
-                let (journal, recovery, listener) = dir.open(&cx, &name, &io_progress)?;
-                drop(recovery);
-                Ok((journal, listener))
-            };
-            let result = task::spawn_blocking(open).await;
-            drop(sender.send(Input::CopyReset(generation)));
-            result.unwrap_or_else(|error| Err(OpenFailure::other(error)))
+            let (journal, recovery, listener) = dir.open(&cx, &name, &io_progress)?;
+            drop(recovery);
+            Ok((journal, listener))
         }));
     }
 
@@ -160,7 +141,7 @@ impl Driver {
             }
             Err(OpenFailure { reason, disk_full: true, .. }) => {
                 tracing::error!(journal = %self.name, %reason, "not enough disk space to start the initial sync; will retry");
-                self.disk_full_until = Some(Millis(lease_clock::now().0 + DISK_FULL_RETRY_DELAY.0));
+                self.disk_full_until = Some(deadline_after(DISK_FULL_RETRY_DELAY));
                 // End the session so that the active node does not wait for this node.
                 self.step(Event::ActiveLost);
             }

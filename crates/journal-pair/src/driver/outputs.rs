@@ -8,12 +8,12 @@ use journal_activation::event::{Event, Timer};
 use journal_activation::output::Output;
 use journal_activation::register::FencingToken;
 use journal_replication::message::ActiveMessage;
-use metadata::declarations::Declarations;
-use model::time::Millis;
 use runtime::{lease_clock, task};
+use tokio::task::JoinHandle;
 
 use crate::active::ActiveJournal;
-use crate::driver::{Driver, Input, WRITE_RETRY_DELAY};
+use crate::backup_session::BackupSession;
+use crate::driver::{Driver, Input, WRITE_RETRY_DELAY, deadline_after, join};
 use crate::replicated_journal::ReplicatedJournal;
 use crate::storage::{self, OpenFailure};
 
@@ -31,46 +31,25 @@ impl Driver {
                 self.spawn_request(async move { lock_client.read(linearizable).await });
             }
             Output::Acquire => self.acquire_lock(),
-            Output::Release(token) => {
-                self.lease = None;
-                let lock_client = Arc::clone(&self.lock_client);
-                let notification = self.successor_to_notify.take().map(|session| {
-                    let frame = session.encode_to_backup(&ActiveMessage::SwitchedOver);
-                    (Arc::clone(&self.transport), session.peer, frame)
-                });
-                self.release_task = Some(task::spawn(async move {
-                    let mut release = std::pin::pin!(lock_client.release_and_wait(token));
-                    let mut is_released = false;
-                    if let Some((transport, to, frame)) = notification {
-                        // If notified earlier, the successor would find the lock busy and back off.
-                        is_released = tokio::time::timeout(SUCCESSOR_NOTIFY_TIMEOUT, &mut release)
-                            .await
-                            .is_ok();
-                        transport.send(to, frame);
-                    }
-                    if !is_released {
-                        release.await;
-                    }
-                }));
-            }
+            Output::Release(token) => self.release_lock(token),
             Output::Swap { from, to, incarnation, token } => {
                 let lock_client = Arc::clone(&self.lock_client);
-                self.spawn_request(
-                    async move { lock_client.swap(from, to, incarnation, token).await },
-                );
+                let swap = async move { lock_client.swap(from, to, incarnation, token).await };
+                self.spawn_request(swap);
             }
             Output::CreateRegister => {
                 let lock_client = Arc::clone(&self.lock_client);
                 self.spawn_request(async move { lock_client.create_register().await });
             }
-            Output::Write(record) => self.write_state(record),
+            Output::Write(record) => {
+                if record.state == CopyState::Syncing {
+                    self.previous_record = self.machine.local().record;
+                }
+                self.spawn_state_write(record);
+            }
             Output::Load => self.load(),
             Output::Close => self.close(),
-            Output::SetGate(gate) => {
-                if let Some(active) = &self.active {
-                    active.replicated.set_gate(gate);
-                }
-            }
+            Output::SetGate(gate) => self.with_replicated(|replicated| replicated.set_gate(gate)),
             Output::Serve => self.serve(),
             Output::Accept => {
                 if let (Some(session), Some(active)) =
@@ -82,7 +61,7 @@ impl Driver {
             Output::Decline => {
                 if let Some(session) = self.pending_registration.take() {
                     let refused = ActiveMessage::Refused;
-                    self.transport.send(session.peer, session.encode_to_backup(&refused));
+                    self.cx.transport.send(session.peer, session.encode_to_backup(&refused));
                 }
             }
             Output::SendSyncDone(sequence) => {
@@ -95,11 +74,11 @@ impl Driver {
                 self.successor_to_notify = self.successor.take();
                 self.counts.hand_overs += u64::from(self.successor_to_notify.is_some());
             }
-            Output::DiscoverActive => self.seek(follow_ups),
+            Output::DiscoverActive => self.discover_active(follow_ups),
             Output::ReceiveCopy => self.reset_copy(),
             Output::SendInSync => {
                 self.prune_saved_copies();
-                self.with_backup(crate::backup_session::BackupSession::send_in_sync);
+                self.with_backup(BackupSession::send_in_sync);
             }
             Output::Disconnect => self.end_backup_session(),
             Output::SetTimer(timer) => self.arm_timer(timer),
@@ -108,13 +87,12 @@ impl Driver {
                 let reason = self.failure.take().unwrap_or_else(|| {
                     format!("failed to write the state file of journal {}", self.name)
                 });
-                tracing::error!(%reason, "stopping the node after a journal failure");
-                self.cx.failed.send_replace(Some(reason));
+                self.fail(reason);
             }
         }
     }
 
-    fn with_replicated(&self, f: impl FnOnce(&Arc<ReplicatedJournal>)) {
+    pub(super) fn with_replicated(&self, f: impl FnOnce(&Arc<ReplicatedJournal>)) {
         if let Some(active) = &self.active {
             f(&active.replicated);
         }
@@ -144,6 +122,28 @@ impl Driver {
         });
     }
 
+    fn release_lock(&mut self, token: FencingToken) {
+        self.lease = None;
+        let lock_client = Arc::clone(&self.lock_client);
+        let notification = self.successor_to_notify.take().map(|session| {
+            let frame = session.encode_to_backup(&ActiveMessage::SwitchedOver);
+            (Arc::clone(&self.cx.transport), session.peer, frame)
+        });
+        self.release_task = Some(task::spawn(async move {
+            let mut release = std::pin::pin!(lock_client.release_and_wait(token));
+            let mut is_released = false;
+            if let Some((transport, to, frame)) = notification {
+                // If notified earlier, the successor would find the lock busy and back off.
+                is_released =
+                    tokio::time::timeout(SUCCESSOR_NOTIFY_TIMEOUT, &mut release).await.is_ok();
+                transport.send(to, frame);
+            }
+            if !is_released {
+                release.await;
+            }
+        }));
+    }
+
     pub(super) fn renew_lease(&self, token: FencingToken) {
         let (sender, lock_client) = (self.sender.clone(), Arc::clone(&self.lock_client));
         let sent_at = lease_clock::now();
@@ -151,13 +151,6 @@ impl Driver {
             let result = lock_client.renew(token).await;
             drop(sender.send(Input::RenewResponse(token, sent_at, result)));
         });
-    }
-
-    fn write_state(&mut self, record: StateRecord) {
-        if record.state == CopyState::Syncing {
-            self.previous_record = self.machine.local().record;
-        }
-        self.spawn_state_write(record);
     }
 
     /// Writes the state file on a blocking thread.
@@ -188,36 +181,33 @@ impl Driver {
             tracing::warn!(journal = %self.name, %record.state, "failed to write the state file: out of disk space or file descriptors; will \
                  retry");
         }
-        self.deferred_state_write =
-            Some((record, Millis(lease_clock::now().0 + WRITE_RETRY_DELAY.0)));
+        self.deferred_state_write = Some((record, deadline_after(WRITE_RETRY_DELAY)));
     }
 
-    fn load(&mut self) {
+    /// Starts a new generation and runs `open` on a blocking thread once the previous journal is
+    /// closed. Reports completion with the input `done(generation)`.
+    pub(super) fn spawn_open<T: Send + 'static>(
+        &mut self,
+        done: fn(u64) -> Input,
+        open: impl FnOnce() -> Result<T, OpenFailure> + Send + 'static,
+    ) -> JoinHandle<Result<T, OpenFailure>> {
         self.generation += 1;
         let (generation, sender, close_task) =
             (self.generation, self.sender.clone(), self.close_task.take());
+        task::spawn(async move {
+            join(close_task).await;
+            let result = task::spawn_blocking(open).await;
+            drop(sender.send(done(generation)));
+            result.unwrap_or_else(|error| Err(OpenFailure::other(error)))
+        })
+    }
+
+    fn load(&mut self) {
         let (cx, name, uid) = (self.cx.clone(), self.name.clone(), self.uid);
-        let (deadline, transport, driver) =
-            (Arc::clone(&self.deadline), Arc::clone(&self.transport), self.sender.clone());
+        let (deadline, driver) = (Arc::clone(&self.deadline), self.sender.clone());
         let (dir, io_progress) = (Arc::clone(&self.dir), self.io_progress.clone());
-        self.load_task = Some(task::spawn(async move {
-            if let Some(close_task) = close_task {
-                drop(close_task.await);
-            }
-            let open = move || {
-                ActiveJournal::open(
-                    &cx,
-                    uid,
-                    &name,
-                    (&*dir, &io_progress),
-                    &deadline,
-                    transport,
-                    driver,
-                )
-            };
-            let active = task::spawn_blocking(open).await;
-            drop(sender.send(Input::Loaded(generation)));
-            active.unwrap_or_else(|error| Err(OpenFailure::other(error)))
+        self.load_task = Some(self.spawn_open(Input::Loaded, move || {
+            ActiveJournal::open(&cx, uid, &name, &*dir, &io_progress, deadline, driver)
         }));
     }
 
@@ -252,13 +242,8 @@ impl Driver {
         self.successor = active.as_ref().and_then(|active| active.replicated.session());
         let (sender, previous_close) = (self.sender.clone(), self.close_task.take());
         self.close_task = Some(task::spawn(async move {
-            if let Some(previous_close) = previous_close {
-                drop(previous_close.await);
-            }
-            let loaded = match load_task {
-                Some(load_task) => load_task.await.ok().and_then(Result::ok),
-                None => None,
-            };
+            join(previous_close).await;
+            let loaded = join(load_task).await.and_then(Result::ok);
             for active in active.into_iter().chain(loaded) {
                 active.close(&pairs).await;
             }
@@ -346,30 +331,5 @@ impl Driver {
         self.with_replicated(|replicated| replicated.recheck_lease());
         self.check_switchover();
         self.publish_report();
-    }
-
-    /// Writes the declarations file if its content has changed.
-    pub(super) fn write_declarations(&mut self) {
-        self.declarations.clear_dirty();
-        let Some(text) =
-            self.encode_declarations().filter(|text| *text != self.declarations.last_written)
-        else {
-            return;
-        };
-        self.declarations.is_writing = true;
-        let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
-        task::spawn_blocking(move || {
-            let result = dir.write_declarations(&text).map(|()| text);
-            drop(sender.send(Input::DeclarationsWritten(result)));
-        });
-    }
-
-    pub(super) fn encode_declarations(&self) -> Option<String> {
-        Declarations::from_state(&self.cx.router.state(), &self.name)
-            .map(|declarations| declarations.encode())
-    }
-
-    pub(super) fn set_registration_timeout(&mut self, timeout: Millis) {
-        self.registration_deadline = Some(Millis(lease_clock::now().0 + timeout.0));
     }
 }

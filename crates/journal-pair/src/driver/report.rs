@@ -6,6 +6,7 @@ use journal_activation::copy_state::{CopyMark, CopyState, LocalState};
 use journal_activation::diagnostic::{Diagnostic, IncrementCause};
 use journal_activation::file::JournalUid;
 use journal_activation::machine::{ActiveMode, IncrementReason, PairingStep, PassivePhase, Phase};
+use journal_activation::sequence::ActivationSequence;
 use model::time::Millis;
 
 use crate::driver::Driver;
@@ -57,11 +58,7 @@ impl CopyReport {
             unanswered_bytes: self.unacked_bytes,
             unanswered_ms: self.unacked_since.map_or(0, |since| now.0.saturating_sub(since.0)),
             file,
-            incarnation: self
-                .local_state
-                .record
-                .incarnation
-                .map(|incarnation| format!("{:016x}", incarnation.0)),
+            incarnation: self.local_state.record.incarnation.map(|id| format!("{:016x}", id.0)),
             vacant: self.local_state.is_empty,
             founder: self.local_state.is_initial_member,
             lease_ms: self.leased_until.map(|until| until.0.saturating_sub(now.0)),
@@ -81,19 +78,13 @@ impl Driver {
         {
             reason = Some(error.clone());
         }
-        if *self.machine.phase() == Phase::Passive(PassivePhase::Discovering)
-            && self.disk_full_until.is_some()
-        {
+        if self.is_discovering() && self.disk_full_until.is_some() {
             reason = Some("not enough disk space for a copy".to_owned());
         }
         let report = CopyReport {
             state,
             reason,
-            sequence: local_state
-                .record
-                .state
-                .sequence()
-                .map(journal_activation::sequence::ActivationSequence::get),
+            sequence: local_state.record.state.sequence().map(ActivationSequence::get),
             copy_state: local_state.record.state.to_string(),
             unconfirmed: backlog.unconfirmed,
             unacked_bytes: backlog.unacked_bytes,
@@ -205,7 +196,6 @@ fn describe_phase(phase: &Phase) -> (&'static str, Option<String>) {
 #[cfg(test)]
 mod tests {
     use journal_activation::register::Register;
-    use journal_activation::sequence::ActivationSequence;
 
     use super::*;
 

@@ -1,18 +1,26 @@
-//! Switchover to the backup, for a node drain or a failback to the preferred node. Also schedules
-//! writes of the declarations file.
+//! Switchover to the backup, for a node drain or a failback to the preferred node.
 
 use journal_activation::event::Event;
 use journal_activation::machine::{ActiveMode, Phase};
 use model::time::Millis;
 use queue_shard::command;
-use runtime::lease_clock;
 use tokio::sync::oneshot;
 
 use crate::driver::Driver;
 
-/// `Ok(true)` after a switchover, `Ok(false)` if the journal was not active here, or the reason the
-/// switchover failed.
-pub type SwitchoverResult = Result<bool, String>;
+/// `Ok(true)` after a switchover, or `Ok(false)` if the journal was not active on this node.
+pub type SwitchoverResult = Result<bool, SwitchoverError>;
+
+/// The reason a journal was not switched over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SwitchoverError {
+    #[error("it has no backup")]
+    NoBackup,
+    #[error("its backup is not in sync")]
+    NotInSync,
+    #[error("the backup was lost during the switchover")]
+    BackupLost,
+}
 
 /// How long the preferred node must be in sync before failback.
 const FAILBACK_DELAY: Millis = Millis(1000);
@@ -25,15 +33,14 @@ impl Driver {
                 self.switchover_waiters.push(reply_tx);
                 self.step(Event::StepDown { rejoin: true });
             }
-            Phase::Active { .. } | Phase::Incrementing { .. } => {
-                let reason = match self.peer() {
-                    Some(_) => "its backup is not in sync",
-                    None => "it has no backup",
-                };
-                command::send_reply(reply_tx, Err(reason.to_owned()));
+            Phase::Active { .. } | Phase::Incrementing { .. } if self.peer().is_some() => {
+                command::send_reply(reply_tx, Err(SwitchoverError::NotInSync));
             }
-            Phase::Unpaired { .. } | Phase::Pairing(_) => {
-                command::send_reply(reply_tx, Err("it has no backup".to_owned()));
+            Phase::Active { .. }
+            | Phase::Incrementing { .. }
+            | Phase::Unpaired { .. }
+            | Phase::Pairing(_) => {
+                command::send_reply(reply_tx, Err(SwitchoverError::NoBackup));
             }
             // The journal is not active on this node.
             _ => command::send_reply(reply_tx, Ok(false)),
@@ -48,10 +55,10 @@ impl Driver {
         let result = match self.machine.phase() {
             Phase::Closing { .. } => return,
             Phase::AwaitingSuccessor { .. } => Ok(true),
-            _ => Err("the backup was lost during the switchover".to_owned()),
+            _ => Err(SwitchoverError::BackupLost),
         };
         for reply_tx in self.switchover_waiters.drain(..) {
-            command::send_reply(reply_tx, result.clone());
+            command::send_reply(reply_tx, result);
         }
     }
 
@@ -67,7 +74,7 @@ impl Driver {
             return;
         }
         let since = *self.failback_since.get_or_insert(now);
-        let peer = self.peer().filter(|node| self.transport.is_up(*node));
+        let peer = self.peer().filter(|node| self.cx.transport.is_up(*node));
         let state = self.cx.router.state();
         let accepts_queues =
             peer.and_then(|node| state.node(node)).is_some_and(|node| node.accepts_new_queues());
@@ -76,53 +83,5 @@ impl Driver {
             self.counts.failbacks += 1;
             self.step(Event::BackupAnnounced);
         }
-    }
-
-    /// Returns whether `node` is the journal's primary.
-    pub(super) fn is_preferred(&self, node: model::id::NodeId) -> bool {
-        self.entry().is_some_and(|entry| entry.node == node)
-    }
-
-    /// Writes the declarations file if a write is due.
-    pub(super) fn check_declarations(&mut self, now: Millis) {
-        if self.declarations.is_due(now) {
-            self.write_declarations();
-        }
-    }
-}
-
-/// Debounces writes of the file that records the journal's queue declarations.
-#[derive(Debug, Default)]
-pub(super) struct DeclarationsState {
-    dirty_since: Option<Millis>,
-    pub(super) is_writing: bool,
-    pub(super) last_written: String,
-}
-
-/// How long changes accumulate before the declarations file is written.
-const DECLARATIONS_DEBOUNCE: Millis = Millis(200);
-
-impl DeclarationsState {
-    pub(super) fn mark_dirty(&mut self) {
-        self.dirty_since.get_or_insert_with(lease_clock::now);
-    }
-
-    /// Marks the declarations dirty and postpones the write until after `at`.
-    pub(super) fn mark_dirty_at(&mut self, at: Millis) {
-        self.dirty_since = Some(at);
-    }
-
-    /// Returns whether there may be changes that no write has picked up yet.
-    pub(super) fn is_dirty(&self) -> bool {
-        self.dirty_since.is_some()
-    }
-
-    fn is_due(&self, now: Millis) -> bool {
-        !self.is_writing
-            && self.dirty_since.is_some_and(|since| since.0 + DECLARATIONS_DEBOUNCE.0 <= now.0)
-    }
-
-    pub(super) fn clear_dirty(&mut self) {
-        self.dirty_since = None;
     }
 }

@@ -19,6 +19,7 @@ use crate::fixture::isolated_pair_context;
 use crate::io_progress::IoProgress;
 use crate::listener::JournalListener;
 use crate::storage::{JournalDirs, JournalStore, OpenFailure, OpenedJournal};
+use crate::transport::PairTransport;
 
 const LOCAL: NodeId = NodeId(2);
 const PEER: NodeId = NodeId(1);
@@ -200,7 +201,6 @@ impl Fixture {
         let uid = JournalUid(7);
         let (driver, inputs) = Driver::new(DriverParams {
             cx: isolated_pair_context(local, Arc::new(Stub), Arc::new(Stub)),
-            transport: Arc::new(Stub),
             dir: Arc::new(dir),
             entry: Arc::new(JournalEntry {
                 name: "orders".into(),

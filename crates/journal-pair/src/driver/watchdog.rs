@@ -59,7 +59,7 @@ impl Driver {
         if let Some(successor) = self.successor.take() {
             // The in-sync successor is waiting for a switchover that cannot complete. End the
             // session so that it takes over.
-            self.transport.send(successor.peer, successor.encode_end());
+            self.cx.transport.send(successor.peer, successor.encode_end());
         }
     }
 }
