@@ -6,7 +6,7 @@ use std::fmt;
 /// so operations on a deleted queue cannot affect a new queue with the same name.
 ///
 /// The same number identifies the queue's journal stream (see [`StreamId`]).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct QueueId(pub u64);
 
 /// A stream of records in a journal. Never reused once deleted.

@@ -13,3 +13,9 @@ pub mod time;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("malformed data: {0}")]
 pub struct DecodeError(pub &'static str);
+
+impl From<bytes::TryGetError> for DecodeError {
+    fn from(_: bytes::TryGetError) -> Self {
+        Self("unexpected end of input")
+    }
+}

@@ -187,10 +187,8 @@ impl BodyCache {
 
     /// Makes the bodies submitted up to `lsn` evictable.
     pub fn on_synced(&mut self, lsn: Lsn) {
-        while self.unsynced.front().is_some_and(|(mark, _)| *mark <= lsn) {
-            if let Some((_, seq)) = self.unsynced.pop_front() {
-                self.durable_up_to = self.durable_up_to.max(seq);
-            }
+        while let Some((_, seq)) = self.unsynced.pop_front_if(|(write_lsn, _)| *write_lsn <= lsn) {
+            self.durable_up_to = self.durable_up_to.max(seq);
         }
     }
 

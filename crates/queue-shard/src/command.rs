@@ -225,6 +225,18 @@ pub enum Settlement {
     Lost,
 }
 
+impl From<Settlement> for queue_core::command::Outcome {
+    fn from(settlement: Settlement) -> Self {
+        match settlement {
+            Settlement::Client(Outcome::Accept) | Settlement::AutoAck => Self::Accept,
+            Settlement::Client(Outcome::Return) => Self::Return,
+            Settlement::Client(Outcome::Retry) => Self::Retry,
+            Settlement::Client(Outcome::Discard) => Self::Discard,
+            Settlement::Lost => Self::Lost,
+        }
+    }
+}
+
 /// A request to add a consumer to a queue.
 #[derive(Debug)]
 pub struct Consume {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use client_api::request::{ChannelId, Event};
 use journal::op::Lsn;
 
+use crate::command::ConfirmTarget;
 use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
 use crate::forwarder::ForwardReceipt;
 
@@ -29,6 +30,17 @@ pub struct PendingConfirms {
 }
 
 impl PendingConfirms {
+    /// Adds the recipient of an accepted publish.
+    #[inline]
+    pub fn add(&mut self, target: ConfirmTarget) {
+        match target {
+            ConfirmTarget::None => {}
+            ConfirmTarget::Confirm { channel, number } => self.confirms.push((channel, number)),
+            ConfirmTarget::Fanout(fanout) => self.fanouts.push(fanout),
+            ConfirmTarget::DeadLetter(receipt) => self.dead_letters.push(*receipt),
+        }
+    }
+
     /// Reports success to all recipients and releases the in-flight bytes.
     pub fn send(self) {
         for fanout in &self.fanouts {
@@ -71,10 +83,8 @@ impl ConfirmQueue {
 
     /// Sends the confirms up to `durable_lsn`.
     pub fn on_durable(&mut self, durable_lsn: Lsn) {
-        while self.waiting.front().is_some_and(|(lsn, _)| *lsn <= durable_lsn) {
-            if let Some((_, pending)) = self.waiting.pop_front() {
-                pending.send();
-            }
+        while let Some((_, pending)) = self.waiting.pop_front_if(|(lsn, _)| *lsn <= durable_lsn) {
+            pending.send();
         }
     }
 
@@ -84,10 +94,7 @@ impl ConfirmQueue {
     /// behind all earlier entries.
     pub fn send_or_defer(&mut self, pending: PendingConfirms) {
         match self.waiting.back() {
-            Some((lsn, _)) if pending.response.is_some() => {
-                let lsn = *lsn;
-                self.waiting.push_back((lsn, pending));
-            }
+            Some(&(lsn, _)) if pending.response.is_some() => self.push(lsn, pending),
             _ => pending.send(),
         }
     }

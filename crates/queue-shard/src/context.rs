@@ -62,7 +62,7 @@ pub struct ShardContext {
     pub shards: Arc<Shards>,
     pub router: Arc<Router>,
     pub cluster: Arc<dyn ClusterStatus>,
-    /// How long a publish may wait for the leader of a quorum queue.
+    /// How long a publish may wait for the leader of a quorum or remote classic queue.
     pub publish_timeout: Millis,
     pub delete_requests: UnboundedSender<DeleteRequest>,
     pub totals: Arc<Totals>,
@@ -181,8 +181,9 @@ impl ShardContext {
         self.pinned_buffers.pop_front()
     }
 
-    pub fn request_delete(&self, request: DeleteRequest) {
+    /// Asks the queue reaper to delete `queue` if the conditions still hold.
+    pub fn request_delete(&self, queue: QueueId, conditions: DeleteConditions) {
         // The send fails only during shutdown.
-        drop(self.delete_requests.send(request));
+        drop(self.delete_requests.send(DeleteRequest::Queue { queue, conditions }));
     }
 }

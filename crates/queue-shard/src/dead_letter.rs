@@ -60,9 +60,8 @@ pub(crate) fn build_dead_letter(
         None => new_entry(message, &original_keys, &properties, death),
     };
     let mut entries = Vec::new();
-    for entry in
-        [&newest[..]].into_iter().chain(earlier().filter(|entry| !matches_death(entry, death)))
-    {
+    put_nested(&mut entries, b'F', &newest);
+    for entry in earlier().filter(|entry| !matches_death(entry, death)) {
         put_nested(&mut entries, b'F', entry);
     }
 
@@ -112,11 +111,8 @@ fn new_entry(
 ) -> Vec<u8> {
     let mut entry = Vec::new();
     if let Some(expiration) = properties.expiration {
-        put_field(
-            &mut entry,
-            "original-expiration",
-            AMQPValue::LongString(expiration.to_vec().into()),
-        );
+        let expiration = AMQPValue::LongString(expiration.to_vec().into());
+        put_field(&mut entry, "original-expiration", expiration);
     }
     put_field(&mut entry, "count", AMQPValue::LongLongInt(1));
     put_field(&mut entry, "reason", long_string(death.reason.name()));
@@ -164,7 +160,7 @@ pub(crate) fn put_field(fields: &mut Vec<u8>, name: &str, value: AMQPValue) {
     fields.extend_from_slice(&table::encode(&field)[TABLE_PREFIX_LEN..]);
 }
 
-/// Like [`put`], but first removes any field of that name.
+/// Like [`put_field`], but first removes any field of that name.
 fn set_field(fields: &mut Vec<u8>, name: &str, value: AMQPValue) {
     *fields = table::without_key(fields, name);
     put_field(fields, name, value);
@@ -173,9 +169,8 @@ fn set_field(fields: &mut Vec<u8>, name: &str, value: AMQPValue) {
 /// Appends an encoded table (`F`) or array (`A`) as a value.
 fn put_nested(out: &mut Vec<u8>, tag: u8, content: &[u8]) {
     out.push(tag);
-    out.extend(
-        u32::try_from(content.len()).expect("a message is smaller than 4 GiB").to_be_bytes(),
-    );
+    let length = u32::try_from(content.len()).expect("a message is smaller than 4 GiB");
+    out.extend(length.to_be_bytes());
     out.extend_from_slice(content);
 }
 

@@ -182,10 +182,8 @@ impl Forwarder {
             self.send(cx, source);
         }
         // A late result or a previous leader may have released a message that is still listed here.
-        let released = self
-            .missing_bodies
-            .extract_if(.., |seq| source.queue.dead_letter_reason(*seq).is_none())
-            .collect();
+        let is_released = |seq: &mut Seq| source.queue.dead_letter_reason(*seq).is_none();
+        let released = self.missing_bodies.extract_if(.., is_released).collect();
         self.remove(&released);
         self.lanes.retain(|_, lane| !lane.is_empty());
         if self.unrouted.is_empty() {
@@ -207,12 +205,10 @@ impl Forwarder {
         let at_least_once = source.queue.settings().at_least_once;
         // A target that dead-letters what it refuses has taken over the message. Every retry would
         // add another copy behind it.
-        let refusal = (accepted == Some(false)).then(|| route::target_settings(cx, target)).filter(
-            |target| {
-                target.overflow != Overflow::RejectPublishDlx
-                    || target.dead_letter_exchange.is_none()
-            },
-        );
+        let refusal = (accepted == Some(false)).then(|| route::target_settings(cx, target));
+        let refusal = refusal.filter(|target| {
+            target.overflow != Overflow::RejectPublishDlx || target.dead_letter_exchange.is_none()
+        });
         let retry = accepted.is_none() || (refusal.is_some() && at_least_once);
         if !lane.on_result(cx.now, seq, retry) {
             return;
@@ -427,7 +423,7 @@ impl Forwarder {
             return;
         }
         self.routing = current;
-        // Every body is read again, so under constant topology churn the pause grows with the
+        // Every body is read again, so under constant metadata churn the pause grows with the
         // backlog: one second per 5,000 messages or 20 MB, up to a minute.
         let delay_ms =
             source.queue.dead_letter_count() / 5 + source.queue.dead_letter_bytes() / 20_000;

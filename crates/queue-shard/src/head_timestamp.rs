@@ -31,6 +31,12 @@ pub enum HeadTimestamp {
     },
 }
 
+impl Default for HeadTimestamp {
+    fn default() -> Self {
+        Self::Known(None)
+    }
+}
+
 impl HeadTimestamp {
     pub fn from_message(message: &Message) -> Self {
         Self::Known(timestamp_property(message))

@@ -31,15 +31,14 @@ impl Inbox {
     /// Appends a batch. If the shard has stopped, the batch is dropped, which closes its reply
     /// channels.
     pub fn post(&self, batch: Batch) {
-        let was_empty = {
-            let mut state = self.state.lock().expect("inbox lock poisoned");
-            if state.closed {
-                drop(state);
-                return;
-            }
-            state.batches.push_back(batch);
-            state.batches.len() == 1
-        };
+        let mut state = self.state.lock().expect("inbox lock poisoned");
+        if state.closed {
+            drop(state);
+            return;
+        }
+        let was_empty = state.batches.is_empty();
+        state.batches.push_back(batch);
+        drop(state);
         if was_empty {
             self.wake();
         }

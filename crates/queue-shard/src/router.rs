@@ -71,15 +71,8 @@ impl Router {
         let mut set = RouteSet::new();
         let routed =
             routes.route_keys(exchange, &keys, &MessageContent::new(&properties), &mut set);
-        let targets = set
-            .targets()
-            .iter()
-            .filter_map(|target| {
-                let queue = state.queue_by_id(target.id)?;
-                Some((target.id, Arc::clone(&queue.name)))
-            })
-            .collect();
-        (targets, routed.steps)
+        let queues = set.targets().iter().filter_map(|target| state.queue_by_id(target.id));
+        (queues.map(|queue| (queue.id, Arc::clone(&queue.name))).collect(), routed.steps)
     }
 }
 
@@ -98,11 +91,8 @@ impl<'a> MessageContent<'a> {
 
 impl Content for MessageContent<'_> {
     fn headers(&self) -> Option<&FieldTable> {
-        self.headers
-            .get_or_init(|| {
-                self.properties.headers.and_then(|headers| amqp_codec::table::parse(headers).ok())
-            })
-            .as_ref()
+        let parse = || amqp_codec::table::parse(self.properties.headers?).ok();
+        self.headers.get_or_init(parse).as_ref()
     }
 
     fn message_id(&self) -> Option<&str> {
@@ -126,11 +116,21 @@ fn as_utf8(bytes: Option<&[u8]>) -> Option<&str> {
     bytes.and_then(|bytes| std::str::from_utf8(bytes).ok())
 }
 
+/// An invalid `expiration` property. Displays as RabbitMQ's error term.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ExpirationError {
+    #[error("no_integer")]
+    NoInteger,
+    #[error("{{leftover_string,{0:?}}}")]
+    TrailingText(String),
+    #[error("{{value_negative,{0}}}")]
+    Negative(i128),
+    #[error("{{value_too_big,{0}}}")]
+    TooLarge(String),
+}
+
 /// Parses an `expiration` property as decimal milliseconds.
-///
-/// # Errors
-/// Returns RabbitMQ's error term if the value is not an integer or is out of range.
-pub fn parse_expiration(text: &[u8]) -> Result<Millis, String> {
+pub fn parse_expiration(text: &[u8]) -> Result<Millis, ExpirationError> {
     /// Ten years, as in RabbitMQ.
     const MAX_EXPIRATION_MS: i128 = 315_360_000_000;
     let text = String::from_utf8_lossy(text);
@@ -138,17 +138,17 @@ pub fn parse_expiration(text: &[u8]) -> Result<Millis, String> {
     let digits = text.chars().skip(sign).take_while(char::is_ascii_digit).count();
     let (number, rest) = text.split_at_checked(sign + digits).unwrap_or((&text, ""));
     if digits == 0 {
-        return Err("no_integer".to_owned());
+        return Err(ExpirationError::NoInteger);
     }
     if !rest.is_empty() {
-        return Err(format!("{{leftover_string,{rest:?}}}"));
+        return Err(ExpirationError::TrailingText(rest.to_owned()));
     }
     match number.parse::<i128>() {
-        Ok(value) if value < 0 => Err(format!("{{value_negative,{value}}}")),
+        Ok(value) if value < 0 => Err(ExpirationError::Negative(value)),
         Ok(value) if value <= MAX_EXPIRATION_MS => {
             Ok(Millis(u64::try_from(value).unwrap_or_default()))
         }
-        _ => Err(format!("{{value_too_big,{number}}}")),
+        _ => Err(ExpirationError::TooLarge(number.to_owned())),
     }
 }
 
@@ -169,7 +169,7 @@ mod tests {
             (b"-1", "{value_negative,-1}"),
             (b"999999999999", "{value_too_big,999999999999}"),
         ] {
-            assert_eq!(parse_expiration(bad).unwrap_err(), reason, "{bad:?}");
+            assert_eq!(parse_expiration(bad).unwrap_err().to_string(), reason, "{bad:?}");
         }
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use model::id::QueueId;
 
-use crate::command::Batch;
+use crate::command::{Batch, Command, InternalEvent};
 use crate::inbox::Inbox;
 
 /// The inboxes of the node's shards. A queue never moves to another shard.
@@ -35,6 +35,11 @@ impl Shards {
     /// Posts to the shard that owns a queue.
     pub fn post(&self, queue: QueueId, batch: Batch) {
         self.inboxes[self.index_of(queue)].post(batch);
+    }
+
+    /// Sends a queue an event that its type defines.
+    pub fn post_event(&self, queue: QueueId, event: impl InternalEvent) {
+        self.post(queue, Batch::single(Command::internal(queue, event)));
     }
 
     pub fn wake_all(&self) {

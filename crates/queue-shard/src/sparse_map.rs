@@ -69,9 +69,8 @@ impl<T> SparseMap<T> {
     pub(crate) fn remove_range(&mut self, first: u64, last: u64, mut visit: impl FnMut(u64, T)) {
         let mut next = first;
         while next <= last {
-            let Some((&chunk_index, _)) =
-                self.chunks.range(next / KEYS_PER_CHUNK..=last / KEYS_PER_CHUNK).next()
-            else {
+            let mut chunks = self.chunks.range(next / KEYS_PER_CHUNK..=last / KEYS_PER_CHUNK);
+            let Some((&chunk_index, _)) = chunks.next() else {
                 return;
             };
             let end = chunk_index * KEYS_PER_CHUNK + (KEYS_PER_CHUNK - 1);

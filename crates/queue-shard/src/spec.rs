@@ -132,7 +132,7 @@ pub fn uses_queue_rpc(queue: &Queue, local_id: NodeId) -> bool {
 pub fn journal_owner(state: &State, queue: &Queue) -> Option<JournalOwner> {
     let journal = state.journal(queue.journal.as_deref()?)?;
     let active_node =
-        journal.active.map(|served| NodeBoot { node: NodeId(served.node), boot: served.boot });
+        journal.active.map(|active| NodeBoot { node: NodeId(active.node), boot: active.boot });
     Some(JournalOwner { journal: parse_uid(&journal.uid)?, active_node, term: journal.term })
 }
 

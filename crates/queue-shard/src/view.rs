@@ -10,7 +10,7 @@ use crate::head_timestamp::HeadTimestamp;
 use crate::totals::Counters;
 
 /// A snapshot of one queue's statistics.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct QueueView {
     pub id: QueueId,
     pub ready: u64,
@@ -60,6 +60,7 @@ impl QueueView {
         let arrived_at = queue.oldest_ready().and_then(|seq| queue.arrived_at(seq));
         let ids = consumers.iter().map(|consumer| consumer.id);
         Self {
+            id,
             ready: queue.ready_count(),
             unsettled: queue.unsettled_count(),
             ready_bytes: queue.ready_bytes(),
@@ -72,39 +73,7 @@ impl QueueView {
             oldest_unsettled_at: queue.unsettled_since().map(|at| at.0),
             timed_out: ids.filter(|id| queue.overdue_count(*id) > 0).collect(),
             consumers,
-            ..Self::empty(id)
-        }
-    }
-
-    pub fn empty(id: QueueId) -> Self {
-        Self {
-            id,
-            ready: 0,
-            unsettled: 0,
-            ready_bytes: 0,
-            unsettled_bytes: 0,
-            delayed: 0,
-            delayed_bytes: 0,
-            dead_letters: 0,
-            dead_letter_bytes: 0,
-            in_memory: 0,
-            in_memory_bytes: 0,
-            transient: MessageTotals::default(),
-            oldest_ready_at: None,
-            oldest_unsettled_at: None,
-            head_timestamp: HeadTimestamp::Known(None),
-            capacity: ConsumerCapacity::default(),
-            timed_out: Vec::new(),
-            is_leaderless: false,
-            machine_version: None,
-            commit_latency: None,
-            consumers: Vec::new(),
-            active_consumer: None,
-            term: None,
-            voters: Vec::new(),
-            learners: Vec::new(),
-            counters: Counters::default(),
-            last_used_at: 0,
+            ..Self::default()
         }
     }
 }

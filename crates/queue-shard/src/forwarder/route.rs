@@ -101,12 +101,9 @@ pub(super) struct RoutingVersion {
 impl RoutingVersion {
     pub(super) fn current(cx: &ShardContext, source: SourceQueue<'_>) -> Self {
         let state = cx.router.state();
+        let routes = state.routes().vhost(&source.spec.vhost);
         Self {
-            routes: state
-                .routes()
-                .vhost(&source.spec.vhost)
-                .map(Arc::downgrade)
-                .unwrap_or_default(),
+            routes: routes.map(Arc::downgrade).unwrap_or_default(),
             target: source.spec.dead_letter.clone(),
             at_least_once: source.queue.settings().at_least_once,
         }

@@ -1,0 +1,302 @@
+//! The batch loop of a shard.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use client_api::request::Event;
+use journal::op::Lsn;
+use model::id::{QueueId, Seq};
+use tokio::sync::oneshot;
+
+use crate::command::{self, Batch, Command, ConfirmTarget, QueueOp, ShardEvent};
+use crate::confirms::{ConfirmQueue, PendingConfirms};
+use crate::context::ShardContext;
+use crate::memory::PoolKind;
+use crate::queue_type::{Enqueued, Publisher, QueueType};
+use crate::spec::QueueSpec;
+use crate::view::ShardView;
+
+/// Number of commands after which the shard ends a batch and yields; a few milliseconds of work.
+const MAX_BATCH_COMMANDS: usize = 8192;
+
+/// The index in `Shard::types` of the type whose queues write to the shard's journal.
+const LOCAL_TYPE: usize = 0;
+
+/// Owns a set of queues and applies the commands posted to its inbox.
+#[derive(Debug)]
+pub struct Shard {
+    pub cx: ShardContext,
+    types: Vec<Box<dyn QueueType>>,
+    /// The index in `types` of each queue that is not of the local type.
+    type_indexes: HashMap<QueueId, usize>,
+    confirms: ConfirmQueue,
+    stop_reply: Option<oneshot::Sender<Vec<(QueueId, Seq)>>>,
+}
+
+impl Shard {
+    /// Creates a shard. `local_type` is flushed last and also receives the commands for unknown
+    /// queues.
+    pub fn new(cx: ShardContext, local_type: impl QueueType + 'static) -> Self {
+        Self {
+            cx,
+            types: vec![Box::new(local_type)],
+            type_indexes: HashMap::new(),
+            confirms: ConfirmQueue::default(),
+            stop_reply: None,
+        }
+    }
+
+    /// Registers another queue type. A queue is run by the first type that accepts it.
+    #[must_use]
+    pub fn with_type(mut self, queue_type: impl QueueType + 'static) -> Self {
+        self.types.push(Box::new(queue_type));
+        self
+    }
+
+    /// Processes batches until [`Command::Stop`] arrives.
+    pub async fn run(mut self) {
+        let (mut batches, mut processed) = (VecDeque::new(), 0);
+        let inbox = Arc::clone(&self.cx.inbox);
+        loop {
+            inbox.drain_into(&mut batches);
+            processed += self.process_batch(&mut batches);
+            if let Some(reply_tx) = self.stop_reply.take() {
+                let highest_delivered =
+                    self.types.iter().flat_map(|queues| queues.highest_delivered()).collect();
+                inbox.close();
+                command::send_reply(reply_tx, highest_delivered);
+                return;
+            }
+            // Keeps a busy shard from starving connections on the same thread.
+            if processed >= MAX_BATCH_COMMANDS {
+                processed = 0;
+                tokio::task::yield_now().await;
+            } else {
+                tokio::task::consume_budget().await;
+            }
+            if !batches.is_empty() {
+                continue;
+            }
+            match self.cx.deadlines.first() {
+                None => inbox.notified().await,
+                Some((deadline, _)) => {
+                    let wait =
+                        Duration::from_millis(deadline.0.saturating_sub(self.cx.journal.now().0));
+                    // The next batch checks both the inbox and the deadlines.
+                    drop(tokio::time::timeout(wait, inbox.notified()).await);
+                }
+            }
+        }
+    }
+
+    /// Returns the number of commands processed. Input beyond the limit stays in `batches`.
+    fn process_batch(&mut self, batches: &mut VecDeque<Batch>) -> usize {
+        self.cx.now = self.cx.journal.now();
+        let mut processed = 0;
+        while processed < MAX_BATCH_COMMANDS
+            && let Some(batch) = batches.pop_front()
+        {
+            processed += batch.commands.len();
+            self.apply_commands(batch);
+        }
+        self.fire_deadlines();
+        self.resume_waiting();
+        self.flush();
+        for queues in &mut self.types {
+            queues.on_batch_end();
+        }
+        self.send_confirms();
+        self.cx.outboxes.flush();
+        self.cx.totals.add(&mut self.cx.pending_counters);
+        processed
+    }
+
+    /// Applies the commands of one sender and collects their confirms.
+    pub fn apply_commands(&mut self, batch: Batch) {
+        let Batch { connection, bytes, commands } = batch;
+        let mut pending = PendingConfirms { connection, bytes, ..PendingConfirms::default() };
+        let mut needs_sync = false;
+        let mut nacks = Vec::new();
+        for command in commands {
+            match command {
+                Command::Publish(enqueue) => {
+                    let connection = pending.connection.as_ref();
+                    let publisher = Publisher { connection, is_charged: bytes > 0 };
+                    let index = self.type_index(enqueue.queue);
+                    let enqueued = self.types[index].publish(&mut self.cx, publisher, enqueue);
+                    let (target, accepted, durable) = match enqueued {
+                        Enqueued::Decided { target, accepted, needs_sync } => {
+                            (target, accepted, needs_sync)
+                        }
+                        Enqueued::Deferred { bytes } => {
+                            pending.bytes -= bytes;
+                            continue;
+                        }
+                    };
+                    match target {
+                        target if accepted => pending.add(target),
+                        ConfirmTarget::None => {}
+                        ConfirmTarget::Confirm { channel, number } => {
+                            nacks.push(Event::Confirmed { channel, number, accepted: false });
+                        }
+                        ConfirmTarget::Fanout(fanout) => fanout.complete_one(false),
+                        // `reject-publish-dlx` stored it, so the source must wait for the sync.
+                        target @ ConfirmTarget::DeadLetter(_) if durable => pending.add(target),
+                        ConfirmTarget::DeadLetter(receipt) => receipt.complete(false),
+                    }
+                    needs_sync |= durable;
+                }
+                Command::Queue(id, op) => self.handle(id, op),
+                Command::Open(spec) => self.open(*spec),
+                Command::Event(event) => self.broadcast(event),
+                Command::ViewAll { include_followers, reply_tx } => {
+                    command::send_reply(reply_tx, self.view(include_followers));
+                }
+                Command::Stop { reply_tx } => self.stop_reply = Some(reply_tx),
+            }
+        }
+        if let Some(connection) = &pending.connection
+            && !nacks.is_empty()
+        {
+            connection.sink.post(&mut nacks);
+        }
+        if pending.bytes > 0
+            || !pending.confirms.is_empty()
+            || !pending.fanouts.is_empty()
+            || !pending.dead_letters.is_empty()
+        {
+            self.cx.batch_confirms.push((pending, needs_sync));
+        }
+    }
+
+    fn type_index(&self, id: QueueId) -> usize {
+        self.type_indexes.get(&id).copied().unwrap_or(LOCAL_TYPE)
+    }
+
+    fn open(&mut self, spec: QueueSpec) {
+        let index = self.types.iter().position(|queues| queues.accepts(&spec));
+        let index = index.expect("a queue type is registered for every placement");
+        if index != LOCAL_TYPE {
+            self.type_indexes.insert(spec.id, index);
+        }
+        self.types[index].open(&mut self.cx, spec);
+    }
+
+    fn handle(&mut self, id: QueueId, op: QueueOp) {
+        let index = self.type_index(id);
+        if let QueueOp::Remove = op {
+            self.type_indexes.remove(&id);
+        }
+        self.types[index].handle(&mut self.cx, id, op);
+    }
+
+    fn broadcast(&mut self, event: ShardEvent) {
+        let already_dirty = self.cx.dirty.len();
+        for queues in self.types.iter_mut().rev() {
+            queues.on_shard_event(&mut self.cx, event);
+        }
+        // Keeps the flush order independent of the order in which types were registered.
+        self.cx.dirty[already_dirty..].sort_unstable();
+    }
+
+    fn view(&self, include_followers: bool) -> ShardView {
+        // Views are large, so sort the IDs instead.
+        let mut ids: Vec<QueueId> =
+            self.types.iter().flat_map(|queues| queues.queue_ids(include_followers)).collect();
+        ids.sort_unstable();
+        let mut queues = Vec::with_capacity(ids.len());
+        let view = |id| self.types[self.type_index(id)].view(&self.cx, id);
+        queues.extend(ids.into_iter().filter_map(view));
+        ShardView { queues }
+    }
+
+    /// Ticks the queues whose deadlines have passed.
+    fn fire_deadlines(&mut self) {
+        while let Some(&(deadline, id)) = self.cx.deadlines.first()
+            && deadline <= self.cx.now
+        {
+            self.cx.deadlines.pop_first();
+            self.handle(id, QueueOp::Tick);
+        }
+    }
+
+    /// Resumes queues that wait for memory, while their pool has capacity.
+    fn resume_waiting(&mut self) {
+        for kind in [PoolKind::Reads, PoolKind::DeadLetters] {
+            while let Some(id) = self.cx.next_to_resume(kind) {
+                self.handle(id, QueueOp::Resume);
+            }
+        }
+    }
+
+    /// Flushes the dirty queues, submits their operations as one journal write and schedules the
+    /// batch's confirms.
+    fn flush(&mut self) {
+        let mut dirty = std::mem::take(&mut self.cx.dirty);
+        let mut has_puts = false;
+        // Local queues go last, so that they do not delay traffic to other nodes.
+        for is_local in [false, true] {
+            for &id in &dirty {
+                let index = self.type_index(id);
+                if (index == LOCAL_TYPE) == is_local {
+                    has_puts |= self.types[index].flush(&mut self.cx, id);
+                }
+            }
+        }
+        let mut lsn = Lsn::default();
+        if !self.cx.ops.is_empty() {
+            tracing::trace!(target: "walk", "journal");
+            let next = Vec::with_capacity(self.cx.ops.len().min(1024));
+            lsn = self.cx.journal.submit(std::mem::replace(&mut self.cx.ops, next));
+        }
+        for id in dirty.drain(..) {
+            let index = self.type_index(id);
+            self.types[index].on_submitted(&mut self.cx, id, lsn);
+        }
+        debug_assert!(self.cx.dirty.is_empty(), "a queue was marked dirty during the flush");
+        self.cx.dirty = dirty;
+        while let Some(id) = self.cx.pop_excess_pin() {
+            self.types[LOCAL_TYPE].handle(&mut self.cx, id, QueueOp::Unpin);
+        }
+        for (pending, needs_sync) in self.cx.batch_confirms.drain(..) {
+            if needs_sync && has_puts {
+                self.confirms.push(lsn, pending);
+            } else {
+                self.confirms.send_or_defer(pending);
+            }
+        }
+    }
+
+    /// Sends the confirms covered by the durable watermark, then evicts bodies if the cache is over
+    /// budget.
+    fn send_confirms(&mut self) {
+        let durable = self.cx.journal.durable();
+        let advanced = durable != self.cx.durable_lsn;
+        if advanced {
+            self.cx.durable_lsn = durable;
+            self.confirms.on_durable(durable);
+        }
+        if (advanced || std::mem::take(&mut self.cx.bodies_loaded)) && self.cx.should_evict() {
+            self.evict();
+        }
+    }
+
+    /// Shrinks the cache to 7/8 of its budget. The margin avoids visiting all queues in every
+    /// batch.
+    fn evict(&mut self) {
+        let budget = self.cx.budget.cached;
+        let target_bytes = budget - budget / 8;
+        let queues =
+            self.types.iter().map(|queues| queues.queue_count()).sum::<usize>().max(1) as u64;
+        // The first pass lets a few busy queues exceed an equal share; the second enforces it.
+        for shares in [queues.min(16), queues] {
+            if self.cx.usage.cached <= target_bytes {
+                return;
+            }
+            for queue_type in &mut self.types {
+                queue_type.evict(&mut self.cx, target_bytes / shares);
+            }
+        }
+    }
+}
