@@ -19,11 +19,8 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outcome};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
-use model::time::Timestamp;
-
-pub use crate::client::waiter::Waiter;
-
 use model::sequencing::{NodeBoot, ResendBuffer};
+use model::time::Timestamp;
 use queue_shard::command::{
     ConfirmTarget, ConsumeResult, DeleteResult, GetResult, Settlement, send_reply,
 };
@@ -33,6 +30,7 @@ use queue_shard::credit::StandingCredit;
 use queue_shard::discards::DiscardReason;
 use queue_shard::outboxes::Outboxes;
 
+pub use crate::client::waiter::Waiter;
 use crate::client::waiter::{nack_refused, nack_unavailable};
 use crate::command::{self, AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use crate::local_consumer::LocalConsumer;
@@ -62,6 +60,19 @@ struct PendingCommand {
     command: QueueCommand,
     waiter: Waiter,
     submitted_at: Timestamp,
+}
+
+impl PendingCommand {
+    /// Turns the command into a no-op, so that later commands keep their numbers, and returns its
+    /// waiter.
+    fn withdraw(&mut self) -> Waiter {
+        self.command = QueueCommand::Noop;
+        std::mem::replace(&mut self.waiter, Waiter::None)
+    }
+
+    fn is_publish(&self) -> bool {
+        matches!(self.waiter, Waiter::Publisher { .. })
+    }
 }
 
 /// State of an attach: the leader was asked to resend unsettled deliveries. Deliveries have gaps
@@ -135,10 +146,8 @@ impl QueueClient {
 
     /// Cancels a consumer from the broker's side and notifies its session.
     pub(crate) fn cancel_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
-        self.notify_consumer(outboxes, consumer, |channel| Event::ConsumerCancelled {
-            channel,
-            consumer,
-        });
+        let event = |channel| Event::ConsumerCancelled { channel, consumer };
+        self.notify_consumer(outboxes, consumer, event);
         self.deactivate_consumer(outboxes, consumer);
     }
 
@@ -165,14 +174,14 @@ impl QueueClient {
 
     /// Fails all pending commands if there is no leader. For queues that cannot fail over.
     pub fn fail_all_if_leaderless(&mut self, outboxes: &mut Outboxes) {
-        if self.leader.is_none() && self.resend_buffer.len() > 0 {
+        if self.needs_leader() {
             self.fail_all(outboxes);
         }
     }
 
     /// Fails pending requests if there is no leader. Unsent publishes wait for the failover.
     pub fn fail_requests_if_leaderless(&mut self, outboxes: &mut Outboxes) {
-        if self.leader.is_none() && self.resend_buffer.len() > 0 {
+        if self.needs_leader() {
             self.fail_requests(outboxes);
         }
     }
@@ -226,13 +235,13 @@ impl QueueClient {
         &mut self,
         outboxes: &mut Outboxes,
         consumer: ConsumerId,
-        origin: &Arc<ConnectionHandle>,
+        connection: &Arc<ConnectionHandle>,
         channel: ChannelId,
         acks: AckMode,
         credit: StandingCredit,
     ) {
-        let outbox = outboxes.acquire(origin);
-        let state = LocalConsumer::new(outbox, origin.id, channel, acks, credit);
+        let outbox = outboxes.acquire(connection);
+        let state = LocalConsumer::new(outbox, connection.id, channel, acks, credit);
         if let Some(mut old) = self.consumers.insert(consumer, state) {
             old.deactivate(outboxes);
         }
@@ -261,14 +270,9 @@ impl QueueClient {
         outboxes: &mut Outboxes,
         connection: ConnectionId,
     ) -> bool {
-        let removed: Vec<ConsumerId> = self
-            .consumers
-            .iter()
-            .filter(|(_, state)| state.connection() == connection)
-            .map(|(consumer, _)| *consumer)
-            .collect();
-        for consumer in removed {
-            self.remove_consumer(outboxes, consumer);
+        let removed = self.consumers.extract_if(.., |_, state| state.connection == connection);
+        for (_, mut state) in removed {
+            state.deactivate(outboxes);
         }
         !self.is_unused()
     }
@@ -284,9 +288,7 @@ impl QueueClient {
             return;
         }
         self.last_progress = now;
-        let needs_attach = self.leader.is_some()
-            || self.attaching.is_some()
-            || self.resend_buffer.next_number() > 1;
+        let needs_attach = self.leader.is_some() || self.attaching.is_some() || !self.is_unused();
         self.leader = leader;
         self.resend_buffer.rewind();
         if leader.is_some() {
@@ -301,14 +303,11 @@ impl QueueClient {
             }
             let consumers = self.consumers.iter().filter(|(_, state)| !state.is_cancelled());
             let consumers = consumers.map(|(consumer, _)| *consumer).collect();
-            let reached = self.consumers.iter().flat_map(|(consumer, state)| {
-                state.unsettled().map(|(first, last)| SeqRange {
-                    holder: Some(*consumer),
-                    first,
-                    last,
-                })
+            let unsettled = self.consumers.iter().flat_map(|(consumer, state)| {
+                let holder = Some(*consumer);
+                state.unsettled().map(move |(first, last)| SeqRange { holder, first, last })
             });
-            let received = reached.take(MAX_RECEIVED_RANGES).collect();
+            let received = unsettled.take(MAX_RECEIVED_RANGES).collect();
             let number = self.push(now, QueueCommand::Attach { consumers, received }, Waiter::None);
             let settled = BTreeSet::new();
             self.attaching = Some(AttachState { number, started: false, settled });
@@ -361,29 +360,25 @@ impl QueueClient {
     /// failure, so they should not run later. Commands that an earlier leader has logged still take
     /// effect.
     fn drop_abandoned(&mut self) {
-        for pending in
-            self.resend_buffer.pending_mut().filter(|pending| pending.waiter.is_abandoned())
-        {
-            // Keep the slot so that later commands keep their numbers.
-            pending.command = QueueCommand::Noop;
-            pending.waiter = Waiter::None;
+        for pending in self.resend_buffer.pending_mut() {
+            if pending.waiter.is_abandoned() {
+                pending.withdraw();
+            }
         }
     }
 
     /// Encodes the next batch. Returns `None` if there is nothing to send or no leader.
     pub fn next_batch(&mut self) -> Option<(Leader, Bytes)> {
         let leader = self.leader?;
-        let local_boot = self.local_boot;
         let (first, pending) = self.resend_buffer.take_unsent_within(
             MAX_BATCH_COMMANDS,
             MAX_BATCH_BYTES,
             |pending| pending.command.size_hint(),
         )?;
-        let mut size = 28;
         let pending: Vec<&QueueCommand> = pending.map(|pending| &pending.command).collect();
-        size += pending.iter().map(|command| command.size_hint()).sum::<usize>();
-        let mut out = BytesMut::with_capacity(size);
-        command::write_batch(&mut out, local_boot, first, pending.into_iter());
+        let size: usize = pending.iter().map(|command| command.size_hint()).sum();
+        let mut out = BytesMut::with_capacity(command::BATCH_HEADER_LEN + size);
+        command::write_batch(&mut out, self.local_boot, first, pending.into_iter());
         Some((leader, out.freeze()))
     }
 
@@ -441,15 +436,11 @@ impl QueueClient {
                     self.after_deletion
                         .push(PendingCommand { command: QueueCommand::Noop, ..pending });
                 }
-                Waiter::Publisher { origin, bytes, confirm } => {
-                    let same_connection = match (&confirms.connection, &origin) {
-                        (Some(a), Some(b)) => Arc::ptr_eq(a, b),
-                        (None, None) => true,
-                        _ => false,
-                    };
-                    if !same_connection {
+                Waiter::Publisher { connection, bytes, confirm } => {
+                    let previous = confirms.connection.as_ref().map(Arc::as_ptr);
+                    if previous != connection.as_ref().map(Arc::as_ptr) {
                         std::mem::take(&mut confirms).send();
-                        confirms.connection = origin;
+                        confirms.connection = connection;
                     }
                     confirms.bytes += bytes;
                     if refused.contains(&number) {
@@ -458,12 +449,8 @@ impl QueueClient {
                         continue;
                     }
                     match confirm {
-                        ConfirmTarget::None => {}
-                        ConfirmTarget::Confirm { channel, number } => {
-                            confirms.confirms.push((channel, number));
-                        }
-                        ConfirmTarget::Fanout(group) => confirms.fanouts.push(group),
                         ConfirmTarget::DeadLetter(receipt) => receipt.complete(true),
+                        confirm => confirms.add(confirm),
                     }
                 }
                 waiter => {
@@ -508,17 +495,13 @@ impl QueueClient {
             // ends up here.
             QueueEvent::Cancelled { consumer } => self.cancel_consumer(outboxes, consumer),
             QueueEvent::TimedOut { consumer, code, text } => {
-                self.notify_consumer(outboxes, consumer, |channel| Event::ConsumerTimedOut {
-                    channel,
-                    consumer,
-                    error: Error { code, text },
-                });
+                let error = Error { code, text };
+                let event = |channel| Event::ConsumerTimedOut { channel, consumer, error };
+                self.notify_consumer(outboxes, consumer, event);
             }
             QueueEvent::Demand { consumer } => {
-                self.notify_consumer(outboxes, consumer, |channel| Event::Demand {
-                    channel,
-                    consumer,
-                });
+                let event = |channel| Event::Demand { channel, consumer };
+                self.notify_consumer(outboxes, consumer, event);
             }
             QueueEvent::CreditRequest { consumer, last, bytes } => {
                 let queue = self.queue;
@@ -527,7 +510,7 @@ impl QueueClient {
                 });
             }
             QueueEvent::GrantUnused { consumer, count } => {
-                self.return_grant(outboxes, consumer, count)
+                self.return_grant(outboxes, consumer, count);
             }
         }
     }
@@ -539,13 +522,8 @@ impl QueueClient {
     /// applied.
     fn take_early_waiter(&mut self, number: u64) -> Option<Waiter> {
         let pending = self.resend_buffer.get_mut(number)?;
-        if matches!(pending.waiter, Waiter::Publisher { .. }) {
-            return None;
-        }
-        // Keep the slot to preserve the numbering, but do not let the next leader repeat the
-        // command.
-        pending.command = QueueCommand::Noop;
-        Some(std::mem::replace(&mut pending.waiter, Waiter::None))
+        // The next leader must not repeat the command.
+        (!pending.is_publish()).then(|| pending.withdraw())
     }
 
     fn notify_consumer(
@@ -555,9 +533,9 @@ impl QueueClient {
         event: impl FnOnce(ChannelId) -> Event,
     ) {
         if let Some(state) = self.consumers.get(&consumer)
-            && let Some(outbox) = state.outbox()
+            && let Some(outbox) = state.outbox
         {
-            outboxes.push(outbox, event(state.channel()));
+            outboxes.push(outbox, event(state.channel));
         }
     }
 
@@ -574,9 +552,9 @@ impl QueueClient {
     ) -> Option<ChannelId> {
         let state = self.consumers.get_mut(&consumer);
         if let Some(state) = &state
-            && state.acks() == AckMode::Untracked
+            && state.acks == AckMode::Untracked
         {
-            return Some(state.channel());
+            return Some(state.channel);
         }
         match &self.attaching {
             // The attach was sent twice and has already completed.
@@ -591,10 +569,10 @@ impl QueueClient {
             Some(state) if resent && state.holds(seq) => None,
             Some(state) if !state.is_cancelled() => {
                 state.on_delivered(seq);
-                if state.acks() == AckMode::Node {
+                if state.acks == AckMode::Node {
                     command::push_seq(&mut self.auto_acks, Some(consumer), seq);
                 }
-                Some(state.channel())
+                Some(state.channel)
             }
             // The consumer was cancelled, so requeue the message.
             _ => {
@@ -634,8 +612,8 @@ impl QueueClient {
                 Waiter::Get { reply_to, acks, .. },
                 Reply::GetOk { seq, redelivered, message, remaining },
             ) => {
-                let got = GetResult::Message { seq, redelivered, message, remaining };
-                let outcome = match reply_to.send(got) {
+                let fetched = GetResult::Message { seq, redelivered, message, remaining };
+                let outcome = match reply_to.send(fetched) {
                     Ok(()) if acks == AckMode::Node => Settlement::AutoAck,
                     Ok(()) => return,
                     // The connection has closed and will never settle the message.
@@ -645,10 +623,10 @@ impl QueueClient {
                 self.push(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
             }
             (Waiter::Get { reply_to, .. }, Reply::SingleActive) => {
-                send_reply(reply_to, GetResult::SingleActive)
+                send_reply(reply_to, GetResult::SingleActive);
             }
             (Waiter::Get { reply_to, .. }, Reply::TooLarge(bytes)) => {
-                send_reply(reply_to, GetResult::TooLarge(bytes))
+                send_reply(reply_to, GetResult::TooLarge(bytes));
             }
             (waiter @ Waiter::Get { .. }, Reply::Lost) => self.retry(now, waiter),
             (Waiter::Get { reply_to, .. }, _) => send_reply(reply_to, GetResult::Empty),
@@ -667,15 +645,10 @@ impl QueueClient {
             if pending.submitted_at.max(self.disk_full_at) >= cutoff {
                 break;
             }
-            if !matches!(pending.waiter, Waiter::Publisher { .. }) {
-                continue;
-            }
-            if let Waiter::Publisher { origin, bytes, confirm } =
-                std::mem::replace(&mut pending.waiter, Waiter::None)
+            if pending.is_publish()
+                && let Waiter::Publisher { connection, bytes, confirm } = pending.withdraw()
             {
-                nack_unavailable(origin.as_deref(), bytes, confirm);
-                // Keep the slot so that later commands keep their numbers.
-                pending.command = QueueCommand::Noop;
+                nack_unavailable(connection.as_deref(), bytes, confirm);
                 refused += 1;
             }
         }
@@ -694,7 +667,7 @@ impl QueueClient {
         self.after_deletion
             .iter()
             .chain(self.resend_buffer.pending())
-            .find(|pending| matches!(pending.waiter, Waiter::Publisher { .. }))
+            .find(|pending| pending.is_publish())
             .map(|pending| pending.submitted_at.max(self.disk_full_at))
     }
 
@@ -703,8 +676,8 @@ impl QueueClient {
     pub fn fail_all(&mut self, outboxes: &mut Outboxes) {
         for pending in self.resend_buffer.take_all() {
             match pending.waiter {
-                Waiter::Publisher { origin, bytes, confirm } => {
-                    nack_unavailable(origin.as_deref(), bytes, confirm);
+                Waiter::Publisher { connection, bytes, confirm } => {
+                    nack_unavailable(connection.as_deref(), bytes, confirm);
                 }
                 waiter => self.reply_no_queue(outboxes, waiter),
             }
@@ -724,43 +697,27 @@ impl QueueClient {
     pub fn fail_requests(&mut self, outboxes: &mut Outboxes) {
         let keeps_waiting =
             |waiter: &Waiter| matches!(waiter, Waiter::Consume(..) | Waiter::Count(_));
-        let (mut kept, mut waiters) = (BTreeMap::new(), Vec::new());
-        for (number, waiter) in std::mem::take(&mut self.awaiting_reply) {
-            if keeps_waiting(&waiter) {
-                kept.insert(number, waiter);
-            } else {
-                waiters.push(waiter);
-            }
-        }
-        self.awaiting_reply = kept;
+        let failed = self.awaiting_reply.extract_if(.., |_, waiter| !keeps_waiting(waiter));
+        let mut waiters: Vec<Waiter> = failed.map(|(_, waiter)| waiter).collect();
         let sent = self.resend_buffer.in_flight();
         for (index, pending) in self.resend_buffer.pending_mut().enumerate() {
-            let is_publish = matches!(pending.waiter, Waiter::Publisher { .. });
             // Keep `Hello`, so that the queue recognizes the new boot.
-            if (is_publish && index >= sent)
+            if (pending.is_publish() && index >= sent)
                 || matches!(pending.waiter, Waiter::Count(_))
                 || matches!(pending.command, QueueCommand::Hello)
             {
                 continue;
             }
-            // A subscription must follow the attach, which resets this node's state on the queue.
-            if let (QueueCommand::Consume(_), Waiter::Consume(..)) =
-                (&pending.command, &pending.waiter)
-            {
-                let command = std::mem::replace(&mut pending.command, QueueCommand::Noop);
-                let waiter = std::mem::replace(&mut pending.waiter, Waiter::None);
-                if let QueueCommand::Consume(subscribed) = command {
-                    self.deferred_subscriptions.push((*subscribed, waiter));
+            let command = std::mem::replace(&mut pending.command, QueueCommand::Noop);
+            match (command, pending.withdraw()) {
+                // Subscriptions follow the attach, which resets this node's state on the queue.
+                (QueueCommand::Consume(spec), waiter @ Waiter::Consume(..)) => {
+                    self.deferred_subscriptions.push((*spec, waiter));
                 }
-                continue;
-            }
-            // Keep the slot so that later commands keep their numbers.
-            pending.command = QueueCommand::Noop;
-            match std::mem::replace(&mut pending.waiter, Waiter::None) {
-                Waiter::Publisher { origin, bytes, confirm } => {
-                    nack_unavailable(origin.as_deref(), bytes, confirm);
+                (_, Waiter::Publisher { connection, bytes, confirm }) => {
+                    nack_unavailable(connection.as_deref(), bytes, confirm);
                 }
-                waiter => waiters.push(waiter),
+                (_, waiter) => waiters.push(waiter),
             }
         }
         for waiter in waiters {
@@ -773,22 +730,21 @@ impl QueueClient {
     pub fn resubscribe<'s>(
         &mut self,
         now: Timestamp,
-        subscribed: impl Iterator<Item = &'s ConsumerSpec>,
+        specs: impl Iterator<Item = &'s ConsumerSpec>,
     ) {
         let mut requested = BTreeSet::new();
-        for (subscribed, waiter) in std::mem::take(&mut self.deferred_subscriptions) {
-            let consumer = subscribed.consumer;
+        for (spec, waiter) in std::mem::take(&mut self.deferred_subscriptions) {
+            let consumer = spec.consumer;
             requested.insert(consumer);
             // The connection may have closed in the meantime.
             if self.is_active(consumer) {
-                self.push(now, QueueCommand::Consume(Box::new(subscribed)), waiter);
+                self.push(now, QueueCommand::Consume(Box::new(spec)), waiter);
             }
         }
-        for subscribed in subscribed.filter(|subscribed| !requested.contains(&subscribed.consumer))
-        {
-            let consumer = subscribed.consumer;
+        for spec in specs.filter(|spec| !requested.contains(&spec.consumer)) {
+            let consumer = spec.consumer;
             if self.is_active(consumer) {
-                let command = QueueCommand::Consume(Box::new(subscribed.clone()));
+                let command = QueueCommand::Consume(Box::new(spec.clone()));
                 self.push(now, command, Waiter::Resubscribe(consumer));
             }
         }
@@ -841,9 +797,8 @@ impl QueueClient {
     /// a lost response, and a session would wait for them forever.
     fn return_lost_grants(&mut self, outboxes: &mut Outboxes, number: u64) {
         let mut in_flight: BTreeMap<ConsumerId, u32> = BTreeMap::new();
-        for (pending_number, pending) in
-            (self.resend_buffer.first_number()..).zip(self.resend_buffer.pending())
-        {
+        let numbered = (self.resend_buffer.first_number()..).zip(self.resend_buffer.pending());
+        for (pending_number, pending) in numbered {
             if let QueueCommand::Grant { consumer, count } = &pending.command
                 && pending_number > number
             {
@@ -852,7 +807,7 @@ impl QueueClient {
         }
         let unused = self.consumers.iter().filter_map(|(consumer, state)| {
             let in_flight = in_flight.get(consumer).copied().unwrap_or_default();
-            Some((*consumer, state.granted().checked_sub(in_flight).filter(|count| *count > 0)?))
+            Some((*consumer, state.granted.checked_sub(in_flight).filter(|count| *count > 0)?))
         });
         for (consumer, count) in unused.collect::<Vec<_>>() {
             self.return_grant(outboxes, consumer, count);
@@ -863,11 +818,8 @@ impl QueueClient {
         if let Some(state) = self.consumers.get_mut(&consumer) {
             state.return_grant(count);
         }
-        self.notify_consumer(outboxes, consumer, |channel| Event::GrantUnused {
-            channel,
-            consumer,
-            count,
-        });
+        let event = |channel| Event::GrantUnused { channel, consumer, count };
+        self.notify_consumer(outboxes, consumer, event);
     }
 
     /// Resubmits a request, unless its caller has timed out and could not receive the result.
@@ -880,10 +832,7 @@ impl QueueClient {
     fn cancel_all(&mut self, outboxes: &mut Outboxes) {
         let consumers: Vec<ConsumerId> = self.consumers.keys().copied().collect();
         for consumer in consumers {
-            self.notify_consumer(outboxes, consumer, |channel| Event::ConsumerCancelled {
-                channel,
-                consumer,
-            });
+            self.cancel_consumer(outboxes, consumer);
             self.remove_consumer(outboxes, consumer);
         }
     }
@@ -891,36 +840,27 @@ impl QueueClient {
     /// Handles the deletion of the queue: confirms publishes as if they had been enqueued just
     /// before, answers requests with "no queue" and cancels consumers.
     pub fn close(mut self, outboxes: &mut Outboxes) {
-        for pending in std::mem::take(&mut self.after_deletion)
-            .into_iter()
-            .chain(self.resend_buffer.take_all())
-        {
+        let after_deletion = std::mem::take(&mut self.after_deletion);
+        for pending in after_deletion.into_iter().chain(self.resend_buffer.take_all()) {
             match pending.waiter {
-                Waiter::Publisher { origin: connection, bytes, confirm } => {
-                    if let Some(origin) = &connection {
-                        origin.totals.discards.add(DiscardReason::QueueDeleted, 1);
+                Waiter::Publisher { connection, bytes, confirm } => {
+                    if let Some(connection) = &connection {
+                        connection.totals.discards.add(DiscardReason::QueueDeleted, 1);
                     }
                     let mut confirms =
                         PendingConfirms { connection, bytes, ..PendingConfirms::default() };
-                    match confirm {
-                        ConfirmTarget::None => {}
-                        ConfirmTarget::Confirm { channel, number } => {
-                            confirms.confirms.push((channel, number))
-                        }
-                        ConfirmTarget::Fanout(group) => confirms.fanouts.push(group),
-                        // The source queue routes the dead letter again.
-                        ConfirmTarget::DeadLetter(_) => {}
+                    // Dropping the receipt of a dead letter makes its source route it again.
+                    if !matches!(confirm, ConfirmTarget::DeadLetter(_)) {
+                        confirms.add(confirm);
                     }
                     confirms.send();
                 }
                 waiter => self.reply_no_queue(outboxes, waiter),
             }
         }
-        let deferred_subscriptions =
-            std::mem::take(&mut self.deferred_subscriptions).into_iter().map(|(_, waiter)| waiter);
-        for waiter in
-            std::mem::take(&mut self.awaiting_reply).into_values().chain(deferred_subscriptions)
-        {
+        let awaiting = std::mem::take(&mut self.awaiting_reply).into_values();
+        let deferred = std::mem::take(&mut self.deferred_subscriptions);
+        for waiter in awaiting.chain(deferred.into_iter().map(|(_, waiter)| waiter)) {
             self.reply_no_queue(outboxes, waiter);
         }
         self.cancel_all(outboxes);

@@ -12,6 +12,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use client_api::request::{ChannelId, Flow, Outcome, Unsettled};
+use model::DecodeError;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
@@ -19,79 +20,55 @@ use model::time::{Millis, Timestamp};
 use queue_core::command::Detach;
 use queue_shard::command::{DeleteConditions, Settlement};
 
-use crate::version::{self, DecodeError};
+use crate::version::{self, FormatError};
 
 /// Bytes before the first batch of an entry.
 pub const ENTRY_HEADER_LEN: usize = 9;
 
+/// Bytes before the first command of a batch.
+pub(crate) const BATCH_HEADER_LEN: usize = 28;
 /// The sender of the leader's internal commands.
 pub const LEADER_SENDER: NodeBoot = NodeBoot { node: NodeId(0), boot: 0 };
 
 /// An operation on a quorum queue or a remote classic queue.
 #[derive(Debug, Clone)]
 pub enum QueueCommand {
+    /// Enqueues a message.
     Publish(PublishedMessage),
     /// Settles messages in the given order.
-    Settle {
-        ranges: Vec<SeqRange>,
-        outcome: Settlement,
-    },
+    Settle { ranges: Vec<SeqRange>, outcome: Settlement },
     /// Deliveries have reached the socket.
-    Sent {
-        consumer: ConsumerId,
-        messages: u32,
-        bytes: u64,
-    },
+    Sent { consumer: ConsumerId, messages: u32, bytes: u64 },
     /// Switches a consumer to grant-based flow control.
-    Limit {
-        consumer: ConsumerId,
-    },
+    Limit { consumer: ConsumerId },
     /// Grants a consumer `count` more deliveries.
-    Grant {
-        consumer: ConsumerId,
-        count: u32,
-    },
+    Grant { consumer: ConsumerId, count: u32 },
     /// A consumer's connection has reserved memory for its deliveries up to `last`.
-    Credit {
-        consumer: ConsumerId,
-        last: Seq,
-    },
+    Credit { consumer: ConsumerId, last: Seq },
     /// Channels of a connection have closed: removes their consumers and requeues their messages.
-    Detach {
-        connection: ConnectionId,
-        detach: Box<Detach>,
-    },
+    Detach { connection: ConnectionId, detach: Box<Detach> },
+    /// Adds a consumer.
     Consume(Box<ConsumerSpec>),
     /// Cancels a consumer, which keeps its unsettled messages.
-    Cancel {
-        consumer: ConsumerId,
-    },
+    Cancel { consumer: ConsumerId },
     /// `basic.get`, for a message of at most `max_bytes`.
-    Get {
-        connection: ConnectionId,
-        acks: AckMode,
-        max_bytes: u64,
-    },
+    Get { connection: ConnectionId, acks: AckMode, max_bytes: u64 },
     /// A connection ended abruptly: removes its consumers and requeues its messages.
-    ConnectionLost {
-        connection: ConnectionId,
-    },
+    ConnectionLost { connection: ConnectionId },
     /// Requests the message and consumer counts.
     Count,
     /// Removes ready messages.
     Purge,
     /// The queue was redeclared, which resets its expiry timer.
     Touch,
+    /// Deletes the queue if the conditions hold.
     Delete(DeleteConditions),
     /// The first command of every boot. Removes the consumers of the node's earlier boots and
     /// requeues their messages.
     Hello,
     /// Asks a new leader to resend the sender's unsettled deliveries, except for `received`, which
     /// is sorted by holder and sequence number.
-    Attach {
-        consumers: Vec<ConsumerId>,
-        received: Vec<SeqRange>,
-    },
+    Attach { consumers: Vec<ConsumerId>, received: Vec<SeqRange> },
     /// Does nothing. Replaces an abandoned command to preserve the numbering.
     Noop,
     /// Leader only: applies new encoded queue settings.
@@ -99,24 +76,15 @@ pub enum QueueCommand {
     /// Leader only: advances time when a deadline is due.
     Tick,
     /// Leader only: a node has reconnected. Requeues the messages of its boots before `current`.
-    NodeRestarted {
-        current: NodeBoot,
-    },
+    NodeRestarted { current: NodeBoot },
     /// Leader only: a node has been unreachable for too long. Removes its consumers.
-    NodeLost {
-        node: NodeId,
-    },
+    NodeLost { node: NodeId },
     /// Leader only: removes pending dead letters that have been forwarded.
-    AckDeadLetters {
-        seqs: Vec<Seq>,
-    },
+    AckDeadLetters { seqs: Vec<Seq> },
     /// Leader only: upgrades the effective state machine version.
     Version(u8),
     /// Placeholder for a command that could not be decoded. It consumes its number and is rejected.
-    Invalid {
-        is_publish: bool,
-        error: Malformed,
-    },
+    Invalid { is_publish: bool, error: DecodeError },
 }
 
 /// An inclusive range of sequence numbers with one holder.
@@ -195,11 +163,6 @@ pub struct ConsumerSpec {
     pub user: String,
 }
 
-/// Error returned when a command, response or snapshot cannot be decoded.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("malformed queue data: {0}")]
-pub struct Malformed(pub &'static str);
-
 /// Consecutive commands of one sender, decoded on demand.
 #[derive(Debug, Clone)]
 pub struct CommandBatch {
@@ -225,10 +188,8 @@ impl CommandBatch {
         // `read_batches` has checked the framing.
         let body = take_frame(&mut self.rest).ok()?;
         let is_publish = body.first() == Some(&kind::PUBLISH);
-        Some(
-            QueueCommand::decode(body)
-                .unwrap_or_else(|error| QueueCommand::Invalid { is_publish, error }),
-        )
+        let invalid = |error| QueueCommand::Invalid { is_publish, error };
+        Some(QueueCommand::decode(body).unwrap_or_else(invalid))
     }
 }
 
@@ -245,9 +206,9 @@ pub fn begin_entry(out: &mut BytesMut, version: u8, timestamp: Timestamp) {
 pub fn read_entry(
     mut bytes: Bytes,
     max_version: u8,
-) -> Result<(Timestamp, Vec<CommandBatch>), DecodeError> {
+) -> Result<(Timestamp, Vec<CommandBatch>), FormatError> {
     if bytes.len() < ENTRY_HEADER_LEN {
-        return Err(Malformed("truncated entry header").into());
+        return Err(DecodeError("truncated entry header").into());
     }
     version::check(bytes.get_u8(), max_version)?;
     let timestamp = Timestamp(bytes.get_u64_le());
@@ -255,18 +216,15 @@ pub fn read_entry(
 }
 
 /// Splits concatenated batches.
-///
-/// # Errors
-/// Returns an error if the framing is invalid.
-pub fn read_batches(mut bytes: Bytes) -> Result<Vec<CommandBatch>, Malformed> {
+pub fn read_batches(mut bytes: Bytes) -> Result<Vec<CommandBatch>, DecodeError> {
     let mut batches = Vec::new();
     while bytes.has_remaining() {
-        if bytes.len() < 28 {
-            return Err(Malformed("truncated batch header"));
+        if bytes.len() < BATCH_HEADER_LEN {
+            return Err(DecodeError("truncated batch header"));
         }
         let sender = NodeBoot { node: NodeId(bytes.get_u64_le()), boot: bytes.get_u64_le() };
         let (first, count) = (bytes.get_u64_le(), bytes.get_u32_le());
-        first.checked_add(u64::from(count) + 1).ok_or(Malformed("command number overflow"))?;
+        first.checked_add(u64::from(count) + 1).ok_or(DecodeError("command number overflow"))?;
         let mut remaining = bytes.clone();
         for _ in 0..count {
             take_frame(&mut remaining)?;
@@ -283,10 +241,9 @@ pub fn write_batch<'a>(
     first: u64,
     commands: impl ExactSizeIterator<Item = &'a QueueCommand>,
 ) {
-    out.put_u64_le(sender.node.0);
-    out.put_u64_le(sender.boot);
+    put_sender(out, sender);
     out.put_u64_le(first);
-    out.put_u32_le(u32::try_from(commands.len()).expect("command count fits in u32"));
+    put_len(out, commands.len());
     for command in commands {
         command.encode(out);
     }
@@ -298,18 +255,18 @@ pub fn write_batch<'a>(
 /// # Errors
 /// Returns an error for invalid framing, an unknown command kind, or a sender or command reserved
 /// for the leader.
-pub fn check_batches(mut bytes: &[u8]) -> Result<(), Malformed> {
+pub fn check_batches(mut bytes: &[u8]) -> Result<(), DecodeError> {
     while !bytes.is_empty() {
-        let header = bytes.split_off(..28).ok_or(Malformed("truncated batch header"))?;
+        let header =
+            bytes.split_off(..BATCH_HEADER_LEN).ok_or(DecodeError("truncated batch header"))?;
         if header[..16] == [0; 16] {
-            return Err(Malformed("batch sender is reserved for the leader"));
+            return Err(DecodeError("batch sender is reserved for the leader"));
         }
         let count = u32::from_le_bytes([header[24], header[25], header[26], header[27]]);
         for _ in 0..count {
-            let length = bytes.split_off(..4).ok_or(Malformed("truncated command length"))?;
-            let length = u32::from_le_bytes([length[0], length[1], length[2], length[3]]);
+            let length = bytes.try_get_u32_le()?;
             let command =
-                bytes.split_off(..length as usize).ok_or(Malformed("truncated command"))?;
+                bytes.split_off(..length as usize).ok_or(DecodeError("truncated command"))?;
             match command.first() {
                 Some(
                     &(kind::PUBLISH..=kind::DETACH
@@ -319,7 +276,7 @@ pub fn check_batches(mut bytes: &[u8]) -> Result<(), Malformed> {
                     | kind::CREDIT
                     | kind::ATTACH),
                 ) => {}
-                _ => return Err(Malformed("unknown or leader-only command")),
+                _ => return Err(DecodeError("unknown or leader-only command")),
             }
         }
     }
@@ -330,7 +287,7 @@ pub fn check_batches(mut bytes: &[u8]) -> Result<(), Malformed> {
 ///
 /// # Errors
 /// Returns an error if the entry cannot be decoded or an ordinal is out of range.
-pub fn messages_at(entry: Bytes, ordinals: &[u32]) -> Result<Vec<Message>, DecodeError> {
+pub fn messages_at(entry: Bytes, ordinals: &[u32]) -> Result<Vec<Message>, FormatError> {
     let mut found = Vec::with_capacity(ordinals.len());
     let mut wanted = ordinals.iter().copied().peekable();
     let mut ordinal = 0;
@@ -344,27 +301,21 @@ pub fn messages_at(entry: Bytes, ordinals: &[u32]) -> Result<Vec<Message>, Decod
             if wanted.next_if_eq(&ordinal).is_some() {
                 match QueueCommand::decode(body)? {
                     QueueCommand::Publish(publish) => found.push(publish.message),
-                    _ => return Err(Malformed("not a publish").into()),
+                    _ => return Err(DecodeError("not a publish").into()),
                 }
             }
             ordinal += 1;
         }
     }
     if wanted.peek().is_some() {
-        return Err(Malformed("message not found in entry").into());
+        return Err(DecodeError("message not found in entry").into());
     }
     Ok(found)
 }
 
-fn take_frame(bytes: &mut Bytes) -> Result<Bytes, Malformed> {
-    if bytes.len() < 4 {
-        return Err(Malformed("truncated command length"));
-    }
-    let length = bytes.get_u32_le() as usize;
-    if length == 0 || bytes.len() < length {
-        return Err(Malformed("truncated command"));
-    }
-    Ok(bytes.split_to(length))
+fn take_frame(bytes: &mut Bytes) -> Result<Bytes, DecodeError> {
+    let frame = take_bytes(bytes)?;
+    if frame.is_empty() { Err(DecodeError("empty command")) } else { Ok(frame) }
 }
 
 mod kind {
@@ -417,11 +368,7 @@ impl QueueCommand {
 
     /// Encodes the command with a length prefix.
     pub fn encode(&self, out: &mut BytesMut) {
-        let start = out.len();
-        out.put_u32_le(0);
-        self.encode_body(out);
-        let length = u32::try_from(out.len() - start - 4).expect("messages are below 4 GiB");
-        out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+        put_frame(out, |out| self.encode_body(out));
     }
 
     fn encode_body(&self, out: &mut BytesMut) {
@@ -454,38 +401,33 @@ impl QueueCommand {
                 put_ranges(out, ranges);
             }
             Self::Sent { consumer, messages, bytes } => {
-                out.put_u8(kind::SENT);
-                out.put_u64_le(consumer.0);
+                put_header(out, kind::SENT, consumer.0);
                 out.put_u32_le(*messages);
                 out.put_u64_le(*bytes);
             }
             Self::Grant { consumer, count } => {
-                out.put_u8(kind::GRANT);
-                out.put_u64_le(consumer.0);
+                put_header(out, kind::GRANT, consumer.0);
                 out.put_u32_le(*count);
             }
             Self::Credit { consumer, last } => {
-                put_consumer(out, kind::CREDIT, *consumer);
+                put_header(out, kind::CREDIT, consumer.0);
                 out.put_u64_le(last.0);
             }
             Self::Detach { connection, detach } => {
-                out.put_u8(kind::DETACH);
-                out.put_u64_le(connection.0);
+                put_header(out, kind::DETACH, connection.0);
                 put_detach(out, detach);
             }
-            Self::Cancel { consumer } => put_consumer(out, kind::CANCEL, *consumer),
+            Self::Cancel { consumer } => put_header(out, kind::CANCEL, consumer.0),
             Self::Consume(subscription) => {
                 out.put_u8(kind::CONSUME);
                 subscription.encode(out);
             }
-            Self::Limit { consumer } => put_consumer(out, kind::LIMIT, *consumer),
+            Self::Limit { consumer } => put_header(out, kind::LIMIT, consumer.0),
             Self::ConnectionLost { connection } => {
-                out.put_u8(kind::CONNECTION_LOST);
-                out.put_u64_le(connection.0);
+                put_header(out, kind::CONNECTION_LOST, connection.0);
             }
             Self::Get { connection, acks, max_bytes } => {
-                out.put_u8(kind::GET);
-                out.put_u64_le(connection.0);
+                put_header(out, kind::GET, connection.0);
                 out.put_u8(acks.bits());
                 out.put_u64_le(*max_bytes);
             }
@@ -500,7 +442,7 @@ impl QueueCommand {
             Self::Hello => out.put_u8(kind::HELLO),
             Self::Attach { consumers, received } => {
                 out.put_u8(kind::ATTACH);
-                out.put_u32_le(u32::try_from(consumers.len()).expect("consumer count fits in u32"));
+                put_len(out, consumers.len());
                 for consumer in consumers {
                     out.put_u64_le(consumer.0);
                 }
@@ -517,117 +459,104 @@ impl QueueCommand {
             Self::Tick => out.put_u8(kind::TICK),
             Self::NodeRestarted { current } => {
                 out.put_u8(kind::NODE_RESTARTED);
-                out.put_u64_le(current.node.0);
-                out.put_u64_le(current.boot);
+                put_sender(out, *current);
             }
-            Self::NodeLost { node } => {
-                out.put_u8(kind::NODE_LOST);
-                out.put_u64_le(node.0);
-            }
+            Self::NodeLost { node } => put_header(out, kind::NODE_LOST, node.0),
             Self::AckDeadLetters { seqs } => {
                 out.put_u8(kind::ACK_DEAD_LETTERS);
                 for seq in seqs {
                     out.put_u64_le(seq.0);
                 }
             }
-            Self::Version(version) => {
-                out.put_u8(kind::VERSION);
-                out.put_u8(*version);
-            }
+            Self::Version(version) => out.put_slice(&[kind::VERSION, *version]),
         }
     }
 
     /// Decodes a command whose length prefix has been removed.
-    ///
-    /// # Errors
-    /// Returns an error if the input is truncated, invalid or has trailing bytes.
-    pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
-        let kind = take_u8(&mut bytes)?;
+    pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let kind = bytes.try_get_u8()?;
         let command = match kind {
             kind::PUBLISH => {
-                let flags = take_u8(&mut bytes)?;
-                let priority = (flags & 1 != 0).then(|| take_u8(&mut bytes)).transpose()?;
-                let ttl = (flags & 2 != 0).then(|| take_u64(&mut bytes)).transpose()?.map(Millis);
-                let message = Message::decode(bytes).map_err(|_| Malformed("invalid message"))?;
+                let flags = bytes.try_get_u8()?;
+                let priority = (flags & 1 != 0).then(|| bytes.try_get_u8()).transpose()?;
+                let ttl = (flags & 2 != 0).then(|| bytes.try_get_u64_le()).transpose()?.map(Millis);
+                let message = Message::decode(bytes)?;
                 let persistent = flags & 4 != 0;
                 return Ok(Self::Publish(PublishedMessage { persistent, priority, ttl, message }));
             }
             kind::SETTLE => {
-                let outcome = match take_u8(&mut bytes)? {
+                let outcome = match bytes.try_get_u8()? {
                     0 => Settlement::Client(Outcome::Accept),
                     8 => Settlement::AutoAck,
                     1 => Settlement::Client(Outcome::Return),
                     2 => Settlement::Client(Outcome::Retry),
                     3 => Settlement::Client(Outcome::Discard),
                     4 => Settlement::Lost,
-                    _ => return Err(Malformed("unknown settlement outcome")),
+                    _ => return Err(DecodeError("unknown settlement outcome")),
                 };
                 Self::Settle { ranges: take_ranges(&mut bytes)?, outcome }
             }
             kind::SENT => Self::Sent {
-                consumer: ConsumerId(take_u64(&mut bytes)?),
-                messages: take_u32(&mut bytes)?,
-                bytes: take_u64(&mut bytes)?,
+                consumer: ConsumerId(bytes.try_get_u64_le()?),
+                messages: bytes.try_get_u32_le()?,
+                bytes: bytes.try_get_u64_le()?,
             },
             kind::GRANT => Self::Grant {
-                consumer: ConsumerId(take_u64(&mut bytes)?),
-                count: take_u32(&mut bytes)?,
+                consumer: ConsumerId(bytes.try_get_u64_le()?),
+                count: bytes.try_get_u32_le()?,
             },
             kind::CREDIT => Self::Credit {
-                consumer: ConsumerId(take_u64(&mut bytes)?),
-                last: Seq(take_u64(&mut bytes)?),
+                consumer: ConsumerId(bytes.try_get_u64_le()?),
+                last: Seq(bytes.try_get_u64_le()?),
             },
             kind::DETACH => Self::Detach {
-                connection: ConnectionId(take_u64(&mut bytes)?),
+                connection: ConnectionId(bytes.try_get_u64_le()?),
                 detach: Box::new(take_detach(&mut bytes)?),
             },
-            kind::CANCEL => Self::Cancel { consumer: ConsumerId(take_u64(&mut bytes)?) },
+            kind::CANCEL => Self::Cancel { consumer: ConsumerId(bytes.try_get_u64_le()?) },
             kind::CONSUME => Self::Consume(Box::new(ConsumerSpec::decode(&mut bytes)?)),
-            kind::LIMIT => Self::Limit { consumer: ConsumerId(take_u64(&mut bytes)?) },
+            kind::LIMIT => Self::Limit { consumer: ConsumerId(bytes.try_get_u64_le()?) },
             kind::CONNECTION_LOST => {
-                Self::ConnectionLost { connection: ConnectionId(take_u64(&mut bytes)?) }
+                Self::ConnectionLost { connection: ConnectionId(bytes.try_get_u64_le()?) }
             }
             kind::GET => Self::Get {
-                connection: ConnectionId(take_u64(&mut bytes)?),
-                acks: AckMode::from_bits(take_u8(&mut bytes)?),
-                max_bytes: take_u64(&mut bytes)?,
+                connection: ConnectionId(bytes.try_get_u64_le()?),
+                acks: AckMode::from_bits(bytes.try_get_u8()?),
+                max_bytes: bytes.try_get_u64_le()?,
             },
             kind::COUNT => Self::Count,
             kind::PURGE => Self::Purge,
             kind::TOUCH => Self::Touch,
             kind::DELETE => {
-                let flags = take_u8(&mut bytes)?;
+                let flags = bytes.try_get_u8()?;
                 let has = |flag| flags & flag != 0;
                 Self::Delete(DeleteConditions { unused: has(1), empty: has(2), expired: has(4) })
             }
             kind::HELLO => Self::Hello,
             kind::ATTACH => {
                 let mut consumers = Vec::new();
-                for _ in 0..take_u32(&mut bytes)? {
-                    consumers.push(ConsumerId(take_u64(&mut bytes)?));
+                for _ in 0..bytes.try_get_u32_le()? {
+                    consumers.push(ConsumerId(bytes.try_get_u64_le()?));
                 }
                 Self::Attach { consumers, received: take_ranges(&mut bytes)? }
             }
             kind::NOOP => Self::Noop,
             kind::CONFIGURE => Self::Configure(std::mem::take(&mut bytes)),
             kind::TICK => Self::Tick,
-            kind::NODE_RESTARTED => {
-                let node = NodeId(take_u64(&mut bytes)?);
-                Self::NodeRestarted { current: NodeBoot { node, boot: take_u64(&mut bytes)? } }
-            }
-            kind::NODE_LOST => Self::NodeLost { node: NodeId(take_u64(&mut bytes)?) },
+            kind::NODE_RESTARTED => Self::NodeRestarted { current: take_sender(&mut bytes)? },
+            kind::NODE_LOST => Self::NodeLost { node: NodeId(bytes.try_get_u64_le()?) },
             kind::ACK_DEAD_LETTERS => {
                 let mut seqs = Vec::with_capacity(bytes.len() / 8);
                 while bytes.has_remaining() {
-                    seqs.push(Seq(take_u64(&mut bytes)?));
+                    seqs.push(Seq(bytes.try_get_u64_le()?));
                 }
                 Self::AckDeadLetters { seqs }
             }
-            kind::VERSION => Self::Version(take_u8(&mut bytes)?),
-            _ => return Err(Malformed("unknown command kind")),
+            kind::VERSION => Self::Version(bytes.try_get_u8()?),
+            _ => return Err(DecodeError("unknown command kind")),
         };
         if bytes.has_remaining() {
-            return Err(Malformed("trailing bytes after command"));
+            return Err(DecodeError("trailing bytes after command"));
         }
         Ok(command)
     }
@@ -635,8 +564,7 @@ impl QueueCommand {
 
 impl ConsumerSpec {
     pub fn encode(&self, out: &mut BytesMut) {
-        out.put_u64_le(self.node_boot.node.0);
-        out.put_u64_le(self.node_boot.boot);
+        put_sender(out, self.node_boot);
         out.put_u64_le(self.connection.0);
         out.put_u16_le(self.channel);
         out.put_u64_le(self.consumer.0);
@@ -660,24 +588,20 @@ impl ConsumerSpec {
         put_bytes(out, &amqp_codec::table::encode(&self.arguments)[4..]);
     }
 
-    /// Decodes the output of [`Self::encode`].
-    ///
-    /// # Errors
-    /// Returns an error if the input is truncated or invalid.
-    pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
-        let node_boot = NodeBoot { node: NodeId(take_u64(bytes)?), boot: take_u64(bytes)? };
-        let connection = ConnectionId(take_u64(bytes)?);
-        let channel = take_u16(bytes)?;
-        let consumer = ConsumerId(take_u64(bytes)?);
-        let flags = take_u8(bytes)?;
-        let priority = take_u32(bytes)?.cast_signed();
-        let timeout = take_u64(bytes)?;
-        let prefetch = take_u16(bytes)?;
-        let window = take_u32(bytes)?;
-        let credit = take_u32(bytes)?;
+    pub fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        let node_boot = take_sender(bytes)?;
+        let connection = ConnectionId(bytes.try_get_u64_le()?);
+        let channel = bytes.try_get_u16_le()?;
+        let consumer = ConsumerId(bytes.try_get_u64_le()?);
+        let flags = bytes.try_get_u8()?;
+        let priority = bytes.try_get_i32_le()?;
+        let timeout = bytes.try_get_u64_le()?;
+        let prefetch = bytes.try_get_u16_le()?;
+        let window = bytes.try_get_u32_le()?;
+        let credit = bytes.try_get_u32_le()?;
         let (tag, user, table) = (take_string(bytes)?, take_string(bytes)?, take_bytes(bytes)?);
         let arguments = amqp_codec::table::parse(&table)
-            .map_err(|_| Malformed("invalid consumer arguments"))?;
+            .map_err(|_| DecodeError("invalid consumer arguments"))?;
         Ok(Self {
             node_boot,
             connection,
@@ -714,7 +638,7 @@ pub(crate) fn push_seq(ranges: &mut Vec<SeqRange>, holder: Option<ConsumerId>, s
     }
 }
 
-/// The inverse of [`to_ranges`].
+/// Lists the deliveries in `ranges`, preserving their order.
 pub fn expand_ranges(queue: QueueId, ranges: &[SeqRange]) -> Vec<Unsettled> {
     let deliveries = ranges
         .iter()
@@ -727,8 +651,8 @@ pub fn put_sender(out: &mut BytesMut, sender: NodeBoot) {
     out.put_u64_le(sender.boot);
 }
 
-pub fn take_sender(bytes: &mut Bytes) -> Result<NodeBoot, Malformed> {
-    Ok(NodeBoot { node: NodeId(take_u64(bytes)?), boot: take_u64(bytes)? })
+pub fn take_sender(bytes: &mut Bytes) -> Result<NodeBoot, DecodeError> {
+    Ok(NodeBoot { node: NodeId(bytes.try_get_u64_le()?), boot: bytes.try_get_u64_le()? })
 }
 
 fn put_ranges(out: &mut BytesMut, ranges: &[SeqRange]) {
@@ -740,14 +664,14 @@ fn put_ranges(out: &mut BytesMut, ranges: &[SeqRange]) {
 }
 
 /// Consumes the rest of `bytes`.
-fn take_ranges(bytes: &mut Bytes) -> Result<Vec<SeqRange>, Malformed> {
+fn take_ranges(bytes: &mut Bytes) -> Result<Vec<SeqRange>, DecodeError> {
     let mut ranges = Vec::with_capacity(bytes.len() / 24);
     while bytes.has_remaining() {
-        let holder = take_u64(bytes)?;
+        let holder = bytes.try_get_u64_le()?;
         ranges.push(SeqRange {
             holder: (holder != 0).then_some(ConsumerId(holder)),
-            first: Seq(take_u64(bytes)?),
-            last: Seq(take_u64(bytes)?),
+            first: Seq(bytes.try_get_u64_le()?),
+            last: Seq(bytes.try_get_u64_le()?),
         });
     }
     Ok(ranges)
@@ -755,7 +679,7 @@ fn take_ranges(bytes: &mut Bytes) -> Result<Vec<SeqRange>, Malformed> {
 
 fn put_detach(out: &mut BytesMut, detach: &Detach) {
     out.put_u8(u8::from(detach.failed));
-    out.put_u32_le(u32::try_from(detach.consumers.len()).expect("consumer count fits in u32"));
+    put_len(out, detach.consumers.len());
     for consumer in &detach.consumers {
         out.put_u64_le(consumer.0);
     }
@@ -765,67 +689,56 @@ fn put_detach(out: &mut BytesMut, detach: &Detach) {
 }
 
 /// Consumes the rest of `bytes`.
-fn take_detach(bytes: &mut Bytes) -> Result<Detach, Malformed> {
-    let mut detach = Detach { failed: take_u8(bytes)? != 0, ..Detach::default() };
-    for _ in 0..take_u32(bytes)? {
-        detach.consumers.insert(ConsumerId(take_u64(bytes)?));
+fn take_detach(bytes: &mut Bytes) -> Result<Detach, DecodeError> {
+    let mut detach = Detach { failed: bytes.try_get_u8()? != 0, ..Detach::default() };
+    for _ in 0..bytes.try_get_u32_le()? {
+        detach.consumers.insert(ConsumerId(bytes.try_get_u64_le()?));
     }
     while bytes.has_remaining() {
-        detach.gets.insert(Seq(take_u64(bytes)?));
+        detach.gets.insert(Seq(bytes.try_get_u64_le()?));
     }
     Ok(detach)
 }
 
-fn put_consumer(out: &mut BytesMut, kind: u8, consumer: ConsumerId) {
+/// Writes the kind of a command or event, and its first field.
+pub(crate) fn put_header(out: &mut BytesMut, kind: u8, field: u64) {
     out.put_u8(kind);
-    out.put_u64_le(consumer.0);
+    out.put_u64_le(field);
+}
+
+/// Writes the output of `encode` with a `u32` length prefix.
+pub(crate) fn put_frame(out: &mut BytesMut, encode: impl FnOnce(&mut BytesMut)) {
+    let start = out.len();
+    out.put_u32_le(0);
+    encode(out);
+    let length = u32::try_from(out.len() - start - 4).expect("messages are below 4 GiB");
+    out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+}
+
+/// Writes a length or count as a `u32`.
+pub fn put_len(out: &mut BytesMut, len: usize) {
+    out.put_u32_le(u32::try_from(len).expect("length fits in u32"));
 }
 
 /// Writes `bytes` with a `u32` length prefix.
 pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
-    out.put_u32_le(u32::try_from(bytes.len()).expect("length fits in u32"));
+    put_len(out, bytes.len());
     out.put_slice(bytes);
 }
 
 /// Reads the output of [`put_bytes`].
-///
-/// # Errors
-/// Returns an error if the input is truncated.
-pub fn take_bytes(bytes: &mut Bytes) -> Result<Bytes, Malformed> {
-    let length = take_u32(bytes)? as usize;
+pub fn take_bytes(bytes: &mut Bytes) -> Result<Bytes, DecodeError> {
+    let length = bytes.try_get_u32_le()? as usize;
     if bytes.len() < length {
-        return Err(Malformed("truncated byte string"));
+        return Err(DecodeError("truncated byte string"));
     }
     Ok(bytes.split_to(length))
 }
 
 /// Reads a length-prefixed string.
-///
-/// # Errors
-/// Returns an error if the input is truncated or is not UTF-8.
-pub(crate) fn take_string(bytes: &mut Bytes) -> Result<String, Malformed> {
-    String::from_utf8(take_bytes(bytes)?.to_vec()).map_err(|_| Malformed("invalid UTF-8"))
+pub(crate) fn take_string(bytes: &mut Bytes) -> Result<String, DecodeError> {
+    String::from_utf8(take_bytes(bytes)?.to_vec()).map_err(|_| DecodeError("invalid UTF-8"))
 }
-
-macro_rules! number {
-    ($name:ident, $type:ty, $get:ident) => {
-        /// Reads a little-endian integer.
-        ///
-        /// # Errors
-        /// Returns an error if the input is truncated.
-        pub fn $name(bytes: &mut Bytes) -> Result<$type, Malformed> {
-            if bytes.len() < size_of::<$type>() {
-                return Err(Malformed("truncated integer"));
-            }
-            Ok(bytes.$get())
-        }
-    };
-}
-
-number!(take_u8, u8, get_u8);
-number!(take_u16, u16, get_u16_le);
-number!(take_u32, u32, get_u32_le);
-number!(take_u64, u64, get_u64_le);
 
 #[cfg(test)]
 mod tests;

@@ -16,13 +16,13 @@ use crate::command::AckMode;
 #[derive(Debug)]
 pub(super) struct LocalConsumer {
     /// `None` if the consumer was cancelled but its session still has unsettled messages.
-    outbox: Option<OutboxId>,
-    connection: ConnectionId,
-    channel: ChannelId,
-    acks: AckMode,
+    pub(super) outbox: Option<OutboxId>,
+    pub(super) connection: ConnectionId,
+    pub(super) channel: ChannelId,
+    pub(super) acks: AckMode,
     unsettled: RangeSet,
     /// Granted deliveries that have been neither used nor returned.
-    granted: u32,
+    pub(super) granted: u32,
     _credit: StandingCredit,
 }
 
@@ -43,22 +43,6 @@ impl LocalConsumer {
             granted: 0,
             _credit: credit,
         }
-    }
-
-    pub(super) fn connection(&self) -> ConnectionId {
-        self.connection
-    }
-
-    pub(super) fn channel(&self) -> ChannelId {
-        self.channel
-    }
-
-    pub(super) fn outbox(&self) -> Option<OutboxId> {
-        self.outbox
-    }
-
-    pub(super) fn acks(&self) -> AckMode {
-        self.acks
     }
 
     /// Stops deliveries to the session.
@@ -90,11 +74,6 @@ impl LocalConsumer {
 
     pub(super) fn return_grant(&mut self, count: u32) {
         self.granted = self.granted.saturating_sub(count);
-    }
-
-    /// Granted deliveries that have been neither used nor returned.
-    pub(super) fn granted(&self) -> u32 {
-        self.granted
     }
 
     /// Whether the session has received `seq` and not settled it.
@@ -143,15 +122,10 @@ impl RangeSet {
     }
 
     fn remove(&mut self, first: u64, last: u64) {
-        let Some((&start, _)) = self.0.range(..=last).next_back() else { return };
-        // The common case removes a prefix of the only range.
-        let mut start = start;
-        loop {
-            let Some(end) = self.0.remove(&start) else { return };
-            if end < first {
-                self.0.insert(start, end);
-                return;
-            }
+        while let Some((&start, &end)) = self.0.range(..=last).next_back()
+            && end >= first
+        {
+            self.0.remove(&start);
             if start < first {
                 self.0.insert(start, first - 1);
             }
@@ -160,10 +134,6 @@ impl RangeSet {
             }
             if start <= first {
                 return;
-            }
-            match self.0.range(..start).next_back() {
-                Some((&before, _)) => start = before,
-                None => return,
             }
         }
     }

@@ -163,6 +163,6 @@ impl QueueProxy {
 
     /// The statistics known to a node that stores none of the queue's messages.
     pub fn view(&self) -> QueueView {
-        QueueView { last_used_at: self.used_at.0, ..QueueView::empty(self.spec.id) }
+        QueueView { id: self.spec.id, last_used_at: self.used_at.0, ..QueueView::default() }
     }
 }

@@ -109,7 +109,8 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         let Enqueue { content, persistent, priority, ttl, confirm_target: confirm, .. } = enqueue;
         let message =
             PublishedMessage { persistent, priority, ttl, message: content.message().clone() };
-        let waiter = Waiter::Publisher { origin: publisher.connection.cloned(), bytes, confirm };
+        let waiter =
+            Waiter::Publisher { connection: publisher.connection.cloned(), bytes, confirm };
         proxy.client.submit(cx.now, QueueCommand::Publish(message), waiter);
         Enqueued::Deferred { bytes }
     }

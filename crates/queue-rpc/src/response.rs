@@ -6,13 +6,12 @@
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::DecodeError;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use queue_shard::command::{ConsumeResult, DeleteResult, InternalEvent, QueueCounts};
 
-use crate::command::{
-    Malformed, put_bytes, take_bytes, take_string, take_u8, take_u16, take_u32, take_u64,
-};
+use crate::command::{put_bytes, put_frame, put_header, take_bytes, take_string};
 
 /// A message from a queue's leader to the client on one node.
 #[derive(Debug, Clone)]
@@ -113,13 +112,9 @@ impl QueueResponse {
     /// Splits the response into parts of at most `max_bytes`; a single event may exceed the limit.
     /// The first part holds the applied range and all refusals, which must arrive together.
     pub fn split(&self, max_bytes: usize) -> Vec<Self> {
-        let (refusals, rest): (Vec<QueueEvent>, Vec<QueueEvent>) = self
-            .events
-            .iter()
-            .cloned()
-            .partition(|event| matches!(event, QueueEvent::Refused { .. }));
-        let Self { queue, term, boot, first, up_to, expected, .. } = *self;
-        let mut parts = vec![Self { queue, term, boot, first, up_to, expected, events: refusals }];
+        let is_refusal = |event: &QueueEvent| matches!(event, QueueEvent::Refused { .. });
+        let (refusals, rest): (Vec<_>, Vec<_>) = self.events.iter().cloned().partition(is_refusal);
+        let mut parts = vec![Self { events: refusals, ..*self }];
         let mut size = max_bytes;
         for event in rest {
             size += event.size_hint();
@@ -128,7 +123,7 @@ impl QueueResponse {
                 _ => {
                     size = event.size_hint();
                     let events = vec![event];
-                    parts.push(Self { queue, term, boot, first: 0, up_to: 0, expected: 0, events });
+                    parts.push(Self { first: 0, up_to: 0, expected: 0, events, ..*self });
                 }
             }
         }
@@ -146,34 +141,25 @@ impl QueueResponse {
     }
 
     pub fn encode(&self) -> Bytes {
-        let size_hint = self.size_hint();
-        let mut out = BytesMut::with_capacity(48 + size_hint);
+        let mut out = BytesMut::with_capacity(48 + self.size_hint());
         let Self { queue, term, boot, first, up_to, expected, .. } = *self;
         for number in [queue.0, term, boot, first, up_to, expected] {
             out.put_u64_le(number);
         }
         for event in &self.events {
-            let start = out.len();
-            out.put_u32_le(0);
-            event.encode(&mut out);
-            let length = u32::try_from(out.len() - start - 4).expect("messages are below 4 GiB");
-            out[start..start + 4].copy_from_slice(&length.to_le_bytes());
+            put_frame(&mut out, |out| event.encode(out));
         }
         out.freeze()
     }
 
-    /// Decodes the output of [`Self::encode`].
-    ///
-    /// # Errors
-    /// Returns an error if the input is truncated or invalid.
-    pub fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
+    pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         let mut response = Self {
-            queue: QueueId(take_u64(&mut bytes)?),
-            term: take_u64(&mut bytes)?,
-            boot: take_u64(&mut bytes)?,
-            first: take_u64(&mut bytes)?,
-            up_to: take_u64(&mut bytes)?,
-            expected: take_u64(&mut bytes)?,
+            queue: QueueId(bytes.try_get_u64_le()?),
+            term: bytes.try_get_u64_le()?,
+            boot: bytes.try_get_u64_le()?,
+            first: bytes.try_get_u64_le()?,
+            up_to: bytes.try_get_u64_le()?,
+            expected: bytes.try_get_u64_le()?,
             events: Vec::new(),
         };
         while bytes.has_remaining() {
@@ -272,63 +258,59 @@ impl QueueEvent {
         }
     }
 
-    fn decode(mut bytes: Bytes) -> Result<Self, Malformed> {
-        let kind = take_u8(&mut bytes)?;
-        let number = take_u64(&mut bytes)?;
+    fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        let kind = bytes.try_get_u8()?;
+        let number = bytes.try_get_u64_le()?;
         let consumer = ConsumerId(number);
         let reply = |reply| Self::Reply { number, reply };
         Ok(match kind {
             kind::REFUSED => Self::Refused { number },
             kind::DELIVER => {
-                let seq = Seq(take_u64(&mut bytes)?);
-                let flags = take_u8(&mut bytes)?;
+                let seq = Seq(bytes.try_get_u64_le()?);
+                let flags = bytes.try_get_u8()?;
                 let (redelivered, resent) = (flags & 1 != 0, flags & 2 != 0);
-                Self::Deliver {
-                    consumer,
-                    seq,
-                    redelivered,
-                    resent,
-                    message: decode_message(bytes)?,
-                }
+                let message = Message::decode(bytes)?;
+                Self::Deliver { consumer, seq, redelivered, resent, message }
             }
             kind::ATTACHING => Self::Attaching { number },
             kind::ATTACHED => Self::Attached { number },
             kind::CONSUMER_CANCELLED => Self::Cancelled { consumer },
             kind::TIMED_OUT => Self::TimedOut {
                 consumer,
-                code: take_u16(&mut bytes)?,
+                code: bytes.try_get_u16_le()?,
                 text: take_string(&mut bytes)?,
             },
             kind::DEMAND => Self::Demand { consumer },
             kind::CREDIT_REQUEST => Self::CreditRequest {
                 consumer,
-                last: Seq(take_u64(&mut bytes)?),
-                bytes: take_u64(&mut bytes)?,
+                last: Seq(bytes.try_get_u64_le()?),
+                bytes: bytes.try_get_u64_le()?,
             },
-            kind::GRANT_UNUSED => Self::GrantUnused { consumer, count: take_u32(&mut bytes)? },
-            kind::CONSUMED => reply(Reply::Consumed(match take_u8(&mut bytes)? {
+            kind::GRANT_UNUSED => Self::GrantUnused { consumer, count: bytes.try_get_u32_le()? },
+            kind::CONSUMED => reply(Reply::Consumed(match bytes.try_get_u8()? {
                 0 => ConsumeResult::Subscribed,
                 1 => ConsumeResult::ExclusiveUse,
                 _ => ConsumeResult::NoQueue,
             })),
-            kind::CANCELLED => reply(Reply::Cancelled(take_u8(&mut bytes)? != 0)),
+            kind::CANCELLED => reply(Reply::Cancelled(bytes.try_get_u8()? != 0)),
             kind::COUNTED => reply(Reply::Counted(QueueCounts {
-                ready: take_u64(&mut bytes)?,
-                consumers: take_u64(&mut bytes)?,
+                ready: bytes.try_get_u64_le()?,
+                consumers: bytes.try_get_u64_le()?,
             })),
             kind::GET_OK => {
-                let seq = Seq(take_u64(&mut bytes)?);
-                let redelivered = take_u8(&mut bytes)? != 0;
-                let remaining = take_u64(&mut bytes)?;
-                reply(Reply::GetOk { seq, redelivered, message: decode_message(bytes)?, remaining })
+                let seq = Seq(bytes.try_get_u64_le()?);
+                let redelivered = bytes.try_get_u8()? != 0;
+                let remaining = bytes.try_get_u64_le()?;
+                let message = Message::decode(bytes)?;
+                reply(Reply::GetOk { seq, redelivered, message, remaining })
             }
             kind::EMPTY => reply(Reply::Empty),
-            kind::TOO_LARGE => reply(Reply::TooLarge(take_u64(&mut bytes)?)),
+            kind::TOO_LARGE => reply(Reply::TooLarge(bytes.try_get_u64_le()?)),
             kind::LOST => reply(Reply::Lost),
             kind::SINGLE_ACTIVE => reply(Reply::SingleActive),
-            kind::PURGED => reply(Reply::Purged(take_u64(&mut bytes)?)),
+            kind::PURGED => reply(Reply::Purged(bytes.try_get_u64_le()?)),
             kind::DELETED => {
-                let (status, count) = (take_u8(&mut bytes)?, take_u64(&mut bytes)?);
+                let (status, count) = (bytes.try_get_u8()?, bytes.try_get_u64_le()?);
                 reply(Reply::Deleted(match status {
                     0 => DeleteResult::Deleted(count),
                     1 => DeleteResult::InUse,
@@ -336,18 +318,9 @@ impl QueueEvent {
                     _ => DeleteResult::NoQueue,
                 }))
             }
-            _ => return Err(Malformed("unknown event kind")),
+            _ => return Err(DecodeError("unknown event kind")),
         })
     }
-}
-
-fn put_header(out: &mut BytesMut, kind: u8, number: u64) {
-    out.put_u8(kind);
-    out.put_u64_le(number);
-}
-
-fn decode_message(bytes: Bytes) -> Result<Message, Malformed> {
-    Message::decode(bytes).map_err(|_| Malformed("invalid message"))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@
 //! (its node was downgraded, or joined with an older release) logs an error, stops and produces no
 //! snapshots. It resumes after its node is upgraded.
 
-use crate::command::Malformed;
+use model::DecodeError;
 
 /// The version of a new group.
 pub const INITIAL: u8 = 1;
@@ -25,9 +25,9 @@ pub const LATEST: u8 = 1;
 
 /// The reason a log entry or snapshot cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum DecodeError {
+pub enum FormatError {
     #[error(transparent)]
-    Malformed(#[from] Malformed),
+    Malformed(#[from] DecodeError),
     #[error(
         "queue state machine version {found} is required, but this node supports at most \
          {max_version}"
@@ -35,14 +35,20 @@ pub enum DecodeError {
     UnsupportedVersion { found: u8, max_version: u8 },
 }
 
+impl From<bytes::TryGetError> for FormatError {
+    fn from(error: bytes::TryGetError) -> Self {
+        Self::Malformed(error.into())
+    }
+}
+
 /// Checks that the version `found` is supported, and returns it.
 ///
 /// # Errors
 /// Returns an error if `found` is 0 or exceeds `max_version`.
-pub fn check(found: u8, max_version: u8) -> Result<u8, DecodeError> {
+pub fn check(found: u8, max_version: u8) -> Result<u8, FormatError> {
     match found {
-        0 => Err(Malformed("invalid version 0").into()),
-        found if found > max_version => Err(DecodeError::UnsupportedVersion { found, max_version }),
+        0 => Err(DecodeError("invalid version 0").into()),
+        found if found > max_version => Err(FormatError::UnsupportedVersion { found, max_version }),
         found => Ok(found),
     }
 }

@@ -31,14 +31,14 @@ fn next_leader_response(up_to: u64, events: Vec<QueueEvent>) -> QueueResponse {
 struct Fixture {
     client: QueueClient,
     outboxes: Outboxes,
-    origin: Arc<ConnectionHandle>,
+    connection: Arc<ConnectionHandle>,
     mailbox: Mailbox,
 }
 
 impl Fixture {
     fn new() -> Self {
         let mailbox = Mailbox::new();
-        let origin = Arc::new(ConnectionHandle {
+        let connection = Arc::new(ConnectionHandle {
             id: ConnectionId(1),
             sink: EventSink::new(mailbox.clone()),
             totals: Arc::default(),
@@ -46,7 +46,7 @@ impl Fixture {
         });
         let mut client = QueueClient::new(QueueId(9), LOCAL);
         client.set_leader(NOW, Some(LEADER));
-        Self { client, outboxes: Outboxes::default(), origin, mailbox }
+        Self { client, outboxes: Outboxes::default(), connection, mailbox }
     }
 
     /// Creates a fixture with a `basic.get` in flight as command 2.
@@ -73,7 +73,7 @@ impl Fixture {
         fixture.client.add_consumer(
             &mut fixture.outboxes,
             CONSUMER,
-            &fixture.origin,
+            &fixture.connection,
             1,
             acks,
             StandingCredit::default(),
@@ -118,8 +118,8 @@ impl Fixture {
             message,
         });
         let confirm = ConfirmTarget::Confirm { channel: 1, number };
-        let origin = Some(Arc::clone(&self.origin));
-        self.client.submit(NOW, command, Waiter::Publisher { origin, bytes: 0, confirm });
+        let connection = Some(Arc::clone(&self.connection));
+        self.client.submit(NOW, command, Waiter::Publisher { connection, bytes: 0, confirm });
     }
 
     /// Confirms received since the last call, as `(number, accepted)`.
@@ -487,7 +487,7 @@ fn publish_timeout_does_not_expire_requests() {
     fixture.client.set_leader(NOW, None);
     let (reply_to, mut counted) = oneshot::channel();
     fixture.client.submit(NOW, QueueCommand::Count, Waiter::Count(reply_to));
-    let publisher = Waiter::Publisher { origin: None, bytes: 0, confirm: ConfirmTarget::None };
+    let publisher = Waiter::Publisher { connection: None, bytes: 0, confirm: ConfirmTarget::None };
     fixture.client.submit(NOW, QueueCommand::Noop, publisher);
     assert_eq!(fixture.client.expire_publishes(Timestamp(NOW.0 + 1)), 1);
     assert_eq!(
@@ -529,10 +529,10 @@ async fn queue_deletion_completes_all_pending_commands() {
             reply_to,
         },
     );
-    let Fixture { client, mut outboxes, origin, mailbox } = fixture;
+    let Fixture { client, mut outboxes, connection, mailbox } = fixture;
     client.close(&mut outboxes);
     let mut fixture =
-        Fixture { client: QueueClient::new(QueueId(9), LOCAL), outboxes, origin, mailbox };
+        Fixture { client: QueueClient::new(QueueId(9), LOCAL), outboxes, connection, mailbox };
     assert_eq!(fixture.confirmed().await, [(3, true), (4, true), (5, true)]);
     assert!(matches!(get_result.try_recv(), Ok(GetResult::NoQueue)));
 }

@@ -19,7 +19,7 @@ pub enum Waiter {
     None,
     /// A publish, with its connection and the bytes it counts against the in-flight limit.
     Publisher {
-        origin: Option<Arc<ConnectionHandle>>,
+        connection: Option<Arc<ConnectionHandle>>,
         bytes: usize,
         confirm: ConfirmTarget,
     },
@@ -69,12 +69,12 @@ impl Waiter {
 }
 
 /// Nacks a publish that the queue has refused.
-pub(super) fn nack_refused(origin: Option<&ConnectionHandle>, confirm: ConfirmTarget) {
+pub(super) fn nack_refused(connection: Option<&ConnectionHandle>, confirm: ConfirmTarget) {
     match confirm {
         ConfirmTarget::None => {}
         ConfirmTarget::Confirm { channel, number } => {
-            if let Some(origin) = origin {
-                origin.sink.post_one(Event::Confirmed { channel, number, accepted: false });
+            if let Some(connection) = connection {
+                connection.sink.post_one(Event::Confirmed { channel, number, accepted: false });
             }
         }
         ConfirmTarget::Fanout(group) => group.complete_one(false),
@@ -84,16 +84,16 @@ pub(super) fn nack_refused(origin: Option<&ConnectionHandle>, confirm: ConfirmTa
 
 /// Nacks a publish whose queue is unavailable.
 pub(super) fn nack_unavailable(
-    origin: Option<&ConnectionHandle>,
+    connection: Option<&ConnectionHandle>,
     bytes: usize,
     confirm: ConfirmTarget,
 ) {
     // Dropping the receipt of a dead letter makes its source retry.
     if !matches!(confirm, ConfirmTarget::DeadLetter(_)) {
-        nack_refused(origin, confirm);
+        nack_refused(connection, confirm);
     }
-    if let Some(origin) = origin {
-        origin.totals.discards.add(DiscardReason::QueueUnavailable, 1);
-        origin.in_flight.release(bytes);
+    if let Some(connection) = connection {
+        connection.totals.discards.add(DiscardReason::QueueUnavailable, 1);
+        connection.in_flight.release(bytes);
     }
 }

@@ -126,7 +126,7 @@ fn messages_are_found_by_ordinal() {
     assert_eq!(found.iter().map(Message::body).collect::<Vec<_>>(), [b"body", b"body"]);
     assert_eq!(
         messages_at(sample_entry(), &[3]).err(),
-        Some(Malformed("message not found in entry").into())
+        Some(DecodeError("message not found in entry").into())
     );
 }
 

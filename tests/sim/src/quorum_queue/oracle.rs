@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use model::id::{ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
@@ -623,7 +623,7 @@ impl Oracle {
 /// Returns a digest of the state machine section of a snapshot.
 pub(super) fn snapshot_digest(state: &Bytes) -> Option<u64> {
     let mut state = state.clone();
-    command::take_u8(&mut state).ok()?;
+    state.try_get_u8().ok()?;
     command::take_bytes(&mut state).ok().map(|machine| digest(&machine))
 }
 
