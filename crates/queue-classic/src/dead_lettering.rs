@@ -1,7 +1,6 @@
 //! Connects a classic queue to its dead-letter [`Forwarder`].
 
-use model::time::Timestamp;
-use queue_core::command::Command as QueueCommand;
+use queue_core::command::Command as CoreCommand;
 use queue_shard::context::ShardContext;
 use queue_shard::forwarder::{ForwardResult, Forwarder, SourceQueue};
 
@@ -13,10 +12,9 @@ const MAX_MARKS_PER_BATCH: usize = 4096;
 
 impl ClassicQueue {
     pub(super) fn forwarder_and_source(&mut self) -> (&mut Forwarder, SourceQueue<'_>) {
-        (
-            &mut self.forwarder,
-            SourceQueue { spec: &self.spec, queue: &self.state_machine, bodies: &self.bodies },
-        )
+        let source =
+            SourceQueue { spec: &self.spec, queue: &self.state_machine, bodies: &self.bodies };
+        (&mut self.forwarder, source)
     }
 
     pub(super) fn pump_dead_letters(&mut self, cx: &mut ShardContext) {
@@ -24,10 +22,6 @@ impl ClassicQueue {
         if forwarder.pump(cx, source) {
             self.start_read(cx);
         }
-    }
-
-    pub(crate) fn dead_letter_deadline(&self) -> Option<Timestamp> {
-        self.forwarder.deadline()
     }
 
     pub(crate) fn on_dead_lettered(&mut self, cx: &ShardContext, result: ForwardResult) {
@@ -51,7 +45,7 @@ impl ClassicQueue {
 
     fn release_finished(&mut self, cx: &mut ShardContext) {
         for seq in self.forwarder.take_finished() {
-            self.state_machine.apply(cx.now, QueueCommand::AckDeadLetter { seq }, &mut cx.effects);
+            self.state_machine.apply(cx.now, CoreCommand::AckDeadLetter { seq }, &mut cx.effects);
         }
         self.apply_effects(cx, None);
     }

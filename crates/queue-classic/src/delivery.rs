@@ -10,7 +10,7 @@ use journal::error::ReadError;
 use memory_budget::Reservation;
 use model::id::{QueueId, Seq};
 use model::message::Message;
-use queue_core::command::{Command as QueueCommand, Outcome as QueueOutcome};
+use queue_core::command::{Command as CoreCommand, Outcome};
 use queue_shard::body_cache::CachedBody;
 use queue_shard::command::{Batch, Command, GetResult, Settlement};
 use queue_shard::context::ShardContext;
@@ -33,9 +33,7 @@ impl ClassicQueue {
         incoming: Option<IncomingMessage<'_>>,
     ) {
         let PendingDelivery::Deliver { consumer, seq, .. } = pending else { return };
-        let Ok(index) = self.consumers.binary_search_by_key(&consumer, |entry| entry.id) else {
-            return;
-        };
+        let Some(index) = self.consumer_index(consumer) else { return };
         if self.outgoing.is_empty() {
             let message = match incoming {
                 Some(incoming) if incoming.seq == seq => Some(incoming.message.clone()),
@@ -55,9 +53,7 @@ impl ClassicQueue {
         else {
             return;
         };
-        let Ok(index) = self.consumers.binary_search_by_key(&consumer, |entry| entry.id) else {
-            return;
-        };
+        let Some(index) = self.consumer_index(consumer) else { return };
         let recipient = &self.consumers[index];
         if recipient.view.no_ack {
             self.counters.delivered_no_ack += 1;
@@ -66,14 +62,8 @@ impl ClassicQueue {
         }
         self.counters.redelivered += u64::from(redelivered);
         let message = self.prepare_for_delivery(message, delivery_count);
-        let delivery = Delivery {
-            channel: recipient.view.channel,
-            consumer: Some(consumer),
-            queue: self.spec.id,
-            seq,
-            redelivered,
-            message,
-        };
+        let (channel, consumer, queue) = (recipient.view.channel, Some(consumer), self.spec.id);
+        let delivery = Delivery { channel, consumer, queue, seq, redelivered, message };
         tracing::trace!(target: "walk", "deliver");
         cx.outboxes.push(recipient.outbox, Event::Deliver(delivery));
     }
@@ -92,7 +82,7 @@ impl ClassicQueue {
     /// Sends pending deliveries in order, up to the first whose body is not in memory.
     pub(super) fn pump_outgoing(&mut self, cx: &mut ShardContext) {
         loop {
-            let (pending, message, held) = match self.outgoing.pop_ready(&self.bodies) {
+            let (pending, message, retained) = match self.outgoing.pop_ready(&self.bodies) {
                 NextDelivery::Ready { pending, message, retained } => (pending, message, retained),
                 NextDelivery::MissingBody if self.skip_settled() => continue,
                 NextDelivery::MissingBody => {
@@ -125,7 +115,7 @@ impl ClassicQueue {
                     }
                 }
             }
-            if held {
+            if retained {
                 self.release(seq, seq);
             }
         }
@@ -194,18 +184,14 @@ impl ClassicQueue {
         self.reading = false;
         let mut unreadable = BTreeSet::new();
         for (seq, bytes) in bodies {
-            let message = bytes.and_then(|bytes| Message::decode(bytes).ok());
-            match message {
-                Some(message) => {
-                    let needed = self.state_machine.message_meta(seq).is_some()
-                        || self.outgoing.is_retained(seq);
-                    if needed && self.bodies.get(seq).is_none() {
-                        self.bodies.insert(seq, CachedBody { message, journalled: true });
-                    }
-                }
-                None => {
-                    unreadable.insert(seq);
-                }
+            let Some(message) = bytes.and_then(|bytes| Message::decode(bytes).ok()) else {
+                unreadable.insert(seq);
+                continue;
+            };
+            let needed =
+                self.state_machine.message_meta(seq).is_some() || self.outgoing.is_retained(seq);
+            if needed && self.bodies.get(seq).is_none() {
+                self.bodies.insert(seq, CachedBody { message, journalled: true });
             }
         }
         if !unreadable.is_empty() {
@@ -234,24 +220,10 @@ impl ClassicQueue {
             queue = %self.spec.name, vhost = %self.spec.vhost, count,
             "dropping messages that cannot be read from the journal; check the disk for errors"
         );
-        let queue = self.spec.id;
-        let settled: Vec<Unsettled> = pending
-            .iter()
-            .map(|entry| Unsettled { queue, seq: entry.seq(), consumer: entry.consumer() })
-            .collect();
-        for entry in &settled {
-            self.state_machine.apply(
-                cx.now,
-                QueueCommand::Settle {
-                    consumer: entry.consumer,
-                    first: entry.seq,
-                    last: entry.seq,
-                    outcome: QueueOutcome::Accept,
-                    more: false,
-                },
-                &mut cx.effects,
-            );
-            self.apply_effects(cx, None);
+        for delivery in &pending {
+            let (consumer, first, last) = (delivery.consumer(), delivery.seq(), delivery.seq());
+            let outcome = Outcome::Accept;
+            self.apply(cx, CoreCommand::Settle { consumer, first, last, outcome, more: false });
         }
         for seq in waiting {
             self.release(seq, seq);
@@ -264,17 +236,13 @@ fn start_read(cx: &ShardContext, queue: QueueId, seqs: Vec<Seq>, memory: Reserva
     let inbox = Arc::clone(&cx.inbox);
     let requested = seqs.clone();
     let callback = Box::new(move |results: Vec<Result<Bytes, ReadError>>| {
-        let bodies = requested
-            .into_iter()
-            .zip(results)
-            .map(|(seq, result)| match result {
-                Ok(bytes) => (seq, Some(bytes)),
-                Err(error) => {
-                    tracing::debug!(%queue, %seq, %error, "failed to read message from the journal");
-                    (seq, None)
-                }
-            })
-            .collect();
+        let mut bodies = Vec::with_capacity(results.len());
+        for (seq, result) in requested.into_iter().zip(results) {
+            if let Err(error) = &result {
+                tracing::debug!(%queue, %seq, %error, "failed to read message from the journal");
+            }
+            bodies.push((seq, result.ok()));
+        }
         inbox.post(Batch::single(Command::internal(queue, ClassicEvent::BodiesRead { bodies })));
         drop(memory);
     });

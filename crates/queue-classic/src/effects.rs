@@ -4,7 +4,7 @@ use client_api::request::{CreditRequest, Event};
 use queue_core::effect::Effect;
 use queue_shard::body_cache::CachedBody;
 use queue_shard::command::DeleteConditions;
-use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::context::ShardContext;
 
 use super::outgoing::PendingDelivery;
 use super::{ClassicQueue, IncomingMessage};
@@ -60,52 +60,33 @@ impl ClassicQueue {
                 Effect::DeadLettersPurged => self.unmarked_dead_letters = Vec::new(),
                 Effect::MetaChanged { seq } => self.meta_updates.push(seq),
                 Effect::Demand { consumer } => {
-                    self.notify_consumer(cx, consumer, |channel| Event::Demand {
-                        channel,
-                        consumer,
-                    });
+                    let event = |channel| Event::Demand { channel, consumer };
+                    self.notify_consumer(cx, consumer, event);
                 }
                 Effect::CreditRequest { consumer, last, bytes } => {
                     let queue = self.spec.id;
-                    self.notify_consumer(cx, consumer, |channel| {
-                        Event::CreditRequest(CreditRequest {
-                            channel,
-                            consumer,
-                            queue,
-                            last,
-                            bytes,
-                        })
-                    });
+                    let request = |channel| CreditRequest { channel, consumer, queue, last, bytes };
+                    let event = |channel| Event::CreditRequest(request(channel));
+                    self.notify_consumer(cx, consumer, event);
                 }
                 Effect::GrantUnused { consumer, count } => {
-                    self.notify_consumer(cx, consumer, |channel| Event::GrantUnused {
-                        channel,
-                        consumer,
-                        count,
-                    })
+                    let event = |channel| Event::GrantUnused { channel, consumer, count };
+                    self.notify_consumer(cx, consumer, event);
                 }
                 Effect::ConsumerCancelled { consumer } => {
-                    self.notify_consumer(cx, consumer, |channel| Event::ConsumerCancelled {
-                        channel,
-                        consumer,
-                    })
+                    let event = |channel| Event::ConsumerCancelled { channel, consumer };
+                    self.notify_consumer(cx, consumer, event);
                 }
                 Effect::TimedOut { consumer, returned } => {
                     self.on_consumer_timeout(cx, consumer, returned);
                 }
                 Effect::ActiveChanged { consumer } => self.active_consumer = consumer,
-                Effect::Expired => {
-                    let conditions = DeleteConditions::EXPIRED;
-                    cx.request_delete(DeleteRequest::Queue { queue: self.spec.id, conditions });
+                Effect::Expired => cx.request_delete(self.spec.id, DeleteConditions::EXPIRED),
+                // Cancelled consumers must receive their pending deliveries first.
+                Effect::LastConsumerGone if self.cancelling_count > 0 => {
+                    self.last_consumer_gone = true;
                 }
-                Effect::LastConsumerGone => {
-                    // Cancelled consumers must receive their pending deliveries first.
-                    if self.cancelling_count > 0 {
-                        self.last_consumer_gone = true;
-                    } else {
-                        self.request_auto_delete(cx);
-                    }
-                }
+                Effect::LastConsumerGone => self.request_auto_delete(cx),
             }
         }
         cx.effects = effects;

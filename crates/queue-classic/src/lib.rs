@@ -35,9 +35,7 @@ use journal::op::{Op, Payload, RecordMeta};
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq, StreamId};
 use model::message::Message;
 use model::time::Timestamp;
-use queue_core::command::{
-    Command as QueueCommand, NewMessage as QueueArrival, Outcome as QueueOutcome, Reply,
-};
+use queue_core::command::{Command as CoreCommand, NewMessage, Outcome, Reply};
 use queue_core::queue::Queue;
 use queue_shard::body_cache::{BodyCache, MemoryUsage};
 use queue_shard::capacity::ConsumerCapacity;
@@ -125,45 +123,10 @@ pub struct ClassicQueue {
 impl ClassicQueue {
     pub fn new(spec: QueueSpec, now: Timestamp) -> Self {
         let state_machine = Queue::new(spec.settings.clone(), now);
-        Self::with_state_machine(spec, state_machine, Seq(1), now)
-    }
-
-    /// Creates a queue to be filled by [`ClassicQueue::restore_message`].
-    ///
-    /// Messages up to `highest_delivered` may have been delivered before the restart. With `None`,
-    /// any message may have been.
-    pub fn for_recovery(
-        spec: QueueSpec,
-        next_seq: Seq,
-        highest_delivered: Option<Seq>,
-        now: Timestamp,
-    ) -> Self {
-        let state_machine = Queue::new(spec.settings.clone(), now);
-        let mut queue = Self::with_state_machine(spec, state_machine, next_seq, now);
-        queue.in_journal = true;
-        queue.delivered_before_restart = Some(highest_delivered.unwrap_or(Seq(next_seq.0 - 1)));
-        queue.bodies.mark_durable(Seq(next_seq.0 - 1));
-        queue
-    }
-
-    /// Ensures that new messages get sequence numbers greater than `seq`.
-    pub fn advance_seq_past(&mut self, seq: Seq) {
-        if self.next_seq <= seq {
-            self.gaps.mark_used(seq);
-            self.next_seq = seq.next();
-        }
-    }
-
-    fn with_state_machine(
-        spec: QueueSpec,
-        state_machine: Queue,
-        next_seq: Seq,
-        now: Timestamp,
-    ) -> Self {
         Self {
             spec,
             state_machine,
-            next_seq,
+            next_seq: Seq(1),
             gaps: SeqGaps::default(),
             bodies: BodyCache::default(),
             spilled: SpilledSet::default(),
@@ -195,6 +158,30 @@ impl ClassicQueue {
         }
     }
 
+    /// Creates a queue to be filled by [`ClassicQueue::restore_message`].
+    ///
+    /// Messages up to `highest_delivered` may have been delivered before the restart. With `None`,
+    /// any message may have been.
+    pub fn for_recovery(
+        spec: QueueSpec,
+        next_seq: Seq,
+        highest_delivered: Option<Seq>,
+        now: Timestamp,
+    ) -> Self {
+        let mut queue = Self { next_seq, in_journal: true, ..Self::new(spec, now) };
+        queue.delivered_before_restart = Some(highest_delivered.unwrap_or(Seq(next_seq.0 - 1)));
+        queue.bodies.mark_durable(Seq(next_seq.0 - 1));
+        queue
+    }
+
+    /// Ensures that new messages get sequence numbers greater than `seq`.
+    pub fn advance_seq_past(&mut self, seq: Seq) {
+        if self.next_seq <= seq {
+            self.gaps.mark_used(seq);
+            self.next_seq = seq.next();
+        }
+    }
+
     /// Restores a message from its journal metadata. Returns `false` if the message was only
     /// spilled or its header is corrupt; the caller must then release the record.
     pub fn restore_message(&mut self, seq: Seq, header: &[u8]) -> bool {
@@ -204,20 +191,17 @@ impl ClassicQueue {
         if spilled {
             return false;
         }
-        match self.state_machine.restore_message(seq, header, maybe_delivered) {
-            Ok(()) => {
-                if let Some(reason) = self.state_machine.dead_letter_reason(seq) {
-                    self.forwarder.push(seq, reason);
-                }
-                self.state_machine.record_arrival(seq, arrived_at);
-                true
-            }
-            Err(error) => {
-                self.unreadable += 1;
-                tracing::error!(vhost = %self.spec.vhost, queue = %self.spec.name, %seq, ?error, "dropping stored message with a corrupt header");
-                false
-            }
+        if let Err(error) = self.state_machine.restore_message(seq, header, maybe_delivered) {
+            self.unreadable += 1;
+            tracing::error!(vhost = %self.spec.vhost, queue = %self.spec.name, %seq, ?error,
+                "dropping stored message with a corrupt header");
+            return false;
         }
+        if let Some(reason) = self.state_machine.dead_letter_reason(seq) {
+            self.forwarder.push(seq, reason);
+        }
+        self.state_machine.record_arrival(seq, arrived_at);
+        true
     }
 
     fn stream(&self) -> StreamId {
@@ -230,14 +214,14 @@ impl ClassicQueue {
         self.last_used_at = cx.now;
         let message = enqueue.content.message();
         let seq = self.next_seq;
-        let entry = QueueArrival {
+        let entry = NewMessage {
             seq,
             bytes: u32::try_from(message.body().len()).unwrap_or(u32::MAX),
             properties_bytes: message.properties().len(),
             priority: enqueue.priority,
             ttl: enqueue.ttl,
         };
-        let reply = self.state_machine.apply(cx.now, QueueCommand::Enqueue(entry), &mut cx.effects);
+        let reply = self.state_machine.apply(cx.now, CoreCommand::Enqueue(entry), &mut cx.effects);
         let accepted = reply != Reply::Rejected;
         self.counters.refused += u64::from(!accepted);
         // With `reject-publish-dlx`, a refused message is stored as a pending dead letter.
@@ -274,16 +258,8 @@ impl ClassicQueue {
         settlement: Settlement,
     ) {
         self.last_used_at = cx.now;
-        let outcome = match settlement {
-            Settlement::Client(client_api::request::Outcome::Accept) | Settlement::AutoAck => {
-                QueueOutcome::Accept
-            }
-            Settlement::Client(client_api::request::Outcome::Return) => QueueOutcome::Return,
-            Settlement::Client(client_api::request::Outcome::Retry) => QueueOutcome::Retry,
-            Settlement::Client(client_api::request::Outcome::Discard) => QueueOutcome::Discard,
-            Settlement::Lost => QueueOutcome::Lost,
-        };
-        if outcome == QueueOutcome::Accept {
+        let outcome = Outcome::from(settlement);
+        if outcome == Outcome::Accept {
             self.counters.acknowledged += unsettled.len() as u64;
         }
         if !self.get_holders.is_empty() {
@@ -292,26 +268,13 @@ impl ClassicQueue {
             }
         }
         tracing::trace!(target: "walk", "settle");
-        let mut rest = unsettled;
-        while let Some(&first) = rest.first() {
-            let run = rest
-                .iter()
-                .zip(0..)
-                .take_while(|(delivery, offset)| {
-                    delivery.consumer == first.consumer && delivery.seq.0 == first.seq.0 + offset
-                })
-                .count();
-            let last = rest[run - 1].seq;
-            rest = &rest[run..];
-            let command = QueueCommand::Settle {
-                consumer: first.consumer,
-                first: first.seq,
-                last,
-                outcome,
-                more: !rest.is_empty(),
-            };
-            self.state_machine.apply(cx.now, command, &mut cx.effects);
-            self.apply_effects(cx, None);
+        let is_consecutive =
+            |a: &Unsettled, b: &Unsettled| a.consumer == b.consumer && a.seq.next() == b.seq;
+        let mut runs = unsettled.chunk_by(is_consecutive).peekable();
+        while let Some(run) = runs.next() {
+            let (consumer, first, last) = (run[0].consumer, run[0].seq, run[run.len() - 1].seq);
+            let more = runs.peek().is_some();
+            self.apply(cx, CoreCommand::Settle { consumer, first, last, outcome, more });
         }
     }
 
@@ -337,7 +300,7 @@ impl ClassicQueue {
             command::send_reply(reply_tx, GetResult::TooLarge(size));
             return self.apply_effects(cx, None);
         }
-        let reply = self.state_machine.apply(cx.now, QueueCommand::Get { no_ack }, &mut cx.effects);
+        let reply = self.state_machine.apply(cx.now, CoreCommand::Get { no_ack }, &mut cx.effects);
         match reply {
             Reply::GetOk { seq, redelivered, delivery_count, remaining } => {
                 if no_ack {
@@ -372,16 +335,14 @@ impl ClassicQueue {
         self.last_used_at = cx.now;
         let (forwarder, source) = self.forwarder_and_source();
         let dead_letters = forwarder.abandon(cx, source, DiscardReason::Purged);
-        let reply = self.state_machine.apply(cx.now, QueueCommand::Purge, &mut cx.effects);
-        self.apply_effects(cx, None);
-        match reply {
+        match self.apply(cx, CoreCommand::Purge) {
             Reply::Count(count) => count + dead_letters,
             _ => 0,
         }
     }
 
     /// Stops the queue if the conditions hold. The caller drops the queue once
-    /// [`ClassicQueue::try_finish_delete`] returns `true`.
+    /// `try_finish_delete` returns `true`.
     pub fn delete(&mut self, cx: &mut ShardContext, conditions: DeleteConditions) -> DeleteResult {
         // The state machine has already removed pending `no_ack` deliveries, but clients have not
         // received them.
@@ -395,18 +356,14 @@ impl ClassicQueue {
         if conditions.expired && !self.state_machine.has_expired() {
             return DeleteResult::InUse;
         }
-        let reply = self.state_machine.apply(
-            cx.now,
-            QueueCommand::Delete { if_unused: conditions.unused, if_empty: conditions.empty },
-            &mut cx.effects,
-        );
-        let result = match reply {
+        let command =
+            CoreCommand::Delete { if_unused: conditions.unused, if_empty: conditions.empty };
+        let result = match self.apply(cx, command) {
             Reply::InUse => DeleteResult::InUse,
             Reply::NotEmpty => DeleteResult::NotEmpty,
             Reply::Count(count) => DeleteResult::Deleted(count),
             _ => DeleteResult::Deleted(0),
         };
-        self.apply_effects(cx, None);
         if matches!(result, DeleteResult::Deleted(_)) {
             for pending in self.outgoing.drain() {
                 if let PendingDelivery::Get { reply_tx, .. } = pending {
@@ -452,35 +409,30 @@ impl ClassicQueue {
         let settings = spec.settings.clone();
         self.spec = spec;
         if *self.state_machine.settings() != settings {
-            self.apply(cx, QueueCommand::Configure(settings));
+            self.apply(cx, CoreCommand::Configure(settings));
         }
     }
 
     /// Resets the idle timer after a redeclaration.
     pub(crate) fn touch(&mut self, cx: &mut ShardContext) {
         self.last_used_at = cx.now;
-        self.apply(cx, QueueCommand::Touch);
+        self.apply(cx, CoreCommand::Touch);
     }
 
     pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
         let marking = (!self.unmarked_dead_letters.is_empty()).then_some(Timestamp(0));
-        [self.state_machine.next_deadline(), self.forwarder.deadline(), marking]
-            .into_iter()
-            .flatten()
-            .min()
+        let deadlines = [self.state_machine.next_deadline(), self.forwarder.deadline(), marking];
+        deadlines.into_iter().flatten().min()
     }
 
     pub fn ready(&self) -> u64 {
         self.state_machine.ready_count()
     }
 
-    pub(crate) fn consumer_count(&self) -> u64 {
-        self.consumers.len() as u64
-    }
-
-    fn apply(&mut self, cx: &mut ShardContext, command: QueueCommand) {
-        self.state_machine.apply(cx.now, command, &mut cx.effects);
+    fn apply(&mut self, cx: &mut ShardContext, command: CoreCommand) -> Reply {
+        let reply = self.state_machine.apply(cx.now, command, &mut cx.effects);
         self.apply_effects(cx, None);
+        reply
     }
 
     /// Adds the changes in counters, memory usage and pinned buffers to the shard's totals.

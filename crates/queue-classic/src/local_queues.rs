@@ -106,7 +106,7 @@ impl ClassicQueues {
             if queue.try_finish_delete(cx) {
                 self.deleted.remove(&id);
             } else {
-                cx.set_deadline(id, &mut None, queue.dead_letter_deadline());
+                cx.set_deadline(id, &mut None, queue.forwarder.deadline());
             }
         } else if let Some(queue) = self.mark_dirty(cx, id) {
             action(queue, cx);
@@ -234,7 +234,7 @@ impl QueueType for ClassicQueues {
             (QueueOp::Count { reply_tx }, queue) => {
                 let counts = queue.map(|queue| QueueCounts {
                     ready: queue.ready(),
-                    consumers: queue.consumer_count(),
+                    consumers: queue.consumers.len() as u64,
                 });
                 send_reply(reply_tx, counts);
             }

@@ -47,13 +47,10 @@ impl PendingDelivery {
 #[derive(Debug)]
 pub(super) enum NextDelivery {
     /// The delivery can be sent. If `retained` is set, the caller must then release the message.
-    Ready {
-        pending: PendingDelivery,
-        message: Message,
-        retained: bool,
-    },
+    Ready { pending: PendingDelivery, message: Message, retained: bool },
     /// The body of the first delivery must be read from the journal.
     MissingBody,
+    /// No delivery is pending.
     Empty,
 }
 
@@ -84,13 +81,9 @@ impl DeliveryQueue {
         let Some(front) = self.queue.front() else { return NextDelivery::Empty };
         let Some(body) = bodies.get(front.seq()) else { return NextDelivery::MissingBody };
         let message = body.message.clone();
-        match self.queue.pop_front() {
-            Some(pending) => {
-                let retained = self.retained.remove(&pending.seq().0);
-                NextDelivery::Ready { pending, message, retained }
-            }
-            None => NextDelivery::Empty,
-        }
+        let retained = self.retained.remove(&front.seq().0);
+        let pending = self.queue.pop_front().expect("the queue has a first delivery");
+        NextDelivery::Ready { pending, message, retained }
     }
 
     /// Messages whose bodies are needed, most urgent first.
@@ -138,7 +131,7 @@ impl DeliveryQueue {
 
     /// Whether the message's body must be kept for a pending `no_ack` delivery.
     pub(super) fn is_retained(&self, seq: Seq) -> bool {
-        !self.retained.is_empty() && self.retained.contains(&seq.0)
+        self.retained.contains(&seq.0)
     }
 
     pub(super) fn has_retained(&self) -> bool {

@@ -3,13 +3,14 @@
 use journal::op::{Lsn, Op, PutClass, RecordMeta};
 use model::id::Seq;
 use model::time::Timestamp;
+use queue_core::meta::MessageMeta;
 
 use super::ClassicQueue;
 
 /// Record metadata is the state machine's message header followed by a little-endian `u32`. Bit 0
 /// marks a spilled message, which a restart drops. The other bits are the arrival time in seconds
 /// since [`ARRIVAL_EPOCH`].
-const RECORD_META_LEN: usize = queue_core::meta::MessageMeta::LEN + 4;
+const RECORD_META_LEN: usize = MessageMeta::LEN + 4;
 
 /// 2025-01-01 in Unix seconds; 31 bits last from then until 2093.
 const ARRIVAL_EPOCH: u64 = 1_735_689_600;
@@ -123,7 +124,7 @@ impl ClassicQueue {
         MessageScan { records, last_scanned: Seq(cursor - 1), is_last: cursor > last }
     }
 
-    fn record_meta(&self, seq: Seq, header: queue_core::meta::MessageMeta) -> RecordMeta {
+    fn record_meta(&self, seq: Seq, header: MessageMeta) -> RecordMeta {
         let arrived_at = self.state_machine.arrived_at(seq).unwrap_or(self.last_used_at);
         encode_record_meta(header, self.spilled.contains(seq), arrived_at)
     }
@@ -137,15 +138,15 @@ impl ClassicQueue {
 
 /// See [`RECORD_META_LEN`] for the format.
 pub(super) fn encode_record_meta(
-    header: queue_core::meta::MessageMeta,
+    header: MessageMeta,
     spilled: bool,
     arrived_at: Timestamp,
 ) -> RecordMeta {
     let seconds = (arrived_at.0 / 1000).saturating_sub(ARRIVAL_EPOCH);
     let suffix = u32::try_from(seconds << 1).unwrap_or(!1) | u32::from(spilled);
     let mut bytes = [0; RECORD_META_LEN];
-    bytes[..queue_core::meta::MessageMeta::LEN].copy_from_slice(&header.encode());
-    bytes[queue_core::meta::MessageMeta::LEN..].copy_from_slice(&suffix.to_le_bytes());
+    bytes[..MessageMeta::LEN].copy_from_slice(&header.encode());
+    bytes[MessageMeta::LEN..].copy_from_slice(&suffix.to_le_bytes());
     RecordMeta::new(&bytes)
 }
 

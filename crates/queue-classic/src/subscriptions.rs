@@ -1,10 +1,10 @@
 //! Consumer lifecycle of a classic queue: subscription, cancellation, detachment and timeouts.
 
-use client_api::request::{ChannelId, Error, Event, Unsettled};
+use client_api::request::{ChannelId, Error, Event, Flow, Outcome, Unsettled};
 use model::id::{ConnectionId, ConsumerId, Seq};
-use queue_core::command::{Command as QueueCommand, Detach, Reply, Subscription};
+use queue_core::command::{Command as CoreCommand, Detach, Reply, Subscription};
 use queue_shard::command::{self, Consume, ConsumeResult, DeleteConditions, Settlement};
-use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::context::ShardContext;
 use queue_shard::credit::StandingCredit;
 use queue_shard::discards::DiscardReason;
 use queue_shard::outboxes::OutboxId;
@@ -16,7 +16,6 @@ use super::ClassicQueue;
 /// A consumer of this queue.
 #[derive(Debug)]
 pub(super) struct Consumer {
-    pub(super) id: ConsumerId,
     pub(super) outbox: OutboxId,
     pub(super) view: ConsumerView,
     /// Set while a cancelled consumer still has pending deliveries. The reply says whether the
@@ -26,12 +25,17 @@ pub(super) struct Consumer {
 }
 
 impl ClassicQueue {
+    /// The position of a consumer in `consumers`, which is sorted by ID.
+    pub(super) fn consumer_index(&self, id: ConsumerId) -> Option<usize> {
+        self.consumers.binary_search_by_key(&id, |consumer| consumer.view.id).ok()
+    }
+
     /// Handles `basic.consume`.
     pub fn consume(&mut self, cx: &mut ShardContext, consume: Consume) {
         self.last_used_at = cx.now;
         let (prefetch, requires_grants) = match consume.flow {
-            client_api::request::Flow::Prefetch(count) => (count, false),
-            client_api::request::Flow::Granted => (0, true),
+            Flow::Prefetch(count) => (count, false),
+            Flow::Granted => (0, true),
         };
         let subscription = Subscription {
             consumer: consume.consumer,
@@ -45,7 +49,7 @@ impl ClassicQueue {
             credit_bytes: consume.credit.bytes,
         };
         let reply =
-            self.state_machine.apply(cx.now, QueueCommand::Consume(subscription), &mut cx.effects);
+            self.state_machine.apply(cx.now, CoreCommand::Consume(subscription), &mut cx.effects);
         if reply == Reply::ExclusiveUse {
             command::send_reply(consume.reply_tx, ConsumeResult::ExclusiveUse);
             self.apply_effects(cx, None);
@@ -65,14 +69,8 @@ impl ClassicQueue {
             timeout: timeout.map(|timeout| timeout.0),
         };
         let outbox = cx.outboxes.acquire(&consume.connection);
-        let entry = Consumer {
-            id: consume.consumer,
-            outbox,
-            view,
-            cancel_reply: None,
-            _credit: consume.credit,
-        };
-        let index = self.consumers.partition_point(|existing| existing.id < entry.id);
+        let entry = Consumer { outbox, view, cancel_reply: None, _credit: consume.credit };
+        let index = self.consumers.partition_point(|existing| existing.view.id < entry.view.id);
         self.consumers.insert(index, entry);
         // The reply precedes the first deliveries, which are flushed at the end of the batch.
         if consume.reply_tx.send(ConsumeResult::Subscribed).is_err() {
@@ -90,21 +88,16 @@ impl ClassicQueue {
         consumer: ConsumerId,
         reply_tx: oneshot::Sender<bool>,
     ) {
-        let Ok(index) = self.consumers.binary_search_by_key(&consumer, |existing| existing.id)
-        else {
+        let Some(index) = self.consumer_index(consumer) else {
             command::send_reply(reply_tx, false);
             return;
         };
         let mut unsent = Vec::new();
         if !self.consumers[index].view.no_ack {
             let queue = self.spec.id;
-            unsent.extend(
-                self.outgoing.remove_consumer(consumer).into_iter().map(|(seq, _)| Unsettled {
-                    queue,
-                    seq,
-                    consumer: Some(consumer),
-                }),
-            );
+            for (seq, _) in self.outgoing.remove_consumer(consumer) {
+                unsent.push(Unsettled { queue, seq, consumer: Some(consumer) });
+            }
         }
         if self.consumers[index].cancel_reply.is_some() {
             command::send_reply(reply_tx, false);
@@ -112,9 +105,9 @@ impl ClassicQueue {
             self.cancelling_count += 1;
             self.consumers[index].cancel_reply = Some(reply_tx);
         }
-        self.apply(cx, QueueCommand::Cancel { consumer });
+        self.apply(cx, CoreCommand::Cancel { consumer });
         if !unsent.is_empty() {
-            self.settle(cx, &unsent, Settlement::Client(client_api::request::Outcome::Return));
+            self.settle(cx, &unsent, Settlement::Client(Outcome::Return));
         }
         self.cancelled_holders.retain(|(id, _)| self.state_machine.unsettled_count_for(*id) > 0);
         if self.state_machine.unsettled_count_for(consumer) > 0 {
@@ -141,7 +134,7 @@ impl ClassicQueue {
         for seq in &detach.gets {
             self.get_holders.remove(&seq.0);
         }
-        self.apply(cx, QueueCommand::Detach(Box::new(detach.clone())));
+        self.apply(cx, CoreCommand::Detach(Box::new(detach.clone())));
         self.finish_cancellations(cx);
         for &consumer in &detach.consumers {
             self.remove_consumer(cx, consumer);
@@ -160,12 +153,10 @@ impl ClassicQueue {
             return;
         }
         let waiting = self.outgoing.consumers();
-        while let Some(index) = self
-            .consumers
-            .iter()
-            .position(|existing| existing.cancel_reply.is_some() && !waiting.contains(&existing.id))
-        {
-            let consumer = self.consumers[index].id;
+        let is_done =
+            |entry: &Consumer| entry.cancel_reply.is_some() && !waiting.contains(&entry.view.id);
+        while let Some(index) = self.consumers.iter().position(is_done) {
+            let consumer = self.consumers[index].view.id;
             self.cancelling_count -= 1;
             let should_delete =
                 self.cancelling_count == 0 && std::mem::take(&mut self.last_consumer_gone);
@@ -181,10 +172,7 @@ impl ClassicQueue {
     }
 
     pub(super) fn request_auto_delete(&self, cx: &ShardContext) {
-        cx.request_delete(DeleteRequest::Queue {
-            queue: self.spec.id,
-            conditions: DeleteConditions::UNUSED,
-        });
+        cx.request_delete(self.spec.id, DeleteConditions::UNUSED);
     }
 
     /// Whether a connection consumes from this queue, or may hold messages of it.
@@ -201,20 +189,18 @@ impl ClassicQueue {
         is_closed: impl Fn(ConnectionId) -> bool,
         failed: bool,
     ) {
-        let live = self.consumers.iter().map(|existing| (existing.id, existing.view.connection));
+        let live =
+            self.consumers.iter().map(|existing| (existing.view.id, existing.view.connection));
         let consumers = live.chain(self.cancelled_holders.iter().copied());
         let consumers =
             consumers.filter_map(|(id, holder)| is_closed(holder).then_some(id)).collect();
-        let gets = self
-            .get_holders
-            .iter()
-            .filter_map(|(seq, holder)| is_closed(*holder).then_some(Seq(*seq)));
-        let detach = Detach { consumers, gets: gets.collect(), failed };
-        self.detach(cx, &detach);
+        let gets = self.get_holders.iter().filter(|(_, holder)| is_closed(**holder));
+        let gets = gets.map(|(seq, _)| Seq(*seq)).collect();
+        self.detach(cx, &Detach { consumers, gets, failed });
     }
 
     pub(super) fn remove_consumer(&mut self, cx: &mut ShardContext, consumer: ConsumerId) {
-        if let Ok(index) = self.consumers.binary_search_by_key(&consumer, |existing| existing.id) {
+        if let Some(index) = self.consumer_index(consumer) {
             let removed = self.consumers.remove(index);
             cx.outboxes.release(removed.outbox);
         }
@@ -226,7 +212,7 @@ impl ClassicQueue {
         consumer: ConsumerId,
         event: impl FnOnce(ChannelId) -> Event,
     ) {
-        if let Ok(index) = self.consumers.binary_search_by_key(&consumer, |existing| existing.id) {
+        if let Some(index) = self.consumer_index(consumer) {
             let recipient = &self.consumers[index];
             cx.outboxes.push(recipient.outbox, event(recipient.view.channel));
         }
@@ -238,16 +224,14 @@ impl ClassicQueue {
         consumer: ConsumerId,
         returned: u64,
     ) {
-        let Ok(index) = self.consumers.binary_search_by_key(&consumer, |existing| existing.id)
-        else {
-            return;
-        };
+        let Some(index) = self.consumer_index(consumer) else { return };
         let recipient = &self.consumers[index];
         let timeout = recipient.view.timeout.unwrap_or_default();
         tracing::warn!(
             queue = %self.spec.name, vhost = %self.spec.vhost, consumer = %recipient.view.tag,
-            returned, timeout_ms = timeout, "consumer did not acknowledge deliveries in time; acknowledge sooner or increase \
-                 the consumer timeout"
+            returned, timeout_ms = timeout,
+            "consumer did not acknowledge deliveries in time; acknowledge sooner or \
+             increase the consumer timeout"
         );
         let channel = recipient.view.channel;
         let error = Error::ack_timeout(channel, timeout);
