@@ -10,6 +10,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::DecodeError;
 use model::id::{QueueId, Seq};
 use model::message::Message;
+use queue_rpc::command::{put_len, take_bytes};
 
 /// Size limit for the messages in a response. The first message may exceed it.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
@@ -58,10 +59,7 @@ impl BodyFetch {
                         FetchedBody::Retry => out.put_u8(RETRY),
                         FetchedBody::Body(message) => {
                             out.put_u8(BODY);
-                            let length = message.encoded_len();
-                            out.put_u32_le(
-                                u32::try_from(length).expect("message length fits in u32"),
-                            );
+                            put_len(&mut out, message.encoded_len());
                             message.encode_into(&mut out);
                         }
                     }
@@ -71,37 +69,25 @@ impl BodyFetch {
         out.freeze()
     }
 
-    /// Decodes the output of [`Self::encode`].
-    ///
-    /// # Errors
-    /// Returns an error if the input is truncated or invalid.
     pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let truncated = |_: bytes::TryGetError| DecodeError("unexpected end of input");
-        let kind = bytes.try_get_u8().map_err(truncated)?;
-        let queue = QueueId(bytes.try_get_u64_le().map_err(truncated)?);
+        let kind = bytes.try_get_u8()?;
+        let queue = QueueId(bytes.try_get_u64_le()?);
         match kind {
             REQUEST => {
                 let mut seqs = Vec::new();
                 while bytes.has_remaining() {
-                    seqs.push(Seq(bytes.try_get_u64_le().map_err(truncated)?));
+                    seqs.push(Seq(bytes.try_get_u64_le()?));
                 }
                 Ok(Self::Request(queue, seqs))
             }
             RESPONSE => {
                 let mut bodies = Vec::new();
                 while bytes.has_remaining() {
-                    let seq = Seq(bytes.try_get_u64_le().map_err(truncated)?);
-                    let fetched = match bytes.try_get_u8().map_err(truncated)? {
+                    let seq = Seq(bytes.try_get_u64_le()?);
+                    let fetched = match bytes.try_get_u8()? {
                         MISSING => FetchedBody::Missing,
                         RETRY => FetchedBody::Retry,
-                        BODY => {
-                            let length = bytes.try_get_u32_le().map_err(truncated)? as usize;
-                            if length > bytes.len() {
-                                return Err(DecodeError("truncated message"));
-                            }
-                            let message = Message::decode(bytes.split_to(length));
-                            FetchedBody::Body(message.map_err(|_| DecodeError("invalid message"))?)
-                        }
+                        BODY => FetchedBody::Body(Message::decode(take_bytes(&mut bytes)?)?),
                         _ => return Err(DecodeError("unknown body status")),
                     };
                     bodies.push((seq, fetched));

@@ -107,10 +107,7 @@ impl BodyIndex {
             // A crash during a snapshot transfer can leave the same messages in two records. A
             // duplicate that is still part of the log is kept until it is purged.
             if let Some(duplicate) = self.by_first.remove(&first) {
-                let needed = self
-                    .log
-                    .iter_mut()
-                    .find(|(_, entry_position, _)| *entry_position == duplicate.position);
+                let needed = self.log.iter_mut().find(|(_, at, _)| *at == duplicate.position);
                 match needed.filter(|_| !duplicate.purged) {
                     Some((.., first_seq)) => *first_seq = None,
                     None => self.free.push(duplicate.position),
@@ -124,10 +121,8 @@ impl BodyIndex {
 
     /// Releases the messages `first..=last`. Each message must be released only once.
     pub(crate) fn release(&mut self, first: Seq, last: Seq) {
-        let singles: Vec<u64> = self.singles.range(first.0..=last.0).map(|(seq, _)| *seq).collect();
-        for seq in singles {
-            self.free.extend(self.singles.remove(&seq));
-        }
+        let singles = self.singles.extract_if(first.0..=last.0, |_, _| true);
+        self.free.extend(singles.map(|(_, position)| position));
         let from = self.by_first.range(..=first.0).next_back().map_or(first.0, |(from, _)| *from);
         let mut emptied = Vec::new();
         for (&start, container) in self.by_first.range_mut(from..=last.0) {
@@ -228,16 +223,10 @@ impl BodyIndex {
 
     /// Containers with live messages, each with its first sequence number.
     pub(crate) fn records(&self) -> impl Iterator<Item = (Seq, ContainerRecord)> + '_ {
-        self.by_first.iter().filter(|(_, container)| container.live > 0).map(
-            |(&first, container)| {
-                let record = ContainerRecord {
-                    position: container.position,
-                    index: container.index,
-                    count: container.count,
-                };
-                (Seq(first), record)
-            },
-        )
+        let live = self.by_first.iter().filter(|(_, container)| container.live > 0);
+        live.map(|(&first, &Container { position, index, count, .. })| {
+            (Seq(first), ContainerRecord { position, index, count })
+        })
     }
 
     /// Single-message records, as sequence number and position.
@@ -250,12 +239,8 @@ impl BodyIndex {
     pub(crate) fn clear(&mut self) {
         let Self { by_first, singles, log, free, body_bytes } = self;
         *body_bytes = 0;
-        free.extend(
-            by_first
-                .values()
-                .filter(|container| container.purged)
-                .map(|container| container.position),
-        );
+        let purged = by_first.values().filter(|container| container.purged);
+        free.extend(purged.map(|container| container.position));
         free.extend(singles.values().copied());
         by_first.clear();
         singles.clear();

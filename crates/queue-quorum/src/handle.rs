@@ -96,26 +96,19 @@ impl QueueTransport for NodeClusterHandle {
 
     fn is_disk_full(&self, node: NodeId) -> bool {
         let is_local = node == self.cluster.local.node;
-        let alarms = if is_local {
-            self.cluster.alarms.local_alarms()
-        } else {
-            self.cluster.alarms.remote_alarms(node)
-        };
-        alarms.disk
+        let alarms = &self.cluster.alarms;
+        if is_local { alarms.local_alarms().disk } else { alarms.remote_alarms(node).disk }
     }
 
     fn send_commands(&self, to: NodeId, queue: QueueId, batch: Bytes) {
         if to == self.cluster.local.node {
-            return self.shards.post(
-                queue,
-                Batch::single(Command::Queue(queue, QueueOp::RemoteCommands { batch })),
-            );
+            return self.post_commands(queue, batch);
         }
         let mut out = BytesMut::with_capacity(8 + batch.len());
         out.put_u64_le(queue.0);
         out.put_slice(&batch);
         // A failed send needs no handling: the shards are notified of every disconnect.
-        self.cluster.send_queues.send(to, channel::QUEUE_COMMANDS, out.freeze());
+        self.send(to, channel::QUEUE_COMMANDS, out.freeze());
     }
 
     fn send_to_journal(&self, journal: JournalUid, queue: QueueId, batch: Bytes) {
@@ -126,11 +119,11 @@ impl QueueTransport for NodeClusterHandle {
         // A failed send needs no handling: a disconnected node resets its state and resends its
         // requests after reconnecting.
         if response.size_hint() <= MAX_RESPONSE_BYTES {
-            self.cluster.send_queues.send(to, channel::QUEUE_RESPONSES, response.encode());
+            self.send(to, channel::QUEUE_RESPONSES, response.encode());
             return;
         }
         for part in response.split(MAX_RESPONSE_BYTES) {
-            self.cluster.send_queues.send(to, channel::QUEUE_RESPONSES, part.encode());
+            self.send(to, channel::QUEUE_RESPONSES, part.encode());
         }
     }
 }
@@ -144,15 +137,12 @@ impl ReplicaHost for NodeClusterHandle {
         if node == self.cluster.local.node {
             return Some(version::LATEST);
         }
-        Some(
-            HandshakeInfo::decode(&self.cluster.peers.lock().get(&node)?.handshake_info)?
-                .machine_version,
-        )
+        let info = HandshakeInfo::decode(&self.cluster.peers.lock().get(&node)?.handshake_info)?;
+        Some(info.machine_version)
     }
 
     fn halt_replica(&self, queue: QueueId) {
-        self.led_queues.lock().remove(&queue);
-        self.observer.on_leadership_lost(queue);
+        self.forget_leadership(queue);
         let host = self.cluster.host.clone();
         tokio::spawn(async move { host.trigger_snapshot(GroupId::from(queue)).await });
     }
@@ -162,19 +152,11 @@ impl ReplicaHost for NodeClusterHandle {
     }
 
     fn fetch_bodies(&self, from: NodeId, queue: QueueId, seqs: Vec<Seq>) {
-        self.cluster.send_queues.send(
-            from,
-            channel::BODY_FETCH,
-            BodyFetch::Request(queue, seqs).encode(),
-        );
+        self.send(from, channel::BODY_FETCH, BodyFetch::Request(queue, seqs).encode());
     }
 
     fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>) {
-        self.cluster.send_queues.send(
-            to,
-            channel::BODY_FETCH,
-            BodyFetch::Response(queue, bodies).encode(),
-        );
+        self.send(to, channel::BODY_FETCH, BodyFetch::Response(queue, bodies).encode());
     }
 
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
@@ -189,9 +171,9 @@ impl ReplicaHost for NodeClusterHandle {
         self.led_queues.lock().insert(queue, leader);
         self.remote_leaders.lock().remove(&queue);
         self.observer.on_leadership_gained(queue);
-        let bytes = encode_announcements([(queue, leader)].into_iter());
+        let bytes = encode_announcements(&[(queue, leader)]);
         for peer in self.cluster.connected_peers() {
-            self.cluster.send_queues.send(peer.id, channel::LEADER_ANNOUNCEMENTS, bytes.clone());
+            self.send(peer.id, channel::LEADER_ANNOUNCEMENTS, bytes.clone());
         }
     }
 
@@ -214,14 +196,12 @@ impl ReplicaHost for NodeClusterHandle {
     }
 
     fn delete_replica(&self, queue: QueueId, stream: StreamId) {
-        self.led_queues.lock().remove(&queue);
-        self.observer.on_leadership_lost(queue);
+        self.forget_leadership(queue);
         self.replicas.delete(queue, stream);
     }
 
     fn forget_queue(&self, queue: QueueId) {
-        self.led_queues.lock().remove(&queue);
-        self.observer.on_leadership_lost(queue);
+        self.forget_leadership(queue);
         self.remote_leaders.lock().remove(&queue);
     }
 }
@@ -268,41 +248,44 @@ impl NodeClusterHandle {
         self.remote_leaders.lock().retain(|_, leader| leader.node != node);
     }
 
+    fn send(&self, to: NodeId, channel: u8, message: Bytes) {
+        self.cluster.send_queues.send(to, channel, message);
+    }
+
+    fn post_commands(&self, queue: QueueId, batch: Bytes) {
+        let command = Command::Queue(queue, QueueOp::RemoteCommands { batch });
+        self.shards.post(queue, Batch::single(command));
+    }
+
+    fn forget_leadership(&self, queue: QueueId) {
+        self.led_queues.lock().remove(&queue);
+        self.observer.on_leadership_lost(queue);
+    }
+
     fn on_queue_commands(&self, from: NodeId, mut message: Bytes) {
         let Ok(queue) = message.try_get_u64_le().map(QueueId) else {
             return tracing::warn!(%from, "dropping queue commands with a truncated header");
         };
-        self.shards.post(
-            queue,
-            Batch::single(Command::Queue(queue, QueueOp::RemoteCommands { batch: message })),
-        );
+        self.post_commands(queue, message);
     }
 
     fn on_queue_response(&self, from: NodeId, message: Bytes) {
         match QueueResponse::decode(message) {
-            Ok(response) => {
-                let queue = response.queue;
-                self.shards.post(queue, Batch::single(Command::internal(response.queue, response)));
-            }
+            Ok(response) => self.shards.post_event(response.queue, response),
             Err(error) => tracing::warn!(%from, %error, "failed to decode queue response"),
         }
     }
 
     /// Forwards a body fetch request or response to the queue's shard.
     fn on_body_fetch(&self, from: NodeId, message: Bytes) {
-        let command = match BodyFetch::decode(message) {
+        match BodyFetch::decode(message) {
             Ok(BodyFetch::Request(queue, seqs)) => {
-                Command::internal(queue, QuorumEvent::ServeBodies { to: from, seqs })
+                self.shards.post_event(queue, QuorumEvent::ServeBodies { to: from, seqs });
             }
             Ok(BodyFetch::Response(queue, bodies)) => {
-                Command::internal(queue, QuorumEvent::BodiesFetched { from, bodies })
+                self.shards.post_event(queue, QuorumEvent::BodiesFetched { from, bodies });
             }
-            Err(error) => {
-                return tracing::warn!(%from, %error, "failed to decode body fetch message");
-            }
-        };
-        if let Command::Queue(queue, _) = command {
-            self.shards.post(queue, Batch::single(command));
+            Err(error) => tracing::warn!(%from, %error, "failed to decode body fetch message"),
         }
     }
 
@@ -312,7 +295,8 @@ impl NodeClusterHandle {
             let queue = QueueId(message.get_u64_le());
             let leader = Leader { node: NodeId(message.get_u64_le()), term: message.get_u64_le() };
             if leader.node != from {
-                tracing::warn!(%from, %queue, "ignoring leader announcement that names a node other than the sender");
+                tracing::warn!(%from, %queue,
+                    "ignoring leader announcement that names a node other than the sender");
                 continue;
             }
             let mut led_queues = self.led_queues.lock();
@@ -322,10 +306,7 @@ impl NodeClusterHandle {
             }
             drop(led_queues);
             self.record_remote_leader(queue, leader);
-            self.shards.post(
-                queue,
-                Batch::single(Command::internal(queue, QuorumEvent::LeaderAnnounced { leader })),
-            );
+            self.shards.post_event(queue, QuorumEvent::LeaderAnnounced { leader });
         }
     }
 
@@ -353,16 +334,12 @@ impl NodeClusterHandle {
         let led_queues: Vec<(QueueId, Leader)> =
             self.led_queues.lock().iter().map(|(queue, leader)| (*queue, *leader)).collect();
         for chunk in led_queues.chunks(MAX_ANNOUNCEMENTS_PER_MESSAGE) {
-            self.cluster.send_queues.send(
-                to,
-                channel::LEADER_ANNOUNCEMENTS,
-                encode_announcements(chunk.iter().copied()),
-            );
+            self.send(to, channel::LEADER_ANNOUNCEMENTS, encode_announcements(chunk));
         }
     }
 }
 
-fn encode_announcements(led_queues: impl ExactSizeIterator<Item = (QueueId, Leader)>) -> Bytes {
+fn encode_announcements(led_queues: &[(QueueId, Leader)]) -> Bytes {
     let mut out = BytesMut::with_capacity(led_queues.len() * ANNOUNCEMENT_BYTES);
     for (queue, leader) in led_queues {
         out.put_u64_le(queue.0);

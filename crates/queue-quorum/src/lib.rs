@@ -13,8 +13,8 @@
 //!
 //! [`queue::QuorumQueue`] connects both to the shard. The [`state_machine`] is deterministic and
 //! applies only committed entries, so a publish is confirmed once a majority has stored it. Bodies
-//! stay in the log, where the [`body_index`] locates them. Raft runs outside the shard: queues call
-//! it through [`replica_host::ReplicaHost`] and receive its events through the [`raft_adapter`].
+//! stay in the log, where the body index locates them. Raft runs outside the shard: queues call
+//! it through [`replica_host::ReplicaHost`] and receive its events through the inbox.
 
 pub mod body_fetch;
 mod body_index;

@@ -124,24 +124,13 @@ impl LocalReplicas {
                 return this.mark_lost(queue, &spec, "replica data is missing".into());
             }
             if stage == MemberStage::Lost {
-                return this.mark_lost(
-                    queue,
-                    &spec,
-                    "recorded as lost; the leader replaces it automatically".into(),
-                );
+                let reason = "recorded as lost; the leader replaces it automatically";
+                return this.mark_lost(queue, &spec, reason.into());
             }
-            let group = GroupId::from(queue);
-            match this
-                .0
-                .host
-                .start(group, FailureDetection::Supervised, state_machine, recovered)
-                .await
-            {
-                Ok(()) => {
-                    if spec.is_sole_survivor() {
-                        this.force_shrink(queue, &spec).await;
-                    }
-                }
+            let (host, group) = (&this.0.host, GroupId::from(queue));
+            match host.start(group, FailureDetection::Supervised, state_machine, recovered).await {
+                Ok(()) if spec.is_sole_survivor() => this.force_shrink(queue, &spec).await,
+                Ok(()) => {}
                 Err(error @ StartError::ShuttingDown(_)) => tracing::debug!(%queue, %error),
                 Err(error) => this.mark_lost(queue, &spec, error.to_string()),
             }

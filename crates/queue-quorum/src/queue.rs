@@ -16,7 +16,7 @@ use queue_rpc::proxy::QueueProxy;
 use queue_rpc::queues::RpcQueue;
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, QueueOp, ShardEvent};
-use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::context::ShardContext;
 use queue_shard::spec::{Placement, QueueSpec};
 use queue_shard::view::{ConsumerView, QueueView};
 use raft::api::{BodyRecord, CommittedEntry, Role};
@@ -56,24 +56,21 @@ impl InternalEvent for QuorumEvent {}
 pub enum RaftEvent {
     /// The replica has started. Carries the handle to its journal records.
     Started(GroupRecords),
+    /// Entries to apply, in log order.
     Committed(Vec<CommittedEntry>),
+    /// The replica has become leader or follower.
     Role(Role),
+    /// Requests the encoded state.
     Snapshot(oneshot::Sender<Bytes>),
-    InstallSnapshot {
-        state: Bytes,
-        records: Vec<BodyRecord>,
-        done: oneshot::Sender<()>,
-    },
+    /// Replaces the state. `records` hold its message bodies.
+    InstallSnapshot { state: Bytes, records: Vec<BodyRecord>, done: oneshot::Sender<()> },
+    /// The log has been purged up to and including this index.
     Purged(u64),
     /// The messages relocated by a compaction are durable at `positions`.
-    Compacted {
-        compaction: Compaction,
-        positions: Vec<Seq>,
-    },
-    Members {
-        voters: Vec<NodeId>,
-        learners: Vec<NodeId>,
-    },
+    Compacted { compaction: Compaction, positions: Vec<Seq> },
+    /// The Raft membership has changed.
+    Members { voters: Vec<NodeId>, learners: Vec<NodeId> },
+    /// The Raft group has failed with this error.
     Failed(String),
 }
 
@@ -118,7 +115,9 @@ impl QuorumQueue {
     fn start_replica(&mut self, cx: &ShardContext) {
         let Some(spec) = self.replica_spec() else { return };
         let (id, stream, body_index) = (self.proxy.spec.id, spec.stream, Arc::default());
-        let adapter = RaftAdapter::new(id, stream, Arc::clone(&cx.shards), Arc::clone(&body_index));
+        let shards = Arc::clone(&cx.shards);
+        let adapter =
+            RaftAdapter { queue: id, stream, shards, body_index: Arc::clone(&body_index) };
         self.host.start_replica(id, Arc::new(adapter), spec);
         self.replica = Some(Replica::new(stream, body_index));
     }
@@ -218,12 +217,10 @@ impl QuorumQueue {
     /// On the leader, removes a deleted queue from the metadata. The deleting node normally does
     /// this, but may fail first.
     fn finish_deletion(&self, cx: &mut ShardContext) {
-        let is_leader = |replica: &&Replica| replica.leader_term().is_some();
-        if self.replica.as_ref().filter(is_leader).is_some_and(Replica::is_deleted) {
-            cx.request_delete(DeleteRequest::Queue {
-                queue: self.proxy.spec.id,
-                conditions: DeleteConditions::default(),
-            });
+        let is_deleted =
+            self.replica.as_ref().is_some_and(|replica| replica.machine().is_deleted());
+        if is_deleted && self.leader_term().is_some() {
+            cx.request_delete(self.proxy.spec.id, DeleteConditions::default());
         }
     }
 
@@ -241,7 +238,7 @@ impl QuorumQueue {
     fn check_holder_nodes(&mut self, cx: &ShardContext) {
         let Some(replica) = &mut self.replica else { return };
         self.reconnect_deadlines.clear();
-        for node in replica.nodes() {
+        for node in replica.machine().nodes() {
             match self.host.boot_of(node) {
                 Some(boot) => replica.on_node_up(boot),
                 None if self.lost_nodes.contains(&node) || self.host.is_presumed_down(node) => {
@@ -368,11 +365,9 @@ impl QuorumQueue {
         {
             let (queue, inbox) = (self.proxy.spec.id, Arc::clone(&cx.inbox));
             records.relocate(payloads, move |positions| {
-                let event = RaftEvent::Compacted { compaction, positions };
-                inbox.post(Batch::single(Command::internal(
-                    queue,
-                    QuorumEvent::Raft { stream, input: event },
-                )));
+                let input = RaftEvent::Compacted { compaction, positions };
+                let event = QuorumEvent::Raft { stream, input };
+                inbox.post(Batch::single(Command::internal(queue, event)));
             });
         }
     }
@@ -386,24 +381,17 @@ impl QuorumQueue {
         let reconnect_deadlines = self.reconnect_deadlines.values().copied();
         let client = self.proxy.next_deadline(cx);
         let replica_retry = self.replica.as_ref().and_then(Replica::retry_deadline);
-        machine
-            .into_iter()
-            .chain(replica_retry)
-            .chain(proposal_retry)
-            .chain(client)
-            .chain(reconnect_deadlines)
-            .min()
+        let deadlines = [machine, replica_retry, proposal_retry, client].into_iter().flatten();
+        deadlines.chain(reconnect_deadlines).min()
     }
 
     /// Runs the timers that are due.
     fn tick(&mut self, cx: &ShardContext) {
         let now = cx.now;
-        if let Some(replica) = &mut self.replica
-            && replica.deadline().is_some_and(|deadline| deadline <= now)
-        {
-            replica.tick();
-        }
         if let Some(replica) = &mut self.replica {
+            if replica.deadline().is_some_and(|deadline| deadline <= now) {
+                replica.tick();
+            }
             replica.expire_retry_timers(now);
         }
         while let Some((&node, _)) =
@@ -548,7 +536,7 @@ impl RpcQueue for QuorumQueue {
 
     fn evict(&mut self, cx: &mut ShardContext, max_bytes: u64) {
         if let Some(replica) = &mut self.replica {
-            replica.on_synced(cx.durable_lsn, max_bytes);
+            replica.evict_synced(cx.durable_lsn, max_bytes);
             replica.report_stats(cx);
         }
     }
@@ -572,28 +560,22 @@ impl RpcQueue for QuorumQueue {
         };
         let (machine, queue) = (replica.machine(), replica.machine().queue());
         let (in_memory, in_memory_bytes) = replica.in_memory();
-        let consumers = machine
-            .subscriptions()
-            .values()
-            .map(|subscription| ConsumerView {
-                id: subscription.consumer,
-                connection: subscription.connection,
-                channel: subscription.channel,
-                tag: subscription.tag.clone(),
-                no_ack: subscription.acks.no_ack(),
-                exclusive: subscription.exclusive,
-                prefetch: match subscription.flow {
-                    Flow::Prefetch(count) => count,
-                    Flow::Granted => 0,
-                },
-                arguments: subscription.arguments.clone(),
-                user: subscription.user.as_str().into(),
-                timeout: subscription
-                    .timeout
-                    .or(self.proxy.spec.settings.consumer_timeout)
-                    .map(|timeout| timeout.0),
-            })
-            .collect();
+        let default_timeout = self.proxy.spec.settings.consumer_timeout;
+        let consumers = machine.subscriptions().values().map(|subscription| ConsumerView {
+            id: subscription.consumer,
+            connection: subscription.connection,
+            channel: subscription.channel,
+            tag: subscription.tag.clone(),
+            no_ack: subscription.acks.no_ack(),
+            exclusive: subscription.exclusive,
+            prefetch: match subscription.flow {
+                Flow::Prefetch(count) => count,
+                Flow::Granted => 0,
+            },
+            arguments: subscription.arguments.clone(),
+            user: subscription.user.as_str().into(),
+            timeout: subscription.timeout.or(default_timeout).map(|timeout| timeout.0),
+        });
         QueueView {
             in_memory,
             in_memory_bytes,
@@ -607,7 +589,7 @@ impl RpcQueue for QuorumQueue {
             learners: self.learners.clone(),
             counters: replica.counters(),
             last_used_at: self.proxy.used_at.max(machine.timestamp()).0,
-            ..QueueView::from_state_machine(self.proxy.spec.id, queue, consumers)
+            ..QueueView::from_state_machine(self.proxy.spec.id, queue, consumers.collect())
         }
     }
 }

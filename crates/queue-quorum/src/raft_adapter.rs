@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use parking_lot::Mutex;
-use queue_shard::command::{Batch, Command};
 use queue_shard::shards::Shards;
 use raft::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};
 use raft::records::GroupRecords;
@@ -19,30 +18,17 @@ use crate::replica::snapshot::referenced_containers;
 /// Implements the Raft state machine callbacks by posting them to the queue's shard.
 #[derive(Debug)]
 pub(crate) struct RaftAdapter {
-    queue: QueueId,
+    pub(crate) queue: QueueId,
     /// Distinguishes this replica from earlier replicas of the same queue on this node.
-    stream: StreamId,
-    shards: Arc<Shards>,
+    pub(crate) stream: StreamId,
+    pub(crate) shards: Arc<Shards>,
     /// Shared with the replica in the shard.
-    body_index: Arc<Mutex<BodyIndex>>,
+    pub(crate) body_index: Arc<Mutex<BodyIndex>>,
 }
 
 impl RaftAdapter {
-    pub(crate) fn new(
-        queue: QueueId,
-        stream: StreamId,
-        shards: Arc<Shards>,
-        body_index: Arc<Mutex<BodyIndex>>,
-    ) -> Self {
-        Self { queue, stream, shards, body_index }
-    }
-
     fn post(&self, input: RaftEvent) {
-        let (queue, stream) = (self.queue, self.stream);
-        self.shards.post(
-            queue,
-            Batch::single(Command::internal(queue, QuorumEvent::Raft { stream, input })),
-        );
+        self.shards.post_event(self.queue, QuorumEvent::Raft { stream: self.stream, input });
     }
 }
 
@@ -82,21 +68,13 @@ impl StateMachine for RaftAdapter {
         // messages released since, and contain those published since.
         let referenced = referenced_containers(state);
         let body_index = self.body_index.lock();
-        let is_referenced = |first: &Seq| referenced.contains(first);
-        let records = body_index.records().filter(|(first, _)| is_referenced(first));
-        let whole_records = records.map(|(first, record)| {
-            (
-                encode_body_key(first, true),
-                BodySource::Record { position: record.position, offset: 0, length: u32::MAX },
-            )
-        });
-        let singles = body_index.singles().map(|(seq, position)| {
-            (
-                encode_body_key(seq, false),
-                BodySource::Record { position, offset: 0, length: u32::MAX },
-            )
-        });
-        whole_records.chain(singles).collect()
+        let records = body_index.records().filter(|(first, _)| referenced.contains(first));
+        let containers =
+            records.map(|(first, record)| (encode_body_key(first, true), record.position));
+        let singles =
+            body_index.singles().map(|(seq, position)| (encode_body_key(seq, false), position));
+        let whole_record = |position| BodySource::Record { position, offset: 0, length: u32::MAX };
+        containers.chain(singles).map(|(key, position)| (key, whole_record(position))).collect()
     }
 
     fn on_purged(&self, up_to: u64) {

@@ -3,9 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::DecodeError;
 use model::sequencing::NodeBoot;
-use queue_rpc::command::{self, Malformed};
+use queue_rpc::command;
 
 /// Maximum number of ranges per sender.
 const MAX_RANGES: usize = 128;
@@ -46,7 +47,7 @@ impl RefusedCommands {
     }
 
     pub(crate) fn encode(&self, out: &mut BytesMut) {
-        out.put_u32_le(u32::try_from(self.0.len()).expect("sender count fits in u32"));
+        command::put_len(out, self.0.len());
         for (sender, ranges) in &self.0 {
             command::put_sender(out, *sender);
             out.put_u8(u8::try_from(ranges.len()).expect("range count fits in u8"));
@@ -57,17 +58,13 @@ impl RefusedCommands {
         }
     }
 
-    /// Decodes the output of [`Self::encode`].
-    ///
-    /// # Errors
-    /// Returns an error if the input is truncated.
-    pub(crate) fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
+    pub(crate) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
         let mut refusals = BTreeMap::new();
-        for _ in 0..command::take_u32(bytes)? {
+        for _ in 0..bytes.try_get_u32_le()? {
             let sender = command::take_sender(bytes)?;
             let mut ranges = Vec::new();
-            for _ in 0..command::take_u8(bytes)? {
-                ranges.push((command::take_u64(bytes)?, command::take_u64(bytes)?));
+            for _ in 0..bytes.try_get_u8()? {
+                ranges.push((bytes.try_get_u64_le()?, bytes.try_get_u64_le()?));
             }
             refusals.insert(sender, ranges);
         }

@@ -8,7 +8,7 @@
 //!           └─► leader: `dead_letters` ─ wait for bodies ─► target queues
 //! ```
 //!
-//! At most [`MAX_IN_FLIGHT_ENTRIES`] proposals are uncommitted at a time. Commands that arrive
+//! At most `MAX_IN_FLIGHT_ENTRIES` proposals are uncommitted at a time. Commands that arrive
 //! meanwhile are batched into the next entry.
 
 pub mod compaction;
@@ -27,21 +27,20 @@ use std::time::{Duration, Instant};
 use amq_protocol_types::AMQPValue;
 use bytes::{BufMut, Bytes, BytesMut};
 use client_api::request::Error;
+use model::DecodeError;
 use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use parking_lot::Mutex;
 use queue_core::effect::Effect;
-use queue_rpc::command::{
-    self, LEADER_SENDER, Malformed, PublishedMessage, QueueCommand, SeqRange,
-};
+use queue_rpc::command::{self, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange};
 use queue_rpc::response::{QueueEvent, QueueResponse, Reply};
-use queue_rpc::version::{self, DecodeError};
+use queue_rpc::version::{self, FormatError};
 use queue_shard::body_cache::{BodyCache, CachedBody, MemoryUsage};
 use queue_shard::cc_bcc;
 use queue_shard::command::{DeleteConditions, Settlement};
-use queue_shard::context::{DeleteRequest, ShardContext};
+use queue_shard::context::ShardContext;
 use queue_shard::dead_letter::with_header;
 use queue_shard::forwarder::Forwarder;
 use queue_shard::memory::PoolKind;
@@ -256,7 +255,7 @@ impl Replica {
     ///
     /// # Errors
     /// Returns an error if the batches are invalid. They are dropped without a response.
-    pub(crate) fn on_commands(&mut self, batches: Bytes) -> Result<(), Malformed> {
+    pub(crate) fn on_commands(&mut self, batches: Bytes) -> Result<(), DecodeError> {
         if let Some(leader) = &mut self.leader {
             command::check_batches(&batches)?;
             leader.pending_batches.push_back(batches);
@@ -303,9 +302,9 @@ impl Replica {
         // An earlier change may be uncommitted, and this one may revert it.
         let may_change = self.has_unapplied_commands()
             || self.leader.as_ref().is_some_and(|leader| !leader.internal_commands.is_empty());
-        let has_initial =
-            self.leader.as_ref().is_some_and(|leader| leader.initial_configure.is_some());
-        if has_initial && let Some(leader) = &mut self.leader {
+        if let Some(leader) = &mut self.leader
+            && leader.initial_configure.is_some()
+        {
             leader.initial_configure = Some(QueueCommand::Configure(spec.settings.encode().into()));
             if spec.settings.expires.is_some() {
                 leader.internal_commands.push(QueueCommand::Touch);
@@ -323,11 +322,6 @@ impl Replica {
             leader.proposed_version = next;
             leader.pending_version = Some(next);
         }
-    }
-
-    /// Whether the queue was deleted and awaits removal from the metadata.
-    pub(crate) fn is_deleted(&self) -> bool {
-        self.machine.is_deleted()
     }
 
     /// When the state machine needs its next tick, by the local clock.
@@ -362,9 +356,8 @@ impl Replica {
             return None;
         }
         let version = leader.pending_version.take().map(QueueCommand::Version);
-        leader
-            .internal_commands
-            .splice(0..0, leader.initial_configure.take().into_iter().chain(version));
+        let deferred = leader.initial_configure.take().into_iter().chain(version);
+        leader.internal_commands.splice(0..0, deferred);
         let size: usize = leader.pending_batches.iter().map(Bytes::len).sum();
         let mut entry =
             BytesMut::with_capacity(command::ENTRY_HEADER_LEN + size.min(TARGET_ENTRY_BYTES) + 64);
@@ -405,7 +398,7 @@ impl Replica {
         cx: &mut ShardContext,
         spec: &QueueSpec,
         entries: Vec<CommittedEntry>,
-    ) -> Result<(), DecodeError> {
+    ) -> Result<(), FormatError> {
         for CommittedEntry { index, term, position, payload } in entries {
             let first = self.machine.last_seq().next();
             if payload.is_empty() {
@@ -417,10 +410,8 @@ impl Replica {
             {
                 leader.commit_latency =
                     leader.in_flight.pop_front().map(|proposed_at| proposed_at.elapsed());
-                leader.tick_pending = leader
-                    .internal_commands
-                    .iter()
-                    .any(|command| matches!(command, QueueCommand::Tick));
+                let is_tick = |command: &QueueCommand| matches!(command, QueueCommand::Tick);
+                leader.tick_pending = leader.internal_commands.iter().any(is_tick);
             }
             let mut outputs = std::mem::take(&mut self.outputs);
             let count = self.machine.apply(payload, &mut outputs).inspect_err(|error| {
@@ -458,7 +449,8 @@ impl Replica {
         for output in outputs.drain(..) {
             match output {
                 Output::Malformed(error) => {
-                    tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error, "rejected a malformed command");
+                    tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error,
+                        "rejected a malformed command");
                 }
                 Output::Stored { seq, publish: PublishedMessage { message, .. } } => {
                     if self.leader.is_some() {
@@ -480,9 +472,7 @@ impl Replica {
                     }
                     self.push_event(spec.id, sender, QueueEvent::Reply { number, reply });
                 }
-                Output::GetDelivery(get) => {
-                    self.send(cx, spec, Outgoing::GetDelivery(get));
-                }
+                Output::GetDelivery(get) => self.send(cx, spec, Outgoing::GetDelivery(get)),
                 Output::Attaching { sender, number } => {
                     self.cancel_forbidden_consumers(cx, spec, sender);
                     self.send(cx, spec, Outgoing::Attaching(sender, number));
@@ -521,9 +511,9 @@ impl Replica {
         self.forward_dead_letters(cx, spec);
     }
 
-    fn execute_effect(&mut self, cx: &mut ShardContext, spec: &QueueSpec, queue_effect: Effect) {
+    fn execute_effect(&mut self, cx: &mut ShardContext, spec: &QueueSpec, effect: Effect) {
         let queue = spec.id;
-        match queue_effect {
+        match effect {
             Effect::Deliver { consumer, seq, redelivered, delivery_count } => {
                 if self.can_deliver(consumer) {
                     let resent = false;
@@ -544,11 +534,8 @@ impl Replica {
                 self.notify_consumer(queue, consumer, QueueEvent::Demand { consumer });
             }
             Effect::CreditRequest { consumer, last, bytes } => {
-                self.notify_consumer(
-                    queue,
-                    consumer,
-                    QueueEvent::CreditRequest { consumer, last, bytes },
-                );
+                let event = QueueEvent::CreditRequest { consumer, last, bytes };
+                self.notify_consumer(queue, consumer, event);
             }
             Effect::GrantUnused { consumer, count } => {
                 self.notify_consumer(queue, consumer, QueueEvent::GrantUnused { consumer, count });
@@ -566,25 +553,20 @@ impl Replica {
                 if self.leader.is_some() {
                     tracing::warn!(
                         queue = %spec.name, vhost = %spec.vhost, consumer = %subscription.tag,
-                        returned, timeout_ms = timeout, "consumer did not acknowledge deliveries in time; acknowledge sooner \
-                             or increase the consumer timeout"
+                        returned, timeout_ms = timeout,
+                        "consumer did not acknowledge deliveries in time; acknowledge sooner or \
+                         increase the consumer timeout"
                     );
                 }
                 let Error { code, text } = Error::ack_timeout(channel, timeout);
-                self.notify_consumer(
-                    queue,
-                    consumer,
-                    QueueEvent::TimedOut { consumer, code, text },
-                );
+                let event = QueueEvent::TimedOut { consumer, code, text };
+                self.notify_consumer(queue, consumer, event);
             }
             Effect::ActiveChanged { .. } | Effect::LastConsumerGone | Effect::DeadLettersPurged => {
             }
             Effect::Expired => {
                 if self.leader.is_some() {
-                    cx.request_delete(DeleteRequest::Queue {
-                        queue,
-                        conditions: DeleteConditions::EXPIRED,
-                    });
+                    cx.request_delete(queue, DeleteConditions::EXPIRED);
                 }
             }
         }
@@ -638,10 +620,8 @@ impl Replica {
     }
 
     fn notify_consumer(&mut self, queue: QueueId, consumer: ConsumerId, event: QueueEvent) {
-        if let Some(boot) =
-            self.machine.subscriptions().get(&consumer).map(|subscription| subscription.node_boot)
-        {
-            self.push_event(queue, boot, event);
+        if let Some(subscription) = self.machine.subscriptions().get(&consumer) {
+            self.push_event(queue, subscription.node_boot, event);
         }
     }
 
@@ -700,37 +680,19 @@ impl Replica {
                 else {
                     return;
                 };
-                let message = self.prepare_delivery(
-                    message,
-                    Some(consumer),
-                    seq,
-                    redelivered,
-                    delivery_count,
-                );
-                self.push_event(
-                    spec.id,
-                    boot,
-                    QueueEvent::Deliver { consumer, seq, redelivered, resent, message },
-                );
+                let holder = Some(consumer);
+                let message =
+                    self.prepare_delivery(message, holder, seq, redelivered, delivery_count);
+                let event = QueueEvent::Deliver { consumer, seq, redelivered, resent, message };
+                self.push_event(spec.id, boot, event);
             }
             (Outgoing::GetDelivery(get), Some(message)) => {
-                let reply = Reply::GetOk {
-                    seq: get.seq,
-                    redelivered: get.redelivered,
-                    message: self.prepare_delivery(
-                        message,
-                        None,
-                        get.seq,
-                        get.redelivered,
-                        get.delivery_count,
-                    ),
-                    remaining: get.remaining,
-                };
-                self.push_event(
-                    spec.id,
-                    get.sender,
-                    QueueEvent::Reply { number: get.number, reply },
-                );
+                let GetDelivery { seq, redelivered, delivery_count, remaining, .. } = get;
+                let message =
+                    self.prepare_delivery(message, None, seq, redelivered, delivery_count);
+                let reply = Reply::GetOk { seq, redelivered, message, remaining };
+                let event = QueueEvent::Reply { number: get.number, reply };
+                self.push_event(spec.id, get.sender, event);
             }
             _ => {}
         }
@@ -816,16 +778,10 @@ impl Replica {
             if self.bodies.get(seq).is_some() || self.fetch.contains(seq) {
                 continue;
             }
-            let size = self.machine.queue().message_meta(seq).map_or(0, |head| head.size());
+            let size = self.machine.queue().message_meta(seq).map_or(0, |header| header.size());
             let only_ahead = read_ahead_limit.is_some() && batch.is_empty();
-            if only_ahead
-                || !batch.add(
-                    &body_index,
-                    seq,
-                    size,
-                    read_ahead_limit.unwrap_or(read::MAX_READ_BYTES),
-                )
-            {
+            let limit = read_ahead_limit.unwrap_or(read::MAX_READ_BYTES);
+            if only_ahead || !batch.add(&body_index, seq, size, limit) {
                 break;
             }
         }
@@ -896,19 +852,12 @@ impl Replica {
         if let Some(leader) = &mut self.leader
             && !leader.outgoing.is_empty()
         {
-            let needed: Vec<Seq> = leader
-                .outgoing
-                .iter()
-                .filter_map(Outgoing::seq)
-                .filter(|seq| (first..=last).contains(seq))
-                .collect();
+            let queued = leader.outgoing.iter().filter_map(Outgoing::seq);
+            let needed: BTreeSet<Seq> = queued.filter(|seq| (first..=last).contains(seq)).collect();
             if !needed.is_empty() {
                 // Defer the bodies that queued deliveries still need, and release the rest.
                 leader.deferred_releases.extend(&needed);
-                let deferred_releases: BTreeSet<Seq> = needed.into_iter().collect();
-                for seq in
-                    (first.0..=last.0).map(Seq).filter(|seq| !deferred_releases.contains(seq))
-                {
+                for seq in (first.0..=last.0).map(Seq).filter(|seq| !needed.contains(seq)) {
                     self.bodies.remove(seq);
                     self.body_index.lock().release(seq, seq);
                 }
@@ -925,7 +874,7 @@ impl Replica {
     }
 
     /// Evicts cached bodies that are durable up to `lsn`, down to `cache_bytes`.
-    pub(crate) fn on_synced(&mut self, lsn: journal::op::Lsn, cache_bytes: u64) {
+    pub(crate) fn evict_synced(&mut self, lsn: journal::op::Lsn, cache_bytes: u64) {
         self.bodies.on_synced(lsn);
         self.bodies
             .evict(cache_bytes, self.machine.queue().oldest_ready().unwrap_or(Seq(u64::MAX)));
@@ -953,17 +902,12 @@ impl Replica {
             self.submit_internal_last(&QueueCommand::NodeRestarted { current });
         }
     }
-
-    /// The nodes that have consumers or unsettled messages.
-    pub(crate) fn nodes(&self) -> BTreeSet<NodeId> {
-        self.machine.nodes()
-    }
 }
 
 /// Encodes the key that identifies a body record in compaction and snapshot transfer. The lowest
 /// bit distinguishes a container from a single message.
-pub(crate) fn encode_body_key(first: Seq, whole_record: bool) -> u64 {
-    (first.0 << 1) | u64::from(whole_record)
+pub(crate) fn encode_body_key(first: Seq, is_container: bool) -> u64 {
+    (first.0 << 1) | u64::from(is_container)
 }
 
 fn decode_body_key(key: u64) -> (Seq, bool) {

@@ -69,6 +69,24 @@ pub trait ReplicaHost: QueueTransport {
     fn delete_replica(&self, queue: QueueId, stream: StreamId);
 }
 
+/// Parameters for starting a local replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaSpec {
+    pub vhost: Name,
+    pub name: Name,
+    /// The journal stream that holds the replica's records.
+    pub stream: StreamId,
+    /// Lifecycle stage of the member. A replica that has run before must not start without its
+    /// data.
+    pub stage: MemberStage,
+    /// The Raft group ID that members use to address each other.
+    pub group: GroupId,
+    /// The members to bootstrap with if the journal has no data for the group.
+    pub initial_members: Vec<NodeId>,
+    /// The boot that leads a newly bootstrapped group without an election.
+    pub initial_leader: Option<NodeBoot>,
+}
+
 impl ReplicaSpec {
     /// Whether the group must be force-shrunk to this replica.
     pub fn is_sole_survivor(&self) -> bool {
@@ -86,24 +104,6 @@ impl ReplicaSpec {
             has_leader: self.initial_leader.as_ref().is_some_and(is_valid_leader),
         }
     }
-}
-
-/// Parameters for starting a local replica.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct ReplicaSpec {
-    pub vhost: Name,
-    pub name: Name,
-    /// The journal stream that holds the replica's records.
-    pub stream: StreamId,
-    /// Lifecycle stage of the member. A replica that has run before must not start without its
-    /// data.
-    pub stage: MemberStage,
-    /// The Raft group ID that members use to address each other.
-    pub group: GroupId,
-    /// The members to bootstrap with if the journal has no data for the group.
-    pub initial_members: Vec<NodeId>,
-    /// The boot that leads a newly bootstrapped group without an election.
-    pub initial_leader: Option<NodeBoot>,
 }
 
 #[cfg(test)]

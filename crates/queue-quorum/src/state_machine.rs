@@ -18,20 +18,21 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use client_api::request::{Flow, Outcome};
+use model::DecodeError;
 use model::id::{ConnectionId, ConsumerId, NodeId, Seq};
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
 use model::time::{Millis, Timestamp};
 use queue_core::command::{
-    Command, Detach, NewMessage, Outcome as QueueOutcome, Reply as QueueReply, Subscription,
+    Command, Detach, NewMessage, Outcome as CoreOutcome, Reply as CoreReply, Subscription,
 };
 use queue_core::effect::{Effect, Removals};
 use queue_core::queue::Queue;
 use queue_core::settings::{Semantics, Settings};
 use queue_rpc::command::{
-    self, AckMode, ConsumerSpec, LEADER_SENDER, Malformed, PublishedMessage, QueueCommand, SeqRange,
+    self, AckMode, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
 };
 use queue_rpc::response::Reply;
-use queue_rpc::version::{self, DecodeError};
+use queue_rpc::version::{self, FormatError};
 use queue_shard::command::{
     ConsumeResult, DeleteConditions, DeleteResult, QueueCounts, Settlement,
 };
@@ -68,7 +69,7 @@ pub enum Output {
     /// A command is missing. The sender must resend from `expected`.
     Gap { sender: NodeBoot, expected: u64 },
     /// An entry or a command was rejected as malformed.
-    Malformed(Malformed),
+    Malformed(DecodeError),
 }
 
 /// A message fetched with `basic.get`.
@@ -102,7 +103,7 @@ pub struct QueueStateMachine {
     /// No settings have been applied yet.
     is_new: bool,
     /// The queue was deleted, and the deleting node is about to remove it from the metadata. Until
-    /// then, requests find no queue. Publishes are answered with [`Deleted::NoQueue`]; the
+    /// then, requests find no queue. Publishes are answered with [`DeleteResult::NoQueue`]; the
     /// publisher's node confirms them after the removal.
     is_deleted: bool,
     subscriptions: BTreeMap<ConsumerId, ConsumerSpec>,
@@ -188,19 +189,15 @@ impl QueueStateMachine {
 
     /// The node boot and `no_ack` flag of a subscribed or cancelled consumer.
     pub(crate) fn consumer_location(&self, consumer: ConsumerId) -> Option<(NodeBoot, bool)> {
-        let subscribed = self
-            .subscriptions
-            .get(&consumer)
-            .map(|subscription| (subscription.node_boot, subscription.acks.no_ack()));
-        subscribed.or_else(|| self.cancelled.get(&consumer).map(|(boot, _)| (*boot, false)))
+        match self.subscriptions.get(&consumer) {
+            Some(spec) => Some((spec.node_boot, spec.acks.no_ack())),
+            None => self.cancelled.get(&consumer).map(|(boot, _)| (*boot, false)),
+        }
     }
 
     /// The connections that have consumers or unsettled messages. May contain duplicates.
     pub fn holders(&self) -> impl Iterator<Item = (NodeBoot, ConnectionId)> + '_ {
-        let consumers = self
-            .subscriptions
-            .values()
-            .map(|subscription| (subscription.node_boot, subscription.connection));
+        let consumers = self.subscriptions.values().map(|spec| (spec.node_boot, spec.connection));
         let gets = self.gets.values().map(|get| (get.sender, get.connection));
         consumers.chain(self.cancelled.values().copied()).chain(gets)
     }
@@ -216,9 +213,9 @@ impl QueueStateMachine {
     /// # Errors
     /// Returns an error if the entry needs a newer version. The state is unchanged and the replica
     /// must stop.
-    pub fn apply(&mut self, entry: Bytes, outputs: &mut Vec<Output>) -> Result<u32, DecodeError> {
+    pub fn apply(&mut self, entry: Bytes, outputs: &mut Vec<Output>) -> Result<u32, FormatError> {
         let (timestamp, batches) = match command::read_entry(entry, self.max_version) {
-            Err(DecodeError::Malformed(error)) => {
+            Err(FormatError::Malformed(error)) => {
                 outputs.push(Output::Malformed(error));
                 return Ok(0);
             }
@@ -306,11 +303,8 @@ impl QueueStateMachine {
         self.skip(&command, outputs);
         let was_refused = self.refusals.contains(sender, number);
         let reply = match command {
-            QueueCommand::Publish(_) | QueueCommand::Invalid { is_publish: true, .. }
-                if was_refused =>
-            {
-                outputs.push(Output::Refused { sender, number });
-                return;
+            _ if was_refused && command.is_publish() => {
+                return outputs.push(Output::Refused { sender, number });
             }
             QueueCommand::Publish(_) if self.is_deleted => Reply::Deleted(DeleteResult::NoQueue),
             // A refused delete changed nothing, so it is safe to evaluate it again.
@@ -321,14 +315,10 @@ impl QueueStateMachine {
                 return self.attach(sender, number, consumers, &received, outputs);
             }
             QueueCommand::Consume(_) if self.is_deleted => Reply::Consumed(ConsumeResult::NoQueue),
-            QueueCommand::Consume(subscribed) => {
-                let exists = self.subscriptions.contains_key(&subscribed.consumer);
-                Reply::Consumed(if exists {
-                    ConsumeResult::Subscribed
-                } else {
-                    ConsumeResult::ExclusiveUse
-                })
+            QueueCommand::Consume(spec) if self.subscriptions.contains_key(&spec.consumer) => {
+                Reply::Consumed(ConsumeResult::Subscribed)
             }
+            QueueCommand::Consume(_) => Reply::Consumed(ConsumeResult::ExclusiveUse),
             QueueCommand::Invalid { is_publish: false, .. } => Reply::Lost,
             QueueCommand::Cancel { .. } => Reply::Cancelled(false),
             QueueCommand::Count => self.count_reply(),
@@ -338,10 +328,7 @@ impl QueueStateMachine {
                 let held =
                     self.gets.values().find(|get| get.sender == sender && get.number == number);
                 match held {
-                    Some(get) => {
-                        outputs.push(Output::GetDelivery(*get));
-                        return;
-                    }
+                    Some(get) => return outputs.push(Output::GetDelivery(*get)),
                     None => Reply::Lost,
                 }
             }
@@ -365,7 +352,7 @@ impl QueueStateMachine {
         match command {
             QueueCommand::Publish(publish) => self.publish(sender, number, publish, outputs),
             QueueCommand::Settle { ranges, outcome } => {
-                self.settle(sender, &ranges, outcome, outputs)
+                self.settle(sender, &ranges, outcome, outputs);
             }
             QueueCommand::Sent { consumer, messages, bytes } => {
                 self.apply_to_queue(Command::Sent { consumer, messages, bytes }, outputs);
@@ -390,8 +377,8 @@ impl QueueStateMachine {
             QueueCommand::Consume(_) if self.is_deleted => {
                 reply(outputs, Reply::Consumed(ConsumeResult::NoQueue));
             }
-            QueueCommand::Consume(subscribed) => {
-                let consumed = self.consume(*subscribed, outputs);
+            QueueCommand::Consume(spec) => {
+                let consumed = self.consume(*spec, outputs);
                 reply(outputs, Reply::Consumed(consumed));
             }
             QueueCommand::Cancel { consumer } => {
@@ -415,16 +402,13 @@ impl QueueStateMachine {
                 self.get(sender, number, connection, acks, outputs);
             }
             QueueCommand::ConnectionLost { connection } => {
-                self.detach_matching(
-                    |boot, owner| boot == sender && owner == connection,
-                    true,
-                    outputs,
-                );
+                let is_lost = |boot, owner| boot == sender && owner == connection;
+                self.detach_matching(is_lost, true, outputs);
             }
             QueueCommand::Count => reply(outputs, self.count_reply()),
             QueueCommand::Purge => {
                 let count = match self.apply_to_queue(Command::Purge, outputs) {
-                    QueueReply::Count(count) => count,
+                    CoreReply::Count(count) => count,
                     _ => 0,
                 };
                 reply(outputs, Reply::Purged(count));
@@ -468,15 +452,9 @@ impl QueueStateMachine {
             QueueCommand::Tick => {
                 self.apply_to_queue(Command::Tick, outputs);
             }
-            QueueCommand::NodeRestarted { current } => {
-                self.detach_matching(
-                    |boot, _| boot.node == current.node && boot.boot < current.boot,
-                    false,
-                    outputs,
-                );
-            }
+            QueueCommand::NodeRestarted { current } => self.detach_earlier_boots(current, outputs),
             QueueCommand::NodeLost { node } => {
-                self.detach_matching(|boot, _| boot.node == node, false, outputs)
+                self.detach_matching(|boot, _| boot.node == node, false, outputs);
             }
             // Never downgrade: two leaders may have proposed different versions.
             QueueCommand::Version(next) => self.version = self.version.max(next),
@@ -488,7 +466,7 @@ impl QueueStateMachine {
         }
     }
 
-    fn apply_to_queue(&mut self, command: Command, outputs: &mut Vec<Output>) -> QueueReply {
+    fn apply_to_queue(&mut self, command: Command, outputs: &mut Vec<Output>) -> CoreReply {
         let reply = self.queue.apply(self.timestamp, command, &mut self.effects);
         self.emit_effects(outputs);
         reply
@@ -497,10 +475,8 @@ impl QueueStateMachine {
     fn emit_effects(&mut self, outputs: &mut Vec<Output>) {
         for effect in &self.effects {
             if let Effect::Deliver { consumer, redelivered, .. } = effect {
-                let no_ack = self
-                    .subscriptions
-                    .get(consumer)
-                    .is_some_and(|subscription| subscription.acks.no_ack());
+                let no_ack =
+                    self.subscriptions.get(consumer).is_some_and(|spec| spec.acks.no_ack());
                 self.stats.delivered += u64::from(!no_ack);
                 self.stats.delivered_no_ack += u64::from(no_ack);
                 self.stats.redelivered += u64::from(*redelivered);
@@ -520,11 +496,8 @@ impl QueueStateMachine {
         let seq = self.last_seq;
         if self.is_deleted {
             outputs.push(Output::Dropped { seq });
-            outputs.push(Output::Reply {
-                sender,
-                number,
-                reply: Reply::Deleted(DeleteResult::NoQueue),
-            });
+            let reply = Reply::Deleted(DeleteResult::NoQueue);
+            outputs.push(Output::Reply { sender, number, reply });
             return;
         }
         let message = NewMessage {
@@ -535,7 +508,7 @@ impl QueueStateMachine {
             ttl: publish.ttl,
         };
         let reply = self.queue.apply(self.timestamp, Command::Enqueue(message), &mut self.effects);
-        if reply == QueueReply::Rejected {
+        if reply == CoreReply::Rejected {
             outputs.push(Output::Dropped { seq });
             outputs.push(Output::Refused { sender, number });
             self.record_refusal(sender, number);
@@ -567,31 +540,16 @@ impl QueueStateMachine {
                 ranges.iter().map(|range| range.last.0.saturating_sub(range.first.0).min(held) + 1);
             self.stats.acknowledged += lengths.sum::<u64>().min(held);
         }
-        let outcome = match outcome {
-            Settlement::Client(Outcome::Accept) | Settlement::AutoAck => QueueOutcome::Accept,
-            Settlement::Client(Outcome::Return) => QueueOutcome::Return,
-            Settlement::Client(Outcome::Retry) => QueueOutcome::Retry,
-            Settlement::Client(Outcome::Discard) => QueueOutcome::Discard,
-            Settlement::Lost => QueueOutcome::Lost,
-        };
+        let outcome = CoreOutcome::from(outcome);
         for (index, range) in ranges.iter().enumerate() {
             let more = index + 1 < ranges.len();
-            if range.holder.is_none() {
+            let Some(holder) = range.holder else {
                 self.settle_gets(sender, range, outcome, more, outputs);
                 continue;
-            }
-            let command = Command::Settle {
-                consumer: range.holder,
-                first: range.first,
-                last: range.last,
-                outcome,
-                more,
             };
-            self.apply_to_queue(command, outputs);
-            if let Some(holder) = range.holder
-                && !self.cancelled.is_empty()
-                && self.queue.unsettled_count_for(holder) == 0
-            {
+            let SeqRange { holder: consumer, first, last } = *range;
+            self.apply_to_queue(Command::Settle { consumer, first, last, outcome, more }, outputs);
+            if !self.cancelled.is_empty() && self.queue.unsettled_count_for(holder) == 0 {
                 self.cancelled.remove(&holder);
             }
         }
@@ -603,7 +561,7 @@ impl QueueStateMachine {
         &mut self,
         sender: NodeBoot,
         range: &SeqRange,
-        outcome: QueueOutcome,
+        outcome: CoreOutcome,
         more: bool,
         outputs: &mut Vec<Output>,
     ) {
@@ -625,9 +583,9 @@ impl QueueStateMachine {
         }
     }
 
-    fn consume(&mut self, subscribed: ConsumerSpec, outputs: &mut Vec<Output>) -> ConsumeResult {
-        let consumer = subscribed.consumer;
-        let (prefetch, requires_grants) = match subscribed.flow {
+    fn consume(&mut self, spec: ConsumerSpec, outputs: &mut Vec<Output>) -> ConsumeResult {
+        let consumer = spec.consumer;
+        let (prefetch, requires_grants) = match spec.flow {
             Flow::Prefetch(count) => (count, false),
             Flow::Granted => (0, true),
         };
@@ -635,24 +593,23 @@ impl QueueStateMachine {
             consumer,
             prefetch,
             requires_grants,
-            no_ack: subscribed.acks == AckMode::Untracked,
-            exclusive: subscribed.exclusive,
-            priority: subscribed.priority,
-            timeout: subscribed.timeout,
-            window_bytes: subscribed.window,
-            credit_bytes: subscribed.credit,
+            no_ack: spec.acks == AckMode::Untracked,
+            exclusive: spec.exclusive,
+            priority: spec.priority,
+            timeout: spec.timeout,
+            window_bytes: spec.window,
+            credit_bytes: spec.credit,
         };
         let command = Command::Consume(subscription);
         let reply = self.queue.apply(self.timestamp, command, &mut self.effects);
-        if reply != QueueReply::ExclusiveUse {
-            self.subscriptions.insert(consumer, subscribed);
-        }
-        self.emit_effects(outputs);
-        if reply == QueueReply::ExclusiveUse {
+        let result = if reply == CoreReply::ExclusiveUse {
             ConsumeResult::ExclusiveUse
         } else {
+            self.subscriptions.insert(consumer, spec);
             ConsumeResult::Subscribed
-        }
+        };
+        self.emit_effects(outputs);
+        result
     }
 
     fn get(
@@ -666,7 +623,7 @@ impl QueueStateMachine {
         let no_ack = acks == AckMode::Untracked;
         let reply = self.queue.apply(self.timestamp, Command::Get { no_ack }, &mut self.effects);
         match reply {
-            QueueReply::GetOk { seq, redelivered, delivery_count, remaining } => {
+            CoreReply::GetOk { seq, redelivered, delivery_count, remaining } => {
                 let get = GetDelivery {
                     sender,
                     number,
@@ -686,7 +643,7 @@ impl QueueStateMachine {
                 // Must precede the effect that releases the body.
                 outputs.push(Output::GetDelivery(get));
             }
-            QueueReply::SingleActiveConsumer => {
+            CoreReply::SingleActiveConsumer => {
                 outputs.push(Output::Reply { sender, number, reply: Reply::SingleActive });
             }
             _ => {
@@ -706,11 +663,11 @@ impl QueueStateMachine {
         }
         let delete = Command::Delete { if_unused: conditions.unused, if_empty: conditions.empty };
         match self.apply_to_queue(delete, outputs) {
-            QueueReply::Count(count) => {
+            CoreReply::Count(count) => {
                 self.is_deleted = true;
                 DeleteResult::Deleted(count)
             }
-            QueueReply::InUse => DeleteResult::InUse,
+            CoreReply::InUse => DeleteResult::InUse,
             _ => DeleteResult::NotEmpty,
         }
     }
@@ -738,13 +695,14 @@ impl QueueStateMachine {
 
     /// Requeues the messages of a restarted node's earlier boots and drops their state.
     fn on_hello(&mut self, sender: NodeBoot, outputs: &mut Vec<Output>) {
-        self.detach_matching(
-            |boot, _| boot.node == sender.node && boot.boot < sender.boot,
-            false,
-            outputs,
-        );
+        self.detach_earlier_boots(sender, outputs);
         self.dedup.remove_earlier_boots(sender);
         self.refusals.remove_earlier_boots(sender);
+    }
+
+    fn detach_earlier_boots(&mut self, current: NodeBoot, outputs: &mut Vec<Output>) {
+        let is_earlier = |boot: NodeBoot, _| boot.node == current.node && boot.boot < current.boot;
+        self.detach_matching(is_earlier, false, outputs);
     }
 
     /// The consumers of matching connections, including cancelled ones with unsettled messages.
@@ -805,21 +763,13 @@ impl QueueStateMachine {
                 delivery_count: held.delivery_count,
             }));
         }
-        outputs.extend(
-            self.gets
-                .values()
-                .filter(|get| get.sender == sender)
-                .map(|get| Output::GetDelivery(*get)),
-        );
-        let unknown = consumers
-            .into_iter()
-            .filter(|consumer| !self.subscriptions.contains_key(consumer))
-            .collect();
-        outputs.push(Output::Attached { sender, number, unknown });
+        let gets = self.gets.values().filter(|get| get.sender == sender);
+        outputs.extend(gets.copied().map(Output::GetDelivery));
+        let unknown = consumers.into_iter().filter(|id| !self.subscriptions.contains_key(id));
+        outputs.push(Output::Attached { sender, number, unknown: unknown.collect() });
         // Demand, credit request and timeout notifications may have been lost as well.
-        let owned =
-            self.subscriptions.values().filter(|subscription| subscription.node_boot == sender);
-        for consumer in owned.map(|subscription| subscription.consumer) {
+        let owned = self.subscriptions.values().filter(|spec| spec.node_boot == sender);
+        for consumer in owned.map(|spec| spec.consumer) {
             if self.queue.has_pending_demand(consumer) {
                 outputs.push(Output::Effect(Effect::Demand { consumer }));
             }

@@ -1,7 +1,7 @@
 //! Connects a quorum queue's leader to its dead-letter [`Forwarder`].
 //!
-//! Pending dead letters are replicated state. An [`QueueCommand::AckDeadLetters`] removes them once they are
-//! forwarded, so a new leader continues where the last one stopped.
+//! Pending dead letters are replicated state. [`QueueCommand::AckDeadLetters`] removes them once
+//! they are forwarded, so a new leader continues where the last one stopped.
 
 use model::time::Timestamp;
 use queue_rpc::command::QueueCommand;
@@ -32,8 +32,7 @@ impl Replica {
     /// Advances body fetches, deliveries and dead-lettering.
     pub(crate) fn poll(&mut self, cx: &mut ShardContext, host: &dyn ReplicaHost, spec: &QueueSpec) {
         self.poll_fetch(cx, host, spec);
-        self.drain_outgoing(cx, spec);
-        self.forward_dead_letters(cx, spec);
+        self.resume(cx, spec);
     }
 
     fn forwarder<'a>(

@@ -103,14 +103,9 @@ impl Replica {
         let local = host.local_boot().node;
         let members = spec.placement.members().iter().map(|member| member.node);
         let others: BTreeSet<NodeId> = members.filter(|node| *node != local).collect();
-        let lost: BTreeSet<Seq> = fetch
-            .bodies
-            .iter()
-            .filter(|(_, missing_on)| missing_on.is_superset(&others))
-            .map(|(seq, _)| *seq)
-            .collect();
+        let lost = fetch.bodies.extract_if(.., |_, missing_on| missing_on.is_superset(&others));
+        let lost: BTreeSet<Seq> = lost.map(|(seq, _)| seq).collect();
         if !lost.is_empty() {
-            fetch.bodies.retain(|seq, _| !lost.contains(seq));
             self.discard_unreadable(cx, spec, &lost);
         }
         let fetch = &mut self.fetch;
@@ -193,11 +188,8 @@ impl Replica {
                 (Some(body), _) => resolved.push((seq, Some(body.message.clone()))),
                 (None, Some(_)) => {
                     // The leader requests the bodies that do not fit again.
-                    let size = self
-                        .machine
-                        .queue()
-                        .message_meta(seq)
-                        .map_or(MAX_READ_BYTES, |header| header.size());
+                    let header = self.machine.queue().message_meta(seq);
+                    let size = header.map_or(MAX_READ_BYTES, |header| header.size());
                     batch.add(&body_index, seq, size, MAX_READ_BYTES);
                 }
                 (None, None) => resolved.push((seq, None)),

@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::DecodeError;
 use model::id::Seq;
-use queue_rpc::command::{self, Malformed};
-use queue_rpc::version::{self, DecodeError};
+use queue_rpc::command;
+use queue_rpc::version::{self, FormatError};
 use queue_shard::body_cache::BodyCache;
 use queue_shard::context::ShardContext;
 use raft::api::BodyRecord;
@@ -18,14 +19,14 @@ use crate::state_machine::QueueStateMachine;
 /// snapshot, which the receiver rejects anyway.
 pub(crate) fn referenced_containers(state: &Bytes) -> BTreeSet<Seq> {
     let mut state = state.clone();
-    let mut read = || -> Result<BTreeSet<Seq>, Malformed> {
-        command::take_u8(&mut state)?;
+    let mut read = || -> Result<BTreeSet<Seq>, DecodeError> {
+        state.try_get_u8()?;
         command::take_bytes(&mut state)?;
         let mut referenced = BTreeSet::new();
-        for _ in 0..command::take_u32(&mut state)? {
-            referenced.insert(Seq(command::take_u64(&mut state)?));
-            command::take_u64(&mut state)?;
-            command::take_u32(&mut state)?;
+        for _ in 0..state.try_get_u32_le()? {
+            referenced.insert(Seq(state.try_get_u64_le()?));
+            state.try_get_u64_le()?;
+            state.try_get_u32_le()?;
         }
         Ok(referenced)
     };
@@ -45,7 +46,7 @@ impl Replica {
         command::put_bytes(&mut out, &machine);
         let body_index = self.body_index.lock();
         let records: Vec<(Seq, ContainerRecord)> = body_index.records().collect();
-        out.put_u32_le(u32::try_from(records.len()).expect("record count fits in u32"));
+        command::put_len(&mut out, records.len());
         for (first, record) in records {
             out.put_u64_le(first.0);
             out.put_u64_le(record.index);
@@ -55,24 +56,20 @@ impl Replica {
     }
 
     /// Replaces the state with a snapshot and rebuilds the body index from `records`.
-    ///
-    /// # Errors
-    /// Returns an error if the snapshot is malformed or has an unsupported version.
     pub(crate) fn install_snapshot(
         &mut self,
         cx: &mut ShardContext,
         mut state: Bytes,
         records: Vec<BodyRecord>,
-    ) -> Result<(), DecodeError> {
+    ) -> Result<(), FormatError> {
         self.step_down();
         let max_version = self.machine.max_version();
-        version::check(command::take_u8(&mut state)?, max_version)?;
+        version::check(state.try_get_u8()?, max_version)?;
         let machine = QueueStateMachine::decode(command::take_bytes(&mut state)?, max_version)?;
         let (mut by_index, mut counts) = (BTreeMap::new(), BTreeMap::new());
-        for _ in 0..command::take_u32(&mut state)? {
-            let (first, index) =
-                (Seq(command::take_u64(&mut state)?), command::take_u64(&mut state)?);
-            counts.insert(first, command::take_u32(&mut state)?);
+        for _ in 0..state.try_get_u32_le()? {
+            let (first, index) = (Seq(state.try_get_u64_le()?), state.try_get_u64_le()?);
+            counts.insert(first, state.try_get_u32_le()?);
             if index > 0 {
                 by_index.insert(index, first);
             }

@@ -1,12 +1,13 @@
 //! Encoding of the replicated state for snapshots.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::DecodeError;
 use model::id::{ConnectionId, ConsumerId, Seq};
 use model::sequencing::DedupTable;
 use model::time::Timestamp;
 use queue_core::queue::Queue;
-use queue_rpc::command::{self, ConsumerSpec, Malformed, put_sender, take_sender};
-use queue_rpc::version::{self, DecodeError};
+use queue_rpc::command::{ConsumerSpec, put_len, put_sender, take_sender};
+use queue_rpc::version::{self, FormatError};
 
 use super::{GetDelivery, QueueStateMachine};
 use crate::refusals::RefusedCommands;
@@ -20,25 +21,23 @@ impl QueueStateMachine {
         out.put_u64_le(self.timestamp.0);
         out.put_u8(u8::from(self.is_new) | (u8::from(self.is_deleted) << 1));
         let entries = self.dedup.entries();
-        out.put_u32_le(u32::try_from(entries.len()).expect("sender count fits in u32"));
+        put_len(&mut out, entries.len());
         for (sender, last) in entries {
             put_sender(&mut out, sender);
             out.put_u64_le(last);
         }
         self.refusals.encode(&mut out);
-        out.put_u32_le(
-            u32::try_from(self.subscriptions.len()).expect("consumer count fits in u32"),
-        );
+        put_len(&mut out, self.subscriptions.len());
         for subscription in self.subscriptions.values() {
             subscription.encode(&mut out);
         }
-        out.put_u32_le(u32::try_from(self.cancelled.len()).expect("consumer count fits in u32"));
+        put_len(&mut out, self.cancelled.len());
         for (consumer, (boot, connection)) in &self.cancelled {
             out.put_u64_le(consumer.0);
             put_sender(&mut out, *boot);
             out.put_u64_le(connection.0);
         }
-        out.put_u32_le(u32::try_from(self.gets.len()).expect("unsettled get count fits in u32"));
+        put_len(&mut out, self.gets.len());
         for get in self.gets.values() {
             put_sender(&mut out, get.sender);
             out.put_u64_le(get.number);
@@ -58,15 +57,15 @@ impl QueueStateMachine {
     ///
     /// # Errors
     /// Returns an error if the input is malformed or its version exceeds `max_version`.
-    pub fn decode(mut bytes: Bytes, max_version: u8) -> Result<Self, DecodeError> {
+    pub fn decode(mut bytes: Bytes, max_version: u8) -> Result<Self, FormatError> {
         let bytes = &mut bytes;
-        let version = version::check(command::take_u8(bytes)?, max_version)?;
-        let last_seq = Seq(command::take_u64(bytes)?);
-        let timestamp = Timestamp(command::take_u64(bytes)?);
-        let flags = command::take_u8(bytes)?;
+        let version = version::check(bytes.try_get_u8()?, max_version)?;
+        let last_seq = Seq(bytes.try_get_u64_le()?);
+        let timestamp = Timestamp(bytes.try_get_u64_le()?);
+        let flags = bytes.try_get_u8()?;
         let mut entries = Vec::new();
-        for _ in 0..command::take_u32(bytes)? {
-            entries.push((take_sender(bytes)?, command::take_u64(bytes)?));
+        for _ in 0..bytes.try_get_u32_le()? {
+            entries.push((take_sender(bytes)?, bytes.try_get_u64_le()?));
         }
         let mut machine = Self {
             version,
@@ -78,30 +77,30 @@ impl QueueStateMachine {
             ..Self::new(max_version)
         };
         machine.refusals = RefusedCommands::decode(bytes)?;
-        for _ in 0..command::take_u32(bytes)? {
+        for _ in 0..bytes.try_get_u32_le()? {
             let subscription = ConsumerSpec::decode(bytes)?;
             machine.subscriptions.insert(subscription.consumer, subscription);
         }
-        for _ in 0..command::take_u32(bytes)? {
-            let consumer = ConsumerId(command::take_u64(bytes)?);
-            let owner = (take_sender(bytes)?, ConnectionId(command::take_u64(bytes)?));
+        for _ in 0..bytes.try_get_u32_le()? {
+            let consumer = ConsumerId(bytes.try_get_u64_le()?);
+            let owner = (take_sender(bytes)?, ConnectionId(bytes.try_get_u64_le()?));
             machine.cancelled.insert(consumer, owner);
         }
-        for _ in 0..command::take_u32(bytes)? {
+        for _ in 0..bytes.try_get_u32_le()? {
             let get = GetDelivery {
                 sender: take_sender(bytes)?,
-                number: command::take_u64(bytes)?,
-                connection: ConnectionId(command::take_u64(bytes)?),
-                seq: Seq(command::take_u64(bytes)?),
-                redelivered: command::take_u8(bytes)? != 0,
-                delivery_count: command::take_u32(bytes)?,
-                remaining: command::take_u64(bytes)?,
+                number: bytes.try_get_u64_le()?,
+                connection: ConnectionId(bytes.try_get_u64_le()?),
+                seq: Seq(bytes.try_get_u64_le()?),
+                redelivered: bytes.try_get_u8()? != 0,
+                delivery_count: bytes.try_get_u32_le()?,
+                remaining: bytes.try_get_u64_le()?,
                 no_ack: false,
             };
             machine.gets.insert(get.seq, get);
         }
         machine.stats = super::Stats::decode(bytes)?;
-        machine.queue = Queue::decode(bytes).map_err(|_| Malformed("invalid queue state"))?;
+        machine.queue = Queue::decode(bytes).map_err(|_| DecodeError("invalid queue state"))?;
         Ok(machine)
     }
 }

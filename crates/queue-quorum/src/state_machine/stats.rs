@@ -1,7 +1,7 @@
 //! Message counters of a quorum queue. They are replicated, so they survive a change of leader.
 
-use bytes::{BufMut, Bytes, BytesMut};
-use queue_rpc::command::{self, Malformed};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::DecodeError;
 use queue_shard::totals::Counters;
 
 /// Counts since the queue was created. See [`Counters`] for the fields.
@@ -53,10 +53,10 @@ impl Stats {
         }
     }
 
-    pub fn decode(bytes: &mut Bytes) -> Result<Self, Malformed> {
+    pub fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
         let mut stats = Self::default();
         for field in stats.fields_mut() {
-            *field = command::take_u64(bytes)?;
+            *field = bytes.try_get_u64_le()?;
         }
         Ok(stats)
     }

@@ -365,7 +365,7 @@ fn version_is_upgraded_by_entry_and_never_decreases() {
         QueueStateMachine::decode(state.clone(), next).expect("supported version").version(),
         next
     );
-    let newer = DecodeError::UnsupportedVersion { found: next, max_version: LATEST };
+    let newer = FormatError::UnsupportedVersion { found: next, max_version: LATEST };
     assert_eq!(QueueStateMachine::decode(state, LATEST).err(), Some(newer));
 }
 
@@ -374,7 +374,7 @@ fn unsupported_version_leaves_state_unchanged() {
     let mut fixture = Fixture::new();
     let before = fixture.machine.encode();
     let next = LATEST + 1;
-    let newer = DecodeError::UnsupportedVersion { found: next, max_version: LATEST };
+    let newer = FormatError::UnsupportedVersion { found: next, max_version: LATEST };
     for bytes in [entry(next, &QueueCommand::Tick), entry(LATEST, &QueueCommand::Version(next))] {
         assert_eq!(fixture.machine.apply(bytes, &mut Vec::new()), Err(newer));
     }
@@ -397,7 +397,7 @@ fn malformed_entries_change_nothing() {
 #[test]
 fn malformed_commands_are_rejected_and_rest_of_entry_is_applied() {
     let mut fixture = Fixture::new();
-    let invalid = |is_publish| QueueCommand::Invalid { is_publish, error: Malformed("") };
+    let invalid = |is_publish| QueueCommand::Invalid { is_publish, error: DecodeError("") };
     let commands = [invalid(true), invalid(false), publish()];
     let first = fixture.apply(A, 1, &commands);
     // Bodies are found by their position among the publishes, so the rejected one counts.
