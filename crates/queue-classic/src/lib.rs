@@ -229,7 +229,7 @@ impl ClassicQueue {
             self.apply_effects(cx, None);
             return (false, false);
         }
-        tracing::trace!(target: "walk", "turn");
+        tracing::trace!(target: "walk", "enqueue");
         self.next_seq = seq.next();
         self.counters.enqueued += u64::from(accepted);
         let durable = enqueue.persistent && self.spec.durable;
