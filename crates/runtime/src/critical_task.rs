@@ -10,14 +10,11 @@ use crate::task;
 /// A panic destroys the state that the task owns, such as a shard's queues. If the node kept
 /// running, requests would hang silently, whereas a restart recovers that state from the journal.
 /// Aborting the task is not reported.
-pub fn spawn_critical<F>(
+pub fn spawn_critical(
     name: &'static str,
     failed: &watch::Sender<Option<String>>,
-    task: F,
-) -> JoinHandle<()>
-where
-    F: Future<Output = ()> + Send + 'static,
-{
+    task: impl Future<Output = ()> + Send + 'static,
+) -> JoinHandle<()> {
     let guard = PanicGuard { name, failed: failed.clone() };
     task::spawn(async move {
         let _guard = guard;

@@ -1,4 +1,6 @@
 //! Clocks, task spawning and randomness for drivers.
+//!
+//! Each uses the operating system or Tokio, unless a simulation has installed an [`env::Env`].
 
 pub mod clock;
 pub mod critical_task;

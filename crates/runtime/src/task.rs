@@ -5,11 +5,7 @@ use tokio::task::JoinHandle;
 use crate::env::{self, Task};
 
 /// Spawns a task on the current Tokio runtime.
-pub fn spawn<F>(task: F) -> JoinHandle<F::Output>
-where
-    F: Future + Send + 'static,
-    F::Output: Send + 'static,
-{
+pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     match env::current() {
         Some(env) => spawn_erased(env.wrap_task(Box::pin(async { Box::new(task.await) as _ }))),
         None => tokio::spawn(task),
