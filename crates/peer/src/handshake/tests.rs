@@ -265,10 +265,10 @@ fn the_cluster_name_is_not_revealed_before_authentication() {
 #[test]
 fn version_mismatch_reports_both_versions() {
     let mut fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
-    fixture.to_acceptor[9] = 1;
+    fixture.to_acceptor[9] = 2;
     let accepted = fixture.accept(1000);
     let Err(HandshakeError::RefusedLocally(refusal)) = accepted else { panic!("{accepted:?}") };
-    assert_eq!(refusal.to_string(), "wrong version: protocol versions 1 and 2 are incompatible");
+    assert_eq!(refusal.to_string(), "wrong version: protocol versions 2 and 3 are incompatible");
     assert_eq!(fixture.dial(1000), Err(HandshakeError::RefusedByPeer(refusal)));
 }
 
