@@ -84,15 +84,13 @@ fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), 
     if let (Some(local_cluster), Some(peer_cluster)) = (cluster_id, info.cluster_id)
         && local_cluster != peer_cluster
     {
-        return Err(Refusal::new(
-            Reason::OtherCluster,
-            format!(
-                "node {} belongs to another cluster (cluster ID {peer_cluster:016x}, expected \
-                 {local_cluster:016x}): the cluster was rebuilt or recovered without one of the \
-                 two nodes, whose data directory must be emptied before it can join",
-                peer.name
-            ),
-        ));
+        let detail = format!(
+            "node {} belongs to another cluster (cluster ID {peer_cluster:016x}, expected \
+             {local_cluster:016x}): the cluster was rebuilt or recovered without one of the \
+             two nodes, whose data directory must be emptied before it can join",
+            peer.name
+        );
+        return Err(Refusal::new(Reason::OtherCluster, detail));
     }
     if state.was_forgotten(peer.id) {
         let detail = format!("node {} was forgotten", peer.id);
@@ -153,12 +151,9 @@ fn copied_directory_error(cause: &str) -> String {
 impl MetadataGroup {
     /// Persists that the node has since booted from another data directory.
     fn mark_superseded(&self) {
-        if let Err(error) = identity::update(&self.data_dir, |identity| identity.superseded = true)
-        {
-            tracing::error!(
-                error,
-                "failed to mark the data directory as superseded in the identity file"
-            );
+        let updated = identity::update(&self.data_dir, |identity| identity.superseded = true);
+        if let Err(error) = updated {
+            tracing::error!(%error, "failed to mark the data directory as superseded");
         }
     }
 }
@@ -182,13 +177,13 @@ impl Cluster {
         let (Some(group), Some(links)) = (&self.metadata_group, self.transport.links()) else {
             return Ok(());
         };
-        identity::update(&group.data_dir, |identity| identity.cluster_id = cluster_id)?;
+        identity::update(&group.data_dir, |identity| identity.cluster_id = cluster_id)
+            .map_err(|error| error.to_string())?;
         *self.cluster_id.lock() = Some(cluster_id);
-        links
-            .set_handshake_info(self.handshake_info().encode())
-            .expect("handshake info fits the size limit");
+        let info = self.handshake_info().encode();
+        links.set_handshake_info(info).expect("handshake info fits the size limit");
         self.disconnect_foreign_peers();
-        self.start_metadata_group(RecoveredLog::default()).await
+        self.start_metadata_group(RecoveredLog::default()).await.map_err(|error| error.to_string())
     }
 
     /// Disconnects nodes of other clusters that were admitted while this node belonged to none.

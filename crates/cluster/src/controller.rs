@@ -34,7 +34,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Timeout for fetching a peer's formation status.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for bootstrap, join and leave requests. A join replicates the whole metadata state.
-pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The background task that manages this node's cluster membership.
 pub struct ClusterController {
@@ -126,11 +126,21 @@ impl ClusterController {
         });
         match updated {
             Ok(()) => *persisted = true,
-            Err(error) => tracing::error!(
-                error,
-                "failed to record boot registration in the identity file; retrying"
-            ),
+            Err(error) => tracing::error!(%error, "failed to record boot registration; retrying"),
         }
+    }
+
+    /// Returns the command that records the current boot in the metadata.
+    pub fn registration(&self) -> Command {
+        Command::PutNode(PutNode {
+            id: self.cluster.local.node.0,
+            name: self.cluster.name.as_str().into(),
+            address: self.address.clone(),
+            role: self.role,
+            boot: self.cluster.local.boot,
+            boot_nonces: self.cluster.boot_nonces.clone(),
+            zone: self.zone.clone(),
+        })
     }
 
     /// Submits the node record if it is outdated. Returns `true` if it was already current.
@@ -145,20 +155,8 @@ impl ClusterController {
         {
             return true;
         }
-        let put = PutNode {
-            id: local.node.0,
-            name: self.cluster.name.as_str().into(),
-            address: self.address.clone(),
-            role: self.role,
-            boot: local.boot,
-            boot_nonces: self.cluster.boot_nonces.clone(),
-            zone: self.zone.clone(),
-        };
-        match self.metadata.submit(Command::PutNode(put)).await {
-            Ok(_) => {}
-            Err(refusal) => {
-                tracing::warn!(%refusal, "failed to register this node with the cluster; retrying")
-            }
+        if let Err(refusal) = self.metadata.submit(self.registration()).await {
+            tracing::warn!(%refusal, "failed to register this node with the cluster; retrying");
         }
         false
     }
@@ -177,8 +175,7 @@ impl ClusterController {
 
     /// On the leader: removes previous incarnations, and the transient objects of terminated boots.
     async fn clean_up_departed_nodes(&self) {
-        let group = self.cluster.metadata_group.as_ref();
-        if group.and_then(|group| group.proposer.leader()) != Some(self.cluster.local.node) {
+        if !self.cluster.is_metadata_leader() {
             return;
         }
         self.remove_previous_incarnations().await;
@@ -202,9 +199,8 @@ impl ClusterController {
         let (voters, learners) = group.proposer.members();
         for previous in removable_incarnations(&self.metadata.state(), &voters, &learners) {
             tracing::info!(node = %previous, "removing previous incarnation from the metadata group");
-            if let Err(error) =
-                self.cluster.change_metadata_members(MembershipChange::Remove(previous)).await
-            {
+            let remove = MembershipChange::Remove(previous);
+            if let Err(error) = self.cluster.change_metadata_members(remove).await {
                 tracing::warn!(node = %previous, %error, "failed to remove previous incarnation from the metadata group");
             }
         }
@@ -213,9 +209,7 @@ impl ClusterController {
     /// On the leader: creates the default vhost and user of a new cluster. Returns `true` if there
     /// was nothing to do.
     async fn create_default_definitions(&self) -> bool {
-        let leader = self.cluster.metadata_group.as_ref().and_then(|group| group.proposer.leader());
-        let state = self.metadata.state();
-        if leader != Some(self.cluster.local.node) || state.is_bootstrapped() {
+        if !self.cluster.is_metadata_leader() || self.metadata.state().is_bootstrapped() {
             return true;
         }
         tracing::info!("new cluster; creating default definitions");
@@ -233,18 +227,14 @@ pub fn removable_incarnations(
     voters: &[NodeId],
     learners: &[NodeId],
 ) -> Vec<NodeId> {
-    let successor = |name: &Name| {
-        let has_name = |voter: &&NodeId| {
-            state.node(**voter).is_some_and(|node| !node.lost && node.name == *name)
-        };
-        voters.iter().find(has_name)
+    let has_successor = |name: &Name| {
+        let mut records = voters.iter().filter_map(|voter| state.node(*voter));
+        records.any(|node| !node.lost && node.name == *name)
     };
     let is_name_in_use = |name: &Name| state.nodes().any(|node| !node.lost && node.name == *name);
     let is_removable = |member: &&NodeId| {
         let record = state.node(**member).filter(|record| record.lost);
-        record.is_some_and(|record| {
-            successor(&record.name).is_some() || !is_name_in_use(&record.name)
-        })
+        record.is_some_and(|record| has_successor(&record.name) || !is_name_in_use(&record.name))
     };
     voters.iter().chain(learners).filter(is_removable).copied().collect()
 }
@@ -264,10 +254,7 @@ fn boots_to_clean_up(state: &State, ended: &mut BTreeSet<NodeBoot>) -> Vec<NodeB
 }
 
 impl Cluster {
-    /// Runs one step of cluster formation.
-    ///
-    /// # Errors
-    /// Returns the reason why formation cannot proceed yet.
+    /// Runs one step of cluster formation. An error says why it cannot proceed yet.
     async fn try_form(&self, configured: &[String]) -> Result<(), String> {
         if self.metadata_group.as_ref().is_some_and(|group| !group.proposer.members().0.is_empty())
         {
@@ -297,29 +284,19 @@ impl Cluster {
 
     /// Asks `leader` to add this node to the metadata group as a voter.
     async fn join(&self, leader: NodeId) -> Result<(), String> {
-        self.send_formation_request(
-            leader,
-            &FormationRequest::Join { name: self.name.clone() },
-            JOIN_TIMEOUT,
-        )
-        .await
+        let request = FormationRequest::Join { name: self.name.clone() };
+        self.send_formation_request(leader, &request).await
     }
 
     /// Repeats the join request if this node is still a learner. A concurrent change or a leader
     /// failure can interrupt a join, and only the joining node resumes it.
-    ///
-    /// # Errors
-    /// Returns an error if there is no leader or the request fails.
     async fn ensure_voter(&self) -> Result<(), String> {
         let Some(group) = &self.metadata_group else { return Ok(()) };
         let (voters, learners) = group.proposer.members();
         if voters.contains(&self.local.node) || !learners.contains(&self.local.node) {
             return Ok(());
         }
-        match group.proposer.leader() {
-            Some(leader) => self.join(leader).await,
-            None => Err("the metadata group has no leader".into()),
-        }
+        self.join(group.proposer.leader().ok_or("the metadata group has no leader")?).await
     }
 
     /// Fetches the formation status of each connected peer and dials the nodes that it reports.
@@ -370,7 +347,7 @@ impl Cluster {
         let cluster_id = self.boot_nonce();
         let request = FormationRequest::Bootstrap { names, members: members.clone(), cluster_id };
         for member in members.iter().filter(|member| **member != self.local.node) {
-            self.send_formation_request(*member, &request, JOIN_TIMEOUT).await?;
+            self.send_formation_request(*member, &request).await?;
         }
         self.enter_cluster(cluster_id).await?;
         // From here on the journal may contain records of the group.
@@ -383,20 +360,14 @@ impl Cluster {
         &self,
         node: NodeId,
         request: &FormationRequest,
-        timeout: Duration,
     ) -> Result<(), String> {
-        match self.transport.request(node, channel::FORMATION, request.encode(), timeout).await {
-            Some(response) => formation::decode_result(&response)
-                .map_err(|reason| format!("node {node}: {reason}")),
-            None => Err(format!("node {node} did not respond")),
-        }
+        let response =
+            self.transport.request(node, channel::FORMATION, request.encode(), JOIN_TIMEOUT).await;
+        let response = response.ok_or_else(|| format!("node {node} did not respond"))?;
+        formation::decode_result(&response).map_err(|reason| format!("node {node}: {reason}"))
     }
 
     /// Starts the local replica as an initial member of the group that `from` is bootstrapping.
-    ///
-    /// # Errors
-    /// Fails if this node is standalone or already has a group, if the node lists disagree, or if
-    /// the replica cannot start.
     pub(crate) async fn on_bootstrap_request(
         &self,
         from: NodeId,
@@ -404,9 +375,7 @@ impl Cluster {
         members: &[NodeId],
         cluster_id: u64,
     ) -> Result<(), String> {
-        let Some(group) = &self.metadata_group else {
-            return Err("this node is not clustered".into());
-        };
+        let group = self.metadata_group.as_ref().ok_or("this node is not clustered")?;
         if group.formed.load(Ordering::Acquire) {
             return Err("this node already belongs to a cluster".into());
         }
@@ -431,10 +400,8 @@ impl Cluster {
     /// Fails if this node is not the leader, a membership change fails or the learner does not
     /// catch up in time.
     pub(crate) async fn on_join_request(&self, node: NodeId, name: &str) -> Result<(), String> {
-        let Some(group) = &self.metadata_group else {
-            return Err("this node is not clustered".into());
-        };
-        if group.proposer.leader() != Some(self.local.node) {
+        let group = self.metadata_group.as_ref().ok_or("this node is not clustered")?;
+        if !self.is_metadata_leader() {
             return Err("this node is not the metadata leader".into());
         }
         let change = async |change| {

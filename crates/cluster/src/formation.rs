@@ -72,20 +72,14 @@ impl FormationRequest {
         out.freeze()
     }
 
-    /// Decodes a request.
-    ///
-    /// # Errors
-    /// Returns an error if `bytes` is not exactly one valid request.
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let request = match bytes.try_get_u8().map_err(truncated_error)? {
+        let request = match bytes.try_get_u8().map_err(truncated)? {
             TAG_STATUS => Self::Status,
             TAG_LEAVE => Self::Leave,
             TAG_BOOTSTRAP => {
-                let cluster_id = bytes.try_get_u64_le().map_err(truncated_error)?;
-                let count = bytes.try_get_u32_le().map_err(truncated_error)?;
-                let names = (0..count)
-                    .map(|_| get_string(&mut bytes))
-                    .collect::<Result<_, DecodeError>>()?;
+                let cluster_id = bytes.try_get_u64_le().map_err(truncated)?;
+                let count = bytes.try_get_u32_le().map_err(truncated)?;
+                let names = (0..count).map(|_| get_string(&mut bytes)).collect::<Result<_, _>>()?;
                 Self::Bootstrap { names, members: get_nodes(&mut bytes)?, cluster_id }
             }
             TAG_JOIN => Self::Join { name: get_string(&mut bytes)? },
@@ -112,17 +106,12 @@ impl FormationStatus {
         out.freeze()
     }
 
-    /// Decodes a status response.
-    ///
-    /// # Errors
-    /// Returns an error if `bytes` is truncated or contains invalid UTF-8.
     pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let cluster_id =
-            Some(bytes.try_get_u64_le().map_err(truncated_error)?).filter(|id| *id != 0);
-        let leader = Some(NodeId(bytes.try_get_u64_le().map_err(truncated_error)?))
-            .filter(|leader| leader.0 != 0);
+        let cluster_id = Some(bytes.try_get_u64_le().map_err(truncated)?).filter(|id| *id != 0);
+        let leader = bytes.try_get_u64_le().map_err(truncated)?;
+        let leader = (leader != 0).then_some(NodeId(leader));
         let members = get_nodes(&mut bytes)?;
-        let count = bytes.try_get_u32_le().map_err(truncated_error)?;
+        let count = bytes.try_get_u32_le().map_err(truncated)?;
         let mut get_node = || Ok((get_string(&mut bytes)?.into(), get_string(&mut bytes)?));
         let nodes = (0..count).map(|_| get_node()).collect::<Result<_, DecodeError>>()?;
         Ok(Self { cluster_id, members, leader, nodes })
@@ -145,25 +134,25 @@ fn put_string(out: &mut BytesMut, text: &str) {
     out.put_slice(text.as_bytes());
 }
 
-fn truncated_error<E>(_: E) -> DecodeError {
+fn truncated<E>(_: E) -> DecodeError {
     DecodeError("truncated input")
 }
 
 fn get_string(bytes: &mut Bytes) -> Result<String, DecodeError> {
-    let length = bytes.try_get_u32_le().map_err(truncated_error)? as usize;
+    let length = bytes.try_get_u32_le().map_err(truncated)? as usize;
     if length > bytes.len() {
-        return Err(truncated_error(()));
+        return Err(truncated(()));
     }
     String::from_utf8(bytes.split_to(length).to_vec()).map_err(|_| DecodeError("invalid UTF-8"))
 }
 
 fn get_nodes(bytes: &mut Bytes) -> Result<Vec<NodeId>, DecodeError> {
-    let count = bytes.try_get_u32_le().map_err(truncated_error)?;
-    (0..count).map(|_| bytes.try_get_u64_le().map(NodeId).map_err(truncated_error)).collect()
+    let count = bytes.try_get_u32_le().map_err(truncated)?;
+    (0..count).map(|_| bytes.try_get_u64_le().map(NodeId).map_err(truncated)).collect()
 }
 
 /// The success response. Any other response is an error message.
-const RESULT_OK: &[u8] = b"yes";
+const RESULT_OK: &[u8] = b"ok";
 
 /// Encodes the response to a bootstrap, join or leave request.
 pub(crate) fn encode_result(result: Result<(), String>) -> Bytes {
@@ -171,9 +160,6 @@ pub(crate) fn encode_result(result: Result<(), String>) -> Bytes {
 }
 
 /// Decodes a response written by [`encode_result`].
-///
-/// # Errors
-/// Returns the peer's error message.
 pub(crate) fn decode_result(response: &[u8]) -> Result<(), String> {
     if response == RESULT_OK { Ok(()) } else { Err(String::from_utf8_lossy(response).into_owned()) }
 }

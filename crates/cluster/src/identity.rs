@@ -1,15 +1,15 @@
 //! The node's identity file in the data directory.
 //!
 //! ```text
-//!  leveret identity 2    format version of the whole data directory
+//!  leveret identity 3    format version of the whole data directory
 //!  node 3f0c…            node ID, generated when the directory is created
 //!  boot 17               boot counter, incremented first thing on every boot
-//!  start 5b90…           boot nonces, oldest first
-//!  noted 77d1…           … the latest nonce known to be registered with the cluster
-//!  start 03ab…           … the last nonce belongs to the current boot
-//!  overtaken             the cluster has recorded a later boot from another directory
+//!  nonce 5b90…           boot nonces, oldest first
+//!  registered 77d1…      … the latest nonce known to be registered with the cluster
+//!  nonce 03ab…           … the last nonce belongs to the current boot
+//!  superseded            the cluster has recorded a later boot from another directory
 //!  formed                the journal contains a replica of the metadata group
-//!  set 51c8…             cluster ID
+//!  cluster 51c8…         cluster ID
 //!  recovering            metadata recovery has started but not finished
 //!  journal 1c07…         UID of the node's journal
 //!  resync                the journal has lost data, and its Raft logs must not be used
@@ -19,10 +19,9 @@
 //! The file is replaced atomically and synced, so a boot number is never reused and peers can tell
 //! messages from different boots apart.
 
-use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
@@ -30,10 +29,30 @@ use model::sequencing::NodeBoot;
 const FILE_NAME: &str = "identity";
 const HEADER_PREFIX: &str = "leveret identity ";
 /// Format version of the data directory. Increment it when any stored format changes.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 /// Length of the boot history. A peer that was offline for all of these boots cannot distinguish
 /// this directory from a copy.
 const MAX_BOOT_NONCES: usize = 512;
+
+/// A failure to read or write the identity file.
+#[derive(Debug, thiserror::Error)]
+pub enum IdentityError {
+    #[error(
+        "data_dir {directory} has format version {found}, and this build reads only version \
+         {VERSION}; nothing was changed. Run the build that wrote it, or start with an empty \
+         directory"
+    )]
+    UnsupportedVersion { directory: PathBuf, found: u32 },
+    #[error(
+        "{0} is damaged; restore it from a backup, or start with an empty data directory and let \
+         the node join again"
+    )]
+    Corrupt(PathBuf),
+    #[error("{0} is missing")]
+    Missing(PathBuf),
+    #[error("{0}: {1}")]
+    Io(PathBuf, io::Error),
+}
 
 /// The contents of the identity file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -62,13 +81,11 @@ pub struct NodeIdentity {
 impl NodeIdentity {
     /// Creates an identity with a random node ID and no boots.
     fn generate() -> Self {
-        let local = NodeBoot { node: NodeId(random_nonzero()), boot: 0 };
-        let (boot_nonces, registered_index, superseded) = (Vec::new(), 0, false);
         Self {
-            local,
-            boot_nonces,
-            registered_index,
-            superseded,
+            local: NodeBoot { node: NodeId(random_nonzero()), boot: 0 },
+            boot_nonces: Vec::new(),
+            registered_index: 0,
+            superseded: false,
             formed: false,
             cluster_id: 0,
             recovering: false,
@@ -80,13 +97,10 @@ impl NodeIdentity {
 
 /// Durably increments the boot counter and adds a boot nonce, creating the identity if there is
 /// none. `change` is applied in the same write.
-///
-/// # Errors
-/// Returns an operator-facing message if the file is invalid or cannot be read or written.
 pub fn begin_boot(
     directory: &Path,
     change: impl FnOnce(&mut NodeIdentity),
-) -> Result<NodeIdentity, String> {
+) -> Result<NodeIdentity, IdentityError> {
     let mut identity = read(directory)?.unwrap_or_else(NodeIdentity::generate);
     change(&mut identity);
     identity.local.boot += 1;
@@ -102,50 +116,36 @@ pub fn begin_boot(
 }
 
 /// Reads the identity file. Returns `None` if it does not exist.
-///
-/// # Errors
-/// Returns an operator-facing message if the file is unreadable, corrupt or of another format
-/// version.
-pub fn read(directory: &Path) -> Result<Option<NodeIdentity>, String> {
+pub fn read(directory: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
     let path = directory.join(FILE_NAME);
-    match fs::read_to_string(&path) {
-        Ok(text) if parse_version(&text).is_some_and(|found| found != VERSION) => Err(format!(
-            "data_dir {} has format version {}, and this build reads only version {VERSION}; \
-             nothing was changed. Run the build that wrote it, or start with an empty directory",
-            directory.display(),
-            parse_version(&text).unwrap_or_default()
-        )),
-        Ok(text) => parse(&text).map(Some).ok_or_else(|| {
-            format!(
-                "{} is damaged; restore it from a backup, or start with an empty data directory \
-                 and let the node join again",
-                path.display()
-            )
-        }),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(format!("{}: {error}", path.display())),
+    let text = match fs::read_to_string(&path) {
+        Ok(text) => text,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(IdentityError::Io(path, error)),
+    };
+    // Only the header and checksum lines are the same in all versions.
+    if let Some(found) = parse_version(&text).filter(|found| *found != VERSION) {
+        return Err(IdentityError::UnsupportedVersion { directory: directory.to_owned(), found });
     }
+    parse(&text).map(Some).ok_or(IdentityError::Corrupt(path))
 }
 
 /// Durably replaces the identity file.
-///
-/// # Errors
-/// Returns an operator-facing message on I/O failure.
-fn write(directory: &Path, identity: &NodeIdentity) -> Result<(), String> {
+fn write(directory: &Path, identity: &NodeIdentity) -> Result<(), IdentityError> {
     let path = directory.join(FILE_NAME);
     replace_atomically(directory, &path, &serialize(identity))
-        .map_err(|error| format!("{}: {error}", path.display()))
+        .map_err(|error| IdentityError::Io(path, error))
 }
 
 /// Durably changes an existing identity.
-///
-/// # Errors
-/// Returns an operator-facing message if the file is missing, invalid or cannot be written.
-pub fn update(directory: &Path, change: impl FnOnce(&mut NodeIdentity)) -> Result<(), String> {
+pub fn update(
+    directory: &Path,
+    change: impl FnOnce(&mut NodeIdentity),
+) -> Result<(), IdentityError> {
     // Several tasks of a node update different fields.
     static UPDATE_LOCK: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _guard = UPDATE_LOCK.lock();
-    let missing = || format!("{} is missing", directory.join(FILE_NAME).display());
+    let missing = || IdentityError::Missing(directory.join(FILE_NAME));
     let before = read(directory)?.ok_or_else(missing)?;
     let mut after = before.clone();
     change(&mut after);
@@ -153,10 +153,7 @@ pub fn update(directory: &Path, change: impl FnOnce(&mut NodeIdentity)) -> Resul
 }
 
 /// Replaces the identity with a new one and returns the new node ID.
-///
-/// # Errors
-/// Returns an operator-facing message on I/O failure.
-pub fn regenerate(directory: &Path) -> Result<NodeId, String> {
+pub fn regenerate(directory: &Path) -> Result<NodeId, IdentityError> {
     let identity = NodeIdentity::generate();
     write(directory, &identity)?;
     Ok(identity.local.node)
@@ -164,12 +161,7 @@ pub fn regenerate(directory: &Path) -> Result<NodeId, String> {
 
 /// 0 is reserved for "no node".
 fn random_nonzero() -> u64 {
-    loop {
-        let id = rand::random();
-        if id != 0 {
-            return id;
-        }
-    }
+    rand::random_range(1..=u64::MAX)
 }
 
 fn replace_atomically(directory: &Path, path: &Path, text: &str) -> io::Result<()> {
@@ -182,35 +174,23 @@ fn replace_atomically(directory: &Path, path: &Path, text: &str) -> io::Result<(
 }
 
 fn serialize(identity: &NodeIdentity) -> String {
-    let NodeIdentity {
-        local,
-        boot_nonces,
-        registered_index,
-        superseded,
-        formed,
-        cluster_id,
-        recovering,
-        journal,
-        resync,
-    } = identity;
-    let mut boot_lines = String::new();
-    for (index, nonce) in boot_nonces.iter().enumerate() {
-        let key = if index == *registered_index { "noted" } else { "start" };
-        writeln!(boot_lines, "{key} {nonce:016x}").expect("writing to a String cannot fail");
+    let NodeBoot { node, boot } = identity.local;
+    let mut lines =
+        vec![format!("{HEADER_PREFIX}{VERSION}"), format!("node {node}"), format!("boot {boot}")];
+    for (index, nonce) in identity.boot_nonces.iter().enumerate() {
+        let key = if index == identity.registered_index { "registered" } else { "nonce" };
+        lines.push(format!("{key} {nonce:016x}"));
     }
-    if *superseded {
-        boot_lines.push_str("overtaken\n");
-    }
-    let formed = if *formed { "formed\n" } else { "" };
-    let cluster_line =
-        if *cluster_id == 0 { String::new() } else { format!("set {cluster_id:016x}\n") };
-    let recovering = if *recovering { "recovering\n" } else { "" };
-    let (node, boot) = (local.node, local.boot);
-    let journal = journal.map(|uid| format!("journal {uid:016x}\n")).unwrap_or_default();
-    let resync = if *resync { "resync\n" } else { "" };
-    let body = format!(
-        "{HEADER_PREFIX}{VERSION}\nnode {node}\nboot {boot}\n{boot_lines}{formed}{cluster_line}{recovering}{journal}{resync}"
-    );
+    let optional_lines = [
+        identity.superseded.then(|| "superseded".to_owned()),
+        identity.formed.then(|| "formed".to_owned()),
+        (identity.cluster_id != 0).then(|| format!("cluster {:016x}", identity.cluster_id)),
+        identity.recovering.then(|| "recovering".to_owned()),
+        identity.journal.map(|uid| format!("journal {uid:016x}")),
+        identity.resync.then(|| "resync".to_owned()),
+    ];
+    lines.extend(optional_lines.into_iter().flatten());
+    let body = lines.join("\n") + "\n";
     let checksum = crc32fast::hash(body.as_bytes());
     format!("{body}checksum {checksum:08x}\n")
 }
@@ -228,25 +208,24 @@ fn parse_version(text: &str) -> Option<u32> {
 
 fn parse(text: &str) -> Option<NodeIdentity> {
     parse_version(text)?;
-    let mut lines = verify_checksum(text)?.lines().skip(1);
+    let mut lines = verify_checksum(text)?.lines().skip(1).peekable();
     let node = u64::from_str_radix(lines.next()?.strip_prefix("node ")?, 16).ok()?;
     let boot = lines.next()?.strip_prefix("boot ")?.parse().ok()?;
-    let mut lines = lines.peekable();
     let mut boot_nonces = Vec::new();
     let mut registered_index = 0;
     while let Some((key, nonce)) = lines.peek().and_then(|line| line.split_once(' ')) {
         match key {
-            "start" => {}
-            "noted" => registered_index = boot_nonces.len(),
+            "nonce" => {}
+            "registered" => registered_index = boot_nonces.len(),
             _ => break,
         }
         boot_nonces.push(u64::from_str_radix(nonce, 16).ok()?);
         lines.next();
     }
-    let superseded = lines.next_if_eq(&"overtaken").is_some();
+    let superseded = lines.next_if_eq(&"superseded").is_some();
     let formed = lines.next_if_eq(&"formed").is_some();
-    let cluster_id = match lines.next_if(|line| line.starts_with("set ")) {
-        Some(line) => u64::from_str_radix(line.strip_prefix("set ")?, 16).ok()?,
+    let cluster_id = match lines.next_if(|line| line.starts_with("cluster ")) {
+        Some(line) => u64::from_str_radix(line.strip_prefix("cluster ")?, 16).ok()?,
         None => 0,
     };
     let recovering = lines.next_if_eq(&"recovering").is_some();
@@ -274,7 +253,7 @@ fn parse(text: &str) -> Option<NodeIdentity> {
 mod tests {
     use super::*;
 
-    fn begin_boot(directory: &Path) -> Result<NodeIdentity, String> {
+    fn begin_boot(directory: &Path) -> Result<NodeIdentity, IdentityError> {
         super::begin_boot(directory, |_| ())
     }
 
@@ -328,6 +307,20 @@ mod tests {
     }
 
     #[test]
+    fn other_versions_are_reported_and_left_unchanged() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let path = dir.path().join(FILE_NAME);
+        for version in [1, 2, VERSION + 1] {
+            let body = format!("leveret identity {version}\nnode aa\nboot 1\nnoted bb\nset cc\n");
+            let text = format!("{body}checksum {:08x}\n", crc32fast::hash(body.as_bytes()));
+            fs::write(&path, &text).expect("write file");
+            let error = begin_boot(dir.path()).expect_err("unsupported version").to_string();
+            assert!(error.contains(&format!("has format version {version},")), "{error}");
+            assert_eq!(fs::read_to_string(&path).expect("read file"), text);
+        }
+    }
+
+    #[test]
     fn corrupt_identity_is_rejected_and_left_unchanged() {
         let dir = tempfile::tempdir().expect("create temp dir");
         begin_boot(dir.path()).expect("first boot");
@@ -339,10 +332,11 @@ mod tests {
             "",
             truncated,
             &original.replace("boot 1", "boot 2"),
-            &original.replace(" 2\n", " 1\n"),
+            &original.replace(&format!("identity {VERSION}"), "identity 1"),
         ] {
             fs::write(&path, damaged).expect("write file");
-            assert!(begin_boot(dir.path()).expect_err("file is corrupt").contains("is damaged"));
+            let error = begin_boot(dir.path()).expect_err("file is corrupt");
+            assert!(error.to_string().contains("is damaged"));
             assert_eq!(fs::read_to_string(&path).expect("read file"), damaged);
         }
         fs::write(&path, original).expect("write file");

@@ -14,7 +14,7 @@
 //!
 //! | Concern | Modules |
 //! |---|---|
-//! | Joining a cluster | [`identity`], [`admission`], [`formation`], [`controller`], [`resync`] |
+//! | Joining a cluster | [`identity`], [`admission`], `formation`, [`controller`], [`resync`] |
 //! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`] |
 //! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`] |
 //! | Blocking publishers | [`alarms`], [`resource_alarms`] |
@@ -59,7 +59,7 @@ use peer::refusal::Refusal;
 use peer::responder::Responder;
 use raft::group::GroupId;
 use raft::hibernation::policy::HibernationPolicy;
-use raft::host::{FailureDetection, Host, Options};
+use raft::host::{FailureDetection, Host, Options, StartError};
 use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
 use tokio::sync::Notify;
@@ -80,7 +80,7 @@ use crate::transport::PeerTransport;
 /// standalone node.
 pub const METADATA_GROUP: GroupId = GroupId(2);
 /// Response sent by the leader when it accepts a forwarded proposal.
-const PROPOSAL_ACCEPTED: &[u8] = b"taken";
+const PROPOSAL_ACCEPTED: &[u8] = b"accepted";
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Delay between losing the metadata leader and the first voter's campaign.
 const CAMPAIGN_DELAY: Duration = Duration::from_millis(20);
@@ -161,10 +161,7 @@ pub struct MetadataGroup {
 
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Cluster")
-            .field("me", &self.local)
-            .field("name", &self.name)
-            .finish_non_exhaustive()
+        f.debug_struct("Cluster").field("local", &self.local).finish_non_exhaustive()
     }
 }
 
@@ -176,28 +173,16 @@ impl Cluster {
         deps: ClusterDeps,
         metadata_group: Option<MetadataGroup>,
     ) -> Self {
-        let ClusterDeps {
-            journal,
-            watermark,
-            node_grace_period,
-            hibernation,
-            alarms,
-            boot_nonces,
-            cluster_id,
-            machine_version,
-        } = deps;
-        let transport = metadata_group
-            .as_ref()
-            .map(|group| group.replica.transport.clone())
-            .unwrap_or_default();
-        let log = Arc::clone(&journal) as Arc<dyn JournalHandle>;
+        let replica = metadata_group.as_ref().map(|group| &group.replica);
+        let transport = replica.map(|replica| replica.transport.clone()).unwrap_or_default();
+        let log = Arc::clone(&deps.journal) as Arc<dyn JournalHandle>;
         let raft_transport = Arc::new(transport.clone());
-        let options = Options { hibernation, ..Options::new(local.node) };
-        let host = Host::new(options, log, watermark, raft_transport);
+        let options = Options { hibernation: deps.hibernation, ..Options::new(local.node) };
+        let host = Host::new(options, log, deps.watermark, raft_transport);
         Self {
             local,
-            boot_nonces,
-            cluster_id: Mutex::new(cluster_id),
+            boot_nonces: deps.boot_nonces,
+            cluster_id: Mutex::new(deps.cluster_id),
             refused_as_foreign: AtomicBool::new(false),
             name: name.to_owned(),
             host,
@@ -205,14 +190,14 @@ impl Cluster {
             transport,
             metadata_group,
             peers: Mutex::default(),
-            node_grace_period,
-            alarms,
+            node_grace_period: deps.node_grace_period,
+            alarms: deps.alarms,
             alarm_send_lock: Mutex::default(),
             disconnected_at: Mutex::default(),
             ended_boots: Mutex::default(),
             discovered_peers: Mutex::default(),
-            journal,
-            machine_version,
+            journal: deps.journal,
+            machine_version: deps.machine_version,
             handlers: Default::default(),
             observer: OnceLock::new(),
         }
@@ -258,20 +243,17 @@ impl Cluster {
             return MetadataQuorum { voters: 1, running: 1, local_is_voter: true };
         };
         let (voters, _) = group.proposer.members();
-        let is_voter = voters.contains(&self.local.node);
+        let local_is_voter = voters.contains(&self.local.node);
         let peers = self.peers.lock();
         let connected_voters = voters.iter().filter(|voter| peers.contains_key(voter)).count();
-        MetadataQuorum {
-            voters: voters.len(),
-            running: connected_voters + usize::from(is_voter),
-            local_is_voter: is_voter,
-        }
+        let running = connected_voters + usize::from(local_is_voter);
+        MetadataQuorum { voters: voters.len(), running, local_is_voter }
     }
 
     /// Transfers leadership to a connected voter if this node is the metadata leader.
     pub async fn transfer_metadata_leadership(&self) {
         if let Some(group) = &self.metadata_group
-            && group.proposer.leader() == Some(self.local.node)
+            && self.is_metadata_leader()
         {
             let (voters, _) = group.proposer.members();
             let successor = voters.into_iter().find(|voter| self.peers.lock().contains_key(voter));
@@ -293,10 +275,7 @@ impl Cluster {
     }
 
     /// Starts the local metadata replica. Does nothing if it is already running.
-    ///
-    /// # Errors
-    /// Returns an error if the replica cannot be restored from the journal.
-    pub async fn start_metadata_group(&self, recovered: RecoveredLog) -> Result<(), String> {
+    pub async fn start_metadata_group(&self, recovered: RecoveredLog) -> Result<(), StartError> {
         let Some(group) = &self.metadata_group else { return Ok(()) };
         let mut started = group.started.lock().await;
         if *started {
@@ -304,10 +283,7 @@ impl Cluster {
         }
         let recovered = recovered.with_stream(METADATA_GROUP.stream());
         let replica = Arc::clone(&group.replica);
-        self.host
-            .start(METADATA_GROUP, FailureDetection::Heartbeats, replica, recovered)
-            .await
-            .map_err(|error| error.to_string())?;
+        self.host.start(METADATA_GROUP, FailureDetection::Heartbeats, replica, recovered).await?;
         *started = true;
         Ok(())
     }
@@ -317,25 +293,15 @@ impl Cluster {
         let Some(group) = &self.metadata_group else { return FormationStatus::default() };
         let formed = group.formed.load(Ordering::Acquire);
         let cluster_id = self.cluster_id.lock().filter(|_| formed);
-        FormationStatus {
-            cluster_id,
-            members: self.metadata_members(),
-            leader: self.metadata_leader(),
-            nodes: peer_addresses(&group.replica.metadata.state(), self.local.node)
-                .into_iter()
-                .collect(),
-        }
+        let (members, leader) = (self.metadata_members(), self.metadata_leader());
+        let nodes = peer_addresses(&group.replica.metadata.state(), self.local.node);
+        FormationStatus { cluster_id, members, leader, nodes: nodes.into_iter().collect() }
     }
 
     /// Returns the voters and learners known to the local metadata replica.
     fn metadata_members(&self) -> Vec<NodeId> {
-        let status = self.host.status(METADATA_GROUP);
-        status
-            .map(|status| status.members)
-            .unwrap_or_default()
-            .iter()
-            .map(|member| member.node)
-            .collect()
+        let Some(status) = self.host.status(METADATA_GROUP) else { return Vec::new() };
+        status.members.iter().map(|member| member.node).collect()
     }
 
     fn on_formation_request(
@@ -363,8 +329,8 @@ impl Cluster {
             }
             FormationRequest::Join { name } => {
                 tokio::spawn(async move {
-                    responder
-                        .send(formation::encode_result(self.on_join_request(from, &name).await));
+                    let result = self.on_join_request(from, &name).await;
+                    responder.send(formation::encode_result(result));
                 });
             }
         }
@@ -390,6 +356,12 @@ impl Cluster {
             Some(group) => group.proposer.leader().filter(|_| group.proposer.is_available()),
             None => Some(self.local.node),
         }
+    }
+
+    /// Returns whether the local replica considers itself the leader, even without a majority.
+    fn is_metadata_leader(&self) -> bool {
+        let leader = self.metadata_group.as_ref().and_then(|group| group.proposer.leader());
+        leader == Some(self.local.node)
     }
 
     pub fn connected_peers(&self) -> Vec<Identity> {
@@ -544,49 +516,6 @@ impl Cluster {
             }
         });
     }
-
-    fn on_messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
-        match channel {
-            channel::RAFT_MESSAGES => self.host.on_messages(from, messages),
-            channel::METADATA => {
-                messages.drain(..).for_each(|message| self.on_applied_index(from, &message));
-            }
-            channel::ALARMS => {
-                messages.drain(..).for_each(|message| self.on_alarms(from, &message));
-            }
-            _ => {
-                if let Some(handler) = self.handler(from, channel) {
-                    for message in messages.drain(..) {
-                        handler.on_message(from, channel, message);
-                    }
-                }
-            }
-        }
-    }
-
-    fn on_request(
-        self: Arc<Self>,
-        from: NodeId,
-        channel: u8,
-        payload: Bytes,
-        responder: Responder,
-    ) {
-        match channel {
-            channel::RAFT_REQUESTS => {
-                self.host.on_request(from, payload, Box::new(move |bytes| responder.send(bytes)));
-            }
-            channel::METADATA => self.on_proposal(payload, responder),
-            channel::FORMATION => match FormationRequest::decode(payload) {
-                Ok(request) => self.on_formation_request(from, request, responder),
-                Err(error) => tracing::warn!(%from, %error, "failed to decode formation request"),
-            },
-            _ => {
-                if let Some(handler) = self.handler(from, channel) {
-                    handler.on_request(from, channel, payload, responder);
-                }
-            }
-        }
-    }
 }
 
 /// Forwards calls from the links and the proposer task to the [`Cluster`]. The reference is weak
@@ -596,9 +525,8 @@ pub struct PeerDispatcher(pub Weak<Cluster>);
 
 impl proposer::ProposalTransport for PeerDispatcher {
     fn propose_local(&self, proposal: Bytes) -> bool {
-        self.0
-            .upgrade()
-            .is_some_and(|cluster| cluster.host.propose(METADATA_GROUP, proposal).is_ok())
+        let Some(cluster) = self.0.upgrade() else { return false };
+        cluster.host.propose(METADATA_GROUP, proposal).is_ok()
     }
 
     async fn forward(&self, leader: NodeId, proposal: Bytes) -> bool {
@@ -645,21 +573,48 @@ impl Handler for PeerDispatcher {
     }
 
     fn on_messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
-        if let Some(cluster) = self.0.upgrade() {
-            cluster.on_messages(from, channel, messages);
+        let Some(cluster) = self.0.upgrade() else { return };
+        match channel {
+            channel::RAFT_MESSAGES => cluster.host.on_messages(from, messages),
+            channel::METADATA => {
+                messages.drain(..).for_each(|message| cluster.on_applied_index(from, &message));
+            }
+            channel::ALARMS => {
+                messages.drain(..).for_each(|message| cluster.on_alarms(from, &message));
+            }
+            _ => {
+                if let Some(handler) = cluster.handler(from, channel) {
+                    for message in messages.drain(..) {
+                        handler.on_message(from, channel, message);
+                    }
+                }
+            }
         }
     }
 
     fn on_request(&self, from: NodeId, channel: u8, payload: Bytes, responder: Responder) {
-        if let Some(cluster) = self.0.upgrade() {
-            cluster.on_request(from, channel, payload, responder);
+        let Some(cluster) = self.0.upgrade() else { return };
+        match channel {
+            channel::RAFT_REQUESTS => {
+                let respond = Box::new(move |bytes| responder.send(bytes));
+                cluster.host.on_request(from, payload, respond);
+            }
+            channel::METADATA => cluster.on_proposal(payload, responder),
+            channel::FORMATION => match FormationRequest::decode(payload) {
+                Ok(request) => cluster.on_formation_request(from, request, responder),
+                Err(error) => tracing::warn!(%from, %error, "failed to decode formation request"),
+            },
+            _ => {
+                if let Some(handler) = cluster.handler(from, channel) {
+                    handler.on_request(from, channel, payload, responder);
+                }
+            }
         }
     }
 
     fn on_panic(&self, error: String) {
-        if let Some(group) =
-            self.0.upgrade().as_ref().and_then(|cluster| cluster.metadata_group.as_ref())
-        {
+        let Some(cluster) = self.0.upgrade() else { return };
+        if let Some(group) = &cluster.metadata_group {
             group.replica.failed.send_replace(Some(error));
         }
     }

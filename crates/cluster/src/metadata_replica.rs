@@ -2,10 +2,9 @@
 //! and passes the results to the proposer.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::fmt;
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use model::id::{NodeId, Seq};
 use parking_lot::Mutex;
 use raft::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};
@@ -37,12 +36,6 @@ pub struct RetainedRecords {
     entries: VecDeque<(u64, Seq)>,
 }
 
-impl fmt::Debug for MetadataReplica {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MetadataReplica").field("local_id", &self.local_id).finish_non_exhaustive()
-    }
-}
-
 impl MetadataReplica {
     fn fail(&self, reason: String) {
         tracing::error!(%reason, "local metadata replica failed; stopping the node");
@@ -57,20 +50,18 @@ impl StateMachine for MetadataReplica {
 
     fn apply(&self, entries: Vec<CommittedEntry>) {
         let Some(last) = entries.last().map(|last| last.index) else { return };
-        self.retained
-            .lock()
-            .entries
-            .extend(entries.iter().map(|entry| (entry.index, entry.position)));
+        let positions = entries.iter().map(|entry| (entry.index, entry.position));
+        self.retained.lock().entries.extend(positions);
         let mut proposers = BTreeSet::new();
         let results = match self.metadata.apply_committed(&entries) {
             Ok(results) => results,
-            Err(reason) => return self.fail(reason),
+            Err(error) => return self.fail(error.to_string()),
         };
         for result in results {
             match result {
-                ApplyResult::Applied { sender, seq, index, result: outcome } => {
+                ApplyResult::Applied { sender, seq, index, result } => {
                     if sender == self.proposer.local() {
-                        self.proposer.on_command_applied(index, seq, *outcome);
+                        self.proposer.on_command_applied(index, seq, *result);
                     } else {
                         proposers.insert(sender.node);
                     }
@@ -82,8 +73,9 @@ impl StateMachine for MetadataReplica {
             }
         }
         for node in proposers.into_iter().filter(|node| *node != self.local_id) {
+            let applied_index = Bytes::copy_from_slice(&last.to_le_bytes());
             // A failed send is harmless: a disconnected proposer does not wait for this node.
-            self.transport.send(node, channel::METADATA, encode_applied_index(last));
+            self.transport.send(node, channel::METADATA, applied_index);
         }
         self.changed.notify_one();
     }
@@ -117,7 +109,7 @@ impl StateMachine for MetadataReplica {
             for body in bodies {
                 match body {
                     BodyRecord::Entry { index, position } => {
-                        retained.entries.push_back((index, position))
+                        retained.entries.push_back((index, position));
                     }
                     BodyRecord::Standalone { position, .. } => relocated.push(position),
                 }
@@ -134,7 +126,7 @@ impl StateMachine for MetadataReplica {
                 // The receiver is gone if the group is stopping.
                 let _stopping = done.send(());
             }
-            Err(reason) => self.fail(reason),
+            Err(error) => self.fail(error.to_string()),
         }
     }
 
@@ -161,11 +153,4 @@ impl StateMachine for MetadataReplica {
     fn on_failure(&self, error: String) {
         self.fail(error);
     }
-}
-
-/// Encodes the message that reports the local applied index to a proposing node.
-pub(crate) fn encode_applied_index(index: u64) -> Bytes {
-    let mut out = BytesMut::with_capacity(8);
-    out.put_u64_le(index);
-    out.freeze()
 }

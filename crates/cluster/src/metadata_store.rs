@@ -26,7 +26,7 @@ use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
 use metadata::command::{Command, CommandDecodeError};
 use metadata::leases::LeaseTracker;
 use metadata::objects::Name;
-use metadata::objects::binding::{Binding, Destination};
+use metadata::objects::binding::Destination;
 use metadata::objects::queue::QueueKind;
 use metadata::outcome::Outcome;
 use metadata::placement;
@@ -99,6 +99,19 @@ pub enum ApplyResult {
     Gap { sender: NodeBoot, seq: u64 },
 }
 
+/// A Raft entry or snapshot that this node cannot read.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    #[error("entry {index} of the metadata group cannot be applied: {reason}")]
+    UnsupportedEntry { index: u64, reason: String },
+    #[error("unsupported metadata snapshot version {0} (expected {SNAPSHOT_VERSION})")]
+    SnapshotVersion(u8),
+    #[error("metadata snapshot is truncated")]
+    TruncatedSnapshot(#[from] bytes::TryGetError),
+    #[error("{0}")]
+    CorruptSnapshot(String),
+}
+
 struct Inner {
     state: State,
     /// Number of applied commands (standalone) or last applied log index (clustered).
@@ -149,16 +162,8 @@ impl MetadataStore {
             kv_stale: false,
             leases: LeaseTracker::new(),
         });
-        Self {
-            inner,
-            published,
-            journal,
-            observer,
-            kv,
-            durable,
-            local_node,
-            access_changed: Notify::new(),
-        }
+        let access_changed = Notify::new();
+        Self { inner, published, journal, observer, kv, durable, local_node, access_changed }
     }
 
     /// Runs `callback` while changes are blocked. The observer has already been notified of the
@@ -242,9 +247,6 @@ impl MetadataStore {
 
     /// Applies a command without waiting for the local sync. If an [`Lsn`] is returned, the caller
     /// must await [`MetadataStore::wait_durable`] before acknowledging the change.
-    ///
-    /// # Errors
-    /// See [`MetadataStore::submit`].
     pub async fn submit_unsynced(
         &self,
         command: Command,
@@ -275,43 +277,33 @@ impl MetadataStore {
     /// Fills in the home node and initial members of a queue declaration. Other commands are
     /// returned unchanged.
     fn assign_placement(&self, mut command: Command) -> Command {
-        if let Command::DeclareQueue(declare) = &mut command {
-            let LocalNode {
-                local: NodeBoot { node: local_id, .. },
-                default_group_size,
-                proposer,
-                ..
-            } = &self.local_node;
-            let state = self.state();
-            let is_reachable = |node: NodeId| {
-                node == *local_id
-                    || proposer.as_ref().is_some_and(|proposer| proposer.is_connected(node))
+        let Command::DeclareQueue(declare) = &mut command else { return command };
+        let (state, local_id) = (self.state(), self.local_id());
+        let proposer = self.local_node.proposer.as_ref();
+        let is_reachable = |node: NodeId| {
+            node == local_id || proposer.is_some_and(|proposer| proposer.is_connected(node))
+        };
+        let kind = state.resolve_queue_kind(declare);
+        if kind.capabilities().raft_group {
+            declare.members = placement::choose_members(
+                &state,
+                local_id,
+                &declare.vhost,
+                &declare.name,
+                &declare.arguments,
+                self.local_node.default_group_size,
+                is_reachable,
+            );
+            declare.offline_members =
+                declare.members.iter().copied().filter(|node| !is_reachable(*node)).collect();
+        }
+        if proposer.is_some() {
+            declare.home = match kind {
+                QueueKind::Classic => {
+                    placement::choose_home(&state, local_id, declare, is_reachable)
+                }
+                QueueKind::Quorum => local_id,
             };
-            let kind = state.resolve_queue_kind(declare);
-            if kind.capabilities().raft_group {
-                let (vhost, name) = (&declare.vhost, &declare.name);
-                let arguments = &declare.arguments;
-                let members = placement::choose_members(
-                    &state,
-                    *local_id,
-                    vhost,
-                    name,
-                    arguments,
-                    *default_group_size,
-                    is_reachable,
-                );
-                declare.members = members;
-                declare.offline_members =
-                    declare.members.iter().copied().filter(|node| !is_reachable(*node)).collect();
-            }
-            if proposer.is_some() {
-                declare.home = match kind {
-                    QueueKind::Classic => {
-                        placement::choose_home(&state, *local_id, declare, is_reachable)
-                    }
-                    QueueKind::Quorum => *local_id,
-                };
-            }
         }
         command
     }
@@ -359,7 +351,10 @@ impl MetadataStore {
     /// # Errors
     /// Fails if an entry has an unknown version, because skipping it would make this replica
     /// diverge.
-    pub fn apply_committed(&self, entries: &[CommittedEntry]) -> Result<Vec<ApplyResult>, String> {
+    pub fn apply_committed(
+        &self,
+        entries: &[CommittedEntry],
+    ) -> Result<Vec<ApplyResult>, ApplyError> {
         let mut results = Vec::new();
         let mut access_changed = false;
         let mut inner = self.inner.lock();
@@ -368,8 +363,9 @@ impl MetadataStore {
             if entry.payload.is_empty() {
                 continue;
             }
-            let unreadable = |error: &dyn std::fmt::Display| {
-                format!("entry {} of the metadata group cannot be applied: {error}", entry.index)
+            let unreadable = |error: &dyn std::fmt::Display| ApplyError::UnsupportedEntry {
+                index: entry.index,
+                reason: error.to_string(),
             };
             let reject = |error: &dyn std::fmt::Display| {
                 tracing::error!(index = entry.index, %error, "rejected a malformed metadata command");
@@ -473,34 +469,29 @@ impl MetadataStore {
     }
 
     /// Replaces the state with a local or received snapshot and returns its deduplication table.
-    ///
-    /// # Errors
-    /// Fails if the snapshot is malformed or has an unsupported version.
-    pub fn install_snapshot(&self, index: u64, mut snapshot: Bytes) -> Result<DedupTable, String> {
-        let truncated = |_| "metadata snapshot is truncated".to_owned();
-        match snapshot.try_get_u8().map_err(truncated)? {
-            SNAPSHOT_VERSION => {}
-            other => {
-                return Err(format!(
-                    "unsupported metadata snapshot version {other} (expected {SNAPSHOT_VERSION})"
-                ));
-            }
+    pub fn install_snapshot(
+        &self,
+        index: u64,
+        mut snapshot: Bytes,
+    ) -> Result<DedupTable, ApplyError> {
+        let version = snapshot.try_get_u8()?;
+        if version != SNAPSHOT_VERSION {
+            return Err(ApplyError::SnapshotVersion(version));
         }
         let mut entries = Vec::new();
-        for _ in 0..snapshot.try_get_u32_le().map_err(truncated)? {
-            let mut get_u64 = || snapshot.try_get_u64_le().map_err(truncated);
+        for _ in 0..snapshot.try_get_u32_le()? {
+            let mut get_u64 = || snapshot.try_get_u64_le();
             let sender = NodeBoot { node: NodeId(get_u64()?), boot: get_u64()? };
             entries.push((sender, get_u64()?));
         }
         let dedup = DedupTable::restore(entries);
-        let state = dump::read(&snapshot).map_err(|failure| failure.reason)?;
+        let state =
+            dump::read(&snapshot).map_err(|error| ApplyError::CorruptSnapshot(error.reason))?;
         let mut inner = self.inner.lock();
         let outcome = diff_states(&inner.state, &state);
         (inner.state, inner.dedup, inner.applied) = (state, dedup.clone(), index);
-        {
-            let Inner { state, leases, .. } = &mut *inner;
-            leases.on_applied(state, lease_clock::now());
-        }
+        let Inner { state, leases, .. } = &mut *inner;
+        leases.on_applied(state, lease_clock::now());
         if !inner.starting {
             self.observer.before_publish(&self.local_node, &inner.state, &outcome, false);
         }
@@ -518,12 +509,8 @@ impl MetadataStore {
         match caught_up.and_then(|()| self.kv.flush()) {
             Ok(()) => {
                 inner.kv_stale = false;
-                let release = Op::Release {
-                    stream: METADATA_STREAM,
-                    first: Seq(1),
-                    last: Seq(inner.applied),
-                };
-                self.journal.submit(vec![release]);
+                let (first, last) = (Seq(1), Seq(inner.applied));
+                self.journal.submit(vec![Op::Release { stream: METADATA_STREAM, first, last }]);
                 inner.flushed = inner.applied;
             }
             Err(error) => tracing::error!(%error, "failed to flush the metadata store"),
@@ -569,31 +556,24 @@ fn diff_states(before: &State, after: &State) -> Outcome {
 
 /// Returns whether clients can expect the change to survive a power failure.
 fn needs_sync(state: &State, command: &Command) -> bool {
+    let is_durable_queue =
+        |vhost: &str, name: &str| state.queue(vhost, name).is_some_and(|queue| queue.durable);
+    let is_durable_exchange = |vhost: &str, name: &str| {
+        state.exchange(vhost, name).is_some_and(|exchange| exchange.durable)
+    };
     match command {
         Command::DeclareQueue(declare) => declare.durable && declare.exclusive_owner.is_none(),
         Command::DeclareExchange(declare) => declare.durable,
-        Command::DeleteQueue { vhost, name, .. } => {
-            state.queue(vhost, name).is_some_and(|queue| queue.durable)
+        Command::DeleteQueue { vhost, name, .. } => is_durable_queue(vhost, name),
+        Command::DeleteExchange { vhost, name, .. } => is_durable_exchange(vhost, name),
+        Command::Bind(binding) | Command::Unbind(binding) => {
+            is_durable_exchange(&binding.vhost, &binding.source)
+                && match &binding.destination {
+                    Destination::Queue(name) => is_durable_queue(&binding.vhost, name),
+                    Destination::Exchange(name) => is_durable_exchange(&binding.vhost, name),
+                }
         }
-        Command::DeleteExchange { vhost, name, .. } => {
-            state.exchange(vhost, name).is_some_and(|exchange| exchange.durable)
-        }
-        Command::Bind(binding) | Command::Unbind(binding) => is_durable(state, binding),
         Command::DeleteExclusiveQueues { .. } | Command::Restarted => false,
         _ => true,
     }
-}
-
-fn is_durable(state: &State, binding: &Binding) -> bool {
-    let source_durable =
-        state.exchange(&binding.vhost, &binding.source).is_some_and(|source| source.durable);
-    source_durable
-        && match &binding.destination {
-            Destination::Queue(name) => {
-                state.queue(&binding.vhost, name).is_some_and(|queue| queue.durable)
-            }
-            Destination::Exchange(name) => {
-                state.exchange(&binding.vhost, name).is_some_and(|exchange| exchange.durable)
-            }
-        }
 }

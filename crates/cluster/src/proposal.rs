@@ -39,10 +39,6 @@ impl Proposal {
         out.freeze()
     }
 
-    /// Decodes a proposal.
-    ///
-    /// # Errors
-    /// Returns an error if `bytes` is malformed or has an unknown version.
     pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
         if bytes.try_get_u8() != Ok(VERSION) {
             return Err(Self::UNKNOWN_VERSION);
@@ -52,9 +48,8 @@ impl Proposal {
         let first_seq = get_u64()?;
         let mut commands = Vec::new();
         while bytes.has_remaining() {
-            let length =
-                bytes.try_get_u32_le().map_err(|_| DecodeError("truncated command length"))?
-                    as usize;
+            let truncated = DecodeError("truncated command length");
+            let length = bytes.try_get_u32_le().map_err(|_| truncated)? as usize;
             if length > bytes.len() {
                 return Err(DecodeError("truncated command"));
             }

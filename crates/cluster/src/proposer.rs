@@ -110,9 +110,9 @@ impl State {
     fn update_availability(&mut self, local_id: NodeId) {
         let reachable = self.voters.iter().filter(|voter| self.is_up(local_id, **voter)).count();
         let has_majority = reachable > self.voters.len() / 2;
-        let leader = self.leader.is_some_and(|(_, leader)| self.is_up(local_id, leader));
+        let has_leader = self.leader.is_some_and(|(_, leader)| self.is_up(local_id, leader));
         track_since(&mut self.no_majority_since, !has_majority);
-        track_since(&mut self.leaderless_since, !leader);
+        track_since(&mut self.leaderless_since, !has_leader);
     }
 
     fn is_available(&self) -> bool {
@@ -223,22 +223,15 @@ impl Proposer {
 
     /// Queues a command without waiting for its result. The command is retried until it is applied.
     pub fn submit_detached(&self, command: Bytes) {
-        self.state.lock().resend_buffer.push(PendingCommand {
-            command,
-            must_apply: true,
-            reply: None,
-        });
+        let pending = PendingCommand { command, must_apply: true, reply: None };
+        self.state.lock().resend_buffer.push(pending);
         self.wake.notify_one();
     }
 
     fn cancel(&self, seq: u64) {
         let mut state = self.state.lock();
         let first_seq = state.resend_buffer.next_number() - state.resend_buffer.len() as u64;
-        let Some(offset) =
-            seq.checked_sub(first_seq).and_then(|offset| usize::try_from(offset).ok())
-        else {
-            return;
-        };
+        let Some(Ok(offset)) = seq.checked_sub(first_seq).map(usize::try_from) else { return };
         if let Some(pending) = state.resend_buffer.pending_mut().nth(offset) {
             pending.reply = None;
             if !pending.must_apply {
@@ -402,11 +395,9 @@ impl Proposer {
         if state.resend_buffer.in_flight() == 0 {
             state.sent_at = Instant::now();
         }
-        let (first_seq, items) = state.resend_buffer.take_unsent_within(
-            MAX_BATCH_COMMANDS,
-            MAX_BATCH_BYTES,
-            |pending| pending.command.len(),
-        )?;
+        let size = |pending: &PendingCommand| pending.command.len();
+        let (first_seq, items) =
+            state.resend_buffer.take_unsent_within(MAX_BATCH_COMMANDS, MAX_BATCH_BYTES, size)?;
         let commands = items.map(|pending| pending.command.clone()).collect();
         Some((leader, first_seq, Proposal { sender: self.local, first_seq, commands }.encode()))
     }

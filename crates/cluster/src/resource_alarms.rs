@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use crate::alarms::Alarms;
 
 /// This node's view of the resource alarms in the cluster.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ResourceAlarms {
     blocked: AtomicBool,
     sources: Mutex<AlarmSources>,
@@ -31,20 +31,9 @@ struct AlarmSources {
     remote: BTreeMap<NodeId, Alarms>,
 }
 
-impl Default for ResourceAlarms {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 impl ResourceAlarms {
     pub fn new() -> Self {
-        Self {
-            blocked: AtomicBool::new(false),
-            sources: Mutex::default(),
-            reason: watch::Sender::new(None),
-            local: watch::Sender::new(Alarms::default()),
-        }
+        Self::default()
     }
 
     /// Returns whether publishers are blocked.
@@ -95,11 +84,8 @@ impl ResourceAlarms {
     /// Counts a named journal becoming full or regaining space. Call once per transition.
     pub fn on_named_journal_full(&self, full: bool) {
         self.update(|sources| {
-            sources.full_named_journals = if full {
-                sources.full_named_journals + 1
-            } else {
-                sources.full_named_journals.saturating_sub(1)
-            };
+            let count = &mut sources.full_named_journals;
+            *count = if full { *count + 1 } else { count.saturating_sub(1) };
         });
     }
 
@@ -115,10 +101,8 @@ impl ResourceAlarms {
 
 impl AlarmSources {
     fn local(&self) -> Alarms {
-        Alarms {
-            disk: self.sampled.disk || self.journal_full || self.full_named_journals > 0,
-            ..self.sampled
-        }
+        let journal_full = self.journal_full || self.full_named_journals > 0;
+        Alarms { disk: self.sampled.disk || journal_full, ..self.sampled }
     }
 
     fn combined(&self) -> Alarms {

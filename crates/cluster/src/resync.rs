@@ -20,7 +20,7 @@ use model::id::{NodeId, Seq};
 use raft::change::MembershipChange;
 use raft::recovered::RecoveredLog;
 
-use crate::controller::{JOIN_TIMEOUT, RETRY_INTERVAL};
+use crate::controller::RETRY_INTERVAL;
 use crate::formation::FormationRequest;
 use crate::metadata_store::MetadataStore;
 use crate::{Cluster, METADATA_GROUP, MetadataGroup, identity};
@@ -31,6 +31,15 @@ pub const STATUS_MESSAGE: &str = "this node's journal has lost data; the node do
 
 /// How often the log repeats why the node is waiting.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// A failure that ends a resynchronisation. All other failures are retried.
+#[derive(Debug, thiserror::Error)]
+pub enum ResyncError {
+    #[error(transparent)]
+    Start(#[from] raft::host::StartError),
+    #[error(transparent)]
+    Identity(#[from] identity::IdentityError),
+}
 
 /// Whether another node may have the log of a quorum queue. If not, the local member is kept.
 pub fn has_other_copy(queue: &Queue, local_id: NodeId) -> bool {
@@ -43,10 +52,7 @@ pub fn has_other_copy(queue: &Queue, local_id: NodeId) -> bool {
 impl Cluster {
     /// Runs the steps in the module docs, for as long as it takes. `highest` is the highest
     /// sequence number in the metadata group's stream.
-    ///
-    /// # Errors
-    /// If the metadata group cannot start or the identity file cannot be written.
-    pub async fn resync(&self, highest: Seq) -> Result<(), String> {
+    pub async fn resync(&self, highest: Seq) -> Result<(), ResyncError> {
         let Some(group) = &self.metadata_group else { return Ok(()) };
         let (metadata, stream) = (&*group.replica.metadata, METADATA_GROUP.stream());
         tracing::warn!("{STATUS_MESSAGE}");
@@ -77,10 +83,8 @@ impl Cluster {
         let leader = peers.iter().find_map(|peer| peer.status.as_ref()?.leader);
         match leader.ok_or("the other nodes have no metadata leader")? {
             // The response to a join was lost, and this node has been elected since.
-            leader if leader == self.local.node && group.proposer.leader() == Some(leader) => {
-                Ok(())
-            }
-            leader => self.send_formation_request(leader, &request, JOIN_TIMEOUT).await,
+            leader if leader == self.local.node && self.is_metadata_leader() => Ok(()),
+            leader => self.send_formation_request(leader, &request).await,
         }
     }
 

@@ -16,9 +16,6 @@ use peer::outbox::SendError;
 /// A bounded transport for messages to peers.
 pub trait MessageSink: fmt::Debug + Send + Sync + 'static {
     /// Sends a message without waiting.
-    ///
-    /// # Errors
-    /// Fails if the link is full or disconnected, or the message is too large.
     fn try_send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), SendError>;
 
     /// Waits until the link may have capacity or is disconnected.
@@ -27,14 +24,14 @@ pub trait MessageSink: fmt::Debug + Send + Sync + 'static {
 
 /// Wraps a [`MessageSink`] and buffers messages while it is full.
 #[derive(Debug)]
-pub struct SendQueues<W> {
-    sink: W,
+pub struct SendQueues<S> {
+    sink: S,
     /// Queued `(channel, payload)` pairs. Only congested peers have an entry.
     backlog: Mutex<BTreeMap<NodeId, VecDeque<(u8, Bytes)>>>,
 }
 
-impl<W: MessageSink> SendQueues<W> {
-    pub fn new(sink: W) -> Self {
+impl<S: MessageSink> SendQueues<S> {
+    pub fn new(sink: S) -> Self {
         Self { sink, backlog: Mutex::default() }
     }
 

@@ -72,12 +72,8 @@ impl Transport for PeerTransport {
     }
 
     fn wait_for_capacity(&self, to: NodeId) -> BoxedFuture<()> {
-        let links = self.links().map(Arc::clone);
-        Box::pin(async move {
-            if let Some(links) = links {
-                links.wait_for_capacity(to).await;
-            }
-        })
+        let transport = self.clone();
+        Box::pin(async move { MessageSink::wait_for_capacity(&transport, to).await })
     }
 
     fn request(

@@ -319,12 +319,13 @@ fn read_tree(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 fn a_data_directory_of_an_older_format_is_refused_unchanged() {
     let mut node = node::NodeBuilder::new().start();
     node.kill();
-    let identity = "leveret identity 1\nnode 00000000000000aa\nboot 1\nchecksum 3b54accc\n";
+    let identity = "leveret identity 2\nnode 00000000000000aa\nboot 1\n\
+                    noted 00000000000000bb\nchecksum fa2e21a9\n";
     fs::write(node.directory.join("identity"), identity).unwrap();
     let before = read_tree(&node.directory);
     node.spawn();
-    assert_startup_fails(&mut node, "has format version 1");
+    assert_startup_fails(&mut node, "has format version 2");
     let forced = run_leveret(&["reincarnate", &node.directory.display().to_string(), "--force"]);
-    assert!(output_text(&forced).contains("has format version 1"), "{}", output_text(&forced));
+    assert!(output_text(&forced).contains("has format version 2"), "{}", output_text(&forced));
     assert!(read_tree(&node.directory) == before);
 }
