@@ -5,17 +5,17 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use amqp::config::{SessionConfig, server_properties};
-use amqp::listener::{ConnectionHandler as AmqpNode, PeerInfo as Incoming};
+use amqp::listener::{ConnectionHandler, PeerInfo};
 use amqp::server::{CloseSummary, Connection};
 use client_api::mailbox::Mailbox;
 use client_api::status::SaslMechanism;
 use gateway::{ClientEndpoint, Gateway};
-use management::version;
+use management::version::{PRODUCT_VERSION, RABBITMQ_VERSION};
 use parking_lot::Mutex;
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
 
-use crate::config::{LoginFrom, Mechanism};
+use crate::config::LoginFrom;
 use crate::node::Node;
 
 /// Registers each accepted connection and creates its [`Gateway`]. There is one acceptor per
@@ -49,39 +49,25 @@ impl AmqpAcceptor {
 
 fn session_config(node: &Node, cluster_name: &str, tls: bool) -> SessionConfig {
     let config = &node.config;
-    let mechanisms = config
-        .auth
-        .mechanisms
-        .iter()
-        .filter_map(|mechanism| match mechanism {
-            Mechanism::Plain => Some(SaslMechanism::Plain),
-            Mechanism::Amqplain => Some(SaslMechanism::Amqplain),
-            Mechanism::External => tls.then_some(SaslMechanism::External),
-            Mechanism::Anonymous => {
-                config.auth.anonymous_user.as_ref().map(|_| SaslMechanism::Anonymous)
-            }
-        })
-        .collect();
+    let mut mechanisms = config.auth.mechanisms.clone();
+    mechanisms.retain(|mechanism| match mechanism {
+        SaslMechanism::Plain | SaslMechanism::Amqplain => true,
+        SaslMechanism::External => tls,
+        SaslMechanism::Anonymous => config.auth.anonymous_user.is_some(),
+    });
+    let heartbeat = config.heartbeat.unwrap_or_default();
+    let max_consumers = config.limits.consumers_per_channel;
     SessionConfig {
         frame_max: config.limits.frame_size,
         initial_frame_max: config.limits.initial_frame_size,
         channel_max: config.limits.channels_per_connection,
-        heartbeat: config
-            .heartbeat
-            .map_or(0, |interval| u16::try_from(interval.as_secs()).unwrap_or(u16::MAX)),
+        heartbeat: u16::try_from(heartbeat.as_secs()).unwrap_or(u16::MAX),
         max_message_size: config.limits.message_size,
-        max_consumers: config
-            .limits
-            .consumers_per_channel
-            .map(|limit| usize::try_from(limit).unwrap_or(usize::MAX)),
+        max_consumers: max_consumers.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX)),
         handshake_timeout_ms: u64::try_from(config.handshake_timeout.as_millis())
             .unwrap_or(u64::MAX),
         mechanisms,
-        server_properties: server_properties(
-            version::PRODUCT_VERSION,
-            version::RABBITMQ_VERSION,
-            cluster_name,
-        ),
+        server_properties: server_properties(PRODUCT_VERSION, RABBITMQ_VERSION, cluster_name),
         memory: node.memory.clone(),
     }
 }
@@ -91,10 +77,10 @@ fn to_canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-impl AmqpNode for AmqpAcceptor {
+impl ConnectionHandler for AmqpAcceptor {
     type ClientSession = Gateway;
 
-    fn on_connected(&self, peer: &Incoming) -> Option<Connection<Gateway>> {
+    fn on_connected(&self, peer: &PeerInfo) -> Option<Connection<Gateway>> {
         if self.node.gateway.stopping.load(Ordering::Acquire) || *self.node.maintenance.borrow() {
             return None;
         }
@@ -103,7 +89,7 @@ impl AmqpNode for AmqpAcceptor {
                 LoginFrom::CommonName => tls.common_name.clone(),
                 LoginFrom::DistinguishedName => tls.distinguished_name.clone(),
             });
-        let address = ClientEndpoint {
+        let endpoint = ClientEndpoint {
             local: to_canonical(peer.local),
             remote: to_canonical(peer.address),
             tls: peer.tls.clone(),
@@ -111,7 +97,7 @@ impl AmqpNode for AmqpAcceptor {
         };
         let mailbox = Mailbox::new();
         let sink = EventSink::new(mailbox.clone());
-        let record = self.node.gateway.connections.add(address, |id| ConnectionHandle {
+        let record = self.node.gateway.connections.add(endpoint, |id| ConnectionHandle {
             id,
             sink,
             totals: Arc::clone(&self.node.totals),
@@ -125,14 +111,14 @@ impl AmqpNode for AmqpAcceptor {
         })
     }
 
-    fn on_closed(&self, peer: &Incoming, ended: &CloseSummary) {
+    fn on_closed(&self, peer: &PeerInfo, summary: &CloseSummary) {
         let address = to_canonical(peer.address);
-        match (&ended.reason, ended.was_open) {
+        match (&summary.reason, summary.was_open) {
             (Some(reason), _) => {
-                tracing::warn!(peer = %address, user = %ended.user, vhost = %ended.vhost, reason, "connection lost");
+                tracing::warn!(peer = %address, user = %summary.user, vhost = %summary.vhost, reason, "connection lost");
             }
             (None, true) => {
-                tracing::info!(peer = %address, user = %ended.user, vhost = %ended.vhost, "connection closed");
+                tracing::info!(peer = %address, user = %summary.user, vhost = %summary.vhost, "connection closed");
             }
             (None, false) => {
                 tracing::debug!(peer = %address, "connection closed before it was opened");

@@ -16,10 +16,9 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::admin_request::{self, AdminRequest, AdminResult, MemberChangeResult, StatsQuery};
+use admin_api::admin_request::{AdminRequest, AdminResult, MemberChangeResult, StatsQuery};
 use admin_api::cluster_stats::NodeNames;
 use admin_api::members::DrainReport;
-use admin_api::node::Node as ManagedNode;
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use admin_api::view::counters::GlobalCounters;
 use admin_api::view::declaration::{
@@ -32,7 +31,6 @@ use admin_api::view::node::{ListenerCertificates, MetadataQuorum, NodeStats, Rem
 use admin_api::view::raft::{MemberReport, RaftMember};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use admin_api::view::report::NodeReport;
-use bytes::Bytes;
 use client_api::request::{
     Binding, Error, ExchangeDeclare, Outcome, QueueDeclare, Reply, Request, Unsettled,
 };
@@ -86,13 +84,6 @@ impl AdminBackend {
     }
 }
 
-/// Decodes a peer's response to a request that returns no value.
-fn decode_result(response: Result<Bytes, String>) -> Result<(), Refusal> {
-    let result: Result<AdminResult, String> =
-        response.and_then(|bytes| admin_request::decode(&bytes).map_err(|error| error.to_string()));
-    result.and_then(|result| result).map_err(Refusal::unavailable)
-}
-
 /// Converts an AMQP error to a [`Refusal`], from which the HTTP API derives the status code.
 fn to_refusal(error: Error) -> Refusal {
     match error.code {
@@ -108,7 +99,7 @@ fn to_refusal(error: Error) -> Refusal {
     }
 }
 
-impl ManagedNode for AdminBackend {
+impl admin_api::node::Node for AdminBackend {
     fn state(&self) -> Arc<State> {
         self.node.router.state()
     }
@@ -137,7 +128,7 @@ impl ManagedNode for AdminBackend {
 
     async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<bool, Refusal> {
         let QueueDeclaration { vhost, queue, durable, auto_delete, arguments, user } = declaration;
-        let existed = self.node.router.state().queue(&vhost, &queue).is_some();
+        let existed = self.state().queue(&vhost, &queue).is_some();
         let declare = QueueDeclare {
             channel: 0,
             queue,
@@ -153,11 +144,11 @@ impl ManagedNode for AdminBackend {
 
     async fn delete_queue(&self, deletion: QueueDeletion) -> Result<(), Refusal> {
         let QueueDeletion { vhost, queue, if_unused, if_empty, user } = deletion;
-        if self.node.router.state().queue(&vhost, &queue).is_none() {
+        if self.state().queue(&vhost, &queue).is_none() {
             return Err(Refusal::not_found(format!("no queue '{queue}' in vhost '{vhost}'")));
         }
         let delete = Request::QueueDelete { channel: 0, queue, if_unused, if_empty };
-        self.request(&user, &vhost, delete).await.map(|_| ())
+        self.request(&user, &vhost, delete).await.map(drop)
     }
 
     async fn purge_queue(&self, vhost: &str, queue: &str, user: &str) -> Result<u64, Refusal> {
@@ -169,26 +160,17 @@ impl ManagedNode for AdminBackend {
     }
 
     async fn declare_exchange(&self, declaration: ExchangeDeclaration) -> Result<bool, Refusal> {
-        let ExchangeDeclaration {
-            vhost,
-            exchange,
-            kind,
-            durable,
-            auto_delete,
-            internal,
-            arguments,
-            user,
-        } = declaration;
-        let existed = self.node.router.state().exchange(&vhost, &exchange).is_some();
+        let ExchangeDeclaration { vhost, exchange, user, .. } = declaration;
+        let existed = self.state().exchange(&vhost, &exchange).is_some();
         let declare = ExchangeDeclare {
             channel: 0,
             exchange,
-            kind,
+            kind: declaration.kind,
             passive: false,
-            durable,
-            auto_delete,
-            internal,
-            arguments,
+            durable: declaration.durable,
+            auto_delete: declaration.auto_delete,
+            internal: declaration.internal,
+            arguments: declaration.arguments,
         };
         self.request(&user, &vhost, Request::ExchangeDeclare(declare)).await?;
         Ok(!existed)
@@ -196,21 +178,21 @@ impl ManagedNode for AdminBackend {
 
     async fn delete_exchange(&self, deletion: ExchangeDeletion) -> Result<(), Refusal> {
         let ExchangeDeletion { vhost, exchange, if_unused, user } = deletion;
-        if self.node.router.state().exchange(&vhost, &exchange).is_none() {
+        if self.state().exchange(&vhost, &exchange).is_none() {
             return Err(Refusal::not_found(format!("no exchange '{exchange}' in vhost '{vhost}'")));
         }
         let delete = Request::ExchangeDelete { channel: 0, exchange, if_unused };
-        self.request(&user, &vhost, delete).await.map(|_| ())
+        self.request(&user, &vhost, delete).await.map(drop)
     }
 
     async fn bind(&self, binding: BindingRequest) -> Result<(), Refusal> {
         let (user, vhost) = (binding.user.clone(), binding.vhost.clone());
-        self.request(&user, &vhost, Request::Bind(to_binding(binding))).await.map(|_| ())
+        self.request(&user, &vhost, Request::Bind(to_binding(binding))).await.map(drop)
     }
 
     async fn unbind(&self, binding: BindingRequest) -> Result<(), Refusal> {
         let (user, vhost) = (binding.user.clone(), binding.vhost.clone());
-        self.request(&user, &vhost, Request::Unbind(to_binding(binding))).await.map(|_| ())
+        self.request(&user, &vhost, Request::Unbind(to_binding(binding))).await.map(drop)
     }
 
     async fn publish(&self, request: PublishRequest) -> Result<PublishOutcome, Refusal> {
@@ -260,21 +242,17 @@ impl ManagedNode for AdminBackend {
             let max_bytes = (GET_UNRESERVED_BYTES + memory.bytes()).saturating_sub(bytes as u64);
             let get = Request::Get { channel: 0, queue: request.queue.clone(), no_ack, max_bytes };
             match guard.gateway.call(get).await {
-                Reply::Get(Some(client_api::request::FetchedMessage {
-                    delivery,
-                    remaining,
-                    ..
-                })) => {
+                Reply::Get(Some(fetched)) => {
+                    let delivery = fetched.delivery;
                     if !no_ack {
                         let (queue, seq) = (delivery.queue, delivery.seq);
                         guard.unsettled.push(Unsettled { queue, seq, consumer: None });
                     }
-                    let message = &delivery.message;
-                    bytes += message.encoded_len() + size_of::<FetchedMessage>();
+                    bytes += delivery.message.encoded_len() + size_of::<FetchedMessage>();
                     messages.push(FetchedMessage {
                         message: delivery.message,
                         redelivered: delivery.redelivered,
-                        message_count: u64::from(remaining),
+                        message_count: u64::from(fetched.remaining),
                     });
                 }
                 Reply::TooLarge(size) => {
@@ -379,19 +357,14 @@ impl ManagedNode for AdminBackend {
         if node == self.node.cluster.local.node {
             return maintenance::drain(&self.node).await;
         }
-        let response = rpc::call(&self.node, node, AdminRequest::Drain).await;
-        let drained = response.and_then(|bytes| {
-            admin_request::decode::<Result<DrainReport, String>>(&bytes)
-                .map_err(|error| error.to_string())
-        });
-        drained.and_then(|drained| drained).map_err(Refusal::unavailable)
+        rpc::call(&self.node, node, AdminRequest::Drain).await?.map_err(Refusal::unavailable)
     }
 
     async fn revive(&self, node: NodeId) -> Result<(), Refusal> {
         if node == self.node.cluster.local.node {
             return maintenance::revive(&self.node).await;
         }
-        decode_result(rpc::call(&self.node, node, AdminRequest::Revive).await)
+        rpc::call(&self.node, node, AdminRequest::Revive).await?.map_err(Refusal::unavailable)
     }
 
     async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {
@@ -399,7 +372,8 @@ impl ManagedNode for AdminBackend {
         if leader == self.node.cluster.local.node {
             return self.node.members.check_forget(node).await;
         }
-        decode_result(rpc::call(&self.node, leader, AdminRequest::CheckForget(node)).await)
+        let request = AdminRequest::CheckForget(node);
+        rpc::call(&self.node, leader, request).await?.map_err(Refusal::unavailable)
     }
 
     async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal> {
@@ -417,7 +391,8 @@ impl ManagedNode for AdminBackend {
         if leader == self.node.cluster.local.node {
             return self.node.members.forget_node(node).await;
         }
-        decode_result(rpc::call(&self.node, leader, AdminRequest::Forget(node)).await)
+        let request = AdminRequest::Forget(node);
+        rpc::call(&self.node, leader, request).await?.map_err(Refusal::unavailable)
     }
 
     fn allows_replica_operations(&self) -> bool {
@@ -447,11 +422,7 @@ impl ManagedNode for AdminBackend {
             return amended.map_err(Refusal::invalid);
         }
         let request = AdminRequest::AmendCopy { uid: uid.to_owned(), amendment };
-        let response = rpc::call(&self.node, node, request).await;
-        let response = response.map_err(Refusal::unavailable)?;
-        let amended: Result<String, String> = admin_request::decode(&response)
-            .map_err(|error| Refusal::unavailable(error.to_string()))?;
-        amended.map_err(Refusal::invalid)
+        rpc::call(&self.node, node, request).await?.map_err(Refusal::invalid)
     }
 
     async fn abandoned_journals(&self) -> Vec<NodeAbandonedJournals> {
@@ -467,11 +438,7 @@ impl ManagedNode for AdminBackend {
         let text = if node == self.node.cluster.local.node {
             journals::abandoned_declarations(&self.node, uid).await
         } else {
-            let request = AdminRequest::AbandonedDeclarations { uid };
-            let response = rpc::call(&self.node, node, request).await;
-            let response = response.map_err(Refusal::unavailable)?;
-            admin_request::decode::<Result<String, String>>(&response)
-                .map_err(|error| Refusal::unavailable(error.to_string()))?
+            rpc::call(&self.node, node, AdminRequest::AbandonedDeclarations { uid }).await?
         };
         let text = text.map_err(Refusal::invalid)?;
         Declarations::decode(text.as_bytes()).map_err(|error| Refusal::invalid(error.to_string()))
@@ -544,12 +511,6 @@ impl Drop for SettleGuard {
 }
 
 fn to_binding(request: BindingRequest) -> Binding {
-    Binding {
-        channel: 0,
-        source: request.source,
-        destination: request.destination,
-        to_queue: request.to_queue,
-        routing_key: request.routing_key,
-        arguments: request.arguments,
-    }
+    let BindingRequest { source, destination, to_queue, routing_key, arguments, .. } = request;
+    Binding { channel: 0, source, destination, to_queue, routing_key, arguments }
 }

@@ -8,7 +8,8 @@ use clap::{Args, Parser, Subcommand};
 
 use crate::config::error::{ConfigError, Origin};
 use crate::config::{Config, EffectiveConfig, sources};
-use crate::start::{recover, reincarnate};
+use crate::start::recover::{self, RecoverOutcome};
+use crate::start::reincarnate::{self, ReincarnateOutcome};
 
 /// Exit status for an invalid configuration (`EX_CONFIG` in sysexits.h).
 pub const EXIT_CONFIG: u8 = 78;
@@ -111,11 +112,7 @@ impl ConfigSources {
         let (mut entries, mut errors) = (Vec::new(), Vec::new());
         if let Some(path) = &self.config {
             match std::fs::read_to_string(path) {
-                Ok(text) => {
-                    let (parsed, parse_errors) = sources::parse_file(path.clone(), &text);
-                    entries.extend(parsed);
-                    errors.extend(parse_errors);
-                }
+                Ok(text) => (entries, errors) = sources::parse_file(path.clone(), &text),
                 Err(error) => {
                     let text = format!("cannot read {}: {error}", path.display());
                     errors.push(ConfigError::new(Origin::CommandLine, text));
@@ -152,42 +149,31 @@ pub fn recover_metadata(arguments: &RecoverMetadataArgs) -> ExitCode {
         Err(errors) => return report_config_errors(&errors),
     };
     match recover::recover(config, arguments.confirm.as_deref(), &mut print_line) {
-        Ok(recover::RecoverOutcome::Recovered) => {
+        Ok(RecoverOutcome::Recovered) => {
             print_line(
                 "Metadata recovered. Start this node, then start the other nodes with empty data \
                  directories.",
             );
             ExitCode::SUCCESS
         }
-        Ok(recover::RecoverOutcome::NotConfirmed(cluster)) => {
+        Ok(RecoverOutcome::NotConfirmed(cluster)) => {
             let error = match &arguments.confirm {
                 Some(other) => format!("the cluster name is not {other}"),
                 None => "confirmation is required".to_owned(),
             };
-            print_error(&format!(
-                "{error}; nothing was changed. To proceed, pass --confirm {cluster}"
-            ));
-            ExitCode::from(EXIT_USAGE)
+            let hint = format!("To proceed, pass --confirm {cluster}");
+            fail(EXIT_USAGE, &format!("{error}; nothing was changed. {hint}"))
         }
-        Err(error) => {
-            print_error(&error.to_string());
-            ExitCode::from(EXIT_DATA)
-        }
+        Err(error) => fail(EXIT_DATA, &error.to_string()),
     }
 }
 
 /// Runs `leveret reincarnate`.
 pub fn reincarnate(directory: &Path, force: bool) -> ExitCode {
     match reincarnate::reincarnate(directory, force, &mut print_line) {
-        Ok(
-            reincarnate::ReincarnateOutcome::Reincarnated
-            | reincarnate::ReincarnateOutcome::Standalone,
-        ) => ExitCode::SUCCESS,
-        Ok(reincarnate::ReincarnateOutcome::ForceRequired) => ExitCode::from(EXIT_USAGE),
-        Err(error) => {
-            print_error(&error.to_string());
-            ExitCode::from(EXIT_DATA)
-        }
+        Ok(ReincarnateOutcome::Reincarnated | ReincarnateOutcome::Standalone) => ExitCode::SUCCESS,
+        Ok(ReincarnateOutcome::ForceRequired) => ExitCode::from(EXIT_USAGE),
+        Err(error) => fail(EXIT_DATA, &error.to_string()),
     }
 }
 
@@ -196,8 +182,9 @@ fn print_line(line: &str) {
     let _closed = writeln!(std::io::stdout().lock(), "{line}");
 }
 
-fn print_error(line: &str) {
-    let _closed = writeln!(std::io::stderr().lock(), "leveret: {line}");
+fn fail(status: u8, message: &str) -> ExitCode {
+    let _closed = writeln!(std::io::stderr().lock(), "leveret: {message}");
+    ExitCode::from(status)
 }
 
 /// Prints `errors` to standard error and returns [`EXIT_CONFIG`].

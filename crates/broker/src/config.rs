@@ -13,64 +13,52 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use journal_pair::config::JournalConfig;
-
 pub mod error;
 pub mod keys;
-mod reconciliation;
 pub mod sources;
 #[cfg(test)]
 mod tests;
 pub mod value;
 
+use client_api::status::SaslMechanism;
 use error::{ConfigError, Origin};
+use journal_pair::config::JournalConfig;
 use keys::{KEYS, Key};
+use metadata::objects::node::NodeRole;
 use model::address::{Address, Peer, is_valid_node_name};
 use peer::tls::TlsFiles;
 use reconciler::config::ReconciliationConfig;
 use sources::ConfigEntry;
-use value::Value;
+use value::{DisplayDuration, Value};
 
 /// Minimum length of `cluster.secret`, in bytes.
 pub(crate) const MIN_SECRET_LEN: usize = 16;
+/// Prefix of the reconciler's keys.
+const RECONCILIATION: &str = "quorum_queue.continuous_membership_reconciliation";
 
 /// Configuration of a node. `config/leveret.toml` documents the meaning, unit, default and bounds
 /// of each key.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Config {
-    /// `node.*`
     pub node: Node,
-    /// `data_dir`
     pub data_dir: PathBuf,
-    /// `listeners.*`
     pub listeners: Listeners,
-    /// `cluster.*`
     pub cluster: Cluster,
-    /// `quorum_queue.*`
     pub quorum_queues: QuorumQueues,
-    /// `memory.*`
     pub memory: Memory,
-    /// `disk.*`
     pub disk: Disk,
-    /// `limits.*`
     pub limits: Limits,
     /// `heartbeat`, in whole seconds. With `None` the node proposes no heartbeats.
     pub heartbeat: Option<Duration>,
-    /// `handshake_timeout`
     pub handshake_timeout: Duration,
-    /// `shutdown_timeout`
     pub shutdown_timeout: Duration,
-    /// `consumer_timeout`
     pub consumer_timeout: Option<Duration>,
-    /// `journal.*`
     pub journal: JournalConfig,
     /// `default_*`
     pub first_boot: FirstBoot,
     /// `auth.*` and `loopback_users`
     pub auth: Auth,
-    /// `tls.*`
     pub tls: Tls,
-    /// `log.*`
     pub log: Log,
 }
 
@@ -81,18 +69,9 @@ pub struct Node {
     pub name: String,
     /// Number of queue shards; 0 means one per processor.
     pub shards: usize,
-    pub role: Role,
+    pub role: NodeRole,
     /// Failure domain, such as a rack. Quorum queue members are spread across zones.
     pub zone: Option<String>,
-}
-
-/// Role of a node in a cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Role {
-    /// Can host all types of queue.
-    Full,
-    /// Votes in the metadata Raft group but hosts no quorum queue members.
-    Witness,
 }
 
 /// Listen addresses; `None` disables a listener.
@@ -231,24 +210,11 @@ impl fmt::Debug for FirstBoot {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Auth {
     /// In the order in which they are offered.
-    pub mechanisms: Vec<Mechanism>,
+    pub mechanisms: Vec<SaslMechanism>,
     /// User for the ANONYMOUS mechanism; `None` disables the mechanism.
     pub anonymous_user: Option<String>,
     /// Users that may log in from loopback addresses only.
     pub loopback_users: Vec<String>,
-}
-
-/// A SASL mechanism.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mechanism {
-    /// User and password.
-    Plain,
-    /// User and password, encoded as a field table.
-    Amqplain,
-    /// The verified client certificate names the user.
-    External,
-    /// Logs in as `auth.anonymous_user`.
-    Anonymous,
 }
 
 /// TLS of the `amqps` listener: versions 1.2 and 1.3.
@@ -368,39 +334,34 @@ impl EffectiveConfig {
     /// Builds the [`Config`], checking constraints between keys and the syntax of string values.
     fn build(&self) -> Result<Config, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut reject =
-            |name: &str, text: String| errors.push(ConfigError::new(self.origin(name), text));
+        let mut reject = |name: &str, problem: &str| {
+            errors.push(ConfigError::new(self.origin(name), format!("{name}: {problem}")));
+        };
 
         let node = Node {
             name: self.text("node.name"),
             shards: usize::try_from(self.count("node.shards")).expect("bounded to 256"),
             role: match self.text("node.role").as_str() {
-                "witness" => Role::Witness,
-                _ => Role::Full,
+                "witness" => NodeRole::Witness,
+                _ => NodeRole::Full,
             },
             zone: self.optional_text("node.zone"),
         };
         if !is_valid_node_name(&node.name) {
-            let text = format!(
-                "node.name: {:?} may contain only letters, digits, '.', '-' and '_'",
-                node.name
-            );
-            reject("node.name", text);
+            let allowed = "letters, digits, '.', '-' and '_'";
+            reject("node.name", &format!("{:?} may contain only {allowed}", node.name));
         }
 
         let mut peers = Vec::new();
         for entry in self.list("cluster.peers") {
             match Peer::parse(&entry) {
                 Some(peer) => peers.push(peer),
-                None => reject(
-                    "cluster.peers",
-                    format!("cluster.peers: {entry:?} is not \"NAME@ADDRESS:PORT\""),
-                ),
+                None => reject("cluster.peers", &format!("{entry:?} is not \"NAME@ADDRESS:PORT\"")),
             }
         }
         for (index, peer) in peers.iter().enumerate() {
             if peers[..index].iter().any(|earlier| earlier.name == peer.name) {
-                reject("cluster.peers", format!("cluster.peers: {} is listed twice", peer.name));
+                reject("cluster.peers", &format!("{} is listed twice", peer.name));
             }
         }
         let local_entry = peers.iter().find(|peer| peer.name == node.name);
@@ -420,7 +381,7 @@ impl EffectiveConfig {
                 if let Some((given, _)) = given {
                     let missing = cluster_tls.iter().zip(&files).filter(|(_, file)| file.is_none());
                     let missing: Vec<&str> = missing.map(|(name, _)| *name).collect();
-                    reject(given, format!("{given}: also requires {}", missing.join(" and ")));
+                    reject(given, &format!("also requires {}", missing.join(" and ")));
                 }
                 None
             }
@@ -435,19 +396,11 @@ impl EffectiveConfig {
         };
         if !cluster.peers.is_empty() {
             if cluster.secret.len() < MIN_SECRET_LEN {
-                reject(
-                    "cluster.secret",
-                    format!(
-                        "cluster.secret: must have at least {MIN_SECRET_LEN} characters when \
-                         cluster.peers is set"
-                    ),
-                );
+                let problem = format!("must have at least {MIN_SECRET_LEN} characters");
+                reject("cluster.secret", &format!("{problem} when cluster.peers is set"));
             }
             if self.address("listeners.peer").is_none() {
-                reject(
-                    "listeners.peer",
-                    "listeners.peer: required when cluster.peers is set".to_owned(),
-                );
+                reject("listeners.peer", "required when cluster.peers is set");
             }
         }
         let quorum_queues = QuorumQueues {
@@ -461,9 +414,11 @@ impl EffectiveConfig {
             replica_operations: !self
                 .flag("management.restrictions.quorum_queue_replica_operations.disabled"),
         };
-        if let Some((name, error)) = reconciliation::validation_error(&quorum_queues.reconciliation)
-        {
-            reject(name, error);
+        let ReconciliationConfig { interval, trigger_interval, .. } = quorum_queues.reconciliation;
+        if trigger_interval > interval {
+            let (value, limit) = (DisplayDuration(trigger_interval), DisplayDuration(interval));
+            let problem = format!("{value} exceeds {RECONCILIATION}.interval ({limit})");
+            reject(&format!("{RECONCILIATION}.trigger_interval"), &problem);
         }
 
         let listeners = Listeners {
@@ -485,7 +440,7 @@ impl EffectiveConfig {
                 if let Some(address) = configured.as_ref().filter(|a| a.port != 0)
                     && Some(address) == other.as_ref()
                 {
-                    reject(name, format!("{name}: {address} is already used by {earlier}"));
+                    reject(name, &format!("{address} is already used by {earlier}"));
                 }
             }
         }
@@ -505,17 +460,14 @@ impl EffectiveConfig {
             },
         };
         if listeners.amqps.is_some() && (tls.certificate.is_none() || tls.key.is_none()) {
-            reject(
-                "listeners.amqps",
-                "listeners.amqps: requires tls.certificate and tls.key".to_owned(),
-            );
+            reject("listeners.amqps", "requires tls.certificate and tls.key");
         }
         if tls.verify != Verify::None && tls.ca.is_none() {
-            reject("tls.verify", "tls.verify: requires tls.ca".to_owned());
+            reject("tls.verify", "requires tls.ca");
         }
 
         let size_u32 = |name: &str| u32::try_from(self.size(name)).expect("bounded to 1 GiB");
-        let limits = Limits {
+        let mut limits = Limits {
             connections: self.limit("limits.connections"),
             channels: self.limit("limits.channels"),
             channels_per_connection: u16::try_from(self.count("limits.channels_per_connection"))
@@ -531,18 +483,10 @@ impl EffectiveConfig {
         if limits.initial_frame_size > limits.frame_size
             && self.origin("limits.initial_frame_size") != Origin::Default
         {
-            reject(
-                "limits.initial_frame_size",
-                format!(
-                    "limits.initial_frame_size: {} exceeds limits.frame_size {}",
-                    limits.initial_frame_size, limits.frame_size
-                ),
-            );
+            let (size, max) = (limits.initial_frame_size, limits.frame_size);
+            reject("limits.initial_frame_size", &format!("{size} exceeds limits.frame_size {max}"));
         }
-        let limits = Limits {
-            initial_frame_size: limits.initial_frame_size.min(limits.frame_size),
-            ..limits
-        };
+        limits.initial_frame_size = limits.initial_frame_size.min(limits.frame_size);
 
         let memory = Memory {
             limit: match self.value("memory.limit") {
@@ -552,7 +496,7 @@ impl EffectiveConfig {
             },
             message_cache: self.size("memory.message_cache"),
         };
-        let journal = JournalConfig {
+        let mut journal = JournalConfig {
             segment_size: self.size("journal.segment_size"),
             reserve_segments: u32::try_from(self.count("journal.reserve_segments"))
                 .expect("bounded to 64"),
@@ -566,39 +510,31 @@ impl EffectiveConfig {
         if journal.write_delay > journal.sync_delay
             && self.origin("journal.write_delay") != Origin::Default
         {
-            reject(
-                "journal.write_delay",
-                format!(
-                    "journal.write_delay: {} exceeds journal.sync_delay {}",
-                    value::DisplayDuration(journal.write_delay),
-                    value::DisplayDuration(journal.sync_delay)
-                ),
-            );
+            let [delay, max] = [journal.write_delay, journal.sync_delay].map(DisplayDuration);
+            reject("journal.write_delay", &format!("{delay} exceeds journal.sync_delay {max}"));
         }
-
-        let journal =
-            JournalConfig { write_delay: journal.write_delay.min(journal.sync_delay), ..journal };
+        journal.write_delay = journal.write_delay.min(journal.sync_delay);
 
         let heartbeat = self.optional_duration("heartbeat");
         if heartbeat.is_some_and(|interval| interval.subsec_millis() != 0) {
-            reject("heartbeat", "heartbeat: must be a whole number of seconds".to_owned());
+            reject("heartbeat", "must be a whole number of seconds");
         }
 
         let anonymous_user =
             Some(self.text("auth.anonymous_user")).filter(|user| user.as_str() != "none");
-        let mechanisms: Vec<Mechanism> = self
+        let mechanisms: Vec<SaslMechanism> = self
             .list("auth.mechanisms")
             .iter()
             .map(|name| match name.as_str() {
-                "PLAIN" => Mechanism::Plain,
-                "AMQPLAIN" => Mechanism::Amqplain,
-                "EXTERNAL" => Mechanism::External,
-                _ => Mechanism::Anonymous,
+                "PLAIN" => SaslMechanism::Plain,
+                "AMQPLAIN" => SaslMechanism::Amqplain,
+                "EXTERNAL" => SaslMechanism::External,
+                _ => SaslMechanism::Anonymous,
             })
-            .filter(|mechanism| *mechanism != Mechanism::Anonymous || anonymous_user.is_some())
+            .filter(|mechanism| *mechanism != SaslMechanism::Anonymous || anonymous_user.is_some())
             .collect();
         if mechanisms.is_empty() {
-            reject("auth.mechanisms", "auth.mechanisms: no usable mechanism is enabled".to_owned());
+            reject("auth.mechanisms", "no usable mechanism is enabled");
         }
 
         let log = Log {
@@ -609,7 +545,7 @@ impl EffectiveConfig {
             },
         };
         if let Err(reason) = crate::logging::check_filter(&log.level) {
-            reject("log.level", format!("log.level: invalid filter {:?}: {reason}", log.level));
+            reject("log.level", &format!("invalid filter {:?}: {reason}", log.level));
         }
 
         let config = Config {
@@ -636,6 +572,22 @@ impl EffectiveConfig {
             log,
         };
         if errors.is_empty() { Ok(config) } else { Err(errors) }
+    }
+
+    fn reconciliation(&self) -> ReconciliationConfig {
+        let name = |key: &str| format!("{RECONCILIATION}.{key}");
+        let concurrency = self.count(&name("concurrency"));
+        ReconciliationConfig {
+            enabled: self.flag(&name("enabled")),
+            auto_remove: self.flag(&name("auto_remove")),
+            interval: self.duration(&name("interval")),
+            trigger_interval: self.duration(&name("trigger_interval")),
+            target_group_size: self.count(&name("target_group_size")),
+            initial_group_size: self.count("quorum_queue.initial_group_size"),
+            max_lag: self.count(&name("max_lag")),
+            max_log_size: self.size(&name("max_log_size")),
+            concurrency: usize::try_from(concurrency).expect("bounded to 1024"),
+        }
     }
 
     fn setting(&self, name: &str) -> &Setting {
@@ -715,7 +667,8 @@ impl EffectiveConfig {
 }
 
 impl fmt::Display for EffectiveConfig {
-    /// One line per key: valid TOML, the origin as a comment. Secrets are hidden unless they are defaults.
+    /// One line per key: valid TOML, the origin as a comment. Secrets are hidden unless they are
+    /// defaults.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for key in KEYS {
             let Setting { value, origin } = self.setting(key.name);

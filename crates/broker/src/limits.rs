@@ -46,12 +46,8 @@ impl ResourceLimits {
     /// Detects the available resources and raises the open file limit to its hard limit.
     pub fn detect(config: &Config) -> Self {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        Self::new(
-            config,
-            memory::detect(Path::new("/")),
-            usage::raise_open_file_limit(),
-            processors,
-        )
+        let available = memory::detect(Path::new("/"));
+        Self::new(config, available, usage::raise_open_file_limit(), processors)
     }
 
     /// Bytes for declared objects: a quarter of the memory limit. A limit of 0 only blocks

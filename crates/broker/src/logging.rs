@@ -58,11 +58,8 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
     }
 }
 
-/// Validates `log.level`.
-///
-/// # Errors
-/// Returns the reason if the value is neither a level nor a valid filter.
-pub fn check_filter(level: &str) -> Result<(), String> {
+/// Checks that `log.level` is a level or a valid filter.
+pub(crate) fn check_filter(level: &str) -> Result<(), String> {
     // `EnvFilter` treats an unknown word as a module name, so a typo like "inf" would disable
     // logging.
     let levels = ["off", "error", "warn", "info", "debug", "trace"];

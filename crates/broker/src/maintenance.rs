@@ -34,11 +34,11 @@ pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
     let journals = node.subsystems.pairs.switch_over_all().await;
     node.cluster.transfer_metadata_leadership().await;
     let state = node.router.state();
-    let stayed = failed_transfers.into_iter().filter_map(|(id, error)| {
+    let remaining = failed_transfers.into_iter().filter_map(|(id, error)| {
         let queue = state.queue_by_id(id)?;
         Some((queue.vhost.to_string(), queue.name.to_string(), error.to_string()))
     });
-    let leaders_remaining: Vec<_> = stayed.collect();
+    let leaders_remaining: Vec<_> = remaining.collect();
     if !leaders_remaining.is_empty() {
         tracing::warn!(
             count = leaders_remaining.len(),

@@ -77,12 +77,6 @@ impl Node {
         self.number.borrow().is_some()
     }
 
-    /// Returns this node's view of every queue.
-    #[cfg(test)]
-    pub(crate) async fn all_queue_views(&self) -> Vec<QueueView> {
-        self.collect_queue_views(true).await
-    }
-
     /// Returns views of the queues that this node hosts or leads, and of its leaderless replicas.
     pub(crate) async fn local_queue_views(&self) -> Vec<QueueView> {
         self.collect_queue_views(false).await
@@ -90,18 +84,12 @@ impl Node {
 
     /// Collects queue views from all shards, skipping those that are stopping. `include_followers`
     /// adds queues that other nodes lead.
-    async fn collect_queue_views(&self, include_followers: bool) -> Vec<QueueView> {
+    pub(crate) async fn collect_queue_views(&self, include_followers: bool) -> Vec<QueueView> {
         let mut receivers = Vec::with_capacity(self.shards.len());
-        for index in 0..self.shards.len() {
-            let (reply, reply_rx) = oneshot::channel();
-            self.shards
-                .inbox(index)
-                .post(Batch::single(Command::ViewAll { include_followers, reply_tx: reply }));
-            receivers.push(reply_rx);
-        }
-        for inbox in self.subsystems.pairs.inboxes() {
-            let (reply, reply_rx) = oneshot::channel();
-            inbox.post(Batch::single(Command::ViewAll { include_followers, reply_tx: reply }));
+        let inboxes = (0..self.shards.len()).map(|index| Arc::clone(self.shards.inbox(index)));
+        for inbox in inboxes.chain(self.subsystems.pairs.inboxes()) {
+            let (reply_tx, reply_rx) = oneshot::channel();
+            inbox.post(Batch::single(Command::ViewAll { include_followers, reply_tx }));
             receivers.push(reply_rx);
         }
         let mut views = Vec::new();

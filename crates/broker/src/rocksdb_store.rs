@@ -7,22 +7,14 @@ use metadata::store::{KvStore, ScanVisitor, StoreError, WriteOp};
 
 /// A RocksDB store. Its unsynced write-ahead log makes batches atomic and survives a process crash.
 /// Writes lost to a power failure are replayed from the journal.
+#[derive(Debug)]
 pub struct RocksDbStore {
     db: rocksdb::DB,
-}
-
-impl std::fmt::Debug for RocksDbStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("RocksDbStore").field("path", &self.db.path()).finish()
-    }
 }
 
 impl RocksDbStore {
     /// Opens or creates the store in a dedicated directory and locks the directory against other
     /// processes. This call blocks.
-    ///
-    /// # Errors
-    /// If the directory is inaccessible, locked or contains corrupt files.
     pub fn open(directory: &Path) -> Result<Self, StoreError> {
         let mut options = rocksdb::Options::default();
         options.create_if_missing(true);
@@ -41,10 +33,8 @@ impl RocksDbStore {
         options.set_keep_log_file_num(2);
         options.set_recycle_log_file_num(0);
         options.set_wal_recovery_mode(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords);
-        let db = rocksdb::DB::open(&options, directory).map_err(with_context(&format!(
-            "failed to open the metadata store {}",
-            directory.display()
-        )))?;
+        let context = format!("failed to open the metadata store {}", directory.display());
+        let db = rocksdb::DB::open(&options, directory).map_err(with_context(&context))?;
         Ok(Self { db })
     }
 }
@@ -87,7 +77,6 @@ impl KvStore for RocksDbStore {
 }
 
 fn with_context(context: &str) -> impl FnOnce(rocksdb::Error) -> StoreError {
-    let context = context.to_owned();
     move |error| StoreError { reason: format!("{context}: {error}") }
 }
 

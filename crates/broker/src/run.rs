@@ -6,7 +6,9 @@ use std::sync::Arc;
 
 use amqp::listener::listen;
 use amqp::tls::{Tls, TlsFiles};
+use management::server;
 use model::address::Address;
+use sockets::SocketBudget;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -206,12 +208,8 @@ async fn open_client_listeners(node: &Arc<Node>) -> Result<Vec<JoinHandle<()>>, 
     let mut tasks = Vec::new();
     if let Some(address) = &listeners.amqp {
         let listener = bind(node, "listeners.amqp", "amqp", address).await?;
-        tasks.push(tokio::spawn(listen(
-            listener,
-            None,
-            Arc::new(AmqpAcceptor::new(Arc::clone(node), false)),
-            node.sockets.clone(),
-        )));
+        let acceptor = Arc::new(AmqpAcceptor::new(Arc::clone(node), false));
+        tasks.push(tokio::spawn(listen(listener, None, acceptor, node.sockets.clone())));
     }
     if let Some(address) = &listeners.amqps {
         let tls = Tls::load(tls_files(&node.config)?).map_err(|error| format!("tls: {error}"))?;
@@ -233,24 +231,15 @@ async fn open_admin_listeners(
     let backend = Arc::new(AdminBackend::new(Arc::clone(node)));
     if let Some(address) = &listeners.http {
         let listener = bind(node, "listeners.http", "http", address).await?;
-        let serve = management::server::serve(
-            Arc::clone(&backend),
-            listener,
-            node.sockets.clone(),
-            stopped_signal(stopped),
-        );
-        tasks.push(tokio::spawn(async move { log_listener_exit("listeners.http", serve.await) }));
+        let stop = wait_for_stop(stopped.clone());
+        let serve = server::serve(Arc::clone(&backend), listener, node.sockets.clone(), stop);
+        tasks.push(tokio::spawn(log_listener_failure("listeners.http", serve)));
     }
     if let Some(address) = &listeners.metrics {
         let listener = bind(node, "listeners.metrics", "http/prometheus", address).await?;
-        let serve = management::server::serve_metrics(
-            backend,
-            listener,
-            node.sockets.clone(),
-            stopped_signal(stopped),
-        );
-        tasks
-            .push(tokio::spawn(async move { log_listener_exit("listeners.metrics", serve.await) }));
+        let stop = wait_for_stop(stopped.clone());
+        let serve = server::serve_metrics(backend, listener, node.sockets.clone(), stop);
+        tasks.push(tokio::spawn(log_listener_failure("listeners.metrics", serve)));
     }
     Ok(tasks)
 }
@@ -259,31 +248,26 @@ async fn open_admin_listeners(
 /// address cannot be bound, with the error message.
 pub(crate) async fn serve_unavailable(
     config: &Config,
-    sockets: sockets::SocketBudget,
+    sockets: SocketBudget,
     reason: &str,
 ) -> String {
     if let Some(address) = &config.listeners.http {
         match TcpListener::bind(address.to_string()).await {
-            Ok(listener) => management::server::serve_unavailable(listener, sockets, reason).await,
+            Ok(listener) => server::serve_unavailable(listener, sockets, reason).await,
             Err(error) => return format!("listeners.http {address}: {error}"),
         }
     }
     std::future::pending().await
 }
 
-fn log_listener_exit(key: &str, result: std::io::Result<()>) {
-    if let Err(error) = result {
+async fn log_listener_failure(key: &str, serve: impl Future<Output = std::io::Result<()>>) {
+    if let Err(error) = serve.await {
         tracing::error!(%error, "{key}: listener failed");
     }
 }
 
-fn stopped_signal(
-    stopped: &watch::Receiver<bool>,
-) -> impl Future<Output = ()> + Send + 'static + use<> {
-    let mut stopped = stopped.clone();
-    async move {
-        drop(stopped.wait_for(|stopped| *stopped).await);
-    }
+async fn wait_for_stop(mut stopped: watch::Receiver<bool>) {
+    drop(stopped.wait_for(|stopped| *stopped).await);
 }
 
 fn tls_files(config: &Config) -> Result<TlsFiles, String> {

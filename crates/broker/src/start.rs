@@ -16,13 +16,14 @@ pub(crate) mod reincarnate;
 mod standalone;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use std::{fmt, io};
 
-use cluster::identity::{self, NodeIdentity};
+use cluster::alarms::Alarms;
+use cluster::identity::{self, IdentityError, NodeIdentity};
 use cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
 use cluster::proposer::Proposer;
 use cluster::resource_alarms::ResourceAlarms;
@@ -57,7 +58,9 @@ use raft::recovered::RecoveredLog;
 use raft::watermark::Watermark;
 use reconciler::members::MembershipService;
 use reconciler::{Reconciler, change_recovery};
-use runtime::{clock, critical_task};
+use runtime::clock;
+use runtime::critical_task::spawn_critical;
+use sockets::SocketBudget;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
@@ -80,12 +83,24 @@ const JOURNAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const MIN_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Store key under which a clean shutdown records how far each queue has delivered.
-const DELIVERY_MARKS_KEY: &[u8] = b"~handed-out";
+const DELIVERY_MARKS_KEY: &[u8] = b"~delivery-marks";
 
 /// A startup failure, described in one sentence for the operator.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct StartError(String);
+
+impl StartError {
+    fn new(error: impl fmt::Display) -> Self {
+        Self(error.to_string())
+    }
+}
+
+impl From<IdentityError> for StartError {
+    fn from(error: IdentityError) -> Self {
+        Self::new(error)
+    }
+}
 
 /// A started node and its background tasks.
 #[derive(Debug)]
@@ -148,17 +163,10 @@ struct OpenedStorage {
     config_file: Option<PathBuf>,
     resource_limits: ResourceLimits,
     local: NodeBoot,
-    /// The random numbers drawn by this boot and earlier boots, used to detect copied data
-    /// directories.
-    boot_nonces: Vec<u64>,
+    /// The identity file as written at the start of this boot.
+    identity: NodeIdentity,
     /// The cluster ID, if the journal is expected to hold a metadata replica.
     cluster_id: Option<u64>,
-    /// A run of `leveret recover-metadata` was interrupted.
-    recovering: bool,
-    /// The cluster has permanently refused this data directory as a stale copy.
-    superseded: bool,
-    /// The journal has lost data; see [`cluster::resync`].
-    resync: bool,
     shards: Arc<Shards>,
     resource_alarms: Arc<ResourceAlarms>,
     durable: watch::Receiver<Lsn>,
@@ -185,10 +193,6 @@ struct ClusterComponents {
 }
 
 /// Opens the data directory and starts everything except the client and admin listeners.
-///
-/// # Errors
-/// Fails if the data directory, the store or the journal is unusable, or if the peer listener
-/// cannot be bound.
 pub(crate) async fn start_node(
     mut config: Config,
     config_file: Option<PathBuf>,
@@ -198,14 +202,11 @@ pub(crate) async fn start_node(
         return start_standalone(config, config_file);
     }
     let opened = OpenedStorage::open(config, config_file)?.ensure_startable()?;
-    let ready = clustered::join(&opened).await?;
-    opened.launch(ready)
+    let components = clustered::join(&opened).await?;
+    opened.launch(components)
 }
 
 /// Like [`start_node`], for a standalone node.
-///
-/// # Errors
-/// Fails if the data directory, the store or the journal is unusable.
 pub(crate) fn start_standalone(
     config: Config,
     config_file: Option<PathBuf>,
@@ -227,13 +228,8 @@ pub(crate) fn start_standalone(
     let (metadata_store, router) = opened.metadata_store(state, applied, None);
     let subsystems = opened.subsystems(None);
     let (_, number) = watch::channel(Some(0));
-    opened.launch(ClusterComponents {
-        router,
-        metadata_store,
-        subsystems,
-        number,
-        tasks: Vec::new(),
-    })
+    let tasks = Vec::new();
+    opened.launch(ClusterComponents { router, metadata_store, subsystems, number, tasks })
 }
 
 impl OpenedStorage {
@@ -241,7 +237,7 @@ impl OpenedStorage {
         let resource_limits = ResourceLimits::detect(&config);
         tracing::info!("{resource_limits}");
         // An unsupported format is refused before anything is created.
-        let is_new = identity::read(&config.data_dir).map_err(StartError)?.is_none();
+        let is_new = identity::read(&config.data_dir)?.is_none();
         std::fs::create_dir_all(&config.data_dir).map_err(|error| {
             StartError(format!("data_dir {}: {error}", config.data_dir.display()))
         })?;
@@ -268,14 +264,12 @@ impl OpenedStorage {
         options.reserve_segments = config.journal.reserve_segments;
         options.sync_delay = config.journal.sync_delay;
         options.write_delay = config.journal.write_delay;
-        let (journal, recovery) = Journal::open(options, Arc::new(RealDisk), listener)
-            .map_err(|error| StartError(error.to_string()))?;
+        let (journal, recovery) =
+            Journal::open(options, Arc::new(RealDisk), listener).map_err(StartError::new)?;
         log_recovery(&recovery);
 
-        let kv: Arc<RocksDbStore> = Arc::new(
-            RocksDbStore::open(&config.data_dir.join("metadata"))
-                .map_err(|error| StartError(error.to_string()))?,
-        );
+        let kv_dir = config.data_dir.join("metadata");
+        let kv = Arc::new(RocksDbStore::open(&kv_dir).map_err(StartError::new)?);
         // Remove the marks before the store is loaded, because they are not a metadata object.
         let delivery_marks = take_delivery_marks(&*kv);
         let has_group = has_stream(&recovery, METADATA_GROUP.stream());
@@ -284,26 +278,21 @@ impl OpenedStorage {
             // start is refused too.
             return Err(integrity::lost_identity_error(&config.data_dir));
         }
-        let NodeIdentity { local, boot_nonces, superseded, cluster_id, recovering, resync, .. } =
-            identity::begin_boot(&config.data_dir, |identity| {
-                identity.journal = Some(journal_uid);
-                identity.resync |= identity.formed && !has_group;
-                if !has_group && !identity.resync {
-                    // An attempt to join a cluster, if any, ended before the first Raft record.
-                    identity.cluster_id = 0;
-                }
-            })
-            .map_err(StartError)?;
+        let identity = identity::begin_boot(&config.data_dir, |identity| {
+            identity.journal = Some(journal_uid);
+            identity.resync |= identity.formed && !has_group;
+            if !has_group && !identity.resync {
+                // An attempt to join a cluster, if any, ended before the first Raft record.
+                identity.cluster_id = 0;
+            }
+        })?;
         Ok(Self {
             config,
             config_file,
             resource_limits,
-            local,
-            boot_nonces,
-            cluster_id: (has_group || resync).then_some(cluster_id),
-            resync,
-            recovering,
-            superseded,
+            local: identity.local,
+            cluster_id: (has_group || identity.resync).then_some(identity.cluster_id),
+            identity,
             shards,
             resource_alarms,
             durable,
@@ -322,7 +311,7 @@ impl OpenedStorage {
 
     /// Refuses to start from a stale copy of a data directory or after an interrupted recovery.
     fn ensure_startable(self) -> Result<Self, StartError> {
-        if self.superseded {
+        if self.identity.superseded {
             return Err(StartError(format!(
                 "data_dir {0} is a copy or was restored from a backup: the cluster refused it \
                  because the node has since run from another directory; start the node from that \
@@ -330,7 +319,7 @@ impl OpenedStorage {
                 self.config.data_dir.display()
             )));
         }
-        if self.recovering {
+        if self.identity.recovering {
             return Err(StartError(format!(
                 "metadata recovery in data_dir {} was interrupted; run `leveret \
                  recover-metadata` again",
@@ -382,7 +371,7 @@ impl OpenedStorage {
                     .unwrap_or(usize::MAX),
             },
             alarms: Arc::clone(&self.resource_alarms),
-            boot_nonces: self.boot_nonces.clone(),
+            boot_nonces: self.identity.boot_nonces.clone(),
             cluster_id: self.cluster_id,
             machine_version: version::LATEST,
         };
@@ -396,38 +385,16 @@ impl OpenedStorage {
     }
 
     /// Restores the queues and spawns the shards and background tasks.
-    fn launch(self, ready: ClusterComponents) -> Result<RunningNode, StartError> {
-        let Self {
-            config,
-            config_file,
-            resource_limits,
-            local,
-            shards,
-            resource_alarms,
-            failed_sender,
-            failed,
-            journal,
-            recovery,
-            kv,
-            delivery_marks,
-            totals,
-            exchange_counts,
-            pairs,
-            ..
-        } = self;
-        let ClusterComponents { router, metadata_store, subsystems, number, tasks: cluster_tasks } =
-            ready;
+    fn launch(self, components: ClusterComponents) -> Result<RunningNode, StartError> {
+        let Self { config, resource_limits, local, shards, resource_alarms, .. } = self;
+        let (journal, totals, failed) = (self.journal, self.totals, &self.failed_sender);
+        let ClusterComponents { router, metadata_store, subsystems, number, .. } = components;
         let cluster = Arc::clone(&subsystems.cluster);
         let state = metadata_store.finish_startup();
         integrity::report_loss(&config.data_dir, &state, local.node);
-        let RestoredQueues { shards: restored, groups, orphaned_streams } = restore_queues(
-            &metadata_store,
-            &state,
-            &journal,
-            recovery,
-            delivery_marks.as_ref(),
-            &shards,
-        )?;
+        let marks = self.delivery_marks.as_ref();
+        let RestoredQueues { shards: restored, groups, orphaned_streams } =
+            restore_queues(&metadata_store, &state, &journal, self.recovery, marks, &shards)?;
         subsystems.queues.replicas.add_recovered(groups);
         for queue in state.all_queues().filter(|queue| uses_queue_rpc(queue, local.node)) {
             let spec = QueueSpec::new(&state, queue, metadata_store.local_node.consumer_timeout);
@@ -440,7 +407,7 @@ impl OpenedStorage {
         }
 
         let (usage_sender, usage) = watch::channel(Usage::default());
-        let (alarms_sender, alarms) = watch::channel(cluster::alarms::Alarms::default());
+        let (alarms_sender, alarms) = watch::channel(Alarms::default());
         let data_dir = config.data_dir.clone();
         resource_alarms.set_sampled(crate::limits::initial_alarms(&resource_limits, &data_dir));
         let members = Arc::new(MembershipService::new(
@@ -463,7 +430,7 @@ impl OpenedStorage {
             connection_limits: Arc::clone(&subsystems.connection_limits),
             replica_health: Box::new(QuorumReplicaHealth(Arc::clone(&members))),
             totals: Arc::clone(&totals),
-            exchange_counts,
+            exchange_counts: self.exchange_counts,
             login_throttle: gateway::login::Throttle::default(),
             connections: gateway::connections::Connections::default(),
             consumer_ids: gateway::id_generator::IdGenerator::default(),
@@ -475,11 +442,8 @@ impl OpenedStorage {
             members: Arc::clone(&members),
             reconciler: Arc::clone(&reconciler),
             gateway: Arc::clone(&gateway),
-            config_file,
-            sockets: sockets::SocketBudget::new(
-                resource_limits.open_files,
-                memory.handshakes.clone(),
-            ),
+            config_file: self.config_file,
+            sockets: SocketBudget::new(resource_limits.open_files, memory.handshakes.clone()),
             resource_limits: resource_limits.clone(),
             memory,
             started_at_ms: clock::now().0,
@@ -507,11 +471,10 @@ impl OpenedStorage {
         let revocation = gateway::revocation::run(Arc::clone(&gateway));
 
         let (delete_tx, delete_rx) = mpsc::unbounded_channel();
+        let shard_count = shards.len() as u64;
         let body_budget = MemoryUsage {
-            cached: resource_limits.message_cache / shards.len() as u64,
-            memory_only: resource_limits.memory_limit
-                / TRANSIENT_MEMORY_DIVISOR
-                / shards.len() as u64,
+            cached: resource_limits.message_cache / shard_count,
+            memory_only: resource_limits.memory_limit / TRANSIENT_MEMORY_DIVISOR / shard_count,
         };
         let mut shard_tasks = Vec::new();
         for (index, queues) in restored.into_iter().enumerate() {
@@ -530,7 +493,7 @@ impl OpenedStorage {
             });
             let shard =
                 queue_types::new_shard(cx, Arc::clone(&subsystems.queues) as _, queues).run();
-            shard_tasks.push(critical_task::spawn_critical("shard", &failed_sender, shard));
+            shard_tasks.push(spawn_critical("shard", failed, shard));
         }
         let pair_context = PairContext {
             local: node.cluster.local,
@@ -540,10 +503,10 @@ impl OpenedStorage {
             metadata: Arc::clone(&node.metadata_store),
             router: Arc::clone(&node.router),
             shards: Arc::clone(&shards),
-            pairs,
+            pairs: self.pairs,
             totals: Arc::clone(&totals),
             delete_requests: delete_tx,
-            failed: failed_sender.clone(),
+            failed: failed.clone(),
             alarms: Arc::clone(&resource_alarms),
             body_budget,
             consumer_window: node.config.limits.consumer_window,
@@ -552,56 +515,36 @@ impl OpenedStorage {
             settings: node.config.journal,
             observer: None,
         };
-        let (stop_pairs, pairs_stop) = oneshot::channel();
+        let (stop_pairs, stop_pairs_rx) = oneshot::channel();
         let queue_reaper = Arc::clone(&gateway).run_queue_reaper(delete_rx);
         let monitor =
             crate::limits::run_monitor(resource_limits, data_dir, alarms_sender, usage_sender);
+        let notifier = gateway.notify_connections_of_alarms(Arc::clone(&resource_alarms));
+        let broadcaster = Arc::clone(&node.cluster).broadcast_alarms();
         let mut tasks = vec![
-            critical_task::spawn_critical("ID generator setup", &failed_sender, init_ids),
-            critical_task::spawn_critical("access revocation", &failed_sender, revocation),
-            critical_task::spawn_critical(
-                "alarm notifier",
-                &failed_sender,
-                gateway.notify_connections_of_alarms(Arc::clone(&resource_alarms)),
-            ),
-            critical_task::spawn_critical(
-                "alarm broadcaster",
-                &failed_sender,
-                Arc::clone(&node.cluster).broadcast_alarms(),
-            ),
-            critical_task::spawn_critical("resource monitor", &failed_sender, monitor),
-            critical_task::spawn_critical(
-                "membership change recovery",
-                &failed_sender,
-                change_recovery::run(members),
-            ),
-            critical_task::spawn_critical("reconciler", &failed_sender, reconciler.run()),
-            critical_task::spawn_critical(
-                "alarm forwarder",
-                &failed_sender,
-                forward_alarms(alarms, resource_alarms),
-            ),
-            critical_task::spawn_critical(
-                "lease expiry",
-                &failed_sender,
-                expire_leases(Arc::clone(&node.metadata_store)),
-            ),
+            spawn_critical("ID generator setup", failed, init_ids),
+            spawn_critical("access revocation", failed, revocation),
+            spawn_critical("alarm notifier", failed, notifier),
+            spawn_critical("alarm broadcaster", failed, broadcaster),
+            spawn_critical("resource monitor", failed, monitor),
+            spawn_critical("membership change recovery", failed, change_recovery::run(members)),
+            spawn_critical("reconciler", failed, reconciler.run()),
+            spawn_critical("alarm forwarder", failed, forward_alarms(alarms, resource_alarms)),
+            spawn_critical("lease expiry", failed, expire_leases(Arc::clone(&node.metadata_store))),
         ];
-        tasks.extend(cluster_tasks);
-        let queue_reaper =
-            critical_task::spawn_critical("queue reaper", &failed_sender, queue_reaper);
-        let supervisor = journal_pair::supervisor::run(pair_context, pairs_stop);
-        let pair_supervisor =
-            critical_task::spawn_critical("journal pair supervisor", &failed_sender, supervisor);
+        tasks.extend(components.tasks);
+        let queue_reaper = spawn_critical("queue reaper", failed, queue_reaper);
+        let supervisor = journal_pair::supervisor::run(pair_context, stop_pairs_rx);
+        let pair_supervisor = spawn_critical("journal pair supervisor", failed, supervisor);
         Ok(RunningNode {
             node,
-            kv,
+            kv: self.kv,
             shard_tasks,
             queue_reaper,
             tasks,
             pair_supervisor,
             stop_pairs,
-            failed,
+            failed: self.failed,
         })
     }
 }
@@ -623,9 +566,15 @@ fn has_stream(recovery: &Recovery, stream: StreamId) -> bool {
     recovery.streams().iter().any(|info| info.stream == stream && info.records > 0)
 }
 
+/// Returns the highest sequence number in `stream`, or 0 if the journal has no such stream.
+fn highest_seq(recovery: &Recovery, stream: StreamId) -> Seq {
+    let info = recovery.streams().iter().find(|info| info.stream == stream);
+    info.map_or(Seq(0), |info| info.highest_seq)
+}
+
 /// Whether the store of a standalone node has a quorum queue.
 fn has_quorum_queues(kv: &dyn KvStore) -> Result<bool, StartError> {
-    let stored = metadata::store::load(kv).map_err(|error| StartError(error.to_string()))?;
+    let stored = metadata::store::load(kv).map_err(StartError::new)?;
     Ok(stored.is_some_and(|(state, _)| {
         state.all_queues().any(|queue| queue.kind.capabilities().raft_group)
     }))
@@ -639,10 +588,7 @@ async fn expire_leases(metadata_store: Arc<MetadataStore>) {
     }
 }
 
-async fn forward_alarms(
-    mut alarms: watch::Receiver<cluster::alarms::Alarms>,
-    resource_alarms: Arc<ResourceAlarms>,
-) {
+async fn forward_alarms(mut alarms: watch::Receiver<Alarms>, resource_alarms: Arc<ResourceAlarms>) {
     while alarms.changed().await.is_ok() {
         resource_alarms.set_sampled(*alarms.borrow_and_update());
     }
@@ -722,6 +668,7 @@ fn restore_queues(
             groups.insert(info.stream, RecoveredLog::new(info.highest_seq));
         }
     }
+    // The queue of the previous record is kept out of the map, to avoid a lookup per record.
     let mut last: Option<(StreamId, ClassicQueue)> = None;
     recovery
         .for_each(|stream, seq, meta, bytes| {
@@ -729,9 +676,7 @@ fn restore_queues(
                 return group.add_record(seq, meta, bytes);
             }
             if last.as_ref().is_none_or(|(current, _)| *current != stream) {
-                if let Some((current, queue)) = last.take() {
-                    queues.insert(current, queue);
-                }
+                queues.extend(last.take());
                 last = queues.remove(&stream).map(|queue| (stream, queue));
             }
             if let Some((_, queue)) = &mut last
@@ -741,9 +686,7 @@ fn restore_queues(
             }
         })
         .map_err(|error| StartError(format!("journal: {error}")))?;
-    if let Some((current, queue)) = last {
-        queues.insert(current, queue);
-    }
+    queues.extend(last);
     if !ops.is_empty() {
         journal.submit(ops);
     }
@@ -764,12 +707,8 @@ fn take_delivery_marks(kv: &dyn KvStore) -> Option<HashMap<QueueId, Seq>> {
         return None;
     }
     let read_u64 = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes).unwrap_or_default();
-    Some(
-        bytes
-            .chunks_exact(16)
-            .map(|pair| (QueueId(read_u64(&pair[..8])), Seq(read_u64(&pair[8..]))))
-            .collect(),
-    )
+    let read_mark = |pair: &[u8]| (QueueId(read_u64(&pair[..8])), Seq(read_u64(&pair[8..])));
+    Some(bytes.chunks_exact(16).map(read_mark).collect())
 }
 
 impl RunningNode {
@@ -780,9 +719,8 @@ impl RunningNode {
             node, kv, shard_tasks, queue_reaper, tasks, pair_supervisor, stop_pairs, ..
         } = self;
         node.gateway.stopping.store(true, Ordering::Release);
-        node.gateway
-            .connections
-            .close("broker forced connection closure with reason 'shutdown'", |_| true);
+        let reason = "broker forced connection closure with reason 'shutdown'";
+        node.gateway.connections.close(reason, |_| true);
         let connections_closed = async {
             while node.gateway.connections.count() > 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
@@ -795,8 +733,8 @@ impl RunningNode {
             );
         }
         // Stop the journal pairs while the links are still up, so that peers can be notified.
-        let (reply, reply_rx) = oneshot::channel();
-        drop(stop_pairs.send(reply));
+        let (reply_tx, reply_rx) = oneshot::channel();
+        drop(stop_pairs.send(reply_tx));
         if tokio::time::timeout(timeout, reply_rx).await.is_err() {
             tracing::warn!("timed out waiting for journal pairs to stop");
             pair_supervisor.abort();
@@ -804,8 +742,8 @@ impl RunningNode {
         drop(pair_supervisor.await);
         let mut delivery_marks = Vec::new();
         for index in 0..node.shards.len() {
-            let (reply, reply_rx) = oneshot::channel();
-            node.shards.inbox(index).post(Batch::single(ShardCommand::Stop { reply_tx: reply }));
+            let (reply_tx, reply_rx) = oneshot::channel();
+            node.shards.inbox(index).post(Batch::single(ShardCommand::Stop { reply_tx }));
             for (queue, seq) in reply_rx.await.unwrap_or_default() {
                 delivery_marks.extend_from_slice(&queue.0.to_le_bytes());
                 delivery_marks.extend_from_slice(&seq.0.to_le_bytes());
@@ -838,9 +776,7 @@ impl RunningNode {
         drop(tokio::time::timeout(JOURNAL_RELEASE_TIMEOUT, journal_released).await);
         match Arc::into_inner(journal).map(Journal::close) {
             Some(Ok(())) => tracing::info!("stopped"),
-            Some(Err(error)) => {
-                tracing::error!(%error, "failed to close the journal cleanly");
-            }
+            Some(Err(error)) => tracing::error!(%error, "failed to close the journal cleanly"),
             None => tracing::warn!(
                 "stopped while the journal was still in use; the next startup will take longer"
             ),

@@ -70,9 +70,10 @@ impl Subsystems {
         this
     }
 
-    /// Posts a command to every shard, including those of journal pairs.
-    fn broadcast_to_shards(&self, command: impl Fn() -> Command) {
-        self.pairs.post_all(&command);
+    /// Posts an event to every shard, including those of journal pairs.
+    fn broadcast_to_shards(&self, event: impl Fn() -> ShardEvent) {
+        let command = || Command::Event(event());
+        self.pairs.post_all(command);
         for index in 0..self.shards.len() {
             self.shards.inbox(index).post(Batch::single(command()));
         }
@@ -83,9 +84,7 @@ impl PeerObserver for Subsystems {
     fn on_peer_event(&self, event: PeerEvent) {
         match event {
             PeerEvent::Connected(node) => self.queues.announce_all(node),
-            PeerEvent::Up(node) => {
-                self.broadcast_to_shards(|| Command::Event(ShardEvent::NodeUp(node)))
-            }
+            PeerEvent::Up(node) => self.broadcast_to_shards(|| ShardEvent::NodeUp(node)),
             PeerEvent::Ready(node) => {
                 self.pairs.on_node_status(node, true);
                 self.triggers.recovery_wakeup.notify_one();
@@ -94,12 +93,10 @@ impl PeerObserver for Subsystems {
             PeerEvent::Disconnected(node) => self.queues.forget_announcements(node),
             PeerEvent::Down(node) => {
                 self.triggers.on_peers_changed();
-                self.broadcast_to_shards(|| Command::Event(ShardEvent::NodeLost(node)));
+                self.broadcast_to_shards(|| ShardEvent::NodeLost(node));
                 self.pairs.on_node_status(node, false);
             }
-            PeerEvent::Expired(node) => {
-                self.broadcast_to_shards(|| Command::Event(ShardEvent::NodeExpired(node)))
-            }
+            PeerEvent::Expired(node) => self.broadcast_to_shards(|| ShardEvent::NodeExpired(node)),
         }
     }
 }

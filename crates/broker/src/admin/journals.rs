@@ -1,6 +1,6 @@
 //! Admin operations on the local and remote copies of named journals.
 
-use admin_api::admin_request::{self, AdminRequest};
+use admin_api::admin_request::AdminRequest;
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use journal_pair::abandoned;
 use queue_shard::spec::parse_uid;
@@ -25,9 +25,7 @@ pub(super) fn local_copies(node: &Node) -> NodeCopies {
 /// Returns the copies on all nodes that respond.
 pub(super) async fn all_copies(node: &Node) -> Vec<NodeCopies> {
     let mut all = vec![local_copies(node)];
-    for (_, response) in rpc::broadcast(node, &AdminRequest::JournalCopies).await {
-        all.extend(response.and_then(|bytes| admin_request::decode::<NodeCopies>(&bytes).ok()));
-    }
+    all.append(&mut rpc::gather(node, &AdminRequest::JournalCopies).await);
     all
 }
 
@@ -63,11 +61,7 @@ pub(super) async fn local_abandoned(node: &Node) -> NodeAbandonedJournals {
 /// Lists the abandoned journals on all nodes that respond.
 pub(super) async fn all_abandoned(node: &Node) -> Vec<NodeAbandonedJournals> {
     let mut all = vec![local_abandoned(node).await];
-    for (_, response) in rpc::broadcast(node, &AdminRequest::AbandonedJournals).await {
-        all.extend(
-            response.and_then(|bytes| admin_request::decode::<NodeAbandonedJournals>(&bytes).ok()),
-        );
-    }
+    all.append(&mut rpc::gather(node, &AdminRequest::AbandonedJournals).await);
     all
 }
 

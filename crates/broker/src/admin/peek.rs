@@ -3,8 +3,6 @@
 use admin_api::admin_request::{self, AdminRequest};
 use admin_api::view::message::{PeekError, PeekedMessage};
 use amq_protocol_types::AMQPValue;
-use bytes::Bytes;
-use cluster::channel;
 use model::id::QueueId;
 use model::message::Message;
 use queue_quorum::queue::QuorumEvent;
@@ -12,7 +10,7 @@ use queue_quorum::replica::peek::{self, PeekRequest};
 use queue_shard::command::Command;
 use queue_shard::{cc_bcc, dead_letter};
 
-use crate::admin::rpc::QUERY_TIMEOUT;
+use crate::admin::rpc::{QUERY_TIMEOUT, send};
 use crate::node::Node;
 
 type PeekResult = Result<PeekedMessage, PeekError>;
@@ -29,12 +27,8 @@ pub(super) async fn peek(
     if leader == node.cluster.local.node {
         return peek_local(node, queue, position, max_bytes).await;
     }
-    let request = Bytes::from(AdminRequest::Peek { queue, offset: position, max_bytes }.encode());
-    let response = node
-        .cluster
-        .transport
-        .request(leader, channel::ADMIN_REQUESTS, request, QUERY_TIMEOUT)
-        .await;
+    let request = AdminRequest::Peek { queue, offset: position, max_bytes };
+    let response = send(node, leader, request, QUERY_TIMEOUT).await;
     let response = response.ok_or(PeekError::LeaderUnreachable)?;
     admin_request::decode::<PeekResult>(&response).map_err(|_| PeekError::LeaderUnreachable)?
 }
@@ -64,17 +58,11 @@ fn to_peeked_message(peeked: &peek::PeekedMessage, max_bytes: usize) -> PeekedMe
     let count = AMQPValue::LongLongInt(i64::from(header.delivery_count));
     let with_count =
         dead_letter::with_header(&cc_bcc::strip_bcc(message.clone()), "x-delivery-count", count);
-    let truncated = Message::from_parts(
-        message.exchange(),
-        message.routing_key(),
-        with_count.properties(),
-        &body[..truncated_len(body, max_bytes)],
-    );
-    PeekedMessage {
-        message: truncated,
-        payload_bytes: body.len() as u64,
-        redelivered: header.delivered,
-    }
+    let payload_bytes = body.len() as u64;
+    let body = &body[..truncated_len(body, max_bytes)];
+    let (exchange, routing_key) = (message.exchange(), message.routing_key());
+    let message = Message::from_parts(exchange, routing_key, with_count.properties(), body);
+    PeekedMessage { message, payload_bytes, redelivered: header.delivered }
 }
 
 /// Returns the length to truncate `body` to, such that valid UTF-8 stays valid.

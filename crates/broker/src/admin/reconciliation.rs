@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 
 use admin_api::admin_request::{self, AdminRequest, AdminResult};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
-use bytes::Bytes;
-use cluster::channel;
 use model::address::qualified_node_name;
 use model::id::QueueId;
 
 use crate::admin::report;
-use crate::admin::rpc::{QUERY_TIMEOUT, broadcast};
+use crate::admin::rpc::{QUERY_TIMEOUT, broadcast, send};
 use crate::node::Node;
 
 /// Returns the reconciler report of every node that responds, sorted by node name.
@@ -20,7 +18,7 @@ pub(super) async fn reports(node: &Node) -> Vec<ReconciliationReport> {
         match response.map(|bytes| admin_request::decode(&bytes)) {
             Some(Ok(report)) => reports.push(report),
             Some(Err(error)) => {
-                tracing::warn!(node = %from, %error, "failed to decode reconciliation report")
+                tracing::warn!(node = %from, %error, "failed to decode reconciliation report");
             }
             None => {}
         }
@@ -62,21 +60,14 @@ pub(super) fn trigger_local(node: &Node) -> AdminResult {
 }
 
 /// Returns the membership changes that the leader of `queue` would make (a dry run).
-///
-/// # Errors
-/// Fails if the queue has no leader or the leader does not respond.
 pub(super) async fn plan(node: &Node, queue: QueueId) -> Result<PlanReport, String> {
     const NO_LEADER: &str = "the queue has no leader";
     let leader = node.members.find_leader(queue).await.ok_or(NO_LEADER)?;
     if leader == node.cluster.local.node {
         return node.reconciler.plan_report(queue).ok_or_else(|| NO_LEADER.to_owned());
     }
-    let request = Bytes::from(AdminRequest::ReconciliationPlan(queue).encode());
-    let response = node
-        .cluster
-        .transport
-        .request(leader, channel::ADMIN_REQUESTS, request, QUERY_TIMEOUT)
-        .await;
+    let request = AdminRequest::ReconciliationPlan(queue);
+    let response = send(node, leader, request, QUERY_TIMEOUT).await;
     let response = response.ok_or("the leader's node did not respond")?;
     let plan: Option<PlanReport> =
         admin_request::decode(&response).map_err(|error| error.to_string())?;

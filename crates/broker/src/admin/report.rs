@@ -16,7 +16,7 @@ use queue_shard::command::{Batch, Command, QueueOp};
 use queue_shard::view::{ConsumerView, QueueView};
 use raft::api::Role;
 use raft::group::GroupId;
-use raft::status::{GroupStatus, LeaderInfo};
+use raft::status::GroupStatus;
 use tokio::sync::oneshot;
 
 use crate::admin::views;
@@ -72,18 +72,16 @@ async fn local_queue_view(node: &Node, queue: QueueId) -> Option<QueueView> {
     if record.journal.is_some() {
         // The queue lives on its journal's shard; the regular shard only has an RPC client for it.
         for inbox in node.subsystems.pairs.inboxes() {
-            let (reply, reply_rx) = oneshot::channel();
-            inbox.post(Batch::single(Command::Queue(queue, QueueOp::View { reply_tx: reply })));
+            let (reply_tx, reply_rx) = oneshot::channel();
+            inbox.post(Batch::single(Command::Queue(queue, QueueOp::View { reply_tx })));
             if let Ok(Some(view)) = reply_rx.await {
                 return Some(view);
             }
         }
         return None;
     }
-    let view = node
-        .gateway
-        .call_shard(queue, |reply| Command::Queue(queue, QueueOp::View { reply_tx: reply }))
-        .await??;
+    let command = |reply_tx| Command::Queue(queue, QueueOp::View { reply_tx });
+    let view = node.gateway.call_shard(queue, command).await??;
     let is_local = match record.kind {
         QueueKind::Quorum => view.term.is_some() || view.is_leaderless,
         QueueKind::Classic => record.home == NodeId(0) || record.home == node.cluster.local.node,
@@ -96,17 +94,13 @@ fn queue_report(view: QueueView) -> QueueReport {
         id: view.id,
         term: view.term.unwrap_or(0),
         stats: views::queue_stats(&view),
-        consumers: view
-            .consumers
-            .iter()
-            .map(|consumer_view| consumer(&view, consumer_view))
-            .collect(),
+        consumers: view.consumers.iter().map(|consumer| consumer_report(&view, consumer)).collect(),
         voters: view.voters,
         learners: view.learners,
     }
 }
 
-fn consumer(queue: &QueueView, consumer: &ConsumerView) -> ConsumerReport {
+fn consumer_report(queue: &QueueView, consumer: &ConsumerView) -> ConsumerReport {
     ConsumerReport {
         connection: consumer.connection,
         channel: consumer.channel,
@@ -125,53 +119,42 @@ fn consumer(queue: &QueueView, consumer: &ConsumerView) -> ConsumerReport {
 /// Returns the name and peer address of each local connection.
 fn client_summaries(node: &Node) -> Vec<ClientReport> {
     let records = node.gateway.connections.all();
-    let summarize =
-        |record: &std::sync::Arc<gateway::connections::ConnectionRecord>| ClientReport {
-            id: record.id,
-            name: record.name.clone(),
-            peer_host: record.peer.remote.ip().to_string(),
-            peer_port: record.peer.remote.port(),
-        };
-    records.iter().map(summarize).collect()
-}
-
-/// Returns the Raft status of the local quorum queue members, ordered by queue ID.
-fn raft_statuses(node: &Node) -> impl Iterator<Item = (QueueId, GroupStatus)> {
-    let statuses = node.cluster.host.statuses();
-    let queues = statuses.filter(|(group, _)| *group != cluster::METADATA_GROUP);
-    queues.map(|(group, status)| (QueueId(group.0), status))
+    let summaries = records.iter().map(|record| ClientReport {
+        id: record.id,
+        name: record.name.clone(),
+        peer_host: record.peer.remote.ip().to_string(),
+        peer_port: record.peer.remote.port(),
+    });
+    summaries.collect()
 }
 
 fn member_reports(node: &Node, query: StatsQuery) -> Vec<ReplicaReport> {
-    let member = |(queue, status): (QueueId, GroupStatus)| ReplicaReport {
+    let report = |queue, term, leader: Option<NodeId>| ReplicaReport {
         queue,
-        term: status.term,
-        leader: status.leader.unwrap_or(NodeId(0)),
+        term,
+        leader: leader.unwrap_or(NodeId(0)),
     };
     match query.only_queue.map(QueueId) {
         _ if !query.queues || !query.members => Vec::new(),
         None => {
-            let briefs = node.cluster.host.leaders();
-            let queues = briefs.iter().filter(|brief| brief.group != cluster::METADATA_GROUP);
-            let member = |brief: &LeaderInfo| ReplicaReport {
-                queue: QueueId(brief.group.0),
-                term: brief.term,
-                leader: brief.leader.unwrap_or(NodeId(0)),
-            };
-            queues.map(member).collect()
+            let leaders = node.cluster.host.leaders();
+            let queues = leaders.iter().filter(|info| info.group != cluster::METADATA_GROUP);
+            queues.map(|info| report(QueueId(info.group.0), info.term, info.leader)).collect()
         }
         Some(queue) => {
             let status = node.cluster.host.status(GroupId::from(queue));
             let healthy = status.filter(|status| !status.has_failed);
-            healthy.map(|status| member((queue, status))).into_iter().collect()
+            healthy.map(|status| report(queue, status.term, status.leader)).into_iter().collect()
         }
     }
 }
 
-/// Describes all local quorum queue members.
+/// Describes all local quorum queue members, ordered by queue ID.
 pub(super) fn raft_members(node: &Node) -> Vec<RaftMember> {
     let local_id = node.cluster.local.node;
-    raft_statuses(node).map(|(queue, status)| raft_member(local_id, queue, &status)).collect()
+    let statuses = node.cluster.host.statuses();
+    let queues = statuses.filter(|(group, _)| *group != cluster::METADATA_GROUP);
+    queues.map(|(group, status)| raft_member(local_id, QueueId(group.0), &status)).collect()
 }
 
 /// Describes the local member of `queue`, even if its data is lost.
@@ -196,9 +179,8 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
 
 /// [`local_raft_member`] with the machine version, which only the queue's shard knows.
 pub(super) async fn member_status(node: &Node, queue: QueueId) -> Option<RaftMember> {
-    let view = node
-        .gateway
-        .call_shard(queue, |reply| Command::Queue(queue, QueueOp::View { reply_tx: reply }));
+    let command = |reply_tx| Command::Queue(queue, QueueOp::View { reply_tx });
+    let view = node.gateway.call_shard(queue, command);
     let view = tokio::time::timeout(DETAILS_TIMEOUT, view).await.ok().flatten().flatten();
     let machine_version = view.and_then(|view| view.machine_version);
     Some(RaftMember { machine_version, ..local_raft_member(node, queue)? })
@@ -231,13 +213,11 @@ fn raft_member(local_id: NodeId, queue: QueueId, status: &GroupStatus) -> RaftMe
 pub(super) fn node_names(node: &Node) -> NodeNames {
     let local_name = qualified_node_name(&node.config.node.name);
     let state = node.router.state();
-    let mut all: BTreeMap<NodeId, String> = state
-        .nodes()
-        .map(|record| {
-            let name = qualified_node_name(&record.name);
-            (record.id, if record.lost { format!("{name} (lost)") } else { name })
-        })
-        .collect();
+    let mut all = BTreeMap::new();
+    for record in state.nodes() {
+        let name = qualified_node_name(&record.name);
+        all.insert(record.id, if record.lost { format!("{name} (lost)") } else { name });
+    }
     all.insert(node.cluster.local.node, local_name.clone());
     NodeNames::new(local_name, all)
 }

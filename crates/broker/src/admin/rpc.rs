@@ -7,16 +7,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::admin_request::{self, AdminRequest, AdminResult, StatsQuery};
+use admin_api::admin_request::{AdminRequest, AdminResult, StatsQuery, decode, encode};
 use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
 use admin_api::view::report::NodeReport;
 use bytes::Bytes;
 use cluster::channel::{self, ChannelHandler};
+use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
 use parking_lot::Mutex;
 use peer::frame::MAX_PAYLOAD_BYTES;
 use peer::responder::Responder;
 use raft::group::GroupId;
+use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
 use crate::admin::{journals, peek, reconciliation, report};
@@ -46,11 +48,7 @@ impl ReportFetcher {
         for (from, response) in responses {
             let report = response.ok_or_else(|| "no response".to_owned()).and_then(|bytes| {
                 let report = NodeReport::decode(&bytes).map_err(|error| error.to_string())?;
-                if report.id == from {
-                    Ok(report)
-                } else {
-                    Err("node ID mismatch in response".into())
-                }
+                (report.id == from).then_some(report).ok_or("node ID mismatch in response".into())
             });
             match report {
                 Ok(report) => {
@@ -74,7 +72,7 @@ pub(super) async fn quorum_status(node: &Node, queue: QueueId) -> Vec<MemberRepo
     let local_id = node.cluster.local.node;
     let mut statuses = vec![(local_id, Ok(report::member_status(node, queue).await))];
     for (from, response) in broadcast(node, &AdminRequest::MemberStatus(queue)).await {
-        let member = response.and_then(|bytes| admin_request::decode(&bytes).ok());
+        let member = response.and_then(|bytes| decode(&bytes).ok());
         statuses.push((from, member.ok_or("nodedown")));
     }
     let leader_term = |member: &Option<RaftMember>| {
@@ -117,7 +115,7 @@ pub(super) async fn transfer_leadership(node: &Node, queue: QueueId, to: NodeId)
     let mut leader = status.and_then(|status| status.leader).filter(|leader| *leader != local_id);
     if leader.is_none() {
         let decode_leader = |bytes: &Bytes| {
-            let member: Option<RaftMember> = admin_request::decode(bytes).ok()?;
+            let member: Option<RaftMember> = decode(bytes).ok()?;
             member.filter(|member| member.role == RaftRole::Leader)
         };
         let responses = broadcast(node, &AdminRequest::MemberStatus(queue)).await.into_iter();
@@ -126,12 +124,10 @@ pub(super) async fn transfer_leadership(node: &Node, queue: QueueId, to: NodeId)
         leader = leaders.max().map(|(_, from)| from);
     }
     let leader = leader.ok_or("the queue has no leader")?;
-    let request = AdminRequest::TransferLeadership { queue, to }.encode().into();
-    let transport = &node.cluster.transport;
-    let response =
-        transport.request(leader, channel::ADMIN_REQUESTS, request, TRANSFER_TIMEOUT).await;
+    let request = AdminRequest::TransferLeadership { queue, to };
+    let response = send(node, leader, request, TRANSFER_TIMEOUT).await;
     let response = response.ok_or("the leader's node did not respond")?;
-    admin_request::decode::<AdminResult>(&response).map_err(|error| error.to_string())?
+    decode::<AdminResult>(&response).map_err(|error| error.to_string())?
 }
 
 /// Takes a snapshot on every member of `queues`. Returns the first error for each queue on
@@ -158,8 +154,7 @@ pub(super) async fn take_snapshots(node: &Node, queues: Vec<QueueId>) -> BTreeMa
             let response = transport
                 .request(member, channel::ADMIN_REQUESTS, request, OPERATION_TIMEOUT)
                 .await;
-            let failed: Option<Vec<(u64, String)>> =
-                response.and_then(|bytes| admin_request::decode(&bytes).ok());
+            let failed: Option<Vec<(u64, String)>> = response.and_then(|bytes| decode(&bytes).ok());
             let all_failed = || {
                 let reason = || "the node did not respond".to_owned();
                 queues.into_iter().map(|queue| (queue, reason())).collect()
@@ -179,21 +174,39 @@ pub(super) async fn take_snapshots(node: &Node, queues: Vec<QueueId>) -> BTreeMa
     errors
 }
 
-/// Sends a long-running request to node `to` and returns the encoded response.
-pub(super) async fn call(node: &Node, to: NodeId, request: AdminRequest) -> Result<Bytes, String> {
+/// Sends `request` to node `to`. Returns the encoded response, or `None` on failure or timeout.
+pub(super) async fn send(
+    node: &Node,
+    to: NodeId,
+    request: AdminRequest,
+    timeout: Duration,
+) -> Option<Bytes> {
     let request = Bytes::from(request.encode());
-    let transport = &node.cluster.transport;
-    let response = transport.request(to, channel::ADMIN_REQUESTS, request, OPERATION_TIMEOUT).await;
-    response.ok_or_else(|| "the node did not respond".to_owned())
+    node.cluster.transport.request(to, channel::ADMIN_REQUESTS, request, timeout).await
+}
+
+/// Runs a long operation on node `to`. The inner result is that of the operation.
+pub(super) async fn call<T: DeserializeOwned>(
+    node: &Node,
+    to: NodeId,
+    request: AdminRequest,
+) -> Result<Result<T, String>, Refusal> {
+    let response = send(node, to, request, OPERATION_TIMEOUT).await;
+    let response = response.ok_or_else(|| Refusal::unavailable("the node did not respond"))?;
+    decode(&response).map_err(|error| Refusal::unavailable(error.to_string()))
+}
+
+/// Like [`broadcast`], but decodes the responses and omits nodes without a valid response.
+pub(super) async fn gather<T: DeserializeOwned>(node: &Node, request: &AdminRequest) -> Vec<T> {
+    let responses = broadcast(node, request).await;
+    responses.into_iter().filter_map(|(_, response)| decode(&response?).ok()).collect()
 }
 
 /// Asks all peers to close the named connection. Returns whether any peer had it.
 pub(super) async fn close_connection(node: &Node, name: &str, reason: &str) -> bool {
     let request =
         AdminRequest::CloseConnection { name: name.to_owned(), reason: reason.to_owned() };
-    let closed = |bytes: &Bytes| matches!(admin_request::decode::<AdminResult>(bytes), Ok(Ok(())));
-    let responses = broadcast(node, &request).await;
-    responses.iter().any(|(_, response)| response.as_ref().is_some_and(closed))
+    gather::<AdminResult>(node, &request).await.iter().any(Result::is_ok)
 }
 
 /// Returns a queue's members according to the local replica or, without one, the metadata.
@@ -236,13 +249,9 @@ pub(super) async fn broadcast(node: &Node, request: &AdminRequest) -> Vec<(NodeI
 
 /// Returns the queues whose member on this node or a connected node is lost.
 pub(super) async fn lost_members(node: &Node) -> BTreeSet<QueueId> {
-    let mut lost: BTreeSet<QueueId> =
-        node.subsystems.queues.replicas.lost_queues().into_iter().collect();
-    for (_, response) in broadcast(node, &AdminRequest::LostMembers).await {
-        let remote = response.and_then(|bytes| admin_request::decode::<Vec<u64>>(&bytes).ok());
-        lost.extend(remote.into_iter().flatten().map(QueueId));
-    }
-    lost
+    let local = node.subsystems.queues.replicas.lost_queues();
+    let remote: Vec<Vec<u64>> = gather(node, &AdminRequest::LostMembers).await;
+    remote.into_iter().flatten().map(QueueId).chain(local).collect()
 }
 
 /// Handles admin requests from other nodes.
@@ -265,78 +274,60 @@ impl ChannelHandler for Node {
 }
 
 async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
+    let to_text = |refusal: Refusal| refusal.text;
     match request {
         AdminRequest::Report(query) => {
             let report = report::node_report(node, query).await;
             // Encoding thousands of queues would block the runtime.
             tokio::task::spawn_blocking(move || report.encode()).await.unwrap_or_default()
         }
-        AdminRequest::MemberStatus(queue) => {
-            admin_request::encode(&report::member_status(node, queue).await)
-        }
+        AdminRequest::MemberStatus(queue) => encode(&report::member_status(node, queue).await),
         AdminRequest::TransferLeadership { queue, to } => {
-            admin_request::encode(&transfer_local_leadership(node, queue, to).await)
+            encode(&transfer_local_leadership(node, queue, to).await)
         }
         AdminRequest::AddMember { queue, node: member } => {
-            admin_request::encode(&node.members.add_as_leader(queue, member).await)
+            encode(&node.members.add_as_leader(queue, member).await)
         }
         AdminRequest::DeleteMember { queue, node: member, force } => {
-            admin_request::encode(&node.members.delete_as_leader(queue, member, force).await)
+            encode(&node.members.delete_as_leader(queue, member, force).await)
         }
-        AdminRequest::ForceShrink(queue) => {
-            admin_request::encode(&node.members.force_shrink_local(queue).await)
-        }
+        AdminRequest::ForceShrink(queue) => encode(&node.members.force_shrink_local(queue).await),
         AdminRequest::Snapshot(queues) => {
             let queues = queues.into_iter().map(QueueId).collect();
-            admin_request::encode(&take_local_snapshots(node, queues).await)
+            encode(&take_local_snapshots(node, queues).await)
         }
         AdminRequest::Peek { queue, offset, max_bytes } => {
-            admin_request::encode(&peek::peek_local(node, queue, offset, max_bytes).await)
+            encode(&peek::peek_local(node, queue, offset, max_bytes).await)
         }
-        AdminRequest::Drain => {
-            let drained = maintenance::drain(node).await;
-            admin_request::encode(&drained.map_err(|refusal| refusal.text))
-        }
-        AdminRequest::Revive => {
-            let revived: AdminResult =
-                maintenance::revive(node).await.map_err(|refusal| refusal.text);
-            admin_request::encode(&revived)
-        }
+        AdminRequest::Drain => encode(&maintenance::drain(node).await.map_err(to_text)),
+        AdminRequest::Revive => encode(&maintenance::revive(node).await.map_err(to_text)),
         AdminRequest::CheckForget(target) => {
-            let result: AdminResult =
-                node.members.check_forget(target).await.map_err(|refusal| refusal.text);
-            admin_request::encode(&result)
+            encode(&node.members.check_forget(target).await.map_err(to_text))
         }
         AdminRequest::Forget(target) => {
-            let forgotten: AdminResult =
-                node.members.forget_node(target).await.map_err(|refusal| refusal.text);
-            admin_request::encode(&forgotten)
+            encode(&node.members.forget_node(target).await.map_err(to_text))
         }
         AdminRequest::LostMembers => {
             let lost: Vec<u64> =
                 node.subsystems.queues.replicas.lost_queues().iter().map(|queue| queue.0).collect();
-            admin_request::encode(&lost)
+            encode(&lost)
         }
-        AdminRequest::Reconciliation => admin_request::encode(&node.reconciler.report()),
-        AdminRequest::ReconcileNow => admin_request::encode(&reconciliation::trigger_local(node)),
-        AdminRequest::ReconciliationPlan(queue) => {
-            admin_request::encode(&node.reconciler.plan_report(queue))
-        }
-        AdminRequest::JournalCopies => admin_request::encode(&journals::local_copies(node)),
-        AdminRequest::AbandonedJournals => {
-            admin_request::encode(&journals::local_abandoned(node).await)
-        }
+        AdminRequest::Reconciliation => encode(&node.reconciler.report()),
+        AdminRequest::ReconcileNow => encode(&reconciliation::trigger_local(node)),
+        AdminRequest::ReconciliationPlan(queue) => encode(&node.reconciler.plan_report(queue)),
+        AdminRequest::JournalCopies => encode(&journals::local_copies(node)),
+        AdminRequest::AbandonedJournals => encode(&journals::local_abandoned(node).await),
         AdminRequest::AbandonedDeclarations { uid } => {
-            admin_request::encode(&journals::abandoned_declarations(node, uid).await)
+            encode(&journals::abandoned_declarations(node, uid).await)
         }
         AdminRequest::AmendCopy { uid, amendment } => {
-            admin_request::encode(&journals::amend(node, &uid, amendment).await)
+            encode(&journals::amend(node, &uid, amendment).await)
         }
         AdminRequest::CloseConnection { name, reason } => {
             let closed = node.gateway.connections.close(&reason, |record| record.name == name);
             let result: AdminResult =
                 if closed > 0 { Ok(()) } else { Err("no such connection".into()) };
-            admin_request::encode(&result)
+            encode(&result)
         }
     }
 }

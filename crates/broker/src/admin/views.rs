@@ -36,6 +36,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
     let bytes =
         view.ready_bytes + view.unsettled_bytes + view.delayed_bytes + view.dead_letter_bytes;
     let persistent = messages.saturating_sub(view.transient.messages);
+    let persistent_bytes = bytes.saturating_sub(view.transient.bytes);
     let idle = now.0.saturating_sub(view.last_used_at) >= IDLE_THRESHOLD_MS;
     QueueStats {
         ready: view.ready,
@@ -47,11 +48,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         dead_letters: view.dead_letters,
         dead_letter_bytes: view.dead_letter_bytes,
         persistent,
-        persistent_bytes: if persistent > 0 {
-            bytes.saturating_sub(view.transient.bytes)
-        } else {
-            0
-        },
+        persistent_bytes: if persistent > 0 { persistent_bytes } else { 0 },
         in_memory: view.in_memory,
         in_memory_bytes: view.in_memory_bytes,
         consumers: view.consumers.len() as u64,
@@ -85,36 +82,29 @@ fn queue_counters(counters: &Counters) -> MessageCounters {
 
 /// Exchanges that had traffic through this node.
 pub(super) fn exchanges(node: &Node) -> Vec<ExchangeReport> {
-    node.gateway
-        .exchange_counts
-        .all()
-        .into_iter()
-        .map(|((vhost, name), counts)| {
-            let counters = ExchangeCounters {
-                publish_in: counts.published_in.load(Ordering::Relaxed),
-                publish_out: counts.published_out.load(Ordering::Relaxed),
-                confirm: counts.confirm_requested.load(Ordering::Relaxed),
-                return_unroutable: counts.returned.load(Ordering::Relaxed),
-                drop_unroutable: counts.dropped.load(Ordering::Relaxed),
-            };
-            ExchangeReport { vhost: vhost.to_string(), name: name.to_string(), counters }
-        })
-        .collect()
+    let mut reports = Vec::new();
+    for ((vhost, name), counts) in node.gateway.exchange_counts.all() {
+        let counters = ExchangeCounters {
+            publish_in: counts.published_in.load(Ordering::Relaxed),
+            publish_out: counts.published_out.load(Ordering::Relaxed),
+            confirm: counts.confirm_requested.load(Ordering::Relaxed),
+            return_unroutable: counts.returned.load(Ordering::Relaxed),
+            drop_unroutable: counts.dropped.load(Ordering::Relaxed),
+        };
+        reports.push(ExchangeReport { vhost: vhost.to_string(), name: name.to_string(), counters });
+    }
+    reports
 }
 
 /// Collects the status of all open connections, omitting those that close or time out.
 async fn connection_statuses(node: &Node) -> Vec<(Arc<ConnectionRecord>, ConnectionStatus)> {
-    let pending: Vec<_> = node
-        .gateway
-        .connections
-        .all()
-        .into_iter()
-        .filter(|record| record.login().access.is_some())
-        .filter_map(|record| {
-            let reply_rx = record.handle.sink.mailbox()?.request_status();
-            Some((record, reply_rx))
-        })
-        .collect();
+    let mut pending = Vec::new();
+    for record in node.gateway.connections.all() {
+        let is_logged_in = record.login().access.is_some();
+        if is_logged_in && let Some(mailbox) = record.handle.sink.mailbox() {
+            pending.push((Arc::clone(&record), mailbox.request_status()));
+        }
+    }
     let deadline = tokio::time::Instant::now() + STATUS_TIMEOUT;
     let mut statuses = Vec::with_capacity(pending.len());
     for (record, reply_rx) in pending {
@@ -262,6 +252,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
     let alarms = node.resource_alarms.local_alarms();
     let stopping = node.gateway.stopping.load(Ordering::Acquire);
     let connections = node.gateway.connections.count() as u64;
+    let mechanisms = config.auth.mechanisms.iter();
     let GlobalCounters { auth, http_auth, .. } = counters(node);
     NodeStats {
         name: qualified_node_name(&config.node.name),
@@ -285,12 +276,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         config_files: node.config_file.iter().cloned().collect(),
         log_files: vec!["<stderr>".to_owned()],
         listeners: node.listeners.lock().iter().map(|bound| listener_info(node, bound)).collect(),
-        auth_mechanisms: config
-            .auth
-            .mechanisms
-            .iter()
-            .map(|mechanism| format!("{mechanism:?}").to_ascii_uppercase())
-            .collect(),
+        auth_mechanisms: mechanisms.map(|mechanism| mechanism.name().to_owned()).collect(),
         exchange_types: [
             "direct",
             "fanout",
@@ -376,7 +362,7 @@ pub(super) fn other_nodes(node: &Node) -> Vec<RemoteNodeStatus> {
         RemoteNodeStatus {
             memory_alarm: alarms.memory,
             disk_alarm: alarms.disk,
-            running: link.is_some_and(|link| link.up.is_some()),
+            running: up.is_some(),
             error: link.and_then(|link| link.error.clone()),
             name: qualified_node_name(&name),
         }

@@ -35,17 +35,12 @@ impl fmt::Display for Origin {
 }
 
 /// A configuration error. Displays the origin, the key, the problem and the allowed values.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{origin}: {message}")]
 pub struct ConfigError {
     pub origin: Origin,
     /// One sentence without a final full stop.
     pub message: String,
-}
-
-impl fmt::Display for ConfigError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.origin, self.message)
-    }
 }
 
 impl ConfigError {

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use super::value::TimeUnit::{Milliseconds, Seconds};
 use super::value::{Kind, TimeUnit};
 
 /// Definition of a configuration key.
@@ -31,13 +32,21 @@ const TEXT: Kind = Kind::Text { allow_empty: false };
 const OPTIONAL_TEXT: Kind = Kind::Text { allow_empty: true };
 const LIMIT: Kind = Kind::Count { min: 1, max: 1_000_000_000, unlimited: true };
 
+const fn count(min: u64, max: u64) -> Kind {
+    Kind::Count { min, max, unlimited: false }
+}
+
 const fn size(min: u64, max: u64) -> Kind {
     Kind::Size { min, max, percent: false }
 }
 
 const fn millis(min: u64, max: u64) -> Kind {
     let (min, max) = (Duration::from_millis(min), Duration::from_millis(max));
-    Kind::Duration { unit: TimeUnit::Milliseconds, min, max, allow_none: false }
+    Kind::Duration { unit: Milliseconds, min, max, allow_none: false }
+}
+
+const fn duration_or_none(unit: TimeUnit, min: Duration, max: Duration) -> Kind {
+    Kind::Duration { unit, min, max, allow_none: true }
 }
 
 const fn key(
@@ -55,38 +64,37 @@ pub const KEYS: &[Key] = &[
         "node.name",
         TEXT,
         "\"leveret\"",
-        "Name of this node in the HTTP API, in metrics and in cluster.peers. May \
-         contain\nletters, digits, '.', '-' and '_'. Do not change it once the node has data.",
+        "Name of this node in the HTTP API, in metrics and in cluster.peers. May contain\n\
+         letters, digits, '.', '-' and '_'. Do not change it once the node has data.",
     ),
     key(
         "node.shards",
-        Kind::Count { min: 0, max: 256, unlimited: false },
+        count(0, 256),
         "0",
-        "Number of shards, the tasks among which the node's queues are distributed. 0 \
-         starts\none shard per CPU.",
+        "Number of shards, the tasks among which the node's queues are distributed. 0 starts\n\
+         one shard per CPU.",
     ),
     key(
         "node.role",
         Kind::OneOf(&["full", "witness"]),
         "\"full\"",
-        "Role of this node in a cluster. A \"witness\" votes in the metadata Raft group \
-         but\nhosts no quorum queue members.",
+        "Role of this node in a cluster. A \"witness\" votes in the metadata Raft group but\n\
+         hosts no quorum queue members.",
     ),
     key(
         "node.zone",
         OPTIONAL_TEXT,
         "\"\"",
-        "Failure domain of this node, such as a rack or a data centre; empty if \
-         unspecified.\nThe members of a quorum queue are spread across zones as evenly as \
-         possible.",
+        "Failure domain of this node, such as a rack or a data centre; empty if unspecified.\n\
+         The members of a quorum queue are spread across zones as evenly as possible.",
     ),
     key(
         "data_dir",
         TEXT,
         "\"data\"",
-        "Directory for the node's journal, metadata store and identity file. It is created \
-         if\nmissing and cannot be shared between nodes. A relative path is resolved against \
-         the\nworking directory.",
+        "Directory for the node's journal, metadata store and identity file. It is created if\n\
+         missing and cannot be shared between nodes. A relative path is resolved against the\n\
+         working directory.",
     ),
     key(
         "listeners.amqp",
@@ -98,8 +106,8 @@ pub const KEYS: &[Key] = &[
         "listeners.amqps",
         Kind::Address,
         "\"none\"",
-        "Listen address for AMQP 0.9.1 over TLS (usually port 5671). Requires \
-         tls.certificate\nand tls.key.",
+        "Listen address for AMQP 0.9.1 over TLS (usually port 5671). Requires tls.certificate\n\
+         and tls.key.",
     ),
     key(
         "listeners.http",
@@ -111,33 +119,33 @@ pub const KEYS: &[Key] = &[
         "listeners.metrics",
         Kind::Address,
         "\"0.0.0.0:15692\"",
-        "Listen address for the Prometheus endpoint, /metrics. The endpoint is \
-         not\nauthenticated, so do not expose it to public networks.",
+        "Listen address for the Prometheus endpoint, /metrics. The endpoint is not\n\
+         authenticated, so do not expose it to public networks.",
     ),
     key(
         "listeners.peer",
         Kind::Address,
         "\"127.0.0.1:25672\"",
-        "Listen address for connections from other nodes. Not opened on a standalone \
-         node.\nTraffic between nodes is encrypted only if cluster.tls.* is set; otherwise use \
-         a\nprivate network.",
+        "Listen address for connections from other nodes. Not opened on a standalone node.\n\
+         Traffic between nodes is encrypted only if cluster.tls.* is set; otherwise use a\n\
+         private network.",
     ),
     key(
         "cluster.name",
         OPTIONAL_TEXT,
         "\"\"",
-        "Name of the cluster, as reported to clients. If empty, it is derived from the name \
-         of\nthe first node. Nodes configured with different cluster names refuse to connect \
-         to\neach other.",
+        "Name of the cluster, as reported to clients. If empty, it is derived from the name of\n\
+         the first node. Nodes configured with different cluster names refuse to connect to\n\
+         each other.",
     ),
     key(
         "cluster.peers",
         Kind::List { choices: &[] },
         "[]",
-        "Nodes of the cluster, each as \"NAME@ADDRESS:PORT\" with the address of its \
-         peer\nlistener. All nodes can use the same list. If the list names no other node, the \
-         node\nruns standalone. A node that joins later needs to list only itself and one \
-         existing\nnode, and discovers the rest.",
+        "Nodes of the cluster, each as \"NAME@ADDRESS:PORT\" with the address of its peer\n\
+         listener. All nodes can use the same list. If the list names no other node, the node\n\
+         runs standalone. A node that joins later needs to list only itself and one existing\n\
+         node, and discovers the rest.",
     ),
     Key {
         secret: true,
@@ -145,89 +153,84 @@ pub const KEYS: &[Key] = &[
             "cluster.secret",
             OPTIONAL_TEXT,
             "\"\"",
-            "Shared secret with which nodes authenticate each other. Required in a cluster. \
-             Use\nthe same random value of at least 16 characters on all nodes.",
+            "Shared secret with which nodes authenticate each other. Required in a cluster. Use\n\
+             the same random value of at least 16 characters on all nodes.",
         )
     },
     key(
         "cluster.silence_timeout",
         millis(200, 60_000),
         "\"2s\"",
-        "A node is considered down if nothing is received from it for this long; the \
-         Raft\ngroups that it led then elect new leaders. The exit of a node's process is \
-         detected\nimmediately.",
+        "A node is considered down if nothing is received from it for this long; the Raft\n\
+         groups that it led then elect new leaders. The exit of a node's process is detected\n\
+         immediately.",
     ),
     key(
         "cluster.tls.certificate",
         OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with the certificate chain that this node presents to other nodes. \
-         Enables\nTLS between nodes, which must then be enabled on all of them. Requires \
-         cluster.tls.key\nand cluster.tls.ca. The certificate must be valid for this node's host \
-         in\ncluster.peers. Reloaded when the file changes.",
+        "PEM file with the certificate chain that this node presents to other nodes. Enables\n\
+         TLS between nodes, which must then be enabled on all of them. Requires cluster.tls.key\n\
+         and cluster.tls.ca. The certificate must be valid for this node's host in\n\
+         cluster.peers. Reloaded when the file changes.",
     ),
     key(
         "cluster.tls.key",
         OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with the unencrypted private key for cluster.tls.certificate. Reloaded \
-         when\nthe file changes.",
+        "PEM file with the unencrypted private key for cluster.tls.certificate. Reloaded when\n\
+         the file changes.",
     ),
     key(
         "cluster.tls.ca",
         OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with the CA certificates used to verify other nodes. Reloaded when the \
-         file\nchanges.",
+        "PEM file with the CA certificates used to verify other nodes. Reloaded when the file\n\
+         changes.",
     ),
     key(
         "cluster.tls.verify",
         Kind::OneOf(&["none", "required"]),
         "\"required\"",
-        "Whether connecting nodes must present a certificate: \"required\" enforces mutual \
-         TLS,\n\"none\" does not request one. cluster.secret is checked in both cases.",
+        "Whether connecting nodes must present a certificate: \"required\" enforces mutual TLS,\n\
+         \"none\" does not request one. cluster.secret is checked in both cases.",
     ),
     key(
         "quorum_queue.initial_group_size",
-        Kind::Count { min: 1, max: 255, unlimited: false },
+        count(1, 255),
         "3",
-        "Number of members of a quorum queue declared without \
-         x-quorum-initial-group-size.\nRounded down to an odd number.",
+        "Number of members of a quorum queue declared without x-quorum-initial-group-size.\n\
+         Rounded down to an odd number.",
     ),
     key(
         "quorum_queue.publish_timeout",
         millis(1, 600_000),
         "\"30s\"",
-        "How long a publish to a quorum queue waits for a leader with a majority before it \
-         is\nnacked.",
+        "How long a publish to a quorum queue waits for a leader with a majority before it is\n\
+         nacked.",
     ),
     key(
         "quorum_queue.consumer_disconnected_timeout",
         millis(1, 3_600_000),
         "\"60s\"",
-        "How long a quorum queue waits for a consumer's unreachable node before it requeues \
-         the\nconsumer's unacknowledged messages.",
+        "How long a quorum queue waits for a consumer's unreachable node before it requeues the\n\
+         consumer's unacknowledged messages.",
     ),
     key(
         "quorum_queue.hibernate_after",
-        Kind::Duration {
-            unit: TimeUnit::Milliseconds,
-            min: Duration::from_millis(100),
-            max: Duration::from_hours(24),
-            allow_none: true,
-        },
+        duration_or_none(Milliseconds, Duration::from_millis(100), Duration::from_hours(24)),
         "\"10s\"",
-        "Idle time after which a quorum queue hibernates. A hibernating queue keeps \
-         its\nmessages and its leader but releases most other resources, and wakes \
-         automatically\nwhen it is used. \"none\" disables hibernation.",
+        "Idle time after which a quorum queue hibernates. A hibernating queue keeps its\n\
+         messages and its leader but releases most other resources, and wakes automatically\n\
+         when it is used. \"none\" disables hibernation.",
     ),
     key(
         "quorum_queue.awake_max",
-        Kind::Count { min: 0, max: 1_000_000, unlimited: false },
+        count(0, 1_000_000),
         "1000",
-        "Soft limit on the number of quorum queues that are awake on a node. Above it, \
-         the\nleast recently used queues hibernate after one second of idle time. Each awake \
-         queue\nuses 0.1 to 0.4 MiB of memory.",
+        "Soft limit on the number of quorum queues that are awake on a node. Above it, the\n\
+         least recently used queues hibernate after one second of idle time. Each awake queue\n\
+         uses 0.1 to 0.4 MiB of memory.",
     ),
     key(
         "management.restrictions.quorum_queue_replica_operations.disabled",
@@ -239,58 +242,58 @@ pub const KEYS: &[Key] = &[
         "quorum_queue.continuous_membership_reconciliation.enabled",
         Kind::Flag,
         "false",
-        "Enables membership reconciliation: the leader of each quorum queue adds members up \
-         to\nthe target group size and replaces members whose node was wiped. It makes one \
-         change\nat a time, and only while all other members are healthy. All keys with this \
-         prefix are\nreloaded on SIGHUP.",
+        "Enables membership reconciliation: the leader of each quorum queue adds members up to\n\
+         the target group size and replaces members whose node was wiped. It makes one change\n\
+         at a time, and only while all other members are healthy. All keys with this prefix are\n\
+         reloaded on SIGHUP.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.auto_remove",
         Kind::Flag,
         "false",
-        "Whether reconciliation removes members on nodes that the cluster has forgotten. \
-         If\nfalse, such members are only reported.",
+        "Whether reconciliation removes members on nodes that the cluster has forgotten. If\n\
+         false, such members are only reported.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.interval",
         millis(1000, 24 * 3_600_000),
         "\"60m\"",
-        "Interval at which each node checks the quorum queues that it leads, with 10% \
-         jitter.\nThis is a fallback: most changes trigger a check (see trigger_interval).",
+        "Interval at which each node checks the quorum queues that it leads, with 10% jitter.\n\
+         This is a fallback: most changes trigger a check (see trigger_interval).",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.trigger_interval",
         millis(100, 24 * 3_600_000),
         "\"10s\"",
-        "Delay between a node, policy or leader change and the check that it triggers. Also \
-         the\npause between two membership changes of one queue, and the initial backoff after \
-         a\nfailed change. Must not exceed interval.",
+        "Delay between a node, policy or leader change and the check that it triggers. Also the\n\
+         pause between two membership changes of one queue, and the initial backoff after a\n\
+         failed change. Must not exceed interval.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.target_group_size",
-        Kind::Count { min: 0, max: 255, unlimited: false },
+        count(0, 255),
         "0",
-        "Minimum number of members of every quorum queue; 0 uses each queue's declared \
-         size.\nThe target-group-size policy key and the x-quorum-target-group-size argument can \
-         raise\nthe target.",
+        "Minimum number of members of every quorum queue; 0 uses each queue's declared size.\n\
+         The target-group-size policy key and the x-quorum-target-group-size argument can raise\n\
+         the target.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.max_lag",
-        Kind::Count { min: 1, max: 1_000_000_000, unlimited: false },
+        count(1, 1_000_000_000),
         "1000",
-        "Maximum replication lag, in Raft log entries. Reconciliation adds a member or \
-         promotes\nit to voter only while no member is further behind.",
+        "Maximum replication lag, in Raft log entries. Reconciliation adds a member or promotes\n\
+         it to voter only while no member is further behind.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.max_log_size",
         size(0, 1024 * TIB),
         "\"10GiB\"",
-        "Maximum amount of data (messages and Raft log) that reconciliation copies to a \
-         new\nmember. No members are added to larger queues. 0 disables the limit.",
+        "Maximum amount of data (messages and Raft log) that reconciliation copies to a new\n\
+         member. No members are added to larger queues. 0 disables the limit.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.concurrency",
-        Kind::Count { min: 1, max: 1024, unlimited: false },
+        count(1, 1024),
         "2",
         "Maximum number of queues whose membership a node reconciles concurrently.",
     ),
@@ -298,24 +301,23 @@ pub const KEYS: &[Key] = &[
         "memory.limit",
         Kind::Size { min: 0, max: 1024 * TIB, percent: true },
         "\"60%\"",
-        "Resident memory at which the memory alarm blocks publishers. A percentage refers \
-         to\nthe cgroup's memory limit or, without one, to the host's memory. 0 always \
-         blocks\npublishers.",
+        "Resident memory at which the memory alarm blocks publishers. A percentage refers to\n\
+         the cgroup's memory limit or, without one, to the host's memory. 0 always blocks\n\
+         publishers.",
     ),
     key(
         "memory.message_cache",
         size(MIB, 1024 * GIB),
         "\"32MiB\"",
-        "Size of the cache for bodies of queued messages that are also in the journal. \
-         Uncached\nbodies are read from the journal before delivery. Capped at a quarter of \
-         memory.limit.",
+        "Size of the cache for bodies of queued messages that are also in the journal. Uncached\n\
+         bodies are read from the journal before delivery. Capped at a quarter of memory.limit.",
     ),
     key(
         "disk.free_limit",
         size(0, 1024 * TIB),
         "\"256MiB\"",
-        "The disk alarm blocks publishers when the file system of data_dir has less free \
-         space\nthan this. Consuming, purging and deleting continue to work.",
+        "The disk alarm blocks publishers when the file system of data_dir has less free space\n\
+         than this. Consuming, purging and deleting continue to work.",
     ),
     key(
         "limits.connections",
@@ -331,7 +333,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "limits.channels_per_connection",
-        Kind::Count { min: 1, max: 65535, unlimited: false },
+        count(1, 65535),
         "2047",
         "Maximum number of channels per connection, offered as channel_max in connection.tune.",
     ),
@@ -345,63 +347,58 @@ pub const KEYS: &[Key] = &[
         "limits.queues",
         LIMIT,
         "\"unlimited\"",
-        "Maximum number of queues across all virtual hosts and nodes. This node refuses \
-         to\ndeclare new queues once the limit is reached.",
+        "Maximum number of queues across all virtual hosts and nodes. This node refuses to\n\
+         declare new queues once the limit is reached.",
     ),
     key(
         "limits.message_size",
         size(1, 512 * MIB),
         "\"16MiB\"",
-        "Maximum size of a message body. Publishing a larger message closes the channel \
-         with\n406 PRECONDITION_FAILED.",
+        "Maximum size of a message body. Publishing a larger message closes the channel with\n\
+         406 PRECONDITION_FAILED.",
     ),
     key(
         "limits.frame_size",
         size(4 * KIB, 16 * MIB),
         "\"128KiB\"",
-        "Maximum AMQP frame size, offered as frame_max in connection.tune. Clients \
-         can\nnegotiate a lower value, down to 4096 bytes.",
+        "Maximum AMQP frame size, offered as frame_max in connection.tune. Clients can\n\
+         negotiate a lower value, down to 4096 bytes.",
     ),
     key(
         "limits.initial_frame_size",
         size(4 * KIB, 16 * MIB),
         "\"8KiB\"",
-        "Maximum frame size before a client has authenticated. Increase it if clients send \
-         long\ntokens. Must not exceed limits.frame_size.",
+        "Maximum frame size before a client has authenticated. Increase it if clients send long\n\
+         tokens. Must not exceed limits.frame_size.",
     ),
     key(
         "limits.publish_window",
         size(64 * KIB, GIB),
         "\"4MiB\"",
-        "Maximum bytes per connection that have been published but not yet safely stored \
-         by\ntheir queues. At this limit the node pauses reading from the connection.",
+        "Maximum bytes per connection that have been published but not yet safely stored by\n\
+         their queues. At this limit the node pauses reading from the connection.",
     ),
     key(
         "limits.consumer_window",
         size(16 * KIB, GIB),
         "\"512KiB\"",
-        "Maximum bytes per consumer that have been dispatched but not yet written to \
-         the\nsocket. At this limit the queue pauses deliveries to the consumer. A single \
-         message\nmay exceed the limit.",
+        "Maximum bytes per consumer that have been dispatched but not yet written to the\n\
+         socket. At this limit the queue pauses deliveries to the consumer. A single message\n\
+         may exceed the limit.",
     ),
     key(
         "heartbeat",
-        Kind::Duration {
-            unit: TimeUnit::Seconds,
-            min: Duration::from_secs(1),
-            max: Duration::from_secs(65535),
-            allow_none: true,
-        },
+        duration_or_none(Seconds, Duration::from_secs(1), Duration::from_secs(65535)),
         "\"60s\"",
-        "Heartbeat interval offered to clients, in whole seconds. A connection is closed \
-         if\nnothing is received on it for two intervals.",
+        "Heartbeat interval offered to clients, in whole seconds. A connection is closed if\n\
+         nothing is received on it for two intervals.",
     ),
     key(
         "handshake_timeout",
         millis(100, 600_000),
         "\"10s\"",
-        "Maximum time from accepting a connection to connection.open. Slower clients \
-         are\ndisconnected.",
+        "Maximum time from accepting a connection to connection.open. Slower clients are\n\
+         disconnected.",
     ),
     key(
         "shutdown_timeout",
@@ -411,80 +408,74 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "consumer_timeout",
-        Kind::Duration {
-            unit: TimeUnit::Milliseconds,
-            min: Duration::from_secs(1),
-            max: Duration::from_hours(365 * 24),
-            allow_none: true,
-        },
+        duration_or_none(Milliseconds, Duration::from_secs(1), Duration::from_hours(365 * 24)),
         "\"none\"",
-        "How long a delivery may remain unacknowledged before its channel is closed with \
-         406\nPRECONDITION_FAILED. A queue's x-consumer-timeout argument or policy takes \
-         precedence.",
+        "How long a delivery may remain unacknowledged before its channel is closed with 406\n\
+         PRECONDITION_FAILED. A queue's x-consumer-timeout argument or policy takes precedence.",
     ),
     key(
         "journal.segment_size",
         size(MIB, GIB),
         "\"32MiB\"",
-        "Size of a journal segment file. Segments are preallocated and reused. Disk usage \
-         stays\nbelow three times the live data plus six segments. Changing this value does not \
-         resize\nexisting segments.",
+        "Size of a journal segment file. Segments are preallocated and reused. Disk usage stays\n\
+         below three times the live data plus six segments. Changing this value does not resize\n\
+         existing segments.",
     ),
     key(
         "journal.reserve_segments",
-        Kind::Count { min: 2, max: 64, unlimited: false },
+        count(2, 64),
         "2",
-        "Number of empty segments that are not available to publishers, so that \
-         acknowledging,\npurging and deleting still work when the disk is full.",
+        "Number of empty segments that are not available to publishers, so that acknowledging,\n\
+         purging and deleting still work when the disk is full.",
     ),
     key(
         "journal.sync_delay",
         millis(0, 1000),
         "\"20ms\"",
-        "Maximum delay before consumer acknowledgements are synced to disk (fdatasync). After \
-         a\npower failure, messages acknowledged within this time may be redelivered. \
-         Publishes\nare synced without this delay.",
+        "Maximum delay before consumer acknowledgements are synced to disk (fdatasync). After a\n\
+         power failure, messages acknowledged within this time may be redelivered. Publishes\n\
+         are synced without this delay.",
     ),
     key(
         "journal.write_delay",
         millis(0, 1000),
         "\"2ms\"",
-        "Maximum delay before consumer acknowledgements are written to the journal file. \
-         Once\nwritten, they survive a process crash. Must not exceed journal.sync_delay.",
+        "Maximum delay before consumer acknowledgements are written to the journal file. Once\n\
+         written, they survive a process crash. Must not exceed journal.sync_delay.",
     ),
     key(
         "journal.lease",
         millis(500, 60_000),
         "\"2s\"",
-        "Duration of the lease on a journal pair's lock, counted from each renewal. If \
-         the\nactive node fails, the passive node waits for the lease to expire before it \
-         takes\nover. An isolated active node stops confirming after 90% of the lease. Must be \
-         the\nsame on both nodes.",
+        "Duration of the lease on a journal pair's lock, counted from each renewal. If the\n\
+         active node fails, the passive node waits for the lease to expire before it takes\n\
+         over. An isolated active node stops confirming after 90% of the lease. Must be the\n\
+         same on both nodes.",
     ),
     key(
         "journal.replica_timeout",
         millis(100, 60_000),
         "\"3s\"",
-        "How long the active node of a journal pair waits for a response from the passive \
-         node\nbefore it continues without replication. Also how long the active node's disk may \
-         take\nfor a write that the passive node has acknowledged before the pair switches \
-         over.\nReloaded on SIGHUP.",
+        "How long the active node of a journal pair waits for a response from the passive node\n\
+         before it continues without replication. Also how long the active node's disk may take\n\
+         for a write that the passive node has acknowledged before the pair switches over.\n\
+         Reloaded on SIGHUP.",
     ),
     key(
         "journal.allow_failback",
         Kind::Flag,
         "false",
-        "Whether a journal pair switches back to its primary (the node on which it was \
-         created)\nonce the primary is in sync again. The active node's setting at that moment \
-         applies.\nReloaded on SIGHUP.",
+        "Whether a journal pair switches back to its primary (the node on which it was created)\n\
+         once the primary is in sync again. The active node's setting at that moment applies.\n\
+         Reloaded on SIGHUP.",
     ),
     key(
         "journal.max_saved_copies",
         Kind::Count { min: 0, max: 1000, unlimited: true },
         "2",
-        "Number of superseded copies of each journal pair that this node retains, with \
-         their\nactivation sequences. The oldest are deleted when a new copy is complete. 0 \
-         retains\nnone. Reloaded on SIGHUP.",
+        "Number of superseded copies of each journal pair that this node retains, with their\n\
+         activation sequences. The oldest are deleted when a new copy is complete. 0 retains\n\
+         none. Reloaded on SIGHUP.",
     ),
     key(
         "default_vhost",
@@ -496,15 +487,12 @@ pub const KEYS: &[Key] = &[
         "default_user",
         OPTIONAL_TEXT,
         "\"guest\"",
-        "User created on the first boot with an empty data directory, with the \
-         administrator\ntag and full permissions. If empty, no user is created.",
+        "User created on the first boot with an empty data directory, with the administrator\n\
+         tag and full permissions. If empty, no user is created.",
     ),
     Key {
-        name: "default_pass",
-        kind: OPTIONAL_TEXT,
-        default: "\"guest\"",
-        description: "Password of default_user.",
         secret: true,
+        ..key("default_pass", OPTIONAL_TEXT, "\"guest\"", "Password of default_user.")
     },
     key(
         "loopback_users",
@@ -516,31 +504,31 @@ pub const KEYS: &[Key] = &[
         "auth.mechanisms",
         Kind::List { choices: &["PLAIN", "AMQPLAIN", "EXTERNAL", "ANONYMOUS"] },
         "[\"PLAIN\", \"AMQPLAIN\", \"ANONYMOUS\"]",
-        "SASL mechanisms offered to clients. EXTERNAL takes the user name from a \
-         verified\nclient certificate. It is off by default because many clients prefer it \
-         whenever it is\noffered, even if they are meant to log in with a password. ANONYMOUS is \
-         offered only\nif auth.anonymous_user is set.",
+        "SASL mechanisms offered to clients. EXTERNAL takes the user name from a verified\n\
+         client certificate. It is off by default because many clients prefer it whenever it is\n\
+         offered, even if they are meant to log in with a password. ANONYMOUS is offered only\n\
+         if auth.anonymous_user is set.",
     ),
     key(
         "auth.anonymous_user",
         TEXT,
         "\"none\"",
-        "User that clients are logged in as when they use the ANONYMOUS mechanism. \
-         \"none\"\ndisables the mechanism.",
+        "User that clients are logged in as when they use the ANONYMOUS mechanism. \"none\"\n\
+         disables the mechanism.",
     ),
     key(
         "tls.certificate",
         OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with the server certificate chain for listeners.amqps. Reloaded when the \
-         file\nchanges.",
+        "PEM file with the server certificate chain for listeners.amqps. Reloaded when the file\n\
+         changes.",
     ),
     key(
         "tls.key",
         OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with the unencrypted private key for tls.certificate. Reloaded when the \
-         file\nchanges.",
+        "PEM file with the unencrypted private key for tls.certificate. Reloaded when the file\n\
+         changes.",
     ),
     key(
         "tls.ca",
@@ -552,9 +540,9 @@ pub const KEYS: &[Key] = &[
         "tls.verify",
         Kind::OneOf(&["none", "optional", "required"]),
         "\"none\"",
-        "Client certificate verification: \"none\" does not request a certificate, \
-         \"optional\"\nverifies it if presented, and \"required\" refuses clients without one. \
-         \"optional\"\nand \"required\" need tls.ca.",
+        "Client certificate verification: \"none\" does not request a certificate, \"optional\"\n\
+         verifies it if presented, and \"required\" refuses clients without one. \"optional\"\n\
+         and \"required\" need tls.ca.",
     ),
     key(
         "tls.login_from",
@@ -566,15 +554,15 @@ pub const KEYS: &[Key] = &[
         "log.level",
         TEXT,
         "\"info\"",
-        "Log level (error, warn, info, debug or trace), or a per-module filter such \
-         as\n\"info,journal=debug\".",
+        "Log level (error, warn, info, debug or trace), or a per-module filter such as\n\
+         \"info,journal=debug\".",
     ),
     key(
         "log.format",
         Kind::OneOf(&["text", "json"]),
         "\"text\"",
-        "Log format: human-readable text, or one JSON object per line. Logs are written \
-         to\nstandard error.",
+        "Log format: human-readable text, or one JSON object per line. Logs are written to\n\
+         standard error.",
     ),
 ];
 
@@ -615,9 +603,7 @@ pub fn find(name: &str) -> Option<&'static Key> {
 
 /// Returns the key that was most likely meant by the unknown `name`, if any is similar enough.
 pub fn suggest(name: &str) -> Option<&'static str> {
-    if let Some((_, key_name)) =
-        RABBITMQ_NAMES.iter().find(|(rabbitmq_name, _)| *rabbitmq_name == name)
-    {
+    if let Some((_, key_name)) = RABBITMQ_NAMES.iter().find(|(alias, _)| *alias == name) {
         return Some(key_name);
     }
     // Often only the table is wrong or missing: `frame_size` for `limits.frame_size`.

@@ -99,11 +99,8 @@ pub fn parse_environment(variables: impl Iterator<Item = (String, String)>) -> V
         .filter(|(variable, _)| variable != "LEVERET_CONFIG" && !is_service_link(variable))
         .filter_map(|(variable, value)| {
             let name = variable.strip_prefix("LEVERET_")?.replace("__", ".").to_ascii_lowercase();
-            Some(ConfigEntry {
-                name,
-                raw: parse_inline_value(value),
-                origin: Origin::Environment(variable),
-            })
+            let raw = parse_inline_value(value);
+            Some(ConfigEntry { name, raw, origin: Origin::Environment(variable) })
         })
         .collect();
     entries.sort_by(|left, right| left.name.cmp(&right.name));
@@ -112,10 +109,9 @@ pub fn parse_environment(variables: impl Iterator<Item = (String, String)>) -> V
 
 fn is_service_link(variable: &str) -> bool {
     let parts: Vec<&str> = variable.split('_').collect();
-    let ends_with = |end: &[&str]| parts.ends_with(end);
-    ends_with(&["SERVICE", "HOST"])
+    parts.ends_with(&["SERVICE", "HOST"])
         || parts.windows(2).any(|pair| pair == ["SERVICE", "PORT"])
-        || ends_with(&["PORT"])
+        || parts.ends_with(&["PORT"])
         || parts.windows(3).any(|window| {
             window[0] == "PORT"
                 && window[1].bytes().all(|byte| byte.is_ascii_digit())

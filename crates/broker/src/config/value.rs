@@ -26,6 +26,12 @@ pub enum RawValue {
     Other(&'static str),
 }
 
+impl RawValue {
+    fn as_text(&self) -> Option<&str> {
+        if let Self::Text(text) = self { Some(text) } else { None }
+    }
+}
+
 /// The type and bounds of a key's value.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Kind {
@@ -35,22 +41,12 @@ pub enum Kind {
     Flag,
     /// One of a fixed set of strings.
     OneOf(&'static [&'static str]),
-    /// An integer in `min..=max`.
-    Count {
-        min: u64,
-        max: u64,
-        /// Whether `"unlimited"` is allowed.
-        unlimited: bool,
-    },
+    /// An integer in `min..=max`. With `unlimited`, also `"unlimited"`.
+    Count { min: u64, max: u64, unlimited: bool },
     /// A size in `min..=max` bytes: a plain number, or a string with the unit B, kB, MB, GB, TB
     /// (powers of 1000) or KiB, MiB, GiB, TiB. With `percent`, also a percentage of memory such as
     /// `"60%"`.
-    Size {
-        min: u64,
-        max: u64,
-        /// Whether a percentage is allowed.
-        percent: bool,
-    },
+    Size { min: u64, max: u64, percent: bool },
     /// A duration in `min..=max`: a plain number, or a string with the unit ms, s, m, h or d.
     Duration {
         /// The unit of a plain number.
@@ -62,11 +58,8 @@ pub enum Kind {
     },
     /// `ADDRESS:PORT`; `"none"` or `""` disables the listener.
     Address,
-    /// A list of strings.
-    List {
-        /// The allowed items. If empty, any item is allowed.
-        choices: &'static [&'static str],
-    },
+    /// A list of strings from `choices`, or of any strings if `choices` is empty.
+    List { choices: &'static [&'static str] },
 }
 
 /// The unit of a plain number in a [`Kind::Duration`].
@@ -99,31 +92,26 @@ impl Kind {
     /// Parses and validates `raw`. Returns `None` if it has the wrong type or is out of bounds.
     pub fn parse(&self, raw: &RawValue) -> Option<Value> {
         match self {
-            Self::Text { allow_empty } => match raw {
-                RawValue::Text(text) if *allow_empty || !text.is_empty() => {
-                    Some(Value::Text(text.clone()))
-                }
-                _ => None,
-            },
+            Self::Text { allow_empty } => {
+                let text = raw.as_text()?;
+                (*allow_empty || !text.is_empty()).then(|| Value::Text(text.to_owned()))
+            }
             Self::Flag => match raw {
                 RawValue::Bool(flag) => Some(Value::Flag(*flag)),
                 RawValue::Text(text) => text.trim().parse().ok().map(Value::Flag),
                 _ => None,
             },
-            Self::OneOf(choices) => match raw {
-                RawValue::Text(text) if choices.contains(&text.as_str()) => {
-                    Some(Value::Text(text.clone()))
+            Self::OneOf(choices) => {
+                let text = raw.as_text()?;
+                choices.contains(&text).then(|| Value::Text(text.to_owned()))
+            }
+            Self::Count { min, max, unlimited } => {
+                if *unlimited && raw.as_text() == Some("unlimited") {
+                    return Some(Value::Count(None));
                 }
-                _ => None,
-            },
-            Self::Count { min, max, unlimited } => match raw {
-                RawValue::Text(text) if *unlimited && text == "unlimited" => {
-                    Some(Value::Count(None))
-                }
-                _ => parse_unsigned(raw)
-                    .filter(|count| (min..=max).contains(&count))
-                    .map(|count| Value::Count(Some(count))),
-            },
+                let count = parse_unsigned(raw)?;
+                (*min..=*max).contains(&count).then_some(Value::Count(Some(count)))
+            }
             Self::Size { min, max, percent } => {
                 if let (true, RawValue::Text(text)) = (*percent, raw)
                     && let Some(percentage) = text.trim().strip_suffix('%')
@@ -150,14 +138,9 @@ impl Kind {
                     (*min..=*max).contains(&duration).then_some(Value::Duration(Some(duration)))
                 }
             }
-            Self::Address => match raw {
-                RawValue::Text(text) if text.is_empty() || text == "none" => {
-                    Some(Value::Address(None))
-                }
-                RawValue::Text(text) => {
-                    Address::parse(text).map(|address| Value::Address(Some(address)))
-                }
-                _ => None,
+            Self::Address => match raw.as_text()? {
+                "" | "none" => Some(Value::Address(None)),
+                text => Some(Value::Address(Some(Address::parse(text)?))),
             },
             Self::List { choices } => {
                 let items = match raw {
@@ -165,13 +148,10 @@ impl Kind {
                     RawValue::Text(text) => {
                         text.split(',').map(|item| item.trim().to_owned()).collect()
                     }
-                    RawValue::List(items) => items
-                        .iter()
-                        .map(|item| match item {
-                            RawValue::Text(text) => Some(text.clone()),
-                            _ => None,
-                        })
-                        .collect::<Option<Vec<_>>>()?,
+                    RawValue::List(items) => {
+                        let texts = items.iter().map(|item| item.as_text().map(str::to_owned));
+                        texts.collect::<Option<Vec<_>>>()?
+                    }
                     _ => return None,
                 };
                 let is_allowed =
@@ -203,11 +183,8 @@ impl Kind {
                     TimeUnit::Milliseconds => "milliseconds",
                     TimeUnit::Seconds => "seconds",
                 };
-                format!(
-                    "a duration from {} to {} (default unit: {unit}){alternative}",
-                    DisplayDuration(*min),
-                    DisplayDuration(*max)
-                )
+                let (min, max) = (DisplayDuration(*min), DisplayDuration(*max));
+                format!("a duration from {min} to {max} (default unit: {unit}){alternative}")
             }
             Self::Address => "\"ADDRESS:PORT\", or \"none\"".to_owned(),
             Self::List { choices: [] } => "a list of strings".to_owned(),

@@ -18,9 +18,6 @@ pub struct Usage {
 
 impl Usage {
     /// Samples memory from `/proc/self/statm` and disk space with `statvfs`. Takes microseconds.
-    ///
-    /// # Errors
-    /// Returns an error if either cannot be read. Callers should keep the previous sample.
     pub fn sample(data_dir: &Path) -> io::Result<Self> {
         let disk = rustix::fs::statvfs(data_dir)?;
         Ok(Self {

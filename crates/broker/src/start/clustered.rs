@@ -11,23 +11,18 @@ use cluster::metadata_replica::MetadataReplica;
 use cluster::proposer::Proposer;
 use cluster::transport::PeerTransport;
 use cluster::{METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
-use metadata::command::{Command, PutNode};
-use metadata::objects::Name;
-use metadata::objects::node::NodeRole;
 use metadata::state::State;
 use metadata::store;
 use model::address::Address;
-use model::id::Seq;
 use peer::identity::Identity;
 use peer::links::Links;
 use peer::options::{DEFAULT_MAX_QUEUE_BYTES, Options};
 use peer::secret::Secret;
 use raft::recovered::RecoveredLog;
-use runtime::critical_task;
+use runtime::critical_task::spawn_critical;
 use tokio::sync::{Notify, watch};
 
-use crate::config::Role;
-use crate::start::{ClusterComponents, OpenedStorage, StartError, standalone};
+use crate::start::{ClusterComponents, OpenedStorage, StartError, highest_seq, standalone};
 
 /// Replays the metadata that this node knows to be committed and starts connecting to its peers.
 ///
@@ -37,8 +32,7 @@ use crate::start::{ClusterComponents, OpenedStorage, StartError, standalone};
 pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, StartError> {
     let config = &opened.config;
     let formed = opened.cluster_id.is_some();
-    let standalone_applied =
-        store::last_applied(&*opened.kv).map_err(|error| StartError(error.to_string()))?;
+    let standalone_applied = store::last_applied(&*opened.kv).map_err(StartError::new)?;
     if standalone_applied.is_some() && !formed {
         return Err(StartError(format!(
             "data_dir {} belongs to a standalone node; to migrate to a cluster, export its \
@@ -72,8 +66,9 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
     };
     let subsystems = opened.subsystems(Some(group));
     let cluster = Arc::clone(&subsystems.cluster);
-    if formed && !opened.resync {
-        cluster.start_metadata_group(recover_metadata_log(opened)?).await.map_err(StartError)?;
+    if formed && !opened.identity.resync {
+        let log = recover_metadata_log(opened)?;
+        cluster.start_metadata_group(log).await.map_err(StartError::new)?;
     }
     let state = router.state();
     let local_record = state.node(opened.local.node).filter(|_| state.is_bootstrapped());
@@ -83,24 +78,6 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
     let links = bind_peer_listener(opened, cluster.handshake_info()).await?;
     let address = links.local_identity().address.clone();
     transport.set_links(Arc::clone(&links));
-    let role = match config.node.role {
-        Role::Full => NodeRole::Full,
-        Role::Witness => NodeRole::Witness,
-    };
-    let zone: Option<Name> = config.node.zone.as_deref().map(Into::into);
-    if formed {
-        // This must be the first command of this boot, because it cleans up after the previous
-        // boot.
-        metadata_store.submit_detached(Command::PutNode(PutNode {
-            id: opened.local.node.0,
-            name: config.node.name.as_str().into(),
-            address: address.clone(),
-            role,
-            boot: opened.local.boot,
-            boot_nonces: opened.boot_nonces.clone(),
-            zone: zone.clone(),
-        }));
-    }
     let dispatcher = Arc::new(PeerDispatcher(Arc::downgrade(&cluster)));
     let proposer_loop = Arc::clone(&proposer).run(Arc::clone(&dispatcher));
     let controller = ClusterController {
@@ -108,27 +85,29 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
         metadata: Arc::clone(&metadata_store),
         observer: Arc::clone(&subsystems) as _,
         address,
-        role,
-        zone,
+        role: config.node.role,
+        zone: config.node.zone.as_deref().map(Into::into),
         bootstrap: standalone::bootstrap_command(config),
         node_number: number_sender,
         data_dir: config.data_dir.clone(),
         registration_persisted: parking_lot::Mutex::new(false),
         last_logged_reason: parking_lot::Mutex::default(),
     };
-    let mut tasks = vec![critical_task::spawn_critical(
-        "metadata proposer",
-        &opened.failed_sender,
-        proposer_loop,
-    )];
+    if formed {
+        // This must be the first command of this boot, because it cleans up after the previous
+        // boot.
+        metadata_store.submit_detached(controller.registration());
+    }
+    let mut tasks = vec![spawn_critical("metadata proposer", &opened.failed_sender, proposer_loop)];
     links.serve(dispatcher);
-    if opened.resync {
+    if opened.identity.resync {
         let limits = &opened.resource_limits;
         let memory = memory_budget::MemoryBudget::new(limits.memory_limit);
         let sockets = sockets::SocketBudget::new(limits.open_files, memory.handshakes.clone());
         let mut failed = opened.failed.clone();
+        let highest = highest_seq(&opened.recovery, METADATA_GROUP.stream());
         tokio::select! {
-            result = cluster.resync(highest_metadata_seq(opened)) => result.map_err(StartError)?,
+            result = cluster.resync(highest) => result.map_err(StartError::new)?,
             error = crate::run::serve_unavailable(config, sockets, resync::STATUS_MESSAGE) => {
                 return Err(StartError(error));
             }
@@ -137,31 +116,18 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
             }
         }
     }
-    tasks.push(critical_task::spawn_critical(
-        "cluster controller",
-        &opened.failed_sender,
-        controller.run(),
-    ));
+    tasks.push(spawn_critical("cluster controller", &opened.failed_sender, controller.run()));
     Ok(ClusterComponents { router, metadata_store, subsystems, number, tasks })
 }
 
 /// Collects the records of the metadata Raft group from the journal.
 pub(super) fn recover_metadata_log(opened: &OpenedStorage) -> Result<RecoveredLog, StartError> {
-    let mut recovered = RecoveredLog::new(highest_metadata_seq(opened));
-    opened
-        .recovery
-        .for_each_in_stream(METADATA_GROUP.stream(), |seq, meta, bytes| {
-            recovered.add_record(seq, meta, bytes)
-        })
+    let (recovery, stream) = (&opened.recovery, METADATA_GROUP.stream());
+    let mut recovered = RecoveredLog::new(highest_seq(recovery, stream));
+    recovery
+        .for_each_in_stream(stream, |seq, meta, bytes| recovered.add_record(seq, meta, bytes))
         .map_err(|error| StartError(format!("journal: {error}")))?;
     Ok(recovered)
-}
-
-/// The highest sequence number in the metadata group's stream.
-fn highest_metadata_seq(opened: &OpenedStorage) -> Seq {
-    let stream =
-        opened.recovery.streams().iter().find(|info| info.stream == METADATA_GROUP.stream());
-    stream.map_or(Seq(0), |known| known.highest_seq)
 }
 
 async fn bind_peer_listener(
@@ -173,6 +139,7 @@ async fn bind_peer_listener(
         return Err(StartError("listeners.peer: required when cluster.peers is set".into()));
     };
     let advertised = &config.cluster.advertised;
+    let peers = config.cluster.peers.iter();
     let options = Options {
         identity: Identity {
             name: config.node.name.as_str().into(),
@@ -184,12 +151,7 @@ async fn bind_peer_listener(
         cluster: config.cluster.name.as_str().into(),
         secret: Secret::new(config.cluster.secret.as_bytes()),
         listen: resolve(listener).await?,
-        peers: config
-            .cluster
-            .peers
-            .iter()
-            .map(|peer| (peer.name.as_str().into(), peer.address.to_string()))
-            .collect(),
+        peers: peers.map(|peer| (peer.name.as_str().into(), peer.address.to_string())).collect(),
         silence_timeout: config.cluster.silence_timeout,
         max_queue_bytes: DEFAULT_MAX_QUEUE_BYTES,
         tls: config.cluster.tls.clone(),

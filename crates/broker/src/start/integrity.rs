@@ -5,7 +5,6 @@ use std::path::Path;
 use cluster::identity;
 use cluster::resync::has_other_copy;
 use journal::disk::real::RealDisk;
-use journal::error::OpenError;
 use journal::loss::{self, CheckResult};
 use journal_pair::loss_log;
 use metadata::state::State;
@@ -19,10 +18,9 @@ use crate::start::StartError;
 /// # Errors
 /// The directory has another format version, is in use or cannot be read; it is unchanged then.
 pub(super) fn prepare_journal(data_dir: &Path, dir: &Path) -> Result<u64, StartError> {
-    let open_error = |error: OpenError| StartError(error.to_string());
-    let stored = identity::read(data_dir).map_err(StartError)?;
+    let stored = identity::read(data_dir)?;
     let expected = stored.as_ref().and_then(|stored| stored.journal);
-    let loss = match (loss::check(&RealDisk, dir).map_err(open_error)?, expected) {
+    let loss = match (loss::check(&RealDisk, dir).map_err(StartError::new)?, expected) {
         (None, None) => None,
         (None, Some(_)) => Some("the directory is missing or empty".to_owned()),
         (Some(found), Some(uid)) if found.uid != uid => {
@@ -37,10 +35,9 @@ pub(super) fn prepare_journal(data_dir: &Path, dir: &Path) -> Result<u64, StartE
         }
         loss_log::record(data_dir, dir, &loss)
             .map_err(|error| StartError(format!("failed to record the loss: {error}")))?;
-        identity::update(data_dir, |identity| identity.resync = identity.cluster_id != 0)
-            .map_err(StartError)?;
+        identity::update(data_dir, |identity| identity.resync = identity.cluster_id != 0)?;
     }
-    loss::accept(&RealDisk, dir).map_err(open_error)
+    loss::accept(&RealDisk, dir).map_err(StartError::new)
 }
 
 pub(super) fn lost_identity_error(data_dir: &Path) -> StartError {

@@ -24,11 +24,8 @@ pub(crate) fn add_seed(config: &mut Config) -> Result<(), StartError> {
     let path = config.data_dir.join(FILE_NAME);
     let Some(peer) = read_seed(&path)? else { return Ok(()) };
     if peer.name == config.node.name {
-        return Err(StartError(format!(
-            "{}: node {} cannot join itself",
-            path.display(),
-            peer.name
-        )));
+        let (path, name) = (path.display(), &peer.name);
+        return Err(StartError(format!("{path}: node {name} cannot join itself")));
     }
     if config.cluster.secret.len() < MIN_SECRET_LEN {
         return Err(StartError(format!(

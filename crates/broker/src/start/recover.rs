@@ -14,7 +14,6 @@
 //! it is run again, which repeats all steps.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -74,7 +73,7 @@ pub(crate) fn recover(
     print: &mut dyn FnMut(&str),
 ) -> Result<RecoverOutcome, StartError> {
     let directory = config.data_dir.clone();
-    if identity::read(&directory).map_err(StartError)?.is_none() {
+    if identity::read(&directory)?.is_none() {
         return Err(StartError(format!("{} is not a Leveret data directory", directory.display())));
     }
     let offline = OfflineMetadata::read(OpenedStorage::open(config, None)?)?;
@@ -85,7 +84,7 @@ pub(crate) fn recover(
     })?;
     let cluster = cluster_name(&state, &opened.config);
 
-    let OpenedStorage { journal, recovery, boot_nonces, resync, .. } = opened;
+    let OpenedStorage { journal, recovery, .. } = opened;
     let mut groups: BTreeMap<StreamId, RecoveredLog> = BTreeMap::new();
     let members = state.all_queues().filter(|queue| queue.kind.capabilities().raft_group);
     let local_streams: BTreeSet<StreamId> =
@@ -115,7 +114,7 @@ pub(crate) fn recover(
         Some(Ok(_)) => Ok(()),
     });
     plan.print_summary(&state, &local_record, &cluster, &offline_log, print);
-    if resync {
+    if opened.identity.resync {
         print(
             "This node's journal has lost data, so its metadata and queues may be incomplete. \
              Recover from an intact node if there is one.",
@@ -137,7 +136,7 @@ pub(crate) fn recover(
         address: local_record.address.clone(),
         role: local_record.role,
         boot: local.boot,
-        boot_nonces,
+        boot_nonces: opened.identity.boot_nonces,
         zone: local_record.zone.clone(),
     };
     let commands = plan.commands(put, cluster_id);
@@ -154,8 +153,7 @@ pub(crate) fn recover(
         identity.registered_index = identity.boot_nonces.len().saturating_sub(1);
         (identity.superseded, identity.resync) = (false, false);
         (identity.formed, identity.cluster_id, identity.recovering) = (true, cluster_id, true);
-    })
-    .map_err(StartError)?;
+    })?;
     let mut ops = Vec::new();
     for queue in &plan.kept {
         if let Some(Ok(offline_log)) = queue_logs.get(&queue.id) {
@@ -165,7 +163,7 @@ pub(crate) fn recover(
     ops.extend(offline_log.force_shrink(local.node, Some(proposal)));
     journal.submit(ops);
     close_journal(journal)?;
-    identity::update(&directory, |identity| identity.recovering = false).map_err(StartError)?;
+    identity::update(&directory, |identity| identity.recovering = false)?;
     Ok(RecoverOutcome::Recovered)
 }
 
@@ -193,7 +191,7 @@ impl OfflineMetadata {
         let (metadata_store, router) = opened.metadata_store(State::new(), 0, None);
         let log: &dyn JournalHandle = &*opened.journal;
         offline_log
-            .replay(log, |part| match part {
+            .replay(log, |item| match item {
                 ReplayItem::Snapshot(index, state) => {
                     metadata_store.install_snapshot(index, state).map(drop)
                 }
@@ -249,13 +247,9 @@ impl RecoveryPlan {
             Command::Coordinate(CoordinationCommand::SetClusterId { cluster_id }),
         ];
         for queue in &self.kept {
-            let name = |member: &metadata::objects::member::Member| MemberRef {
-                queue: SerdeQueueId(queue.id),
-                node: member.node.0,
-                stream: member.stream.0,
-            };
+            let members = queue.members.iter().map(|member| MemberRef::new(queue.id, member));
             let (local, others): (Vec<MemberRef>, Vec<MemberRef>) =
-                queue.members.iter().map(name).partition(|member| member.node == local_id);
+                members.partition(|member| member.node == local_id);
             commands.extend(others.into_iter().map(Command::RemoveMember));
             commands.push(Command::MembersStarted(local));
         }
@@ -279,10 +273,8 @@ impl RecoveryPlan {
         print: &mut dyn FnMut(&str),
     ) {
         let end = log.end();
-        print(&format!(
-            "Recovery plan for cluster {cluster}, from node {} ({}).",
-            local.name, local.id
-        ));
+        let (name, id) = (&local.name, local.id);
+        print(&format!("Recovery plan for cluster {cluster}, from node {name} ({id})."));
         print(&format!(
             "The local metadata log ends at entry {} of term {}; later changes committed by \
              other nodes will be lost.",
@@ -318,10 +310,7 @@ impl RecoveryPlan {
             print(&format!("  queue '{}' in vhost '{}': {reason}", queue.name, queue.vhost));
         }
         if self.lost.len() > MAX_LISTED_QUEUES {
-            let mut more = String::new();
-            write!(more, "  … and {} more", self.lost.len() - MAX_LISTED_QUEUES)
-                .expect("writing to a String cannot fail");
-            print(&more);
+            print(&format!("  … and {} more", self.lost.len() - MAX_LISTED_QUEUES));
         }
     }
 }

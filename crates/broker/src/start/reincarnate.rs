@@ -38,8 +38,7 @@ pub(crate) fn reincarnate(
     print: &mut dyn FnMut(&str),
 ) -> Result<ReincarnateOutcome, StartError> {
     let dir_name = directory.display();
-    let previous = identity::read(directory).map_err(StartError)?;
-    let Some(previous) = previous else {
+    let Some(previous) = identity::read(directory)? else {
         return Err(StartError(format!("{dir_name} is not a Leveret data directory")));
     };
     let opened = OpenedStorage::open(config_for(directory)?, None)?;
@@ -56,7 +55,8 @@ pub(crate) fn reincarnate(
          exchanges, queues).",
     );
     print(
-        "Use it only while a majority of the cluster runs on current data. After restoring all nodes from one backup, start them without it: it would empty the cluster.",
+        "Use it only while a majority of the cluster runs on current data. After restoring all \
+         nodes from one backup, start them without it: it would empty the cluster.",
     );
     let may_have_messages = match OfflineMetadata::read(opened) {
         Ok(offline) => report_losses(offline, print)?,
@@ -89,11 +89,9 @@ pub(crate) fn reincarnate(
             Err(error) => return Err(StartError(format!("{}: {error}", path.display()))),
         }
     }
-    let node = identity::regenerate(directory).map_err(StartError)?;
-    print(&format!(
-        "{dir_name} was node {} and is now the empty node {node}.",
-        previous.local.node
-    ));
+    let node = identity::regenerate(directory)?;
+    let previous = previous.local.node;
+    print(&format!("{dir_name} was node {previous} and is now the empty node {node}."));
     Ok(ReincarnateOutcome::Reincarnated)
 }
 
@@ -117,13 +115,9 @@ fn report_losses(
     let members = members.filter(|queue| queue.member(local_id).is_some()).count();
     print(&format!("Quorum queue members that will have to be replaced: {members}."));
     let mut messages = 0;
-    for queue in state
-        .all_queues()
-        .filter(|queue| {
-            queue.kind.capabilities().home_node && queue.home == local_id && queue.durable
-        })
-        .filter(|queue| queue.journal.is_none())
-    {
+    let classic = state.all_queues().filter(|queue| queue.kind.capabilities().home_node);
+    let local = classic.filter(|queue| queue.home == local_id && queue.journal.is_none());
+    for queue in local.filter(|queue| queue.durable) {
         let records = opened.recovery.streams().iter().find(|info| info.stream == queue.id.into());
         let count = records.map_or(0, |info| info.records);
         messages += count;

@@ -14,7 +14,7 @@ use metadata::store::{self, KvStore};
 use model::id::Seq;
 
 use crate::config::Config;
-use crate::start::StartError;
+use crate::start::{StartError, highest_seq};
 
 /// Owns the metadata state machine during startup, before it is shared.
 pub(super) struct MetadataLoader<'a> {
@@ -31,18 +31,14 @@ impl<'a> MetadataLoader<'a> {
         journal: &'a Journal,
         recovery: &Recovery,
     ) -> Result<Self, StartError> {
-        let store_error = |error: store::StoreError| StartError(error.to_string());
-        let (state, applied) = store::load(kv).map_err(store_error)?.unwrap_or((State::new(), 0));
+        let (state, applied) =
+            store::load(kv).map_err(StartError::new)?.unwrap_or((State::new(), 0));
         let mut metadata = Self { kv, journal, state, applied };
-        let highest = recovery
-            .streams()
-            .iter()
-            .find(|info| info.stream == METADATA_STREAM)
-            .map_or(0, |info| info.highest_seq.0);
+        let highest = highest_seq(recovery, METADATA_STREAM).0;
         if applied > highest {
             // A power failure lost journal records that the store had already applied. The journal
             // now has a gap that only the store covers, so the store must be made durable.
-            kv.flush().map_err(store_error)?;
+            kv.flush().map_err(StartError::new)?;
         }
         let seqs: Vec<Seq> = (applied + 1..=highest).map(Seq).collect();
         let mut records = Vec::with_capacity(seqs.len());
@@ -72,13 +68,12 @@ impl<'a> MetadataLoader<'a> {
     }
 
     fn save(&self, outcome: &Outcome) -> Result<(), StartError> {
-        store::save(self.kv, outcome, self.applied).map_err(|error| StartError(error.to_string()))
+        store::save(self.kv, outcome, self.applied).map_err(StartError::new)
     }
 
     pub(super) fn execute(&mut self, command: Command) -> Result<(), StartError> {
         let payload = Payload::Bytes(command.encode());
-        let outcome =
-            self.state.apply(command).map_err(|refusal| StartError(refusal.to_string()))?;
+        let outcome = self.state.apply(command).map_err(StartError::new)?;
         self.applied += 1;
         let put = Op::Put {
             stream: METADATA_STREAM,
@@ -102,9 +97,6 @@ pub(super) fn bootstrap_command(config: &Config) -> Command {
         tags: vec!["administrator".to_owned()],
     });
     let internal_cluster_id = Some(format!("leveret-cluster-id-{:032x}", rand::random::<u128>()));
-    Command::Bootstrap(Bootstrap {
-        vhost: defaults.vhost.as_str().into(),
-        user,
-        internal_cluster_id,
-    })
+    let vhost = defaults.vhost.as_str().into();
+    Command::Bootstrap(Bootstrap { vhost, user, internal_cluster_id })
 }

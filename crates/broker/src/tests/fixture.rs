@@ -99,7 +99,7 @@ impl Fixture {
     /// Returns the view of a queue. Panics if the queue does not exist.
     pub(super) async fn view(&self, queue: &str) -> QueueView {
         let id = self.queue_id(queue).expect("the queue is known");
-        let views = self.running.node.all_queue_views().await;
+        let views = self.running.node.collect_queue_views(true).await;
         views.into_iter().find(|view| view.id == id).expect("the shard has the queue")
     }
 }

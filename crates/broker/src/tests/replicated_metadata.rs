@@ -108,7 +108,7 @@ async fn entry_with_unknown_version_is_an_error() {
     let newer = CommittedEntry { payload: Bytes::from_static(&[9, 9]), ..entry(1, SENDER, 1, &[]) };
     let error =
         fixture.running.node.metadata_store.apply_committed(&[newer]).expect_err("unknown version");
-    assert!(error.contains("entry 1"), "{error}");
+    assert!(error.to_string().contains("entry 1"), "{error}");
 }
 
 #[tokio::test]

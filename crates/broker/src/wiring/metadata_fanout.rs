@@ -53,11 +53,9 @@ impl MetadataObserver for MetadataFanout {
         for queue in &outcome.queues_deleted {
             counters.queues_deleted += u64::from(is_leader);
             let delete = || {
-                let (reply, _) = tokio::sync::oneshot::channel();
-                Command::Queue(
-                    queue.id,
-                    QueueOp::Delete { conditions: DeleteConditions::default(), reply_tx: reply },
-                )
+                let (reply_tx, _) = tokio::sync::oneshot::channel();
+                let conditions = DeleteConditions::default();
+                Command::Queue(queue.id, QueueOp::Delete { conditions, reply_tx })
             };
             if let Some(owner) = journal_owner(state, queue) {
                 self.pairs.post(owner.journal, delete);
