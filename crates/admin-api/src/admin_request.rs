@@ -168,10 +168,6 @@ impl AdminRequest {
         serde_json::to_vec(self).expect("all map keys are strings")
     }
 
-    /// Decodes a request.
-    ///
-    /// # Errors
-    /// Returns an error if the request is malformed or unknown to this version.
     pub fn decode(bytes: &[u8]) -> Result<Self, serde_json::Error> {
         serde_json::from_slice(bytes)
     }
@@ -183,9 +179,6 @@ pub fn encode<T: Serialize>(response: &T) -> Vec<u8> {
 }
 
 /// Decodes a response.
-///
-/// # Errors
-/// Returns an error if `bytes` is not a JSON encoding of `T`.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, serde_json::Error> {
     serde_json::from_slice(bytes)
 }

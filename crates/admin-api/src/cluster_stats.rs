@@ -124,12 +124,8 @@ impl NodeNames {
     /// lost its data.
     pub fn incarnations(&self, name: &str) -> Vec<NodeId> {
         let lost_name = format!("{name} (lost)");
-        let lost = self
-            .by_id
-            .iter()
-            .filter(|(_, node_name)| **node_name == lost_name)
-            .map(|(node, _)| *node);
-        self.find(name).into_iter().chain(lost).collect()
+        let lost = self.by_id.iter().filter(|(_, node_name)| **node_name == lost_name);
+        self.find(name).into_iter().chain(lost.map(|(node, _)| *node)).collect()
     }
 
     pub fn find(&self, name: &str) -> Option<NodeId> {
@@ -200,28 +196,25 @@ pub fn merge(
     reports: Vec<NodeReport>,
 ) -> ClusterStats {
     let mut cluster_stats = ClusterStats::default();
+    let mut connection_nodes = BTreeMap::new();
     for report in &reports {
         let (messages, churn, stats) = (report.messages, report.churn, report.node.clone());
         let info = NodeInfo { messages, vhosts: report.vhosts.clone(), churn, stats };
         cluster_stats.nodes.insert(names.name_of(report.id).to_owned(), info);
-    }
-    let mut connection_nodes = BTreeMap::new();
-    for report in &reports {
+
         for client in &report.clients {
             connection_nodes.insert(client.id, names.name_of(report.id));
             cluster_stats.clients.insert(client.id, client.clone());
         }
         for connection in &report.connections {
             connection_nodes.insert(connection.id, names.name_of(report.id));
-            cluster_stats.clients.insert(
-                connection.id,
-                ClientReport {
-                    id: connection.id,
-                    name: connection.name.clone(),
-                    peer_host: connection.peer_host.clone(),
-                    peer_port: connection.peer_port,
-                },
-            );
+            let client = ClientReport {
+                id: connection.id,
+                name: connection.name.clone(),
+                peer_host: connection.peer_host.clone(),
+                peer_port: connection.peer_port,
+            };
+            cluster_stats.clients.insert(connection.id, client);
         }
     }
     let mut cursors: Vec<ReportCursor<'_>> = reports.iter().map(ReportCursor::new).collect();
@@ -249,16 +242,12 @@ pub fn merge(
         let single_active = !consumers.is_empty() && queue.is_single_active();
         let consumer = |consumer: &ConsumerReport| {
             let client = cluster_stats.clients.get(&consumer.connection)?;
-            let home = connection_nodes.get(&consumer.connection)?;
-            Some(consumer_info(queue, consumer, single_active, client, home))
+            let node = connection_nodes.get(&consumer.connection)?;
+            Some(consumer_info(queue, consumer, single_active, client, node))
         };
         let consumers = consumers.iter().filter_map(consumer).collect();
-        let placement = if let Some(placement) = placements.get(&ids) {
-            Arc::clone(placement)
-        } else {
-            let placement = Arc::new(ids.resolve_names(names));
-            Arc::clone(placements.entry(ids).or_insert(placement))
-        };
+        let resolve = |ids: &PlacementIds| Arc::new(ids.resolve_names(names));
+        let placement = Arc::clone(placements.entry(ids).or_insert_with_key(resolve));
         queues.push((queue.id, QueueInfo { stats, has_stats, consumers, placement }));
     }
     cluster_stats.queues = QueueInfoMap(queues);

@@ -80,13 +80,6 @@ pub enum MemberError {
     Failed(String),
 }
 
-impl MemberError {
-    /// Whether the change may have taken effect, or still may.
-    pub fn is_indeterminate(&self) -> bool {
-        matches!(self, Self::TimedOut)
-    }
-}
-
 /// The result of putting a node into maintenance mode.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrainReport {

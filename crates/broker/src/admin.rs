@@ -99,7 +99,7 @@ fn to_refusal(error: Error) -> Refusal {
     }
 }
 
-impl admin_api::node::Node for AdminBackend {
+impl admin_api::AdminApi for AdminBackend {
     fn state(&self) -> Arc<State> {
         self.node.router.state()
     }

@@ -150,10 +150,6 @@ impl NodeReport {
         text
     }
 
-    /// Decodes a report.
-    ///
-    /// # Errors
-    /// Returns an error if the report is malformed.
     pub fn decode(bytes: &[u8]) -> Result<Self, serde_json::Error> {
         serde_json::from_slice(bytes)
     }
@@ -164,9 +160,9 @@ pub(crate) fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-macro_rules! number {
-    ($(#[$doc:meta])* $module:ident, $id:ident) => {
-        $(#[$doc])*
+/// Defines a module for `#[serde(with)]` that serializes an ID as an integer.
+macro_rules! integer_id {
+    ($module:ident, $id:ident) => {
         pub(crate) mod $module {
             use model::id::$id;
             use serde::{Deserialize as _, Deserializer, Serializer};
@@ -182,21 +178,9 @@ macro_rules! number {
     };
 }
 
-number!(
-    /// Serializes the ID as an integer.
-    connection_id,
-    ConnectionId
-);
-number!(
-    /// Serializes the ID as an integer.
-    queue_id,
-    QueueId
-);
-number!(
-    /// Serializes the ID as an integer.
-    node_id,
-    NodeId
-);
+integer_id!(connection_id, ConnectionId);
+integer_id!(queue_id, QueueId);
+integer_id!(node_id, NodeId);
 
 /// Serializes node IDs as an array of integers.
 mod node_ids {

@@ -1,12 +1,11 @@
 //! The interface through which the HTTP API accesses the broker.
 //!
 //! Metadata is read from immutable snapshots. Users, virtual hosts, policies and other plain
-//! metadata are changed through [`Node::submit`]. Queues, exchanges and bindings have dedicated
-//! methods, which apply the same permission checks and logic as for AMQP clients; only a
+//! metadata are changed through [`AdminApi::submit`]. Queues, exchanges and bindings have dedicated
+//! methods, which apply the same checks and return the same errors as for AMQP clients; only a
 //! definitions import bypasses them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::Future;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -38,7 +37,7 @@ use crate::view::report::NodeReport;
 ///
 /// Any returned future may be dropped. A change that has started may then complete or not, as after
 /// a lost connection.
-pub trait Node: Send + Sync + 'static {
+pub trait AdminApi: Send + Sync + 'static {
     /// A snapshot of the local metadata state.
     fn state(&self) -> Arc<State>;
 
@@ -74,27 +73,18 @@ pub trait Node: Send + Sync + 'static {
     ) -> impl Future<Output = Result<Arc<User>, LoginRefusal>> + Send;
 
     /// Performs `queue.declare`. Returns `true` if the queue was created.
-    ///
-    /// # Errors
-    /// Fails like the AMQP method.
     fn declare_queue(
         &self,
         declaration: QueueDeclaration,
     ) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
-    /// Performs `queue.delete`.
-    ///
-    /// # Errors
-    /// Fails like the AMQP method, and with 404 if the queue does not exist.
+    /// Performs `queue.delete`. Fails with 404 if the queue does not exist.
     fn delete_queue(
         &self,
         deletion: QueueDeletion,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// Performs `queue.purge`. Returns the number of purged messages.
-    ///
-    /// # Errors
-    /// Fails like the AMQP method.
     fn purge_queue(
         &self,
         vhost: &str,
@@ -103,39 +93,24 @@ pub trait Node: Send + Sync + 'static {
     ) -> impl Future<Output = Result<u64, Refusal>> + Send;
 
     /// Performs `exchange.declare`. Returns `true` if the exchange was created.
-    ///
-    /// # Errors
-    /// Fails like the AMQP method.
     fn declare_exchange(
         &self,
         declaration: ExchangeDeclaration,
     ) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
-    /// Performs `exchange.delete`.
-    ///
-    /// # Errors
-    /// Fails like the AMQP method, and with 404 if the exchange does not exist.
+    /// Performs `exchange.delete`. Fails with 404 if the exchange does not exist.
     fn delete_exchange(
         &self,
         deletion: ExchangeDeletion,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// Performs `queue.bind` or `exchange.bind`. Idempotent.
-    ///
-    /// # Errors
-    /// Fails like the AMQP method.
     fn bind(&self, binding: BindingRequest) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// Performs `queue.unbind` or `exchange.unbind`.
-    ///
-    /// # Errors
-    /// Fails like the AMQP method.
     fn unbind(&self, binding: BindingRequest) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// Performs a mandatory `basic.publish` on a temporary channel and waits for the confirm.
-    ///
-    /// # Errors
-    /// Fails like the AMQP method.
     fn publish(
         &self,
         request: PublishRequest,
@@ -144,9 +119,6 @@ pub trait Node: Send + Sync + 'static {
     /// Fetches messages with `basic.get`, then settles them. Memory for large results is added to
     /// `memory`, a reservation from the `http` pool; fewer messages are returned when that pool is
     /// full.
-    ///
-    /// # Errors
-    /// Fails like the AMQP method.
     fn get(
         &self,
         request: GetRequest,
@@ -160,12 +132,8 @@ pub trait Node: Send + Sync + 'static {
     /// Collects and merges the node reports.
     fn cluster_stats(&self, query: StatsQuery) -> impl Future<Output = ClusterStats> + Send {
         async move {
-            cluster_stats::merge(
-                &self.state(),
-                &self.node_names(),
-                &query,
-                self.collect_reports(query).await,
-            )
+            let (state, names) = (self.state(), self.node_names());
+            cluster_stats::merge(&state, &names, &query, self.collect_reports(query).await)
         }
     }
 
@@ -210,9 +178,6 @@ pub trait Node: Send + Sync + 'static {
     fn end_rebalance(&self, token: u64) -> impl Future<Output = ()> + Send;
 
     /// Adds a voter on `node` to a quorum queue, unless the node is already a member.
-    ///
-    /// # Errors
-    /// See [`MemberError`](crate::members::MemberError).
     fn add_member(
         &self,
         queue: QueueId,
@@ -221,9 +186,6 @@ pub trait Node: Send + Sync + 'static {
 
     /// Removes the member on `node`, if any. With `force`, does so even if the remaining running
     /// members are not a majority.
-    ///
-    /// # Errors
-    /// See [`MemberError`](crate::members::MemberError).
     fn delete_member(
         &self,
         queue: QueueId,
@@ -232,9 +194,6 @@ pub trait Node: Send + Sync + 'static {
     ) -> impl Future<Output = MemberChangeResult> + Send;
 
     /// Reduces a quorum queue that has permanently lost its majority to the member on `node`.
-    ///
-    /// # Errors
-    /// See [`MemberError`](crate::members::MemberError).
     fn force_shrink(
         &self,
         queue: QueueId,
@@ -250,9 +209,6 @@ pub trait Node: Send + Sync + 'static {
 
     /// Reads the ready message at the zero-based `offset` of a quorum queue without dequeuing it.
     /// The body is truncated to `max_bytes`.
-    ///
-    /// # Errors
-    /// See [`PeekError`].
     fn peek(
         &self,
         queue: QueueId,
@@ -278,20 +234,17 @@ pub trait Node: Send + Sync + 'static {
     /// Takes a node out of maintenance mode.
     ///
     /// # Errors
-    /// See [`Node::drain`].
+    /// See [`AdminApi::drain`].
     fn revive(&self, node: NodeId) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// Checks with the metadata leader that `node` can be forgotten, without changing anything.
     ///
     /// # Errors
-    /// See [`Node::forget`].
+    /// See [`AdminApi::forget`].
     fn check_forget(&self, node: NodeId) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// Deletes a quorum queue, and with it all messages, whose members are all permanently lost.
     /// Only changes the metadata, since there is no leader to contact.
-    ///
-    /// # Errors
-    /// Fails if the metadata store is unavailable.
     fn delete_lost_queue(&self, queue: QueueId)
     -> impl Future<Output = Result<(), Refusal>> + Send;
 
@@ -306,7 +259,7 @@ pub trait Node: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Collects [`Node::journal_copies`] from all nodes that respond.
+    /// Collects [`AdminApi::journal_copies`] from all nodes that respond.
     fn all_journal_copies(&self) -> impl Future<Output = Vec<NodeCopies>> + Send;
 
     /// Modifies a journal copy and returns a description of its previous state.
@@ -334,7 +287,7 @@ pub trait Node: Send + Sync + 'static {
         uid: &str,
     ) -> impl Future<Output = Result<Declarations, Refusal>> + Send;
 
-    /// Waits until [`Node::state`] includes every change committed before this call.
+    /// Waits until [`AdminApi::state`] includes every change committed before this call.
     ///
     /// # Errors
     /// Fails if a majority of the cluster is not reachable.
