@@ -2,28 +2,18 @@
 
 use std::sync::Arc;
 
+use client_api::error::code;
 use client_api::request::{ChannelId, Consume, Delivery, Error, FetchedMessage, Reply, Request};
 use metadata::arguments;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
-use queue_shard::command::{Command, Consume as Subscribe, ConsumeResult, GetResult, QueueOp};
+use queue_shard::command::{Consume as Subscribe, ConsumeResult, GetResult, QueueOp};
 use queue_shard::credit::StandingCredit;
 
-use crate::{Gateway, reply_to, to_amqp_error};
+use crate::{Gateway, VhostSession, reply_to, to_amqp_error};
 
 impl Gateway {
-    /// Handles a request that has a reply, after flushing the commands staged before it.
-    pub(super) async fn handle_call(&mut self, request: Request) -> Reply {
-        self.flush();
-        self.auto_delete().await;
-        self.refresh_metadata();
-        match self.dispatch_call(request).await {
-            Ok(reply) => reply,
-            Err(error) => Reply::Refused(error),
-        }
-    }
-
-    async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
+    pub(super) async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
         match request {
             Request::Authenticate { mechanism, client_properties } => {
                 self.authenticate(mechanism, client_properties).await
@@ -63,17 +53,16 @@ impl Gateway {
             | Request::RequireGrants { .. }
             | Request::Grant { .. }
             | Request::ConsumerEnded { .. }
-            | Request::ChannelClosed { .. } => Err(Error {
-                code: 541,
-                text: "asynchronous request was submitted as a call".into(),
-            }),
+            | Request::ChannelClosed { .. } => Err(Error::new(
+                code::INTERNAL_ERROR,
+                "asynchronous request was submitted as a call",
+            )),
         }
     }
 
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
         let id = self.check_readable(queue)?;
-        let purged =
-            self.call_shard(id, |reply_tx| Command::Queue(id, QueueOp::Purge { reply_tx })).await?;
+        let purged = self.call_shard(id, |reply_tx| QueueOp::Purge { reply_tx }).await?;
         let Some(count) = purged else { return Err(self.queue_not_found_error(queue)) };
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
     }
@@ -84,23 +73,20 @@ impl Gateway {
         if let Some(session) = &self.session
             && let Some(record) = session.state.queue(&session.vhost, queue)
             && self.is_remote_classic(record)
-            && self.node.router.state().queue_by_id(record.id).is_some()
+            && self.cx.router.state().queue_by_id(record.id).is_some()
             && (record.journal.is_some() || !self.is_home_connected(record))
         {
             return self.home_down_error(record);
         }
         let vhost = self.session.as_ref().map_or("", |session| &session.vhost);
-        Error { code: 404, text: format!("no queue '{queue}' in vhost '{vhost}'") }
+        Error::not_found(format!("no queue '{queue}' in vhost '{vhost}'"))
     }
 
     /// Checks read permission and exclusive ownership, and returns the queue's ID.
     fn check_readable(&self, queue: &str) -> Result<QueueId, Error> {
-        let session = self.session()?;
-        let queue = session
-            .state
-            .check_use_queue(&session.vhost, queue, Some(self.id()), Some(&session.access))
-            .map_err(to_amqp_error)?;
-        Ok(queue.id)
+        let VhostSession { state, vhost, access, .. } = self.session()?;
+        let queue = state.check_use_queue(vhost, queue, Some(self.id()), Some(access));
+        Ok(queue.map_err(to_amqp_error)?.id)
     }
 
     /// The acknowledgement timeout of a queue, from its arguments, its policies or the configuration.
@@ -108,10 +94,8 @@ impl Gateway {
         if self.last_timeout.is_none_or(|(cached, _)| cached != queue) {
             let state = &self.session.as_ref()?.state;
             let queue_timeout = state.effective_queue(state.queue_by_id(queue)?).consumer_timeout;
-            self.last_timeout = Some((
-                queue,
-                queue_timeout.or(self.node.metadata_store.local_node.consumer_timeout),
-            ));
+            let default_timeout = self.cx.metadata_store.local_node.consumer_timeout;
+            self.last_timeout = Some((queue, queue_timeout.or(default_timeout)));
         }
         self.last_timeout?.1
     }
@@ -125,12 +109,8 @@ impl Gateway {
     ) -> Result<Reply, Error> {
         let id = self.check_readable(queue)?;
         let connection = self.id();
-        let result = self
-            .call_shard(id, |reply_tx| {
-                Command::Queue(id, QueueOp::Get { connection, no_ack, max_bytes, reply_tx })
-            })
-            .await?;
-        match result {
+        let get = |reply_tx| QueueOp::Get { connection, no_ack, max_bytes, reply_tx };
+        match self.call_shard(id, get).await? {
             GetResult::Message { seq, redelivered, message, remaining } => {
                 let delivery =
                     Delivery { channel, consumer: None, queue: id, seq, redelivered, message };
@@ -151,13 +131,11 @@ impl Gateway {
             GetResult::NoQueue => Err(self.queue_not_found_error(queue)),
             GetResult::SingleActive => {
                 let vhost = &self.session()?.vhost;
-                Err(Error {
-                    code: 405,
-                    text: format!(
-                        "cannot obtain access to queue '{queue}' in vhost '{vhost}'. basic.get operations are not \
-                         supported by queues with single active consumer"
-                    ),
-                })
+                let text = format!(
+                    "cannot obtain access to queue '{queue}' in vhost '{vhost}'. basic.get \
+                     operations are not supported by queues with single active consumer"
+                );
+                Err(Error::new(code::RESOURCE_LOCKED, text))
             }
         }
     }
@@ -172,70 +150,59 @@ impl Gateway {
             .map_err(to_amqp_error)?;
         let priority = match consume.arguments.inner().get("x-priority") {
             None => 0,
-            Some(value) => arguments::as_integer(value).ok_or_else(|| Error {
-                code: 406,
-                text: format!(
-                    "invalid arg 'x-priority' for queue '{}' in vhost '{}': \"expected integer, got {}\"",
-                    consume.queue,
-                    session.vhost,
-                    arguments::type_name(value)
-                ),
+            Some(value) => arguments::as_integer(value).ok_or_else(|| {
+                let (queue, vhost) = (&consume.queue, &session.vhost);
+                let kind = arguments::type_name(value);
+                Error::precondition_failed(format!(
+                    "invalid arg 'x-priority' for queue '{queue}' in vhost '{vhost}': \
+                     \"expected integer, got {kind}\""
+                ))
             })?,
         };
         let timeout = match arguments::integer(&consume.arguments, "x-consumer-timeout") {
             Some(timeout) if timeout > 0 => Some(Millis(timeout.unsigned_abs())),
             Some(_) => {
-                return Err(Error {
-                    code: 406,
-                    text: "invalid x-consumer-timeout of a consumer: it must be above 0".into(),
-                });
+                let text = "invalid x-consumer-timeout of a consumer: it must be above 0";
+                return Err(Error::precondition_failed(text));
             }
             None => None,
         };
-        let session = self.session()?;
         let (user, vhost) = (Arc::clone(&session.access.user.name), Arc::clone(&session.vhost));
         let connection = Arc::clone(&self.handle);
-        let consumer = self.node.next_consumer_id();
+        let consumer = self.cx.next_consumer_id();
         let name = consume.queue;
-        let window = self.node.config.consumer_window;
-        let credit = StandingCredit::reserve(
-            &self.node.memory.consumer_credit,
-            &self.consumer_credit,
-            window,
-        );
-        let result = self
-            .call_shard(id, |reply_tx| {
-                Command::consume(Subscribe {
-                    queue: id,
-                    consumer,
-                    connection,
-                    channel: consume.channel,
-                    tag: consume.tag,
-                    no_ack: consume.no_ack,
-                    exclusive: consume.exclusive,
-                    priority: i32::try_from(priority).unwrap_or(if priority < 0 {
-                        i32::MIN
-                    } else {
-                        i32::MAX
-                    }),
-                    timeout,
-                    flow: consume.flow,
-                    credit,
-                    arguments: consume.arguments,
-                    user,
-                    reply_tx,
-                })
-            })
-            .await?;
-        match result {
+        let window = self.cx.config.consumer_window;
+        let pool = &self.cx.memory.consumer_credit;
+        let credit = StandingCredit::reserve(pool, &self.consumer_credit, window);
+        let priority =
+            i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
+        let subscribe = |reply_tx| {
+            QueueOp::Consume(Box::new(Subscribe {
+                queue: id,
+                consumer,
+                connection,
+                channel: consume.channel,
+                tag: consume.tag,
+                no_ack: consume.no_ack,
+                exclusive: consume.exclusive,
+                priority,
+                timeout,
+                flow: consume.flow,
+                credit,
+                arguments: consume.arguments,
+                user,
+                reply_tx,
+            }))
+        };
+        match self.call_shard(id, subscribe).await? {
             ConsumeResult::Subscribed => {
                 let timeout = timeout.or_else(|| self.consumer_timeout(id));
                 Ok(Reply::Consuming { consumer, queue: id, timeout })
             }
-            ConsumeResult::ExclusiveUse => Err(Error {
-                code: 403,
-                text: format!("queue '{name}' in vhost '{vhost}' in exclusive use"),
-            }),
+            ConsumeResult::ExclusiveUse => Err(Error::new(
+                code::ACCESS_REFUSED,
+                format!("queue '{name}' in vhost '{vhost}' in exclusive use"),
+            )),
             ConsumeResult::NoQueue => Err(self.queue_not_found_error(&name)),
         }
     }
@@ -246,13 +213,13 @@ impl Gateway {
         access.check_not_revoked().map_err(to_amqp_error)?;
         let vhost = access.vhost_incarnation;
         if !consume.no_ack {
-            return Err(Error { code: 406, text: "reply consumer cannot acknowledge".into() });
+            return Err(Error::precondition_failed("reply consumer cannot acknowledge"));
         }
         if self.reply_consumers.contains_key(&consume.channel) {
-            return Err(Error { code: 406, text: "reply consumer already set".into() });
+            return Err(Error::precondition_failed("reply consumer already set"));
         }
-        let consumer = self.node.next_consumer_id();
-        let name = self.node.reply_to.register(vhost, &self.handle, consume.channel, consumer);
+        let consumer = self.cx.next_consumer_id();
+        let name = self.cx.reply_to.register(vhost, &self.handle, consume.channel, consumer);
         self.reply_consumers.insert(consume.channel, (consumer, name));
         Ok(Reply::Consuming { consumer, queue: reply_to::PSEUDO_QUEUE_ID, timeout: None })
     }
@@ -265,15 +232,12 @@ impl Gateway {
     ) -> Result<(), Error> {
         if queue == reply_to::PSEUDO_QUEUE_ID {
             if let Some((_, name)) = self.reply_consumers.remove(&channel) {
-                self.node.reply_to.unregister(&name);
+                self.cx.reply_to.unregister(&name);
             }
             return Ok(());
         }
-        let should_delete = self
-            .call_shard(queue, |reply_tx| {
-                Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx })
-            })
-            .await?;
+        let cancel = |reply_tx| QueueOp::Cancel { consumer, reply_tx };
+        let should_delete = self.call_shard(queue, cancel).await?;
         if should_delete {
             self.delete_unused(queue).await?;
         }

@@ -111,9 +111,8 @@ impl LocalCounts {
             if total.reserved <= limit
                 && let Some(request) = counter.encode()
             {
-                for peer in
-                    query_peers(request).await.into_iter().flatten().filter_map(Usage::decode)
-                {
+                let responses = query_peers(request).await;
+                for peer in responses.into_iter().flatten().filter_map(Usage::decode) {
                     total.reserved += peer.reserved;
                     total.committed += peer.committed;
                 }
@@ -150,13 +149,9 @@ impl ConnectionLimits {
     pub async fn reserve(&self, counter: Counter, limit: Option<u64>) -> Result<Permit, u64> {
         let query_peers = |request: Bytes| {
             let peers: Vec<_> = self.cluster.peers.lock().keys().copied().collect();
+            let transport = &self.cluster.transport;
             let query = |peer| {
-                self.cluster.transport.request(
-                    peer,
-                    channel::CLIENT_COUNTS,
-                    request.clone(),
-                    PEER_TIMEOUT,
-                )
+                transport.request(peer, channel::CLIENT_COUNTS, request.clone(), PEER_TIMEOUT)
             };
             join_all(peers.into_iter().map(query))
         };

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use client_api::error::code;
 use client_api::mailbox::Mailbox;
 use client_api::request::{Error, Event};
 use metadata::access::Access;
@@ -41,29 +42,6 @@ pub struct LoginState {
 }
 
 impl ConnectionRecord {
-    fn internal(id: ConnectionId) -> Self {
-        let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
-        Self {
-            id,
-            name: "operator".to_owned(),
-            peer: ClientEndpoint {
-                local: unspecified,
-                remote: unspecified,
-                tls: None,
-                certificate_user: None,
-            },
-            handle: Arc::new(ConnectionHandle {
-                id,
-                sink: EventSink::new(Mailbox::new()),
-                totals: Arc::default(),
-                in_flight: InFlightBytes::default(),
-            }),
-            connected_at_ms: 0,
-            force_closed: AtomicBool::new(false),
-            login: Mutex::default(),
-        }
-    }
-
     pub fn login(&self) -> LoginState {
         self.login.lock().clone()
     }
@@ -88,7 +66,7 @@ impl ConnectionRecord {
     /// Closes the connection with 320 (`CONNECTION_FORCED`).
     pub fn close(&self, reason: &str) {
         self.force_closed.store(true, Ordering::Relaxed);
-        let error = Error { code: 320, text: reason.to_owned() };
+        let error = Error::new(code::CONNECTION_FORCED, reason);
         self.handle.sink.post_one(Event::Close(error));
     }
 }
@@ -135,7 +113,27 @@ impl Connections {
 
     /// Creates a record for a management request. The record has a unique ID but is not registered.
     pub fn internal(&self) -> ConnectionRecord {
-        ConnectionRecord::internal(self.next_id())
+        let id = self.next_id();
+        let unspecified = SocketAddr::from(([0, 0, 0, 0], 0));
+        ConnectionRecord {
+            id,
+            name: "operator".to_owned(),
+            peer: ClientEndpoint {
+                local: unspecified,
+                remote: unspecified,
+                tls: None,
+                certificate_user: None,
+            },
+            handle: Arc::new(ConnectionHandle {
+                id,
+                sink: EventSink::new(Mailbox::new()),
+                totals: Arc::default(),
+                in_flight: InFlightBytes::default(),
+            }),
+            connected_at_ms: 0,
+            force_closed: AtomicBool::new(false),
+            login: Mutex::default(),
+        }
     }
 
     fn next_id(&self) -> ConnectionId {

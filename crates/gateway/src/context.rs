@@ -95,9 +95,6 @@ impl GatewayContext {
     }
 
     /// Checks that `limits.queues` allows another queue.
-    ///
-    /// # Errors
-    /// Returns a 406 refusal, worded like that for a virtual host's queue limit.
     pub(crate) fn check_queue_limit(&self, state: &State) -> Result<(), Refusal> {
         let Some(limit) = self.config.max_queues else { return Ok(()) };
         if (state.all_queues().count() as u64) < limit {
@@ -119,9 +116,6 @@ impl GatewayContext {
     }
 
     /// Deletes a queue unconditionally.
-    ///
-    /// # Errors
-    /// Returns the refusal of the metadata store.
     pub(crate) async fn delete_queue_by_id(&self, queue: QueueId) -> Result<(), Refusal> {
         let Some(record) = self.router.state().queue_by_id(queue).map(Arc::clone) else {
             return Ok(());

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use client_api::error::code;
 use client_api::request::{Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply};
 use cluster::proposer::no_majority;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, SerdeQueueId};
@@ -11,10 +12,11 @@ use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::queue::Queue;
 use metadata::outcome::Outcome;
+use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
-use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult, QueueOp};
+use queue_shard::command::{DeleteConditions, DeleteResult, QueueOp};
 
-use crate::{Gateway, ShardReply, reply_to, to_amqp_error};
+use crate::{Gateway, ShardReply, VhostSession, reply_to, to_amqp_error};
 
 /// Backoff for redeclaring a queue that its home node does not know. The delay doubles from the
 /// minimum to the maximum, about eight seconds in total.
@@ -26,34 +28,31 @@ impl Gateway {
     /// change is durable.
     pub(super) async fn change_metadata(&mut self, command: Command) -> Result<Outcome, Error> {
         let (outcome, lsn) =
-            self.node.metadata_store.submit_unsynced(command).await.map_err(to_amqp_error)?;
+            self.cx.metadata_store.submit_unsynced(command).await.map_err(to_amqp_error)?;
         self.unsynced_lsn = self.unsynced_lsn.max(lsn);
         Ok(outcome)
     }
 
     pub(super) async fn exchange_declare(&mut self, declare: ExchangeDeclare) -> Result<(), Error> {
-        let session = self.session()?;
+        let VhostSession { state, vhost, access, .. } = self.session()?;
         if declare.passive {
-            session
-                .state
-                .check_passive_exchange(&session.vhost, &declare.exchange, Some(&session.access))
+            state
+                .check_passive_exchange(vhost, &declare.exchange, Some(access))
                 .map_err(to_amqp_error)?;
             return Ok(());
         }
         let declare = DeclareExchange {
-            vhost: Arc::clone(&session.vhost),
+            vhost: Arc::clone(vhost),
             name: declare.exchange.into(),
             kind: declare.kind.into(),
             durable: declare.durable,
             auto_delete: declare.auto_delete,
             internal: declare.internal,
             arguments: declare.arguments,
-            user: Arc::clone(&session.access.user.name),
+            user: Arc::clone(&access.user.name),
         };
-        let existing = session
-            .state
-            .check_declare_exchange(&declare, Some(&session.access))
-            .map_err(to_amqp_error)?;
+        let existing =
+            state.check_declare_exchange(&declare, Some(access)).map_err(to_amqp_error)?;
         if existing.is_none() {
             self.change_metadata(Command::DeclareExchange(declare)).await?;
         }
@@ -65,13 +64,12 @@ impl Gateway {
         exchange: String,
         if_unused: bool,
     ) -> Result<(), Error> {
-        let session = self.session()?;
-        let existing = session
-            .state
-            .check_delete_exchange(&session.vhost, &exchange, if_unused, Some(&session.access))
+        let VhostSession { state, vhost, access, .. } = self.session()?;
+        let existing = state
+            .check_delete_exchange(vhost, &exchange, if_unused, Some(access))
             .map_err(to_amqp_error)?;
         if existing.is_some() {
-            let vhost = Arc::clone(&session.vhost);
+            let vhost = Arc::clone(vhost);
             let command = Command::DeleteExchange { vhost, name: exchange.into(), if_unused };
             self.change_metadata(command).await?;
         }
@@ -80,16 +78,14 @@ impl Gateway {
 
     pub async fn bind(&mut self, request: BindingRequest, bind: bool) -> Result<(), Error> {
         if request.to_queue && request.destination.starts_with(reply_to::PSEUDO_QUEUE_NAME) {
-            return Err(Error {
-                code: 403,
-                text: format!("operation not permitted on the queue '{}'", request.destination),
-            });
+            let text = format!("operation not permitted on the queue '{}'", request.destination);
+            return Err(Error::new(code::ACCESS_REFUSED, text));
         }
         let id = self.id();
-        let session = self.session()?;
+        let VhostSession { state, vhost, access, .. } = self.session()?;
         let name = Name::from(request.destination);
         let binding = Binding {
-            vhost: Arc::clone(&session.vhost),
+            vhost: Arc::clone(vhost),
             source: request.source.into(),
             destination: if request.to_queue {
                 Destination::Queue(name)
@@ -99,7 +95,7 @@ impl Gateway {
             routing_key: request.routing_key.into(),
             arguments: request.arguments,
         };
-        let (state, access) = (&session.state, Some(&session.access));
+        let access = Some(access);
         let command = if bind {
             if state.check_bind(&binding, Some(id), access).map_err(to_amqp_error)? {
                 return Ok(());
@@ -123,35 +119,26 @@ impl Gateway {
         }
         self.pending_counters.queues_declared += u64::from(!declare.passive);
         let id = self.id();
-        let session = self.session()?;
+        let VhostSession { state, vhost, access, .. } = self.session()?;
         if declare.passive {
-            let queue = session
-                .state
-                .check_passive_queue(
-                    &session.vhost,
-                    &declare.queue,
-                    Some(id),
-                    Some(&session.access),
-                )
+            let queue = state
+                .check_passive_queue(vhost, &declare.queue, Some(id), Some(access))
                 .map_err(to_amqp_error)?;
-            self.stage(queue.id, ShardCommand::Queue(queue.id, QueueOp::Touch));
-            if let Some(reply) = self.fetch_declare_ok(&queue).await? {
-                return Ok(reply);
-            }
-            return Err(self.queue_not_found_error(&queue.name));
+            let reply = self.fetch_declare_ok(&queue).await?;
+            return reply.ok_or_else(|| self.queue_not_found_error(&queue.name));
         }
         let generated = declare.queue.is_empty();
         let name: Name =
             if generated { generate_queue_name().into() } else { declare.queue.into() };
         let command = DeclareQueue {
-            vhost: Arc::clone(&session.vhost),
+            vhost: Arc::clone(vhost),
             name,
             generated,
             durable: declare.durable,
             auto_delete: declare.auto_delete,
             exclusive_owner: declare.exclusive.then_some(id),
             arguments: declare.arguments,
-            user: Arc::clone(&session.access.user.name),
+            user: Arc::clone(&access.user.name),
             // The metadata store decides the placement.
             home: NodeId(0),
             members: Vec::new(),
@@ -159,21 +146,17 @@ impl Gateway {
         };
         let mut delay = MIN_RETRY_DELAY;
         loop {
-            let session = self.session()?;
-            let existing = session
-                .state
-                .check_declare_queue(&command, Some(&session.access))
-                .map_err(to_amqp_error)?;
+            let VhostSession { state, access, .. } = self.session()?;
+            let existing =
+                state.check_declare_queue(&command, Some(access)).map_err(to_amqp_error)?;
             let queue = if let Some(queue) = existing {
                 queue
             } else {
-                self.node.check_queue_limit(&session.state).map_err(to_amqp_error)?;
+                self.cx.check_queue_limit(state).map_err(to_amqp_error)?;
                 let outcome = self.change_metadata(Command::DeclareQueue(command.clone())).await?;
                 let Some(queue) = outcome.queue else {
-                    return Err(Error {
-                        code: 541,
-                        text: "the metadata store returned no queue for the declaration".into(),
-                    });
+                    let text = "the metadata store returned no queue for the declaration";
+                    return Err(Error::new(code::INTERNAL_ERROR, text));
                 };
                 if outcome.created {
                     // No need to wait for a quorum queue's replicas: the metadata record already
@@ -183,7 +166,6 @@ impl Gateway {
                 }
                 queue
             };
-            self.stage(queue.id, ShardCommand::Queue(queue.id, QueueOp::Touch));
             if let Some(reply) = self.fetch_declare_ok(&queue).await? {
                 return Ok(reply);
             }
@@ -213,37 +195,32 @@ impl Gateway {
 
     /// Whether this is a classic queue on another node or in a journal pair.
     pub(super) fn is_remote_classic(&self, queue: &Queue) -> bool {
-        let is_local = queue.home == NodeId(0) || queue.home == self.node.cluster.local.node;
+        let is_local = queue.home == NodeId(0) || queue.home == self.cx.cluster.local.node;
         // A paired journal can be briefly unavailable even when this node is the active one.
         queue.kind.capabilities().home_node && (queue.journal.is_some() || !is_local)
     }
 
     pub(super) fn is_home_connected(&self, queue: &Queue) -> bool {
-        self.node.cluster.boot_of(queue.home).is_some()
+        self.cx.cluster.boot_of(queue.home).is_some()
     }
 
     /// The 404 error for a queue that exists but whose home node is unreachable.
     pub(super) fn home_down_error(&self, queue: &Queue) -> Error {
-        let state = self.node.router.state();
+        let state = self.cx.router.state();
         let home = state
             .node(queue.home)
             .map_or_else(|| queue.home.to_string(), |node| node.name.to_string());
-        Error {
-            code: 404,
-            text: format!(
-                "home node '{home}' of durable queue '{}' in vhost '{}' is down or inaccessible",
-                queue.name, queue.vhost
-            ),
-        }
+        Error::not_found(format!(
+            "home node '{home}' of durable queue '{}' in vhost '{}' is down or inaccessible",
+            queue.name, queue.vhost
+        ))
     }
 
-    /// Builds `declare-ok` for an existing queue. Returns `None` if the shard does not have the
-    /// queue, for example during a deletion.
+    /// Marks an existing queue as used and builds its `declare-ok`. Returns `None` if the shard
+    /// does not have the queue, for example during a deletion.
     async fn fetch_declare_ok(&mut self, queue: &Queue) -> Result<Option<Reply>, Error> {
-        let id = queue.id;
-        let counts = self
-            .call_shard(id, |reply_tx| ShardCommand::Queue(id, QueueOp::Count { reply_tx }))
-            .await?;
+        self.stage(queue.id, QueueOp::Touch);
+        let counts = self.call_shard(queue.id, |reply_tx| QueueOp::Count { reply_tx }).await?;
         Ok(counts.map(|counts| Reply::QueueDeclared {
             queue: queue.name.to_string(),
             messages: u32::try_from(counts.ready).unwrap_or(u32::MAX),
@@ -256,13 +233,13 @@ impl Gateway {
         let name = &declare.queue;
         self.session()?.access.check_not_revoked().map_err(to_amqp_error)?;
         let exists = name == reply_to::PSEUDO_QUEUE_NAME
-            || (self.may_reply_to(name) && self.node.reply_to.has_consumer(name).await);
+            || (self.may_reply_to(name) && self.cx.reply_to.has_consumer(name).await);
         if exists {
             let queue = declare.queue.clone();
             return Ok(Reply::QueueDeclared { queue, messages: 0, consumers: 1 });
         }
         let vhost = &self.session()?.vhost;
-        Err(Error { code: 404, text: format!("no queue '{}' in vhost '{vhost}'", declare.queue) })
+        Err(Error::not_found(format!("no queue '{}' in vhost '{vhost}'", declare.queue)))
     }
 
     pub(super) async fn queue_delete(
@@ -272,30 +249,29 @@ impl Gateway {
         if_empty: bool,
     ) -> Result<Reply, Error> {
         let id = self.id();
-        let session = self.session()?;
-        let existing = session
-            .state
-            .check_delete_queue(&session.vhost, queue, Some(id), Some(&session.access))
+        let VhostSession { state, vhost, access, .. } = self.session()?;
+        let existing = state
+            .check_delete_queue(vhost, queue, Some(id), Some(access))
             .map_err(to_amqp_error)?;
         let Some(queue) = existing else { return Ok(Reply::Count(0)) };
         // Do not drop the messages if the metadata record cannot be deleted afterwards.
-        if !self.node.metadata_store.wait_available().await {
+        if !self.cx.metadata_store.wait_available().await {
             return Err(to_amqp_error(no_majority()));
         }
-        if !if_empty && self.node.replica_health.are_all_lost(&queue).await {
+        if !if_empty && self.cx.replica_health.are_all_lost(&queue).await {
             // The queue can never elect a leader to process the deletion.
             self.change_metadata(delete_command(&queue)).await?;
             return Ok(Reply::Count(0));
         }
         let id = queue.id;
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
-        let delete = |reply_tx| ShardCommand::Queue(id, QueueOp::Delete { conditions, reply_tx });
+        let delete = |reply_tx| QueueOp::Delete { conditions, reply_tx };
         let result = match self.try_call_shard(id, delete).await? {
             // Emptiness cannot be verified while the home node is down.
             ShardReply::Received(DeleteResult::NoQueue)
                 if if_empty
                     && self.is_remote_classic(&queue)
-                    && self.node.router.state().queue_by_id(id).is_some() =>
+                    && self.cx.router.state().queue_by_id(id).is_some() =>
             {
                 DeleteResult::NotEmpty
             }
@@ -303,26 +279,32 @@ impl Gateway {
             ShardReply::TimedOut(reply_rx, error) => {
                 // The queue may still apply the deletion; its metadata record must then be removed
                 // too.
-                let node = Arc::clone(&self.node);
+                let cx = Arc::clone(&self.cx);
                 tokio::spawn(async move {
                     if let Ok(DeleteResult::Deleted(_) | DeleteResult::NoQueue) = reply_rx.await
-                        && let Err(refusal) = node.delete_queue_by_id(id).await
+                        && let Err(refusal) = cx.delete_queue_by_id(id).await
                     {
-                        tracing::error!(vhost = %queue.vhost, queue = %queue.name, %refusal, "failed to remove deleted queue from the metadata store; delete the \
-                             queue again");
+                        tracing::error!(
+                            vhost = %queue.vhost, queue = %queue.name, %refusal,
+                            "failed to remove deleted queue from the metadata store; delete the \
+                             queue again"
+                        );
                     }
                 });
                 return Err(error);
             }
         };
-        if let Some(refusal) = delete_refusal(&queue, result) {
-            return Err(to_amqp_error(refusal));
-        }
-        self.change_metadata(delete_command(&queue)).await?;
+        let refuse = |reason: &str| {
+            let text = format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost);
+            to_amqp_error(Refusal::in_use(text))
+        };
         let count = match result {
             DeleteResult::Deleted(count) => count,
-            _ => 0,
+            DeleteResult::NoQueue => 0,
+            DeleteResult::InUse => return Err(refuse("in use")),
+            DeleteResult::NotEmpty => return Err(refuse("not empty")),
         };
+        self.change_metadata(delete_command(&queue)).await?;
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
     }
 
@@ -330,20 +312,16 @@ impl Gateway {
     /// `close-ok` is sent, so that a later declaration on any node creates a new queue.
     pub(super) async fn auto_delete(&mut self) {
         while let Some(queue) = self.unsubscribed.pop_first() {
-            let record = self.node.router.state().queue_by_id(queue).map(Arc::clone);
+            let record = self.cx.router.state().queue_by_id(queue).map(Arc::clone);
             let Some(record) = record.filter(|record| record.auto_delete) else { continue };
             // No client waits for `close-ok`, and the home node deletes the queue in any case.
             if self.record.force_closed.load(Ordering::Relaxed) {
                 continue;
             }
-            let delete = |reply_tx| {
-                ShardCommand::Queue(
-                    queue,
-                    QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx },
-                )
-            };
+            let delete =
+                |reply_tx| QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx };
             if let Ok(DeleteResult::Deleted(_)) = self.call_shard(queue, delete).await {
-                self.node.metadata_store.submit_detached(delete_command(&record));
+                self.cx.metadata_store.submit_detached(delete_command(&record));
             }
         }
     }
@@ -351,12 +329,7 @@ impl Gateway {
     /// Deletes an auto-delete queue after this connection cancelled its last consumer, unless a new
     /// consumer has subscribed since.
     pub(super) async fn delete_unused(&mut self, queue: QueueId) -> Result<(), Error> {
-        let delete = |reply_tx| {
-            ShardCommand::Queue(
-                queue,
-                QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx },
-            )
-        };
+        let delete = |reply_tx| QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx };
         if self.call_shard(queue, delete).await? == DeleteResult::InUse {
             return Ok(());
         }
@@ -367,17 +340,6 @@ impl Gateway {
         }
         Ok(())
     }
-}
-
-/// The refusal to send if an `if-unused` or `if-empty` condition failed.
-fn delete_refusal(queue: &Queue, result: DeleteResult) -> Option<metadata::refusal::Refusal> {
-    let reason = match result {
-        DeleteResult::Deleted(_) | DeleteResult::NoQueue => return None,
-        DeleteResult::InUse => "in use",
-        DeleteResult::NotEmpty => "not empty",
-    };
-    let text = format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost);
-    Some(metadata::refusal::Refusal::in_use(text))
 }
 
 /// The command that deletes `queue`. Includes the ID, so a newer queue of the same name is

@@ -30,11 +30,8 @@ impl ExchangeCounts {
     }
 
     pub fn all(&self) -> Vec<((Name, Name), Arc<ExchangeTotals>)> {
-        self.exchanges
-            .lock()
-            .iter()
-            .map(|(key, totals)| (key.clone(), Arc::clone(totals)))
-            .collect()
+        let exchanges = self.exchanges.lock();
+        exchanges.iter().map(|(key, totals)| (key.clone(), Arc::clone(totals))).collect()
     }
 
     /// Drops the counters of a deleted exchange.

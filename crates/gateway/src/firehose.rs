@@ -35,14 +35,9 @@ impl Gateway {
         };
         let queues = targets.iter().filter_map(|target| session.state.queue_by_id(target.id));
         let queues: Vec<AMQPValue> = queues.map(|queue| text(queue.name.as_bytes())).collect();
-        let routed = AMQPValue::FieldArray(FieldArray::from(queues));
+        let header = ("routed_queues", AMQPValue::FieldArray(FieldArray::from(queues)));
         let routing_key = format!("publish.{}", publish.message.exchange());
-        self.publish_trace(
-            &publish.message,
-            &routing_key,
-            publish.channel,
-            ("routed_queues", routed),
-        );
+        self.publish_trace(&publish.message, &routing_key, publish.channel, header);
     }
 
     /// Traces a delivery if tracing is enabled for the virtual host.
@@ -54,13 +49,8 @@ impl Gateway {
         };
         let Some(queue) = session.state.queue_by_id(delivery.queue) else { return };
         let routing_key = format!("deliver.{}", queue.name);
-        let redelivered = AMQPValue::LongInt(delivery.redelivered.into());
-        self.publish_trace(
-            &delivery.message,
-            &routing_key,
-            delivery.channel,
-            ("redelivered", redelivered),
-        );
+        let header = ("redelivered", AMQPValue::LongInt(delivery.redelivered.into()));
+        self.publish_trace(&delivery.message, &routing_key, delivery.channel, header);
     }
 
     fn publish_trace(
@@ -80,8 +70,7 @@ impl Gateway {
         headers.insert("exchange_name".into(), text(message.exchange().as_bytes()));
         headers.insert("routing_keys".into(), visible_routing_keys(message, &properties));
         headers.insert("properties".into(), AMQPValue::FieldTable(properties_table(&properties)));
-        headers
-            .insert("node".into(), text(qualified_node_name(&self.node.cluster.name).as_bytes()));
+        headers.insert("node".into(), text(qualified_node_name(&self.cx.cluster.name).as_bytes()));
         headers.insert("vhost".into(), text(session.vhost.as_bytes()));
         headers.insert("connection".into(), text(self.record.name.as_bytes()));
         headers.insert("channel".into(), AMQPValue::LongInt(channel.into()));

@@ -12,7 +12,7 @@
 //! flushed before any request that needs a reply, so a client's requests are never reordered.
 //!
 //! All gateways of a node share a [`GatewayContext`]. Two background tasks use it too:
-//! [`queue_reaper`] deletes unused queues, and [`revocation`] applies access changes to open
+//! `queue_reaper` deletes unused queues, and [`revocation`] applies access changes to open
 //! connections.
 
 mod calls;
@@ -37,6 +37,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use admin_api::view::counters::MessageCounters;
+use client_api::error::code;
 use client_api::request::{
     ChannelId, CreditRequest, Delivery, Error, Event, MethodFailure, Outcome, Publish, Reply,
     Request, Unsettled, WrittenDeliveries,
@@ -106,9 +107,8 @@ const MAX_ROUTING_STEPS_PER_BATCH: usize = 100_000;
 /// Implements [`client_api::session::ClientSession`] for one client connection or management request.
 #[derive(Debug)]
 pub struct Gateway {
-    node: Arc<GatewayContext>,
+    cx: Arc<GatewayContext>,
     handle: Arc<ConnectionHandle>,
-    peer: ClientEndpoint,
     record: Arc<ConnectionRecord>,
     user: Option<Name>,
     session: Option<VhostSession>,
@@ -165,14 +165,12 @@ enum ShardReply<T> {
 }
 
 impl Gateway {
-    pub fn new(node: Arc<GatewayContext>, record: Arc<ConnectionRecord>) -> Self {
-        let (handle, peer) = (Arc::clone(&record.handle), record.peer.clone());
-        let staged = (0..node.shards.len()).map(|_| StagedCommands::default()).collect();
+    pub fn new(cx: Arc<GatewayContext>, record: Arc<ConnectionRecord>) -> Self {
+        let staged = (0..cx.shards.len()).map(|_| StagedCommands::default()).collect();
         Self {
-            consumer_credit: memory_budget::Pool::new(node.memory.consumer_credit.capacity() / 4),
-            node,
-            handle,
-            peer,
+            consumer_credit: memory_budget::Pool::new(cx.memory.consumer_credit.capacity() / 4),
+            cx,
+            handle: Arc::clone(&record.handle),
             record,
             user: None,
             session: None,
@@ -206,12 +204,12 @@ impl Gateway {
     ///
     /// # Errors
     /// Returns 530 if the user has no access to the virtual host.
-    pub fn for_admin(node: Arc<GatewayContext>, user: &str, vhost: &str) -> Result<Self, Refusal> {
-        let state = node.router.state();
+    pub fn for_admin(cx: Arc<GatewayContext>, user: &str, vhost: &str) -> Result<Self, Refusal> {
+        let state = cx.router.state();
         let access = state.access(user, vhost)?;
-        let record = Arc::new(node.connections.internal());
-        let mut gateway = Self::new(node, record);
-        gateway.meter.open(&gateway.node.totals.traffic, vhost);
+        let record = Arc::new(cx.connections.internal());
+        let mut gateway = Self::new(cx, record);
+        gateway.meter.open(&gateway.cx.totals.traffic, vhost);
         gateway.internal = true;
         gateway.user = Some(Arc::clone(&access.user.name));
         let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
@@ -225,42 +223,13 @@ impl Gateway {
         self.handle.id
     }
 
-    fn stage(&mut self, queue: QueueId, command: Command) {
-        let index = self.node.shards.index_of(queue);
-        self.staged[index].commands.push(command);
+    fn stage(&mut self, queue: QueueId, op: QueueOp) {
+        let index = self.cx.shards.index_of(queue);
+        self.staged[index].commands.push(Command::Queue(queue, op));
     }
 
     fn delivery_counters(&mut self, queue: QueueId) -> &mut MessageCounters {
         self.meter.deliveries(queue, || Some(self.session.as_ref()?.state.queue_by_id(queue)?.kind))
-    }
-
-    /// Handles a request that has no reply.
-    fn handle_cast(&mut self, request: Request) {
-        if !matches!(request, Request::ChannelClosed { .. }) {
-            self.stage_detached();
-        }
-        match request {
-            Request::Settle { unsettled, outcome, .. } => self.settle(unsettled, outcome),
-            Request::RequireGrants { consumer, queue } => {
-                self.stage(queue, Command::Queue(queue, QueueOp::Limit { consumer }));
-            }
-            Request::Grant { consumer, queue, count } => {
-                self.stage(queue, Command::Queue(queue, QueueOp::Grant { consumer, count }));
-            }
-            Request::ConsumerEnded { consumer, queue } => {
-                let detach = Box::new(Detach { consumers: [consumer].into(), ..Detach::default() });
-                self.stage(
-                    queue,
-                    Command::Queue(queue, QueueOp::Detach { connection: self.id(), detach }),
-                );
-            }
-            Request::ChannelClosed { channel, consumers, unsettled } => {
-                self.on_channel_closed(channel, consumers, unsettled);
-            }
-            other => {
-                debug_assert!(false, "{other:?} requires a reply and must be sent with `call`")
-            }
-        }
     }
 
     /// Stages one settlement per queue, preserving the order within each queue.
@@ -274,7 +243,7 @@ impl Gateway {
             }
         }
         if unsettled.iter().all(|delivery| delivery.queue == queue) {
-            self.stage(queue, Command::Queue(queue, QueueOp::Settle { unsettled, outcome }));
+            self.stage(queue, QueueOp::Settle { unsettled, outcome });
             return;
         }
         let mut by_queue: Vec<(QueueId, Vec<Unsettled>)> = Vec::new();
@@ -285,7 +254,7 @@ impl Gateway {
             }
         }
         for (queue, unsettled) in by_queue {
-            self.stage(queue, Command::Queue(queue, QueueOp::Settle { unsettled, outcome }));
+            self.stage(queue, QueueOp::Settle { unsettled, outcome });
         }
     }
 
@@ -298,10 +267,10 @@ impl Gateway {
         self.pending_counters.channels_closed += 1;
         if self.publishers.remove(&channel).is_some() {
             self.last_publisher = None;
-            self.node.publishers.fetch_sub(1, Ordering::Relaxed);
+            self.cx.publishers.fetch_sub(1, Ordering::Relaxed);
         }
         if let Some((_, name)) = self.reply_consumers.remove(&channel) {
-            self.node.reply_to.unregister(&name);
+            self.cx.reply_to.unregister(&name);
         }
         self.detach_holders(unsettled);
         for (consumer, queue) in consumers {
@@ -330,7 +299,7 @@ impl Gateway {
         while let Some((queue, mut detach)) = self.detached.pop_first() {
             detach.failed = !self.record.force_closed.load(Ordering::Relaxed);
             let (connection, detach) = (self.id(), Box::new(detach));
-            self.stage(queue, Command::Queue(queue, QueueOp::Detach { connection, detach }));
+            self.stage(queue, QueueOp::Detach { connection, detach });
         }
     }
 
@@ -346,23 +315,16 @@ impl Gateway {
             if bytes > 0 {
                 self.handle.in_flight.add(bytes);
             }
-            let handle = Some(Arc::clone(&self.handle));
-            self.node.shards.inbox(index).post(Batch { connection: handle, bytes, commands });
+            let connection = Some(Arc::clone(&self.handle));
+            self.cx.shards.inbox(index).post(Batch { connection, bytes, commands });
         }
         if !self.events.is_empty() {
             self.handle.sink.post(&mut self.events);
         }
-        self.node.totals.add(&mut self.pending_counters);
-        self.meter.flush(&self.node.totals.traffic);
-        self.node.sizes.add(&mut self.sizes);
+        self.cx.totals.add(&mut self.pending_counters);
+        self.meter.flush(&self.cx.totals.traffic);
+        self.cx.sizes.add(&mut self.sizes);
         self.exchange_meter.flush();
-    }
-
-    /// Whether the in-flight and staged bytes and the routing work allow another publish. Resource
-    /// alarms are handled by the session, which notifies the client when it stops reading.
-    fn is_within_limits(&self) -> bool {
-        self.handle.in_flight.bytes() + self.staged_bytes < self.node.config.publish_window
-            && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
     }
 
     /// Flushes the staged commands, sends a request to the queue's shard and waits for the reply.
@@ -373,9 +335,9 @@ impl Gateway {
     async fn call_shard<T>(
         &mut self,
         queue: QueueId,
-        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+        op: impl FnOnce(oneshot::Sender<T>) -> QueueOp,
     ) -> Result<T, Error> {
-        match self.try_call_shard(queue, command).await? {
+        match self.try_call_shard(queue, op).await? {
             ShardReply::Received(reply) => Ok(reply),
             ShardReply::TimedOut(_, error) => Err(error),
         }
@@ -386,27 +348,22 @@ impl Gateway {
     async fn try_call_shard<T>(
         &mut self,
         queue: QueueId,
-        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+        op: impl FnOnce(oneshot::Sender<T>) -> QueueOp,
     ) -> Result<ShardReply<T>, Error> {
         self.flush();
         let (reply_tx, mut reply_rx) = oneshot::channel();
-        self.node.shards.post(
-            queue,
-            Batch {
-                connection: Some(Arc::clone(&self.handle)),
-                bytes: 0,
-                commands: vec![command(reply_tx)],
-            },
-        );
+        let commands = vec![Command::Queue(queue, op(reply_tx))];
+        let connection = Some(Arc::clone(&self.handle));
+        self.cx.shards.post(queue, Batch { connection, bytes: 0, commands });
         // An abandoned request stays counted: its reply may carry a message, which must be requeued
         // when the gateway is dropped.
         self.pending_requests += 1;
-        let state = self.node.router.state();
+        let state = self.cx.router.state();
         let may_wait =
             |queue: &&Arc<Queue>| queue.kind.capabilities().raft_group || queue.journal.is_some();
         let replicated = state.queue_by_id(queue).filter(may_wait);
         let reply = if let Some(queue) = replicated {
-            let timeout = self.node.config.request_timeout;
+            let timeout = self.cx.config.request_timeout;
             let Ok(reply) = tokio::time::timeout(timeout, &mut reply_rx).await else {
                 let (name, vhost) = (&queue.name, &queue.vhost);
                 let text = match &queue.journal {
@@ -419,26 +376,26 @@ impl Gateway {
                          in time"
                     ),
                 };
-                return Ok(ShardReply::TimedOut(reply_rx, Error { code: 541, text }));
+                return Ok(ShardReply::TimedOut(reply_rx, Error::new(code::INTERNAL_ERROR, text)));
             };
             reply
         } else {
             reply_rx.await
         };
         self.pending_requests -= 1;
-        let stopping = |_| Error { code: 541, text: "the node is stopping".into() };
+        let stopping = |_| Error::new(code::INTERNAL_ERROR, "the node is stopping");
         reply.map(ShardReply::Received).map_err(stopping)
     }
 
     /// Cleans up after the connection task panicked or a shard request was abandoned. The gateway
     /// does not know which messages the connection holds, so every shard searches its queues.
     fn clean_up_after_abort(&mut self) {
-        for index in 0..self.node.shards.len() {
+        for index in 0..self.cx.shards.len() {
             let command = Command::Event(ShardEvent::ConnectionAborted(self.handle.id));
-            self.node.shards.inbox(index).post(Batch::single(command));
+            self.cx.shards.inbox(index).post(Batch::single(command));
         }
         // During shutdown, exclusive queues are left for the next boot to delete.
-        if !self.internal && !self.node.stopping.load(Ordering::Acquire) {
+        if !self.internal && !self.cx.stopping.load(Ordering::Acquire) {
             self.schedule_cleanup();
         }
     }
@@ -446,20 +403,20 @@ impl Gateway {
     fn session(&self) -> Result<&VhostSession, Error> {
         self.session
             .as_ref()
-            .ok_or_else(|| Error { code: 504, text: "expected 'connection.open'".into() })
+            .ok_or_else(|| Error::new(code::CHANNEL_ERROR, "expected 'connection.open'"))
     }
 
     /// Switches to the current metadata snapshot and invalidates the caches derived from the old
     /// snapshot.
     fn refresh_metadata(&mut self) {
         let Some(session) = &mut self.session else { return };
-        if self.node.router.is_current(&session.state) {
+        if self.cx.router.is_current(&session.state) {
             return;
         }
         self.last_route.route.clear();
         self.last_timeout = None;
         self.exchange_meter.reset();
-        session.state = self.node.router.state();
+        session.state = self.cx.router.state();
         if let Some(routes) = session.state.routes().vhost(&session.vhost) {
             session.routes = Arc::clone(routes);
         }
@@ -475,11 +432,35 @@ impl client_api::session::ClientSession for Gateway {
     }
 
     async fn call(&mut self, request: Request) -> Reply {
-        self.handle_call(request).await
+        self.flush();
+        self.auto_delete().await;
+        self.refresh_metadata();
+        self.dispatch_call(request).await.unwrap_or_else(Reply::Refused)
     }
 
     fn cast(&mut self, request: Request) {
-        self.handle_cast(request);
+        if !matches!(request, Request::ChannelClosed { .. }) {
+            self.stage_detached();
+        }
+        match request {
+            Request::Settle { unsettled, outcome, .. } => self.settle(unsettled, outcome),
+            Request::RequireGrants { consumer, queue } => {
+                self.stage(queue, QueueOp::Limit { consumer });
+            }
+            Request::Grant { consumer, queue, count } => {
+                self.stage(queue, QueueOp::Grant { consumer, count });
+            }
+            Request::ConsumerEnded { consumer, queue } => {
+                let detach = Box::new(Detach { consumers: [consumer].into(), ..Detach::default() });
+                self.stage(queue, QueueOp::Detach { connection: self.id(), detach });
+            }
+            Request::ChannelClosed { channel, consumers, unsettled } => {
+                self.on_channel_closed(channel, consumers, unsettled);
+            }
+            other => {
+                debug_assert!(false, "{other:?} requires a reply and must be sent with `call`");
+            }
+        }
     }
 
     fn end_of_batch(&mut self) {
@@ -489,7 +470,7 @@ impl client_api::session::ClientSession for Gateway {
 
     fn on_channel_failure(&mut self, failure: &MethodFailure) {
         tracing::warn!(
-            peer = %self.peer.remote,
+            peer = %self.record.peer.remote,
             connection_name = self.client_name,
             user = self.user.as_deref(),
             vhost = self.session.as_ref().map(|session| &*session.vhost),
@@ -523,24 +504,23 @@ impl client_api::session::ClientSession for Gateway {
     fn on_written(&mut self, written: WrittenDeliveries) {
         let WrittenDeliveries { consumer, queue, count, bytes } = written;
         if queue != reply_to::PSEUDO_QUEUE_ID {
-            self.stage(
-                queue,
-                Command::Queue(queue, QueueOp::Sent { consumer, messages: count, bytes }),
-            );
+            self.stage(queue, QueueOp::Sent { consumer, messages: count, bytes });
         }
     }
 
     fn grant_credit(&mut self, request: CreditRequest) {
         let CreditRequest { queue, consumer, last, .. } = request;
-        self.stage(queue, Command::Queue(queue, QueueOp::Credit { consumer, last }));
+        self.stage(queue, QueueOp::Credit { consumer, last });
     }
 
+    /// Resource alarms are handled by the session, which notifies the client when it stops reading.
     fn has_capacity(&self) -> bool {
-        self.is_within_limits()
+        self.handle.in_flight.bytes() + self.staged_bytes < self.cx.config.publish_window
+            && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
     }
 
     async fn wait_for_capacity(&mut self) {
-        self.handle.in_flight.wait_below(self.node.config.publish_window).await;
+        self.handle.in_flight.wait_below(self.cx.config.publish_window).await;
     }
 
     async fn on_disconnected(&mut self) {
@@ -552,7 +532,7 @@ impl client_api::session::ClientSession for Gateway {
     async fn wait_until_durable(&mut self) {
         self.auto_delete().await;
         if let Some(lsn) = self.unsynced_lsn.take() {
-            self.node.metadata_store.wait_durable(lsn).await;
+            self.cx.metadata_store.wait_durable(lsn).await;
         }
     }
 }
@@ -560,7 +540,7 @@ impl client_api::session::ClientSession for Gateway {
 impl Drop for Gateway {
     fn drop(&mut self) {
         for (_, name) in self.reply_consumers.values() {
-            self.node.reply_to.unregister(name);
+            self.cx.reply_to.unregister(name);
         }
         self.flush();
         if self.pending_requests > 0 || !(self.internal || self.disconnected) {
@@ -569,13 +549,13 @@ impl Drop for Gateway {
         if self.internal {
             return;
         }
-        self.node.publishers.fetch_sub(self.publishers.len() as u64, Ordering::Relaxed);
+        self.cx.publishers.fetch_sub(self.publishers.len() as u64, Ordering::Relaxed);
         self.pending_counters.connections_closed += u64::from(self.meter.is_open());
-        self.node.totals.add(&mut self.pending_counters);
-        self.node.connections.remove(self.record.id);
+        self.cx.totals.add(&mut self.pending_counters);
+        self.cx.connections.remove(self.record.id);
     }
 }
 
 fn to_amqp_error(refusal: Refusal) -> Error {
-    Error { code: refusal.code, text: refusal.text }
+    Error::new(refusal.code, refusal.text)
 }

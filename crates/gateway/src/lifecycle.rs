@@ -30,22 +30,25 @@ impl Gateway {
             SaslCredentials::Password { name, user, password } => {
                 (*name, Some(user), Some(&password[..]))
             }
-            SaslCredentials::External => ("EXTERNAL", self.peer.certificate_user.as_ref(), None),
+            SaslCredentials::External => {
+                ("EXTERNAL", self.record.peer.certificate_user.as_ref(), None)
+            }
             SaslCredentials::Anonymous => {
-                ("ANONYMOUS", self.node.config.anonymous_user.as_ref(), None)
+                ("ANONYMOUS", self.cx.config.anonymous_user.as_ref(), None)
             }
         };
         let attempt = Attempt {
             protocol: Protocol::Amqp { mechanism: name },
-            source: self.peer.remote.ip(),
+            source: self.record.peer.remote.ip(),
             user: user.map_or("", String::as_str),
             password,
         };
-        let user = login::authenticate(&self.node, attempt).await.map_err(|_| Error {
-            code: 403,
-            text: format!(
-                "Login was refused using authentication mechanism {name}. For details see the broker logfile."
-            ),
+        let user = login::authenticate(&self.cx, attempt).await.map_err(|_| {
+            let text = format!(
+                "Login was refused using authentication mechanism {name}. For details see the \
+                  broker logfile."
+            );
+            Error::new(code::ACCESS_REFUSED, text)
         })?;
         within_limits.map_err(|refusal| Error::not_allowed(refusal.text))?;
         self.user = Some(Arc::clone(&user.name));
@@ -54,37 +57,38 @@ impl Gateway {
     }
 
     fn user_name(&self) -> Result<Name, Error> {
-        self.user.clone().ok_or_else(|| Error::new(504, "expected 'connection.start-ok'"))
+        self.user
+            .clone()
+            .ok_or_else(|| Error::new(code::CHANNEL_ERROR, "expected 'connection.start-ok'"))
     }
 
     pub(super) async fn open_vhost(&mut self, vhost: &str) -> Result<(), Error> {
         let user = self.user_name()?;
-        let state = self.node.router.state();
-        let slots = &self.node.connection_limits;
+        let state = self.cx.router.state();
+        let slots = &self.cx.connection_limits;
         let node_permit =
-            slots.reserve(Counter::NodeConnections, self.node.config.max_connections).await;
+            slots.reserve(Counter::NodeConnections, self.cx.config.max_connections).await;
         let node_permit = node_permit.map_err(|limit| {
             let text = format!("connection refused: node connection limit ({limit}) is reached");
             Error::not_allowed(text)
         })?;
         state.check_vhost(vhost).map_err(to_amqp_error)?;
         let limit = state.vhost_limit(vhost, VhostLimit::MaxConnections);
-        let vhost_permit =
-            slots.reserve(Counter::VhostConnections(vhost.into()), limit).await.map_err(
-                |limit| to_amqp_error(access::vhost_connection_limit_error(vhost, &user, limit)),
-            )?;
+        let vhost_permit = slots.reserve(Counter::VhostConnections(vhost.into()), limit).await;
+        let vhost_permit = vhost_permit.map_err(|limit| {
+            to_amqp_error(access::vhost_connection_limit_error(vhost, &user, limit))
+        })?;
         let limit = state.user_limit(&user, UserLimit::MaxConnections);
-        let user_permit =
-            slots.reserve(Counter::UserConnections(Arc::clone(&user)), limit).await.map_err(
-                |limit| to_amqp_error(access::user_connection_limit_error(&user, limit)),
-            )?;
+        let user_permit = slots.reserve(Counter::UserConnections(Arc::clone(&user)), limit).await;
+        let user_permit = user_permit
+            .map_err(|limit| to_amqp_error(access::user_connection_limit_error(&user, limit)))?;
         let access = state.access(&user, vhost).map_err(to_amqp_error)?;
         let Some(routes) = state.routes().vhost(vhost).map(Arc::clone) else {
-            return Err(Error { code: 530, text: format!("vhost {vhost} not found") });
+            return Err(Error::not_allowed(format!("vhost {vhost} not found")));
         };
         // The revocation task handles deletions from here on; earlier ones are caught below.
         self.record.set_access(access.clone());
-        if let Some(reason) = revocation::close_reason(&self.node, &self.record) {
+        if let Some(reason) = revocation::close_reason(&self.cx, &self.record) {
             return Err(Error::new(code::CONNECTION_FORCED, reason));
         }
         self.connection_permits =
@@ -92,27 +96,26 @@ impl Gateway {
         let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
         self.session = Some(VhostSession { vhost: vhost.into(), access, state, routes, is_traced });
         self.pending_counters.connections_opened += 1;
-        self.meter.open(&self.node.totals.traffic, vhost);
+        self.meter.open(&self.cx.totals.traffic, vhost);
         tracing::info!(
-            peer = %self.peer.remote, connection_name = self.client_name, user = &*user, vhost,
-            "connection opened"
+            peer = %self.record.peer.remote, connection_name = self.client_name, user = &*user,
+            vhost, "connection opened"
         );
         Ok(())
     }
 
     pub(super) async fn channel_open(&mut self) -> Result<(), Error> {
         let user = self.user_name()?;
-        let slots = &self.node.connection_limits;
-        let node_permit = slots.reserve(Counter::NodeChannels, self.node.config.max_channels).await;
+        let slots = &self.cx.connection_limits;
+        let node_permit = slots.reserve(Counter::NodeChannels, self.cx.config.max_channels).await;
         let node_permit = node_permit.map_err(|limit| {
             Error::not_allowed(format!(
                 "number of channels opened on the node has reached its limit ({limit})"
             ))
         })?;
-        let limit = self.node.router.state().user_limit(&user, UserLimit::MaxChannels);
-        let user_permit = slots
-            .reserve(Counter::UserChannels(Arc::clone(&user)), limit)
-            .await
+        let limit = self.cx.router.state().user_limit(&user, UserLimit::MaxChannels);
+        let user_permit = slots.reserve(Counter::UserChannels(Arc::clone(&user)), limit).await;
+        let user_permit = user_permit
             .map_err(|limit| to_amqp_error(access::user_channel_limit_error(&user, limit)))?;
         self.channel_permits.push([node_permit, user_permit].map(Permit::commit));
         self.pending_counters.channels_opened += 1;
@@ -122,16 +125,14 @@ impl Gateway {
     /// Logins of internal users do not expire, so any secret is accepted, as in RabbitMQ. The user
     /// must still have access to the vhost.
     pub(super) fn update_secret(&self) -> Result<(), Error> {
-        self.session()?
-            .access
-            .check_not_revoked()
-            .map_err(|refusal| Error::not_allowed(refusal.text))
+        let access = &self.session()?.access;
+        access.check_not_revoked().map_err(|refusal| Error::not_allowed(refusal.text))
     }
 
     /// The command that deletes the connection's exclusive queues, if it has any.
     fn cleanup_command(&self) -> Option<Command> {
         let owner = self.id();
-        let has_exclusive = self.node.router.state().exclusive_queues(owner).next().is_some();
+        let has_exclusive = self.cx.router.state().exclusive_queues(owner).next().is_some();
         has_exclusive.then_some(Command::DeleteExclusiveQueues { owner })
     }
 
@@ -142,14 +143,17 @@ impl Gateway {
         if let Some(command) = self.cleanup_command()
             && let Err(error) = self.change_metadata(command).await
         {
-            tracing::error!(connection = %self.record.name, reason = %error.text, "failed to delete the exclusive queues of a closing connection");
+            tracing::error!(
+                connection = %self.record.name, reason = %error.text,
+                "failed to delete the exclusive queues of a closing connection"
+            );
         }
     }
 
     /// Submits the deletion of the exclusive queues without waiting for the result.
     pub(super) fn schedule_cleanup(&mut self) {
         if let Some(command) = self.cleanup_command() {
-            self.node.metadata_store.submit_detached(command);
+            self.cx.metadata_store.submit_detached(command);
         }
     }
 }

@@ -35,21 +35,20 @@ pub struct Attempt<'a> {
 /// Returns the reason for the refusal. A password that the throttle leaves unchecked is reported as
 /// wrong, because a distinct error would reveal that the user exists.
 pub async fn authenticate(
-    node: &GatewayContext,
+    cx: &GatewayContext,
     attempt: Attempt<'_>,
 ) -> Result<Arc<User>, LoginRefusal> {
     let Attempt { protocol, source, user, password } = attempt;
     // A dual-stack listener reports IPv4 clients as mapped IPv6 addresses.
     let source = source.to_canonical();
-    let (loopback, loopback_users) = (source.is_loopback(), &node.config.loopback_users);
+    let (loopback, loopback_users) = (source.is_loopback(), &cx.config.loopback_users);
     let result = match password {
         Some(password) => {
-            let incarnation = node.router.state().user(user).map(|user| user.incarnation);
-            let check =
-                || node.router.state().authenticate(user, password, loopback, loopback_users);
-            node.login_throttle.attempt(source, incarnation, check).await
+            let incarnation = cx.router.state().user(user).map(|user| user.incarnation);
+            let check = || cx.router.state().authenticate(user, password, loopback, loopback_users);
+            cx.login_throttle.attempt(source, incarnation, check).await
         }
-        None => Some(node.router.state().identify(user, loopback, loopback_users)),
+        None => Some(cx.router.state().identify(user, loopback, loopback_users)),
     };
     let user = truncate_for_log(user);
     let failure = match &result {
@@ -69,7 +68,7 @@ pub async fn authenticate(
             ("http", None)
         }
     };
-    node.totals.add(&mut counters);
+    cx.totals.add(&mut counters);
     if let Some(reason) = failure {
         tracing::warn!(peer = %source, protocol, mechanism, user, reason, "login refused");
     }

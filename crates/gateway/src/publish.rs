@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use amqp_codec::properties::Properties;
+use client_api::error::code;
 use client_api::request::{ChannelId, Error, Event, Outcome, Publish, Unsettled};
 use metadata::access::Right;
 use metadata::objects::exchange::ExchangeKind;
@@ -16,7 +17,7 @@ use queue_shard::cc_bcc;
 use queue_shard::command::{Command, ConfirmTarget, Content, Enqueue};
 use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
 use queue_shard::discards::DiscardReason;
-use queue_shard::router::{MessageContent, parse_expiration};
+use queue_shard::router::{DeliveryOptions, MessageContent, parse_expiration};
 use tokio::sync::oneshot;
 
 use crate::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, reply_to, to_amqp_error};
@@ -51,7 +52,7 @@ impl Gateway {
             self.last_publisher = Some(publish.channel);
             if let Entry::Vacant(entry) = self.publishers.entry(publish.channel) {
                 entry.insert(0);
-                self.node.publishers.fetch_add(1, Ordering::Relaxed);
+                self.cx.publishers.fetch_add(1, Ordering::Relaxed);
             }
         }
         self.meter.publishes().publish += 1;
@@ -61,7 +62,7 @@ impl Gateway {
         self.pending_counters.published_confirm += u64::from(publish.confirm.is_some());
         // Fast path: the route is cached and no property affects routing or authorization.
         if !self.last_route.route.is_empty() && self.last_route.route == publish.message.route() {
-            let properties = scan_properties(&publish.message)?;
+            let properties = parse_properties(&publish.message)?;
             let plain = properties.headers.is_none()
                 && properties.user_id.is_none()
                 && properties.reply_to.is_none();
@@ -82,34 +83,26 @@ impl Gateway {
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
         let message = publish.message.clone();
-        let properties = scan_properties(&message)?;
+        let properties = parse_properties(&message)?;
         let session = self.session()?;
+        let vhost = Arc::clone(&session.vhost);
         let name = message.exchange();
         session.access.check_exchange(Right::Write, name).map_err(to_amqp_error)?;
         let Some(exchange) = session.routes.exchange(name).map(Arc::clone) else {
-            return Err(Error {
-                code: 404,
-                text: format!("no exchange '{name}' in vhost '{}'", session.vhost),
-            });
+            return Err(Error::not_found(format!("no exchange '{name}' in vhost '{vhost}'")));
         };
         if exchange.internal {
-            return Err(Error {
-                code: 403,
-                text: format!(
-                    "cannot publish to internal exchange '{name}' in vhost '{}'",
-                    session.vhost
-                ),
-            });
+            let text = format!("cannot publish to internal exchange '{name}' in vhost '{vhost}'");
+            return Err(Error::new(code::ACCESS_REFUSED, text));
         }
-        let vhost = Arc::clone(&session.vhost);
-        if self.exchange_meter.switch_to(&self.node.exchange_counts, &vhost, name) {
+        if self.exchange_meter.switch_to(&self.cx.exchange_counts, &vhost, name) {
             // The fast path counts against the selected exchange, so the cached route must match
             // it.
             self.last_route.route.clear();
         }
         self.check_user_id(&properties)?;
         let ttl = expiration(&properties)?;
-        let extra_keys = self.extra_routing_keys(&properties)?;
+        let extra_keys = Self::extra_routing_keys(&properties)?;
         self.check_topic_permissions(&exchange, &message, &extra_keys)?;
         publish.message = self.rewrite_reply_to(publish.channel, message.clone(), &properties)?;
 
@@ -135,7 +128,7 @@ impl Gateway {
                 "routing the message takes too many steps in exchange '{name}'; use fewer CC and \
                  BCC keys or fewer wildcard bindings"
             );
-            return Err(Error { code: 406, text });
+            return Err(Error::precondition_failed(text));
         }
         let targets: Vec<Target> = self.routes.targets().to_vec();
         if routed.depends_only_on_keys
@@ -162,28 +155,23 @@ impl Gateway {
         if impersonator {
             return Ok(());
         }
-        Err(Error {
-            code: 406,
-            text: format!(
-                "user_id property set to '{}' but authenticated user was '{user}'",
-                String::from_utf8_lossy(claimed)
-            ),
-        })
+        Err(Error::precondition_failed(format!(
+            "user_id property set to '{}' but authenticated user was '{user}'",
+            String::from_utf8_lossy(claimed)
+        )))
     }
 
     /// The routing keys that `CC` and `BCC` add.
-    #[expect(clippy::unused_self, reason = "called like the other publish checks")]
-    fn extra_routing_keys(&self, properties: &Properties<'_>) -> Result<Vec<String>, Error> {
+    fn extra_routing_keys(properties: &Properties<'_>) -> Result<Vec<String>, Error> {
         if properties.headers.is_none() {
             return Ok(Vec::new());
         }
         let mut keys = Vec::new();
         for header in ["CC", "BCC"] {
-            let recipients = properties.recipients(header).map_err(|kind| Error {
-                code: 406,
-                text: format!(
+            let recipients = properties.recipients(header).map_err(|kind| {
+                Error::precondition_failed(format!(
                     "invalid message: {{unacceptable_type_in_header,\"{header}\",{kind}}}"
-                ),
+                ))
             })?;
             keys.extend(recipients.iter().filter_map(|key| String::from_utf8(key.to_vec()).ok()));
         }
@@ -216,22 +204,13 @@ impl Gateway {
         message: Message,
         properties: &Properties<'_>,
     ) -> Result<Message, Error> {
-        let reply_name = match properties.reply_to {
-            Some(name) if name == reply_to::PSEUDO_QUEUE_NAME.as_bytes() => {
-                let Some((_, name)) = self.reply_consumers.get(&channel) else {
-                    return Err(Error {
-                        code: 406,
-                        text: "fast reply consumer does not exist".into(),
-                    });
-                };
-                Some(name.as_bytes())
-            }
-            _ => None,
-        };
-        if reply_name.is_none() {
+        if properties.reply_to != Some(reply_to::PSEUDO_QUEUE_NAME.as_bytes()) {
             return Ok(message);
         }
-        let rewritten = Properties { reply_to: reply_name, ..*properties };
+        let Some((_, address)) = self.reply_consumers.get(&channel) else {
+            return Err(Error::precondition_failed("fast reply consumer does not exist"));
+        };
+        let rewritten = Properties { reply_to: Some(address.as_bytes()), ..*properties };
         Ok(message.with_properties(&rewritten.encode()))
     }
 
@@ -243,12 +222,11 @@ impl Gateway {
 
     fn send_direct_reply(&mut self, publish: &Publish, mode: &mut ConfirmMode) {
         let message = cc_bcc::strip_bcc(publish.message.clone());
-        let accepted =
-            self.may_reply_to(message.routing_key()) && self.node.reply_to.send(&message);
+        let accepted = self.may_reply_to(message.routing_key()) && self.cx.reply_to.send(&message);
         if !accepted && publish.mandatory {
             self.return_unroutable(publish);
         } else if !accepted {
-            self.node.totals.discards.add(DiscardReason::DirectReply, 1);
+            self.cx.totals.discards.add(DiscardReason::DirectReply, 1);
         }
         self.confirm_unrouted(mode);
     }
@@ -258,7 +236,7 @@ impl Gateway {
     fn dispatch_routed(
         &mut self,
         publish: Publish,
-        options: &queue_shard::router::DeliveryOptions,
+        options: &DeliveryOptions,
         targets: &[Target],
         mode: &mut ConfirmMode,
     ) {
@@ -288,7 +266,7 @@ impl Gateway {
     pub(super) fn stage_enqueues(
         &mut self,
         message: Message,
-        options: &queue_shard::router::DeliveryOptions,
+        options: &DeliveryOptions,
         targets: &[Target],
         confirm_target: ConfirmTarget,
     ) {
@@ -305,7 +283,7 @@ impl Gateway {
         if let ([target], ConfirmTarget::Confirm { .. } | ConfirmTarget::None) =
             (targets, &confirm_target)
         {
-            let index = self.node.shards.index_of(target.id);
+            let index = self.cx.shards.index_of(target.id);
             let staged = &mut self.staged[index];
             staged.bytes += bytes;
             let content = Content::Owned(message);
@@ -318,14 +296,11 @@ impl Gateway {
                 ConfirmTarget::Fanout(fanout) => ConfirmTarget::Fanout(Arc::clone(fanout)),
                 _ => ConfirmTarget::None,
             };
-            let index = self.node.shards.index_of(target.id);
+            let index = self.cx.shards.index_of(target.id);
             let staged = &mut self.staged[index];
             staged.bytes += bytes;
-            staged.commands.push(Command::Publish(enqueue(
-                target.id,
-                content.clone(),
-                confirm_target,
-            )));
+            let enqueue = enqueue(target.id, content.clone(), confirm_target);
+            staged.commands.push(Command::Publish(enqueue));
         }
     }
 
@@ -368,9 +343,6 @@ impl Gateway {
     }
 
     /// Publishes a message and returns `(routed, accepted by all target queues)`.
-    ///
-    /// # Errors
-    /// Returns the same errors as `basic.publish`.
     pub async fn publish_and_wait(&mut self, message: Message) -> Result<(bool, bool), Error> {
         let before = self.pending_counters.routed;
         let mut mode = ConfirmMode::Transaction(Vec::new());
@@ -413,7 +385,7 @@ impl Gateway {
         if wait_all_accepted(mode).await {
             Ok(())
         } else {
-            Err(Error { code: 406, text: "partial tx completion".into() })
+            Err(Error::precondition_failed("partial tx completion"))
         }
     }
 }
@@ -427,26 +399,21 @@ async fn wait_all_accepted(mode: ConfirmMode) -> bool {
     accepted
 }
 
-fn scan_properties(message: &Message) -> Result<Properties<'_>, Error> {
+fn parse_properties(message: &Message) -> Result<Properties<'_>, Error> {
     Properties::parse(message.properties())
-        .map_err(|error| Error { code: 502, text: error.to_string() })
+        .map_err(|error| Error::new(code::SYNTAX_ERROR, error.to_string()))
 }
 
 fn expiration(properties: &Properties<'_>) -> Result<Option<Millis>, Error> {
     let Some(text) = properties.expiration else { return Ok(None) };
-    parse_expiration(text).map(Some).map_err(|reason| Error {
-        code: 406,
-        text: format!("invalid expiration '{}': {reason}", String::from_utf8_lossy(text)),
+    parse_expiration(text).map(Some).map_err(|reason| {
+        Error::precondition_failed(format!(
+            "invalid expiration '{}': {reason}",
+            String::from_utf8_lossy(text)
+        ))
     })
 }
 
-fn delivery_options(
-    properties: &Properties<'_>,
-    ttl: Option<Millis>,
-) -> queue_shard::router::DeliveryOptions {
-    queue_shard::router::DeliveryOptions {
-        persistent: properties.is_persistent(),
-        priority: properties.priority,
-        ttl,
-    }
+fn delivery_options(properties: &Properties<'_>, ttl: Option<Millis>) -> DeliveryOptions {
+    DeliveryOptions { persistent: properties.is_persistent(), priority: properties.priority, ttl }
 }

@@ -25,11 +25,7 @@ impl GatewayContext {
         self: Arc<Self>,
         requests: mpsc::UnboundedReceiver<DeleteRequest>,
     ) {
-        process_requests(requests, |queue, conditions| {
-            let node = Arc::clone(&self);
-            async move { node.delete_unused(queue, conditions).await }
-        })
-        .await;
+        process_requests(requests, |queue, conditions| self.delete_unused(queue, conditions)).await;
     }
 
     /// Deletes a queue unless its shard reports that it is in use.
@@ -37,7 +33,10 @@ impl GatewayContext {
         let record = self.router.state().queue_by_id(queue).map(Arc::clone);
         let is_paired = record.as_ref().is_some_and(|record| record.journal.is_some());
         if let Some(record) = record {
-            tracing::debug!(queue = %record.name, vhost = %record.vhost, ?conditions, "deleting unused queue");
+            tracing::debug!(
+                queue = %record.name, vhost = %record.vhost, ?conditions,
+                "deleting unused queue"
+            );
         }
         // The shard checks the conditions again: a client may have used the queue since the
         // request.
@@ -49,7 +48,10 @@ impl GatewayContext {
             _ => {}
         }
         if let Err(refusal) = self.delete_queue_by_id(queue).await {
-            tracing::error!(%queue, %refusal, "failed to remove unused queue from the metadata store");
+            tracing::error!(
+                %queue, %refusal,
+                "failed to remove unused queue from the metadata store"
+            );
         }
     }
 }

@@ -106,9 +106,8 @@ impl ReplyToRegistry {
         match parse_node(name).filter(|node| *node != self.cluster.local.node) {
             Some(node) => {
                 let name = Bytes::copy_from_slice(name.as_bytes());
-                let response = self
-                    .cluster
-                    .transport
+                let transport = &self.cluster.transport;
+                let response = transport
                     .request(node, channel::DIRECT_REPLIES, name, REPLY_LOOKUP_TIMEOUT)
                     .await;
                 response.is_some_and(|response| *response == [1])

@@ -18,25 +18,25 @@ use crate::context::GatewayContext;
 use crate::reply_to;
 
 /// Runs for the lifetime of the node.
-pub async fn run(node: Arc<GatewayContext>) {
+pub async fn run(cx: Arc<GatewayContext>) {
     loop {
-        node.metadata_store.access_changed().await;
-        for record in node.connections.all() {
-            if let Some(reason) = close_reason(&node, &record) {
+        cx.metadata_store.access_changed().await;
+        for record in cx.connections.all() {
+            if let Some(reason) = close_reason(&cx, &record) {
                 record.close(&reason);
-            } else if let Some(access) = record.refresh_access(&node.router.state()) {
+            } else if let Some(access) = record.refresh_access(&cx.router.state()) {
                 // A busy connection must not delay the others.
-                tokio::spawn(cancel_forbidden_consumers(Arc::clone(&node), record, access));
+                tokio::spawn(cancel_forbidden_consumers(Arc::clone(&cx), record, access));
             }
         }
     }
 }
 
 /// Returns the reason to close a connection if its user or vhost has been deleted.
-pub(crate) fn close_reason(node: &GatewayContext, record: &ConnectionRecord) -> Option<String> {
+pub(crate) fn close_reason(cx: &GatewayContext, record: &ConnectionRecord) -> Option<String> {
     let login = record.login();
     // Read after the login: in an older state a new user would appear to be deleted.
-    let state = node.router.state();
+    let state = cx.router.state();
     let user = login.user?;
     if state.current_user(&user).is_none() {
         return Some(format!("user '{}' is deleted", user.name));
@@ -46,7 +46,7 @@ pub(crate) fn close_reason(node: &GatewayContext, record: &ConnectionRecord) -> 
 }
 
 async fn cancel_forbidden_consumers(
-    node: Arc<GatewayContext>,
+    cx: Arc<GatewayContext>,
     record: Arc<ConnectionRecord>,
     mut access: Access,
 ) {
@@ -54,7 +54,7 @@ async fn cancel_forbidden_consumers(
     // The session answers between requests, so this includes a `basic.consume` that was authorised
     // just before the change.
     let Ok(status) = mailbox.request_status().await else { return };
-    access.refresh(&node.router.state());
+    access.refresh(&cx.router.state());
     let mut cancellations = Vec::new();
     for channel in status.session.channels {
         for consumer in channel.consumers {
@@ -70,7 +70,7 @@ async fn cancel_forbidden_consumers(
                     peer = %record.peer.remote, consumer = consumer.tag, reason = refusal.text,
                     "consumer cancelled after a permission change"
                 );
-                cancellations.push(cancel(&node, mailbox, channel.number, queue, consumer.id));
+                cancellations.push(cancel(&cx, mailbox, channel.number, queue, consumer.id));
             }
         }
     }
@@ -79,19 +79,16 @@ async fn cancel_forbidden_consumers(
 
 /// Cancels a consumer the way its client would, so that deliveries in flight are not lost.
 async fn cancel(
-    node: &GatewayContext,
+    cx: &GatewayContext,
     mailbox: &Mailbox,
     channel: ChannelId,
     queue: QueueId,
     consumer: ConsumerId,
 ) {
-    let auto_delete = node
-        .call_shard(queue, |reply| {
-            Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx: reply })
-        })
-        .await;
+    let cancel = |reply_tx| Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx });
+    let auto_delete = cx.call_shard(queue, cancel).await;
     mailbox.post_one(Event::ConsumerCancelled { channel, consumer });
     if auto_delete == Some(true) {
-        node.delete_unused(queue, DeleteConditions::UNUSED).await;
+        cx.delete_unused(queue, DeleteConditions::UNUSED).await;
     }
 }
