@@ -66,8 +66,7 @@ impl<'s> JournalInfo<'s> {
             })
             .collect();
         for member in &mut members {
-            let local = member.copy.as_ref().and_then(JournalCopy::local_state);
-            member.class = match (&view, local) {
+            member.class = match (&view, member.local_state()) {
                 _ if member.is_damaged() => Some(CopyClass::Blocked(BlockReason::Unreadable)),
                 (Some(view), Some(local)) => Some(classify(&local, view)),
                 _ => None,
@@ -78,7 +77,7 @@ impl<'s> JournalInfo<'s> {
 
     /// The local state of each member, in order, for assessing the risks of a forced change.
     pub fn local_states(&self) -> Vec<Option<LocalState>> {
-        self.members.iter().map(|member| member.copy.as_ref()?.local_state()).collect()
+        self.members.iter().map(JournalMember::local_state).collect()
     }
 
     /// The member that reports serving the journal.
@@ -150,13 +149,8 @@ impl<'s> JournalInfo<'s> {
     /// A one-line status for operators, with the action to take.
     pub fn summary(&self) -> String {
         let names = |predicate: &dyn Fn(&JournalMember) -> bool| {
-            let names: Vec<&str> = self
-                .members
-                .iter()
-                .filter(|member| predicate(member))
-                .map(|member| &*member.name)
-                .collect();
-            names.join(" and ")
+            let members = self.members.iter().filter(|member| predicate(member));
+            members.map(|member| &*member.name).collect::<Vec<_>>().join(" and ")
         };
         match self.health() {
             JournalHealth::Healthy => {
@@ -192,6 +186,10 @@ pub(crate) fn node_name_matches(node: &str, name: &str) -> bool {
 impl JournalMember {
     pub(crate) fn matches_name(&self, node: &str) -> bool {
         node_name_matches(&self.name, node)
+    }
+
+    pub fn local_state(&self) -> Option<LocalState> {
+        self.copy.as_ref()?.local_state()
     }
 
     pub fn is_serving(&self) -> bool {

@@ -5,23 +5,18 @@
 //!           │    └───── sampler     rates
 //!           ├─ scrape ─ metrics     Prometheus
 //!           └─ page.html
-//!                │
-//!              node (trait) ── view               data provided by the broker
-//!                │
-//!              admin_request ── cluster_stats     node-to-node requests, merged results
 //! ```
 //!
+//! The broker is accessed only through [`admin_api::AdminApi`].
 //! Paths, JSON fields and metric names follow RabbitMQ, so that its tools work unchanged.
-
-pub mod journals;
-
-pub mod server;
 
 pub mod api;
 pub mod http;
+pub mod journals;
 pub mod metrics;
 pub mod sampler;
 pub mod scrape;
+pub mod server;
 pub mod version;
 
 mod clock;

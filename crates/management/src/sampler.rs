@@ -85,10 +85,8 @@ impl Sample {
                 channels.map(|channel| ((channel.connection, channel.number), channel.counters)),
             );
             let (messages, churn, stats) = (report.messages, report.churn, report.node);
-            sample.nodes.insert(
-                names.name_of(report.id).to_owned(),
-                NodeInfo { messages, vhosts: report.vhosts, churn, stats },
-            );
+            let info = NodeInfo { messages, vhosts: report.vhosts, churn, stats };
+            sample.nodes.insert(names.name_of(report.id).to_owned(), info);
         }
         entries.sort_unstable_by_key(|(key, _)| *key);
         // The last entry for each ID, which has the highest term, overwrites the others.
@@ -153,8 +151,8 @@ impl SharedRates {
     /// Whether the rates were accessed recently. Sampling loads every node of a cluster, so it
     /// pauses otherwise.
     pub fn is_recently_used(&self) -> bool {
-        let last_access_ms = Duration::from_millis(self.last_access_ms.load(Ordering::Relaxed));
-        Duration::from_millis(now_ms()).saturating_sub(last_access_ms) <= IDLE_TIMEOUT
+        let last_access = Duration::from_millis(self.last_access_ms.load(Ordering::Relaxed));
+        Duration::from_millis(now_ms()).saturating_sub(last_access) <= IDLE_TIMEOUT
     }
 
     /// Adds a sample and publishes the new rates.
@@ -205,14 +203,7 @@ impl Rates {
 
     /// Like [`Rates::counter_rate`], but negative if the value decreased.
     pub fn signed_rate(&self, total: impl Fn(&Sample) -> Option<u64>) -> f64 {
-        if self.previous.at_ms == 0 {
-            return 0.0;
-        }
-        let elapsed_ms = self.latest.at_ms.saturating_sub(self.previous.at_ms);
-        let (Some(before), Some(after)) = (total(&self.previous), total(&self.latest)) else {
-            return 0.0;
-        };
-        rate(before, after, elapsed_ms)
+        self.map(total).both_or_default().signed_rate(|value| *value)
     }
 
     /// Applies `extract` to both samples.

@@ -2,23 +2,23 @@
 
 use std::sync::Arc;
 
+use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
-use admin_api::node::Node;
 use admin_api::view::report::NodeReport;
 use axum::extract::Request;
 use axum::http::{Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use metadata::objects::exchange::Exchange;
 use metadata::pattern::Matcher;
 use model::id::NodeId;
 use prometheus::TEXT_FORMAT;
 
 use crate::clock::now_ms;
 use crate::http::uri::Query;
-use crate::metrics::aggregated::{self, ObjectCounts, QueueSums};
+use crate::metrics::aggregated::{self, QueueSums};
 use crate::metrics::detailed::{self, Selection};
 use crate::metrics::family::{MetricFamilies, to_f64};
-use crate::metrics::identity::Identity;
-use crate::metrics::{clients, journals, memory, raft, reconciliation};
+use crate::metrics::{clients, identity, journals, memory, raft, reconciliation};
 
 const PER_OBJECT_FAMILIES: [&str; 7] = [
     "queue_coarse_metrics",
@@ -31,7 +31,7 @@ const PER_OBJECT_FAMILIES: [&str; 7] = [
 ];
 
 /// Handles a scrape request. No authentication is required.
-pub async fn handle<N: Node>(node: Arc<N>, request: Request) -> Response {
+pub async fn handle<N: AdminApi>(node: Arc<N>, request: Request) -> Response {
     let path = request.uri().path().trim_end_matches('/').to_owned();
     let query = Query::parse(request.uri().query().unwrap_or_default());
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
@@ -40,11 +40,11 @@ pub async fn handle<N: Node>(node: Arc<N>, request: Request) -> Response {
     let mut families = MetricFamilies::default();
     match path.as_str() {
         "/metrics" => {
-            write_identity(node.as_ref(), &mut families, "aggregated");
+            identity::write(node.as_ref(), &mut families, "aggregated");
             write_common(node.as_ref(), &mut families, true).await;
         }
         "/metrics/per-object" => {
-            write_identity(node.as_ref(), &mut families, "per-object");
+            identity::write(node.as_ref(), &mut families, "per-object");
             write_common(node.as_ref(), &mut families, false).await;
             let selection = Selection {
                 families: PER_OBJECT_FAMILIES.map(str::to_owned).into_iter().collect(),
@@ -53,7 +53,7 @@ pub async fn handle<N: Node>(node: Arc<N>, request: Request) -> Response {
             write_object_families(node.as_ref(), &mut families, &selection).await;
         }
         "/metrics/detailed" => {
-            write_identity(node.as_ref(), &mut families, "detailed");
+            identity::write(node.as_ref(), &mut families, "detailed");
             let selection = match parse_selection(&query) {
                 Ok(selection) => selection,
                 Err(reason) => return (StatusCode::BAD_REQUEST, reason).into_response(),
@@ -83,21 +83,9 @@ fn parse_selection(query: &Query) -> Result<Selection, String> {
     })
 }
 
-fn write_identity<N: Node>(node: &N, families: &mut MetricFamilies, endpoint: &str) {
-    let stats = node.stats();
-    let state = node.state();
-    let id = state.global_parameter("internal_cluster_id");
-    let identity = Identity {
-        cluster: stats.cluster_name,
-        cluster_id: id.and_then(|id| id.value.as_str()).unwrap_or_default().to_owned(),
-        node: stats.name,
-    };
-    identity.write(families, endpoint);
-}
-
 /// Writes the node-wide families. `with_sums` must be false if per-object families follow, because
 /// they use the same names.
-async fn write_common<N: Node>(node: &N, families: &mut MetricFamilies, with_sums: bool) {
+async fn write_common<N: AdminApi>(node: &N, families: &mut MetricFamilies, with_sums: bool) {
     memory::write(families, node.memory());
     let stats = node.stats();
     let state = node.state();
@@ -105,22 +93,12 @@ async fn write_common<N: Node>(node: &N, families: &mut MetricFamilies, with_sum
     // Report only local objects, because dashboards sum over all nodes.
     let report = node.collect_reports(StatsQuery::TOTALS.local_only()).await.into_iter().next();
     let report = report.unwrap_or_else(|| NodeReport::empty(NodeId(0)));
-    let counts = ObjectCounts {
-        connections: report.connections.len() as u64,
-        channels: report.channels.len() as u64,
-        consumers: report.queues.iter().map(|queue| queue.stats.consumers).sum(),
-        queues: report.queues.len() as u64,
-        exchanges: state.vhosts().map(|vhost| state.exchanges(&vhost.name).count() as u64).sum(),
-    };
-    aggregated::write_object_counts(families, &counts);
-    aggregated::node(families, &stats, now_ms);
+    aggregated::write_object_counts(families, &state, &report);
+    aggregated::write_node(families, &stats, now_ms);
     aggregated::write_journal(families, &stats);
     let unreachable = node.other_nodes().iter().filter(|other| !other.running).count();
-    families.gauge(
-        "rabbitmq_unreachable_cluster_peers_count",
-        "Cluster members that this node is not connected to",
-        to_f64(unreachable as u64),
-    );
+    let help = "Cluster members that this node is not connected to";
+    families.gauge("rabbitmq_unreachable_cluster_peers_count", help, unreachable as u64);
     let counters = node.counters();
     let consumers = report.channels.iter().map(|channel| u64::from(channel.consumers)).sum();
     aggregated::write_globals(families, &counters, consumers);
@@ -139,17 +117,19 @@ async fn write_common<N: Node>(node: &N, families: &mut MetricFamilies, with_sum
     if with_sums {
         raft::write_sums(families, &members);
         let latencies = report.queues.iter().filter_map(|queue| queue.stats.commit_latency);
-        raft::write_commit_latency(
-            families,
-            latencies.reduce(f64::max).map(|max| (Vec::new(), max)),
-        );
+        let series = latencies.reduce(f64::max).map(|max| (Vec::new(), max));
+        raft::write_commit_latency(families, series);
     }
 }
 
-fn write_node_families<N: Node>(node: &N, families: &mut MetricFamilies, selection: &Selection) {
+fn write_node_families<N: AdminApi>(
+    node: &N,
+    families: &mut MetricFamilies,
+    selection: &Selection,
+) {
     let is_requested = |family: &str| selection.families.contains(family);
     if is_requested("node_coarse_metrics") || is_requested("node_metrics") {
-        aggregated::node(families, &node.stats(), now_ms());
+        aggregated::write_node(families, &node.stats(), now_ms());
     }
     if is_requested("node_persister_metrics") {
         aggregated::write_journal(families, &node.stats());
@@ -162,7 +142,7 @@ fn write_node_families<N: Node>(node: &N, families: &mut MetricFamilies, selecti
     }
 }
 
-async fn write_object_families<N: Node>(
+async fn write_object_families<N: AdminApi>(
     node: &N,
     families: &mut MetricFamilies,
     selection: &Selection,
@@ -185,57 +165,45 @@ async fn write_object_families<N: Node>(
         detailed::write_queues(families, &state, &stats, selection);
     }
     if is_requested("connection_coarse_metrics") || is_requested("connection_metrics") {
-        clients::connections(families, &cluster_stats.connections);
+        clients::write_connections(families, &cluster_stats.connections);
     }
     if is_requested("channel_") {
-        clients::channels(families, &cluster_stats.channels);
+        clients::write_channels(families, &cluster_stats.channels);
     }
     if selection.families.contains("ra_metrics") {
         raft::write_members(families, &state, &node.raft_members(), selection);
     }
 }
 
-fn write_cluster_families<N: Node>(node: &N, families: &mut MetricFamilies, selection: &Selection) {
+fn write_cluster_families<N: AdminApi>(
+    node: &N,
+    families: &mut MetricFamilies,
+    selection: &Selection,
+) {
     let state = node.state();
     let is_requested = |family: &str| selection.families.contains(family);
     if is_requested("vhost_status") {
         let series = state.vhosts().map(|vhost| (vec![("vhost", &*vhost.name)], 1.0));
-        families.gauges(
-            "rabbitmq_cluster_vhost_status",
-            "Whether a given vhost is running",
-            series,
-        );
+        let help = "Whether a given vhost is running";
+        families.gauges("rabbitmq_cluster_vhost_status", help, series);
     }
     let exchanges: Vec<_> = state.vhosts().flat_map(|vhost| state.exchanges(&vhost.name)).collect();
     if is_requested("exchange_names") {
-        let series = exchanges.iter().map(|exchange| {
-            let labels = vec![
-                ("vhost", &*exchange.vhost),
-                ("exchange", &*exchange.name),
-                ("type", exchange.kind.as_str()),
-            ];
-            (labels, 1.0)
-        });
-        families.gauges(
-            "rabbitmq_cluster_exchange_name",
-            "Enumerates exchanges without any additional info",
-            series,
-        );
+        let series = exchanges.iter().map(|exchange| (exchange_labels(exchange), 1.0));
+        let help = "Enumerates exchanges without any additional info";
+        families.gauges("rabbitmq_cluster_exchange_name", help, series);
     }
     if is_requested("exchange_bindings") {
         let series = exchanges.iter().map(|exchange| {
-            let labels = vec![
-                ("vhost", &*exchange.vhost),
-                ("exchange", &*exchange.name),
-                ("type", exchange.kind.as_str()),
-            ];
             let count = state.bindings_from(&exchange.vhost, &exchange.name).count();
-            (labels, to_f64(count as u64))
+            (exchange_labels(exchange), to_f64(count as u64))
         });
-        families.gauges(
-            "rabbitmq_cluster_exchange_bindings",
-            "Number of bindings for an exchange",
-            series,
-        );
+        let help = "Number of bindings for an exchange";
+        families.gauges("rabbitmq_cluster_exchange_bindings", help, series);
     }
+}
+
+fn exchange_labels(exchange: &Exchange) -> Vec<(&str, &str)> {
+    let kind = exchange.kind.as_str();
+    vec![("vhost", &*exchange.vhost), ("exchange", &*exchange.name), ("type", kind)]
 }

@@ -3,14 +3,13 @@
 //! Listeners limit their connections and close idle connections, so that HTTP clients cannot
 //! exhaust the file descriptors that AMQP clients need.
 
-use std::future::Future;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
-use admin_api::node::Node;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
 use axum::extract::{ConnectInfo, Request};
@@ -55,10 +54,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// Uses a dedicated thread, so that large listings do not delay messages. Call this on the runtime
 /// that serves clients, because readiness probes check that runtime.
-///
-/// # Errors
-/// Returns an error if the thread cannot be spawned or the listener fails.
-pub async fn serve<N: Node>(
+pub async fn serve<N: AdminApi>(
     node: Arc<N>,
     listener: TcpListener,
     sockets: SocketBudget,
@@ -68,24 +64,15 @@ pub async fn serve<N: Node>(
     run_on_dedicated_thread("http", listener, move |listener| async move {
         let rates = Arc::new(SharedRates::default());
         let sampler = tokio::spawn(run_sampler(Arc::clone(&node), Arc::clone(&rates)));
-        accept_loop(
-            listener,
-            router(Api { node, rates, client_runtime }),
-            sockets,
-            Protocol::Http,
-            shutdown,
-        )
-        .await;
+        let router = router(Api { node, rates, client_runtime });
+        accept_loop(listener, router, sockets, Protocol::Http, shutdown).await;
         sampler.abort();
     })
     .await
 }
 
 /// Serves Prometheus metrics on a dedicated thread until `shutdown` completes.
-///
-/// # Errors
-/// Returns an error if the thread cannot be spawned or the listener fails.
-pub async fn serve_metrics<N: Node>(
+pub async fn serve_metrics<N: AdminApi>(
     node: Arc<N>,
     listener: TcpListener,
     sockets: SocketBudget,
@@ -103,14 +90,8 @@ pub async fn serve_unavailable(listener: TcpListener, sockets: SocketBudget, rea
     let body = serde_json::json!({"status": "failed", "reason": reason}).to_string();
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CONNECTION, "close")];
     let respond = move || std::future::ready((StatusCode::SERVICE_UNAVAILABLE, headers, body));
-    accept_loop(
-        listener,
-        Router::new().fallback(respond),
-        sockets,
-        Protocol::Http,
-        std::future::pending(),
-    )
-    .await;
+    let router = Router::new().fallback(respond);
+    accept_loop(listener, router, sockets, Protocol::Http, std::future::pending()).await;
 }
 
 /// Runs a server on a new thread with its own runtime. Dropping the future does not stop the
@@ -207,7 +188,7 @@ async fn buffer_small_body(request: Request) -> Result<Request, StatusCode> {
 }
 
 /// Builds the router for the API and the status page.
-pub fn router<N: Node>(api: Api<N>) -> Router {
+pub fn router<N: AdminApi>(api: Api<N>) -> Router {
     crate::api::router::build(api)
         .route("/", get(page))
         .route("/page.js", get(script))
@@ -215,7 +196,7 @@ pub fn router<N: Node>(api: Api<N>) -> Router {
         .layer(axum::middleware::from_fn(crate::http::browser::protect))
 }
 
-pub fn metrics_router<N: Node>(node: Arc<N>) -> Router {
+pub fn metrics_router<N: AdminApi>(node: Arc<N>) -> Router {
     let scrapes = Arc::new(Semaphore::new(MAX_CONCURRENT_SCRAPES));
     Router::new().fallback(move |request: Request| async move {
         let _permit = scrapes.acquire().await;
@@ -232,7 +213,7 @@ async fn script() -> impl IntoResponse {
     ([(header::CONTENT_TYPE, "text/javascript")], include_str!("page.js"))
 }
 
-async fn run_sampler<N: Node>(node: Arc<N>, rates: Arc<SharedRates>) {
+async fn run_sampler<N: AdminApi>(node: Arc<N>, rates: Arc<SharedRates>) {
     loop {
         let started = Instant::now();
         if rates.is_recently_used() || node.other_nodes().is_empty() {
@@ -244,7 +225,7 @@ async fn run_sampler<N: Node>(node: Arc<N>, rates: Arc<SharedRates>) {
 }
 
 /// Collects the current counters of all nodes.
-pub async fn take_sample<N: Node>(node: &N) -> Sample {
+pub async fn take_sample<N: AdminApi>(node: &N) -> Sample {
     let reports = node.collect_reports(StatsQuery::TOTALS).await;
     Sample::from_reports(now_ms(), reports, &node.node_names())
 }

@@ -9,7 +9,7 @@
 //!
 //! A user's virtual hosts are those with a permission entry for the user, even an empty entry.
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use axum::http::StatusCode;
 use metadata::objects::vhost::Vhost;
 
@@ -47,7 +47,7 @@ impl Access {
     }
 }
 
-impl<N: Node> RequestContext<N> {
+impl<N: AdminApi> RequestContext<N> {
     pub(super) fn authorize(&self, access: Access) -> ApiResult<()> {
         let vhost = || self.param("vhost").ok_or_else(ApiError::not_found);
         match access {

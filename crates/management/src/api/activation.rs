@@ -2,9 +2,10 @@
 //!
 //! Reads are linearizable, so they need a majority of the cluster.
 
-use admin_api::node::Node;
-use admin_api::view::copy::{CopyAmendment, JournalCopy, register_view};
+use admin_api::AdminApi;
+use admin_api::view::copy::{CopyAmendment, register_view};
 use axum::http::StatusCode;
+use journal_activation::class::CopyClass;
 use journal_activation::copy_state::CopyState;
 use journal_activation::force::{ForceRisk, ForcedSequence, promotes_copy};
 use journal_activation::register::{Incarnation, Register, RegisterView};
@@ -19,14 +20,14 @@ use utoipa_axum::routes;
 use super::access::Access;
 use super::confirmation::Confirmation;
 use super::context::RequestContext;
-use super::journals::{amend_copy, reachable_copy, target_node_name};
+use super::journals::{amend_copy, fetch_info, reachable_copy, target_node_name};
 use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalInfo, JournalMember};
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Monitoring, routes!(list)),
         Route::new(Access::Monitoring, routes!(get)),
@@ -37,30 +38,25 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists the activation state of all journals.
 #[utoipa::path(get, path = "/activation", params(list::ListParams))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     cx.node.sync_metadata().await?;
     let (state, names) = (cx.node.state(), cx.node.node_names());
     let reports = cx.node.all_journal_copies().await;
-    let to_json = |journal| {
-        let info = JournalInfo::new(&state, &names, &reports, journal);
-        to_json(&cx, &state, &info)
-    };
-    list::respond(state.journals().map(|journal| to_json(journal)), &cx.query)
+    let infos = state.journals().map(|journal| JournalInfo::new(&state, &names, &reports, journal));
+    list::respond(infos.map(|info| to_json(&cx, &state, &info)), &cx.query)
 }
 
 /// Returns the activation state of a journal.
 #[utoipa::path(get, path = "/activation/{journal}")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     cx.node.sync_metadata().await?;
     let state = cx.node.state();
-    let reports = cx.node.all_journal_copies().await;
-    let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
-    let info = JournalInfo::new(&state, &cx.node.node_names(), &reports, journal);
+    let info = fetch_info(&cx, &state, name).await?;
     Ok(list::respond_one(to_json(&cx, &state, &info), &cx.query))
 }
 
-fn to_json<N: Node>(cx: &RequestContext<N>, state: &State, info: &JournalInfo<'_>) -> Value {
+fn to_json<N: AdminApi>(cx: &RequestContext<N>, state: &State, info: &JournalInfo<'_>) -> Value {
     let names = cx.node.node_names();
     let journal = info.journal;
     let register = info.view.and_then(|view| view.register);
@@ -105,8 +101,8 @@ fn format_incarnation(incarnation: Incarnation) -> String {
     format!("{:016x}", incarnation.0)
 }
 
-fn parse_target_sequence<N: Node>(cx: &RequestContext<N>) -> ApiResult<ActivationSequence> {
-    let to = cx.body.integer("to")?.ok_or_else(|| crate::http::body::missing_field("to"))?;
+fn parse_target_sequence<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ActivationSequence> {
+    let to = cx.body.required_integer("to")?;
     let to = u64::try_from(to).ok().and_then(ActivationSequence::new_forced);
     to.ok_or_else(|| {
         ApiError::bad_request(format!(
@@ -122,21 +118,19 @@ fn parse_target_sequence<N: Node>(cx: &RequestContext<N>) -> ApiResult<Activatio
 /// `force`, and the journal's name as `confirm`. `dry_run` only reports the effect on each copy.
 #[utoipa::path(put, path = "/activation/{journal}/coordinated",
     responses((status = 200), (status = 409), (status = 412)))]
-async fn set_coordinated<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn set_coordinated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let confirmation = Confirmation::from_request(&cx, name)?;
     let to = parse_target_sequence(&cx)?;
     cx.node.sync_metadata().await?;
-    let (state, names) = (cx.node.state(), cx.node.node_names());
-    let reports = cx.node.all_journal_copies().await;
-    let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
-    let info = JournalInfo::new(&state, &names, &reports, journal);
+    let state = cx.node.state();
+    let info = fetch_info(&cx, &state, name).await?;
     let view = info.view.ok_or_else(|| {
         ApiError::bad_request(format!(
             "journal '{name}' never had a backup, so it has no coordinated sequence"
         ))
     })?;
-    let node_name = cx.body.string_or("node", Some(""))?;
+    let node_name = cx.body.string_or("node", "")?;
     let force = ForcedSequence {
         to,
         adopted_incarnation: incarnation_to_adopt(&info, to, &node_name)?
@@ -152,21 +146,15 @@ async fn set_coordinated<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiRespons
         format!("set the coordinated sequence of journal '{name}' from {register} to {to}");
     confirmation.check(&action, &dangers)?;
     if !confirmation.dry_run {
-        force_register(&cx, &journal.uid, &view, &force).await?;
+        force_register(&cx, &info.journal.uid, &view, &force).await?;
         tracing::warn!(
             journal = %name, from, to = %force.to, by = cx.username(), ?dangers,
             "the coordinated sequence was set by an operator"
         );
     }
     let copies = info.members.iter().map(|member| {
-        let after = member
-            .copy
-            .as_ref()
-            .and_then(JournalCopy::local_state)
-            .map(|local| force.classify(&local));
-        let class = |class: Option<journal_activation::class::CopyClass>| {
-            class.map(|class| class.to_string())
-        };
+        let after = member.local_state().map(|local| force.classify(&local));
+        let class = |class: Option<CopyClass>| class.map(|class| class.to_string());
         json!({ "node": member.name, "before": class(member.class), "after": class(after) })
     });
     Ok(ApiResponse::Json(json!({
@@ -179,7 +167,7 @@ async fn set_coordinated<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiRespons
 ///
 /// Fails with 409 if a node holds the lock, or if the register no longer matches `expected`, from
 /// which the risks were assessed.
-pub(super) async fn force_register<N: Node>(
+pub(super) async fn force_register<N: AdminApi>(
     cx: &RequestContext<N>,
     uid: &Name,
     expected: &RegisterView,
@@ -195,7 +183,7 @@ pub(super) async fn force_register<N: Node>(
         adopted_incarnation: force.adopted_incarnation.0,
         initial_node,
     };
-    cx.node.submit(Command::Coordinate(change), cx.username()).await?;
+    cx.submit(Command::Coordinate(change)).await?;
     let state = cx.node.state();
     let current = register_view(&state, uid);
     if current.incarnation == force.incarnation {
@@ -210,7 +198,7 @@ pub(super) async fn force_register<N: Node>(
         return Err(ApiError::new(StatusCode::CONFLICT, "locked", reason));
     }
     let format_register =
-        |view: &RegisterView| view.register.map_or("absent".to_owned(), |now| now.to_string());
+        |view: &RegisterView| view.register.map_or("absent".to_owned(), |value| value.to_string());
     let reason = format!(
         "the coordinated sequence was not changed: it was modified concurrently (expected {}, \
          found {}), so the risks may differ; repeat the request",
@@ -230,8 +218,7 @@ fn incarnation_to_adopt(
     let is_selected = |member: &&JournalMember| node.is_empty() || member.matches_name(node);
     let mut incarnations: Vec<(Incarnation, &str)> = Vec::new();
     for member in info.members.iter().filter(is_selected) {
-        let local = member.copy.as_ref().and_then(JournalCopy::local_state);
-        if let Some(local) = local
+        if let Some(local) = member.local_state()
             && local.record.state == CopyState::Valid(to)
             && let Some(incarnation) = local.record.incarnation
             && incarnations.iter().all(|(known, _)| *known != incarnation)
@@ -283,15 +270,12 @@ pub(super) fn describe_danger(info: &JournalInfo<'_>, danger: &ForceRisk) -> Str
 /// `node` defaults to this node. Increasing the sequence requires `force` and `confirm`.
 #[utoipa::path(put, path = "/activation/{journal}/local",
     responses((status = 200), (status = 409), (status = 412)))]
-async fn set_local<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn set_local<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let confirmation = Confirmation::from_request(&cx, name)?;
     let to = parse_target_sequence(&cx)?;
     let state = cx.node.state();
-    let names = cx.node.node_names();
-    let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
-    let reports = cx.node.all_journal_copies().await;
-    let info = JournalInfo::new(&state, &names, &reports, journal);
+    let info = fetch_info(&cx, &state, name).await?;
     let (member, copy) = reachable_copy(&info, &target_node_name(&cx)?)?;
     let copy_state = copy.local_state().map(|local| local.record.state);
     let mut dangers = Vec::new();
@@ -310,7 +294,7 @@ async fn set_local<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let mut from = copy.standing.clone();
     if !confirmation.dry_run {
         let amendment = CopyAmendment::SetSequence { to: to.get(), forced: confirmation.confirmed };
-        from = amend_copy(&cx, member, &journal.uid, amendment).await?;
+        from = amend_copy(&cx, member, &info.journal.uid, amendment).await?;
         tracing::warn!(
             journal = %name, node = member.name, %from, to = %to, by = cx.username(),
             "the local sequence was set by an operator"

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use axum::body::Body;
 use axum::extract::{ConnectInfo, State};
 use axum::http::request::Parts;
@@ -24,18 +24,14 @@ use crate::http::uri::Query;
 /// Maximum size of a login body. Kept small because the request is unauthenticated.
 const MAX_LOGIN_BYTES: usize = 16_384;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![Route::new(Access::Public, routes!(login)), Route::new(Access::Public, routes!(settings))]
 }
 
 /// Verifies `username` and `password` from a form, for browsers.
 #[utoipa::path(post, path = "/login",
     request_body(content = Object, content_type = "application/x-www-form-urlencoded"))]
-async fn login<N: Node>(
-    State(api): State<Api<N>>,
-    parts: Parts,
-    body: Body,
-) -> ApiResult<ApiResponse> {
+async fn login<N: AdminApi>(State(api): State<Api<N>>, parts: Parts, body: Body) -> ApiResult {
     let bytes = Upload::read(body, MAX_LOGIN_BYTES, None).await?.bytes;
     let form = Query::parse(&String::from_utf8_lossy(&bytes));
     let (Some(user), Some(password)) = (form.get("username"), form.get("password")) else {
@@ -52,14 +48,14 @@ async fn settings() -> ApiResponse {
 }
 
 /// Authenticates a request by its Basic credentials.
-pub(super) async fn authenticate<N: Node>(node: &N, parts: &Parts) -> ApiResult<Arc<User>> {
+pub(super) async fn authenticate<N: AdminApi>(node: &N, parts: &Parts) -> ApiResult<Arc<User>> {
     let Credentials { user, password } = Credentials::from_headers(&parts.headers)
         .ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))?;
     check_credentials(node, parts, &user, &password).await
 }
 
 /// Verifies the credentials and checks that the user has a management tag.
-async fn check_credentials<N: Node>(
+async fn check_credentials<N: AdminApi>(
     node: &N,
     parts: &Parts,
     user: &str,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use admin_api::view::declaration::BindingRequest;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::state::State;
@@ -17,7 +17,7 @@ use crate::http::name::validate_short_string;
 use crate::http::response::ApiResponse;
 use crate::http::{list, table, uri};
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(list)).alias("/bindings/{vhost}"),
         Route::new(Access::Management, routes!(list_for_queue)),
@@ -36,7 +36,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists bindings, including each queue's implicit binding to the default exchange.
 #[utoipa::path(get, path = "/bindings", params(list::ListParams))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let mut items = Vec::new();
     for vhost in cx.visible_vhosts(cx.param("vhost"))? {
         let queues = cx.state.queues(&vhost.name);
@@ -48,7 +48,7 @@ async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Lists the bindings of a queue; empty for an unknown queue.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/bindings", params(list::ListParams))]
-async fn list_for_queue<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_for_queue<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let Some(queue) = cx.state.queue(vhost, name) else {
@@ -66,7 +66,7 @@ async fn list_for_queue<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse
     path = "/exchanges/{vhost}/{exchange}/bindings/source",
     params(list::ListParams)
 )]
-async fn list_from_exchange<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_from_exchange<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     if name.is_empty() {
@@ -82,7 +82,7 @@ async fn list_from_exchange<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResp
     path = "/exchanges/{vhost}/{exchange}/bindings/destination",
     params(list::ListParams)
 )]
-async fn list_to_exchange<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_to_exchange<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let destination = Destination::Exchange(name.into());
@@ -92,7 +92,7 @@ async fn list_to_exchange<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiRespon
 
 /// Lists the bindings between a source and a destination.
 #[utoipa::path(get, path = "/bindings/{vhost}/e/{source}/q/{queue}", params(list::ListParams))]
-async fn list_between<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_between<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
     let found = find_between(&cx, endpoints)?;
     list::respond(found.iter().map(to_json), &cx.query)
@@ -102,30 +102,25 @@ async fn list_between<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> 
 ///
 /// Returns 201 with a `Location` header, even if the binding already exists.
 #[utoipa::path(post, path = "/bindings/{vhost}/e/{source}/q/{queue}", responses((status = 201)))]
-async fn post<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn post<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
-    let routing_key =
-        validate_short_string("routing_key", cx.body.string_or("routing_key", Some(""))?)?;
+    let routing_key = validate_short_string("routing_key", cx.body.string_or("routing_key", "")?)?;
     let arguments = table::from_json(&cx.body.object("arguments")?)?;
-    let key = Binding {
+    let binding = Binding {
         vhost: endpoints.vhost.as_str().into(),
         source: endpoints.source.as_str().into(),
         destination: destination(endpoints),
         routing_key: routing_key.as_str().into(),
-        arguments: arguments.clone(),
-    }
-    .properties_key();
-    cx.node.bind(build_request(&cx, endpoints, routing_key, arguments)).await?;
-    Ok(ApiResponse::CreatedAt(format!(
-        "{}/{}",
-        uri::encode(&endpoints.destination),
-        uri::encode(&key)
-    )))
+        arguments,
+    };
+    cx.node.bind(build_request(&cx, &binding)).await?;
+    let key = uri::encode(&binding.properties_key());
+    Ok(ApiResponse::CreatedAt(format!("{}/{key}", uri::encode(&endpoints.destination))))
 }
 
 /// Returns the binding with a properties key.
 #[utoipa::path(get, path = "/bindings/{vhost}/e/{source}/q/{queue}/{key}")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
     Ok(list::respond_one(to_json(&find(&cx, endpoints)?), &cx.query))
 }
@@ -133,12 +128,10 @@ async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 /// Deletes the binding with a properties key.
 #[utoipa::path(delete, path = "/bindings/{vhost}/e/{source}/q/{queue}/{key}",
     responses((status = 204)))]
-async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let endpoints = &BindingEndpoints::from_path(&cx);
     let found = find(&cx, endpoints)?;
-    let request =
-        build_request(&cx, endpoints, found.routing_key.to_string(), found.arguments.clone());
-    cx.node.unbind(request).await?;
+    cx.node.unbind(build_request(&cx, &found)).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -157,19 +150,14 @@ impl BindingEndpoints {
     }
 }
 
-fn build_request<N: Node>(
-    cx: &RequestContext<N>,
-    endpoints: &BindingEndpoints,
-    routing_key: String,
-    arguments: amq_protocol_types::FieldTable,
-) -> BindingRequest {
+fn build_request<N>(cx: &RequestContext<N>, binding: &Binding) -> BindingRequest {
     BindingRequest {
-        vhost: endpoints.vhost.clone(),
-        source: endpoints.source.clone(),
-        destination: endpoints.destination.clone(),
-        to_queue: endpoints.to_queue,
-        routing_key,
-        arguments,
+        vhost: binding.vhost.to_string(),
+        source: binding.source.to_string(),
+        destination: binding.destination.name().to_string(),
+        to_queue: matches!(binding.destination, Destination::Queue(_)),
+        routing_key: binding.routing_key.to_string(),
+        arguments: binding.arguments.clone(),
         user: cx.username().to_owned(),
     }
 }
@@ -180,7 +168,7 @@ fn destination(endpoints: &BindingEndpoints) -> Destination {
 }
 
 /// Returns the bindings between two endpoints; empty if either does not exist.
-fn find_between<N: Node>(
+fn find_between<N: AdminApi>(
     cx: &RequestContext<N>,
     endpoints: &BindingEndpoints,
 ) -> ApiResult<Vec<Binding>> {
@@ -194,24 +182,21 @@ fn find_between<N: Node>(
         found.push(State::default_binding(queue));
     }
     let stored = cx.state.bindings_to(&endpoints.vhost, &destination);
-    found.extend(
-        stored.filter(|binding| *binding.source == *endpoints.source).map(|b| (**b).clone()),
-    );
+    let from_source = stored.filter(|binding| *binding.source == *endpoints.source);
+    found.extend(from_source.map(|binding| (**binding).clone()));
     Ok(found)
 }
 
 /// Looks up a binding by its properties key. The key should be percent-encoded a second time in the
 /// path, but not all tools do that, so both forms are tried.
-fn find<N: Node>(cx: &RequestContext<N>, endpoints: &BindingEndpoints) -> ApiResult<Binding> {
+fn find<N: AdminApi>(cx: &RequestContext<N>, endpoints: &BindingEndpoints) -> ApiResult<Binding> {
     let found = find_between(cx, endpoints)?;
     let key = cx.segment("key").ok_or_else(ApiError::not_found)?;
     let find_by_key = |properties_key: &str| {
         found.iter().find(|binding| binding.properties_key() == properties_key)
     };
-    find_by_key(&key.decoded)
-        .or_else(|| find_by_key(&key.raw))
-        .cloned()
-        .ok_or_else(ApiError::not_found)
+    let binding = find_by_key(&key.decoded).or_else(|| find_by_key(&key.raw));
+    binding.cloned().ok_or_else(ApiError::not_found)
 }
 
 pub(super) fn to_json(binding: &Binding) -> Value {

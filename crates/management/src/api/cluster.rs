@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
-use admin_api::node::Node;
 use axum::http::StatusCode;
 use metadata::objects::journal::Journal;
 use metadata::objects::queue::{Queue, QueueKind};
@@ -24,7 +24,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::journals::JournalInfo;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Administrator, routes!(drain)),
         Route::new(Access::Administrator, routes!(revive)),
@@ -35,9 +35,9 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Puts a node into maintenance mode.
 #[utoipa::path(post, path = "/nodes/{node}/drain")]
-async fn drain<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn drain<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let node = cx.node.node_names().find(name).ok_or_else(ApiError::not_found)?;
+    let node = replicas::resolve_node(&cx, name)?;
     let report = cx.node.drain(node).await?;
     let leaders = report
         .leaders_remaining
@@ -58,9 +58,9 @@ async fn drain<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Takes a node out of maintenance mode.
 #[utoipa::path(post, path = "/nodes/{node}/revive", responses((status = 204)))]
-async fn revive<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn revive<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let node = cx.node.node_names().find(name).ok_or_else(ApiError::not_found)?;
+    let node = replicas::resolve_node(&cx, name)?;
     cx.node.revive(node).await?;
     Ok(ApiResponse::NoContent)
 }
@@ -71,7 +71,7 @@ async fn revive<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 /// the members dangling, for the reconciler or an operator to remove later.
 #[utoipa::path(delete, path = "/nodes/{node}", request_body = Option<Object>,
     responses((status = 200), (status = 412), (status = 503)))]
-async fn forget<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let nodes = replicas::resolve_incarnations(&cx, name)?;
     let force = cx.body.bool_or("force", false)?;
@@ -86,12 +86,8 @@ async fn forget<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
             format!("node {name} is running; it must be stopped before it can be forgotten");
         return Err(ApiError::bad_request(reason));
     }
-    let lost_queues: Vec<&Queue> = cx
-        .state
-        .all_queues()
-        .map(|queue| &**queue)
-        .filter(|queue| is_only_on(queue, &nodes))
-        .collect();
+    let queues = cx.state.all_queues().map(|queue| &**queue);
+    let lost_queues: Vec<&Queue> = queues.filter(|queue| is_only_on(queue, &nodes)).collect();
     if !lost_queues.is_empty() && !force {
         let examples: Vec<String> = lost_queues
             .iter()
@@ -134,12 +130,8 @@ async fn forget<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
             "{failed} quorum queues still have a member on {name}, so it was not forgotten; use \
              keep_members to forget the node without removing its members"
         );
-        let status = StatusCode::SERVICE_UNAVAILABLE;
-        let error = "service_unavailable";
-        return Ok(ApiResponse::Status(
-            status,
-            json!({"error": error, "reason": reason, "queues": rows}),
-        ));
+        let body = json!({"error": "service_unavailable", "reason": reason, "queues": rows});
+        return Ok(ApiResponse::Status(StatusCode::SERVICE_UNAVAILABLE, body));
     }
     // These quorum queues have no member left to lead them. Classic queues are deleted together
     // with the node record.
@@ -155,7 +147,7 @@ async fn forget<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 }
 
 /// Returns the quoted names of journals whose newest copy may exist only on `nodes`.
-async fn journals_at_risk<N: Node>(cx: &RequestContext<N>, nodes: &[NodeId]) -> Vec<String> {
+async fn journals_at_risk<N: AdminApi>(cx: &RequestContext<N>, nodes: &[NodeId]) -> Vec<String> {
     let has_copy_on_nodes = |journal: &&Arc<Journal>| nodes.iter().any(|node| journal.is_on(*node));
     if !cx.state.journals().any(|journal| has_copy_on_nodes(&journal)) {
         return Vec::new();
@@ -164,10 +156,8 @@ async fn journals_at_risk<N: Node>(cx: &RequestContext<N>, nodes: &[NodeId]) -> 
     let reports = cx.node.all_journal_copies().await;
     let journals = cx.state.journals().filter(has_copy_on_nodes).filter(|journal| {
         let info = JournalInfo::new(&cx.state, &names, &reports, journal);
-        !info
-            .members
-            .iter()
-            .any(|member| !nodes.contains(&member.node) && info.can_activate(member))
+        let mut others = info.members.iter().filter(|member| !nodes.contains(&member.node));
+        !others.any(|member| info.can_activate(member))
     });
     journals.map(|journal| format!("'{}'", journal.name)).collect()
 }
@@ -190,7 +180,7 @@ const LOCK_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// As in RabbitMQ, the response is empty; `?report=true` returns the leader count of each node.
 #[utoipa::path(post, path = "/rebalance/queues", params(("report" = Option<bool>, Query)),
     responses((status = 200), (status = 204)))]
-async fn rebalance<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn rebalance<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queues = replicas::matching_queues(&cx)?;
     let token = cx.node.begin_rebalance().await?;
     let result = rebalance_leaders(&cx, queues, token).await;
@@ -198,11 +188,11 @@ async fn rebalance<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     result
 }
 
-async fn rebalance_leaders<N: Node>(
+async fn rebalance_leaders<N: AdminApi>(
     cx: &RequestContext<N>,
     queues: Vec<&Queue>,
     token: u64,
-) -> ApiResult<ApiResponse> {
+) -> ApiResult {
     let names = cx.node.node_names();
     let running = cx.node.running_nodes();
     let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
@@ -236,10 +226,8 @@ async fn rebalance_leaders<N: Node>(
     let mut counts: BTreeMap<&str, u64> =
         running.iter().map(|node| (names.name_of(*node), 0)).collect();
     for assignment in &assignments {
-        let leader = cluster_stats
-            .queues
-            .get(&assignment.queue.id)
-            .and_then(|info| info.placement.leader.as_deref());
+        let info = cluster_stats.queues.get(&assignment.queue.id);
+        let leader = info.and_then(|info| info.placement.leader.as_deref());
         if let Some(count) = leader.and_then(|leader| counts.get_mut(leader)) {
             *count += 1;
         }
@@ -288,12 +276,10 @@ fn plan_transfers<'a>(
             moved = true;
         }
         if !moved {
-            return transfers
-                .into_iter()
-                .map(|(index, to)| (assignments[index].queue, to))
-                .collect();
+            break;
         }
     }
+    transfers.into_iter().map(|(index, to)| (assignments[index].queue, to)).collect()
 }
 
 #[cfg(test)]

@@ -1,7 +1,5 @@
 //! Operator confirmation of journal operations that may lose messages.
 
-use admin_api::node::Node;
-
 use super::context::RequestContext;
 use crate::http::error::{ApiError, ApiResult};
 
@@ -15,9 +13,9 @@ pub(super) struct Confirmation {
 
 impl Confirmation {
     /// Parses the fields from the request body.
-    pub(super) fn from_request<N: Node>(cx: &RequestContext<N>, journal: &str) -> ApiResult<Self> {
+    pub(super) fn from_request<N>(cx: &RequestContext<N>, journal: &str) -> ApiResult<Self> {
         let force = cx.body.bool_or("force", false)?;
-        let confirm = cx.body.string_or("confirm", Some(""))?;
+        let confirm = cx.body.string_or("confirm", "")?;
         let dry_run = cx.body.bool_or("dry_run", false)?;
         Ok(Self { confirmed: force && confirm == journal, dry_run })
     }

@@ -1,7 +1,7 @@
 //! `/connections` and `/channels`.
 
+use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
-use admin_api::node::Node;
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo};
 use serde_json::{Value, json};
 use utoipa_axum::routes;
@@ -17,7 +17,7 @@ use crate::sampler::{Rates, rate_details};
 
 const DEFAULT_CLOSE_REASON: &str = "Closed via management plugin";
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(list)).alias("/vhosts/{vhost}/connections"),
         Route::new(Access::Management, routes!(list_for_user)),
@@ -32,7 +32,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists connections.
 #[utoipa::path(get, path = "/connections", params(list::ListParams))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
@@ -41,22 +41,22 @@ async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     connections.retain(|connection| {
         cx.can_view_user(&connection.user) && vhost.is_none_or(|name| connection.vhost == name)
     });
-    respond(&cx, &connections)
+    list::respond(connections.iter().map(|connection| to_json(connection, &cx.rates)), &cx.query)
 }
 
 /// Lists the connections of a user.
 #[utoipa::path(get, path = "/connections/username/{user}", params(list::ListParams))]
-async fn list_for_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     cx.require_user_visible(user)?;
     let mut connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
     connections.retain(|connection| connection.user == user);
-    respond(&cx, &connections)
+    list::respond(connections.iter().map(|connection| to_json(connection, &cx.rates)), &cx.query)
 }
 
 /// Returns a connection.
 #[utoipa::path(get, path = "/connections/{name}")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
     Ok(list::respond_one(to_json(&connection, &cx.rates), &cx.query))
@@ -64,7 +64,7 @@ async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Closes a connection. The `X-Reason` header sets the reply text of `connection.close`.
 #[utoipa::path(delete, path = "/connections/{name}", responses((status = 204)))]
-async fn close<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn close<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
     if cx.username() != connection.user {
@@ -76,7 +76,7 @@ async fn close<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Closes the connections of a user. Only administrators may close those of other users.
 #[utoipa::path(delete, path = "/connections/username/{user}", responses((status = 204)))]
-async fn close_for_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn close_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     if cx.username() != user {
         cx.require_administrator()?;
@@ -91,17 +91,17 @@ async fn close_for_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse
 
 /// Lists the channels of a connection.
 #[utoipa::path(get, path = "/connections/{name}/channels", params(list::ListParams))]
-async fn list_connection_channels<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_connection_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
     let mut channels = cx.node.cluster_stats(StatsQuery::CLIENTS).await.channels;
     channels.retain(|channel| channel.connection == connection.id);
-    respond_channels(&cx, &channels)
+    list::respond(channels.iter().map(|channel| channel_to_json(channel, &cx.rates)), &cx.query)
 }
 
 /// Lists channels.
 #[utoipa::path(get, path = "/channels", params(list::ListParams))]
-async fn list_channels<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_visible(vhost)?;
@@ -110,19 +110,16 @@ async fn list_channels<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse>
     channels.retain(|channel| {
         cx.can_view_user(&channel.user) && vhost.is_none_or(|name| channel.vhost == name)
     });
-    respond_channels(&cx, &channels)
+    list::respond(channels.iter().map(|channel| channel_to_json(channel, &cx.rates)), &cx.query)
 }
 
 /// Returns a channel with its consumers.
 #[utoipa::path(get, path = "/channels/{name}")]
-async fn get_channel<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get_channel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
-    let channel = cluster_stats
-        .channels
-        .iter()
-        .find(|channel| channel.name() == name)
-        .ok_or_else(ApiError::not_found)?;
+    let found = cluster_stats.channels.iter().find(|channel| channel.name() == name);
+    let channel = found.ok_or_else(ApiError::not_found)?;
     cx.require_user_visible(&channel.user)?;
     let channel_consumers = cluster_stats.consumers().filter(|consumer| {
         consumer.connection_name == channel.connection_name && consumer.channel == channel.number
@@ -139,30 +136,12 @@ fn close_reason<N>(cx: &RequestContext<N>) -> &str {
     cx.headers.get("x-reason").and_then(|value| value.to_str().ok()).unwrap_or(DEFAULT_CLOSE_REASON)
 }
 
-async fn find<N: Node>(cx: &RequestContext<N>, name: &str) -> ApiResult<ConnectionInfo> {
+async fn find<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<ConnectionInfo> {
     let connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
     let found = connections.into_iter().find(|connection| connection.name == name);
     let found = found.ok_or_else(ApiError::not_found)?;
     cx.require_user_visible(&found.user)?;
     Ok(found)
-}
-
-fn respond<N: Node>(
-    cx: &RequestContext<N>,
-    connections: &[ConnectionInfo],
-) -> ApiResult<ApiResponse> {
-    let rates = &*cx.rates;
-    let to_json = |connection: &ConnectionInfo| to_json(connection, rates);
-    list::respond(connections.iter().map(to_json), &cx.query)
-}
-
-fn respond_channels<N: Node>(
-    cx: &RequestContext<N>,
-    channels: &[ChannelInfo],
-) -> ApiResult<ApiResponse> {
-    let rates = &*cx.rates;
-    let to_json = |channel: &ChannelInfo| channel_to_json(channel, rates);
-    list::respond(channels.iter().map(to_json), &cx.query)
 }
 
 fn to_json(connection: &ConnectionInfo, rates: &Rates) -> Value {

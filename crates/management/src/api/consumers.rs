@@ -1,7 +1,7 @@
 //! `/consumers`.
 
+use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
-use admin_api::node::Node;
 use admin_api::view::consumer::ConsumerInfo;
 use serde_json::{Value, json};
 use utoipa_axum::routes;
@@ -10,16 +10,15 @@ use super::access::Access;
 use super::context::RequestContext;
 use super::router::Route;
 use crate::http::error::ApiResult;
-use crate::http::response::ApiResponse;
 use crate::http::{list, table};
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![Route::new(Access::Management, routes!(list)).alias("/consumers/{vhost}")]
 }
 
 /// Lists consumers.
 #[utoipa::path(get, path = "/consumers", params(list::ListParams))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_monitoring(vhost)?;

@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use axum::extract::{self, FromRequestParts, OriginalUri, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use memory_budget::Reservation;
+use metadata::command::Command;
 use metadata::objects::user::User;
+use metadata::refusal::Refusal;
 use metadata::state::State;
 use sockets::Permit;
 use tokio::runtime::Handle;
@@ -83,7 +85,7 @@ impl<N> RequestContext<N> {
     }
 }
 
-impl<N: Node> FromRequestParts<Api<N>> for RequestContext<N> {
+impl<N: AdminApi> FromRequestParts<Api<N>> for RequestContext<N> {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, _: &Api<N>) -> ApiResult<Self> {
@@ -92,7 +94,12 @@ impl<N: Node> FromRequestParts<Api<N>> for RequestContext<N> {
     }
 }
 
-impl<N: Node> RequestContext<N> {
+impl<N: AdminApi> RequestContext<N> {
+    /// Applies a metadata command on behalf of the user. Returns `true` if it created an object.
+    pub(super) async fn submit(&self, command: Command) -> Result<bool, Refusal> {
+        self.node.submit(command, self.username()).await
+    }
+
     /// Authorises the request, then reads and parses its body. Returns the memory reserved for it.
     async fn read_body(
         &mut self,
@@ -127,7 +134,7 @@ impl<N: Node> RequestContext<N> {
 }
 
 /// Authenticates and authorises a request to the route `template`, and reads its body.
-pub(super) async fn guard<N: Node>(
+pub(super) async fn guard<N: AdminApi>(
     extract::State((api, template, options)): extract::State<(Api<N>, String, RouteOptions)>,
     OriginalUri(uri): OriginalUri,
     request: Request,

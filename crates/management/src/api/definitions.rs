@@ -5,7 +5,7 @@
 //! missing endpoint. Names with the reserved `amq.` prefix, which other brokers may export, are
 //! skipped.
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use axum::http::{HeaderMap, StatusCode, header};
 use metadata::command::{Command, DeclareExchange, DeclareQueue};
 use metadata::objects::binding::{Binding, Destination};
@@ -30,7 +30,7 @@ use crate::http::response::ApiResponse;
 use crate::http::table;
 use crate::version;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Administrator, routes!(export)).alias("/all-configuration"),
         Route::new(Access::Administrator, routes!(export_vhost)),
@@ -43,7 +43,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Exports the definitions of the cluster.
 #[utoipa::path(get, path = "/definitions", params(("download" = Option<String>, Query)))]
-async fn export<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn export<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let state = &cx.state;
     let vhost_names: Vec<String> = state.vhosts().map(|vhost| vhost.name.to_string()).collect();
     let mut item = export_header(&cx, "cluster");
@@ -62,7 +62,7 @@ async fn export<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Exports the definitions of a virtual host.
 #[utoipa::path(get, path = "/definitions/{vhost}", params(("download" = Option<String>, Query)))]
-async fn export_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn export_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let mut item = export_header(&cx, "single_virtual_host");
@@ -77,7 +77,7 @@ async fn export_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> 
     Ok(export_response(&cx, item))
 }
 
-fn export_header<N: Node>(cx: &RequestContext<N>, format: &str) -> Value {
+fn export_header<N: AdminApi>(cx: &RequestContext<N>, format: &str) -> Value {
     json!({
         "rabbit_version": version::RABBITMQ_VERSION,
         "rabbitmq_version": version::RABBITMQ_VERSION,
@@ -91,7 +91,7 @@ fn export_header<N: Node>(cx: &RequestContext<N>, format: &str) -> Value {
     })
 }
 
-fn export_response<N: Node>(cx: &RequestContext<N>, item: Value) -> ApiResponse {
+fn export_response<N: AdminApi>(cx: &RequestContext<N>, item: Value) -> ApiResponse {
     match cx.query.get("download") {
         Some(name) if !name.is_empty() => ApiResponse::Download(item, name.to_owned()),
         _ => ApiResponse::Json(item),
@@ -99,7 +99,7 @@ fn export_response<N: Node>(cx: &RequestContext<N>, item: Value) -> ApiResponse 
 }
 
 /// Adds the queues, exchanges, bindings, policies and parameters of `vhosts` to an export.
-fn add_objects<N: Node>(
+fn add_objects<N: AdminApi>(
     cx: &RequestContext<N>,
     item: &mut Value,
     vhosts: &[String],
@@ -187,7 +187,7 @@ pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec
 /// Requires an administrator even for a single virtual host: an import bypasses permission checks
 /// and may contain operator policies.
 #[utoipa::path(post, path = "/definitions", responses((status = 200), (status = 204)))]
-async fn import<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn import<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_exists(vhost)?;
@@ -200,26 +200,15 @@ async fn import<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
             command,
             Command::DeclareQueue(_) | Command::DeclareExchange(_) | Command::Bind(_)
         );
-        match cx.node.submit(command, cx.username()).await {
-            Ok(_) => {}
-            Err(refusal)
-                if is_declaration
-                    && matches!(
-                        refusal.kind,
-                        RefusalKind::Precondition | RefusalKind::NotFound
-                    ) =>
-            {
-                tracing::warn!(
-                    object = label,
-                    reason = refusal.text,
-                    "definition was not imported"
-                );
-                skipped.push(json!({"object": label, "reason": refusal.text}));
+        let Err(refusal) = cx.submit(command).await else { continue };
+        let reason = refusal.text;
+        match refusal.kind {
+            RefusalKind::Precondition | RefusalKind::NotFound if is_declaration => {
+                tracing::warn!(object = label, reason, "definition was not imported");
+                skipped.push(json!({"object": label, "reason": reason}));
             }
-            Err(refusal) if refusal.kind == RefusalKind::Unavailable => return Err(refusal.into()),
-            Err(refusal) => {
-                return Err(ApiError::bad_request(format!("{label}: {}", refusal.text)));
-            }
+            RefusalKind::Unavailable => return Err(ApiError::unavailable(reason)),
+            _ => return Err(ApiError::bad_request(format!("{label}: {reason}"))),
         }
     }
     if skipped.is_empty() {
@@ -232,7 +221,7 @@ async fn import<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 /// Metadata commands, each with a description of its object for error messages.
 type LabeledCommands = Vec<(String, Command)>;
 
-fn build_commands<N: Node>(
+fn build_commands<N: AdminApi>(
     cx: &RequestContext<N>,
     vhost: Option<&str>,
     skipped: &mut Vec<Value>,
@@ -359,7 +348,7 @@ fn add_limits(
     vhost: &str,
     limits: &JsonBody,
 ) -> ApiResult<()> {
-    for name in limits.fields().keys() {
+    for name in limits.keys() {
         let value = limits.integer(name)?.unwrap_or(-1);
         let limit = limits::parse_vhost_limit(name)?;
         let command = Command::PutVhostLimit { vhost: vhost.into(), limit, value };
@@ -400,7 +389,7 @@ fn parse_exchange(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<Declar
     Ok(DeclareExchange {
         vhost: vhost.into(),
         name: validate_name("exchange", entry.string("name")?)?.into(),
-        kind: entry.string_or("type", Some("direct"))?.into(),
+        kind: entry.string_or("type", "direct")?.into(),
         durable: entry.bool_or("durable", true)?,
         auto_delete: entry.bool_or("auto_delete", false)?,
         internal: entry.bool_or("internal", false)?,
@@ -437,18 +426,15 @@ fn parse_binding(entry: &JsonBody, vhost: &str) -> ApiResult<Binding> {
     Ok(Binding {
         vhost: vhost.into(),
         source: entry.string("source")?.into(),
-        destination: match entry.string_or("destination_type", Some("queue"))?.as_str() {
+        destination: match entry.string_or("destination_type", "queue")?.as_str() {
             "queue" => Destination::Queue(destination),
             "exchange" => Destination::Exchange(destination),
             other => {
                 return Err(ApiError::bad_request(format!("unknown destination_type: {other}")));
             }
         },
-        routing_key: validate_short_string(
-            "routing_key",
-            entry.string_or("routing_key", Some(""))?,
-        )?
-        .into(),
+        routing_key: validate_short_string("routing_key", entry.string_or("routing_key", "")?)?
+            .into(),
         arguments: table::from_json(&entry.object("arguments")?)?,
     })
 }

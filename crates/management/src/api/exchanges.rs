@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
 use admin_api::cluster_stats;
-use admin_api::node::Node;
 use admin_api::view::declaration::{ExchangeDeclaration, ExchangeDeletion};
 use metadata::objects::exchange::Exchange;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(list)).alias("/exchanges/{vhost}"),
         Route::new(Access::Management, routes!(get)),
@@ -30,7 +30,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 /// Lists exchanges.
 #[utoipa::path(get, path = "/exchanges",
     params(list::ListParams, ("disable_stats" = Option<bool>, Query)))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let exchanges = vhosts.iter().flat_map(|vhost| cx.state.exchanges(&vhost.name));
     let items = to_json(&cx, exchanges.map(AsRef::as_ref)).await;
@@ -39,7 +39,7 @@ async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Returns an exchange.
 #[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let exchange = find(&cx, vhost, name)?;
     let mut item = to_json(&cx, [exchange]).await.remove(0);
@@ -51,12 +51,12 @@ async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 /// Declares an exchange with `type`, `durable`, `auto_delete`, `internal` and `arguments`.
 #[utoipa::path(put, path = "/exchanges/{vhost}/{exchange}",
     responses((status = 201), (status = 204)))]
-async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let declaration = ExchangeDeclaration {
         vhost: vhost.to_owned(),
         exchange: http::name::validate_short_string("exchange name", name.to_owned())?,
-        kind: cx.body.string_or("type", Some("direct"))?,
+        kind: cx.body.string_or("type", "direct")?,
         durable: cx.body.bool_or("durable", false)?,
         auto_delete: cx.body.bool_or("auto_delete", false)?,
         internal: cx.body.bool_or("internal", false)?,
@@ -69,7 +69,7 @@ async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 /// Deletes an exchange.
 #[utoipa::path(delete, path = "/exchanges/{vhost}/{exchange}",
     params(("if-unused" = Option<bool>, Query)), responses((status = 204)))]
-async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx, vhost, name)?;
     let deletion = ExchangeDeletion {
@@ -83,7 +83,7 @@ async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 }
 
 /// Looks up an exchange that the user may view.
-pub(super) fn find<'a, N: Node>(
+pub(super) fn find<'a, N: AdminApi>(
     cx: &'a RequestContext<N>,
     vhost: &str,
     name: &str,
@@ -92,7 +92,7 @@ pub(super) fn find<'a, N: Node>(
     cx.state.exchange(vhost, name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
 }
 
-async fn to_json<'a, N: Node>(
+async fn to_json<'a, N: AdminApi>(
     cx: &RequestContext<N>,
     exchanges: impl IntoIterator<Item = &'a Exchange>,
 ) -> Vec<Value> {

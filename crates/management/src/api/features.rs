@@ -1,7 +1,7 @@
 //! Endpoints that exist for compatibility with RabbitMQ's tools: feature flags (always enabled),
 //! deprecated features and unsupported plugins.
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use serde_json::{Value, json};
 use utoipa_axum::routes;
 
@@ -23,7 +23,7 @@ const FLAGS: [(&str, &str, &str); 7] = [
     ("rabbitmq_4.3.0", "The supported features of RabbitMQ 4.3", "stable"),
 ];
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(list_flags)),
         Route::new(Access::Administrator, routes!(enable)),
@@ -53,7 +53,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists feature flags.
 #[utoipa::path(get, path = "/feature-flags", params(list::ListParams))]
-async fn list_flags<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_flags<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let to_json = |(name, desc, stability): &(&str, &str, &str)| {
         json!({
             "name": name,
@@ -69,7 +69,7 @@ async fn list_flags<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Enables a feature flag; a no-op for supported flags.
 #[utoipa::path(put, path = "/feature-flags/{name}/enable", responses((status = 204)))]
-async fn enable<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn enable<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     if name == "all" || FLAGS.iter().any(|(flag, ..)| *flag == name) {
         return Ok(ApiResponse::NoContent);
@@ -79,7 +79,7 @@ async fn enable<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Lists the features that RabbitMQ has deprecated and Leveret continues to support.
 #[utoipa::path(get, path = "/deprecated-features", params(list::ListParams))]
-async fn list_deprecated<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_deprecated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     list::respond([deprecated_to_json(GLOBAL_QOS), deprecated_to_json(TRANSIENT_QUEUES)], &cx.query)
 }
 
@@ -87,7 +87,7 @@ async fn list_deprecated<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiRespons
 ///
 /// Only detects transient queues, because the metadata does not record prefetch limits.
 #[utoipa::path(get, path = "/deprecated-features/used", params(list::ListParams))]
-async fn list_used_deprecated<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_used_deprecated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let is_used =
         cx.state.all_queues().any(|queue| !queue.durable && queue.exclusive_owner.is_none());
     list::respond(is_used.then(|| deprecated_to_json(TRANSIENT_QUEUES)), &cx.query)

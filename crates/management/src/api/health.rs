@@ -1,10 +1,11 @@
 //! Health checks: 200 `{"status":"ok"}`, or 503 `{"status":"failed","reason":...}`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
-use admin_api::node::Node;
 use admin_api::view::node::{CertificateFile, ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::RaftRole;
 use axum::extract::State;
@@ -28,7 +29,7 @@ use crate::journals::{JournalHealth, JournalInfo, JournalMember};
 /// How long the runtime that serves clients may take to run a task before probes fail.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     let leaders = "/health/checks/quorum-queues-without-elected-leaders";
     vec![
         Route::new(Access::Public, routes!(check_in_service)).probe(),
@@ -80,7 +81,7 @@ pub(super) async fn check_runtime_stall(client_runtime: &Handle) -> Option<ApiRe
 /// Checks that the node has started and is not in maintenance mode.
 #[utoipa::path(get, path = "/health/checks/is-in-service",
     responses((status = 200), (status = 503)))]
-async fn check_in_service<N: Node>(State(api): State<Api<N>>) -> ApiResponse {
+async fn check_in_service<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     let stats = api.node.stats();
     if stats.serving && !stats.draining {
         ok(json!({}))
@@ -91,7 +92,7 @@ async fn check_in_service<N: Node>(State(api): State<Api<N>>) -> ApiResponse {
 
 /// Checks that no node has a resource alarm.
 #[utoipa::path(get, path = "/health/checks/alarms", responses((status = 200), (status = 503)))]
-async fn check_cluster_alarms<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_cluster_alarms<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     let reason = "There are alarms in effect in the cluster";
     check_alarms(&cx.node.stats(), &cx.node.other_nodes(), reason)
 }
@@ -99,7 +100,7 @@ async fn check_cluster_alarms<N: Node>(cx: RequestContext<N>) -> ApiResponse {
 /// Checks that this node has no resource alarm.
 #[utoipa::path(get, path = "/health/checks/local-alarms",
     responses((status = 200), (status = 503)))]
-async fn check_local_alarms<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_local_alarms<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     check_alarms(&cx.node.stats(), &[], "There are alarms in effect on the node")
 }
 
@@ -112,28 +113,28 @@ async fn check_vhosts() -> ApiResponse {
 /// Checks that the node's journal has not lost data.
 #[utoipa::path(get, path = "/health/checks/journal-integrity",
     responses((status = 200), (status = 503)))]
-async fn check_journal_integrity<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_journal_integrity<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     cx.node.stats().journal_loss.map_or_else(|| ok(json!({})), |loss| failed(&loss, json!({})))
 }
 
 /// Checks that every named journal is active.
 #[utoipa::path(get, path = "/health/checks/journals-are-served",
     responses((status = 200), (status = 503)))]
-async fn check_journals_served<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_journals_served<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     check_journals(&cx, false).await
 }
 
 /// Checks that every named journal is active and that its backup is in sync.
 #[utoipa::path(get, path = "/health/checks/journals-are-in-sync",
     responses((status = 200), (status = 503)))]
-async fn check_journals_in_sync<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_journals_in_sync<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     check_journals(&cx, true).await
 }
 
 /// Checks that the metadata store is initialized.
 #[utoipa::path(get, path = "/health/checks/metadata-store/initialized",
     responses((status = 200), (status = 503)))]
-async fn check_metadata_store<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_metadata_store<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     if cx.node.stats().serving {
         ok(json!({}))
     } else {
@@ -155,7 +156,7 @@ async fn unknown_probe() -> ApiError {
 
 /// A failed check without the queues and journals that the user may not see. The status stays:
 /// a restart script must not be told that a node is safe to stop when it is not.
-fn failed_redacted<N: Node>(
+fn failed_redacted<N: AdminApi>(
     cx: &RequestContext<N>,
     reason: &str,
     mut details: Value,
@@ -173,21 +174,16 @@ fn failed_redacted<N: Node>(
     failed(reason, details)
 }
 
-/// Returns the number of running nodes and the total, both including this node.
-fn count_nodes<N: Node>(node: &N) -> (usize, usize) {
-    let others = node.other_nodes();
-    (1 + others.iter().filter(|other| other.running).count(), 1 + others.len())
-}
-
 /// Checks that the cluster has formed and this node has joined it.
 ///
 /// This is a startup probe, so it does not fail because another node is down.
 #[utoipa::path(get, path = "/health/checks/reached-target-cluster-size",
     responses((status = 200), (status = 503)))]
-async fn check_cluster_size<N: Node>(State(api): State<Api<N>>) -> ApiResponse {
+async fn check_cluster_size<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     let stats = api.node.stats();
-    let (online, target) = count_nodes(&*api.node);
-    let counts = json!({"online": online, "target": target});
+    let others = api.node.other_nodes();
+    let running = others.iter().filter(|other| other.running).count();
+    let counts = json!({"online": 1 + running, "target": 1 + others.len()});
     if stats.serving {
         ok(counts)
     } else {
@@ -201,7 +197,7 @@ async fn check_cluster_size<N: Node>(State(api): State<Api<N>>) -> ApiResponse {
 /// pair without an eligible copy.
 #[utoipa::path(get, path = "/health/checks/node-is-quorum-critical",
     responses((status = 200), (status = 503)))]
-async fn check_quorum_critical<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_quorum_critical<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     if cx.node.other_nodes().is_empty() {
         return ok(json!({"reason": "single node cluster"}));
     }
@@ -217,35 +213,25 @@ async fn check_quorum_critical<N: Node>(cx: RequestContext<N>) -> ApiResponse {
             info.placement.online.contains(&local_name) && online_voters <= voters / 2 + 1
         })
     };
-    let queues: Vec<Value> = cx
-        .state
-        .all_queues()
-        .filter(|queue| is_quorum(queue) && critical(queue))
-        .map(|queue| queue_to_json(queue))
-        .collect();
+    let affected = cx.state.all_queues().filter(|queue| is_quorum(queue) && critical(queue));
+    let queues: Vec<Value> = affected.map(|queue| queue_to_json(queue)).collect();
     if !queues.is_empty() {
-        return failed_redacted(
-            &cx,
-            "There are quorum queues that would lose their quorum if the target node is shut down",
-            json!({ "queues": queues }),
-        );
+        let reason =
+            "There are quorum queues that would lose their quorum if the target node is shut down";
+        return failed_redacted(&cx, reason, json!({ "queues": queues }));
     }
     let journals = critical_journals(&cx, &local_name).await;
     if !journals.is_empty() {
-        return failed_redacted(
-            &cx,
-            "There are journals that would become unavailable if the target node is shut down",
-            json!({ "queues": [], "journals": journals }),
-        );
+        let reason =
+            "There are journals that would become unavailable if the target node is shut down";
+        return failed_redacted(&cx, reason, json!({ "queues": [], "journals": journals }));
     }
     let quorum = cx.node.metadata_quorum();
     if !quorum.local_is_voter || quorum.running - 1 > quorum.voters / 2 {
         return ok(json!({}));
     }
-    failed(
-        "The metadata store would lose its quorum if the target node is shut down",
-        json!({"queues": []}),
-    )
+    let reason = "The metadata store would lose its quorum if the target node is shut down";
+    failed(reason, json!({"queues": []}))
 }
 
 /// Checks that every named journal is active and, with `require_in_sync`, that its backup is in
@@ -253,7 +239,7 @@ async fn check_quorum_critical<N: Node>(cx: RequestContext<N>) -> ApiResponse {
 ///
 /// A failure lists the nodes that may activate each journal and why the others are waiting. Uses
 /// local metadata, so it works without a majority.
-async fn check_journals<N: Node>(cx: &RequestContext<N>, require_in_sync: bool) -> ApiResponse {
+async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, require_in_sync: bool) -> ApiResponse {
     let names = cx.node.node_names();
     let reports = cx.node.all_journal_copies().await;
     let mut unhealthy = Vec::new();
@@ -291,7 +277,7 @@ async fn check_journals<N: Node>(cx: &RequestContext<N>, require_in_sync: bool) 
 }
 
 /// Returns the journal pairs for which only this node has a copy eligible for activation.
-async fn critical_journals<N: Node>(cx: &RequestContext<N>, local_name: &str) -> Vec<Value> {
+async fn critical_journals<N: AdminApi>(cx: &RequestContext<N>, local_name: &str) -> Vec<Value> {
     let paired = || cx.state.journals().filter(|journal| journal.paired && journal.backup.0 != 0);
     if paired().next().is_none() {
         return Vec::new();
@@ -314,7 +300,7 @@ async fn critical_journals<N: Node>(cx: &RequestContext<N>, local_name: &str) ->
 /// Fails if any local quorum queue member is still a learner.
 #[utoipa::path(get, path = "/health/checks/new-quorum-queue-replicas-have-finished-initial-sync",
     responses((status = 200), (status = 503)))]
-async fn check_initial_sync<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_initial_sync<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     let members = cx.node.raft_members().into_iter();
     let learners = members.filter(|member| member.role == RaftRole::Learner);
     let queues: Vec<Value> = learners
@@ -324,17 +310,15 @@ async fn check_initial_sync<N: Node>(cx: RequestContext<N>) -> ApiResponse {
     if queues.is_empty() {
         return ok(json!({}));
     }
-    failed_redacted(
-        &cx,
-        "There are new quorum queue replicas on this node that have not finished initial sync",
-        json!({ "queues": queues }),
-    )
+    let reason =
+        "There are new quorum queue replicas on this node that have not finished initial sync";
+    failed_redacted(&cx, reason, json!({ "queues": queues }))
 }
 
 /// Fails if a quorum queue has a member whose node has left the cluster or lost the member's data.
 #[utoipa::path(get, path = "/health/checks/quorum-queues-without-ghost-members",
     responses((status = 200), (status = 503)))]
-async fn check_ghost_members<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_ghost_members<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     let lost = cx.node.lost_members().await;
     let is_node_gone = |node| cx.state.node(node).is_none_or(|node| node.lost);
     let mut queues = Vec::new();
@@ -350,17 +334,15 @@ async fn check_ghost_members<N: Node>(cx: RequestContext<N>) -> ApiResponse {
     if queues.is_empty() {
         return ok(json!({}));
     }
-    failed_redacted(
-        &cx,
-        "There are quorum queues with members whose nodes were forgotten or have lost their data",
-        json!({ "queues": queues }),
-    )
+    let reason =
+        "There are quorum queues with members whose nodes were forgotten or have lost their data";
+    failed_redacted(&cx, reason, json!({ "queues": queues }))
 }
 
 /// Checks that the selected quorum queues have a leader.
 #[utoipa::path(get, path = "/health/checks/quorum-queues-without-elected-leaders/all-vhosts",
     responses((status = 200), (status = 503)))]
-async fn check_leaders<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn check_leaders<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let (vhost, pattern) = (cx.param("name"), cx.param("pattern").unwrap_or(".*"));
     if let Some(vhost) = vhost {
         cx.require_vhost_monitoring(vhost)?;
@@ -380,20 +362,13 @@ async fn check_leaders<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse>
     let has_leader = |queue: &Queue| {
         cluster_stats.queues.get(&queue.id).is_none_or(|info| info.placement.has_leader)
     };
-    let queues: Vec<Value> = cx
-        .state
-        .all_queues()
-        .filter(|queue| is_selected(queue) && !has_leader(queue))
-        .map(|queue| queue_to_json(queue))
-        .collect();
+    let affected = cx.state.all_queues().filter(|queue| is_selected(queue) && !has_leader(queue));
+    let queues: Vec<Value> = affected.map(|queue| queue_to_json(queue)).collect();
     Ok(if queues.is_empty() {
         ok(json!({}))
     } else {
-        failed_redacted(
-            &cx,
-            "Detected quorum queues without an elected leader",
-            json!({ "queues": queues }),
-        )
+        let reason = "Detected quorum queues without an elected leader";
+        failed_redacted(&cx, reason, json!({ "queues": queues }))
     })
 }
 
@@ -408,7 +383,7 @@ fn queue_to_json(queue: &Queue) -> Value {
 
 /// As in RabbitMQ 4, only checks that the virtual host exists.
 #[utoipa::path(get, path = "/aliveness-test/{vhost}", responses((status = 200), (status = 503)))]
-async fn check_aliveness<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn check_aliveness<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_visible(vhost)?;
     Ok(ok(json!({})))
@@ -416,7 +391,7 @@ async fn check_aliveness<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiRespons
 
 /// Reports resource alarms with status 200, for older tools.
 #[utoipa::path(get, path = "/healthchecks/node")]
-async fn check_legacy<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_legacy<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     let stats = cx.node.stats();
     if stats.memory_alarm || stats.disk_alarm {
         return ApiResponse::Json(json!({
@@ -453,13 +428,11 @@ fn check_alarms(stats: &NodeStats, others: &[RemoteNodeStatus], reason: &str) ->
 /// Checks that the node listens on a port.
 #[utoipa::path(get, path = "/health/checks/port-listener/{port}",
     responses((status = 200), (status = 503)))]
-async fn check_port_listener<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn check_port_listener<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [port] = cx.params();
     let stats = cx.node.stats();
     let port: u16 = port.parse().map_err(|_| ApiError::bad_request("Invalid port"))?;
-    let mut ports: Vec<u16> = stats.listeners.iter().map(|listener| listener.port).collect();
-    ports.sort_unstable();
-    ports.dedup();
+    let ports: BTreeSet<u16> = stats.listeners.iter().map(|listener| listener.port).collect();
     if ports.contains(&port) {
         return Ok(ok(json!({ "port": port })));
     }
@@ -469,17 +442,15 @@ async fn check_port_listener<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiRes
 /// Checks that the node has a listener for each of the comma-separated protocols.
 #[utoipa::path(get, path = "/health/checks/protocol-listener/{protocols}",
     responses((status = 200), (status = 503)))]
-async fn check_protocol_listener<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn check_protocol_listener<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     let [requested] = cx.params();
     let stats = cx.node.stats();
-    let mut protocols: Vec<&str> =
+    let protocols: BTreeSet<&str> =
         stats.listeners.iter().map(|listener| listener.protocol.as_str()).collect();
-    protocols.sort_unstable();
-    protocols.dedup();
     let missing: Vec<&str> = requested
         .split(',')
         .map(str::trim)
-        .filter(|name| !protocols.contains(&canonical_protocol(name).as_str()))
+        .filter(|name| !protocols.contains(canonical_protocol(name).as_str()))
         .collect();
     if missing.is_empty() {
         ok(json!({ "protocols": protocols }))
@@ -503,7 +474,7 @@ fn canonical_protocol(alias: &str) -> String {
 /// Checks that no listener certificate expires within a number of days, weeks, months or years.
 #[utoipa::path(get, path = "/health/checks/certificate-expiration/{within}/{unit}",
     responses((status = 200), (status = 503)))]
-async fn check_certificates<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn check_certificates<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [within, unit] = cx.params();
     let (node, listeners) = (cx.node.stats().name, cx.node.certificates());
     let within: u64 = within
@@ -553,7 +524,7 @@ async fn check_certificates<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResp
 /// Checks that the node can accept AMQP connections.
 #[utoipa::path(get, path = "/health/checks/ready-to-serve-clients",
     responses((status = 200), (status = 503)))]
-async fn check_ready<N: Node>(State(api): State<Api<N>>) -> ApiResponse {
+async fn check_ready<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     let stats = api.node.stats();
     if stats.cluster_mismatch {
         return failed("the node's peers belong to another cluster", json!({}));
@@ -573,7 +544,7 @@ async fn check_ready<N: Node>(State(api): State<Api<N>>) -> ApiResponse {
 /// Checks that the node is below its connection limit.
 #[utoipa::path(get, path = "/health/checks/below-node-connection-limit",
     responses((status = 200), (status = 503)))]
-async fn check_connection_limit<N: Node>(State(api): State<Api<N>>) -> ApiResponse {
+async fn check_connection_limit<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     let stats = api.node.stats();
     let count = json!({ "connections": stats.sockets_used });
     if is_below_limit(&stats) {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use admin_api::view::copy::{AbandonedJournalInfo, CopyAmendment, JournalCopy};
 use axum::http::StatusCode;
 use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
@@ -26,7 +26,7 @@ use crate::http::list;
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalInfo, JournalMember, node_name_matches};
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Monitoring, routes!(list)),
         Route::new(Access::Monitoring, routes!(get)),
@@ -43,27 +43,25 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists named journals.
 #[utoipa::path(get, path = "/journals", params(list::ListParams))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     list::respond(cx.state.journals().map(|journal| to_json(&cx, journal)), &cx.query)
 }
 
 /// Returns a journal.
 #[utoipa::path(get, path = "/journals/{name}")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    Ok(list::respond_one(to_json(&cx, find(&cx, name)?), &cx.query))
+    let journal = cx.state.journal(name).ok_or_else(ApiError::not_found)?;
+    Ok(list::respond_one(to_json(&cx, journal), &cx.query))
 }
 
 /// Creates a journal on `node` (default: this node) and, for a journal pair, on `backup`.
 #[utoipa::path(put, path = "/journals/{name}", responses((status = 201), (status = 204)))]
-async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let names = cx.node.node_names();
-    let node = match cx.body.string_or("node", Some(""))?.as_str() {
-        "" => resolve_node(&cx, &cx.node.stats().name)?,
-        node_name => resolve_node(&cx, node_name)?,
-    };
-    let backup = match cx.body.string_or("backup", Some(""))?.as_str() {
+    let node = resolve_node(&cx, &target_node_name(&cx)?)?;
+    let backup = match cx.body.string_or("backup", "")?.as_str() {
         "" => NodeId(0),
         node_name => resolve_node(&cx, node_name)?,
     };
@@ -85,20 +83,20 @@ async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
         backup: backup.0,
         incarnation: rand::random(),
     };
-    let is_new = cx.node.submit(Command::ChangeJournal(create), cx.username()).await?;
+    let is_new = cx.submit(Command::ChangeJournal(create)).await?;
     Ok(ApiResponse::for_put(is_new))
 }
 
 /// Deletes a journal, which must have no queues.
 #[utoipa::path(delete, path = "/journals/{name}", responses((status = 204)))]
-async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     change(&cx, JournalChange::Delete { name: name.into() }).await
 }
 
 /// Makes `node` the backup of a journal.
 #[utoipa::path(put, path = "/journals/{name}/backup", responses((status = 204)))]
-async fn set_backup<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn set_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let node = resolve_node(&cx, &cx.body.string("node")?)?;
     change(&cx, JournalChange::SetBackup { name: name.into(), node: node.0 }).await
@@ -106,14 +104,14 @@ async fn set_backup<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Removes the backup of a journal.
 #[utoipa::path(delete, path = "/journals/{name}/backup", responses((status = 204)))]
-async fn remove_backup<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn remove_backup<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     change(&cx, JournalChange::RemoveBackup { name: name.into() }).await
 }
 
 /// Lists the journals that exist on disk but not in the metadata.
 #[utoipa::path(get, path = "/abandoned-journals", params(list::ListParams))]
-async fn list_abandoned<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_abandoned<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let rows = cx.node.abandoned_journals().await.into_iter().flat_map(|report| {
         let node = report.node;
         let row = move |journal| {
@@ -124,6 +122,17 @@ async fn list_abandoned<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse
         report.journals.into_iter().map(row)
     });
     list::respond(rows, &cx.query)
+}
+
+/// Looks up a journal and asks all nodes for the status of its copies.
+pub(super) async fn fetch_info<'s, N: AdminApi>(
+    cx: &RequestContext<N>,
+    state: &'s State,
+    name: &str,
+) -> ApiResult<JournalInfo<'s>> {
+    let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
+    let reports = cx.node.all_journal_copies().await;
+    Ok(JournalInfo::new(state, &cx.node.node_names(), &reports, journal))
 }
 
 /// Returns the copy on `node`. Fails if the node has no copy or did not respond.
@@ -160,14 +169,14 @@ fn locked_error(reason: String) -> ApiError {
 }
 
 /// The `node` field of the request body, defaulting to this node.
-pub(super) fn target_node_name<N: Node>(cx: &RequestContext<N>) -> ApiResult<String> {
-    let node = cx.body.string_or("node", Some(""))?;
+pub(super) fn target_node_name<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<String> {
+    let node = cx.body.string_or("node", "")?;
     Ok(if node.is_empty() { cx.node.stats().name } else { node })
 }
 
 /// Modifies a copy and returns a description of its previous state. Fails with 409 if the copy is
 /// in use.
-pub(super) async fn amend_copy<N: Node>(
+pub(super) async fn amend_copy<N: AdminApi>(
     cx: &RequestContext<N>,
     member: &JournalMember,
     uid: &str,
@@ -185,16 +194,15 @@ pub(super) async fn amend_copy<N: Node>(
 /// file. For an abandoned journal, registers it again together with the queues declared in it.
 #[utoipa::path(post, path = "/journals/{name}/adopt",
     responses((status = 200), (status = 409), (status = 412)))]
-async fn adopt<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let confirmation = Confirmation::from_request(&cx, name)?;
     cx.node.sync_metadata().await?;
     let state = cx.node.state();
-    let Some(journal) = state.journal(name) else {
+    if state.journal(name).is_none() {
         return adopt_abandoned(&cx, &state, name, &confirmation).await;
-    };
-    let reports = cx.node.all_journal_copies().await;
-    let info = JournalInfo::new(&state, &cx.node.node_names(), &reports, journal);
+    }
+    let info = fetch_info(&cx, &state, name).await?;
     let view = info.view.ok_or_else(|| {
         ApiError::bad_request(format!(
             "journal '{name}' is already registered and never had a backup: there is nothing to \
@@ -203,7 +211,7 @@ async fn adopt<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     })?;
     let node = target_node_name(&cx)?;
     let member = unlocked_copy(&state, &info, &node)?;
-    let record = member.copy.as_ref().and_then(JournalCopy::local_state).map(|local| local.record);
+    let record = member.local_state().map(|local| local.record);
     // A valid copy keeps its sequence and incarnation, so it stays comparable with other copies. A
     // copy that was set aside or has no sequence shares no known history and gets a new
     // incarnation. The state file is written first, so a retry after an interruption finds the same
@@ -228,14 +236,17 @@ async fn adopt<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
             member.name
         ));
     }
-    confirmation
-        .check(&format!("adopt the copy of journal '{name}' on {}", member.name), &dangers)?;
+    let action = format!("adopt the copy of journal '{name}' on {}", member.name);
+    confirmation.check(&action, &dangers)?;
     if !confirmation.dry_run {
         let amendment =
             CopyAmendment::Adopt { sequence: to.get(), incarnation: adopted_incarnation.0 };
-        amend_copy(&cx, member, &journal.uid, amendment).await?;
-        activation::force_register(&cx, &journal.uid, &view, &force).await?;
-        tracing::warn!(journal = %name, node = member.name, sequence = %to, by = cx.username(), ?dangers, "a copy was adopted by an operator");
+        amend_copy(&cx, member, &info.journal.uid, amendment).await?;
+        activation::force_register(&cx, &info.journal.uid, &view, &force).await?;
+        tracing::warn!(
+            journal = %name, node = member.name, sequence = %to, by = cx.username(), ?dangers,
+            "a copy was adopted by an operator"
+        );
     }
     Ok(ApiResponse::Json(json!({
         "node": member.name, "from": copy_state, "to": to.get(), "dangers": dangers,
@@ -260,14 +271,14 @@ fn dangers_of_promoting(
 }
 
 /// Recreates the metadata of an abandoned journal from the declarations stored with its copy.
-async fn adopt_abandoned<N: Node>(
+async fn adopt_abandoned<N: AdminApi>(
     cx: &RequestContext<N>,
     state: &State,
     name: &str,
     confirmation: &Confirmation,
-) -> ApiResult<ApiResponse> {
-    let uid = cx.body.string_or("uid", Some(""))?;
-    let node = cx.body.string_or("node", Some(""))?;
+) -> ApiResult {
+    let uid = cx.body.string_or("uid", "")?;
+    let node = cx.body.string_or("node", "")?;
     let reports = cx.node.abandoned_journals().await;
     let copies: Vec<(&str, &AbandonedJournalInfo)> = reports
         .iter()
@@ -312,16 +323,18 @@ async fn adopt_abandoned<N: Node>(
     }
     let declarations = cx.node.abandoned_declarations(id, &chosen.uid).await?;
     if *declarations.uid != *chosen.uid || *declarations.name != *name {
-        return Err(ApiError::bad_request(
-            "the declarations stored with the copy belong to another journal",
-        ));
+        let reason = "the declarations stored with the copy belong to another journal";
+        return Err(ApiError::bad_request(reason));
     }
     confirmation.check(&format!("adopt abandoned journal '{name}' from {node_name}"), &dangers)?;
     if !confirmation.dry_run {
         for command in declarations.restore_commands(state, id.0) {
-            cx.node.submit(command, cx.username()).await?;
+            cx.submit(command).await?;
         }
-        tracing::warn!(journal = %name, node = node_name, by = cx.username(), ?dangers, "an abandoned journal was adopted by an operator");
+        tracing::warn!(
+            journal = %name, node = node_name, by = cx.username(), ?dangers,
+            "an abandoned journal was adopted by an operator"
+        );
     }
     Ok(ApiResponse::Json(json!({
         "node": node_name, "uid": chosen.uid, "sequence": chosen.sequence, "queues": declarations.queues.len(),
@@ -334,7 +347,7 @@ async fn adopt_abandoned<N: Node>(
 /// The restored copy becomes authoritative. Always requires `force` and `confirm`.
 #[utoipa::path(post, path = "/journals/{name}/restore-copy",
     responses((status = 200), (status = 409), (status = 412)))]
-async fn restore<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let confirmation = Confirmation::from_request(&cx, name)?;
     let sequence = cx.body.integer("sequence")?.and_then(|number| u64::try_from(number).ok());
@@ -343,9 +356,7 @@ async fn restore<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
         .ok_or_else(|| ApiError::bad_request("'sequence' must be a valid activation sequence"))?;
     cx.node.sync_metadata().await?;
     let state = cx.node.state();
-    let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
-    let reports = cx.node.all_journal_copies().await;
-    let info = JournalInfo::new(&state, &cx.node.node_names(), &reports, journal);
+    let info = fetch_info(&cx, &state, name).await?;
     let view = info.view.ok_or_else(|| {
         ApiError::bad_request(format!(
             "journal '{name}' never had a backup, so it has no saved copies"
@@ -356,7 +367,7 @@ async fn restore<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     let saved = member.copy.as_ref().map(|copy| copy.saved.as_slice()).unwrap_or_default();
     // If several match, use the most recently saved copy.
     let saved_copy = saved.iter().rev().find(|copy| copy.sequence == Some(to.get()));
-    let local = member.copy.as_ref().and_then(JournalCopy::local_state).map(|local| local.record);
+    let local = member.local_state().map(|local| local.record);
     let adopted_incarnation = match (saved_copy, local) {
         (Some(saved_copy), _) => {
             let incarnation = saved_copy.incarnation.as_ref();
@@ -389,20 +400,23 @@ async fn restore<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
         ),
         None => format!("all messages confirmed after sequence {to} will be lost"),
     });
-    confirmation
-        .check(&format!("restore a saved copy of journal '{name}' on {}", member.name), &dangers)?;
+    let action = format!("restore a saved copy of journal '{name}' on {}", member.name);
+    confirmation.check(&action, &dangers)?;
+    let copy = saved_copy.map(|saved_copy| &saved_copy.name);
     let mut from = member.copy.as_ref().map(|copy| copy.standing.clone());
     if !confirmation.dry_run {
         if let Some(saved_copy) = saved_copy {
             let amendment = CopyAmendment::Restore { name: saved_copy.name.clone() };
-            from = Some(amend_copy(&cx, member, &journal.uid, amendment).await?);
+            from = Some(amend_copy(&cx, member, &info.journal.uid, amendment).await?);
         }
-        activation::force_register(&cx, &journal.uid, &view, &force).await?;
-        let copy = saved_copy.map(|saved_copy| &saved_copy.name);
-        tracing::warn!(journal = %name, node = member.name, copy, by = cx.username(), ?dangers, "a saved copy was restored by an operator");
+        activation::force_register(&cx, &info.journal.uid, &view, &force).await?;
+        tracing::warn!(
+            journal = %name, node = member.name, copy, by = cx.username(), ?dangers,
+            "a saved copy was restored by an operator"
+        );
     }
     Ok(ApiResponse::Json(json!({
-        "node": member.name, "copy": saved_copy.map(|saved_copy| &saved_copy.name), "from": from, "to": to.get(), "dangers": dangers,
+        "node": member.name, "copy": copy, "from": from, "to": to.get(), "dangers": dangers,
         "done": !confirmation.dry_run,
     })))
 }
@@ -413,14 +427,12 @@ async fn restore<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 /// active node.
 #[utoipa::path(post, path = "/journals/{name}/discard-copy",
     responses((status = 200), (status = 409), (status = 412)))]
-async fn discard<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn discard<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let confirmation = Confirmation::from_request(&cx, name)?;
     cx.node.sync_metadata().await?;
     let state = cx.node.state();
-    let journal = state.journal(name).ok_or_else(ApiError::not_found)?;
-    let reports = cx.node.all_journal_copies().await;
-    let info = JournalInfo::new(&state, &cx.node.node_names(), &reports, journal);
+    let info = fetch_info(&cx, &state, name).await?;
     let node = target_node_name(&cx)?;
     let (member, copy) = reachable_copy(&info, &node)?;
     let mut dangers = Vec::new();
@@ -432,36 +444,35 @@ async fn discard<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
             member.name
         ));
     }
-    confirmation
-        .check(&format!("set aside the copy of journal '{name}' on {}", member.name), &dangers)?;
+    let action = format!("set aside the copy of journal '{name}' on {}", member.name);
+    confirmation.check(&action, &dangers)?;
     let mut from = copy.standing.clone();
     if !confirmation.dry_run {
-        from = amend_copy(&cx, member, &journal.uid, CopyAmendment::Discard).await?;
-        tracing::warn!(journal = %name, node = member.name, %from, by = cx.username(), "a copy was set aside by an operator");
+        from = amend_copy(&cx, member, &info.journal.uid, CopyAmendment::Discard).await?;
+        tracing::warn!(
+            journal = %name, node = member.name, %from, by = cx.username(),
+            "a copy was set aside by an operator"
+        );
     }
     Ok(ApiResponse::Json(json!({
         "node": member.name, "from": from, "to": "none", "dangers": dangers, "done": !confirmation.dry_run,
     })))
 }
 
-async fn change<N: Node>(cx: &RequestContext<N>, change: JournalChange) -> ApiResult<ApiResponse> {
-    cx.node.submit(Command::ChangeJournal(change), cx.username()).await?;
+async fn change<N: AdminApi>(cx: &RequestContext<N>, change: JournalChange) -> ApiResult {
+    cx.submit(Command::ChangeJournal(change)).await?;
     Ok(ApiResponse::NoContent)
 }
 
-fn find<'a, N: Node>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a Journal> {
-    cx.state.journal(name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
-}
-
 /// Looks up a node by name, ignoring any `prefix@`.
-fn resolve_node<N: Node>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeId> {
+fn resolve_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeId> {
     let short = name.rsplit_once('@').map_or(name, |(_, short)| short);
     let node_id = cx.state.node_by_name(short).map(|node| node.id);
     node_id
         .ok_or_else(|| ApiError::bad_request(format!("there is no node '{name}' in the cluster")))
 }
 
-fn to_json<N: Node>(cx: &RequestContext<N>, journal: &Journal) -> Value {
+fn to_json<N: AdminApi>(cx: &RequestContext<N>, journal: &Journal) -> Value {
     let names = cx.node.node_names();
     let name = |node: NodeId| Value::from(names.name_of(node));
     let local_copy = cx.node.journal_copies().into_iter().find(|copy| *copy.uid == *journal.uid);

@@ -1,6 +1,6 @@
 //! `/vhost-limits` and `/user-limits`.
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use metadata::command::Command;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::objects::vhost::Vhost;
@@ -11,12 +11,12 @@ use super::access::Access;
 use super::context::RequestContext;
 use super::router::Route;
 use super::users;
-use crate::http::body::{JsonBody, missing_field};
+use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(list_vhost)).alias("/vhost-limits/{vhost}"),
         Route::new(Access::Management, routes!(get_vhost)),
@@ -32,7 +32,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists the limits of the virtual hosts that have any.
 #[utoipa::path(get, path = "/vhost-limits", params(list::ListParams))]
-async fn list_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_monitoring(vhost)?;
@@ -46,86 +46,79 @@ async fn list_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     list::respond(items, &cx.query)
 }
 
-pub(super) fn vhost_limits<N: Node>(cx: &RequestContext<N>, vhost: &str) -> Map<String, Value> {
+pub(super) fn vhost_limits<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> Map<String, Value> {
     let limits = cx.state.vhost_limits(vhost);
     limits.map(|(limit, value)| (limit.as_str().to_owned(), Value::from(value))).collect()
 }
 
 /// Returns a limit of a virtual host.
 #[utoipa::path(get, path = "/vhost-limits/{vhost}/{name}")]
-async fn get_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_monitoring(vhost)?;
-    match vhost_limits(&cx, vhost).remove(name) {
-        Some(value) => Ok(ApiResponse::Json(json!({"vhost": vhost, "value": {name: value}}))),
-        None => Err(ApiError::not_found()),
-    }
+    let value = vhost_limits(&cx, vhost).remove(name).ok_or_else(ApiError::not_found)?;
+    Ok(ApiResponse::Json(json!({"vhost": vhost, "value": {name: value}})))
 }
 
 /// Sets a limit of a virtual host to `value`.
 #[utoipa::path(put, path = "/vhost-limits/{vhost}/{name}", responses((status = 204)))]
-async fn put_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let limit = parse_vhost_limit(name)?;
-    let value = cx.body.integer("value")?.ok_or_else(|| missing_field("value"))?;
+    let value = cx.body.required_integer("value")?;
     let command = Command::PutVhostLimit { vhost: vhost.into(), limit, value };
-    cx.node.submit(command, cx.username()).await?;
+    cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Clears a limit of a virtual host.
 #[utoipa::path(delete, path = "/vhost-limits/{vhost}/{name}", responses((status = 204)))]
-async fn delete_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let limit = parse_vhost_limit(name)?;
     if cx.state.vhost_limits(vhost).any(|(existing, _)| existing == limit) {
         let command = Command::DeleteVhostLimit { vhost: vhost.into(), limit: Some(limit) };
-        cx.node.submit(command, cx.username()).await?;
+        cx.submit(command).await?;
     }
     Ok(ApiResponse::NoContent)
 }
 
 /// `PUT /parameters/vhost-limits/VHOST/limits`: replaces all limits of the virtual host.
-pub(super) async fn put_all<N: Node>(
+pub(super) async fn put_all<N: AdminApi>(
     cx: &RequestContext<N>,
     vhost: &str,
     limits: &JsonBody,
-) -> ApiResult<ApiResponse> {
+) -> ApiResult {
     cx.require_administrator()?;
     let mut requested = Vec::new();
     for name in limits.keys() {
-        let value = limits.integer(name)?.ok_or_else(|| missing_field(name))?;
+        let value = limits.required_integer(name)?;
         requested.push((parse_vhost_limit(name)?, value));
     }
     let previous: Vec<VhostLimit> = cx.state.vhost_limits(vhost).map(|(limit, _)| limit).collect();
     let is_new = previous.is_empty();
-    for limit in previous
-        .into_iter()
-        .filter(|limit| requested.iter().all(|(new_limit, _)| new_limit != limit))
-    {
+    let is_omitted = |limit: &VhostLimit| requested.iter().all(|(new_limit, _)| new_limit != limit);
+    for limit in previous.into_iter().filter(is_omitted) {
         let command = Command::DeleteVhostLimit { vhost: vhost.into(), limit: Some(limit) };
-        cx.node.submit(command, cx.username()).await?;
+        cx.submit(command).await?;
     }
     for (limit, value) in requested {
         let command = Command::PutVhostLimit { vhost: vhost.into(), limit, value };
-        cx.node.submit(command, cx.username()).await?;
+        cx.submit(command).await?;
     }
     Ok(ApiResponse::for_put(is_new))
 }
 
 /// `DELETE /parameters/vhost-limits/VHOST/limits`.
-pub(super) async fn delete_all<N: Node>(
-    cx: &RequestContext<N>,
-    vhost: &str,
-) -> ApiResult<ApiResponse> {
+pub(super) async fn delete_all<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> ApiResult {
     cx.require_administrator()?;
     if cx.state.vhost_limits(vhost).next().is_none() {
         return Err(ApiError::not_found());
     }
     let command = Command::DeleteVhostLimit { vhost: vhost.into(), limit: None };
-    cx.node.submit(command, cx.username()).await?;
+    cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -135,20 +128,20 @@ pub(super) fn parse_vhost_limit(name: &str) -> ApiResult<VhostLimit> {
 
 /// Lists the limits of the users that have any.
 #[utoipa::path(get, path = "/user-limits", params(list::ListParams))]
-async fn list_users<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_users<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     respond_users(&cx, None)
 }
 
 /// Lists the limits of a user. Users may always view their own limits.
 #[utoipa::path(get, path = "/user-limits/{user}", params(list::ListParams))]
-async fn list_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     cx.require_user_visible(user)?;
     users::find(&cx, user)?;
     respond_users(&cx, Some(user))
 }
 
-fn respond_users<N: Node>(cx: &RequestContext<N>, user: Option<&str>) -> ApiResult<ApiResponse> {
+fn respond_users<N: AdminApi>(cx: &RequestContext<N>, user: Option<&str>) -> ApiResult {
     let users =
         cx.state.users().filter(|candidate| user.is_none_or(|name| &*candidate.name == name));
     let items = users.filter_map(|user| {
@@ -158,43 +151,41 @@ fn respond_users<N: Node>(cx: &RequestContext<N>, user: Option<&str>) -> ApiResu
     list::respond(items, &cx.query)
 }
 
-pub(super) fn user_limits<N: Node>(cx: &RequestContext<N>, user: &str) -> Map<String, Value> {
+pub(super) fn user_limits<N: AdminApi>(cx: &RequestContext<N>, user: &str) -> Map<String, Value> {
     let limits = cx.state.user_limits(user);
     limits.map(|(limit, value)| (limit.as_str().to_owned(), Value::from(value))).collect()
 }
 
 /// Returns a limit of a user.
 #[utoipa::path(get, path = "/user-limits/{user}/{name}")]
-async fn get_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user, name] = cx.params();
     cx.require_user_visible(user)?;
-    match user_limits(&cx, user).remove(name) {
-        Some(value) => Ok(ApiResponse::Json(json!({"user": user, "value": {name: value}}))),
-        None => Err(ApiError::not_found()),
-    }
+    let value = user_limits(&cx, user).remove(name).ok_or_else(ApiError::not_found)?;
+    Ok(ApiResponse::Json(json!({"user": user, "value": {name: value}})))
 }
 
 /// Sets a limit of a user to `value`.
 #[utoipa::path(put, path = "/user-limits/{user}/{name}", responses((status = 204)))]
-async fn put_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user, name] = cx.params();
     users::find(&cx, user)?;
     let limit = UserLimit::parse(name).ok_or_else(|| unknown_limit_error(name))?;
-    let value = cx.body.integer("value")?.ok_or_else(|| missing_field("value"))?;
+    let value = cx.body.required_integer("value")?;
     let command = Command::PutUserLimit { user: user.into(), limit, value };
-    cx.node.submit(command, cx.username()).await?;
+    cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Clears a limit of a user.
 #[utoipa::path(delete, path = "/user-limits/{user}/{name}", responses((status = 204)))]
-async fn delete_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user, name] = cx.params();
     users::find(&cx, user)?;
     let limit = UserLimit::parse(name).ok_or_else(|| unknown_limit_error(name))?;
     if cx.state.user_limits(user).any(|(existing, _)| existing == limit) {
         let command = Command::DeleteUserLimit { user: user.into(), limit: Some(limit) };
-        cx.node.submit(command, cx.username()).await?;
+        cx.submit(command).await?;
     }
     Ok(ApiResponse::NoContent)
 }

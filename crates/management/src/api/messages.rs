@@ -4,7 +4,7 @@
 use std::iter::once;
 use std::time::Duration;
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use admin_api::view::message::{
     FetchedMessage, GetMode, GetRequest, PeekError, PublishOutcome, PublishRequest,
 };
@@ -21,7 +21,6 @@ use super::context::RequestContext;
 use super::queues;
 use super::quorum::is_quorum;
 use super::router::{BodyKind, Route};
-use crate::http::body::missing_field;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
 use crate::http::properties;
@@ -39,7 +38,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of body bytes that a peek returns.
 const MAX_PEEK_BYTES: usize = 1 << 20;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::VhostPermission, routes!(publish)).body(BodyKind::Message),
         Route::new(Access::VhostPermission, routes!(get)),
@@ -50,15 +49,13 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Publishes a message with `routing_key`, `properties`, `payload` and `payload_encoding`.
 #[utoipa::path(post, path = "/exchanges/{vhost}/{exchange}/publish")]
-async fn publish<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn publish<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     if cx.state.exchange(vhost, name).is_none() {
         return Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", "exchange_not_found"));
     }
     let routing_key = validate_short_string("routing_key", cx.body.string("routing_key")?)?;
-    if cx.body.get("properties").is_none() {
-        return Err(missing_field("properties"));
-    }
+    cx.body.required("properties")?;
     let properties = properties::from_json(&cx.body)?;
     let payload = cx.body.string("payload")?;
     let body = match cx.body.string("payload_encoding")?.as_str() {
@@ -66,9 +63,7 @@ async fn publish<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
         "base64" => {
             STANDARD.decode(payload).map_err(|_| ApiError::bad_request("payload is not base64"))?
         }
-        other => {
-            return Err(ApiError::bad_request(format!("unsupported_encoding: {other}")));
-        }
+        other => return Err(ApiError::bad_request(format!("unsupported_encoding: {other}"))),
     };
     let request = PublishRequest {
         vhost: vhost.to_owned(),
@@ -98,12 +93,12 @@ fn publish_error(refusal: &Refusal) -> ApiError {
 
 /// Fetches up to `count` messages with `ackmode`, `encoding` and optionally `truncate`.
 #[utoipa::path(post, path = "/queues/{vhost}/{name}/get")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     if cx.state.queue(vhost, name).is_none() {
         return Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", "queue_not_found"));
     }
-    let count = cx.body.integer("count")?.ok_or_else(|| missing_field("count"))?;
+    let count = cx.body.required_integer("count")?;
     let count = u32::try_from(count.min(MAX_GET_COUNT))
         .map_err(|_| ApiError::bad_request("count must not be negative"))?;
     let mode = match cx.body.string("ackmode")?.as_str() {
@@ -166,7 +161,7 @@ async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 /// Returns a ready message without dequeuing it. Positions start at 1, in delivery order.
 #[utoipa::path(get, path = "/queues/quorum/{vhost}/{name}/peek/{position}",
     params(("truncate" = Option<u64>, Query)))]
-async fn peek<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn peek<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name, position] = cx.params();
     let queue = queues::find(&cx, vhost, name)?;
     if !is_quorum(queue) {
@@ -187,7 +182,11 @@ async fn peek<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
             PeekError::NoMessage => ApiError::bad_request(error.to_string()),
             error => ApiError::unavailable(error.to_string()),
         })?;
-    let (payload, payload_encoding) = encode_payload(peeked.message.body(), Encoding::Auto);
+    let body = peeked.message.body();
+    let (payload, payload_encoding) = match std::str::from_utf8(body) {
+        Ok(text) => (text.to_owned(), "string"),
+        Err(_) => (STANDARD.encode(body), "base64"),
+    };
     Ok(ApiResponse::Json(json!({
         "position": position,
         "payload_bytes": peeked.payload_bytes,
@@ -215,10 +214,8 @@ fn encode_messages(
     truncate: usize,
 ) -> Box<dyn Iterator<Item = String> + Send + '_> {
     let items = fetched.iter().enumerate().flat_map(move |(index, message)| {
-        (index > 0)
-            .then(|| ",".to_owned())
-            .into_iter()
-            .chain(encode_message(message, encoding, truncate))
+        let separator = (index > 0).then(|| ",".to_owned());
+        separator.into_iter().chain(encode_message(message, encoding, truncate))
     });
     Box::new(once("[".to_owned()).chain(items).chain(once("]".to_owned())))
 }
@@ -264,14 +261,6 @@ fn encode_message(
         quoted.get(1..quoted.len() - 1).filter(|inner| !inner.is_empty()).map(str::to_owned)
     });
     once(prefix).chain(payload).chain(once("\"}".to_owned()))
-}
-
-fn encode_payload(body: &[u8], encoding: Encoding) -> (String, &'static str) {
-    let text = if encoding == Encoding::Auto { std::str::from_utf8(body).ok() } else { None };
-    match text {
-        Some(text) => (text.to_owned(), "string"),
-        None => (STANDARD.encode(body), "base64"),
-    }
 }
 
 #[cfg(test)]

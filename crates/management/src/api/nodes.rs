@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
-use admin_api::node::Node;
 use admin_api::view::node::{Listener, NodeStats, RemoteNodeStatus};
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
@@ -21,7 +21,7 @@ use crate::http::response::ApiResponse;
 use crate::sampler::{Rates, rate_details};
 use crate::version;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Monitoring, routes!(list)),
         Route::new(Access::Monitoring, routes!(get)),
@@ -37,7 +37,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists the nodes of the cluster.
 #[utoipa::path(get, path = "/nodes", params(list::ListParams))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let reachable = fetch_node_stats(&cx).await;
     let mut nodes: Vec<Value> = reachable.values().map(|node| to_json(node, &cx.rates)).collect();
     let unreachable = cx.node.other_nodes();
@@ -49,7 +49,7 @@ async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Returns a node.
 #[utoipa::path(get, path = "/nodes/{node}")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let item = match find_node(&cx, name).await? {
         NodeLookup::Reachable(stats) => to_json(&stats, &cx.rates),
@@ -60,29 +60,25 @@ async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Returns the memory usage of a node in bytes.
 #[utoipa::path(get, path = "/nodes/{node}/memory")]
-async fn memory_bytes<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn memory_bytes<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     memory(&cx, name, false).await
 }
 
 /// Returns the memory usage of a node in percent.
 #[utoipa::path(get, path = "/nodes/{node}/memory/relative")]
-async fn memory_percent<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn memory_percent<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     memory(&cx, name, true).await
 }
 
-async fn memory<N: Node>(
-    cx: &RequestContext<N>,
-    name: &str,
-    relative: bool,
-) -> ApiResult<ApiResponse> {
+async fn memory<N: AdminApi>(cx: &RequestContext<N>, name: &str, relative: bool) -> ApiResult {
     let NodeLookup::Reachable(stats) = find_node(cx, name).await? else {
         return Ok(list::respond_one(json!({ "memory": "not_available" }), &cx.query));
     };
     let is_local = cx.node.stats().name == name;
-    let wanted = if is_local { StatsQuery::QUEUES.local_only() } else { StatsQuery::QUEUES };
-    let queues = cx.node.cluster_stats(wanted).await.queues;
+    let query = if is_local { StatsQuery::QUEUES.local_only() } else { StatsQuery::QUEUES };
+    let queues = cx.node.cluster_stats(query).await.queues;
     let (mut classic, mut quorum, mut bodies) = (0, 0, 0);
     for (id, queue) in queues.into_iter().filter(|(_, queue)| queue.placement.node == name) {
         match cx.state.queue_by_id(id).map(|queue| queue.kind) {
@@ -130,18 +126,13 @@ async fn memory<N: Node>(
         let value = if relative { percent(bytes, total) } else { bytes };
         breakdown.insert(key.to_owned(), json!(value));
     }
-    if !relative {
+    if relative {
+        breakdown.insert("total".to_owned(), json!(100));
+    } else {
         breakdown.insert("strategy".to_owned(), json!("rss"));
+        let totals = json!({"rss": total, "allocated": total, "erlang": total});
+        breakdown.insert("total".to_owned(), totals);
     }
-    let total = if relative { 100 } else { total };
-    breakdown.insert(
-        "total".to_owned(),
-        if relative {
-            json!(total)
-        } else {
-            json!({"rss": total, "allocated": total, "erlang": total})
-        },
-    );
     Ok(list::respond_one(json!({ "memory": breakdown }), &cx.query))
 }
 
@@ -151,17 +142,17 @@ fn percent(part: u64, total: u64) -> u64 {
 
 /// Returns the name of the cluster.
 #[utoipa::path(get, path = "/cluster-name")]
-async fn cluster_name<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn cluster_name<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     ApiResponse::Json(json!({"name": cx.node.stats().cluster_name}))
 }
 
 /// Renames the cluster to `name`.
 #[utoipa::path(put, path = "/cluster-name", responses((status = 204)))]
-async fn rename_cluster<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn rename_cluster<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let value = Value::from(cx.body.string("name")?);
     let command =
         Command::PutGlobalParameter(GlobalParameter { name: "cluster_name".into(), value });
-    cx.node.submit(command, cx.username()).await?;
+    cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -173,7 +164,7 @@ async fn delete_cluster_name() -> ApiError {
 
 /// Returns the authentication counters of a node.
 #[utoipa::path(get, path = "/auth/attempts/{node}")]
-async fn auth_attempts<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn auth_attempts<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let NodeLookup::Reachable(stats) = find_node(&cx, name).await? else {
         return Err(ApiError::unavailable(format!("node {name} did not respond")));
@@ -195,7 +186,7 @@ enum NodeLookup {
     Unreachable(RemoteNodeStatus),
 }
 
-async fn find_node<N: Node>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeLookup> {
+async fn find_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeLookup> {
     let local = cx.node.stats();
     if local.name == name {
         return Ok(NodeLookup::Reachable(Box::new(local)));
@@ -209,7 +200,7 @@ async fn find_node<N: Node>(cx: &RequestContext<N>, name: &str) -> ApiResult<Nod
 }
 
 /// Returns the statistics of the nodes that respond, by node name.
-async fn fetch_node_stats<N: Node>(cx: &RequestContext<N>) -> BTreeMap<String, NodeStats> {
+async fn fetch_node_stats<N: AdminApi>(cx: &RequestContext<N>) -> BTreeMap<String, NodeStats> {
     let nodes = cx.node.cluster_stats(StatsQuery::NODES).await.nodes;
     nodes.into_iter().filter_map(|(name, info)| Some((name, info.stats?))).collect()
 }
@@ -259,7 +250,10 @@ pub(super) fn contexts_to_json(nodes: &[&NodeStats], with_node: bool) -> Value {
 }
 
 pub(super) fn exchange_types(stats: &NodeStats) -> Value {
-    let to_json = |name: &String| json!({"name": name, "description": format!("AMQP exchange type {name}"), "enabled": true});
+    let to_json = |name: &String| {
+        let description = format!("AMQP exchange type {name}");
+        json!({"name": name, "description": description, "enabled": true})
+    };
     stats.exchange_types.iter().map(to_json).collect()
 }
 
@@ -333,7 +327,7 @@ fn to_json(stats: &NodeStats, rates: &Rates) -> Value {
         "metrics_gc_queue_length": {},
     });
     let journal = &stats.journal;
-    let counts = json!({
+    let extra = json!({
         "rabbitmq_version": version::RABBITMQ_VERSION,
         "erlang_version": version::ERLANG_VERSION,
         "erlang_full_version": version::ERLANG_FULL_VERSION,
@@ -345,8 +339,8 @@ fn to_json(stats: &NodeStats, rates: &Rates) -> Value {
         "gc_bytes_reclaimed": 0,
         "context_switches": 0,
     });
-    if let (Value::Object(item), Value::Object(counts)) = (&mut item, counts) {
-        item.extend(counts);
+    if let (Value::Object(item), Value::Object(extra)) = (&mut item, extra) {
+        item.extend(extra);
         for (name, value) in FIELDS_WITH_RATES {
             let rate = rates
                 .signed_rate(|sample| Some(value(sample.nodes.get(&stats.name)?.stats.as_ref()?)));

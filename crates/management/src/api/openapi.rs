@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use axum::Extension;
 use axum::http::StatusCode;
 use serde_json::json;
@@ -27,7 +27,7 @@ use crate::version;
 
 const JSON: &str = "application/json";
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![Route::new(Access::Management, routes!(get))]
 }
 

@@ -1,7 +1,7 @@
 //! `/overview`.
 
+use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
-use admin_api::node::Node;
 use admin_api::view::counters::{ChurnCounters, MessageCounters};
 use admin_api::view::node::NodeStats;
 use chrono::{DateTime, SecondsFormat, Utc};
@@ -33,7 +33,7 @@ const CHURN_FIELDS: [ChurnField; 7] = [
     ("queue_deleted", |churn| churn.queue_deleted),
 ];
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(get)),
         Route::new(Access::Public, routes!(get_version)),
@@ -45,16 +45,13 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 /// Users without monitoring access get the totals of their own virtual hosts and no node details.
 #[utoipa::path(get, path = "/overview",
     params(("lengths_age" = Option<u64>, Query), ("msg_rates_age" = Option<u64>, Query)))]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let is_monitor = cx.user.is_monitor();
     let node = cx.node.stats();
     let vhosts = cx.monitored_vhosts();
     let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
-    let connections = cluster_stats
-        .connections
-        .iter()
-        .filter(|connection| cx.can_view_user(&connection.user))
-        .count();
+    let connections = cluster_stats.connections.iter();
+    let connections = connections.filter(|connection| cx.can_view_user(&connection.user)).count();
     let channels =
         cluster_stats.channels.iter().filter(|channel| cx.can_view_user(&channel.user)).count();
     let consumers = cluster_stats.consumers().count();
@@ -143,7 +140,7 @@ async fn get_version() -> ApiResponse {
     ApiResponse::Json(Value::from(version::RABBITMQ_VERSION))
 }
 
-fn cluster_tags<N: Node>(cx: &RequestContext<N>) -> Value {
+fn cluster_tags<N: AdminApi>(cx: &RequestContext<N>) -> Value {
     let parameter = cx.state.global_parameter("cluster_tags");
     match parameter.map(|parameter| &parameter.value) {
         Some(tags @ Value::Object(_)) => tags.clone(),
@@ -157,20 +154,14 @@ fn queue_totals(
     rates: &Rates,
     age_s: Option<u64>,
 ) -> Value {
-    type Field = (&'static str, fn(&QueueDepth) -> u64);
-    let fields: [Field; 3] = [
-        ("messages", |depth| depth.total),
-        ("messages_ready", |depth| depth.ready),
-        ("messages_unacknowledged", |depth| depth.unsettled),
-    ];
     let mut totals = Map::new();
-    for (name, value) in fields {
+    for (name, details_key, value) in stats::DEPTH_FIELDS {
         let mut details = rate_details(sampled.signed_rate(|sum| value(&sum.depth)));
         if let Some(age_s) = age_s {
             stats::add_samples(&mut details, &rates.history(age_s, |_, depth| value(depth)));
         }
         totals.insert(name.to_owned(), json!(value(&depth)));
-        totals.insert(format!("{name}_details"), details);
+        totals.insert(details_key.to_owned(), details);
     }
     Value::Object(totals)
 }

@@ -1,6 +1,6 @@
 //! `/parameters` and `/global-parameters`.
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use serde_json::{Value, json};
@@ -10,12 +10,12 @@ use super::access::Access;
 use super::context::RequestContext;
 use super::router::Route;
 use super::{limits, policies};
-use crate::http::body::{JsonBody, missing_field};
+use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Policymaker, routes!(list))
             .alias("/parameters/{component}")
@@ -32,7 +32,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists virtual host parameters.
 #[utoipa::path(get, path = "/parameters", params(list::ListParams))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let component = cx.param("component");
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let parameters = vhosts.iter().flat_map(|vhost| vhost_parameters(&cx, &vhost.name));
@@ -43,7 +43,7 @@ async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Returns a virtual host parameter.
 #[utoipa::path(get, path = "/parameters/{component}/{vhost}/{name}")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [component, vhost, name] = cx.params();
     let mut all = vhost_parameters(&cx, vhost).into_iter();
     let found = all.find(|item| item["component"] == component && item["name"] == name);
@@ -52,8 +52,10 @@ async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// The parameters of a virtual host, for listings and exports. Includes limits and operator
 /// policies, which RabbitMQ models as parameters.
-pub(super) fn vhost_parameters<N: Node>(cx: &RequestContext<N>, vhost: &str) -> Vec<Value> {
-    let to_json = |component: &str, name: &str, value: Value| json!({"component": component, "vhost": vhost, "name": name, "value": value});
+pub(super) fn vhost_parameters<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> Vec<Value> {
+    let to_json = |component: &str, name: &str, value: Value| -> Value {
+        json!({"component": component, "vhost": vhost, "name": name, "value": value})
+    };
     let mut items = Vec::new();
     let limits = limits::vhost_limits(cx, vhost);
     if !limits.is_empty() {
@@ -72,9 +74,9 @@ pub(super) fn vhost_parameters<N: Node>(cx: &RequestContext<N>, vhost: &str) -> 
 /// Sets a `vhost-limits` or `operator_policy` parameter to `value`. Both need an administrator.
 #[utoipa::path(put, path = "/parameters/{component}/{vhost}/{name}",
     responses((status = 201), (status = 204)))]
-async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [component, vhost, name] = cx.params();
-    let value = cx.body.get("value").cloned().ok_or_else(|| missing_field("value"))?;
+    let value = cx.body.required("value")?.clone();
     // RabbitMQ models limits and operator policies as parameters; here they have dedicated
     // commands.
     match (component, &value) {
@@ -85,7 +87,7 @@ async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
             cx.require_administrator()?;
             let policy = policies::parse(&JsonBody::from(policy.clone()), vhost, name)?;
             let command = Command::PutOperatorPolicy(policy);
-            Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
+            Ok(ApiResponse::for_put(cx.submit(command).await?))
         }
         _ => Err(unknown_component_error(component)),
     }
@@ -93,7 +95,7 @@ async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Deletes a `vhost-limits` or `operator_policy` parameter. Both need an administrator.
 #[utoipa::path(delete, path = "/parameters/{component}/{vhost}/{name}", responses((status = 204)))]
-async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [component, vhost, name] = cx.params();
     match component {
         "vhost-limits" => limits::delete_all(&cx, vhost).await,
@@ -113,14 +115,14 @@ pub(super) fn unknown_component_error(component: &str) -> ApiError {
 
 /// Lists global parameters.
 #[utoipa::path(get, path = "/global-parameters", params(list::ListParams))]
-async fn list_global<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let items = cx.state.global_parameters().map(|parameter| global_to_json(parameter));
     list::respond(items, &cx.query)
 }
 
 /// Returns a global parameter.
 #[utoipa::path(get, path = "/global-parameters/{name}")]
-async fn get_global<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let found = cx.state.global_parameter(name).ok_or_else(ApiError::not_found)?;
     Ok(list::respond_one(global_to_json(found), &cx.query))
@@ -128,20 +130,20 @@ async fn get_global<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Sets a global parameter to `value`.
 #[utoipa::path(put, path = "/global-parameters/{name}", responses((status = 201), (status = 204)))]
-async fn put_global<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let value = cx.body.get("value").cloned().ok_or_else(|| missing_field("value"))?;
+    let value = cx.body.required("value")?.clone();
     let command = Command::PutGlobalParameter(GlobalParameter { name: name.into(), value });
-    Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
+    Ok(ApiResponse::for_put(cx.submit(command).await?))
 }
 
 /// Deletes a global parameter.
 #[utoipa::path(delete, path = "/global-parameters/{name}", responses((status = 204)))]
-async fn delete_global<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete_global<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     cx.state.global_parameter(name).ok_or_else(ApiError::not_found)?;
     let command = Command::DeleteGlobalParameter { name: name.into() };
-    cx.node.submit(command, cx.username()).await?;
+    cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
 }
 

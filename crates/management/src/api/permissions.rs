@@ -1,6 +1,6 @@
 //! `/permissions` and `/topic-permissions`.
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use metadata::command::Command;
 use metadata::objects::permission::{Permission, TopicPermission};
 use serde_json::{Value, json};
@@ -15,7 +15,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Administrator, routes!(list)),
         Route::new(Access::Administrator, routes!(list_for_vhost)),
@@ -36,13 +36,13 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists all permissions.
 #[utoipa::path(get, path = "/permissions", params(list::ListParams))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     respond(&cx, |_| true)
 }
 
 /// Lists the permissions in a virtual host.
 #[utoipa::path(get, path = "/vhosts/{vhost}/permissions", params(list::ListParams))]
-async fn list_for_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_for_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
     respond(&cx, |permission| &*permission.vhost == vhost)
@@ -50,7 +50,7 @@ async fn list_for_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse
 
 /// Lists the permissions of a user.
 #[utoipa::path(get, path = "/users/{user}/permissions", params(list::ListParams))]
-async fn list_for_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     users::find(&cx, user)?;
     respond(&cx, |permission| &*permission.user == user)
@@ -58,7 +58,7 @@ async fn list_for_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse>
 
 /// Returns the permissions of a user in a virtual host.
 #[utoipa::path(get, path = "/permissions/{vhost}/{user}")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user] = cx.params();
     let permission = cx.state.permission(vhost, user).ok_or_else(ApiError::not_found)?;
     Ok(list::respond_one(to_json(permission), &cx.query))
@@ -67,34 +67,32 @@ async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 /// Sets the `configure`, `write` and `read` patterns of a user in a virtual host.
 #[utoipa::path(put, path = "/permissions/{vhost}/{user}",
     responses((status = 201), (status = 204)))]
-async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user] = cx.params();
     require_vhost_and_user(&cx, vhost, user)?;
     let permission = parse(&cx.body, vhost, user)?;
-    Ok(ApiResponse::for_put(
-        cx.node.submit(Command::PutPermission(permission), cx.username()).await?,
-    ))
+    Ok(ApiResponse::for_put(cx.submit(Command::PutPermission(permission)).await?))
 }
 
 /// Revokes the permissions of a user in a virtual host.
 #[utoipa::path(delete, path = "/permissions/{vhost}/{user}", responses((status = 204)))]
-async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user] = cx.params();
     cx.state.permission(vhost, user).ok_or_else(ApiError::not_found)?;
     let command = Command::DeletePermission { vhost: vhost.into(), user: user.into() };
-    cx.node.submit(command, cx.username()).await?;
+    cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Lists all topic permissions.
 #[utoipa::path(get, path = "/topic-permissions", params(list::ListParams))]
-async fn list_topics<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_topics<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     respond_topics(&cx, |_| true)
 }
 
 /// Lists the topic permissions in a virtual host.
 #[utoipa::path(get, path = "/vhosts/{vhost}/topic-permissions", params(list::ListParams))]
-async fn list_topics_for_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_topics_for_vhost<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost] = cx.params();
     cx.require_vhost_exists(vhost)?;
     respond_topics(&cx, |permission| &*permission.vhost == vhost)
@@ -102,7 +100,7 @@ async fn list_topics_for_vhost<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiR
 
 /// Lists the topic permissions of a user.
 #[utoipa::path(get, path = "/users/{user}/topic-permissions", params(list::ListParams))]
-async fn list_topics_for_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_topics_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     users::find(&cx, user)?;
     respond_topics(&cx, |permission| &*permission.user == user)
@@ -110,7 +108,7 @@ async fn list_topics_for_user<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiRe
 
 /// Lists the topic permissions of a user in a virtual host.
 #[utoipa::path(get, path = "/topic-permissions/{vhost}/{user}", params(list::ListParams))]
-async fn get_topics<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get_topics<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user] = cx.params();
     let found = find_topics(&cx, vhost, user, None);
     if found.is_empty() {
@@ -121,7 +119,7 @@ async fn get_topics<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Returns the topic permissions of a user for an exchange.
 #[utoipa::path(get, path = "/topic-permissions/{vhost}/{user}/{exchange}")]
-async fn get_topic<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get_topic<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user, exchange] = cx.params();
     let found = find_topics(&cx, vhost, user, Some(exchange));
     let permission = found.first().ok_or_else(ApiError::not_found)?;
@@ -131,17 +129,17 @@ async fn get_topic<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 /// Sets the `write` and `read` routing key patterns of a user for `exchange`.
 #[utoipa::path(put, path = "/topic-permissions/{vhost}/{user}",
     responses((status = 201), (status = 204)))]
-async fn put_topic<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put_topic<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user] = cx.params();
     require_vhost_and_user(&cx, vhost, user)?;
     let permission = parse_topic(&cx.body, vhost, user)?;
     let command = Command::PutTopicPermission(permission);
-    Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
+    Ok(ApiResponse::for_put(cx.submit(command).await?))
 }
 
 /// Revokes topic permissions of a user.
 #[utoipa::path(delete, path = "/topic-permissions/{vhost}/{user}", responses((status = 204)))]
-async fn delete_topics<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete_topics<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, user] = cx.params();
     let exchange = cx.param("exchange");
     if find_topics(&cx, vhost, user, exchange).is_empty() {
@@ -152,7 +150,7 @@ async fn delete_topics<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse>
         user: user.into(),
         exchange: exchange.map(Into::into),
     };
-    cx.node.submit(command, cx.username()).await?;
+    cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
@@ -179,7 +177,7 @@ pub(super) fn parse_topic(body: &JsonBody, vhost: &str, user: &str) -> ApiResult
     })
 }
 
-fn require_vhost_and_user<N: Node>(
+fn require_vhost_and_user<N: AdminApi>(
     cx: &RequestContext<N>,
     vhost: &str,
     user: &str,
@@ -190,27 +188,27 @@ fn require_vhost_and_user<N: Node>(
     }
 }
 
-fn respond<N: Node>(
+fn respond<N: AdminApi>(
     cx: &RequestContext<N>,
     is_selected: impl Fn(&Permission) -> bool,
-) -> ApiResult<ApiResponse> {
+) -> ApiResult {
     let vhosts = cx.state.vhosts();
     let permissions = vhosts.flat_map(|vhost| cx.state.permissions(&vhost.name));
     let items = permissions.filter(|permission| is_selected(permission)).map(to_json);
     list::respond(items, &cx.query)
 }
 
-fn respond_topics<N: Node>(
+fn respond_topics<N: AdminApi>(
     cx: &RequestContext<N>,
     is_selected: impl Fn(&TopicPermission) -> bool,
-) -> ApiResult<ApiResponse> {
+) -> ApiResult {
     let vhosts = cx.state.vhosts();
     let permissions = vhosts.flat_map(|vhost| cx.state.topic_permissions(&vhost.name));
     let selected = permissions.filter(|permission| is_selected(permission));
     list::respond(selected.map(|permission| topic_to_json(permission)), &cx.query)
 }
 
-fn find_topics<'a, N: Node>(
+fn find_topics<'a, N: AdminApi>(
     cx: &'a RequestContext<N>,
     vhost: &str,
     user: &str,

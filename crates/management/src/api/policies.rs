@@ -1,6 +1,6 @@
 //! `/policies` and `/operator-policies`.
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use metadata::command::Command;
 use metadata::objects::policy::{ApplyTo, Policy};
 use serde_json::{Value, json};
@@ -9,12 +9,12 @@ use utoipa_axum::routes;
 use super::access::Access;
 use super::context::RequestContext;
 use super::router::Route;
-use crate::http::body::{JsonBody, missing_field};
+use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(list_regular)).alias("/policies/{vhost}"),
         Route::new(Access::Management, routes!(get_regular)),
@@ -29,7 +29,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists policies.
 #[utoipa::path(get, path = "/policies", params(list::ListParams))]
-async fn list_regular<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let policies = vhosts.iter().flat_map(|vhost| cx.state.policies(&vhost.name));
     list::respond(policies.map(to_json), &cx.query)
@@ -37,7 +37,7 @@ async fn list_regular<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> 
 
 /// Returns a policy.
 #[utoipa::path(get, path = "/policies/{vhost}/{name}")]
-async fn get_regular<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let policy = cx.state.policy(vhost, name).ok_or_else(ApiError::not_found)?;
@@ -46,25 +46,25 @@ async fn get_regular<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Sets a policy with `pattern`, `definition`, `apply-to` and `priority`.
 #[utoipa::path(put, path = "/policies/{vhost}/{name}", responses((status = 201), (status = 204)))]
-async fn put_regular<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let command = Command::PutPolicy(parse(&cx.body, vhost, name)?);
-    Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
+    Ok(ApiResponse::for_put(cx.submit(command).await?))
 }
 
 /// Deletes a policy.
 #[utoipa::path(delete, path = "/policies/{vhost}/{name}", responses((status = 204)))]
-async fn delete_regular<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete_regular<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.state.policy(vhost, name).ok_or_else(ApiError::not_found)?;
     let command = Command::DeletePolicy { vhost: vhost.into(), name: name.into() };
-    cx.node.submit(command, cx.username()).await?;
+    cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Lists operator policies.
 #[utoipa::path(get, path = "/operator-policies", params(list::ListParams))]
-async fn list_operator<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let policies = vhosts.iter().flat_map(|vhost| cx.state.operator_policies(&vhost.name));
     list::respond(policies.map(to_json), &cx.query)
@@ -72,7 +72,7 @@ async fn list_operator<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse>
 
 /// Returns an operator policy.
 #[utoipa::path(get, path = "/operator-policies/{vhost}/{name}")]
-async fn get_operator<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     let policy = cx.state.operator_policy(vhost, name).ok_or_else(ApiError::not_found)?;
@@ -82,38 +82,36 @@ async fn get_operator<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> 
 /// Sets an operator policy with `pattern`, `definition`, `apply-to` and `priority`.
 #[utoipa::path(put, path = "/operator-policies/{vhost}/{name}",
     responses((status = 201), (status = 204)))]
-async fn put_operator<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     let command = Command::PutOperatorPolicy(parse(&cx.body, vhost, name)?);
-    Ok(ApiResponse::for_put(cx.node.submit(command, cx.username()).await?))
+    Ok(ApiResponse::for_put(cx.submit(command).await?))
 }
 
 /// Deletes an operator policy.
 #[utoipa::path(delete, path = "/operator-policies/{vhost}/{name}", responses((status = 204)))]
-async fn delete_operator<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete_operator<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_exists(vhost)?;
     remove_operator(&cx, vhost, name).await
 }
 
-pub(super) async fn remove_operator<N: Node>(
+pub(super) async fn remove_operator<N: AdminApi>(
     cx: &RequestContext<N>,
     vhost: &str,
     name: &str,
-) -> ApiResult<ApiResponse> {
+) -> ApiResult {
     cx.state.operator_policy(vhost, name).ok_or_else(ApiError::not_found)?;
     let command = Command::DeleteOperatorPolicy { vhost: vhost.into(), name: name.into() };
-    cx.node.submit(command, cx.username()).await?;
+    cx.submit(command).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Parses a policy from a request body or a definitions entry.
 pub(super) fn parse(body: &JsonBody, vhost: &str, name: &str) -> ApiResult<Policy> {
-    if body.get("definition").is_none() {
-        return Err(missing_field("definition"));
-    }
-    let apply_to = match body.string_or("apply-to", Some(""))?.as_str() {
+    body.required("definition")?;
+    let apply_to = match body.string_or("apply-to", "")?.as_str() {
         "" => ApplyTo::All,
         value => ApplyTo::parse(value).ok_or_else(|| {
             ApiError::bad_request(format!(

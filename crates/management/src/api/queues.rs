@@ -4,8 +4,8 @@ mod row;
 
 use std::sync::Arc;
 
+use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
-use admin_api::node::Node;
 use admin_api::view::declaration::{QueueDeclaration, QueueDeletion};
 use amq_protocol_types::AMQPValue;
 use metadata::objects::queue::Queue;
@@ -22,7 +22,7 @@ use crate::http::object::ListItem;
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(list))
             .alias("/queues/detailed")
@@ -38,15 +38,13 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 /// Lists queues.
 #[utoipa::path(get, path = "/queues", params(list::ListParams,
     ("disable_stats" = Option<bool>, Query), ("enable_queue_totals" = Option<bool>, Query)))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let queues = vhosts.iter().flat_map(|vhost| cx.state.queues(&vhost.name));
     if cx.query.is_true("disable_stats") && !cx.query.is_true("enable_queue_totals") {
         // The metadata does not record which node leads a queue or which members are online.
-        let cluster_stats = cx
-            .node
-            .cluster_stats(StatsQuery { head_timestamps: false, ..StatsQuery::QUEUES })
-            .await;
+        let query = StatsQuery { head_timestamps: false, ..StatsQuery::QUEUES };
+        let cluster_stats = cx.node.cluster_stats(query).await;
         let items = queues.filter_map(|queue| {
             let placement = Arc::clone(&cluster_stats.queues.get(&queue.id)?.placement);
             Some(DefinitionRow::new(&cx.state, queue, placement))
@@ -60,14 +58,14 @@ async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
     list::respond(queues.filter_map(|queue| builder.row(queue)), &cx.query)
 }
 
-async fn row_builder<N: Node>(cx: &RequestContext<N>, query: StatsQuery) -> RowBuilder {
+async fn row_builder<N: AdminApi>(cx: &RequestContext<N>, query: StatsQuery) -> RowBuilder {
     let cluster_stats = cx.node.cluster_stats(query).await;
     RowBuilder { cluster_stats, state: Arc::clone(&cx.state), rates: Arc::clone(&cx.rates) }
 }
 
 /// Returns a queue with its consumers.
 #[utoipa::path(get, path = "/queues/{vhost}/{name}")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
     let builder = row_builder(&cx, StatsQuery::queue(queue.id)).await;
@@ -82,7 +80,7 @@ async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Declares a queue with `durable`, `auto_delete` and `arguments`.
 #[utoipa::path(put, path = "/queues/{vhost}/{name}", responses((status = 201), (status = 204)))]
-async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = http::name::validate_name("queue", name.to_owned())?;
     let mut arguments = table::from_json(&cx.body.object("arguments")?)?;
@@ -106,7 +104,7 @@ async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 #[utoipa::path(delete, path = "/queues/{vhost}/{name}",
     params(("if-unused" = Option<bool>, Query), ("if-empty" = Option<bool>, Query)),
     responses((status = 204)))]
-async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx, vhost, name)?;
     let deletion = QueueDeletion {
@@ -122,7 +120,7 @@ async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Purges the ready messages of a queue.
 #[utoipa::path(delete, path = "/queues/{vhost}/{name}/contents", responses((status = 204)))]
-async fn purge<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn purge<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx, vhost, name)?;
     cx.node.purge_queue(vhost, name, cx.username()).await?;
@@ -131,7 +129,7 @@ async fn purge<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Accepts and ignores an `action` for mirrored queues.
 #[utoipa::path(post, path = "/queues/{vhost}/{name}/actions", responses((status = 204)))]
-async fn run_action<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn run_action<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx, vhost, name)?;
     match cx.body.string("action")?.as_str() {
@@ -141,7 +139,7 @@ async fn run_action<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 }
 
 /// Looks up a queue that the user may view.
-pub(super) fn find<'a, N: Node>(
+pub(super) fn find<'a, N: AdminApi>(
     cx: &'a RequestContext<N>,
     vhost: &str,
     name: &str,

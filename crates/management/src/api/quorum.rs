@@ -1,6 +1,6 @@
 //! `/queues/quorum/...`: Raft status, leadership transfer and snapshots of quorum queues.
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use admin_api::view::raft::MemberReport;
 use metadata::objects::queue::{Queue, QueueKind};
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(status)),
         Route::new(Access::Administrator, routes!(transfer_leadership)),
@@ -25,7 +25,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists the Raft status of each member of a quorum queue.
 #[utoipa::path(get, path = "/queues/quorum/{vhost}/{name}/status", params(list::ListParams))]
-async fn status<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
     let reports = cx.node.quorum_status(queue.id).await;
@@ -34,18 +34,17 @@ async fn status<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Transfers the leadership of a quorum queue to `node`.
 #[utoipa::path(put, path = "/queues/quorum/{vhost}/{name}/leader", responses((status = 204)))]
-async fn transfer_leadership<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn transfer_leadership<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
-    let node = cx.body.string("node")?;
-    let to = cx.node.node_names().find(&node).ok_or_else(ApiError::not_found)?;
+    let to = replicas::resolve_node(&cx, &cx.body.string("node")?)?;
     cx.node.transfer_leadership(queue.id, to).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Makes every member of a quorum queue take a snapshot and compact its log.
 #[utoipa::path(post, path = "/queues/quorum/{vhost}/{name}/checkpoint", responses((status = 204)))]
-async fn snapshot<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn snapshot<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
     match cx.node.snapshot_queues(vec![queue.id]).await.remove(&queue.id) {
@@ -56,7 +55,7 @@ async fn snapshot<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Snapshots the queues that match `vhost_pattern` and `queue_pattern`; one row per queue.
 #[utoipa::path(post, path = "/queues/quorum/replicas/checkpoint")]
-async fn snapshot_matching<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn snapshot_matching<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queues = replicas::matching_queues(&cx)?;
     let failed = cx.node.snapshot_queues(queues.iter().map(|queue| queue.id).collect()).await;
     let row = |queue: &&Queue| {
@@ -77,7 +76,7 @@ pub(super) fn is_quorum(queue: &Queue) -> bool {
     }
 }
 
-pub(super) fn find<'a, N: Node>(
+pub(super) fn find<'a, N: AdminApi>(
     cx: &'a RequestContext<N>,
     vhost: &str,
     name: &str,

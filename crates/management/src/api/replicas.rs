@@ -2,9 +2,9 @@
 
 use std::pin::Pin;
 
+use admin_api::AdminApi;
 use admin_api::admin_request::MemberChangeResult;
 use admin_api::members::MemberError;
-use admin_api::node::Node;
 use admin_api::view::raft::RaftRole;
 use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
@@ -23,7 +23,7 @@ use crate::http::response::ApiResponse;
 
 const MAX_CONCURRENT_CHANGES: usize = 16;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::ReplicaOperator, routes!(add)),
         Route::new(Access::ReplicaOperator, routes!(delete)),
@@ -38,7 +38,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 /// Adds a member on `node` to a quorum queue.
 #[utoipa::path(post, path = "/queues/quorum/{vhost}/{name}/replicas/add",
     responses((status = 204)))]
-async fn add<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn add<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
     validate_membership(&cx)?;
@@ -50,7 +50,7 @@ async fn add<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 /// Removes the member on `node` from a quorum queue, optionally with `force`.
 #[utoipa::path(delete, path = "/queues/quorum/{vhost}/{name}/replicas/delete",
     request_body = Option<Object>, responses((status = 202)))]
-async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
     let force = cx.body.bool_or("force", false)?;
@@ -64,7 +64,7 @@ async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 ///
 /// The `strategy` `even` selects only queues with an even member count.
 #[utoipa::path(post, path = "/queues/quorum/replicas/on/{node}/grow")]
-async fn grow<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn grow<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     validate_membership(&cx)?;
     let node = resolve_node(&cx, name)?;
@@ -81,7 +81,11 @@ async fn grow<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 }
 
 /// Adds members one at a time, stopping at the first error.
-async fn add_members<N: Node>(cx: &RequestContext<N>, queue: &Queue, nodes: Vec<NodeId>) -> Value {
+async fn add_members<N: AdminApi>(
+    cx: &RequestContext<N>,
+    queue: &Queue,
+    nodes: Vec<NodeId>,
+) -> Value {
     let mut result: MemberChangeResult = Err(MemberError::NotStable);
     for node in nodes {
         result = if is_stable(cx, queue).await {
@@ -97,7 +101,7 @@ async fn add_members<N: Node>(cx: &RequestContext<N>, queue: &Queue, nodes: Vec<
 }
 
 /// Removes members one at a time, stopping at the first error.
-async fn remove_members<N: Node>(
+async fn remove_members<N: AdminApi>(
     cx: &RequestContext<N>,
     queue: &Queue,
     nodes: Vec<NodeId>,
@@ -117,7 +121,7 @@ async fn remove_members<N: Node>(
 ///
 /// `vhost_pattern`, `queue_pattern` and `strategy` select the queues.
 #[utoipa::path(post, path = "/queues/quorum/replicas/grow")]
-async fn grow_to_count<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     validate_membership(&cx)?;
     let count = cx.body.integer("count")?.and_then(|count| usize::try_from(count).ok());
     let count = count.filter(|count| *count > 0);
@@ -157,7 +161,7 @@ async fn grow_to_count<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse>
 /// Removes a node's member from every queue. The node may be down.
 #[utoipa::path(delete, path = "/queues/quorum/replicas/on/{node}/shrink",
     request_body = Option<Object>, responses((status = 202)))]
-async fn shrink<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn shrink<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let nodes = resolve_incarnations(&cx, name)?;
     let force = cx.body.bool_or("force", false)?;
@@ -166,7 +170,7 @@ async fn shrink<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 }
 
 /// Removes the members on `nodes` from the selected queues. Returns one row per affected queue.
-pub(super) async fn shrink_all<N: Node>(
+pub(super) async fn shrink_all<N: AdminApi>(
     cx: &RequestContext<N>,
     nodes: &[NodeId],
     force: bool,
@@ -185,7 +189,7 @@ pub(super) async fn shrink_all<N: Node>(
 /// Reduces a queue that has permanently lost its majority to the member on `node`. Needs `force`.
 #[utoipa::path(post, path = "/queues/quorum/{vhost}/{name}/replicas/force-shrink",
     responses((status = 204)))]
-async fn force_shrink<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn force_shrink<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
     let node = resolve_node(&cx, &cx.body.string("node")?)?;
@@ -198,7 +202,7 @@ async fn force_shrink<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> 
 ///
 /// `vhost_pattern` and `queue_pattern` select the queues. Returns one row per queue.
 #[utoipa::path(post, path = "/queues/quorum/replicas/on/{node}/force-shrink")]
-async fn force_shrink_all<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn force_shrink_all<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let node = resolve_node(&cx, name)?;
     let queues = matching_queues(&cx)?;
@@ -214,7 +218,7 @@ async fn force_shrink_all<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiRespon
 }
 
 /// Force-shrinking can lose messages, so it needs explicit confirmation.
-fn require_force<N: Node>(cx: &RequestContext<N>) -> ApiResult<()> {
+fn require_force<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<()> {
     if cx.body.bool_or("force", false)? {
         return Ok(());
     }
@@ -233,7 +237,8 @@ async fn run_tasks(tasks: Vec<QueueTask<'_>>) -> Vec<Value> {
 fn result_row(queue: &Queue, outcome: &MemberChangeResult) -> Value {
     let size = match outcome {
         Ok(outcome) => json!(outcome.size),
-        Err(error) if error.is_indeterminate() => json!("?"),
+        // The change may still take effect.
+        Err(MemberError::TimedOut) => json!("?"),
         Err(_) => json!(queue.members.len()),
     };
     let result = match outcome {
@@ -256,20 +261,20 @@ fn to_api_error(error: MemberError) -> ApiError {
 }
 
 /// Whether every member is a running voter.
-async fn is_stable<N: Node>(cx: &RequestContext<N>, queue: &Queue) -> bool {
+async fn is_stable<N: AdminApi>(cx: &RequestContext<N>, queue: &Queue) -> bool {
     let reports = cx.node.quorum_status(queue.id).await;
     let is_stable = |role| matches!(role, RaftRole::Leader | RaftRole::Follower);
     reports.iter().all(|report| report.member.as_ref().is_ok_and(|member| is_stable(member.role)))
 }
 
-fn quorum_queues<N: Node>(cx: &RequestContext<N>) -> impl Iterator<Item = &Queue> {
+fn quorum_queues<N: AdminApi>(cx: &RequestContext<N>) -> impl Iterator<Item = &Queue> {
     let queues = cx.state.vhosts().flat_map(|vhost| cx.state.queues(&vhost.name));
     queues.map(|queue| &**queue).filter(|queue| is_quorum(queue))
 }
 
-pub(super) fn matching_queues<N: Node>(cx: &RequestContext<N>) -> ApiResult<Vec<&Queue>> {
+pub(super) fn matching_queues<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<Vec<&Queue>> {
     let pattern = |key: &str| {
-        let text = cx.body.string_or(key, Some(".*"))?;
+        let text = cx.body.string_or(key, ".*")?;
         Matcher::pattern(&text).map_err(|error| ApiError::bad_request(format!("{key}: {error}")))
     };
     let (vhosts, queues) = (pattern("vhost_pattern")?, pattern("queue_pattern")?);
@@ -277,8 +282,8 @@ pub(super) fn matching_queues<N: Node>(cx: &RequestContext<N>) -> ApiResult<Vec<
     Ok(quorum_queues(cx).filter(is_selected).collect())
 }
 
-fn is_even_strategy<N: Node>(cx: &RequestContext<N>) -> ApiResult<bool> {
-    match cx.body.string_or("strategy", Some("all"))?.as_str() {
+fn is_even_strategy<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<bool> {
+    match cx.body.string_or("strategy", "all")?.as_str() {
         "all" => Ok(false),
         "even" => Ok(true),
         other => Err(ApiError::bad_request(format!("strategy '{other}' is not recognised."))),
@@ -287,8 +292,8 @@ fn is_even_strategy<N: Node>(cx: &RequestContext<N>) -> ApiResult<bool> {
 
 /// Validates the `membership` field. `promotable` and `voter` are equivalent: a member always joins
 /// as a learner and is promoted before the response is sent.
-fn validate_membership<N: Node>(cx: &RequestContext<N>) -> ApiResult<()> {
-    match cx.body.string_or("membership", Some("promotable"))?.as_str() {
+fn validate_membership<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<()> {
+    match cx.body.string_or("membership", "promotable")?.as_str() {
         "promotable" | "voter" => Ok(()),
         "non_voter" => Err(ApiError::bad_request("permanent non-voters are not supported")),
         other => Err(ApiError::bad_request(format!("voter status '{other}' is not recognised."))),
@@ -296,13 +301,13 @@ fn validate_membership<N: Node>(cx: &RequestContext<N>) -> ApiResult<()> {
 }
 
 /// Looks up a current cluster node by name.
-fn resolve_node<N: Node>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeId> {
+pub(super) fn resolve_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeId> {
     cx.node.node_names().find(name).ok_or_else(ApiError::not_found)
 }
 
 /// Resolves a name to the node's current and previous incarnations. Also accepts a node ID (16
 /// hexadecimal digits), since a forgotten node has no name.
-pub(super) fn resolve_incarnations<N: Node>(
+pub(super) fn resolve_incarnations<N: AdminApi>(
     cx: &RequestContext<N>,
     name: &str,
 ) -> ApiResult<Vec<NodeId>> {

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{Method, Uri, header};
@@ -76,7 +76,7 @@ impl<N> Route<N> {
 }
 
 /// Builds the router for `/api`.
-pub(crate) fn build<N: Node>(api: Api<N>) -> Router {
+pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
     let modules = [
         ("activation", super::activation::routes()),
         ("authentication", super::authentication::routes()),
@@ -126,10 +126,8 @@ pub(crate) fn build<N: Node>(api: Api<N>) -> Router {
     for (path, (methods, operations)) in resources {
         let allow = [(header::ALLOW, allowed_methods(&operations))];
         let other_method = move |method: Method| async move {
-            (
-                allow,
-                (method == Method::OPTIONS).then_some(()).ok_or_else(ApiError::method_not_allowed),
-            )
+            let is_options = method == Method::OPTIONS;
+            (allow, is_options.then_some(()).ok_or_else(ApiError::method_not_allowed))
         };
         // Normalized paths end with a slash, which a wildcard already covers.
         let path = if path.contains('*') { path } else { path + "/" };

@@ -4,7 +4,7 @@ use admin_api::view::counters::{ExchangeCounters, MessageCounters};
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::sampler::{Rates, Sample, SamplePair, rate_details};
+use crate::sampler::{QueueDepth, Rates, Sample, SamplePair, rate_details};
 
 /// The JSON key of a counter, the key of its rate, and its accessor.
 pub(super) type Field<T> = (&'static str, &'static str, fn(&T) -> u64);
@@ -42,6 +42,13 @@ const EXCHANGE_FIELDS: [Field<ExchangeCounters>; 5] = [
     ("confirm", "confirm_details", |counters| counters.confirm),
     ("return_unroutable", "return_unroutable_details", |counters| counters.return_unroutable),
     ("drop_unroutable", "drop_unroutable_details", |counters| counters.drop_unroutable),
+];
+
+/// Queue lengths, named as in RabbitMQ.
+pub(super) const DEPTH_FIELDS: [Field<QueueDepth>; 3] = [
+    ("messages", "messages_details", |depth| depth.total),
+    ("messages_ready", "messages_ready_details", |depth| depth.ready),
+    ("messages_unacknowledged", "messages_unacknowledged_details", |depth| depth.unsettled),
 ];
 
 /// The Erlang-specific `garbage_collection` object, which tools require.

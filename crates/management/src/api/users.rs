@@ -1,6 +1,6 @@
 //! `/users`, `/whoami`.
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use metadata::access::password;
@@ -18,7 +18,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::response::ApiResponse;
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Administrator, routes!(list)),
         Route::new(Access::Administrator, routes!(list_without_permissions)),
@@ -33,13 +33,13 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists users.
 #[utoipa::path(get, path = "/users", params(list::ListParams))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     list::respond(cx.state.users().map(|user| to_json(&cx, user)), &cx.query)
 }
 
 /// Lists the users that have no permissions in any virtual host.
 #[utoipa::path(get, path = "/users/without-permissions", params(list::ListParams))]
-async fn list_without_permissions<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list_without_permissions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let has_permissions = |user: &User| {
         cx.state.vhosts().any(|vhost| cx.state.permission(&vhost.name, &user.name).is_some())
     };
@@ -49,7 +49,7 @@ async fn list_without_permissions<N: Node>(cx: RequestContext<N>) -> ApiResult<A
 
 /// Returns a user.
 #[utoipa::path(get, path = "/users/{user}")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     Ok(list::respond_one(to_json(&cx, find(&cx, name)?), &cx.query))
 }
@@ -58,34 +58,34 @@ async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 ///
 /// Omitting the password clears any existing password.
 #[utoipa::path(put, path = "/users/{user}", responses((status = 201), (status = 204)))]
-async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let user = parse(&cx.body, name)?;
     let limits = parse_limits(&cx.body)?;
-    let is_new = cx.node.submit(Command::PutUser(user), cx.username()).await?;
+    let is_new = cx.submit(Command::PutUser(user)).await?;
     for (limit, value) in limits {
         let command = Command::PutUserLimit { user: name.into(), limit, value };
-        cx.node.submit(command, cx.username()).await?;
+        cx.submit(command).await?;
     }
     Ok(ApiResponse::for_put(is_new))
 }
 
 /// Deletes a user.
 #[utoipa::path(delete, path = "/users/{user}", responses((status = 204)))]
-async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     find(&cx, name)?;
-    cx.node.submit(Command::DeleteUser { name: name.into() }, cx.username()).await?;
+    cx.submit(Command::DeleteUser { name: name.into() }).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Deletes the users named in `users`, skipping unknown names.
 #[utoipa::path(post, path = "/users/bulk-delete", responses((status = 204)))]
-async fn bulk_delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn bulk_delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let names = cx.body.string_list("users")?.ok_or_else(|| missing_field("users"))?;
     for name in names {
         if cx.state.user(&name).is_some() {
-            cx.node.submit(Command::DeleteUser { name: name.into() }, cx.username()).await?;
+            cx.submit(Command::DeleteUser { name: name.into() }).await?;
         }
     }
     Ok(ApiResponse::NoContent)
@@ -93,7 +93,7 @@ async fn bulk_delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Returns the authenticated user.
 #[utoipa::path(get, path = "/whoami")]
-async fn whoami<N: Node>(cx: RequestContext<N>) -> ApiResponse {
+async fn whoami<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     ApiResponse::Json(json!({
         "name": cx.username(), "tags": cx.user.tags, "is_internal_user": true,
     }))
@@ -101,7 +101,7 @@ async fn whoami<N: Node>(cx: RequestContext<N>) -> ApiResponse {
 
 /// Returns a salted hash of a password.
 #[utoipa::path(method(get, put), path = "/auth/hash_password/{password}")]
-async fn hash_password<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn hash_password<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [text] = cx.params();
     Ok(ApiResponse::Json(json!({ "ok": salted_hash(text) })))
 }
@@ -114,7 +114,7 @@ pub(super) fn parse(body: &JsonBody, name: &str) -> ApiResult<User> {
     let Some(tags) = body.string_list("tags")? else {
         return Err(ApiError::bad_request("tags_not_present"));
     };
-    let mut algorithm = match body.get("hashing_algorithm") {
+    let mut hashing_algorithm = match body.get("hashing_algorithm") {
         None => HashingAlgorithm::default(),
         Some(value) => value
             .as_str()
@@ -126,7 +126,7 @@ pub(super) fn parse(body: &JsonBody, name: &str) -> ApiResult<User> {
             return Err(ApiError::bad_request("both_password_and_password_hash_are_provided"));
         }
         (Some(_), None) => {
-            algorithm = HashingAlgorithm::default();
+            hashing_algorithm = HashingAlgorithm::default();
             match body.string("password")? {
                 // An empty hash matches no password.
                 empty if empty.is_empty() => empty,
@@ -142,22 +142,16 @@ pub(super) fn parse(body: &JsonBody, name: &str) -> ApiResult<User> {
         }
         (None, None) => String::new(),
     };
-    Ok(User {
-        name: name.into(),
-        password_hash,
-        hashing_algorithm: algorithm,
-        tags,
-        incarnation: 0,
-    })
+    Ok(User { name: name.into(), password_hash, hashing_algorithm, tags, incarnation: 0 })
 }
 
 pub(super) fn parse_limits(body: &JsonBody) -> ApiResult<Vec<(UserLimit, i64)>> {
     let fields = JsonBody::from(body.object("limits")?);
     let mut limits = Vec::new();
-    for name in fields.fields().keys() {
+    for name in fields.keys() {
         let limit = UserLimit::parse(name)
             .ok_or_else(|| ApiError::bad_request(format!("unknown user limit: {name}")))?;
-        limits.push((limit, fields.integer(name)?.ok_or_else(|| missing_field(name))?));
+        limits.push((limit, fields.required_integer(name)?));
     }
     Ok(limits)
 }
@@ -166,11 +160,11 @@ fn salted_hash(text: &str) -> String {
     password::hash(HashingAlgorithm::default(), rand::random(), text.as_bytes())
 }
 
-pub(super) fn find<'a, N: Node>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a User> {
+pub(super) fn find<'a, N: AdminApi>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a User> {
     cx.state.user(name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
 }
 
-pub(super) fn to_json<N: Node>(cx: &RequestContext<N>, user: &User) -> Value {
+pub(super) fn to_json<N: AdminApi>(cx: &RequestContext<N>, user: &User) -> Value {
     json!({
         "name": &*user.name,
         "password_hash": user.password_hash,

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
 use admin_api::cluster_stats::NodeInfo;
-use admin_api::node::Node;
 use admin_api::view::counters::MessageCounters;
 use metadata::command::Command;
 use metadata::objects::permission::Permission;
@@ -25,7 +25,7 @@ use crate::sampler::{QueueDepth, Sample, rate_details};
 /// RabbitMQ's names for the stream queue type, which is not supported.
 const STREAM_TYPE_NAMES: [&str; 2] = ["stream", "rabbit_stream_queue"];
 
-pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(list)),
         Route::new(Access::Administrator, routes!(get)),
@@ -39,7 +39,7 @@ pub(super) fn routes<N: Node>() -> Vec<Route<N>> {
 
 /// Lists the virtual hosts that the user may monitor.
 #[utoipa::path(get, path = "/vhosts", params(list::ListParams))]
-async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let totals = VhostTotals::by_vhost(&cx).await;
     let items = cx.monitored_vhosts().into_iter().map(|vhost| to_json(&cx, vhost, &totals));
     list::respond(items, &cx.query)
@@ -47,7 +47,7 @@ async fn list<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 
 /// Returns a virtual host.
 #[utoipa::path(get, path = "/vhosts/{vhost}")]
-async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let vhost = find(&cx, name)?;
     let totals = VhostTotals::by_vhost(&cx).await;
@@ -58,10 +58,10 @@ async fn get<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
 ///
 /// Omitted fields keep their values. The creator gets full permissions in the virtual host.
 #[utoipa::path(put, path = "/vhosts/{vhost}", responses((status = 201), (status = 204)))]
-async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let vhost = parse(&cx.body, cx.state.vhost(name).map(AsRef::as_ref), name)?;
-    let is_new = cx.node.submit(Command::PutVhost(vhost), cx.username()).await?;
+    let is_new = cx.submit(Command::PutVhost(vhost)).await?;
     if is_new {
         let match_all = || ".*".to_owned();
         let permission = Permission {
@@ -71,14 +71,14 @@ async fn put<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
             write: match_all(),
             read: match_all(),
         };
-        cx.node.submit(Command::PutPermission(permission), cx.username()).await?;
+        cx.submit(Command::PutPermission(permission)).await?;
     }
     Ok(ApiResponse::for_put(is_new))
 }
 
 /// Deletes a virtual host with all its objects.
 #[utoipa::path(delete, path = "/vhosts/{vhost}", responses((status = 204), (status = 412)))]
-async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let vhost = find(&cx, name)?;
     if vhost.protected {
@@ -86,35 +86,32 @@ async fn delete<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
             "Refusing to delete virtual host '{name}' because it is protected from deletion"
         )));
     }
-    cx.node.submit(Command::DeleteVhost { name: name.into() }, cx.username()).await?;
+    cx.submit(Command::DeleteVhost { name: name.into() }).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Protects a virtual host from deletion.
 #[utoipa::path(post, path = "/vhosts/{vhost}/deletion/protection", responses((status = 204)))]
-async fn protect<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn protect<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     set_protection(&cx, true).await
 }
 
 /// Lifts the deletion protection of a virtual host.
 #[utoipa::path(delete, path = "/vhosts/{vhost}/deletion/protection", responses((status = 204)))]
-async fn unprotect<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn unprotect<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     set_protection(&cx, false).await
 }
 
-async fn set_protection<N: Node>(
-    cx: &RequestContext<N>,
-    protected: bool,
-) -> ApiResult<ApiResponse> {
+async fn set_protection<N: AdminApi>(cx: &RequestContext<N>, protected: bool) -> ApiResult {
     let [name] = cx.params();
     let vhost = Vhost { protected, ..find(cx, name)?.clone() };
-    cx.node.submit(Command::PutVhost(vhost), cx.username()).await?;
+    cx.submit(Command::PutVhost(vhost)).await?;
     Ok(ApiResponse::NoContent)
 }
 
 /// Does nothing, since virtual hosts are always running.
 #[utoipa::path(post, path = "/vhosts/{vhost}/start/{node}", responses((status = 204)))]
-async fn start<N: Node>(cx: RequestContext<N>) -> ApiResult<ApiResponse> {
+async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name, node] = cx.params();
     find(&cx, name)?;
     if node != cx.node.stats().name {
@@ -151,9 +148,8 @@ pub(super) fn parse(body: &JsonBody, existing: Option<&Vhost>, name: &str) -> Ap
                     ));
                 }
                 other => {
-                    return Err(ApiError::bad_request(format!(
-                        "Unsupported default queue type: {other}"
-                    )));
+                    let reason = format!("Unsupported default queue type: {other}");
+                    return Err(ApiError::bad_request(reason));
                 }
             };
         }
@@ -182,7 +178,7 @@ pub(super) fn strip_stream_default(entry: &JsonBody) -> ApiResult<Option<JsonBod
     Ok(found.then(|| JsonBody::from(fields)))
 }
 
-fn find<'a, N: Node>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a Vhost> {
+fn find<'a, N: AdminApi>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a Vhost> {
     cx.state.vhost(name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
 }
 
@@ -196,7 +192,7 @@ pub(super) struct VhostTotals {
 }
 
 impl VhostTotals {
-    async fn by_vhost<N: Node>(cx: &RequestContext<N>) -> BTreeMap<String, Self> {
+    async fn by_vhost<N: AdminApi>(cx: &RequestContext<N>) -> BTreeMap<String, Self> {
         let mut totals: BTreeMap<String, Self> = BTreeMap::new();
         let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
         for (id, queue) in cluster_stats.queues {
@@ -221,7 +217,7 @@ impl VhostTotals {
     }
 
     /// The sums over the clients and queues of these virtual hosts in a sample.
-    pub(super) fn sampled_for_vhosts<N: Node>(
+    pub(super) fn sampled_for_vhosts<N: AdminApi>(
         cx: &RequestContext<N>,
         vhosts: &[&Vhost],
         sample: &Sample,
@@ -254,41 +250,27 @@ impl VhostTotals {
 }
 
 /// The `cluster_state` field. Every running node serves all virtual hosts.
-fn cluster_state<N: Node>(cx: &RequestContext<N>) -> Value {
+fn cluster_state<N: AdminApi>(cx: &RequestContext<N>) -> Value {
     let others = cx.node.other_nodes().into_iter().filter(|other| other.running);
     let names = std::iter::once(cx.node.stats().name).chain(others.map(|other| other.name));
     names.map(|name| (name, json!("running"))).collect()
 }
 
-fn to_json<N: Node>(
+fn to_json<N: AdminApi>(
     cx: &RequestContext<N>,
     vhost: &Vhost,
     totals: &BTreeMap<String, VhostTotals>,
 ) -> Value {
-    type Field = (&'static str, fn(&QueueDepth) -> u64);
     let total = totals.get(&*vhost.name).copied().unwrap_or_default();
-    let rates = &*cx.rates;
-    let sums = rates.map(|sample| VhostTotals::sampled_for_vhosts(cx, &[vhost], sample));
+    let sums = cx.rates.map(|sample| VhostTotals::sampled_for_vhosts(cx, &[vhost], sample));
     let mut item = definition_to_json(vhost);
-    let Value::Object(object) = &mut item else { return item };
-    let Value::Object(added) = json!({
-        "cluster_state": cluster_state(cx),
-        "recv_oct": total.received_bytes,
-        "send_oct": total.sent_bytes,
-        "message_stats": stats::for_totals(&total.messages, &sums, |sum| &sum.messages),
-    }) else {
-        return item;
-    };
-    object.extend(added);
-    let depths: [Field; 3] = [
-        ("messages", |depth| depth.total),
-        ("messages_ready", |depth| depth.ready),
-        ("messages_unacknowledged", |depth| depth.unsettled),
-    ];
-    for (name, value) in depths {
-        object.insert(name.to_owned(), json!(value(&total.depth)));
-        let rate = sums.signed_rate(|sum| value(&sum.depth));
-        object.insert(format!("{name}_details"), rate_details(rate));
+    item["cluster_state"] = cluster_state(cx);
+    item["recv_oct"] = json!(total.received_bytes);
+    item["send_oct"] = json!(total.sent_bytes);
+    item["message_stats"] = stats::for_totals(&total.messages, &sums, |sum| &sum.messages);
+    for (name, details_key, value) in stats::DEPTH_FIELDS {
+        item[name] = json!(value(&total.depth));
+        item[details_key] = rate_details(sums.signed_rate(|sum| value(&sum.depth)));
     }
     item
 }

@@ -26,9 +26,6 @@ impl JsonBody {
     }
 
     /// Parses a body, ignoring a byte order mark. An empty body yields an empty object.
-    ///
-    /// # Errors
-    /// Returns 400 if the body is not a JSON object.
     pub fn parse(bytes: &[u8]) -> ApiResult<Self> {
         match serde_json::from_slice(json_text(bytes)) {
             Ok(Value::Object(fields)) => Ok(Self { fields }),
@@ -45,60 +42,52 @@ impl JsonBody {
         self.fields.get(key).filter(|value| !value.is_null())
     }
 
-    /// Returns a required string field. Numbers and booleans are converted.
-    ///
-    /// # Errors
-    /// Returns 400 if the field is missing, an array or an object.
-    pub fn string(&self, key: &str) -> ApiResult<String> {
-        self.string_or(key, None)
+    /// Returns a field that must be present.
+    pub fn required(&self, key: &str) -> ApiResult<&Value> {
+        self.get(key).ok_or_else(|| missing_field(key))
     }
 
-    /// Returns a string field, or `default` if it is missing.
-    ///
-    /// # Errors
-    /// Returns 400 if the field is an array or an object, or is missing without a default.
-    pub fn string_or(&self, key: &str, default: Option<&str>) -> ApiResult<String> {
-        match (self.get(key), default) {
-            (Some(Value::String(text)), _) => Ok(text.clone()),
-            (Some(Value::Number(number)), _) => Ok(number.to_string()),
-            (Some(Value::Bool(flag)), _) => Ok(flag.to_string()),
-            (Some(_), _) => Err(ApiError::bad_request(format!("{key} must be a string"))),
-            (None, Some(default)) => Ok(default.to_owned()),
-            (None, None) => Err(missing_field(key)),
+    /// Returns a required string field. Numbers and booleans are converted.
+    pub fn string(&self, key: &str) -> ApiResult<String> {
+        match self.required(key)? {
+            Value::String(text) => Ok(text.clone()),
+            Value::Number(number) => Ok(number.to_string()),
+            Value::Bool(flag) => Ok(flag.to_string()),
+            _ => Err(ApiError::bad_request(format!("{key} must be a string"))),
         }
     }
 
+    /// Returns a string field, or `default` if it is missing.
+    pub fn string_or(&self, key: &str, default: &str) -> ApiResult<String> {
+        if self.get(key).is_some() { self.string(key) } else { Ok(default.to_owned()) }
+    }
+
     /// Returns a boolean field, or `default` if it is missing.
-    ///
-    /// # Errors
-    /// Returns 400 if the value is not a boolean, `"true"` or `"false"`.
     pub fn bool_or(&self, key: &str, default: bool) -> ApiResult<bool> {
         match self.get(key) {
             None => Ok(default),
-            Some(value) => coerce_bool(value)
-                .ok_or_else(|| ApiError::bad_request(format!("not_boolean: {key}"))),
+            Some(Value::Bool(flag)) => Ok(*flag),
+            Some(Value::String(text)) if text == "true" => Ok(true),
+            Some(Value::String(text)) if text == "false" => Ok(false),
+            Some(_) => Err(ApiError::bad_request(format!("not_boolean: {key}"))),
         }
     }
 
     /// Returns an optional integer field.
-    ///
-    /// # Errors
-    /// Returns 400 if the value is neither an integer nor a string that contains an integer.
     pub fn integer(&self, key: &str) -> ApiResult<Option<i64>> {
-        match self.get(key) {
-            None => Ok(None),
-            Some(value) => match coerce_integer(value) {
-                Some(number) => Ok(Some(number)),
-                None => Err(ApiError::bad_request(format!("not_integer: {key}"))),
-            },
-        }
+        self.get(key).map(|_| self.required_integer(key)).transpose()
+    }
+
+    pub fn required_integer(&self, key: &str) -> ApiResult<i64> {
+        let number = match self.required(key)? {
+            Value::String(text) => text.trim().parse().ok(),
+            other => other.as_i64(),
+        };
+        number.ok_or_else(|| ApiError::bad_request(format!("not_integer: {key}")))
     }
 
     /// Returns an object field, which may be JSON-encoded in a string. A missing field yields an
     /// empty object, as do `[]` and `""`, which some tools send.
-    ///
-    /// # Errors
-    /// Returns 400 for any other value.
     pub fn object(&self, key: &str) -> ApiResult<Map<String, Value>> {
         match self.get(key) {
             None => Ok(Map::new()),
@@ -118,9 +107,6 @@ impl JsonBody {
     }
 
     /// Returns an optional list, given as an array of strings or as a comma-separated string.
-    ///
-    /// # Errors
-    /// Returns 400 for any other value.
     pub fn string_list(&self, key: &str) -> ApiResult<Option<Vec<String>>> {
         let values: Vec<String> = match self.get(key) {
             None => return Ok(None),
@@ -146,23 +132,6 @@ pub(super) fn json_text(bytes: &[u8]) -> &[u8] {
 /// The error for a missing required field, in RabbitMQ's format.
 pub fn missing_field(key: &str) -> ApiError {
     ApiError::bad_request(format!("[{{key_missing,{key}}}]"))
-}
-
-pub fn coerce_bool(value: &Value) -> Option<bool> {
-    match value {
-        Value::Bool(flag) => Some(*flag),
-        Value::String(text) if text == "true" => Some(true),
-        Value::String(text) if text == "false" => Some(false),
-        _ => None,
-    }
-}
-
-pub fn coerce_integer(value: &Value) -> Option<i64> {
-    match value {
-        Value::Number(number) => number.as_i64(),
-        Value::String(text) => text.trim().parse().ok(),
-        _ => None,
-    }
 }
 
 #[cfg(test)]

@@ -7,6 +7,8 @@ use serde::Serialize;
 use serde_json::json;
 use utoipa::ToSchema;
 
+use super::response::ApiResponse;
+
 /// An HTTP status with the body `{"error": "...", "reason": "..."}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, ToSchema)]
 pub struct ApiError {
@@ -19,7 +21,7 @@ pub struct ApiError {
 }
 
 /// The result of an API handler.
-pub type ApiResult<T> = Result<T, ApiError>;
+pub type ApiResult<T = ApiResponse> = Result<T, ApiError>;
 
 impl ApiError {
     pub fn new(status: StatusCode, error: &'static str, reason: impl Into<String>) -> Self {
@@ -85,10 +87,8 @@ impl IntoResponse for ApiError {
         let mut response =
             (self.status, [(header::CONTENT_TYPE, "application/json")], body).into_response();
         if self.error == "not_authorized" {
-            response.headers_mut().insert(
-                header::WWW_AUTHENTICATE,
-                HeaderValue::from_static("Basic realm=\"RabbitMQ Management\""),
-            );
+            let challenge = HeaderValue::from_static("Basic realm=\"RabbitMQ Management\"");
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
         }
         response
     }

@@ -48,10 +48,7 @@ struct Row {
 ///
 /// # Errors
 /// Returns 400 for an invalid page number, page size or name filter, or a page past the end.
-pub fn respond<T: ListItem>(
-    items: impl IntoIterator<Item = T>,
-    query: &Query,
-) -> ApiResult<ApiResponse> {
+pub fn respond<T: ListItem>(items: impl IntoIterator<Item = T>, query: &Query) -> ApiResult {
     let page = Page::from_query(query)?;
     let pattern = if page.is_some() { name_filter(query)? } else { None };
     let sort: Option<Vec<&str>> =
@@ -87,14 +84,11 @@ pub fn respond<T: ListItem>(
     let filtered_count = rows.len();
     let page_count = filtered_count.div_ceil(page.size);
     if page.number > page_count.max(1) {
-        return Err(ApiError::new(
-            StatusCode::BAD_REQUEST,
-            "page_out_of_range",
-            format!(
-                "Page out of range, page: {} page size: {}, len: {filtered_count}",
-                page.number, page.size
-            ),
-        ));
+        let reason = format!(
+            "Page out of range, page: {} page size: {}, len: {filtered_count}",
+            page.number, page.size
+        );
+        return Err(ApiError::new(StatusCode::BAD_REQUEST, "page_out_of_range", reason));
     }
     let start = ((page.number - 1) * page.size).min(filtered_count);
     let on_page = &rows[start..filtered_count.min(start + page.size)];
@@ -119,7 +113,9 @@ pub fn is_plain_query(query: &Query) -> bool {
 
 /// Streams the listing, unless it fits in one chunk.
 pub fn respond_streaming(stream: JsonArrayStream) -> ApiResponse {
-    stream.into_single_chunk().map_or_else(ApiResponse::ArrayStream, ApiResponse::RawJson)
+    stream
+        .into_single_chunk()
+        .map_or_else(|stream| ApiResponse::Stream(stream.into_body()), ApiResponse::RawJson)
 }
 
 fn serialize_all<T: ListItem>(items: impl IntoIterator<Item = T>) -> Vec<u8> {
@@ -181,14 +177,15 @@ impl Page {
         let (Some(number), Some(size)) = (number, size) else {
             let display =
                 |number: Option<i64>| number.map_or("undefined".into(), |n| n.to_string());
+            let reason = format!(
+                "Invalid pagination parameters: page number {}, page size {}",
+                display(page),
+                display(page_size)
+            );
             return Err(ApiError::new(
                 StatusCode::BAD_REQUEST,
                 "invalid_pagination_parameters",
-                format!(
-                    "Invalid pagination parameters: page number {}, page size {}",
-                    display(page),
-                    display(page_size)
-                ),
+                reason,
             ));
         };
         Ok(Some(Self { number, size }))

@@ -10,9 +10,8 @@ const MAX_SHORT_STRING_BYTES: usize = 255;
 /// Returns 400 if `text` exceeds 255 bytes, since it could not be sent to an AMQP client.
 pub fn validate_short_string(label: &str, text: String) -> ApiResult<String> {
     if text.len() > MAX_SHORT_STRING_BYTES {
-        return Err(ApiError::bad_request(format!(
-            "{label} is longer than {MAX_SHORT_STRING_BYTES} bytes"
-        )));
+        let reason = format!("{label} is longer than {MAX_SHORT_STRING_BYTES} bytes");
+        return Err(ApiError::bad_request(reason));
     }
     Ok(text)
 }

@@ -10,12 +10,16 @@ use serde_json::Value;
 const STRING_KEYS_INVARIANT: &str = "all map keys are strings";
 
 /// An element of a listing.
-pub trait ListItem {
+pub trait ListItem: Sized {
     /// Appends the item to `out` as JSON.
     fn write_json(self, out: &mut Vec<u8>);
 
     /// Converts the item for filtering, sorting or column selection.
-    fn into_value(self) -> Value;
+    fn into_value(self) -> Value {
+        let mut text = Vec::new();
+        self.write_json(&mut text);
+        serde_json::from_slice(&text).expect("items are valid JSON")
+    }
 }
 
 impl<T: Serialize> ListItem for T {

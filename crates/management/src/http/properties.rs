@@ -1,14 +1,11 @@
 //! Conversion of message properties between JSON and the AMQP content header encoding.
 
-use amq_protocol::frame::WriteContext;
-use amq_protocol::protocol::BasicProperties;
-use amq_protocol::protocol::basic::gen_properties;
-use amq_protocol::types::ShortString;
 use amqp_codec::properties::Properties;
 use serde_json::{Map, Value};
 
 use super::body::JsonBody;
 use super::error::{ApiError, ApiResult};
+use super::name::validate_short_string;
 use super::table;
 
 /// The properties that are present, under their AMQP names with underscores.
@@ -48,19 +45,13 @@ pub fn to_json(encoded: &[u8]) -> Value {
 }
 
 /// Encodes the `properties` field of a request. Unknown names are ignored.
-///
-/// # Errors
-/// 400 for a value of the wrong type or out of range.
 pub fn from_json(body: &JsonBody) -> ApiResult<Vec<u8>> {
     let fields = JsonBody::from(body.object("properties")?);
-    let mut properties = BasicProperties::default();
-    let text = |key: &str| -> ApiResult<Option<ShortString>> {
+    let text = |key: &str| -> ApiResult<Option<Vec<u8>>> {
         if fields.get(key).is_none() {
             return Ok(None);
         }
-        ShortString::try_new(fields.string(key)?)
-            .map(Some)
-            .map_err(|_| ApiError::bad_request(format!("{key} is longer than 255 bytes")))
+        Ok(Some(validate_short_string(key, fields.string(key)?)?.into_bytes()))
     };
     let byte = |key: &str| -> ApiResult<Option<u8>> {
         let Some(number) = fields.integer(key)? else { return Ok(None) };
@@ -68,53 +59,34 @@ pub fn from_json(body: &JsonBody) -> ApiResult<Vec<u8>> {
             .map(Some)
             .map_err(|_| ApiError::bad_request(format!("{key} must be 0 to 255")))
     };
-    if let Some(text) = text("content_type")? {
-        properties = properties.with_content_type(text);
-    }
-    if let Some(text) = text("content_encoding")? {
-        properties = properties.with_content_encoding(text);
-    }
-    if fields.get("headers").is_some() {
-        properties = properties.with_headers(table::from_json(&fields.object("headers")?)?);
-    }
-    if let Some(mode) = byte("delivery_mode")? {
-        properties = properties.with_delivery_mode(mode);
-    }
-    if let Some(priority) = byte("priority")? {
-        properties = properties.with_priority(priority);
-    }
-    if let Some(text) = text("correlation_id")? {
-        properties = properties.with_correlation_id(text);
-    }
-    if let Some(text) = text("reply_to")? {
-        properties = properties.with_reply_to(text);
-    }
-    if let Some(text) = text("expiration")? {
-        properties = properties.with_expiration(text);
-    }
-    if let Some(text) = text("message_id")? {
-        properties = properties.with_message_id(text);
-    }
-    if let Some(timestamp) = fields.integer("timestamp")? {
-        let timestamp = u64::try_from(timestamp)
-            .map_err(|_| ApiError::bad_request("timestamp must not be negative"))?;
-        properties = properties.with_timestamp(timestamp);
-    }
-    if let Some(text) = text("type")? {
-        properties = properties.with_type(text);
-    }
-    if let Some(text) = text("user_id")? {
-        properties = properties.with_user_id(text);
-    }
-    if let Some(text) = text("app_id")? {
-        properties = properties.with_app_id(text);
-    }
-    if let Some(text) = text("cluster_id")? {
-        properties = properties.with_cluster_id(text);
-    }
-    let written = gen_properties(&properties)(WriteContext::from(Vec::new()))
-        .map_err(|_| ApiError::bad_request("properties cannot be encoded"))?;
-    Ok(written.into_inner().0)
+    let headers = || -> ApiResult<Option<Vec<u8>>> {
+        if fields.get("headers").is_none() {
+            return Ok(None);
+        }
+        let encoded = amqp_codec::table::encode(&table::from_json(&fields.object("headers")?)?);
+        // `Properties` takes the entries without the length prefix.
+        Ok(Some(encoded[size_of::<u32>()..].to_vec()))
+    };
+    let timestamp = || -> ApiResult<Option<u64>> {
+        let seconds = fields.integer("timestamp")?.map(u64::try_from).transpose();
+        seconds.map_err(|_| ApiError::bad_request("timestamp must not be negative"))
+    };
+    Ok(Properties::encode(&Properties {
+        content_type: text("content_type")?.as_deref(),
+        content_encoding: text("content_encoding")?.as_deref(),
+        headers: headers()?.as_deref(),
+        delivery_mode: byte("delivery_mode")?,
+        priority: byte("priority")?,
+        correlation_id: text("correlation_id")?.as_deref(),
+        reply_to: text("reply_to")?.as_deref(),
+        expiration: text("expiration")?.as_deref(),
+        message_id: text("message_id")?.as_deref(),
+        timestamp: timestamp()?,
+        kind: text("type")?.as_deref(),
+        user_id: text("user_id")?.as_deref(),
+        app_id: text("app_id")?.as_deref(),
+        cluster_id: text("cluster_id")?.as_deref(),
+    }))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use serde_json::Value;
 
-use super::streaming::JsonArrayStream;
+const JSON: [(&str, &str); 1] = [("content-type", "application/json")];
 
 /// The response of a handler that did not fail with an `ApiError`.
 #[derive(Debug)]
@@ -13,8 +13,6 @@ pub enum ApiResponse {
     Json(Value),
     /// 200 with JSON that is already serialized.
     RawJson(Vec<u8>),
-    /// 200 with a JSON array that is serialized while it is sent.
-    ArrayStream(JsonArrayStream),
     /// 200 with JSON that is streamed.
     Stream(axum::body::Body),
     /// 200 with JSON as an attachment with the given file name.
@@ -40,21 +38,12 @@ impl ApiResponse {
 
 impl IntoResponse for ApiResponse {
     fn into_response(self) -> Response {
-        let json = |status: StatusCode, value: &Value| {
-            (status, [(header::CONTENT_TYPE, "application/json")], value.to_string())
-                .into_response()
-        };
+        let json =
+            |status: StatusCode, value: &Value| (status, JSON, value.to_string()).into_response();
         let mut response = match self {
             Self::Json(value) => json(StatusCode::OK, &value),
-            Self::RawJson(text) => {
-                ([(header::CONTENT_TYPE, "application/json")], text).into_response()
-            }
-            Self::ArrayStream(stream) => {
-                ([(header::CONTENT_TYPE, "application/json")], stream.into_body()).into_response()
-            }
-            Self::Stream(body) => {
-                ([(header::CONTENT_TYPE, "application/json")], body).into_response()
-            }
+            Self::RawJson(text) => (JSON, text).into_response(),
+            Self::Stream(body) => (JSON, body).into_response(),
             Self::Download(value, name) => {
                 let mut response = json(StatusCode::OK, &value);
                 let name: String = name.chars().filter(|c| !c.is_control() && *c != '"').collect();

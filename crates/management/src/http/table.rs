@@ -75,12 +75,10 @@ fn value_from_json(json: &Value, depth: usize) -> ApiResult<AMQPValue> {
             (None, None) => return Err(ApiError::bad_request("number out of range")),
         },
         Value::String(text) => AMQPValue::LongString(LongString::from(text.as_str())),
-        Value::Array(items) => AMQPValue::FieldArray(FieldArray::from(
-            items
-                .iter()
-                .map(|item| value_from_json(item, depth + 1))
-                .collect::<ApiResult<Vec<_>>>()?,
-        )),
+        Value::Array(items) => {
+            let values = items.iter().map(|item| value_from_json(item, depth + 1));
+            AMQPValue::FieldArray(FieldArray::from(values.collect::<ApiResult<Vec<_>>>()?))
+        }
         Value::Object(object) => AMQPValue::FieldTable(table_from_json(object, depth)?),
     })
 }

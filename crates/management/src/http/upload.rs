@@ -85,9 +85,8 @@ impl Upload {
                 timeout(TIMEOUT, pool.reserve(needed)).await.ok()
             };
             if memory.is_none() {
-                return Err(ApiError::unavailable(
-                    "too many large requests are in progress; retry",
-                ));
+                let reason = "too many large requests are in progress; retry";
+                return Err(ApiError::unavailable(reason));
             }
         }
         Ok((JsonBody::parse(&bytes)?, memory))

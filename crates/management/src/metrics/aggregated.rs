@@ -4,22 +4,14 @@ use admin_api::view::counters::{GlobalCounters, MessageCounters};
 use admin_api::view::discards::{DeadLetterSource, DiscardCounters, DiscardReason};
 use admin_api::view::node::NodeStats;
 use admin_api::view::queue::QueueStats;
+use admin_api::view::report::NodeReport;
+use metadata::state::State;
 
 use super::detailed::{DELIVERY_COUNTERS, age_seconds};
 use super::family::{MetricFamilies, to_f64};
 
 /// The label of the only protocol.
 const PROTOCOL: (&str, &str) = ("protocol", "amqp091");
-
-/// Object counts reported by a node.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct ObjectCounts {
-    pub connections: u64,
-    pub channels: u64,
-    pub consumers: u64,
-    pub queues: u64,
-    pub exchanges: u64,
-}
 
 /// Statistics aggregated over the queues of a node.
 #[derive(Debug, Clone, Default)]
@@ -55,128 +47,67 @@ impl QueueSums {
     }
 }
 
-pub fn write_object_counts(families: &mut MetricFamilies, counts: &ObjectCounts) {
-    families.gauge(
-        "rabbitmq_connections",
-        "Connections currently open",
-        to_f64(counts.connections),
-    );
-    families.gauge("rabbitmq_channels", "Channels currently open", to_f64(counts.channels));
-    families.gauge("rabbitmq_consumers", "Consumers currently connected", to_f64(counts.consumers));
-    families.gauge("rabbitmq_queues", "Queues available", to_f64(counts.queues));
-    families.gauge("rabbitmq_exchanges", "Exchanges available", to_f64(counts.exchanges));
+pub fn write_object_counts(families: &mut MetricFamilies, state: &State, report: &NodeReport) {
+    let connections = report.connections.len() as u64;
+    let consumers = report.queues.iter().map(|queue| queue.stats.consumers).sum();
+    let exchanges = state.vhosts().map(|vhost| state.exchanges(&vhost.name).count() as u64).sum();
+    families.gauge("rabbitmq_connections", "Connections currently open", connections);
+    families.gauge("rabbitmq_channels", "Channels currently open", report.channels.len() as u64);
+    families.gauge("rabbitmq_consumers", "Consumers currently connected", consumers);
+    families.gauge("rabbitmq_queues", "Queues available", report.queues.len() as u64);
+    families.gauge("rabbitmq_exchanges", "Exchanges available", exchanges);
 }
 
 /// Writes uptime, memory, disk, file descriptor and alarm metrics.
-pub fn node(families: &mut MetricFamilies, node: &NodeStats, now_ms: u64) {
-    let flag = |on: bool| if on { 1.0 } else { 0.0 };
+pub fn write_node(families: &mut MetricFamilies, node: &NodeStats, now_ms: u64) {
     let uptime_ms = now_ms.saturating_sub(node.started_at_ms);
-    families.gauge("rabbitmq_erlang_uptime_seconds", "Node uptime", to_f64(uptime_ms) / 1000.0);
-    families.gauge(
-        "process_start_time_seconds",
-        "Start time of the process since unix epoch in seconds",
-        to_f64(node.started_at_ms) / 1000.0,
-    );
-    families.gauge(
-        "rabbitmq_process_resident_memory_bytes",
-        "Memory used in bytes",
-        to_f64(node.memory_used),
-    );
-    families.gauge(
-        "rabbitmq_resident_memory_limit_bytes",
-        "Memory high watermark in bytes",
-        to_f64(node.memory_limit),
-    );
-    families.gauge(
-        "rabbitmq_disk_space_available_bytes",
-        "Disk space available in bytes",
-        to_f64(node.disk_free),
-    );
-    families.gauge(
-        "rabbitmq_disk_space_available_limit_bytes",
-        "Free disk space low watermark in bytes",
-        to_f64(node.disk_free_limit),
-    );
-    families.gauge("rabbitmq_process_open_fds", "Open file descriptors", to_f64(node.fd_used));
-    families.gauge(
-        "rabbitmq_process_max_fds",
-        "Open file descriptors limit",
-        to_f64(node.fd_total),
-    );
-    families.gauge(
-        "rabbitmq_process_open_tcp_sockets",
-        "Open TCP sockets",
-        to_f64(node.sockets_used),
-    );
-    families.gauge(
-        "rabbitmq_alarms_memory_used_watermark",
-        "is 1 if VM memory watermark alarm is in effect",
-        flag(node.memory_alarm),
-    );
-    families.gauge(
-        "rabbitmq_alarms_free_disk_space_watermark",
-        "is 1 if free disk space watermark alarm is in effect",
-        flag(node.disk_alarm),
-    );
-    families.gauge(
-        "leveret_node_serving",
-        "is 1 once recovery is complete and clients are served",
-        flag(node.serving),
-    );
+    let help = "Node uptime";
+    families.float_gauge("rabbitmq_erlang_uptime_seconds", help, to_f64(uptime_ms) / 1000.0);
+    let help = "Start time of the process since unix epoch in seconds";
+    families.float_gauge("process_start_time_seconds", help, to_f64(node.started_at_ms) / 1000.0);
+    let help = "Memory used in bytes";
+    families.gauge("rabbitmq_process_resident_memory_bytes", help, node.memory_used);
+    let help = "Memory high watermark in bytes";
+    families.gauge("rabbitmq_resident_memory_limit_bytes", help, node.memory_limit);
+    let help = "Disk space available in bytes";
+    families.gauge("rabbitmq_disk_space_available_bytes", help, node.disk_free);
+    let help = "Free disk space low watermark in bytes";
+    families.gauge("rabbitmq_disk_space_available_limit_bytes", help, node.disk_free_limit);
+    families.gauge("rabbitmq_process_open_fds", "Open file descriptors", node.fd_used);
+    families.gauge("rabbitmq_process_max_fds", "Open file descriptors limit", node.fd_total);
+    families.gauge("rabbitmq_process_open_tcp_sockets", "Open TCP sockets", node.sockets_used);
+    let help = "is 1 if VM memory watermark alarm is in effect";
+    families.gauge("rabbitmq_alarms_memory_used_watermark", help, u64::from(node.memory_alarm));
+    let help = "is 1 if free disk space watermark alarm is in effect";
+    families.gauge("rabbitmq_alarms_free_disk_space_watermark", help, u64::from(node.disk_alarm));
+    let help = "is 1 once recovery is complete and clients are served";
+    families.gauge("leveret_node_serving", help, u64::from(node.serving));
 }
 
 pub fn write_journal(families: &mut MetricFamilies, node: &NodeStats) {
     let journal = &node.journal;
-    families.counter(
-        "rabbitmq_io_write_bytes_total",
-        "Total number of I/O bytes written",
-        journal.written_bytes,
-    );
-    families.counter(
-        "rabbitmq_io_write_ops_total",
-        "Total number of I/O write operations",
-        journal.writes,
-    );
-    families.counter(
-        "rabbitmq_io_read_bytes_total",
-        "Total number of I/O bytes read",
-        journal.read_bytes,
-    );
-    families.counter(
-        "rabbitmq_io_read_ops_total",
-        "Total number of I/O read operations",
-        journal.reads,
-    );
-    families.counter(
-        "rabbitmq_io_sync_ops_total",
-        "Total number of I/O sync operations",
-        journal.syncs,
-    );
+    let help = "Total number of I/O bytes written";
+    families.counter("rabbitmq_io_write_bytes_total", help, journal.written_bytes);
+    let help = "Total number of I/O write operations";
+    families.counter("rabbitmq_io_write_ops_total", help, journal.writes);
+    let help = "Total number of I/O bytes read";
+    families.counter("rabbitmq_io_read_bytes_total", help, journal.read_bytes);
+    let help = "Total number of I/O read operations";
+    families.counter("rabbitmq_io_read_ops_total", help, journal.reads);
+    let help = "Total number of I/O sync operations";
+    families.counter("rabbitmq_io_sync_ops_total", help, journal.syncs);
     families.float_counter(
         "rabbitmq_io_sync_time_seconds_total",
         "Total I/O sync time",
         to_f64(journal.sync_micros) / 1e6,
     );
-    families.gauge(
-        "leveret_journal_live_records",
-        "Journal records that have not been released",
-        to_f64(journal.live_records),
-    );
-    families.gauge(
-        "leveret_journal_segments",
-        "Segment files of the journal",
-        to_f64(journal.segments),
-    );
-    families.gauge(
-        "leveret_journal_disk_bytes",
-        "Bytes of the journal on disk",
-        to_f64(journal.disk_bytes),
-    );
-    families.gauge(
-        "leveret_journal_live_bytes",
-        "Bytes of journal records that have not been released",
-        to_f64(journal.live_bytes),
-    );
+    let help = "Journal records that have not been released";
+    families.gauge("leveret_journal_live_records", help, journal.live_records);
+    families.gauge("leveret_journal_segments", "Segment files of the journal", journal.segments);
+    let help = "Bytes of the journal on disk";
+    families.gauge("leveret_journal_disk_bytes", help, journal.disk_bytes);
+    let help = "Bytes of journal records that have not been released";
+    families.gauge("leveret_journal_live_bytes", help, journal.live_bytes);
 }
 
 /// Writes sums over queues. `counters` includes deleted and moved queues, so it never decreases.
@@ -218,27 +149,21 @@ pub fn write_queues(
         ("process_memory_bytes", "Memory used by queues in bytes", sum.memory),
     ];
     for (name, help, value) in gauges {
-        families.gauge(&format!("rabbitmq_queue_{name}"), help, to_f64(value));
+        families.gauge(&format!("rabbitmq_queue_{name}"), help, value);
     }
     for (name, help, value) in DELIVERY_COUNTERS {
         families.counter(&format!("rabbitmq_queue_{name}"), help, value(sum));
     }
-    families.counter(
-        "rabbitmq_queue_disk_reads_total",
-        "Total number of times queues read messages from disk",
-        sum.counters.disk_reads,
-    );
-    families.counter(
-        "rabbitmq_queue_disk_writes_total",
-        "Total number of times queues wrote messages to disk",
-        sum.counters.disk_writes,
-    );
-    families.gauge(
+    let help = "Total number of times queues read messages from disk";
+    families.counter("rabbitmq_queue_disk_reads_total", help, sum.counters.disk_reads);
+    let help = "Total number of times queues wrote messages to disk";
+    families.counter("rabbitmq_queue_disk_writes_total", help, sum.counters.disk_writes);
+    families.float_gauge(
         "leveret_queue_oldest_ready_age_seconds",
         "Age of the oldest ready message in any queue",
         age_seconds(sums.oldest_ready_ms, now_ms),
     );
-    families.gauge(
+    families.float_gauge(
         "leveret_queue_oldest_unacked_age_seconds",
         "Time since the delivery of the oldest message that is not acknowledged",
         age_seconds(sums.oldest_unsettled_ms, now_ms),
@@ -288,11 +213,8 @@ pub fn write_globals(families: &mut MetricFamilies, counters: &GlobalCounters, c
         "Publishers currently connected",
         [(vec![PROTOCOL], to_f64(counters.publishers))],
     );
-    families.gauges(
-        "rabbitmq_global_consumers",
-        "Consumers currently connected",
-        [(vec![PROTOCOL], to_f64(consumers))],
-    );
+    let help = "Consumers currently connected";
+    families.gauges("rabbitmq_global_consumers", help, [(vec![PROTOCOL], to_f64(consumers))]);
     let by_queue_type = |messages: &MessageCounters| {
         [
             (
@@ -386,11 +308,8 @@ pub fn write_churn(families: &mut MetricFamilies, counters: &GlobalCounters) {
         ("queues_deleted", "queues deleted", churn.queue_deleted),
     ];
     for (name, description, value) in churn {
-        families.counter(
-            &format!("rabbitmq_{name}_total"),
-            &format!("Total number of {description}"),
-            value,
-        );
+        let help = format!("Total number of {description}");
+        families.counter(&format!("rabbitmq_{name}_total"), &help, value);
     }
 }
 
@@ -407,10 +326,7 @@ pub fn write_auth(families: &mut MetricFamilies, counters: &GlobalCounters) {
     ];
     for (name, help, [amqp, http]) in totals {
         let name = format!("rabbitmq_auth_attempts{name}_total");
-        families.counters(
-            &name,
-            help,
-            [(vec![PROTOCOL], amqp), (vec![("protocol", "http")], http)],
-        );
+        let series = [(vec![PROTOCOL], amqp), (vec![("protocol", "http")], http)];
+        families.counters(&name, help, series);
     }
 }

@@ -101,7 +101,7 @@ const CHANNEL_TOTALS: [MetricDef<MessageCounters>; 11] = [
 ];
 
 /// Writes one series per connection.
-pub fn connections(families: &mut MetricFamilies, connections: &[ConnectionInfo]) {
+pub fn write_connections(families: &mut MetricFamilies, connections: &[ConnectionInfo]) {
     for (name, help, value) in CONNECTION_TOTALS {
         let series =
             connections.iter().map(|stats| (vec![("connection", &*stats.name)], value(stats)));
@@ -116,7 +116,7 @@ pub fn connections(families: &mut MetricFamilies, connections: &[ConnectionInfo]
 }
 
 /// Writes one series per channel.
-pub fn channels(families: &mut MetricFamilies, channels: &[ChannelInfo]) {
+pub fn write_channels(families: &mut MetricFamilies, channels: &[ChannelInfo]) {
     let names: Vec<String> = channels.iter().map(ChannelInfo::name).collect();
     let labelled = || channels.iter().zip(&names);
     for (name, help, value) in CHANNEL_GAUGES {
@@ -145,11 +145,11 @@ pub fn write_sums(
     }
     for (name, help, value) in CONNECTION_GAUGES {
         let sum = connections.iter().map(value).sum();
-        families.gauge(&format!("rabbitmq_connection_{name}"), help, to_f64(sum));
+        families.gauge(&format!("rabbitmq_connection_{name}"), help, sum);
     }
     for (name, help, value) in CHANNEL_GAUGES {
         let sum = channels.iter().map(value).sum();
-        families.gauge(&format!("rabbitmq_channel_{name}"), help, to_f64(sum));
+        families.gauge(&format!("rabbitmq_channel_{name}"), help, sum);
     }
     for (name, help, value) in CHANNEL_TOTALS {
         families.counter(&format!("rabbitmq_channel_{name}"), help, value(messages));

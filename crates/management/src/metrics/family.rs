@@ -30,7 +30,12 @@ impl MetricFamilies {
     }
 
     /// Adds a gauge without labels.
-    pub fn gauge(&mut self, name: &str, help: &str, value: f64) {
+    pub fn gauge(&mut self, name: &str, help: &str, value: u64) {
+        self.float_gauge(name, help, to_f64(value));
+    }
+
+    /// Adds a fractional gauge without labels.
+    pub fn float_gauge(&mut self, name: &str, help: &str, value: f64) {
         self.gauges(name, help, [(vec![], value)]);
     }
 
@@ -153,7 +158,7 @@ mod tests {
     #[test]
     fn encodes_families_and_omits_empty_ones() {
         let mut families = MetricFamilies::default();
-        families.gauge("rabbitmq_queues", "Queues available", 3.0);
+        families.gauge("rabbitmq_queues", "Queues available", 3);
         families.counters("a_total", "A", [(vec![("protocol", "amqp091")], 7)]);
         families.gauges("none", "Nothing to say", []);
         let text = families.encode();

@@ -17,10 +17,7 @@ pub fn write(families: &mut MetricFamilies, state: &State, copies: &[JournalCopy
         .iter()
         .filter_map(|copy| Some((&*state.journal_by_uid(&copy.uid)?.name, copy)))
         .collect();
-    let gauges = |families: &mut MetricFamilies,
-                  name: &str,
-                  help: &str,
-                  value: &dyn Fn(&JournalCopy) -> Option<f64>| {
+    let mut gauges = |name: &str, help: &str, value: &dyn Fn(&JournalCopy) -> Option<f64>| {
         let series = series
             .iter()
             .filter_map(|(journal, copy)| Some((vec![("journal", *journal)], value(copy)?)));
@@ -29,50 +26,35 @@ pub fn write(families: &mut MetricFamilies, state: &State, copies: &[JournalCopy
     let register = |copy: &JournalCopy| register_view(state, &copy.uid).register;
     let flag = |flag: bool| Some(if flag { 1.0 } else { 0.0 });
     gauges(
-        families,
         "local_sequence",
         "Activation sequence of this node's copy; -1 if the copy is not valid",
         &|copy| Some(copy.sequence.map_or(-1.0, to_f64)),
     );
-    gauges(
-        families,
-        "coordinated_sequence",
-        "Coordinated activation sequence (absolute value)",
-        &|copy| Some(to_f64(register(copy)?.sequence().get())),
-    );
-    gauges(
-        families,
-        "claim_open",
-        "Whether the next sequence is claimed and not committed",
-        &|copy| flag(matches!(register(copy)?, Register::Claimed(_))),
-    );
-    gauges(families, "active", "Whether this node serves the journal", &|copy| {
-        flag(copy.is_serving())
+    gauges("coordinated_sequence", "Coordinated activation sequence (absolute value)", &|copy| {
+        Some(to_f64(register(copy)?.sequence().get()))
     });
-    gauges(families, "in_sync", "Whether the two copies of the journal are in sync", &|copy| {
+    gauges("claim_open", "Whether the next sequence is claimed and not committed", &|copy| {
+        flag(matches!(register(copy)?, Register::Claimed(_)))
+    });
+    gauges("active", "Whether this node serves the journal", &|copy| flag(copy.is_serving()));
+    gauges("in_sync", "Whether the two copies of the journal are in sync", &|copy| {
         flag(copy.state == "active, replicated" || copy.state == "in sync")
     });
-    gauges(families, "is_held", "Whether this node's copy waits for an operator", &|copy| {
+    gauges("is_held", "Whether this node's copy waits for an operator", &|copy| {
         flag(copy.state == "held")
     });
-    gauges(families, "confirms_held", "Operations waiting to be confirmed", &|copy| {
-        Some(to_f64(copy.held))
-    });
-    gauges(families, "replica_lag_bytes", "Bytes not yet acknowledged by the backup", &|copy| {
+    gauges("confirms_held", "Operations waiting to be confirmed", &|copy| Some(to_f64(copy.held)));
+    gauges("replica_lag_bytes", "Bytes not yet acknowledged by the backup", &|copy| {
         Some(to_f64(copy.unanswered_bytes as u64))
     });
     gauges(
-        families,
         "replica_lag_seconds",
         "Age of the oldest request not yet acknowledged by the backup",
         &|copy| Some(to_f64(copy.unanswered_ms) / 1000.0),
     );
-    gauges(
-        families,
-        "lease_seconds",
-        "Lease time of the journal lock held by this node",
-        &|copy| Some(to_f64(copy.lease_ms?) / 1000.0),
-    );
+    gauges("lease_seconds", "Lease time of the journal lock held by this node", &|copy| {
+        Some(to_f64(copy.lease_ms?) / 1000.0)
+    });
     families.gauges(
         "leveret_journal_state",
         "State of the journal on this node",

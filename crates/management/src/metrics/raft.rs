@@ -22,44 +22,27 @@ const MEMBER_GAUGES: [MemberGauge; 5] = [
 /// Writes node-wide counts of leaders, members, hibernating and leaderless members, and log bytes.
 pub fn write_node(families: &mut MetricFamilies, members: &[RaftMember], hibernations: u64) {
     let leaders = members.iter().filter(|member| member.role == RaftRole::Leader).count();
+    let hibernated = members.iter().filter(|member| member.hibernated).count();
+    let log_bytes = members.iter().map(|member| member.log_bytes).sum();
     let leaderless = members.iter().filter(|member| !member.has_leader).count();
-    families.gauge(
-        "leveret_raft_leaders",
-        "Quorum queues led by this node",
-        to_f64(leaders as u64),
-    );
-    families.gauge(
-        "leveret_raft_members",
-        "Quorum queue members on this node",
-        to_f64(members.len() as u64),
-    );
-    families.gauge(
-        "leveret_raft_members_hibernated",
-        "Hibernating quorum queue members on this node",
-        to_f64(members.iter().filter(|member| member.hibernated).count() as u64),
-    );
-    families.counter(
-        "leveret_raft_hibernations_total",
-        "Total number of times a quorum queue member on this node entered hibernation",
-        hibernations,
-    );
-    families.gauge(
-        "leveret_quorum_queues_without_leader",
-        "Quorum queue members on this node with no known leader",
-        to_f64(leaderless as u64),
-    );
-    families.gauge(
-        "leveret_raft_log_bytes",
-        "Size in bytes of the quorum queue logs on this node",
-        to_f64(members.iter().map(|member| member.log_bytes).sum()),
-    );
+    families.gauge("leveret_raft_leaders", "Quorum queues led by this node", leaders as u64);
+    let help = "Quorum queue members on this node";
+    families.gauge("leveret_raft_members", help, members.len() as u64);
+    let help = "Hibernating quorum queue members on this node";
+    families.gauge("leveret_raft_members_hibernated", help, hibernated as u64);
+    let help = "Total number of times a quorum queue member on this node entered hibernation";
+    families.counter("leveret_raft_hibernations_total", help, hibernations);
+    let help = "Quorum queue members on this node with no known leader";
+    families.gauge("leveret_quorum_queues_without_leader", help, leaderless as u64);
+    let help = "Size in bytes of the quorum queue logs on this node";
+    families.gauge("leveret_raft_log_bytes", help, log_bytes);
 }
 
 /// Writes sums over all local members.
 pub fn write_sums(families: &mut MetricFamilies, members: &[RaftMember]) {
     for (name, help, value) in MEMBER_GAUGES {
         let sum = members.iter().map(value).sum();
-        families.gauge(&format!("rabbitmq_raft_{name}"), help, to_f64(sum));
+        families.gauge(&format!("rabbitmq_raft_{name}"), help, sum);
     }
 }
 

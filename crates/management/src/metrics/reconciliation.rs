@@ -5,16 +5,10 @@ use admin_api::view::reconciliation::ReconciliationReport;
 use super::family::{MetricFamilies, to_f64};
 
 pub fn write(families: &mut MetricFamilies, report: &ReconciliationReport) {
-    families.gauge(
-        "leveret_reconciliation_queues",
-        "Quorum queues reconciled by this node",
-        to_f64(report.queues),
-    );
-    families.gauge(
-        "leveret_reconciliation_queues_below_target",
-        "Quorum queues with fewer voters than their target size",
-        to_f64(report.below_target),
-    );
+    let help = "Quorum queues reconciled by this node";
+    families.gauge("leveret_reconciliation_queues", help, report.queues);
+    let help = "Quorum queues with fewer voters than their target size";
+    families.gauge("leveret_reconciliation_queues_below_target", help, report.below_target);
     let blocked = report.blocked.iter();
     families.gauges(
         "leveret_reconciliation_queues_blocked",
@@ -29,23 +23,17 @@ pub fn write(families: &mut MetricFamilies, report: &ReconciliationReport) {
         let series = series.map(|(kind, count)| (vec![("kind", &**kind)], *count));
         families.counters(name, help, series);
     }
-    families.gauge(
-        "leveret_reconciliation_steps_running",
-        "Reconciliation steps in progress",
-        to_f64(report.running),
-    );
-    families.counter(
-        "leveret_reconciliation_passes_total",
-        "Reconciliation passes over all queues",
-        report.passes,
-    );
+    let help = "Reconciliation steps in progress";
+    families.gauge("leveret_reconciliation_steps_running", help, report.running);
+    let help = "Reconciliation passes over all queues";
+    families.counter("leveret_reconciliation_passes_total", help, report.passes);
     if let (Some(ended_at_ms), Some(duration_ms)) = (report.last_pass, report.last_duration) {
-        families.gauge(
+        families.float_gauge(
             "leveret_reconciliation_last_pass_timestamp_seconds",
             "Unix time at which the last reconciliation pass ended",
             to_f64(ended_at_ms) / 1000.0,
         );
-        families.gauge(
+        families.float_gauge(
             "leveret_reconciliation_last_pass_seconds",
             "Duration of the last reconciliation pass",
             to_f64(duration_ms) / 1000.0,

@@ -1,6 +1,6 @@
 //! Journal activation over HTTP: status, operator overrides, health checks and metrics.
 
-use admin_api::node::Node;
+use admin_api::AdminApi;
 use admin_api::view::copy::{
     AbandonedJournalInfo, CopyAmendment, CopyCounters, JournalCopy, NodeAbandonedJournals,
     SavedCopy, StateFileStatus,
@@ -30,7 +30,7 @@ async fn setup_pair() -> (TestApi, String) {
 /// Sets the register directly, bypassing the claim protocol.
 fn force_register(api: &TestApi, uid: &str, value: i64, incarnation: u64) {
     let (id, adopted_incarnation, initial_node) = (uid.into(), 0, LOCAL_ID.0);
-    let state = Node::state(&*api.node);
+    let state = AdminApi::state(&*api.node);
     let current = state.coordination_view(uid).register;
     let expected = current.map(|register| (register.value, register.incarnation));
     let force = CoordinationCommand::Force {
@@ -53,7 +53,7 @@ fn acquire_lock(api: &TestApi, uid: &str) -> u64 {
         lease_ms: 2000,
     };
     api.node.apply(Command::Coordinate(acquire)).unwrap();
-    Node::state(&*api.node).lock(uid).unwrap().token
+    AdminApi::state(&*api.node).lock(uid).unwrap().token
 }
 
 fn journal_copy(uid: &str, state: &str, sequence: u64) -> JournalCopy {
@@ -143,14 +143,14 @@ async fn lowering_coordinated_sequence_requires_confirmation() {
         json!({"node": LOCAL_NAME, "before": "stale", "after": "in sync"})
     );
     assert_eq!(dry_run.json["copies"][1], json!({"node": NODE_B, "before": null, "after": null}));
-    assert_eq!(Node::state(&*api.node).coordination_view(&uid).register.unwrap().value, 6);
+    assert_eq!(AdminApi::state(&*api.node).coordination_view(&uid).register.unwrap().value, 6);
     let body = json!({"to": 5, "force": true, "confirm": "orders"});
     let accepted = api.put(path, body.clone()).await;
     assert_eq!(
         (accepted.status, &accepted.json["from"], &accepted.json["to"]),
         (200, &json!(6), &json!(5))
     );
-    let state = Node::state(&*api.node);
+    let state = AdminApi::state(&*api.node);
     let register = state.coordination_view(&uid).register.unwrap();
     // Copies of the previous incarnation remain valid up to that sequence.
     assert_eq!((register.value, register.adopted.unwrap().incarnation), (5, 7));
@@ -370,7 +370,7 @@ async fn adopting_copy_without_state_file_blocks_other_copies() {
     }
     let accepted = api.post("journals/orders/adopt", with_confirmation(&json!({}))).await;
     assert_eq!((accepted.status, &accepted.json["to"]), (200, &json!(6)), "{}", accepted.text);
-    let state = Node::state(&*api.node);
+    let state = AdminApi::state(&*api.node);
     let adopted_incarnation =
         state.coordination_view(&uid).register.unwrap().adopted.unwrap().incarnation;
     assert_eq!(
@@ -421,7 +421,7 @@ async fn override_is_refused_after_concurrent_register_change() {
     let refused = api.put(path, json!({"to": 5})).await;
     assert_eq!((refused.status, &refused.json["error"]), (409, &json!("changed")));
     assert!(refused.text.contains("expected 5, found 6"), "{}", refused.text);
-    let state = Node::state(&*api.node);
+    let state = AdminApi::state(&*api.node);
     assert_eq!(state.coordination_view(&uid).register.unwrap().value, 6);
     // A retry reports the new risk.
     let refused = api.put(path, json!({"to": 5})).await;
@@ -521,7 +521,7 @@ async fn restoring_saved_copy_requires_confirmation() {
         accepted.text
     );
     assert_eq!(api.node.amendments(), [(LOCAL_ID, CopyAmendment::Restore { name: "4-3".into() })]);
-    let state = Node::state(&*api.node);
+    let state = AdminApi::state(&*api.node);
     let register = state.coordination_view(&uid).register.unwrap();
     assert_eq!((register.value, register.adopted.unwrap().incarnation), (4, 7));
 }
@@ -550,7 +550,7 @@ async fn abandoned_journal_is_adopted_with_its_queues() {
     assert_eq!(api.put("queues/%2F/q", arguments).await.status, 201);
     let binding = json!({"routing_key": "k"});
     assert_eq!(api.post("bindings/%2F/e/amq.topic/q/q", binding).await.status, 201);
-    let declarations = Declarations::from_state(&Node::state(&*api.node), "orders").unwrap();
+    let declarations = Declarations::from_state(&AdminApi::state(&*api.node), "orders").unwrap();
     assert_eq!((declarations.queues.len(), declarations.bindings.len()), (1, 1));
 
     // A new cluster with the same nodes.
@@ -589,10 +589,10 @@ async fn abandoned_journal_is_adopted_with_its_queues() {
     // Adoption is atomic, so an interrupted request can be retried.
     api.node.fail_submit_after(0);
     assert_eq!(api.post(path, with_confirmation(&json!({}))).await.status, 503);
-    assert!(Node::state(&*api.node).journal("orders").is_none());
+    assert!(AdminApi::state(&*api.node).journal("orders").is_none());
     let accepted = api.post(path, with_confirmation(&json!({}))).await;
     assert_eq!((accepted.status, &accepted.json["queues"]), (200, &json!(1)), "{}", accepted.text);
-    let state = Node::state(&*api.node);
+    let state = AdminApi::state(&*api.node);
     assert_eq!(
         Declarations::from_state(&state, "orders").as_ref().map(|restored| restored.bindings.len()),
         Some(1)

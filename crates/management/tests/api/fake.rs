@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use admin_api::AdminApi;
 use admin_api::admin_request::{MemberChangeResult, StatsQuery};
 use admin_api::cluster_stats::NodeNames;
 use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
-use admin_api::node::Node;
 use admin_api::view::connection::ConnectionInfo;
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use admin_api::view::counters::GlobalCounters;
@@ -50,7 +50,7 @@ mod faults;
 pub(crate) const LOCAL_NAME: &str = "leveret@test";
 pub(crate) const LOCAL_ID: NodeId = NodeId(100);
 
-/// An implementation of `Node` whose peers, journal copies and failures are set by the test.
+/// An implementation of `AdminApi` whose peers, journal copies and failures are set by the test.
 #[derive(Default)]
 pub(crate) struct FakeNode {
     inner: Mutex<Inner>,
@@ -333,7 +333,7 @@ fn queue_stats(messages: &VecDeque<(Message, bool)>) -> QueueStats {
     }
 }
 
-impl Node for FakeNode {
+impl AdminApi for FakeNode {
     fn state(&self) -> Arc<State> {
         Arc::new(self.inner.lock().state.clone())
     }

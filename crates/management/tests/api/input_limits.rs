@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use admin_api::node::Node as _;
+use admin_api::AdminApi as _;
 use axum::body::Body;
 use axum::http::Request;
 use management::api::context::Api;

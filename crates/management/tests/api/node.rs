@@ -1,6 +1,6 @@
 //! Overview, node, connection and health check endpoints.
 
-use admin_api::node::Node as _;
+use admin_api::AdminApi as _;
 use serde_json::json;
 
 use crate::fake::LOCAL_NAME;

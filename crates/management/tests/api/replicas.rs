@@ -1,6 +1,6 @@
 //! Quorum queue membership and node maintenance endpoints.
 
-use admin_api::node::Node as _;
+use admin_api::AdminApi as _;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use metadata::command::{Command, PutNode};
 use metadata::objects::node::NodeRole;

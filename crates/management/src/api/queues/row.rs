@@ -14,7 +14,6 @@ use metadata::effective::QueuePolicies;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
 use serde::{Serialize, Serializer};
-use serde_json::Value;
 
 use crate::api::{overview, stats};
 use crate::http::object::{CachedFields, ListItem, ObjectWriter};
@@ -91,21 +90,17 @@ impl RowBuilder {
     pub(super) fn row<'r>(&'r self, queue: &'r Queue) -> Option<Row<'r>> {
         let info = self.cluster_stats.queues.get(&queue.id)?;
         let tag = |predicate: fn(&ConsumerInfo) -> bool| {
-            info.consumers
-                .iter()
-                .find(|consumer| predicate(consumer))
-                .map(|consumer| &*consumer.tag)
+            let found = info.consumers.iter().find(|consumer| predicate(consumer));
+            found.map(|consumer| &*consumer.tag)
         };
         let owner = queue.exclusive_owner.and_then(|owner| self.cluster_stats.clients.get(&owner));
+        let sampled = self.rates.map(|sample| sample.queues.get(&queue.id).copied());
         Some(Row {
             definition: DefinitionRow::new(&self.state, queue, Arc::clone(&info.placement)),
             stats: StatsFields {
                 stats: QueueStats { idle_since_ms: None, ..info.stats.clone() },
                 has_stats: info.has_stats,
-                sampled: self
-                    .rates
-                    .map(|sample| sample.queues.get(&queue.id).copied())
-                    .both_or_default(),
+                sampled: sampled.both_or_default(),
             },
             idle_since_ms: info.stats.idle_since_ms,
             exclusive_consumer_tag: tag(|consumer| consumer.exclusive),
@@ -253,10 +248,8 @@ impl<'a> Row<'a> {
         let mut object = ObjectWriter::begin(out);
         self.definition.write_fields(&mut cache.definition, &mut object);
         object.cached_fields(&mut cache.stats, self.stats, StatsFields::write_fields);
-        object.optional_field(
-            "idle_since",
-            self.idle_since_ms.map(overview::format_timestamp).as_ref(),
-        );
+        let idle_since = self.idle_since_ms.map(overview::format_timestamp);
+        object.optional_field("idle_since", idle_since.as_ref());
         object.field("exclusive_consumer_tag", &self.exclusive_consumer_tag);
         object.field("single_active_consumer_tag", &self.single_active_consumer_tag);
         object.optional_field("owner_pid_details", self.owner.as_ref());
@@ -270,26 +263,12 @@ impl ListItem for DefinitionRow<'_> {
         self.write_fields(&mut None, &mut object);
         object.end();
     }
-
-    fn into_value(self) -> Value {
-        to_value(self)
-    }
 }
 
 impl ListItem for Row<'_> {
     fn write_json(self, out: &mut Vec<u8>) {
         self.write_cached(&mut RowCache::default(), out);
     }
-
-    fn into_value(self) -> Value {
-        to_value(self)
-    }
-}
-
-fn to_value(item: impl ListItem) -> Value {
-    let mut text = Vec::new();
-    item.write_json(&mut text);
-    serde_json::from_slice(&text).expect("rows are valid JSON")
 }
 
 /// Serializes queue arguments as a plain JSON object.
@@ -305,6 +284,8 @@ impl Serialize for Arguments<'_> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
 
     /// The keys written to `message_stats`, without the `*_details` keys.
