@@ -15,7 +15,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::disk::{Access, Disk};
+use crate::disk::{Access, Disk, File};
 use crate::recovery::LOCK_FILE;
 
 /// Maximum file size. State files take tens of bytes, and the declarations of ten thousand queues
@@ -47,9 +47,6 @@ pub fn open(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<Option<Vec<u8
 }
 
 /// Reads the file without writing or syncing, for tools that run alongside the owning process.
-///
-/// # Errors
-/// Returns an error if the file exists but cannot be read.
 pub fn peek(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<Option<Vec<u8>>> {
     let path = dir.join(name);
     match disk.open(&path, Access::Read) {
@@ -69,11 +66,8 @@ pub fn peek(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<Option<Vec<u8
 /// # Panics
 /// Panics if `bytes` is longer than [`MAX_BYTES`].
 pub fn replace(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    assert!(
-        bytes.len() as u64 <= MAX_BYTES,
-        "atomic file of {} bytes exceeds the size limit",
-        bytes.len()
-    );
+    let length = bytes.len() as u64;
+    assert!(length <= MAX_BYTES, "atomic file of {length} bytes exceeds the size limit");
     let temp_path = temp_path(dir, name);
     let file = disk.create(&temp_path)?;
     file.write_at(bytes, 0)?;
@@ -91,7 +85,7 @@ fn temp_path(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{name}.new"))
 }
 
-fn read(file: &dyn crate::disk::File, path: &Path) -> io::Result<Vec<u8>> {
+fn read(file: &dyn File, path: &Path) -> io::Result<Vec<u8>> {
     let length = file.length()?;
     if length > MAX_BYTES {
         let reason = format!(

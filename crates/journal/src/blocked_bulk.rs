@@ -7,12 +7,12 @@ use std::collections::BTreeMap;
 
 use model::id::{Seq, StreamId};
 
-use crate::op::{Payload, RecordMeta};
+use crate::op::{Key, Payload, RecordMeta};
 
 /// A bulk put that has not been written yet.
 #[derive(Debug)]
 pub(crate) struct BlockedPut {
-    pub(crate) key: (StreamId, Seq),
+    pub(crate) key: Key,
     pub(crate) meta: RecordMeta,
     pub(crate) payload: Payload,
 }
@@ -21,7 +21,7 @@ pub(crate) struct BlockedPut {
 #[derive(Debug, Default)]
 pub(crate) struct BlockedBulk {
     puts: BTreeMap<u64, BlockedPut>,
-    lsn_by_key: BTreeMap<(StreamId, Seq), u64>,
+    lsn_by_key: BTreeMap<Key, u64>,
 }
 
 impl BlockedBulk {
@@ -49,7 +49,7 @@ impl BlockedBulk {
         Some(put)
     }
 
-    pub(crate) fn update_meta(&mut self, key: (StreamId, Seq), meta: RecordMeta) {
+    pub(crate) fn update_meta(&mut self, key: Key, meta: RecordMeta) {
         if let Some(put) = self.lsn_by_key.get(&key).and_then(|lsn| self.puts.get_mut(lsn)) {
             put.meta = meta;
         }

@@ -6,14 +6,12 @@ use std::sync::Arc;
 use std::{fmt, io};
 
 pub mod real;
-
 pub(crate) mod salvage;
 
 /// A file system. Paths are used as given.
 ///
 /// Methods return operating system errors. Callers distinguish `StorageFull` and `QuotaExceeded`
 /// (out of space; the file is unchanged), `NotFound`, `PermissionDenied` and `ReadOnlyFilesystem`.
-#[expect(clippy::missing_errors_doc, reason = "errors are documented on the trait")]
 pub trait Disk: Send + Sync + fmt::Debug {
     /// Creates a directory and its parents. Succeeds if the directory exists.
     fn create_dir(&self, dir: &Path) -> io::Result<()>;
@@ -65,7 +63,6 @@ pub trait LockGuard: Send + Sync + fmt::Debug {}
 ///
 /// Methods return operating system errors. After a failed [`File::sync`], the state of earlier
 /// writes is unknown.
-#[expect(clippy::missing_errors_doc, reason = "errors are documented on the trait")]
 pub trait File: Send + Sync + fmt::Debug {
     fn length(&self) -> io::Result<u64>;
     /// Reads at `offset` until the buffer is full or the file ends. Returns the number of bytes

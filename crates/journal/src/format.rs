@@ -19,7 +19,7 @@
 
 use model::id::{Seq, StreamId};
 
-use crate::op::RecordMeta;
+use crate::op::{Key, RecordMeta};
 
 /// The only format version that this build reads and writes.
 pub(crate) const VERSION: u32 = 2;
@@ -87,13 +87,11 @@ fn u64_at(bytes: &[u8], offset: usize) -> u64 {
     u64::from_le_bytes(bytes[offset..offset + 8].try_into().expect("eight bytes"))
 }
 
-fn checksum(seed: u32, bytes: &[u8]) -> u32 {
+pub(crate) fn checksum(seed: u32, bytes: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new_with_initial(seed);
     hasher.update(bytes);
     hasher.finalize()
 }
-
-// ---- records ------------------------------------------------------------------------------
 
 /// Appends records to a buffer, each padded to eight bytes.
 #[derive(Debug)]
@@ -123,31 +121,21 @@ impl Encoder<'_> {
         self.out.resize(start + padded(length), 0);
     }
 
-    fn begin_keyed(
-        &mut self,
-        kind: RecordKind,
-        key: (StreamId, Seq),
-        meta_len: usize,
-        flags: u16,
-        extra: u32,
-    ) -> usize {
-        let start = self.begin(kind, meta_len, flags, extra);
-        let mut bytes = [0; 16];
-        bytes[..8].copy_from_slice(&key.0.0.to_le_bytes());
-        bytes[8..].copy_from_slice(&key.1.0.to_le_bytes());
-        self.out.extend_from_slice(&bytes);
-        start
+    fn write_key(&mut self, (stream, seq): Key) {
+        self.out.extend_from_slice(&stream.0.to_le_bytes());
+        self.out.extend_from_slice(&seq.0.to_le_bytes());
     }
 
     pub(crate) fn write_put(
         &mut self,
-        key: (StreamId, Seq),
+        key: Key,
         meta: &RecordMeta,
         flags: u16,
         payload: impl FnOnce(&mut Vec<u8>),
     ) {
         let meta = meta.as_slice();
-        let start = self.begin_keyed(RecordKind::Put, key, meta.len(), flags, 0);
+        let start = self.begin(RecordKind::Put, meta.len(), flags, 0);
+        self.write_key(key);
         self.out.extend_from_slice(meta);
         payload(self.out);
         self.end(start);
@@ -161,22 +149,24 @@ impl Encoder<'_> {
 
     pub(crate) fn write_ref(
         &mut self,
-        key: (StreamId, Seq),
+        key: Key,
         meta: &RecordMeta,
         flags: u16,
         body_offset: u32,
         body_length: u64,
     ) {
         let meta = meta.as_slice();
-        let start = self.begin_keyed(RecordKind::Ref, key, meta.len(), flags, body_offset);
+        let start = self.begin(RecordKind::Ref, meta.len(), flags, body_offset);
+        self.write_key(key);
         self.out.extend_from_slice(&body_length.to_le_bytes());
         self.out.extend_from_slice(meta);
         self.end(start);
     }
 
-    pub(crate) fn write_meta_update(&mut self, key: (StreamId, Seq), meta: &RecordMeta) {
+    pub(crate) fn write_meta_update(&mut self, key: Key, meta: &RecordMeta) {
         let meta = meta.as_slice();
-        let start = self.begin_keyed(RecordKind::MetaUpdate, key, meta.len(), 0, 0);
+        let start = self.begin(RecordKind::MetaUpdate, meta.len(), 0, 0);
+        self.write_key(key);
         self.out.extend_from_slice(meta);
         self.end(start);
     }
@@ -250,11 +240,10 @@ impl RecordPrefix {
     pub(crate) fn index_length(&self) -> usize {
         let meta_len = self.meta_len as usize;
         match self.kind {
-            RecordKind::Put => PUT_PREFIX_LEN + meta_len,
+            RecordKind::Put | RecordKind::MetaUpdate => PUT_PREFIX_LEN + meta_len,
             RecordKind::Body => PREFIX_LEN,
             RecordKind::SyncMark => SYNC_MARK_LEN,
             RecordKind::Ref => REF_PREFIX_LEN + meta_len,
-            RecordKind::MetaUpdate => PUT_PREFIX_LEN + meta_len,
             RecordKind::Release => self.length as usize,
             RecordKind::Drop => PREFIX_LEN + 8,
         }
@@ -288,40 +277,13 @@ pub(crate) struct Entry<'a> {
 /// The fields of a record by kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordFields<'a> {
-    Put {
-        stream: StreamId,
-        seq: Seq,
-        meta: &'a [u8],
-        payload_len: u32,
-        lost: bool,
-    },
-    Body {
-        payload_len: u32,
-    },
-    Ref {
-        stream: StreamId,
-        seq: Seq,
-        meta: &'a [u8],
-        body_offset: u32,
-        payload_len: u32,
-        lost: bool,
-    },
-    MetaUpdate {
-        stream: StreamId,
-        seq: Seq,
-        meta: &'a [u8],
-    },
-    Release {
-        stream: StreamId,
-        ranges: ReleaseRanges<'a>,
-    },
-    Drop {
-        stream: StreamId,
-    },
-    SyncMark {
-        synced: u32,
-        end: u32,
-    },
+    Put { key: Key, meta: &'a [u8], payload_len: u32, lost: bool },
+    Body { payload_len: u32 },
+    Ref { key: Key, meta: &'a [u8], body_offset: u32, payload_len: u32, lost: bool },
+    MetaUpdate { key: Key, meta: &'a [u8] },
+    Release { stream: StreamId, ranges: ReleaseRanges<'a> },
+    Drop { stream: StreamId },
+    SyncMark { synced: u32, end: u32 },
 }
 
 impl<'a> Entry<'a> {
@@ -329,34 +291,24 @@ impl<'a> Entry<'a> {
     pub(crate) fn decode(offset: u32, prefix: &RecordPrefix, bytes: &'a [u8]) -> Option<Self> {
         let bytes = bytes.get(..prefix.index_length())?;
         let stream = || StreamId(u64_at(bytes, PREFIX_LEN));
-        let seq = || Seq(u64_at(bytes, PREFIX_LEN + 8));
+        let key = || (stream(), Seq(u64_at(bytes, PREFIX_LEN + 8)));
         let meta = &bytes[bytes.len() - prefix.meta_len as usize..];
         let payload_len = prefix.length.saturating_sub(prefix.index_length() as u32);
         let lost = prefix.flags & FLAG_LOST != 0;
         let fields = match prefix.kind {
-            RecordKind::Put => {
-                RecordFields::Put { stream: stream(), seq: seq(), meta, payload_len, lost }
-            }
+            RecordKind::Put => RecordFields::Put { key: key(), meta, payload_len, lost },
             RecordKind::Body => RecordFields::Body { payload_len },
-            RecordKind::Ref => RecordFields::Ref {
-                stream: stream(),
-                seq: seq(),
-                meta,
-                body_offset: prefix.extra,
-                payload_len: u32::try_from(u64_at(bytes, PREFIX_LEN + 16)).ok()?,
-                lost,
-            },
-            RecordKind::MetaUpdate => {
-                RecordFields::MetaUpdate { stream: stream(), seq: seq(), meta }
+            RecordKind::Ref => {
+                let body_offset = prefix.extra;
+                let payload_len = u32::try_from(u64_at(bytes, PREFIX_LEN + 16)).ok()?;
+                RecordFields::Ref { key: key(), meta, body_offset, payload_len, lost }
             }
-            RecordKind::Release => RecordFields::Release {
-                stream: stream(),
-                ranges: ReleaseRanges {
-                    bytes: &bytes[RELEASE_PREFIX_LEN..],
-                    remaining: prefix.extra,
-                    prev_end: 0,
-                },
-            },
+            RecordKind::MetaUpdate => RecordFields::MetaUpdate { key: key(), meta },
+            RecordKind::Release => {
+                let bytes = &bytes[RELEASE_PREFIX_LEN..];
+                let ranges = ReleaseRanges { bytes, remaining: prefix.extra, prev_end: 0 };
+                RecordFields::Release { stream: stream(), ranges }
+            }
             RecordKind::Drop => RecordFields::Drop { stream: stream() },
             RecordKind::SyncMark => {
                 RecordFields::SyncMark { synced: prefix.extra, end: u32_at(bytes, PREFIX_LEN) }
@@ -366,8 +318,6 @@ impl<'a> Entry<'a> {
     }
 }
 
-// ---- ranges of a release ------------------------------------------------------------------
-
 /// Iterator over the inclusive ranges of a release record. Ends early on malformed input.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ReleaseRanges<'a> {
@@ -376,18 +326,12 @@ pub(crate) struct ReleaseRanges<'a> {
     prev_end: u64,
 }
 
-#[expect(
-    clippy::copy_iterator,
-    reason = "an entry is copied with its ranges, before they are used"
-)]
+#[expect(clippy::copy_iterator, reason = "`Entry` is `Copy`, and is only copied before iteration")]
 impl Iterator for ReleaseRanges<'_> {
     type Item = (Seq, Seq);
 
     fn next(&mut self) -> Option<(Seq, Seq)> {
-        if self.remaining == 0 {
-            return None;
-        }
-        self.remaining -= 1;
+        self.remaining = self.remaining.checked_sub(1)?;
         let gap = unzigzag(read_varint(&mut self.bytes)?);
         let span = read_varint(&mut self.bytes)?;
         let first = self.prev_end.wrapping_add(gap as u64);
@@ -434,8 +378,6 @@ fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     }
     None
 }
-
-// ---- blocks -------------------------------------------------------------------------------
 
 /// The header of a segment file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -556,10 +498,6 @@ impl Trailer {
             entries: u32_at(block, 36),
         })
     }
-}
-
-pub(crate) fn index_crc(seed: u32, bytes: &[u8]) -> u32 {
-    checksum(seed, bytes)
 }
 
 /// The block at the start of the `JOURNAL` file that identifies the journal.

@@ -19,13 +19,13 @@
 //! S is recycled.
 
 use std::collections::{HashMap, VecDeque};
-use std::mem::size_of;
 use std::sync::Arc;
 
 use model::id::{Seq, StreamId};
 
 use crate::disk::File;
 use crate::format::padded;
+use crate::op::Key;
 
 /// Sequence numbers per chunk.
 const CHUNK_LEN: u64 = 64;
@@ -63,6 +63,10 @@ impl Location {
         self.0 & 1 != 0
     }
 
+    pub(crate) fn is_at(self, slot: Slot, offset: u32) -> bool {
+        self.slot() == slot && self.offset() == offset
+    }
+
     pub(crate) fn is_none(self) -> bool {
         self.0 == 0
     }
@@ -73,9 +77,10 @@ impl Location {
 }
 
 /// Lifecycle state of a segment file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum SegmentState {
     /// No such file.
+    #[default]
     Absent,
     /// Preallocated and empty.
     Free,
@@ -88,7 +93,7 @@ pub(crate) enum SegmentState {
 }
 
 /// One segment file.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Segment {
     pub(crate) state: SegmentState,
     pub(crate) file: Option<Arc<dyn File>>,
@@ -125,21 +130,20 @@ struct SharedBody {
 
 impl Segment {
     pub(crate) fn absent() -> Self {
-        Self {
-            state: SegmentState::Absent,
-            file: None,
-            bytes: 0,
-            generation: 0,
-            seed: 0,
-            written: u32::MAX,
-            skip_compaction: false,
-            unreadable: false,
-            live_records: 0,
-            live_bytes: 0,
-            retire_after: 0,
-            tombstones_for: Vec::new(),
-            large_records: Vec::new(),
-            shared_bodies: Vec::new(),
+        Self { written: u32::MAX, ..Self::default() }
+    }
+
+    pub(crate) fn is_free(&self) -> bool {
+        self.state == SegmentState::Free
+    }
+
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.state == SegmentState::Sealed
+    }
+
+    pub(crate) fn add_tombstone_for(&mut self, slot: Slot) {
+        if let Err(pos) = self.tombstones_for.binary_search(&slot) {
+            self.tombstones_for.insert(pos, slot);
         }
     }
 
@@ -178,9 +182,7 @@ impl Segment {
         self.live_bytes += length;
         if location.units() == UNITS_UNKNOWN {
             let length = u32::try_from(length).expect("records stay below 1 GiB");
-            if let Err(pos) =
-                self.large_records.binary_search_by_key(&offset, |&(offset, _)| offset)
-            {
+            if let Err(pos) = self.large_records.binary_search_by_key(&offset, |record| record.0) {
                 self.large_records.insert(pos, (offset, length));
             }
         }
@@ -189,9 +191,7 @@ impl Segment {
     fn remove(&mut self, location: Location) {
         self.live_records -= 1;
         if location.is_shared() {
-            let body = self
-                .body_mut(location.offset())
-                .expect("a shared location points to an indexed body");
+            let body = self.body_mut(location.offset()).expect("the shared body is indexed");
             body.ref_count -= 1;
             let freed_bytes = if body.ref_count == 0 { u64::from(body.length) } else { 0 };
             self.live_bytes -= REF_BYTES + freed_bytes;
@@ -215,6 +215,13 @@ struct Chunk {
     /// Location of the latest metadata update of each record.
     meta_updates: Option<Box<[Location; CHUNK_LEN as usize]>>,
     records: u32,
+}
+
+impl Chunk {
+    fn take_meta_update(&mut self, pos: usize) -> Location {
+        let Some(updates) = &mut self.meta_updates else { return Location::NONE };
+        std::mem::take(&mut updates[pos])
+    }
 }
 
 /// One stream's records.
@@ -259,34 +266,23 @@ impl IndexedStream {
 
     fn entry_mut(&mut self, seq: u64) -> (&mut Chunk, usize) {
         let number = seq / CHUNK_LEN;
-        let pos = match self.find_chunk(number) {
-            Ok(pos) => pos,
-            Err(pos) => {
-                let locations = Box::new([Location::NONE; CHUNK_LEN as usize]);
-                self.chunks
-                    .insert(pos, Chunk { number, locations, meta_updates: None, records: 0 });
-                pos
-            }
-        };
+        let pos = self.find_chunk(number).unwrap_or_else(|pos| {
+            let locations = Box::new([Location::NONE; CHUNK_LEN as usize]);
+            self.chunks.insert(pos, Chunk { number, locations, meta_updates: None, records: 0 });
+            pos
+        });
         (&mut self.chunks[pos], (seq % CHUNK_LEN) as usize)
     }
 
     pub(crate) fn location(&self, seq: u64) -> Location {
-        match self.find_chunk(seq / CHUNK_LEN) {
-            Ok(pos) => self.chunks[pos].locations[(seq % CHUNK_LEN) as usize],
-            Err(_) => Location::NONE,
-        }
+        let Ok(pos) = self.find_chunk(seq / CHUNK_LEN) else { return Location::NONE };
+        self.chunks[pos].locations[(seq % CHUNK_LEN) as usize]
     }
 
     pub(crate) fn meta_update_location(&self, seq: u64) -> Location {
-        match self.find_chunk(seq / CHUNK_LEN) {
-            Ok(pos) => {
-                let meta_updates = self.chunks[pos].meta_updates.as_ref();
-                meta_updates
-                    .map_or(Location::NONE, |meta_updates| meta_updates[(seq % CHUNK_LEN) as usize])
-            }
-            Err(_) => Location::NONE,
-        }
+        let Ok(pos) = self.find_chunk(seq / CHUNK_LEN) else { return Location::NONE };
+        let Some(updates) = &self.chunks[pos].meta_updates else { return Location::NONE };
+        updates[(seq % CHUNK_LEN) as usize]
     }
 
     /// Returns the first record whose sequence number is at least `from`.
@@ -317,12 +313,13 @@ impl IndexedStream {
 }
 
 /// All streams and segments of a journal.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Index {
     streams: Vec<IndexedStream>,
     by_id: HashMap<StreamId, u32>,
+    /// Reusable positions in `streams`.
     vacant: Vec<u32>,
-    last_lookup: (StreamId, u32),
+    last_lookup: Option<(StreamId, u32)>,
     /// Indexed by slot. Slot 0 is unused.
     pub(crate) segments: Vec<Segment>,
     /// Sequence number of the write being assembled.
@@ -334,31 +331,18 @@ pub(crate) struct Index {
     pub(crate) quarantined: u64,
 }
 
-/// Marks the `last_lookup` cache as empty.
-const NO_STREAM: u32 = u32::MAX;
-
 impl Index {
     pub(crate) fn new() -> Self {
-        Self {
-            streams: Vec::new(),
-            by_id: HashMap::new(),
-            vacant: Vec::new(),
-            last_lookup: (StreamId(0), NO_STREAM),
-            segments: vec![Segment::absent()],
-            write_seq: 1,
-            live_records: 0,
-            segment_emptied: false,
-            quarantined: 0,
-        }
+        Self { segments: vec![Segment::absent()], write_seq: 1, ..Self::default() }
     }
 
     /// Returns the position of the stream in `streams`, and caches the lookup.
     pub(crate) fn find_stream(&mut self, id: StreamId) -> Option<u32> {
-        if self.last_lookup == (id, self.last_lookup.1) && self.last_lookup.1 != NO_STREAM {
-            return Some(self.last_lookup.1);
+        if let Some((_, stream_index)) = self.last_lookup.filter(|&(cached, _)| cached == id) {
+            return Some(stream_index);
         }
         let stream_index = *self.by_id.get(&id)?;
-        self.last_lookup = (id, stream_index);
+        self.last_lookup = Some((id, stream_index));
         Some(stream_index)
     }
 
@@ -374,7 +358,7 @@ impl Index {
             u32::try_from(self.streams.len() - 1).expect("fewer than four billion streams")
         };
         self.by_id.insert(id, stream_index);
-        self.last_lookup = (id, stream_index);
+        self.last_lookup = Some((id, stream_index));
         stream_index
     }
 
@@ -388,27 +372,19 @@ impl Index {
 
     /// Streams in the order of their ids.
     pub(crate) fn sorted_streams(&self) -> Vec<&IndexedStream> {
-        let mut streams: Vec<_> = (0..)
-            .zip(&self.streams)
-            .filter(|(stream_index, stream)| self.by_id.get(&stream.id) == Some(stream_index))
-            .map(|(_, stream)| stream)
-            .collect();
+        let mut streams: Vec<_> = self.by_id.values().map(|&pos| self.stream(pos)).collect();
         streams.sort_by_key(|stream| stream.id);
         streams
     }
 
-    pub(crate) fn location(&self, stream: StreamId, seq: Seq) -> Location {
-        match self.by_id.get(&stream) {
-            Some(&stream_index) => self.streams[stream_index as usize].location(seq.0),
-            None => Location::NONE,
-        }
+    pub(crate) fn location(&self, (stream, seq): Key) -> Location {
+        self.by_id.get(&stream).map_or(Location::NONE, |&pos| self.stream(pos).location(seq.0))
     }
 
-    pub(crate) fn meta_update_location(&self, stream: StreamId, seq: Seq) -> Location {
-        match self.by_id.get(&stream) {
-            Some(&stream_index) => self.streams[stream_index as usize].meta_update_location(seq.0),
-            None => Location::NONE,
-        }
+    pub(crate) fn meta_update_location(&self, (stream, seq): Key) -> Location {
+        self.by_id
+            .get(&stream)
+            .map_or(Location::NONE, |&pos| self.stream(pos).meta_update_location(seq.0))
     }
 
     /// Whether the record at `location` has been written to its file.
@@ -438,14 +414,11 @@ impl Index {
         segment.retire_after = write_seq;
         *segment_emptied |= segment.live_records == 0;
         if slot != tombstone_slot {
-            let tombstones_for = &mut segments[tombstone_slot as usize].tombstones_for;
-            if let Err(pos) = tombstones_for.binary_search(&slot) {
-                tombstones_for.insert(pos, slot);
-            }
+            segments[tombstone_slot as usize].add_tombstone_for(slot);
         }
     }
 
-    fn set(&mut self, key: (StreamId, Seq), location: Location, length: u64) {
+    fn set(&mut self, key: Key, location: Location, length: u64) {
         self.segments[location.slot() as usize].add(location, length);
         let stream_index = self.find_or_add(key.0);
         let stream = &mut self.streams[stream_index as usize];
@@ -458,37 +431,17 @@ impl Index {
             self.live_records += 1;
             return;
         }
-        let update = match &mut chunk.meta_updates {
-            Some(meta_updates) => std::mem::take(&mut meta_updates[chunk_pos]),
-            None => Location::NONE,
-        };
-        Self::mark_dead(
-            &mut self.segments,
-            &mut self.segment_emptied,
-            self.write_seq,
-            location.slot(),
-            old,
-        );
+        let update = chunk.take_meta_update(chunk_pos);
+        let Self { segments, segment_emptied, write_seq, .. } = self;
+        Self::mark_dead(segments, segment_emptied, *write_seq, location.slot(), old);
         if !update.is_none() {
-            Self::mark_dead(
-                &mut self.segments,
-                &mut self.segment_emptied,
-                self.write_seq,
-                update.slot(),
-                update,
-            );
+            Self::mark_dead(segments, segment_emptied, *write_seq, update.slot(), update);
         }
     }
 
     /// Indexes a put, replacing any older record with the same key and its metadata update.
     /// `length` may or may not include padding.
-    pub(crate) fn insert_put(
-        &mut self,
-        key: (StreamId, Seq),
-        slot: Slot,
-        offset: u32,
-        length: usize,
-    ) {
+    pub(crate) fn insert_put(&mut self, key: Key, slot: Slot, offset: u32, length: usize) {
         let length = padded(length) as u64;
         self.set(key, Location::new(slot, offset, length, false), length);
     }
@@ -503,12 +456,7 @@ impl Index {
     }
 
     /// Indexes a ref. Returns `false` if there is no body at `body_offset`.
-    pub(crate) fn insert_ref(
-        &mut self,
-        key: (StreamId, Seq),
-        slot: Slot,
-        body_offset: u32,
-    ) -> bool {
+    pub(crate) fn insert_ref(&mut self, key: Key, slot: Slot, body_offset: u32) -> bool {
         let Some(body) = self.segments[slot as usize].body_mut(body_offset) else { return false };
         let length = u64::from(body.length);
         self.set(key, Location::new(slot, body_offset, length, true), length);
@@ -518,7 +466,7 @@ impl Index {
     /// Indexes a metadata update. Returns `false` and changes nothing if the record does not exist.
     pub(crate) fn insert_meta_update(
         &mut self,
-        key: (StreamId, Seq),
+        key: Key,
         slot: Slot,
         offset: u32,
         length: usize,
@@ -539,13 +487,8 @@ impl Index {
         let old = std::mem::replace(&mut meta_updates[chunk_pos], location);
         self.segments[slot as usize].add(location, length);
         if !old.is_none() {
-            Self::mark_dead(
-                &mut self.segments,
-                &mut self.segment_emptied,
-                self.write_seq,
-                old.slot(),
-                old,
-            );
+            let Self { segments, segment_emptied, write_seq, .. } = self;
+            Self::mark_dead(segments, segment_emptied, *write_seq, old.slot(), old);
         }
         true
     }
@@ -560,6 +503,7 @@ impl Index {
     ) -> u64 {
         let Some(stream_index) = self.find_stream(stream) else { return 0 };
         let stream = &mut self.streams[stream_index as usize];
+        let Self { segments, segment_emptied, write_seq, .. } = self;
         let mut released = 0;
         let (Ok(mut pos) | Err(mut pos)) = stream.find_chunk(first.0 / CHUNK_LEN);
         while let Some(chunk) = stream.chunks.get_mut(pos) {
@@ -574,24 +518,10 @@ impl Index {
                 if location.is_none() {
                     continue;
                 }
-                Self::mark_dead(
-                    &mut self.segments,
-                    &mut self.segment_emptied,
-                    self.write_seq,
-                    tombstone_slot,
-                    location,
-                );
-                if let Some(meta_updates) = &mut chunk.meta_updates {
-                    let update = std::mem::take(&mut meta_updates[chunk_pos]);
-                    if !update.is_none() {
-                        Self::mark_dead(
-                            &mut self.segments,
-                            &mut self.segment_emptied,
-                            self.write_seq,
-                            update.slot(),
-                            update,
-                        );
-                    }
+                Self::mark_dead(segments, segment_emptied, *write_seq, tombstone_slot, location);
+                let update = chunk.take_meta_update(chunk_pos);
+                if !update.is_none() {
+                    Self::mark_dead(segments, segment_emptied, *write_seq, update.slot(), update);
                 }
                 chunk.records -= 1;
                 released += 1;
@@ -617,7 +547,7 @@ impl Index {
             self.by_id.remove(&id);
             self.streams[stream_index as usize] = IndexedStream::new(id);
             self.vacant.push(stream_index);
-            self.last_lookup = (StreamId(0), NO_STREAM);
+            self.last_lookup = None;
         }
         released
     }

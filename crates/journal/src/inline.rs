@@ -42,9 +42,6 @@ pub struct InlineJournal {
 
 impl InlineJournal {
     /// Opens or creates the journal in `options.dir`.
-    ///
-    /// # Errors
-    /// See [`OpenError`].
     pub fn open(options: Options, disk: Arc<dyn Disk>) -> Result<(Self, Recovery), OpenError> {
         let submit_queue = Arc::new(SubmitQueue::default());
         let JournalParts { writer, worker, recovery, lock, index, stats } =
@@ -149,19 +146,11 @@ impl InlineJournal {
 
     pub fn stats(&self) -> Stats {
         let index = self.index.lock();
-        let mut stats = *self.stats.lock();
-        stats.live_bytes = index.live_bytes();
-        stats.live_records = index.live_records;
-        stats.quarantined = index.quarantined;
-        stats.index_bytes = index.heap_bytes() as u64;
-        stats
+        self.stats.lock().with_index(&index)
     }
 
     /// Runs steps and jobs until the journal is idle, for at most `max_steps` steps. Returns the
     /// advanced simulated time.
-    ///
-    /// # Errors
-    /// Returns an error if the disk fails.
     pub fn run_until_idle(&mut self, mut now: Duration, max_steps: u32) -> io::Result<Duration> {
         for _ in 0..max_steps {
             self.step(now, true)?;
@@ -175,9 +164,6 @@ impl InlineJournal {
     }
 
     /// Makes everything durable and seals the journal.
-    ///
-    /// # Errors
-    /// If the disk fails or is full.
     pub fn close(mut self, mut now: Duration) -> io::Result<()> {
         self.writer.close();
         loop {

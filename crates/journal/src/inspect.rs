@@ -7,11 +7,11 @@ use serde::Serialize;
 
 use crate::disk::Disk;
 use crate::error::OpenError;
-use crate::format::{RecordFields, VERSION};
-use crate::index::SegmentState;
+use crate::format::{Entry, RecordFields, VERSION};
+use crate::index::{IndexedStream, SegmentState};
 use crate::loss::SegmentLoss;
 use crate::recovery::replay::{Directory, ReplayResult};
-use crate::recovery::{CorruptRange, LOCK_FILE, RecoveryReport};
+use crate::recovery::{CorruptRange, IDENTITY_FILE, RecoveryReport};
 use crate::scan::check_segment;
 use crate::segment_worker::file_name;
 
@@ -124,7 +124,7 @@ pub fn inspect(disk: &dyn Disk, dir: &Path, even_if_locked: bool) -> Result<Insp
         });
     }
     segments.sort_by_key(|segment| (segment.state != "free", segment.generation));
-    let stream = |stream: &&crate::index::IndexedStream| StreamReport {
+    let stream = |stream: &&IndexedStream| StreamReport {
         stream: stream.id.0,
         records: stream.records,
         highest: stream.highest_seq,
@@ -163,14 +163,12 @@ pub fn verify(
         let last = pos + 1 == replayed.sources.len();
         let mut bodies = BTreeSet::new();
         let mut intact = 0;
-        let mut on_entry = |entry: crate::format::Entry<'_>| {
+        let mut on_entry = |entry: Entry<'_>| {
             intact += 1;
-            let (stream, seq, offset) = match entry.fields {
-                RecordFields::Put { stream, seq, .. } => (stream, seq, entry.offset),
-                RecordFields::Ref { stream, seq, body_offset, .. }
-                    if bodies.contains(&body_offset) =>
-                {
-                    (stream, seq, body_offset)
+            let (key, offset) = match entry.fields {
+                RecordFields::Put { key, .. } => (key, entry.offset),
+                RecordFields::Ref { key, body_offset, .. } if bodies.contains(&body_offset) => {
+                    (key, body_offset)
                 }
                 RecordFields::Body { .. } => {
                     bodies.insert(entry.offset);
@@ -178,27 +176,16 @@ pub fn verify(
                 }
                 _ => return,
             };
-            let location = index.location(stream, seq);
-            live_intact += u64::from((location.slot(), location.offset()) == (source.slot, offset));
+            live_intact += u64::from(index.location(key).is_at(source.slot, offset));
         };
-        let checked = check_segment(
-            &source.salvage_reader(),
-            &source.header,
-            source.seed,
-            last,
-            &mut on_entry,
-        );
+        let reader = source.salvage_reader();
+        let checked = check_segment(&reader, &source.header, source.seed, last, &mut on_entry);
         let file = file_name(source.slot);
         let directory = Directory { disk, dir };
         let (scanned, index_is_intact) =
-            checked.map_err(|error| directory.io_error(format!("reading {file}"), error))?;
+            checked.map_err(directory.io_error(format!("reading {file}")))?;
         result.intact += intact;
-        result.damage.extend(scanned.corruptions.iter().map(|damage| CorruptRange {
-            file: file.clone(),
-            offset: damage.offset.into(),
-            bytes: damage.bytes.into(),
-            stream: damage.stream.map(|stream| stream.0),
-        }));
+        result.damage.extend(scanned.corruptions.iter().map(|found| found.in_file(&file)));
         if !index_is_intact {
             result.indexes_damaged.push(file);
         }
@@ -217,15 +204,13 @@ fn replay_read_only(
     let Some(uid) = directory.read_identity()? else {
         let reason = match names.first() {
             Some(name) => {
-                format!("it contains {name} but no {} file", crate::recovery::IDENTITY_FILE)
+                format!("it contains {name} but no {IDENTITY_FILE} file")
             }
             None => "it is empty".into(),
         };
         return Err(directory.not_a_journal(reason));
     };
-    let holder = disk
-        .lock_holder(&dir.join(LOCK_FILE))
-        .map_err(|error| directory.io_error("locking", error))?;
+    let holder = directory.lock_holder()?;
     if let Some(pid) = holder
         && !even_if_locked
     {

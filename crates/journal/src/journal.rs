@@ -3,8 +3,8 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
-use std::thread::JoinHandle;
-use std::time::Instant;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -57,9 +57,6 @@ impl fmt::Debug for Journal {
 impl Journal {
     /// Opens or creates the journal in `options.dir`. Blocks while reading the segment indexes and
     /// the last segment.
-    ///
-    /// # Errors
-    /// See [`OpenError`].
     pub fn open(
         options: Options,
         disk: Arc<dyn Disk>,
@@ -136,11 +133,8 @@ impl Journal {
     pub fn stats(&self) -> Stats {
         let (bytes, submitted) = self.shared.submit_queue.load();
         let index = self.shared.index.lock();
-        let mut stats = *self.shared.stats.lock();
-        stats.live_bytes = index.live_bytes();
-        stats.live_records = index.live_records;
-        stats.index_bytes = index.heap_bytes() as u64;
-        stats.quarantined = index.quarantined;
+        let counters = *self.shared.stats.lock();
+        let mut stats = counters.with_index(&index);
         drop(index);
         stats.pending_bytes = bytes as u64;
         stats.pending_ops = submitted - self.durable().0.min(submitted);
@@ -185,10 +179,7 @@ fn spawn<T: Send + 'static>(
     name: &str,
     body: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
-    std::thread::Builder::new()
-        .name(name.into())
-        .spawn(body)
-        .expect("failed to spawn a journal thread")
+    thread::Builder::new().name(name.into()).spawn(body).expect("failed to spawn a journal thread")
 }
 
 fn panic_error(thread: &str) -> io::Error {
@@ -211,7 +202,7 @@ fn run_writer(
     shared: &SharedState,
     mut writer: Writer,
     jobs: &mpsc::Sender<Job>,
-    write_delay: std::time::Duration,
+    write_delay: Duration,
 ) -> io::Result<()> {
     let body = AssertUnwindSafe(|| writer_loop(shared, &mut writer, jobs, write_delay));
     let result = catch_unwind(body).unwrap_or_else(|_| Err(panic_error("writer")));
@@ -243,7 +234,7 @@ fn writer_loop(
     shared: &SharedState,
     writer: &mut Writer,
     jobs: &mpsc::Sender<Job>,
-    write_delay: std::time::Duration,
+    write_delay: Duration,
 ) -> io::Result<WriterExit> {
     let epoch = Instant::now();
     let (mut batches, mut job_results) = (Vec::new(), Vec::new());

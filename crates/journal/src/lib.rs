@@ -4,8 +4,7 @@
 //! released. Each instance owns one directory. A single writer thread takes all pending operations,
 //! writes them as a batch, syncs once and then advances the durable watermark.
 //!
-//! The modules are declared in reading order. `docs/journal-format.md` describes the on-disk
-//! format.
+//! Start reading at [`journal`] and [`op`]. `docs/journal-format.md` describes the on-disk format.
 
 #![allow(
     clippy::cast_possible_truncation,
@@ -16,60 +15,39 @@
 )]
 
 // Public API.
-pub mod options;
-
-pub mod op;
-
-pub mod listener;
-
 pub mod error;
-
+pub mod handle;
+pub mod journal;
+pub mod listener;
+pub mod op;
+pub mod options;
 pub mod stats;
 
-pub mod journal;
-
-pub mod handle;
-
 // Write and read paths.
-mod submit_queue;
-
-mod writer;
-
 mod blocked_bulk;
-
 mod blocked_reserved;
-
-mod release_batch;
-
 mod index;
-
 mod read;
+mod release_batch;
+mod submit_queue;
+mod writer;
 
 // On-disk format and recovery.
 mod format;
-
+pub mod loss;
+pub mod recovery;
 mod scan;
 
-pub mod recovery;
-
-pub mod loss;
-
 // File management.
+pub mod atomic_file;
+pub mod audit;
+pub mod disk;
 mod manifest;
-
 mod segment_worker;
 
-pub mod disk;
-
-pub mod atomic_file;
-
-pub mod audit;
-
 // For tools, tests and simulations.
-pub mod inspect;
-
 pub mod inline;
-
+pub mod inspect;
 pub mod sim;
 
 #[cfg(any(test, feature = "fuzzing"))]

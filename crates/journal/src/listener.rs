@@ -13,9 +13,7 @@ pub trait Listener: Send + Sync {
     ///
     /// `lsn` increases monotonically. It is reported before, and is never lower than, the LSN of
     /// [`Listener::on_durable`]. Only needed by callers that submit reserved puts.
-    fn on_reserved_durable(&self, lsn: Lsn) {
-        let _ = lsn;
-    }
+    fn on_reserved_durable(&self, _lsn: Lsn) {}
 
     /// The disk has run out of space for bulk puts (`true`) or has space again (`false`).
     ///

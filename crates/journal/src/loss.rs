@@ -16,7 +16,6 @@ use crate::format::{
     padded,
 };
 use crate::index::Slot;
-use crate::recovery::LOCK_FILE;
 use crate::recovery::replay::Directory;
 use crate::scan::{read_header, read_segment};
 use crate::segment_worker::{file_name, fill_with_zeros, open_segment, parse_slot};
@@ -90,10 +89,7 @@ pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<CheckResult>, OpenErr
         return Ok(None);
     }
     let Some(uid) = directory.check_identity(&directory.list()?)? else { return Ok(None) };
-    if let Some(pid) = disk
-        .lock_holder(&dir.join(LOCK_FILE))
-        .map_err(|error| directory.io_error("locking", error))?
-    {
+    if let Some(pid) = directory.lock_holder()? {
         return Err(OpenError::Locked { dir: dir.into(), pid });
     }
     Ok(Some(CheckResult { uid, losses: directory.find_losses()? }))
@@ -101,9 +97,6 @@ pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<CheckResult>, OpenErr
 
 /// Gives up the lost records so that the journal in `dir` opens with the rest, and returns its uid.
 /// Creates an empty journal if there is none. It can be repeated after a crash.
-///
-/// # Errors
-/// As for opening the journal.
 pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
     let directory = Directory { disk, dir };
     let (_lock, uid) = directory.lock_and_init()?;
@@ -119,7 +112,7 @@ pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
             }
             LossKind::Truncated { .. } => seal_truncated(&*open_segment(disk, dir, segment)?),
         };
-        repair().map_err(|error| directory.io_error(format!("repairing {name}"), error))?;
+        repair().map_err(directory.io_error(format!("repairing {name}")))?;
     }
     Ok(uid)
 }
@@ -148,15 +141,14 @@ impl Directory<'_> {
     /// Compares the segment files with the manifest and with the lengths in their headers.
     pub(crate) fn find_losses(&self) -> Result<Vec<SegmentLoss>, OpenError> {
         let manifest = self.open_manifest(Access::Read)?;
-        let mut listed =
-            manifest.read().map_err(|error| self.io_error("reading the manifest", error))?;
+        let mut listed = manifest.read().map_err(self.io_error("reading the manifest"))?;
         let mut losses = Vec::new();
         for name in self.list()? {
             let Some(segment) = parse_slot(&name) else { continue };
-            let read_error = |error| self.io_error(format!("reading {name}"), error);
-            let file = self.disk.open(&self.dir.join(&name), Access::Read).map_err(read_error)?;
-            let length = file.length().map_err(read_error)?;
-            let header = read_header(&SalvageReader::new(&*file)).map_err(read_error)?;
+            let read_error = self.io_error(format!("reading {name}"));
+            let file = self.disk.open(&self.dir.join(&name), Access::Read).map_err(&read_error)?;
+            let length = file.length().map_err(&read_error)?;
+            let header = read_header(&SalvageReader::new(&*file)).map_err(&read_error)?;
             let kind = match (header, listed.remove(&segment)) {
                 (Err(BlockError::UnsupportedVersion(found)), _) => {
                     return Err(self.unsupported_version(found));

@@ -14,6 +14,9 @@ use parking_lot::Mutex;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Lsn(pub u64);
 
+/// Identifies a record.
+pub(crate) type Key = (StreamId, Seq);
+
 /// Up to 24 opaque bytes stored with a payload. Recovery returns them so that the owner can rebuild
 /// its state without reading payloads.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
@@ -25,19 +28,13 @@ pub struct RecordMeta {
 impl RecordMeta {
     pub const MAX_LEN: usize = 24;
 
-    /// Copies `bytes`.
-    ///
     /// # Panics
     /// Panics if `bytes` is longer than [`RecordMeta::MAX_LEN`].
     pub fn new(bytes: &[u8]) -> Self {
-        assert!(
-            bytes.len() <= Self::MAX_LEN,
-            "record metadata of {} bytes exceeds the limit of {}",
-            bytes.len(),
-            Self::MAX_LEN
-        );
-        let mut meta = Self { length: bytes.len() as u8, bytes: [0; Self::MAX_LEN] };
-        meta.bytes[..bytes.len()].copy_from_slice(bytes);
+        let (length, max) = (bytes.len(), Self::MAX_LEN);
+        assert!(length <= max, "record metadata of {length} bytes exceeds the limit of {max}");
+        let mut meta = Self { length: length as u8, bytes: [0; Self::MAX_LEN] };
+        meta.bytes[..length].copy_from_slice(bytes);
         meta
     }
 

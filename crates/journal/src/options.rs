@@ -46,9 +46,6 @@ impl Options {
     }
 
     /// Checks each option against its documented range.
-    ///
-    /// # Errors
-    /// Returns [`OpenError::OutOfRange`] for the first invalid option.
     pub fn validate(&self) -> Result<(), OpenError> {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         // Tests use small segments to roll over quickly.

@@ -124,19 +124,14 @@ pub(crate) fn read(
 }
 
 fn locate(index: &Index, stream: StreamId, seq: Seq) -> Option<LocatedRecord> {
-    let location = index.location(stream, seq);
+    let location = index.location((stream, seq));
     if location.is_none() || !index.is_written(location) {
         return None;
     }
     let segment = &index.segments[location.slot() as usize];
     let file = Arc::clone(segment.file.as_ref()?);
-    Some(LocatedRecord {
-        seq,
-        location,
-        length: index.record_len(location),
-        seed: segment.seed,
-        file,
-    })
+    let length = index.record_len(location);
+    Some(LocatedRecord { seq, location, length, seed: segment.seed, file })
 }
 
 fn read_range(file: &dyn File, start: u64, end: u64) -> io::Result<Bytes> {
@@ -161,8 +156,8 @@ fn extract_payload(
     }
     let entry = Entry::decode(0, &prefix, record).ok_or(ReadError::Corrupt)?;
     let is_expected = match entry.fields {
-        RecordFields::Put { stream: other, seq, lost, .. } => {
-            !located.location.is_shared() && (other, seq) == (stream, located.seq) && !lost
+        RecordFields::Put { key, lost, .. } => {
+            !located.location.is_shared() && key == (stream, located.seq) && !lost
         }
         // An empty body marks a lost payload; an encoded message is never empty.
         RecordFields::Body { payload_len } => located.location.is_shared() && payload_len > 0,

@@ -19,7 +19,7 @@ use serde::Serialize;
 use crate::disk::{Access, Disk, LockGuard};
 use crate::error::OpenError;
 use crate::format::Entry;
-use crate::index::{Index, Slot};
+use crate::index::{Index, IndexedStream, Slot};
 use crate::options::Options;
 use crate::recovery::replay::{Directory, SegmentSource};
 use crate::recovery::walk::RecordWalker;
@@ -31,7 +31,6 @@ use crate::writer::reclaim::free_count;
 use crate::writer::{Writer, WriterParams};
 
 pub(crate) mod replay;
-
 mod walk;
 
 /// The file that holds the journal ID and the manifest.
@@ -138,18 +137,12 @@ impl Recovery {
     ///
     /// Sequence numbers ascend within a stream, and streams are interleaved. Only a few buffers are
     /// kept in memory. Records released concurrently may or may not be visited.
-    ///
-    /// # Errors
-    /// Returns an error if a segment cannot be read.
     pub fn for_each(self, visit: impl FnMut(StreamId, Seq, &[u8], u32)) -> io::Result<()> {
         self.visit(visit)
     }
 
     /// Like [`Recovery::for_each`], but visits one stream and does not consume `self`. Costs as
     /// much as visiting all streams.
-    ///
-    /// # Errors
-    /// Returns an error if a segment cannot be read.
     pub fn for_each_in_stream(
         &self,
         stream: StreamId,
@@ -217,13 +210,10 @@ pub(crate) fn open(
         let is_low_on_segments =
             free_count(&replayed.index, segment_size) <= options.reserve_segments as usize;
         if is_low_on_segments && tail.can_resume() {
-            let reopened = tail.reopen();
-            resumed = Some(
-                reopened
-                    .map_err(|source| directory.io_error("reopening the last segment", source))?,
-            );
+            resumed =
+                Some(tail.reopen().map_err(directory.io_error("reopening the last segment"))?);
         } else {
-            tail.seal().map_err(|source| directory.io_error("sealing the last segment", source))?;
+            tail.seal().map_err(directory.io_error("sealing the last segment"))?;
         }
     }
     // Only now is the header of the last segment known to be durable.
@@ -232,7 +222,7 @@ pub(crate) fn open(
     manifest
         .reserve(replayed.index.segments.len().saturating_sub(1) as Slot)
         .and_then(|()| manifest.reconcile(&in_use.collect()))
-        .map_err(|source| directory.io_error("updating the manifest", source))?;
+        .map_err(directory.io_error("updating the manifest"))?;
     replayed.report.took = started.elapsed();
 
     let next_generation = replayed.max_generation.saturating_add(1);
@@ -280,7 +270,7 @@ pub(crate) fn open(
 }
 
 fn recovered_streams(index: &Index) -> Vec<RecoveredStream> {
-    let summarize = |stream: &&crate::index::IndexedStream| RecoveredStream {
+    let summarize = |stream: &&IndexedStream| RecoveredStream {
         stream: stream.id,
         records: stream.records,
         highest_seq: Seq(stream.highest_seq),

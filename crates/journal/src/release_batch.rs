@@ -71,26 +71,21 @@ impl ReleaseBatch {
                 return;
             }
         }
-        let id = stream.id;
-        if self.used == self.streams.len() {
-            let open_range = (0, 0);
-            let ranges = Vec::new();
-            self.streams.push(StreamReleases {
-                stream: id,
-                stream_index,
-                count: 0,
-                prev_end: 0,
-                open_range,
-                ranges,
-            });
+        let mut releases = StreamReleases {
+            stream: stream.id,
+            stream_index,
+            count: 0,
+            prev_end: 0,
+            open_range: (first, last),
+            ranges: Vec::new(),
+        };
+        if let Some(unused) = self.streams.get_mut(self.used) {
+            releases.ranges = std::mem::take(&mut unused.ranges);
+            releases.ranges.clear();
+            *unused = releases;
+        } else {
+            self.streams.push(releases);
         }
-        let releases = &mut self.streams[self.used];
-        releases.stream = id;
-        releases.stream_index = stream_index;
-        releases.count = 0;
-        releases.prev_end = 0;
-        releases.open_range = (first, last);
-        releases.ranges.clear();
         self.used += 1;
         stream.release_batch_pos =
             u32::try_from(self.used).expect("the number of streams in a batch fits in u32");

@@ -13,9 +13,10 @@ use crate::disk::File;
 use crate::format::{
     BLOCK_LEN, BlockError, Entry, PREFIX_LEN, RECORDS_OFFSET, RecordFields, RecordKind,
     RecordPrefix, SECOND_HEADER_OFFSET, SYNC_MARK_LEN, SegmentHeader, TRAILER_SPACE, Trailer,
-    index_crc, is_intact, padded,
+    checksum, is_intact, padded,
 };
 use crate::options::Options;
+use crate::recovery::CorruptRange;
 
 /// Read size for scans.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -26,6 +27,13 @@ pub(crate) struct Corruption {
     pub(crate) offset: u32,
     pub(crate) bytes: u32,
     pub(crate) stream: Option<StreamId>,
+}
+
+impl Corruption {
+    pub(crate) fn in_file(&self, file: &str) -> CorruptRange {
+        let (offset, bytes) = (self.offset.into(), self.bytes.into());
+        CorruptRange { file: file.into(), offset, bytes, stream: self.stream.map(|id| id.0) }
+    }
 }
 
 /// The outcome of reading a segment.
@@ -84,12 +92,10 @@ impl ReadWindow<'_> {
     }
 }
 
-/// Visits the records of a segment in log order, skipping sync marks.
+/// Visits the records of a segment in log order, skipping sync marks. Corruption is reported in
+/// the result, not as an error.
 ///
 /// `is_last` is set for the newest segment, whose tail may be torn.
-///
-/// # Errors
-/// Returns I/O errors. Corruption is reported in the result.
 pub(crate) fn read_segment(
     file: &dyn File,
     header: &SegmentHeader,
@@ -102,9 +108,6 @@ pub(crate) fn read_segment(
 
 /// Like [`read_segment`], but reads and checksums every record even if there is an index. The
 /// returned flag is `false` if the index is corrupt.
-///
-/// # Errors
-/// Returns I/O errors. Corruption is reported in the result.
 pub(crate) fn check_segment(
     file: &dyn File,
     header: &SegmentHeader,
@@ -118,7 +121,7 @@ pub(crate) fn check_segment(
     {
         let mut bytes = vec![0; trailer.index_bytes as usize];
         let read = file.read_at(&mut bytes, u64::from(trailer.records_end))?;
-        index_is_intact = read == bytes.len() && index_crc(seed, &bytes) == trailer.index_crc;
+        index_is_intact = read == bytes.len() && checksum(seed, &bytes) == trailer.index_crc;
     }
     Ok((read_records(file, header, seed, is_last, false, visit)?, index_is_intact))
 }
@@ -131,8 +134,7 @@ fn read_records(
     use_index: bool,
     visit: &mut dyn FnMut(Entry<'_>),
 ) -> io::Result<ScanResult> {
-    let trailer = read_trailer(file, header)?;
-    if let Some(trailer) = trailer {
+    if let Some(trailer) = read_trailer(file, header)? {
         let mut scanned = ScanResult {
             records_end: trailer.records_end,
             sealed: true,
@@ -184,7 +186,7 @@ fn read_index(
 ) -> io::Result<bool> {
     let mut bytes = vec![0; trailer.index_bytes as usize];
     let read = file.read_at(&mut bytes, u64::from(trailer.records_end))?;
-    if read < bytes.len() || index_crc(seed, &bytes) != trailer.index_crc {
+    if read < bytes.len() || checksum(seed, &bytes) != trailer.index_crc {
         return Ok(false);
     }
     scanned.indexed = true;
@@ -266,8 +268,7 @@ fn scan(
             return Ok(());
         }
         // If the segment lost its trailer, the remainder is more likely unused than corrupt.
-        let next = find_next_intact(&mut window, pos, seed, &mut budget)?;
-        let Some(next) = next else {
+        let Some(next) = find_next_intact(&mut window, pos, seed, &mut budget)? else {
             let had_trailer = scanned.sealed || known_synced.is_some();
             if had_trailer || write_end > pos {
                 let to = if had_trailer { limit } else { write_end.into() };
@@ -294,11 +295,10 @@ fn record_corruption(
     let bytes = window.get(from.into(), 64)?;
     let stream = RecordPrefix::decode(bytes).and_then(|prefix| {
         match Entry::decode(from, &prefix, bytes)?.fields {
-            RecordFields::Put { stream, .. }
-            | RecordFields::Ref { stream, .. }
-            | RecordFields::MetaUpdate { stream, .. }
-            | RecordFields::Release { stream, .. }
-            | RecordFields::Drop { stream } => Some(stream),
+            RecordFields::Put { key, .. }
+            | RecordFields::Ref { key, .. }
+            | RecordFields::MetaUpdate { key, .. } => Some(key.0),
+            RecordFields::Release { stream, .. } | RecordFields::Drop { stream } => Some(stream),
             RecordFields::Body { .. } | RecordFields::SyncMark { .. } => None,
         }
     });

@@ -11,7 +11,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use model::id::{Seq, StreamId};
+use model::id::StreamId;
 use parking_lot::Mutex;
 
 use crate::disk::{Access, Disk, File, is_out_of_descriptors};
@@ -21,7 +21,7 @@ use crate::format::{
 };
 use crate::index::{Index, Location, Slot};
 use crate::manifest::Manifest;
-use crate::op::RecordMeta;
+use crate::op::{Key, RecordMeta};
 use crate::scan::read_segment;
 
 /// Write size for zero-filling a file.
@@ -113,7 +113,7 @@ pub(crate) enum RelocationKind {
 
 #[derive(Debug, Clone)]
 pub(crate) struct LiveRecord {
-    pub(crate) key: (StreamId, Seq),
+    pub(crate) key: Key,
     pub(crate) meta: RecordMeta,
     /// The location at collection time. The record is relocated only if this is still current.
     pub(crate) location: Location,
@@ -128,7 +128,7 @@ pub(crate) struct DeadRecords {
     /// Ascending, inclusive sequence number ranges per stream.
     pub(crate) dead: BTreeMap<StreamId, Vec<(u64, u64)>>,
     /// Keys of records that have been relocated.
-    pub(crate) moved: Vec<(StreamId, Seq)>,
+    pub(crate) moved: Vec<Key>,
     /// The current generation when the scan started.
     pub(crate) start_generation: u64,
 }
@@ -187,17 +187,13 @@ pub(crate) struct SegmentWorker {
 impl SegmentWorker {
     pub(crate) fn run(&mut self, job: Job) -> JobResult {
         if self.failed {
-            return JobResult::Failed(io::Error::other(
-                "journal segment worker stopped after an earlier failure",
-            ));
+            let reason = "journal segment worker stopped after an earlier failure";
+            return JobResult::Failed(io::Error::other(reason));
         }
-        match self.try_run(job) {
-            Ok(result) => result,
-            Err(error) => {
-                self.failed = true;
-                JobResult::Failed(error)
-            }
-        }
+        self.try_run(job).unwrap_or_else(|error| {
+            self.failed = true;
+            JobResult::Failed(error)
+        })
     }
 
     fn try_run(&self, job: Job) -> io::Result<JobResult> {
@@ -244,12 +240,8 @@ impl SegmentWorker {
         let temp_path = self.dir.join(format!("{slot:08}.new"));
         // A rename can also fail on a full disk.
         let rename = |file| self.disk.rename(&temp_path, &self.path(slot)).map(|()| file);
-        match self
-            .manifest
-            .reserve(slot)
-            .and_then(|()| self.create_segment(&temp_path, bytes))
-            .and_then(rename)
-        {
+        let reserved = self.manifest.reserve(slot);
+        match reserved.and_then(|()| self.create_segment(&temp_path, bytes)).and_then(rename) {
             Ok(file) => match self.disk.sync_dir(&self.dir) {
                 Err(error) if is_out_of_descriptors(&error) => {
                     self.disk.remove(&self.path(slot))?;
@@ -293,131 +285,76 @@ impl SegmentWorker {
             let index = self.index.lock();
             // A shared body moves with all of its refs, so refs are exempt from the budget.
             let has_budget = bytes < MAX_COLLECT_BYTES && records < MAX_COLLECT_RECORDS;
-            let length = entry.length;
-            let (stream, seq, meta, offset) = match entry.fields {
-                RecordFields::Put { stream, seq, meta, lost, .. } if has_budget => {
-                    let location = index.location(stream, seq);
-                    if (location.slot(), location.offset()) == (slot, entry.offset)
-                        && !location.is_shared()
-                    {
-                        let payload_start = PUT_PREFIX_LEN + meta.len();
-                        let Some(record) = live_record(&index, (stream, seq), meta, location)
-                        else {
+            let mut add_read = |records, kind, lost| {
+                let (offset, length) = (entry.offset, entry.length);
+                pending.push(PendingRead { records, offset, length, kind, lost });
+            };
+            match entry.fields {
+                RecordFields::Put { key, meta, lost, .. } if has_budget => {
+                    let location = index.location(key);
+                    if location.is_at(slot, entry.offset) && !location.is_shared() {
+                        let Some(record) = live_record(&index, key, meta, location) else {
                             has_deferred = true;
                             return;
                         };
-                        bytes += length as usize;
+                        bytes += entry.length as usize;
                         records += 1;
-                        let offset = entry.offset;
-                        let records = vec![record];
-                        let (shared, meta_update) = (false, false);
-                        pending.push(PendingRead {
-                            records,
-                            offset,
-                            length,
-                            payload_start,
-                            shared,
-                            lost,
-                            meta_update,
-                        });
+                        add_read(vec![record], ReadKind::Put { meta_len: meta.len() }, lost);
                     }
-                    return;
                 }
                 RecordFields::Body { .. } if has_budget => {
-                    let offset = entry.offset;
-                    bodies.insert(offset, pending.len());
-                    let (payload_start, shared, lost, meta_update) =
-                        (format::PREFIX_LEN, true, false, false);
-                    pending.push(PendingRead {
-                        records: vec![],
-                        offset,
-                        length,
-                        payload_start,
-                        shared,
-                        lost,
-                        meta_update,
-                    });
-                    return;
+                    add_read(Vec::new(), ReadKind::Body, false);
+                    bodies.insert(entry.offset, pending.len() - 1);
                 }
-                RecordFields::Ref { stream, seq, meta, body_offset, lost, .. } => {
-                    if let Some(&read_index) = bodies.get(&body_offset) {
-                        pending[read_index].lost |= lost;
+                RecordFields::Ref { key, meta, body_offset, lost, .. } => {
+                    let Some(&read_index) = bodies.get(&body_offset) else { return };
+                    let body = &mut pending[read_index];
+                    body.lost |= lost;
+                    let location = index.location(key);
+                    if location.is_at(slot, body_offset) && location.is_shared() {
+                        let Some(record) = live_record(&index, key, meta, location) else {
+                            has_deferred = true;
+                            return;
+                        };
+                        if body.records.is_empty() {
+                            bytes += body.length as usize;
+                        }
+                        // A ref that was written twice counts once.
+                        if body.records.iter().all(|other| other.key != key) {
+                            body.records.push(record);
+                        }
+                        bytes += REF_PREFIX_LEN;
+                        records += 1;
                     }
-                    (stream, seq, meta, body_offset)
                 }
-                RecordFields::MetaUpdate { stream, seq, meta } if has_budget => {
-                    let meta_update = index.meta_update_location(stream, seq);
-                    let location = index.location(stream, seq);
-                    // If the put is in this segment too, the update is merged into the relocated
-                    // put.
-                    if (meta_update.slot(), meta_update.offset()) == (slot, entry.offset)
-                        && location.slot() != slot
-                    {
+                RecordFields::MetaUpdate { key, meta } if has_budget => {
+                    let meta_update = index.meta_update_location(key);
+                    let location = index.location(key);
+                    // If the put is in this segment too, the update is merged into its copy.
+                    if meta_update.is_at(slot, entry.offset) && location.slot() != slot {
                         records += 1;
                         let meta = RecordMeta::new(meta);
-                        let records =
-                            vec![LiveRecord { key: (stream, seq), meta, location, meta_update }];
-                        let (offset, payload_start) = (entry.offset, 0);
-                        let (shared, lost, meta_update) = (false, false, true);
-                        pending.push(PendingRead {
-                            records,
-                            offset,
-                            length,
-                            payload_start,
-                            shared,
-                            lost,
-                            meta_update,
-                        });
+                        let record = LiveRecord { key, meta, location, meta_update };
+                        add_read(vec![record], ReadKind::MetaUpdate, false);
                     }
-                    return;
                 }
-                _ => return,
-            };
-            let location = index.location(stream, seq);
-            if location.is_shared()
-                && (location.slot(), location.offset()) == (slot, offset)
-                && let Some(&read_index) = bodies.get(&offset)
-            {
-                let Some(record) = live_record(&index, (stream, seq), meta, location) else {
-                    has_deferred = true;
-                    return;
-                };
-                if pending[read_index].records.is_empty() {
-                    bytes += pending[read_index].length as usize;
-                }
-                // A ref that was written twice counts once.
-                if pending[read_index].records.iter().all(|other| other.key != record.key) {
-                    pending[read_index].records.push(record);
-                }
-                bytes += REF_PREFIX_LEN;
-                records += 1;
+                _ => {}
             }
         })?;
         // Merge in the latest metadata updates, which may be in any segment.
         let index = self.index.lock();
         let mut meta_updates = Vec::new();
-        for (read_index, pending) in
-            pending.iter().enumerate().filter(|(_, pending)| !pending.meta_update)
-        {
-            for (record_index, record) in pending.records.iter().enumerate() {
-                if !record.meta_update.is_none() {
-                    let segment = &index.segments[record.meta_update.slot() as usize];
-                    let file = segment.file.clone();
-                    meta_updates.push((
-                        read_index,
-                        record_index,
-                        record.meta_update,
-                        segment.seed,
-                        file,
-                    ));
-                }
+        for read in pending.iter_mut().filter(|read| read.kind != ReadKind::MetaUpdate) {
+            for record in read.records.iter_mut().filter(|record| !record.meta_update.is_none()) {
+                let segment = &index.segments[record.meta_update.slot() as usize];
+                meta_updates.push((record, segment.seed, segment.file.clone()));
             }
         }
         drop(index);
-        for (read_index, record_index, location, seed, file) in meta_updates {
+        for (record, seed, file) in meta_updates {
             let file = file.expect("a segment with a live metadata update has a file");
-            if let Some(meta) = read_meta_update(&*file, location.offset(), seed)? {
-                pending[read_index].records[record_index].meta = meta;
+            if let Some(meta) = read_meta_update(&*file, record.meta_update.offset(), seed)? {
+                record.meta = meta;
             }
         }
         let mut collected = LiveRecords { slot, has_deferred, ..LiveRecords::default() };
@@ -443,19 +380,19 @@ impl SegmentWorker {
         let mut moved = Vec::new();
         let seed = checksum_seed(self.uid, header.generation);
         read_segment(file, header, seed, false, &mut |entry| {
-            let (stream, seq, offset) = match entry.fields {
-                RecordFields::Put { stream, seq, .. } => (stream, seq, entry.offset),
-                RecordFields::Ref { stream, seq, body_offset, .. } => (stream, seq, body_offset),
+            let ((stream, seq), offset) = match entry.fields {
+                RecordFields::Put { key, .. } => (key, entry.offset),
+                RecordFields::Ref { key, body_offset, .. } => (key, body_offset),
                 _ => return,
             };
-            let location = self.index.lock().location(stream, seq);
+            let location = self.index.lock().location((stream, seq));
             if location.is_none() {
                 let ranges = dead.entry(stream).or_default();
                 match ranges.last_mut() {
                     Some((_, last)) if *last + 1 == seq.0 => *last = seq.0,
                     _ => ranges.push((seq.0, seq.0)),
                 }
-            } else if (location.slot(), location.offset()) != (slot, offset) {
+            } else if !location.is_at(slot, offset) {
                 moved.push((stream, seq));
             }
         })?;
@@ -465,13 +402,8 @@ impl SegmentWorker {
 
 /// Returns `None` if the record's latest metadata update is not written yet. A later job collects
 /// the record.
-fn live_record(
-    index: &Index,
-    key: (StreamId, Seq),
-    meta: &[u8],
-    location: Location,
-) -> Option<LiveRecord> {
-    let meta_update = index.meta_update_location(key.0, key.1);
+fn live_record(index: &Index, key: Key, meta: &[u8], location: Location) -> Option<LiveRecord> {
+    let meta_update = index.meta_update_location(key);
     let is_readable = meta_update.is_none() || index.is_written(meta_update);
     is_readable.then(|| LiveRecord { key, meta: RecordMeta::new(meta), location, meta_update })
 }
@@ -500,21 +432,28 @@ struct PendingRead {
     records: Vec<LiveRecord>,
     offset: u32,
     length: u32,
-    /// Offset of the payload within the record.
-    payload_start: usize,
-    shared: bool,
+    kind: ReadKind,
     lost: bool,
-    meta_update: bool,
+}
+
+#[derive(PartialEq)]
+enum ReadKind {
+    Put { meta_len: usize },
+    Body,
+    MetaUpdate,
 }
 
 impl PendingRead {
     fn read(self, file: &dyn File, seed: u32, collected: &mut LiveRecords) -> io::Result<()> {
-        if self.meta_update {
-            collected
-                .relocations
-                .push(Relocation { records: self.records, kind: RelocationKind::MetaUpdate });
-            return Ok(());
-        }
+        let payload_start = match self.kind {
+            ReadKind::Put { meta_len } => PUT_PREFIX_LEN + meta_len,
+            ReadKind::Body => format::PREFIX_LEN,
+            ReadKind::MetaUpdate => {
+                let kind = RelocationKind::MetaUpdate;
+                collected.relocations.push(Relocation { records: self.records, kind });
+                return Ok(());
+            }
+        };
         let mut record = vec![0; self.length as usize];
         let read = file.read_at(&mut record, self.offset.into())?;
         let intact = read == record.len() && is_intact(seed, &record);
@@ -524,9 +463,9 @@ impl PendingRead {
         let lost = self.lost || !intact;
         let start = collected.payloads.len();
         if !lost {
-            collected.payloads.extend_from_slice(&record[self.payload_start..]);
+            collected.payloads.extend_from_slice(&record[payload_start..]);
         }
-        let (end, shared) = (collected.payloads.len(), self.shared);
+        let (end, shared) = (collected.payloads.len(), self.kind == ReadKind::Body);
         let kind = RelocationKind::Payload { start, end, shared, lost };
         collected.relocations.push(Relocation { records: self.records, kind });
         Ok(())

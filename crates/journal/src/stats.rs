@@ -1,5 +1,7 @@
 //! Counters of a running journal.
 
+use crate::index::Index;
+
 /// A snapshot of journal statistics. Counters start at zero when the journal is opened.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Stats {
@@ -51,4 +53,15 @@ pub struct Stats {
     pub full: bool,
     /// Whether the writer has failed permanently.
     pub failed: bool,
+}
+
+impl Stats {
+    /// Fills in the fields that the index tracks.
+    pub(crate) fn with_index(mut self, index: &Index) -> Self {
+        self.live_bytes = index.live_bytes();
+        self.live_records = index.live_records;
+        self.quarantined = index.quarantined;
+        self.index_bytes = index.heap_bytes() as u64;
+        self
+    }
 }

@@ -38,7 +38,7 @@ use crate::format::{
 };
 use crate::index::{Index, Segment, SegmentState, Slot};
 use crate::manifest::Manifest;
-use crate::op::{BodyLocation, Lsn, Op, Payload, PutClass, RecordMeta};
+use crate::op::{BodyLocation, Key, Lsn, Op, Payload, PutClass, RecordMeta};
 use crate::options::Options;
 use crate::release_batch::ReleaseBatch;
 use crate::segment_worker::{Job, JobResult};
@@ -46,7 +46,6 @@ use crate::stats::Stats;
 use crate::writer::current::{CurrentSegment, ResumedSegment};
 
 pub(crate) mod current;
-
 pub(crate) mod reclaim;
 
 /// Size limit of one write, unless a single record is larger.
@@ -278,10 +277,8 @@ impl Writer {
     fn report_durable(&mut self, step: &mut StepOutput) {
         let reserved_durable =
             self.blocked_reserved.first().map_or(self.processed, |(lsn, _)| lsn - 1);
-        let durable = self
-            .blocked_bulk
-            .first()
-            .map_or(reserved_durable, |(lsn, _)| reserved_durable.min(lsn - 1));
+        let first_bulk = self.blocked_bulk.first();
+        let durable = first_bulk.map_or(reserved_durable, |(lsn, _)| reserved_durable.min(lsn - 1));
         if reserved_durable > self.reserved_durable {
             self.reserved_durable = reserved_durable;
             step.reserved_durable = Some(Lsn(reserved_durable));
@@ -383,10 +380,7 @@ impl Writer {
         match op {
             Op::Put { class: PutClass::Bulk, .. } if self.bulk_paused => true,
             Op::Put { class: PutClass::Reserved, .. } if self.reserved_paused => true,
-            op => {
-                !self.blocked_reserved.is_empty()
-                    && self.blocked_reserved.contains_stream(op.stream())
-            }
+            op => self.blocked_reserved.contains_stream(op.stream()),
         }
     }
 
@@ -424,8 +418,11 @@ impl Writer {
     fn check_space_for_op(&self, op: &Op) -> Option<Stall> {
         match op {
             Op::Put { class, meta, payload, .. } => {
-                let needed = space_for_put(meta, payload.len(), is_shared(payload));
-                self.check_space(needed, write_class_for(*class))
+                let write_class = match class {
+                    PutClass::Bulk => WriteClass::Bulk,
+                    PutClass::Reserved => WriteClass::Reserved,
+                };
+                self.check_space(space_for_put(meta, payload), write_class)
             }
             Op::Release { .. } => self.check_space(
                 (ReleaseBatch::MAX_BYTES_PER_RANGE, ReleaseBatch::MAX_BYTES_PER_RANGE),
@@ -442,8 +439,7 @@ impl Writer {
     }
 
     fn check_space_for_put(&self, put: &BlockedPut) -> Option<Stall> {
-        let needed = space_for_put(&put.meta, put.payload.len(), is_shared(&put.payload));
-        self.check_space(needed, WriteClass::Bulk)
+        self.check_space(space_for_put(&put.meta, &put.payload), WriteClass::Bulk)
     }
 
     /// Returns `None` if a record fits. `needed` is its padded length and the length of its index
@@ -509,14 +505,14 @@ impl Writer {
         current.add_entry(&self.buffer, start, entry_length);
     }
 
-    fn put(&mut self, index: &mut Index, key: (StreamId, Seq), meta: RecordMeta, payload: Payload) {
+    fn put(&mut self, index: &mut Index, key: Key, meta: RecordMeta, payload: Payload) {
         self.urgent = true;
         match payload {
             Payload::Message(message) => {
-                self.put_plain(index, key, meta, 0, |out| message.encode_into(out));
+                self.put_plain(index, key, meta, |out| message.encode_into(out));
             }
             Payload::Bytes(bytes) => {
-                self.put_plain(index, key, meta, 0, |out| out.extend_from_slice(&bytes));
+                self.put_plain(index, key, meta, |out| out.extend_from_slice(&bytes));
             }
             Payload::Shared(shared) => {
                 let message = shared.message();
@@ -528,7 +524,12 @@ impl Writer {
                     let offset = self.put_body(index, |out| message.encode_into(out));
                     *location = BodyLocation { instance, generation, offset };
                 }
-                self.put_reference(index, key, meta, 0, location.offset, message.encoded_len());
+                let (start, _) = self.begin_record();
+                let length = message.encoded_len() as u64;
+                self.encoder().write_ref(key, &meta, 0, location.offset, length);
+                self.add_entry(start, REF_PREFIX_LEN + meta.as_slice().len());
+                let inserted = index.insert_ref(key, self.slot(), location.offset);
+                assert!(inserted, "a ref follows its body");
             }
         }
     }
@@ -537,13 +538,12 @@ impl Writer {
     fn put_plain(
         &mut self,
         index: &mut Index,
-        key: (StreamId, Seq),
+        key: Key,
         meta: RecordMeta,
-        flags: u16,
         payload: impl FnOnce(&mut Vec<u8>),
     ) {
         let (start, offset) = self.begin_record();
-        self.encoder().write_put(key, &meta, flags, payload);
+        self.encoder().write_put(key, &meta, 0, payload);
         let length = self.buffer.len() - start;
         self.add_entry(start, PUT_PREFIX_LEN + meta.as_slice().len());
         index.insert_put(key, self.slot(), offset, length);
@@ -557,25 +557,9 @@ impl Writer {
         offset
     }
 
-    fn put_reference(
-        &mut self,
-        index: &mut Index,
-        key: (StreamId, Seq),
-        meta: RecordMeta,
-        flags: u16,
-        body_offset: u32,
-        body_length: usize,
-    ) {
-        let (start, _) = self.begin_record();
-        self.encoder().write_ref(key, &meta, flags, body_offset, body_length as u64);
-        self.add_entry(start, REF_PREFIX_LEN + meta.as_slice().len());
-        let inserted = index.insert_ref(key, self.slot(), body_offset);
-        assert!(inserted, "a ref follows its body");
-    }
-
-    fn update_meta(&mut self, index: &mut Index, key: (StreamId, Seq), meta: RecordMeta) {
+    fn update_meta(&mut self, index: &mut Index, key: Key, meta: RecordMeta) {
         self.blocked_bulk.update_meta(key, meta);
-        if index.location(key.0, key.1).is_none() {
+        if index.location(key).is_none() {
             return;
         }
         let (start, offset) = self.begin_record();
@@ -615,14 +599,12 @@ impl Writer {
             return;
         }
         self.begin_record();
-        let mut releases = std::mem::take(&mut self.releases);
         let current = self.current.as_mut().expect("the space check ensures a current segment");
         let mut encoder = Encoder { out: &mut self.buffer, seed: current.seed };
-        releases.write(index, &mut encoder, |buffer, start| {
+        self.releases.write(index, &mut encoder, |buffer, start| {
             let length = crate::format::u32_at(buffer, start + 4) as usize;
             current.add_entry(buffer, start, length);
         });
-        self.releases = releases;
     }
 
     // ---- disk I/O ----
@@ -651,9 +633,7 @@ impl Writer {
         stats.written_bytes += self.buffer.len() as u64;
         drop(stats);
         self.buffer.clear();
-        if self.buffer.capacity() > MAX_RETAINED_BUFFER_BYTES {
-            self.buffer.shrink_to(MAX_RETAINED_BUFFER_BYTES);
-        }
+        self.buffer.shrink_to(MAX_RETAINED_BUFFER_BYTES);
         Ok(())
     }
 
@@ -722,12 +702,9 @@ impl Writer {
         if clean {
             current.file.sync()?;
         } else {
-            step.jobs.push(Job::Sync { file: Arc::clone(&current.file) });
-            self.reclaim.on_job_submitted();
+            self.submit_job(Job::Sync { file: Arc::clone(&current.file) }, step);
         }
-        let mut index = self.index.lock();
-        index.segments[current.slot as usize].state = SegmentState::Sealed;
-        drop(index);
+        self.index.lock().segments[current.slot as usize].state = SegmentState::Sealed;
         let mut stats = self.stats.lock();
         stats.writes += 1;
         stats.written_bytes += u64::from(trailer.index_bytes);
@@ -745,14 +722,10 @@ impl Writer {
     }
 
     /// Seals the journal. All submitted operations must be durable.
-    ///
-    /// # Errors
-    /// Returns an error if the disk fails.
     pub(crate) fn finish(&mut self) -> io::Result<()> {
         if self.failed {
-            return Err(io::Error::other(
-                "cannot close the journal cleanly after an earlier failure",
-            ));
+            let reason = "cannot close the journal cleanly after an earlier failure";
+            return Err(io::Error::other(reason));
         }
         let result = self.finish_segment();
         self.failed = true;
@@ -818,9 +791,8 @@ impl Writer {
         write_class: WriteClass,
     ) -> Option<Slot> {
         let segment_size = self.options.segment_bytes;
-        let is_free = |segment: &Segment| segment.state == SegmentState::Free;
-        let free = |segment: &Segment| is_free(segment) && segment.bytes == segment_size;
-        let count = index.segments.iter().filter(|segment| free(segment)).count();
+        let free = |segment: &Segment| segment.is_free() && segment.bytes == segment_size;
+        let count = reclaim::free_count(index, segment_size);
         let headroom = match write_class {
             _ if !self.may_use_reserve(write_class, needed) => {
                 self.options.reserve_segments as usize
@@ -835,7 +807,7 @@ impl Writer {
             index.segments.iter().position(free)
         } else {
             // An oversized record uses a segment that was prepared for it.
-            let fits = |segment: &Segment| is_free(segment) && segment.bytes >= needed;
+            let fits = |segment: &Segment| segment.is_free() && segment.bytes >= needed;
             index.segments.iter().position(|segment| fits(segment) && segment.bytes != segment_size)
         };
         found.map(|slot| slot as Slot)
@@ -850,21 +822,10 @@ impl Writer {
     }
 }
 
-fn write_class_for(class: PutClass) -> WriteClass {
-    match class {
-        PutClass::Bulk => WriteClass::Bulk,
-        PutClass::Reserved => WriteClass::Reserved,
-    }
-}
-
-fn is_shared(payload: &Payload) -> bool {
-    matches!(payload, Payload::Shared(_))
-}
-
 /// The padded length of a put's records and the length of their index entries.
-fn space_for_put(meta: &RecordMeta, payload_len: usize, shared: bool) -> (usize, usize) {
-    let meta_len = meta.as_slice().len();
-    if shared {
+fn space_for_put(meta: &RecordMeta, payload: &Payload) -> (usize, usize) {
+    let (meta_len, payload_len) = (meta.as_slice().len(), payload.len());
+    if let Payload::Shared(_) = payload {
         // The body may have to be written again.
         let reference = REF_PREFIX_LEN + meta_len;
         (padded(PREFIX_LEN + payload_len) + padded(reference), PREFIX_LEN + reference)

@@ -1,5 +1,6 @@
 //! Access to the journal directory, and replay of its segments into an index.
 
+use std::fmt::Display;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use crate::disk::{Access, Disk, File, LockGuard, LockResult};
 use crate::error::OpenError;
 use crate::format::{
     BLOCK_LEN, BlockError, Entry, Identity, MAX_INDEX_DIVISOR, RecordFields, SegmentHeader,
-    TRAILER_SPACE, Trailer, VERSION, checksum_seed, index_crc,
+    TRAILER_SPACE, Trailer, VERSION, checksum, checksum_seed,
 };
 use crate::index::{Index, Segment, SegmentState, Slot};
 use crate::manifest::{self, Manifest};
@@ -35,6 +36,7 @@ impl SegmentSource {
 }
 
 /// The state rebuilt from the segments of a directory.
+#[derive(Default)]
 pub(crate) struct ReplayResult {
     pub(crate) index: Index,
     pub(crate) report: RecoveryReport,
@@ -71,8 +73,7 @@ impl TailSegment {
         file.sync()?;
         fill_with_zeros(&*file, self.records_end.into(), header.bytes)?;
         file.sync()?;
-        let (records_end, entries, entry_count) =
-            (self.records_end, self.entries, self.entry_count);
+        let Self { records_end, entries, entry_count, .. } = self;
         Ok(ResumedSegment { slot, records_end, entries, entry_count })
     }
 
@@ -93,7 +94,7 @@ impl TailSegment {
             generation: self.source.header.generation,
             records_end: self.records_end,
             index_bytes: entries.len() as u32,
-            index_crc: index_crc(self.source.seed, entries),
+            index_crc: checksum(self.source.seed, entries),
             entries: self.entry_count,
             clean: false,
         };
@@ -112,12 +113,13 @@ pub(crate) struct Directory<'a> {
 }
 
 impl Directory<'_> {
-    pub(crate) fn io_error(&self, operation: impl Into<String>, source: io::Error) -> OpenError {
-        match source.kind() {
+    /// Returns a function that adds the directory and the failed `operation` to an I/O error.
+    pub(crate) fn io_error(&self, operation: impl Display) -> impl Fn(io::Error) -> OpenError {
+        move |source| match source.kind() {
             io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
                 OpenError::ReadOnly { dir: self.dir.into(), source }
             }
-            _ => OpenError::Io { dir: self.dir.into(), operation: operation.into(), source },
+            _ => OpenError::Io { dir: self.dir.into(), operation: operation.to_string(), source },
         }
     }
 
@@ -132,54 +134,47 @@ impl Directory<'_> {
     /// Acquires the lock and returns its guard and the journal ID. Creates the directory and
     /// identity file if needed.
     pub(crate) fn lock_and_init(&self) -> Result<(Box<dyn LockGuard>, u64), OpenError> {
-        if let Err(error) = self.disk.create_dir(self.dir) {
-            return Err(match error.kind() {
-                io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => {
-                    self.not_a_journal("it is a file")
-                }
-                _ => self.io_error("creating the directory", error),
-            });
-        }
+        self.disk.create_dir(self.dir).map_err(|error| match error.kind() {
+            io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => {
+                self.not_a_journal("it is a file")
+            }
+            _ => self.io_error("creating the directory")(error),
+        })?;
         let names = self.list()?;
         // Locking writes a file, and a directory that is refused must stay unchanged.
         self.check_identity(&names)?;
-        let lock = match self.disk.lock(&self.dir.join(LOCK_FILE)) {
-            Ok(LockResult::Acquired(lock)) => lock,
-            Ok(LockResult::Busy(pid)) => {
-                return Err(OpenError::Locked { dir: self.dir.into(), pid });
-            }
-            Err(error) => return Err(self.io_error("locking", error)),
+        let locked = self.disk.lock(&self.dir.join(LOCK_FILE)).map_err(self.io_error("locking"))?;
+        let lock = match locked {
+            LockResult::Acquired(lock) => lock,
+            LockResult::Busy(pid) => return Err(OpenError::Locked { dir: self.dir.into(), pid }),
         };
         let uid = match self.read_identity()? {
             Some(uid) => uid,
-            None => self
-                .create_identity()
-                .map_err(|error| self.io_error("creating the identity file", error))?,
+            None => self.create_identity().map_err(self.io_error("creating the identity file"))?,
         };
         for name in names.iter().filter(|name| has_extension(name, "new")) {
             // Temporary file left by a crash. It may have disappeared since the listing.
             match self.disk.remove(&self.dir.join(name)) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    return Err(self.io_error(format!("removing {name}"), error));
-                }
-                _ => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed.map_err(self.io_error(format!("removing {name}")))?,
             }
         }
         // The previous process may have crashed before syncing the directory. A power loss could
         // then remove files that this process has written to.
-        self.disk
-            .sync_dir(self.dir)
-            .map_err(|error| self.io_error("syncing the directory", error))?;
+        self.disk.sync_dir(self.dir).map_err(self.io_error("syncing the directory"))?;
         Ok((lock, uid))
+    }
+
+    pub(crate) fn lock_holder(&self) -> Result<Option<u32>, OpenError> {
+        self.disk.lock_holder(&self.dir.join(LOCK_FILE)).map_err(self.io_error("locking"))
     }
 
     pub(crate) fn list(&self) -> Result<Vec<String>, OpenError> {
         let mut names = match self.disk.list(self.dir) {
-            Ok(names) => names,
             Err(error) if error.kind() == io::ErrorKind::NotADirectory => {
                 return Err(self.not_a_journal("it is a file"));
             }
-            Err(error) => return Err(self.io_error("listing the directory", error)),
+            listed => listed.map_err(self.io_error("listing the directory"))?,
         };
         names.sort();
         Ok(names)
@@ -199,19 +194,19 @@ impl Directory<'_> {
 
     pub(crate) fn open_manifest(&self, access: Access) -> Result<Manifest, OpenError> {
         let file = self.disk.open(&self.dir.join(IDENTITY_FILE), access);
-        file.map(Manifest).map_err(|error| self.io_error(format!("opening {IDENTITY_FILE}"), error))
+        file.map(Manifest).map_err(self.io_error(format!("opening {IDENTITY_FILE}")))
     }
 
     /// Returns the journal ID, or `None` if the identity file does not exist.
     pub(crate) fn read_identity(&self) -> Result<Option<u64>, OpenError> {
-        let read_error = |error| self.io_error(format!("reading {IDENTITY_FILE}"), error);
+        let read_error = self.io_error(format!("reading {IDENTITY_FILE}"));
         let file = match self.disk.open(&self.dir.join(IDENTITY_FILE), Access::Read) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(read_error(error)),
         };
         let mut block = [0; BLOCK_LEN];
-        let read = file.read_at(&mut block, 0).map_err(read_error)?;
+        let read = file.read_at(&mut block, 0).map_err(&read_error)?;
         match Identity::decode(&block[..read]) {
             Ok(identity) => Ok(Some(identity.uid)),
             Err(BlockError::Corrupt) => {
@@ -254,14 +249,14 @@ impl Directory<'_> {
         let mut max_generation = 0;
         for name in self.list()? {
             let Some(slot) = parse_slot(&name) else { continue };
-            let read_error = |error| self.io_error(format!("reading {name}"), error);
+            let read_error = self.io_error(format!("reading {name}"));
             let file = match segment_bytes {
                 Some(_) => open_segment(self.disk, self.dir, slot),
                 None => self.disk.open(&self.dir.join(&name), Access::Read),
             };
-            let file = file.map_err(read_error)?;
-            let length = file.length().map_err(read_error)?;
-            let header = match read_header(&SalvageReader::new(&*file)).map_err(read_error)? {
+            let file = file.map_err(&read_error)?;
+            let length = file.length().map_err(&read_error)?;
+            let header = match read_header(&SalvageReader::new(&*file)).map_err(&read_error)? {
                 Ok(header) => Some(header),
                 Err(BlockError::UnsupportedVersion(found)) => {
                     return Err(self.unsupported_version(found));
@@ -269,19 +264,14 @@ impl Directory<'_> {
                 Err(BlockError::Corrupt) => None,
             };
             let Some(header) = header else {
-                report.quarantined.push(CorruptRange {
-                    file: name.clone(),
-                    offset: 0,
-                    bytes: length,
-                    stream: None,
-                });
+                let range =
+                    CorruptRange { file: name.clone(), offset: 0, bytes: length, stream: None };
+                report.quarantined.push(range);
                 if segment_bytes.is_some() {
                     // Keep the file for diagnosis, under a name that the journal ignores.
                     let quarantine_path = self.dir.join(format!("{name}.damaged"));
                     let moved = self.disk.rename(&self.dir.join(&name), &quarantine_path);
-                    moved.map_err(|error| {
-                        self.io_error(format!("renaming corrupt segment {name}"), error)
-                    })?;
+                    moved.map_err(self.io_error(format!("renaming corrupt segment {name}")))?;
                 }
                 continue;
             };
@@ -293,7 +283,7 @@ impl Directory<'_> {
                 let fits = header.bytes == length && segment_bytes == Some(length);
                 if segment_bytes.is_some() && !fits {
                     let removed = self.disk.remove(&self.dir.join(&name));
-                    removed.map_err(|error| self.io_error(format!("removing {name}"), error))?;
+                    removed.map_err(self.io_error(format!("removing {name}")))?;
                     continue;
                 }
             }
@@ -311,14 +301,7 @@ impl Directory<'_> {
             }
         }
         sources.sort_by_key(|source| source.header.generation);
-        let mut replayed = ReplayResult {
-            index,
-            report,
-            sources: Vec::new(),
-            scans: Vec::new(),
-            max_generation,
-            tail: None,
-        };
+        let mut replayed = ReplayResult { index, report, max_generation, ..Default::default() };
         replayed.report.clean = true;
         for (pos, source) in sources.iter().enumerate() {
             let last = pos + 1 == sources.len();
@@ -348,17 +331,17 @@ impl Directory<'_> {
             }
             let length = entry.length as usize;
             match entry.fields {
-                RecordFields::Put { stream, seq, .. } => {
-                    index.insert_put((stream, seq), slot, entry.offset, length);
+                RecordFields::Put { key, .. } => {
+                    index.insert_put(key, slot, entry.offset, length);
                 }
                 RecordFields::Body { .. } => index.insert_body(slot, entry.offset, length),
-                RecordFields::Ref { stream, seq, body_offset, .. } => {
-                    if !index.insert_ref((stream, seq), slot, body_offset) {
-                        orphans.push((entry.offset, entry.length, stream));
+                RecordFields::Ref { key, body_offset, .. } => {
+                    if !index.insert_ref(key, slot, body_offset) {
+                        orphans.push((entry.offset, entry.length, key.0));
                     }
                 }
-                RecordFields::MetaUpdate { stream, seq, .. } => {
-                    index.insert_meta_update((stream, seq), slot, entry.offset, length);
+                RecordFields::MetaUpdate { key, .. } => {
+                    index.insert_meta_update(key, slot, entry.offset, length);
                 }
                 RecordFields::Release { stream, ranges } => {
                     for (first, last) in ranges {
@@ -374,17 +357,10 @@ impl Directory<'_> {
         let salvage_reader = source.salvage_reader();
         let scanned =
             read_segment(&salvage_reader, &source.header, source.seed, last, &mut on_entry)
-                .map_err(|error| self.io_error(format!("reading {}", file_name(slot)), error))?;
+                .map_err(self.io_error(format!("reading {}", file_name(slot))))?;
         let file = file_name(slot);
         let report = &mut replayed.report;
-        for damage in &scanned.corruptions {
-            report.quarantined.push(CorruptRange {
-                file: file.clone(),
-                offset: damage.offset.into(),
-                bytes: damage.bytes.into(),
-                stream: damage.stream.map(|stream| stream.0),
-            });
-        }
+        report.quarantined.extend(scanned.corruptions.iter().map(|found| found.in_file(&file)));
         let unreadable = salvage_reader.unreadable_ranges();
         for &(from, to) in &unreadable {
             let overlaps = |damage: &Corruption| {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::format::{Entry, RecordFields};
 use crate::index::{Index, Location, Slot};
-use crate::op::RecordMeta;
+use crate::op::{Key, RecordMeta};
 use crate::recovery::replay::SegmentSource;
 use crate::scan::read_segment;
 use crate::segment_worker::read_meta_update;
@@ -30,8 +30,8 @@ pub(super) struct RecordWalker<'a> {
 /// Metadata and payload lengths of a segment's live records, and its live metadata updates.
 #[derive(Default)]
 struct SegmentTable {
-    records: BTreeMap<(StreamId, Seq), (RecordMeta, u32)>,
-    meta_updates: BTreeMap<(StreamId, Seq), RecordMeta>,
+    records: BTreeMap<Key, (RecordMeta, u32)>,
+    meta_updates: BTreeMap<Key, RecordMeta>,
 }
 
 const MAX_CACHED_TABLES: usize = 4;
@@ -53,16 +53,16 @@ impl<'a> RecordWalker<'a> {
         visit: &mut impl FnMut(StreamId, Seq, &[u8], u32),
     ) -> io::Result<()> {
         let (key, meta, offset, payload_len) = match entry.fields {
-            RecordFields::Put { stream, seq, meta, payload_len, .. } => {
-                ((stream, seq), meta, entry.offset, payload_len)
+            RecordFields::Put { key, meta, payload_len, .. } => {
+                (key, meta, entry.offset, payload_len)
             }
-            RecordFields::Ref { stream, seq, meta, body_offset, payload_len, .. } => {
-                ((stream, seq), meta, body_offset, payload_len)
+            RecordFields::Ref { key, meta, body_offset, payload_len, .. } => {
+                (key, meta, body_offset, payload_len)
             }
             _ => return Ok(()),
         };
         let Some((stream_index, meta_update, cursor, is_next)) =
-            self.find_unvisited(key, (source.slot, offset))
+            self.find_unvisited(key, source.slot, offset)
         else {
             return Ok(());
         };
@@ -70,22 +70,19 @@ impl<'a> RecordWalker<'a> {
             self.visit_range(key.0, cursor, key.1.0, visit)?;
         }
         self.cursors[stream_index as usize] = key.1.0.saturating_add(1);
-        if meta_update.is_none() {
-            visit(key.0, key.1, meta, payload_len);
-            return Ok(());
-        }
         let latest_meta = self.latest_meta(key, meta_update)?;
         visit(key.0, key.1, latest_meta.as_ref().map_or(meta, RecordMeta::as_slice), payload_len);
         Ok(())
     }
 
-    /// Checks that the record is live at `position` and unvisited. Returns the stream index, the
+    /// Checks that the record is live at `offset` and unvisited. Returns the stream index, the
     /// location of the metadata update, the stream's cursor, and whether the record is next in its
     /// stream.
     fn find_unvisited(
         &mut self,
-        key: (StreamId, Seq),
-        position: (Slot, u32),
+        key: Key,
+        slot: Slot,
+        offset: u32,
     ) -> Option<(u32, Location, u64, bool)> {
         let mut index = self.index.lock();
         let stream_index = index.find_stream(key.0)?;
@@ -95,10 +92,7 @@ impl<'a> RecordWalker<'a> {
         }
         let cursor = self.cursors[stream_index as usize];
         let location = stream.location(key.1.0);
-        if key.1.0 < cursor
-            || location.is_none()
-            || (location.slot(), location.offset()) != position
-        {
+        if key.1.0 < cursor || location.is_none() || !location.is_at(slot, offset) {
             return None;
         }
         let is_next = stream.first_from(cursor).is_some_and(|(seq, _)| seq == key.1.0);
@@ -129,32 +123,25 @@ impl<'a> RecordWalker<'a> {
             let record =
                 self.load_table(location.slot())?.and_then(|table| table.records.get(&key));
             if let Some(&(meta, payload_len)) = record {
-                let mut latest_meta = None;
-                if !meta_update.is_none() {
-                    latest_meta = self.latest_meta(key, meta_update)?;
-                }
+                let latest_meta = self.latest_meta(key, meta_update)?;
                 visit(stream, Seq(seq), latest_meta.unwrap_or(meta).as_slice(), payload_len);
             }
             from = seq + 1;
         }
     }
 
-    /// Reads a metadata update. Returns `None` if it is corrupt or was written after the journal
-    /// was opened.
-    fn latest_meta(
-        &mut self,
-        key: (StreamId, Seq),
-        meta_update: Location,
-    ) -> io::Result<Option<RecordMeta>> {
+    /// Reads a metadata update. Returns `None` if it is absent, corrupt or was written after the
+    /// journal was opened.
+    fn latest_meta(&mut self, key: Key, meta_update: Location) -> io::Result<Option<RecordMeta>> {
+        if meta_update.is_none() {
+            return Ok(None);
+        }
         let slot = meta_update.slot();
-        self.update_run =
-            (slot, if self.update_run.0 == slot { self.update_run.1.saturating_add(1) } else { 1 });
-        if self.update_run.1 > TABLE_LOAD_THRESHOLD
-            || self.tables.iter().any(|&(other, _)| other == slot)
-        {
-            return Ok(self
-                .load_table(slot)?
-                .and_then(|table| table.meta_updates.get(&key).copied()));
+        let run = if self.update_run.0 == slot { self.update_run.1.saturating_add(1) } else { 1 };
+        self.update_run = (slot, run);
+        if run > TABLE_LOAD_THRESHOLD || self.tables.iter().any(|&(other, _)| other == slot) {
+            let table = self.load_table(slot)?;
+            return Ok(table.and_then(|table| table.meta_updates.get(&key).copied()));
         }
         match self.sources.iter().find(|source| source.slot == slot) {
             Some(source) => {
@@ -175,23 +162,21 @@ impl<'a> RecordWalker<'a> {
         let index = self.index;
         read_segment(&source.salvage_reader(), &source.header, source.seed, false, &mut |entry| {
             let (key, meta, offset, payload_len) = match entry.fields {
-                RecordFields::Put { stream, seq, meta, payload_len, .. } => {
-                    ((stream, seq), meta, entry.offset, payload_len)
+                RecordFields::Put { key, meta, payload_len, .. } => {
+                    (key, meta, entry.offset, payload_len)
                 }
-                RecordFields::Ref { stream, seq, meta, body_offset, payload_len, .. } => {
-                    ((stream, seq), meta, body_offset, payload_len)
+                RecordFields::Ref { key, meta, body_offset, payload_len, .. } => {
+                    (key, meta, body_offset, payload_len)
                 }
-                RecordFields::MetaUpdate { stream, seq, meta } => {
-                    let location = index.lock().meta_update_location(stream, seq);
-                    if (location.slot(), location.offset()) == (slot, entry.offset) {
-                        table.meta_updates.insert((stream, seq), RecordMeta::new(meta));
+                RecordFields::MetaUpdate { key, meta } => {
+                    if index.lock().meta_update_location(key).is_at(slot, entry.offset) {
+                        table.meta_updates.insert(key, RecordMeta::new(meta));
                     }
                     return;
                 }
                 _ => return,
             };
-            let location = index.lock().location(key.0, key.1);
-            if (location.slot(), location.offset()) == (slot, offset) {
+            if index.lock().location(key).is_at(slot, offset) {
                 table.records.insert(key, (RecordMeta::new(meta), payload_len));
             }
         })?;

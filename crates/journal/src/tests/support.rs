@@ -95,7 +95,7 @@ pub(super) fn recovered_records(recovery: Recovery) -> Vec<(u64, u64, Vec<u8>, u
     let mut records = Vec::new();
     recovery
         .for_each(|stream, seq, meta, payload| {
-            records.push((stream.0, seq.0, meta.to_vec(), payload))
+            records.push((stream.0, seq.0, meta.to_vec(), payload));
         })
         .unwrap();
     records

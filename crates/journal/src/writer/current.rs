@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use crate::disk::File;
-use crate::format::{MAX_INDEX_DIVISOR, SegmentHeader, TRAILER_SPACE, Trailer, index_crc};
+use crate::format::{MAX_INDEX_DIVISOR, SegmentHeader, TRAILER_SPACE, Trailer, checksum};
 use crate::index::{Index, SegmentState, Slot};
 use crate::manifest::Manifest;
 use crate::segment_worker::write_header;
@@ -93,7 +93,7 @@ impl CurrentSegment {
             generation: self.header.generation,
             records_end: self.end,
             index_bytes: entries.len() as u32,
-            index_crc: index_crc(self.seed, entries),
+            index_crc: checksum(self.seed, entries),
             entries: self.entry_count,
             clean,
         };

@@ -15,14 +15,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use model::id::{Seq, StreamId};
-
 use super::{DISK_FULL_RETRY_DELAY, Stall, StepOutput, WriteClass, Writer};
 use crate::format::{
     PREFIX_LEN, PUT_PREFIX_LEN, REF_PREFIX_LEN, SegmentHeader, padded, push_range,
 };
 use crate::index::{Index, MAX_SLOT, Segment, SegmentState, Slot};
-use crate::segment_worker::{DeadRecords, Job, JobResult, LiveRecords, Relocation, RelocationKind};
+use crate::op::{Key, RecordMeta};
+use crate::segment_worker::{
+    DeadRecords, Job, JobResult, LiveRecord, LiveRecords, Relocation, RelocationKind,
+};
 
 /// Minimum interval between planning passes if no segment has changed state.
 const PLAN_INTERVAL: Duration = Duration::from_millis(10);
@@ -67,12 +68,13 @@ impl ReclaimState {
         self.changed = true;
     }
 
-    pub(crate) fn on_job_submitted(&mut self) {
-        self.jobs_in_flight += 1;
+    /// Whether collected records are waiting to be written.
+    fn has_collected(&self) -> bool {
+        self.live_records.is_some() || self.dead_records.is_some()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.jobs_in_flight == 0 && self.live_records.is_none() && self.dead_records.is_none()
+        self.jobs_in_flight == 0 && !self.has_collected()
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -81,8 +83,7 @@ impl ReclaimState {
 
     pub(crate) fn wake_at(&self, now: Duration) -> Option<Duration> {
         let next_plan =
-            (self.live_records.is_some() || self.dead_records.is_some() || self.changed)
-                .then_some(now + Duration::from_millis(1));
+            (self.has_collected() || self.changed).then_some(now + Duration::from_millis(1));
         let next_plan = next_plan.or(self.plan_pending.then_some(self.planned_at + PLAN_INTERVAL));
         let next_plan =
             next_plan.or(self.prepare_deferred_since.map(|_| self.planned_at + PLAN_INTERVAL));
@@ -204,15 +205,14 @@ impl Writer {
         let files = index.segments.iter().filter(|segment| segment.state != SegmentState::Absent);
         stats.segments = files.clone().count() as u64;
         stats.disk_bytes = files.clone().map(|segment| segment.bytes).sum();
-        stats.segments_free =
-            files.filter(|segment| segment.state == SegmentState::Free).count() as u64;
+        stats.segments_free = files.filter(|segment| segment.is_free()).count() as u64;
     }
 
     fn has_blocked_puts(&self) -> bool {
         self.bulk_paused || self.reserved_paused
     }
 
-    fn submit_job(&mut self, job: Job, step: &mut StepOutput) {
+    pub(super) fn submit_job(&mut self, job: Job, step: &mut StepOutput) {
         self.reclaim.jobs_in_flight += 1;
         step.jobs.push(job);
     }
@@ -227,9 +227,7 @@ impl Writer {
     fn plan_retire(&mut self, index: &mut Index, step: &mut StepOutput) {
         let mut dead: Vec<(u64, Slot)> = (0..)
             .zip(&index.segments)
-            .filter(|(_, segment)| {
-                segment.state == SegmentState::Sealed && segment.live_records == 0
-            })
+            .filter(|(_, segment)| segment.is_sealed() && segment.live_records == 0)
             .map(|(slot, segment)| (segment.generation, slot))
             .collect();
         dead.sort_unstable();
@@ -255,11 +253,8 @@ impl Writer {
 
     /// Selects a segment for compaction or a tombstone rewrite if there is too much dead data.
     fn plan_compaction(&mut self, now: Duration, index: &Index, step: &mut StepOutput) {
-        let busy = self.reclaim.collecting
-            || self.reclaim.live_records.is_some()
-            || self.reclaim.dead_records.is_some();
-        let sealed =
-            || index.segments.iter().filter(|segment| segment.state == SegmentState::Sealed);
+        let busy = self.reclaim.collecting || self.reclaim.has_collected();
+        let sealed = || index.segments.iter().filter(|segment| segment.is_sealed());
         let sealed_bytes: u64 = sealed().map(|segment| segment.bytes).sum();
         let target_bytes = 2 * index.live_bytes() + self.options.segment_bytes;
         if busy
@@ -268,16 +263,16 @@ impl Writer {
         {
             return;
         }
-        let live = (0..).zip(&index.segments).filter(|(_, segment)| {
-            segment.state == SegmentState::Sealed && segment.live_records > 0
-        });
+        let live = (0..)
+            .zip(&index.segments)
+            .filter(|(_, segment)| segment.is_sealed() && segment.live_records > 0);
         let sparsest = live
             .filter(|(_, segment)| !segment.skip_compaction)
             .map(|(slot, segment): (Slot, _)| (segment.live_bytes * 1000 / segment.bytes, slot))
             .min();
         let is_live = |&&slot: &&Slot| {
             let segment = &index.segments[slot as usize];
-            segment.state == SegmentState::Sealed && segment.live_records > 0 && !segment.unreadable
+            segment.is_sealed() && segment.live_records > 0 && !segment.unreadable
         };
         // Find the live segment that pins the oldest dead segment.
         let (_, blocker) = sealed()
@@ -310,17 +305,13 @@ impl Writer {
         let segment_size = self.options.segment_bytes;
         let reserved = self.blocked_reserved.first().map(|(_, op)| self.check_space_for_op(op));
         let bulk = self.blocked_bulk.first().map(|(_, put)| self.check_space_for_put(put));
-        let mut blocked_size =
-            [reserved, bulk].into_iter().flatten().filter_map(|stall| match stall {
-                Some(Stall::SegmentFull { needed, .. }) if self.has_blocked_puts() => Some(needed),
-                _ => None,
-            });
-        let blocked_size = blocked_size.next();
+        let blocked_size = [reserved, bulk].into_iter().flatten().find_map(|stall| match stall {
+            Some(Stall::SegmentFull { needed, .. }) if self.has_blocked_puts() => Some(needed),
+            _ => None,
+        });
         let oversized = blocked_size.filter(|&needed| needed > segment_size).filter(|&needed| {
             let fits = |segment: &Segment| {
-                segment.state == SegmentState::Free
-                    && segment.bytes != segment_size
-                    && segment.bytes >= needed
+                segment.is_free() && segment.bytes != segment_size && segment.bytes >= needed
             };
             !index.segments.iter().any(fits)
         });
@@ -342,12 +333,10 @@ impl Writer {
         // bound discounts one segment of live data, which may be released while the file is being
         // created.
         let bound = 3 * index.live_bytes().saturating_sub(segment_size) + 6 * segment_size;
-        let dead =
-            |segment: &Segment| segment.state == SegmentState::Sealed && segment.live_records == 0;
+        let dead = |segment: &Segment| segment.is_sealed() && segment.live_records == 0;
         let freeing = self.reclaim.retiring > 0
             || self.reclaim.collecting
-            || self.reclaim.live_records.is_some()
-            || self.reclaim.dead_records.is_some()
+            || self.reclaim.has_collected()
             || index.segments.iter().any(dead);
         if oversized.is_none() && freeing && disk_bytes(index) + bytes > bound {
             let since = *self.reclaim.prepare_deferred_since.get_or_insert(now);
@@ -377,16 +366,12 @@ impl Writer {
     /// Removes one surplus or odd-sized free segment.
     fn plan_trim(&mut self, index: &mut Index, step: &mut StepOutput) {
         let segment_size = self.options.segment_bytes;
-        let is_odd_sized = |segment: &Segment| {
-            segment.state == SegmentState::Free && segment.bytes != segment_size
-        };
+        let is_odd_sized = |segment: &Segment| segment.is_free() && segment.bytes != segment_size;
         let count = free_count(index, segment_size);
         let has_surplus = count > self.options.reserve_segments as usize + 1
             && (count > MAX_FREE_SEGMENTS || exceeds_disk_target(index, segment_size));
         let is_blocked = self.has_blocked_puts();
-        let free = |segment: &Segment| {
-            segment.state == SegmentState::Free && segment.bytes == segment_size
-        };
+        let free = |segment: &Segment| segment.is_free() && segment.bytes == segment_size;
         let slot = match index.segments.iter().position(is_odd_sized).filter(|_| !is_blocked) {
             Some(slot) => slot,
             None if has_surplus => {
@@ -454,10 +439,10 @@ impl Writer {
         for update in updates.drain(..) {
             match update {
                 IndexUpdate::Put { key, slot, offset, length } => {
-                    index.insert_put(key, slot, offset, length)
+                    index.insert_put(key, slot, offset, length);
                 }
                 IndexUpdate::Body { slot, offset, length } => {
-                    index.insert_body(slot, offset, length)
+                    index.insert_body(slot, offset, length);
                 }
                 IndexUpdate::Ref { key, slot, body_offset } => {
                     let inserted = index.insert_ref(key, slot, body_offset);
@@ -510,7 +495,7 @@ impl Writer {
         if batch.relocations.is_empty() && !batch.has_deferred {
             // The remaining live records are corrupt, so the scan could not find their keys.
             let segment = &mut self.index.lock().segments[batch.slot as usize];
-            segment.skip_compaction |= segment.state == SegmentState::Sealed;
+            segment.skip_compaction |= segment.is_sealed();
         }
         // Sync promptly, because the source segment cannot be freed until the copies are durable.
         self.urgent = true;
@@ -527,11 +512,10 @@ impl Writer {
         payloads: &[u8],
         updates: &mut Vec<IndexUpdate>,
     ) {
-        let index = Arc::clone(&self.index);
-        let index = index.lock();
-        let is_unchanged = |record: &&crate::segment_worker::LiveRecord| {
-            index.location(record.key.0, record.key.1) == record.location
-                && index.meta_update_location(record.key.0, record.key.1) == record.meta_update
+        let index = self.index.lock();
+        let is_unchanged = |record: &&LiveRecord| {
+            index.location(record.key) == record.location
+                && index.meta_update_location(record.key) == record.meta_update
         };
         let unchanged: Vec<_> = relocation.records.iter().filter(is_unchanged).collect();
         drop(index);
@@ -553,7 +537,7 @@ impl Writer {
                 let payload = &payloads[from..end];
                 let flags = record_flags(lost);
                 self.encoder().write_put(record.key, &record.meta, flags, |out| {
-                    out.extend_from_slice(payload)
+                    out.extend_from_slice(payload);
                 });
                 self.add_entry(start, PUT_PREFIX_LEN + record.meta.as_slice().len());
                 let length = self.buffer.len() - start;
@@ -610,8 +594,8 @@ impl Writer {
         self.flush(now)?;
         self.urgent = true;
         let mut index = self.index.lock();
-        for (stream, seq) in &scan.moved {
-            let location = index.location(*stream, *seq);
+        for &key in &scan.moved {
+            let location = index.location(key);
             if location.is_none() {
                 // The record was released after the scan. The segment with its tombstone is unknown
                 // here, so keep all existing dependencies.
@@ -630,10 +614,7 @@ impl Writer {
         tombstone_slots.sort_unstable();
         tombstone_slots.dedup();
         for slot in tombstone_slots.into_iter().filter(|&slot| slot != scan.slot) {
-            let kills = &mut index.segments[slot as usize].tombstones_for;
-            if let Err(pos) = kills.binary_search(&scan.slot) {
-                kills.insert(pos, scan.slot);
-            }
+            index.segments[slot as usize].add_tombstone_for(scan.slot);
         }
         self.reclaim.changed = true;
         self.stats.lock().tombstone_rewrites += 1;
@@ -643,10 +624,10 @@ impl Writer {
 
 /// The new location of a relocated record, applied to the index after the write.
 enum IndexUpdate {
-    Put { key: (StreamId, Seq), slot: Slot, offset: u32, length: usize },
+    Put { key: Key, slot: Slot, offset: u32, length: usize },
     Body { slot: Slot, offset: u32, length: usize },
-    Ref { key: (StreamId, Seq), slot: Slot, body_offset: u32 },
-    MetaUpdate { key: (StreamId, Seq), slot: Slot, offset: u32, length: usize },
+    Ref { key: Key, slot: Slot, body_offset: u32 },
+    MetaUpdate { key: Key, slot: Slot, offset: u32, length: usize },
 }
 
 fn record_flags(lost: bool) -> u16 {
@@ -655,7 +636,7 @@ fn record_flags(lost: bool) -> u16 {
 
 /// Returns upper bounds for the padded length of the records and the length of their index entries.
 fn space_for_relocation(relocation: &Relocation) -> (usize, usize) {
-    let meta_len = crate::op::RecordMeta::MAX_LEN;
+    let meta_len = RecordMeta::MAX_LEN;
     match relocation.kind {
         RelocationKind::MetaUpdate => {
             (padded(PUT_PREFIX_LEN + meta_len), PUT_PREFIX_LEN + meta_len)
@@ -666,18 +647,15 @@ fn space_for_relocation(relocation: &Relocation) -> (usize, usize) {
         RelocationKind::Payload { start, end, shared: true, .. } => {
             let refs = relocation.records.len();
             let body = padded(PREFIX_LEN + end - start);
-            (
-                body + refs * padded(REF_PREFIX_LEN + meta_len),
-                PREFIX_LEN + refs * (REF_PREFIX_LEN + meta_len),
-            )
+            let ref_len = REF_PREFIX_LEN + meta_len;
+            (body + refs * padded(ref_len), PREFIX_LEN + refs * ref_len)
         }
     }
 }
 
 /// Counts the free segments of the configured size.
 pub(crate) fn free_count(index: &Index, segment_size: u64) -> usize {
-    let free =
-        |segment: &&Segment| segment.state == SegmentState::Free && segment.bytes == segment_size;
+    let free = |segment: &&Segment| segment.is_free() && segment.bytes == segment_size;
     index.segments.iter().filter(free).count()
 }
 
