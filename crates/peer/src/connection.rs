@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
-use crate::frame::{Frame, FrameError, FrameKind, FrameStatus, Reassembler, peek_frame};
+use crate::frame::{Frame, FrameKind, FrameStatus, Reassembler, peek_frame};
 use crate::outbox::Outbox;
 
 #[cfg(test)]
@@ -17,6 +17,8 @@ mod tests;
 
 /// A socket, plain or with TLS.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// Reserves buffer space for a read, given that the current frame needs `missing` more bytes.
 fn reserve_for_read(input: &mut BytesMut, missing: usize) {
@@ -31,8 +33,6 @@ fn reserve_for_read(input: &mut BytesMut, missing: usize) {
         input.extend_from_slice(&large);
     }
 }
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// Payloads up to this size are copied next to their header, which is cheaper than another I/O
 /// slice.
@@ -62,12 +62,6 @@ pub(crate) struct Connection {
     staged_bytes: usize,
     scratch: BytesMut,
     needs_flush: bool,
-}
-
-impl std::fmt::Debug for Connection {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Connection").field("read_paused", &self.read_paused).finish_non_exhaustive()
-    }
 }
 
 impl Connection {
@@ -137,10 +131,7 @@ impl Connection {
     }
 
     /// Drives writes and reads. Ready when bytes were read or the staged batch was fully written;
-    /// the next call stages any frames queued in the meantime.
-    ///
-    /// # Errors
-    /// Returns an error on an I/O failure or EOF.
+    /// the next call stages any frames queued in the meantime. EOF is an error.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<PollProgress>> {
         self.stage();
         let wrote = self.poll_write(context)?.is_ready();
@@ -161,10 +152,7 @@ impl Connection {
                 count += 1;
             }
             let stream = Pin::new(&mut *self.stream);
-            let Poll::Ready(written) = stream.poll_write_vectored(context, &slices[..count])?
-            else {
-                return Poll::Pending;
-            };
+            let written = ready!(stream.poll_write_vectored(context, &slices[..count]))?;
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
@@ -175,9 +163,7 @@ impl Connection {
             self.outbox.on_written(std::mem::take(&mut self.staged_bytes));
         }
         // TLS may have buffered the last bytes.
-        if Pin::new(&mut *self.stream).poll_flush(context)?.is_pending() {
-            return Poll::Pending;
-        }
+        ready!(Pin::new(&mut *self.stream).poll_flush(context))?;
         self.needs_flush = false;
         Poll::Ready(Ok(()))
     }
@@ -206,14 +192,6 @@ impl Connection {
             Poll::Ready(0) => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
             Poll::Ready(_) => Poll::Ready(Ok(())),
         }
-    }
-
-    /// Inspects the first frame in the read buffer.
-    ///
-    /// # Errors
-    /// Returns an error if the frame is invalid. The connection must then be closed.
-    pub(crate) fn peek_frame(&self) -> Result<FrameStatus, FrameError> {
-        peek_frame(&self.input)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Dials and accepts peer connections and runs their handshakes with a timeout.
 
+use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use sockets::{Protocol, SocketBudget};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
+use tokio::time::timeout;
 
 use crate::connection::Stream;
 use crate::handshake::{Acceptor, Dialer, HandshakeError, Nonce, RemotePeer, put_refusal};
@@ -104,17 +106,14 @@ pub(crate) async fn dial(
                 DialHandshakeError::Handshake(HandshakeError::RefusedByPeer(refusal)) => {
                     Some(refusal.clone())
                 }
-                DialHandshakeError::Handshake(_)
-                | DialHandshakeError::Io(_)
-                | DialHandshakeError::Closed => None,
+                _ => None,
             };
             DialError { refusal, ..error(cause.to_string()) }
         })
     };
-    match tokio::time::timeout(shared.silence_timeout, connect).await {
-        Ok(outcome) => outcome,
-        Err(_) => Err(error(format!("no response within {:?}", shared.silence_timeout))),
-    }
+    let limit = shared.silence_timeout;
+    let outcome = timeout(limit, connect).await;
+    outcome.unwrap_or_else(|_| Err(error(format!("no response within {limit:?}"))))
 }
 
 /// A failure of the outbound handshake.
@@ -149,18 +148,8 @@ async fn handshake_outbound(
     }
 }
 
-/// The socket on which peer connections arrive.
-pub(crate) type PeerListener = TcpListener;
-
-/// Binds the listener and returns it with its actual address.
-pub(crate) async fn bind(address: SocketAddr) -> io::Result<(PeerListener, SocketAddr)> {
-    let listener = TcpListener::bind(address).await?;
-    let address = listener.local_addr()?;
-    Ok((listener, address))
-}
-
 /// Accepts connections until the future is dropped, which also aborts pending handshakes.
-pub(crate) async fn accept_loop(listener: PeerListener, shared: Arc<Shared>) {
+pub(crate) async fn accept_loop(listener: TcpListener, shared: Arc<Shared>) {
     let sockets = SocketBudget::for_peers();
     let mut handshakes = JoinSet::new();
     loop {
@@ -168,13 +157,16 @@ pub(crate) async fn accept_loop(listener: PeerListener, shared: Arc<Shared>) {
         while handshakes.try_join_next().is_some() {}
         let shared = Arc::clone(&shared);
         handshakes.spawn(async move {
+            let handshake = handshake_inbound(stream, address, shared);
             let result = tokio::select! {
-                result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake_inbound(stream, address, shared)) => result,
+                result = timeout(HANDSHAKE_TIMEOUT, handshake) => result,
                 () = permit.evicted() => return,
             };
             match result {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%address, "inbound peer handshake failed: {error}"),
+                Ok(Err(error)) => {
+                    tracing::warn!(%address, "inbound peer handshake failed: {error}");
+                }
                 Err(_) => tracing::warn!(%address, "inbound peer handshake timed out"),
             }
         });
@@ -185,8 +177,8 @@ async fn handshake_inbound(
     stream: TcpStream,
     address: SocketAddr,
     shared: Arc<Shared>,
-) -> Result<(), String> {
-    stream.set_nodelay(true).map_err(|error| error.to_string())?;
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    stream.set_nodelay(true)?;
     let mut stream: Box<dyn Stream> = match &shared.tls {
         None => Box::new(stream),
         Some(tls) => tls.accept(stream).await.map_err(|error| format!("TLS: {error}"))?,
@@ -194,24 +186,23 @@ async fn handshake_inbound(
     let (mut input, mut out) = (BytesMut::new(), BytesMut::new());
     let mut acceptor = Acceptor::new(shared.credentials(), random_nonce());
     let RemotePeer { process, session } = loop {
-        match stream.read_buf(&mut input).await {
+        match stream.read_buf(&mut input).await? {
             // A port probe, such as a TCP health check.
-            Ok(0) if input.is_empty() => return Ok(()),
-            Ok(0) => return Err("connection closed during the handshake".to_owned()),
-            Ok(_) => {}
-            Err(error) => return Err(error.to_string()),
+            0 if input.is_empty() => return Ok(()),
+            0 => return Err("connection closed during the handshake".into()),
+            _ => {}
         }
         match acceptor.read(&mut input, &mut out) {
             Ok(Some(remote)) => break remote,
             Ok(None) => {
-                stream.write_all(&out.split()).await.map_err(|error| error.to_string())?;
-                stream.flush().await.map_err(|error| error.to_string())?;
+                stream.write_all(&out.split()).await?;
+                stream.flush().await?;
             }
             Err(error) => {
                 write_and_close(&mut stream, &out).await;
                 return Err(match error {
-                    HandshakeError::RefusedLocally(refusal) => format!("refused: {refusal}"),
-                    other => other.to_string(),
+                    HandshakeError::RefusedLocally(refusal) => format!("refused: {refusal}").into(),
+                    other => other.into(),
                 });
             }
         }
@@ -240,7 +231,7 @@ async fn write_and_close(stream: &mut Box<dyn Stream>, message: &[u8]) {
         while stream.read(&mut rest).await? > 0 {}
         io::Result::Ok(())
     };
-    let _timed_out = tokio::time::timeout(Duration::from_secs(1), close).await.is_err();
+    let _timed_out = timeout(Duration::from_secs(1), close).await.is_err();
 }
 
 pub(crate) fn random_nonce() -> Nonce {

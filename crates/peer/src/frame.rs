@@ -123,12 +123,9 @@ pub(crate) fn peek_frame(input: &[u8]) -> Result<FrameStatus, FrameError> {
         return Ok(FrameStatus::Partial(HEADER_LEN - input.len()));
     };
     let kind = FrameKind::from_wire(code).ok_or(FrameError::UnknownKind(code))?;
-    match kind {
-        FrameKind::Message | FrameKind::Request | FrameKind::Response | FrameKind::Fragment => {}
-        FrameKind::Dropped | FrameKind::Ping | FrameKind::Pong if length > HEADER_FIELDS_LEN => {
-            return Err(FrameError::UnexpectedPayload(kind));
-        }
-        FrameKind::Dropped | FrameKind::Ping | FrameKind::Pong => {}
+    let is_control = matches!(kind, FrameKind::Dropped | FrameKind::Ping | FrameKind::Pong);
+    if is_control && length > HEADER_FIELDS_LEN {
+        return Err(FrameError::UnexpectedPayload(kind));
     }
     match (4 + length).checked_sub(input.len()) {
         None | Some(0) => Ok(FrameStatus::Complete(kind)),
@@ -155,10 +152,7 @@ pub(crate) fn split_frame(input: &mut BytesMut, kind: FrameKind) -> Frame {
 pub(crate) struct Reassembler(BytesMut);
 
 impl Reassembler {
-    /// Appends a fragment.
-    ///
-    /// # Errors
-    /// Returns an error if the total exceeds [`MAX_PAYLOAD_BYTES`].
+    /// Appends a fragment, unless the total would exceed [`MAX_PAYLOAD_BYTES`].
     pub(crate) fn push(&mut self, fragment: &[u8]) -> Result<(), FrameError> {
         let bytes = self.0.len() + fragment.len();
         if bytes > MAX_PAYLOAD_BYTES {
@@ -169,9 +163,6 @@ impl Reassembler {
     }
 
     /// Appends the last piece and returns the complete payload.
-    ///
-    /// # Errors
-    /// Returns an error if the total exceeds [`MAX_PAYLOAD_BYTES`].
     pub(crate) fn finish(&mut self, last: Bytes) -> Result<Bytes, FrameError> {
         if self.0.is_empty() {
             return Ok(last);

@@ -23,7 +23,9 @@ use std::sync::Arc;
 use bytes::{BufMut, BytesMut};
 
 use crate::codec::{Reader, put_bytes, put_str};
-use crate::identity::{MAX_NAME_BYTES, ProcessIdentity};
+use crate::identity::{
+    MAX_ADDRESS_BYTES, MAX_HANDSHAKE_INFO_BYTES, MAX_NAME_BYTES, ProcessIdentity,
+};
 use crate::refusal::{Reason, Refusal};
 use crate::secret::{PROOF_LEN, Role, Secret};
 
@@ -49,21 +51,11 @@ const MAX_LARGE_MESSAGE_BYTES: usize = 72 * 1024;
 /// Longer refusal details are truncated.
 const MAX_DETAIL_BYTES: usize = 512;
 
-const _: () = assert!(
-    MAX_SMALL_MESSAGE_BYTES > NONCE_LEN + MAX_NAME_BYTES + 16
-        && MAX_SMALL_MESSAGE_BYTES > MAX_DETAIL_BYTES + 16
-);
 const _: () = {
-    use crate::identity::{MAX_ADDRESS_BYTES, MAX_HANDSHAKE_INFO_BYTES};
-    assert!(
-        MAX_LARGE_MESSAGE_BYTES
-            > MAX_HANDSHAKE_INFO_BYTES
-                + MAX_ADDRESS_BYTES
-                + 2 * MAX_NAME_BYTES
-                + 32
-                + PROOF_LEN
-                + 64
-    );
+    assert!(MAX_SMALL_MESSAGE_BYTES > NONCE_LEN + MAX_NAME_BYTES + 16);
+    assert!(MAX_SMALL_MESSAGE_BYTES > MAX_DETAIL_BYTES + 16);
+    let identity = MAX_HANDSHAKE_INFO_BYTES + MAX_ADDRESS_BYTES + MAX_NAME_BYTES + 32;
+    assert!(MAX_LARGE_MESSAGE_BYTES > identity + MAX_NAME_BYTES + PROOF_LEN + 64);
 };
 
 /// A random value that makes each transcript unique.
@@ -153,31 +145,6 @@ impl HandshakeCodec {
         Ok(Some(u16::from_be_bytes([preamble[8], preamble[9]])))
     }
 
-    /// Consumes a message of at most `max` bytes. Returns `None` if more input is needed.
-    fn read_message(
-        input: &mut BytesMut,
-        expected: u8,
-        max: usize,
-    ) -> Result<Option<RawMessage>, HandshakeError> {
-        let Some(length) = input.first_chunk() else { return Ok(None) };
-        let length = u32::from_be_bytes(*length) as usize;
-        if length == 0 || length > max {
-            return Err(HandshakeError::Malformed("length"));
-        }
-        let Some(&code) = input.get(4) else { return Ok(None) };
-        if code != expected && code != REFUSED {
-            return Err(HandshakeError::Malformed("message type"));
-        }
-        if input.len() < 4 + length {
-            return Ok(None);
-        }
-        let message = input.split_to(4 + length);
-        if code == REFUSED {
-            return Err(decode_refusal(&message[5..]));
-        }
-        Ok(Some(RawMessage(message)))
-    }
-
     /// Appends `message` to the transcript and verifies its trailing proof.
     fn verify_proof(&mut self, message: &RawMessage, role: Role) -> Result<bool, HandshakeError> {
         let signed_len =
@@ -200,6 +167,31 @@ impl HandshakeCodec {
 struct RawMessage(BytesMut);
 
 impl RawMessage {
+    /// Consumes a message of at most `max` bytes. Returns `None` if more input is needed.
+    fn read(
+        input: &mut BytesMut,
+        expected: u8,
+        max: usize,
+    ) -> Result<Option<Self>, HandshakeError> {
+        let Some(length) = input.first_chunk() else { return Ok(None) };
+        let length = u32::from_be_bytes(*length) as usize;
+        if length == 0 || length > max {
+            return Err(HandshakeError::Malformed("length"));
+        }
+        let Some(&code) = input.get(4) else { return Ok(None) };
+        if code != expected && code != REFUSED {
+            return Err(HandshakeError::Malformed("message type"));
+        }
+        if input.len() < 4 + length {
+            return Ok(None);
+        }
+        let message = input.split_to(4 + length);
+        if code == REFUSED {
+            return Err(decode_refusal(&message[5..]));
+        }
+        Ok(Some(Self(message)))
+    }
+
     fn body(&self) -> &[u8] {
         &self.0[5..]
     }
@@ -278,9 +270,7 @@ impl Dialer {
             }
         }
         if let DialerState::AwaitingChallenge = self.state {
-            let Some(message) =
-                HandshakeCodec::read_message(input, CHALLENGE, MAX_SMALL_MESSAGE_BYTES)?
-            else {
+            let Some(message) = RawMessage::read(input, CHALLENGE, MAX_SMALL_MESSAGE_BYTES)? else {
                 return Ok(None);
             };
             if message.body().len() != NONCE_LEN {
@@ -294,15 +284,12 @@ impl Dialer {
             self.codec.write_message(out, DIALER_PROOF, &body, Some(Role::Dialer));
             self.state = DialerState::AwaitingWelcome;
         }
-        let Some(message) = HandshakeCodec::read_message(input, WELCOME, MAX_LARGE_MESSAGE_BYTES)?
-        else {
+        let Some(message) = RawMessage::read(input, WELCOME, MAX_LARGE_MESSAGE_BYTES)? else {
             return Ok(None);
         };
         if !self.codec.verify_proof(&message, Role::Acceptor)? {
-            return Err(HandshakeError::RefusedLocally(Refusal::new(
-                Reason::WrongSecret,
-                "invalid proof from the acceptor; compare cluster.secret on both nodes",
-            )));
+            let detail = "invalid proof from the acceptor; compare cluster.secret on both nodes";
+            return Err(HandshakeError::RefusedLocally(Refusal::new(Reason::WrongSecret, detail)));
         }
         let mut body = Reader(message.body_before_proof());
         let remote = RemotePeer::decode(&mut body).filter(|_| body.is_empty());
@@ -354,9 +341,7 @@ impl Acceptor {
             }
         }
         if let AcceptorState::AwaitingHello = self.state {
-            let Some(message) =
-                HandshakeCodec::read_message(input, HELLO, MAX_SMALL_MESSAGE_BYTES)?
-            else {
+            let Some(message) = RawMessage::read(input, HELLO, MAX_SMALL_MESSAGE_BYTES)? else {
                 return Ok(None);
             };
             let mut body = Reader(message.body());
@@ -375,9 +360,7 @@ impl Acceptor {
             self.codec.write_message(out, CHALLENGE, &self.nonce, None);
             self.state = AcceptorState::AwaitingProof;
         }
-        let Some(message) =
-            HandshakeCodec::read_message(input, DIALER_PROOF, MAX_LARGE_MESSAGE_BYTES)?
-        else {
+        let Some(message) = RawMessage::read(input, DIALER_PROOF, MAX_LARGE_MESSAGE_BYTES)? else {
             return Ok(None);
         };
         if !self.codec.verify_proof(&message, Role::Dialer)? {
@@ -427,10 +410,8 @@ fn refuse<T>(out: &mut BytesMut, refusal: Refusal) -> Result<T, HandshakeError> 
 }
 
 fn wrong_version(remote_version: u16) -> Refusal {
-    Refusal::new(
-        Reason::WrongVersion,
-        format!("protocol versions {remote_version} and {VERSION} are incompatible"),
-    )
+    let detail = format!("protocol versions {remote_version} and {VERSION} are incompatible");
+    Refusal::new(Reason::WrongVersion, detail)
 }
 
 fn wrong_name(expected: &str, name: &str) -> Refusal {

@@ -200,7 +200,7 @@ impl Link {
         session: u64,
     ) -> Result<(), Refusal> {
         let new = &process.identity;
-        for existing in [&self.outbound, &self.inbound].into_iter().flatten() {
+        for existing in self.halves() {
             let old = &existing.process.identity;
             let refusal = if old.id != new.id {
                 let detail = format!("{:?} belongs to node {}", new.name, old.id);
@@ -212,10 +212,8 @@ impl Link {
                 let detail = format!("node {} is connected from {}", new.id, old.address);
                 Refusal::new(Reason::DuplicateIdentity, detail)
             } else if process.is_same_process(&existing.process) && session < existing.session {
-                let detail = format!(
-                    "session {session} is older than connected session {}",
-                    existing.session
-                );
+                let current = existing.session;
+                let detail = format!("session {session} is older than connected session {current}");
                 Refusal::new(Reason::StaleSession, detail)
             } else {
                 continue;
@@ -241,9 +239,8 @@ impl Link {
                 self.on_connected(now, side, new, effects);
             }
             Event::DialFailed(failure) => {
-                debug_assert!(
-                    matches!(self.dial, DialState::InProgress) && self.outbound.is_none()
-                );
+                debug_assert!(matches!(self.dial, DialState::InProgress));
+                debug_assert!(self.outbound.is_none());
                 self.dial_later(now);
                 match failure {
                     DialFailure::Refused => {
@@ -252,7 +249,7 @@ impl Link {
                     }
                     DialFailure::Superseded => {}
                     DialFailure::Other => {
-                        self.abort_reconnect(DisconnectReason::Unreachable, effects)
+                        self.abort_reconnect(DisconnectReason::Unreachable, effects);
                     }
                 }
             }
@@ -302,7 +299,7 @@ impl Link {
             self.mark_terminated(effects);
         }
         let process = Arc::clone(&new.process);
-        *self.slot(side) = Some(new);
+        *self.half_mut(side) = Some(new);
         match (&self.outbound, &self.inbound) {
             (Some(_), Some(_)) => {
                 self.mark_down(DisconnectReason::Reset, effects);
@@ -316,7 +313,7 @@ impl Link {
     }
 
     fn on_lost(&mut self, now: Instant, side: Side, effects: &mut Vec<Effect>) {
-        if self.slot(side).take().is_none() {
+        if self.half_mut(side).take().is_none() {
             return;
         }
         if let Phase::Up(_) = self.phase {
@@ -343,12 +340,7 @@ impl Link {
             }
             self.ping_at = now;
         }
-        let silence_timeout = self.silence_timeout;
-        let timed_out = [&self.outbound, &self.inbound]
-            .into_iter()
-            .flatten()
-            .any(|half| half.last_received + silence_timeout <= now);
-        if timed_out {
+        if self.halves().any(|half| half.last_received + self.silence_timeout <= now) {
             self.close_all(effects);
             if let DialState::Scheduled(_) = self.dial {
                 self.dial_later(now);
@@ -356,7 +348,7 @@ impl Link {
             match self.phase {
                 Phase::Up(_) => self.mark_down(DisconnectReason::TimedOut, effects),
                 Phase::Reconnecting { .. } => {
-                    self.mark_down(DisconnectReason::Unreachable, effects)
+                    self.mark_down(DisconnectReason::Unreachable, effects);
                 }
                 Phase::Down { .. } => {}
             }
@@ -385,10 +377,8 @@ impl Link {
     /// If the link is up, closes both connections and enters `Reconnecting`.
     fn end_session(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         if let Phase::Up(previous) = &self.phase {
-            self.phase = Phase::Reconnecting {
-                previous: Arc::clone(previous),
-                deadline: now + self.silence_timeout,
-            };
+            let deadline = now + self.silence_timeout;
+            self.phase = Phase::Reconnecting { previous: Arc::clone(previous), deadline };
             self.close_all(effects);
         }
     }
@@ -402,7 +392,7 @@ impl Link {
     }
 
     fn close(&mut self, side: Side, effects: &mut Vec<Effect>) {
-        if self.slot(side).take().is_some() {
+        if self.half_mut(side).take().is_some() {
             effects.push(Effect::Close(side));
         }
     }
@@ -449,7 +439,7 @@ impl Link {
     fn schedule_wakeup(&mut self, now: Instant) {
         let mut wake = now + self.silence_timeout;
         let mut consider = |at: Instant| wake = wake.min(at);
-        for half in [&self.outbound, &self.inbound].into_iter().flatten() {
+        for half in self.halves() {
             consider(self.ping_at.max(now));
             consider(half.last_received + self.silence_timeout);
         }
@@ -468,13 +458,15 @@ impl Link {
         if let Phase::Up(process) = &self.phase {
             let [outbound, inbound] =
                 Side::BOTH.map(|side| self.half(side).expect("an up link has both connections"));
-            assert!(
-                outbound.process.is_same_process(process)
-                    && inbound.process.is_same_process(process)
-            );
+            assert!(outbound.process.is_same_process(process));
+            assert!(inbound.process.is_same_process(process));
             assert_eq!(outbound.session, inbound.session);
         }
         assert!(self.outbound.is_none() || matches!(self.dial, DialState::Scheduled(_)));
+    }
+
+    fn halves(&self) -> impl Iterator<Item = &HalfLink> {
+        self.outbound.iter().chain(&self.inbound)
     }
 
     fn half(&self, side: Side) -> Option<&HalfLink> {
@@ -484,14 +476,10 @@ impl Link {
         }
     }
 
-    fn slot(&mut self, side: Side) -> &mut Option<HalfLink> {
+    fn half_mut(&mut self, side: Side) -> &mut Option<HalfLink> {
         match side {
             Side::Outbound => &mut self.outbound,
             Side::Inbound => &mut self.inbound,
         }
-    }
-
-    fn half_mut(&mut self, side: Side) -> Option<&mut HalfLink> {
-        self.slot(side).as_mut()
     }
 }

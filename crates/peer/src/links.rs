@@ -11,15 +11,16 @@ use bytes::Bytes;
 use model::id::NodeId;
 use parking_lot::Mutex;
 use sockets::tls::{Certificates, TlsError};
+use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-use crate::connector::{PeerListener, accept_loop, bind, random_nonce};
+use crate::connector::{accept_loop, random_nonce};
 use crate::handler::Handler;
 use crate::handshake::Credentials;
 use crate::identity::{Identity, ProcessIdentity};
 use crate::options::{MIN_SILENCE_TIMEOUT, Options, OutOfRange};
-use crate::outbox::{Outbox, RequestDropped, ResponseResult, SendError};
+use crate::outbox::{Outbox, ResponseResult, SendError};
 use crate::shared::{PeerState, Shared};
 use crate::tls::Tls;
 
@@ -62,7 +63,7 @@ pub struct Links {
 
 #[derive(Debug)]
 enum ListenerState {
-    Bound(PeerListener),
+    Bound(TcpListener),
     Accepting(JoinHandle<()>),
     Stopped,
 }
@@ -71,34 +72,26 @@ impl Links {
     /// Binds the listener but does not accept or dial until [`serve`](Self::serve), so that the
     /// handler can be given the `Links` before its first event. Reads the TLS files with blocking
     /// I/O.
-    ///
-    /// # Errors
-    /// Returns an error if an option is out of range, a TLS file is unusable or binding fails.
     pub async fn bind(mut options: Options) -> Result<Arc<Self>, LinksError> {
         options.validate()?;
         let tls = options.tls.take().map(Tls::load).transpose().map_err(LinksError::Tls)?;
         let listen_error = |error| LinksError::Listen { address: options.listen, error };
-        let (listener, address) = bind(options.listen).await.map_err(listen_error)?;
+        let listener = TcpListener::bind(options.listen).await.map_err(listen_error)?;
+        let address = listener.local_addr().map_err(listen_error)?;
         if options.identity.address.is_empty() {
             options.identity.address = address.to_string();
         }
-        let instance = u64::from_be_bytes(
-            *random_nonce().first_chunk().expect("a nonce has at least 8 bytes"),
-        );
+        let instance = u64::from_be_bytes(*random_nonce().first_chunk().expect("32 bytes"));
         let local = Arc::new(ProcessIdentity { identity: options.identity, instance });
         let credentials = Credentials { secret: options.secret, cluster: options.cluster, local };
         let max_bytes = options.max_queue_bytes.max(1);
         let silence_timeout = options.silence_timeout.max(MIN_SILENCE_TIMEOUT);
-        let shared = Shared::new(credentials, silence_timeout, max_bytes, tls);
-        let links = Self {
-            shared: Arc::new(shared),
-            address,
-            listener_state: Mutex::new(ListenerState::Bound(listener)),
-        };
+        let shared = Arc::new(Shared::new(credentials, silence_timeout, max_bytes, tls));
         for (name, address) in &options.peers {
-            links.shared.add(name, address);
+            shared.add(name, address);
         }
-        Ok(Arc::new(links))
+        let listener_state = Mutex::new(ListenerState::Bound(listener));
+        Ok(Arc::new(Self { shared, address, listener_state }))
     }
 
     /// Starts dialing and accepting peers. Must be called within a Tokio runtime. Later calls do
@@ -118,9 +111,6 @@ impl Links {
     }
 
     /// Calls [`bind`](Self::bind) and [`serve`](Self::serve).
-    ///
-    /// # Errors
-    /// See [`bind`](Self::bind).
     pub async fn start(
         options: Options,
         handler: Arc<dyn Handler>,
@@ -151,18 +141,12 @@ impl Links {
 
     /// Queues a message without blocking. Messages and requests on one channel arrive in order. If
     /// the connection breaks, a suffix of them may be lost.
-    ///
-    /// # Errors
-    /// Returns an error if the peer is not up, the send queue is full or the payload is too large.
     pub fn send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), SendError> {
         self.shared.route(to).ok_or(SendError::NotConnected)?.push_message(channel, payload)
     }
 
     /// Like [`send`](Self::send), but ignores the queue limit. For messages that are never
     /// retransmitted and whose number in flight is bounded by the caller.
-    ///
-    /// # Errors
-    /// Returns an error if the peer is not up or the payload is too large.
     pub fn force_send(&self, to: NodeId, channel: u8, payload: Bytes) -> Result<(), SendError> {
         self.shared.route(to).ok_or(SendError::NotConnected)?.force_push_message(channel, payload)
     }
@@ -176,9 +160,6 @@ impl Links {
 
     /// Queues a request without blocking, in order with other traffic. Dropping the returned future
     /// discards the response.
-    ///
-    /// # Errors
-    /// See [`send`](Self::send).
     pub fn send_request(
         &self,
         to: NodeId,
@@ -282,11 +263,9 @@ impl Future for PendingRequest {
     type Output = Result<Bytes, RequestError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.response).poll(context).map(|outcome| match outcome {
-            Ok(Ok(response)) => Ok(response),
-            Ok(Err(RequestDropped)) => Err(RequestError::Dropped),
-            Err(_) => Err(RequestError::Lost),
-        })
+        Pin::new(&mut self.response)
+            .poll(context)
+            .map(|outcome| outcome.unwrap_or(Err(RequestError::Lost)))
     }
 }
 

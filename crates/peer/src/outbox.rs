@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::frame::{Frame, FrameKind, MAX_FRAGMENT_BYTES, MAX_PAYLOAD_BYTES};
+use crate::links::RequestError;
 
 #[cfg(test)]
 mod tests;
@@ -28,11 +29,7 @@ pub enum SendError {
 }
 
 /// The peer's reply to a request.
-pub(crate) type ResponseResult = Result<Bytes, RequestDropped>;
-
-/// The peer dropped the request without responding.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RequestDropped;
+pub(crate) type ResponseResult = Result<Bytes, RequestError>;
 
 /// A multi-producer frame queue, drained by the task that owns the connection. Once closed, it
 /// stays empty.
@@ -44,7 +41,7 @@ pub(crate) struct Outbox {
     max_bytes: usize,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
     open: bool,
     frames: VecDeque<Frame>,
@@ -60,29 +57,15 @@ impl Outbox {
     /// Creates an outbox that accepts messages and requests while fewer than `max_bytes` are
     /// unwritten.
     pub(crate) fn new(writer_wakeup: Arc<Notify>, max_bytes: usize) -> Self {
-        let state = State {
-            open: true,
-            frames: VecDeque::new(),
-            bytes: 0,
-            writer_notified: false,
-            pending: BTreeMap::new(),
-            last_correlation_id: 0,
-        };
-        Self {
-            state: Mutex::new(state),
-            writer_wakeup,
-            capacity_available: Notify::new(),
-            max_bytes,
-        }
+        let state = Mutex::new(State { open: true, ..State::default() });
+        Self { state, writer_wakeup, capacity_available: Notify::new(), max_bytes }
     }
 
     pub(crate) fn push_message(&self, channel: u8, payload: Bytes) -> Result<(), SendError> {
         let mut state = self.state.lock();
         self.check_can_push(&state, &payload)?;
-        self.push(
-            &mut state,
-            Frame { kind: FrameKind::Message, channel, correlation_id: 0, payload },
-        );
+        let frame = Frame { kind: FrameKind::Message, channel, correlation_id: 0, payload };
+        self.push(&mut state, frame);
         Ok(())
     }
 
@@ -93,10 +76,8 @@ impl Outbox {
             Ok(()) | Err(SendError::Full) => {}
             Err(other) => return Err(other),
         }
-        self.push(
-            &mut state,
-            Frame { kind: FrameKind::Message, channel, correlation_id: 0, payload },
-        );
+        let frame = Frame { kind: FrameKind::Message, channel, correlation_id: 0, payload };
+        self.push(&mut state, frame);
         Ok(())
     }
 
@@ -195,15 +176,12 @@ impl Outbox {
 
     /// Discards queued frames, fails pending requests and wakes all waiters.
     pub(crate) fn close(&self) {
-        let (frames, pending);
-        {
-            let mut state = self.state.lock();
-            state.open = false;
-            state.bytes = 0;
-            frames = std::mem::take(&mut state.frames);
-            pending = std::mem::take(&mut state.pending);
-        }
-        drop((frames, pending));
+        let mut state = self.state.lock();
+        state.open = false;
+        state.bytes = 0;
+        let discarded = (std::mem::take(&mut state.frames), std::mem::take(&mut state.pending));
+        drop(state);
+        drop(discarded);
         self.capacity_available.notify_waiters();
     }
 

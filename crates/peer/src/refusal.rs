@@ -34,26 +34,20 @@ pub enum Reason {
 
 impl Reason {
     pub(crate) fn from_wire(code: u8) -> Self {
-        use Reason::{
-            DuplicateIdentity, NameTaken, NotAdmitted, OtherCluster, Removed, SelfConnection,
-            StaleBoot, StaleSession, Unknown, WrongName, WrongSecret, WrongVersion,
-        };
-        [
-            WrongVersion,
-            OtherCluster,
-            WrongSecret,
-            WrongName,
-            NameTaken,
-            DuplicateIdentity,
-            StaleSession,
-            SelfConnection,
-            NotAdmitted,
-            StaleBoot,
-            Removed,
-        ]
-        .into_iter()
-        .find(|reason| *reason as u8 == code)
-        .unwrap_or(Unknown)
+        match code {
+            1 => Self::WrongVersion,
+            2 => Self::OtherCluster,
+            3 => Self::WrongSecret,
+            4 => Self::WrongName,
+            5 => Self::NameTaken,
+            6 => Self::DuplicateIdentity,
+            7 => Self::StaleSession,
+            8 => Self::SelfConnection,
+            9 => Self::NotAdmitted,
+            10 => Self::StaleBoot,
+            11 => Self::Removed,
+            _ => Self::Unknown,
+        }
     }
 }
 

@@ -21,9 +21,7 @@ impl Secret {
     /// Computes the HMAC of `transcript` for `role`.
     pub(crate) fn prove(&self, role: Role, transcript: &[u8]) -> [u8; PROOF_LEN] {
         let tag = hmac::sign(&self.0, &mac_input(role, transcript));
-        let mut proof = [0; PROOF_LEN];
-        proof.copy_from_slice(tag.as_ref());
-        proof
+        tag.as_ref().try_into().expect("an HMAC-SHA256 tag has 32 bytes")
     }
 
     /// Verifies the result of [`prove`](Self::prove) in constant time.

@@ -35,6 +35,7 @@ pub(crate) struct Shared {
     links_created: AtomicU64,
 }
 
+#[derive(Default)]
 struct Peers {
     stopped: bool,
     by_name: BTreeMap<Arc<str>, Peer>,
@@ -45,18 +46,18 @@ struct Peers {
 
 impl Peers {
     /// Returns the peer's state, inserting the peer if it is unknown.
-    fn entry(&mut self, name: &Arc<str>) -> Arc<SharedPeerState> {
+    fn entry(&mut self, name: &Arc<str>) -> SharedPeerState {
         let peer = self.by_name.entry(Arc::clone(name)).or_insert_with(|| {
             let state = PeerState { name: Arc::clone(name), ..PeerState::default() };
-            Peer { state: Arc::new(SharedPeerState(Mutex::new(state))), task: None }
+            Peer { state: Arc::new(Mutex::new(state)), task: None }
         });
         Arc::clone(&peer.state)
     }
 }
 
 struct Peer {
-    state: Arc<SharedPeerState>,
-    /// `None` until [`Shared::handle_request`] is called.
+    state: SharedPeerState,
+    /// `None` until [`Shared::serve`] is called.
     task: Option<TaskHandle>,
 }
 
@@ -66,8 +67,7 @@ struct TaskHandle {
 }
 
 /// A peer's task publishes its status here and reads the addresses to dial.
-#[derive(Debug, Default)]
-pub(crate) struct SharedPeerState(pub(crate) Mutex<PeerState>);
+pub(crate) type SharedPeerState = Arc<Mutex<PeerState>>;
 
 /// The addresses and link status of a peer.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -96,7 +96,6 @@ impl Shared {
         max_queue_bytes: usize,
         tls: Option<Tls>,
     ) -> Self {
-        let peers = Peers { stopped: false, by_name: BTreeMap::new(), stopping: BTreeMap::new() };
         let handshake_info = Mutex::new(credentials.local.identity.handshake_info.clone());
         Self {
             credentials,
@@ -107,7 +106,7 @@ impl Shared {
             handler: OnceLock::new(),
             routes: RwLock::default(),
             names: Mutex::default(),
-            peers: Mutex::new(peers),
+            peers: Mutex::default(),
             links_created: AtomicU64::new(0),
         }
     }
@@ -130,7 +129,7 @@ impl Shared {
     }
 
     /// # Panics
-    /// Panics before [`Shared::handle_request`]. No connection is made or accepted until then.
+    /// Panics before [`Shared::serve`]. No connection is made or accepted until then.
     pub(crate) fn handler(&self) -> &Arc<dyn Handler> {
         self.handler.get().expect("the handler is set before any connection is made")
     }
@@ -154,7 +153,7 @@ impl Shared {
 
     fn spawn(
         self: &Arc<Self>,
-        state: &Arc<SharedPeerState>,
+        state: &SharedPeerState,
         predecessor: Option<JoinHandle<()>>,
     ) -> TaskHandle {
         let (commands, receiver) = mpsc::unbounded_channel();
@@ -166,7 +165,7 @@ impl Shared {
             task.run().await;
         });
         let handler = Arc::clone(self.handler());
-        let name = Arc::clone(&state.0.lock().name);
+        let name = Arc::clone(&state.lock().name);
         let join_handle = tokio::spawn(async move {
             if let Err(error) = running.await
                 && error.is_panic()
@@ -184,8 +183,7 @@ impl Shared {
         if *name == self.credentials.local.identity.name || peers.stopped {
             return;
         }
-        let state = peers.entry(name);
-        state.0.lock().address = Some(address.to_owned());
+        peers.entry(name).lock().address = Some(address.to_owned());
         self.ensure_task(&mut peers, name);
     }
 
@@ -199,8 +197,7 @@ impl Shared {
         if peers.stopped {
             return None;
         }
-        let state = peers.entry(&identity.name);
-        state.0.lock().advertised = Some(identity.address.clone());
+        peers.entry(&identity.name).lock().advertised = Some(identity.address.clone());
         Some(self.ensure_task(&mut peers, &identity.name)?.commands.clone())
     }
 
@@ -229,7 +226,7 @@ impl Shared {
 
     pub(crate) fn peers(&self) -> Vec<PeerState> {
         let peers = self.peers.lock();
-        peers.by_name.values().map(|peer| peer.state.0.lock().clone()).collect()
+        peers.by_name.values().map(|peer| peer.state.lock().clone()).collect()
     }
 
     /// Permanently stops all peer tasks and returns their join handles.

@@ -14,10 +14,12 @@ use tokio::time::{Sleep, sleep_until};
 
 use crate::connection::{Connection, PollProgress};
 use crate::connector::{Authenticated, DialError, IncomingConnection, dial};
-use crate::frame::{FrameError, FrameKind, FrameStatus, split_frame};
+use crate::frame::{FrameError, FrameKind, FrameStatus, peek_frame, split_frame};
+use crate::handler::Handler;
 use crate::handshake::Acceptor;
 use crate::link::{DialFailure, Effect, Event, Link, Side};
-use crate::outbox::{Outbox, RequestDropped};
+use crate::links::RequestError;
+use crate::outbox::Outbox;
 use crate::refusal::{Reason, Refusal};
 use crate::responder::Responder;
 use crate::shared::{Shared, SharedPeerState};
@@ -55,7 +57,7 @@ struct NewConnection {
 /// Owns both connections to one peer and applies the link's effects.
 pub(crate) struct PeerTask {
     shared: Arc<Shared>,
-    state: Arc<SharedPeerState>,
+    state: SharedPeerState,
     name: Arc<str>,
     link: Link,
     outbound: Option<Connection>,
@@ -74,20 +76,14 @@ pub(crate) struct PeerTask {
     batches: MessageBatches,
 }
 
-impl std::fmt::Debug for PeerTask {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("PeerTask").field("name", &self.name).finish_non_exhaustive()
-    }
-}
-
 impl PeerTask {
     pub(crate) fn new(
         shared: Arc<Shared>,
-        state: Arc<SharedPeerState>,
+        state: SharedPeerState,
         commands: mpsc::UnboundedReceiver<Command>,
     ) -> Self {
         let now = Instant::now();
-        let name = Arc::clone(&state.0.lock().name);
+        let name = Arc::clone(&state.lock().name);
         Self {
             link: Link::new(shared.silence_timeout, shared.allocate_initial_session(), now),
             shared,
@@ -144,7 +140,7 @@ impl PeerTask {
             }
         }
         self.unregister_node();
-        self.state.0.lock().up = None;
+        self.state.lock().up = None;
     }
 
     async fn wait(&mut self) -> Wakeup {
@@ -168,12 +164,10 @@ impl PeerTask {
     }
 
     fn on_incoming(&mut self, incoming: IncomingConnection) {
-        match self.validate_and_register(&incoming.authenticated) {
-            Err(refusal) => incoming.refuse(refusal),
-            Ok(()) => {
-                self.on_connected(Side::Inbound, incoming.authenticated, Some(incoming.acceptor))
-            }
+        if let Err(refusal) = self.validate_and_register(&incoming.authenticated) {
+            return incoming.refuse(refusal);
         }
+        self.on_connected(Side::Inbound, incoming.authenticated, Some(incoming.acceptor));
     }
 
     fn on_dial_finished(&mut self, outcome: Result<Authenticated, DialError>) {
@@ -194,7 +188,7 @@ impl PeerTask {
         match outcome {
             Ok(authenticated) => {
                 {
-                    let mut state = self.state.0.lock();
+                    let mut state = self.state.lock();
                     state.error = None;
                     state.advertised = Some(authenticated.process.identity.address.clone());
                 }
@@ -202,12 +196,9 @@ impl PeerTask {
             }
             Err(DialError { failure, message, refusal }) => {
                 self.dial_failures += 1;
-                let previous = self.state.0.lock().error.replace(message.clone());
+                let previous = self.state.lock().error.replace(message.clone());
                 if previous.as_ref() != Some(&message) {
-                    if refusal
-                        .as_ref()
-                        .is_some_and(|refusal| refusal.reason == Reason::OtherCluster)
-                    {
+                    if let Some(Refusal { reason: Reason::OtherCluster, .. }) = refusal {
                         tracing::warn!(peer = &*self.name, "{message}");
                     } else {
                         tracing::info!(peer = &*self.name, "{message}");
@@ -217,8 +208,7 @@ impl PeerTask {
                     self.shared.handler().on_refused(&self.name, &refusal);
                 }
                 self.step(Event::DialFailed(failure), None);
-                if matches!(failure, DialFailure::Refused) && !self.link.is_connected(Side::Inbound)
-                {
+                if failure == DialFailure::Refused && !self.link.is_connected(Side::Inbound) {
                     self.shared.handler().on_not_listening(&self.name);
                 }
             }
@@ -253,11 +243,8 @@ impl PeerTask {
         authenticated: Authenticated,
         acceptor: Option<Acceptor>,
     ) {
-        let event = Event::Connected {
-            side,
-            process: Arc::clone(&authenticated.process),
-            session: authenticated.session,
-        };
+        let process = Arc::clone(&authenticated.process);
+        let event = Event::Connected { side, process, session: authenticated.session };
         self.step(event, Some(NewConnection { side, authenticated, acceptor }));
         self.dispatch_frames(side);
     }
@@ -310,7 +297,7 @@ impl PeerTask {
             }
             Effect::Dial => {
                 let addresses: Vec<String> = {
-                    let state = self.state.0.lock();
+                    let state = self.state.lock();
                     let advertised =
                         state.advertised.as_ref().filter(|new| state.address.as_ref() != Some(new));
                     state.address.iter().chain(advertised).cloned().collect()
@@ -326,12 +313,12 @@ impl PeerTask {
                 if let Some(connection) = &self.outbound {
                     self.shared.open_route(id, Arc::clone(&connection.outbox));
                 }
-                self.state.0.lock().up = Some(identity.clone());
+                self.state.lock().up = Some(identity.clone());
                 tracing::info!(peer = &*self.name, node = %id, boot, "peer is up");
                 self.shared.handler().on_up(identity);
             }
             Effect::Down(process, reason) => {
-                self.state.0.lock().up = None;
+                self.state.lock().up = None;
                 tracing::info!(peer = &*self.name, node = %process.identity.id, %reason, "peer is down");
                 self.shared.handler().on_down(&process.identity, reason);
             }
@@ -360,7 +347,14 @@ impl PeerTask {
     fn dispatch_frames(&mut self, side: Side) {
         let result = match side {
             Side::Outbound => self.dispatch_responses(),
-            Side::Inbound => self.dispatch_messages(),
+            Side::Inbound => {
+                let result = self.dispatch_messages();
+                // Messages that precede a protocol error are still delivered.
+                if let Some(peer) = self.link.connected_peer() {
+                    self.batches.flush(None, peer.identity.id, &**self.shared.handler());
+                }
+                result
+            }
         };
         if let Err(error) = result {
             tracing::warn!(
@@ -373,7 +367,7 @@ impl PeerTask {
 
     fn dispatch_responses(&mut self) -> Result<(), DispatchError> {
         let Some(connection) = &mut self.outbound else { return Ok(()) };
-        while let FrameStatus::Complete(kind) = connection.peek_frame()? {
+        while let FrameStatus::Complete(kind) = peek_frame(&connection.input)? {
             let frame = split_frame(&mut connection.input, kind);
             match kind {
                 FrameKind::Fragment => connection.reassembler.push(&frame.payload)?,
@@ -382,7 +376,8 @@ impl PeerTask {
                     connection.outbox.complete_request(frame.correlation_id, Ok(response));
                 }
                 FrameKind::Dropped => {
-                    connection.outbox.complete_request(frame.correlation_id, Err(RequestDropped))
+                    let dropped = Err(RequestError::Dropped);
+                    connection.outbox.complete_request(frame.correlation_id, dropped);
                 }
                 FrameKind::Ping => connection.send_urgent(FrameKind::Pong),
                 FrameKind::Pong => {}
@@ -394,45 +389,31 @@ impl PeerTask {
         Ok(())
     }
 
+    /// Delivers requests, and collects messages in `batches` for the caller to flush.
     fn dispatch_messages(&mut self) -> Result<(), DispatchError> {
         let Some(connection) = &mut self.inbound else { return Ok(()) };
         let from = self.link.connected_peer().map(|process| process.identity.id);
         connection.read_paused = false;
-        let result = loop {
-            let kind = match connection.peek_frame() {
-                Ok(FrameStatus::Complete(kind)) => kind,
-                Ok(FrameStatus::Partial(_)) => break Ok(()),
-                Err(error) => break Err(error.into()),
-            };
+        while let FrameStatus::Complete(kind) = peek_frame(&connection.input)? {
             match kind {
                 FrameKind::Fragment => {
                     let fragment = split_frame(&mut connection.input, kind);
-                    if let Err(error) = connection.reassembler.push(&fragment.payload) {
-                        break Err(error.into());
-                    }
+                    connection.reassembler.push(&fragment.payload)?;
                 }
                 FrameKind::Message | FrameKind::Request => {
+                    let can_accept = kind == FrameKind::Message || !connection.outbox.is_full();
                     // The peer may see the link as up before this node does.
-                    let Some(from) = from else {
+                    let Some(from) = from.filter(|_| can_accept) else {
                         connection.read_paused = true;
-                        break Ok(());
+                        break;
                     };
-                    if kind == FrameKind::Request && connection.outbox.is_full() {
-                        connection.read_paused = true;
-                        break Ok(());
-                    }
                     let frame = split_frame(&mut connection.input, kind);
-                    let payload = match connection.reassembler.finish(frame.payload) {
-                        Ok(payload) => payload,
-                        Err(error) => break Err(error.into()),
-                    };
+                    let payload = connection.reassembler.finish(frame.payload)?;
                     if kind == FrameKind::Message {
                         self.batches.push(frame.channel, payload);
                     } else {
-                        let handler = self.shared.handler();
-                        self.batches.flush(Some(frame.channel), |channel, messages| {
-                            handler.on_messages(from, channel, messages);
-                        });
+                        let handler = &**self.shared.handler();
+                        self.batches.flush(Some(frame.channel), from, handler);
                         let responder =
                             Responder::new(Arc::clone(&connection.outbox), frame.correlation_id);
                         handler.on_request(from, frame.channel, payload, responder);
@@ -442,20 +423,13 @@ impl PeerTask {
                     let _ping = split_frame(&mut connection.input, kind);
                     connection.send_urgent(FrameKind::Pong);
                 }
-                FrameKind::Pong => {
-                    let _pong = split_frame(&mut connection.input, kind);
-                }
+                FrameKind::Pong => drop(split_frame(&mut connection.input, kind)),
                 FrameKind::Response | FrameKind::Dropped => {
-                    break Err(DispatchError::WrongDirection(kind));
+                    return Err(DispatchError::WrongDirection(kind));
                 }
             }
-        };
-        if let Some(from) = from {
-            let handler = self.shared.handler();
-            self.batches
-                .flush(None, |channel, messages| handler.on_messages(from, channel, messages));
         }
-        result
+        Ok(())
     }
 }
 
@@ -491,10 +465,10 @@ impl MessageBatches {
     }
 
     /// Delivers the batch of channel `only`, or of all channels. The vectors are kept for reuse.
-    fn flush(&mut self, only: Option<u8>, mut deliver: impl FnMut(u8, &mut Vec<Bytes>)) {
+    fn flush(&mut self, only: Option<u8>, from: NodeId, handler: &dyn Handler) {
         for (channel, messages) in &mut self.0 {
             if !messages.is_empty() && only.is_none_or(|only| only == *channel) {
-                deliver(*channel, messages);
+                handler.on_messages(from, *channel, messages);
                 messages.clear();
             }
         }

@@ -99,7 +99,7 @@ async fn paused_connection_does_not_read() {
         poll_fn(|context| connection.poll(context)).await.unwrap(),
         PollProgress { read: true }
     );
-    assert!(connection.peek_frame().is_err());
+    assert!(peek_frame(&connection.input).is_err());
     drop(remote);
     assert!(poll_fn(|context| connection.poll(context)).await.is_err());
 }

@@ -42,8 +42,8 @@ async fn pending_requests_resolve_on_response_or_close() {
 
     let (second, response) = send_request().unwrap();
     outbox.on_written(HEADER_LEN);
-    outbox.complete_request(second, Err(RequestDropped));
-    assert_eq!(response.await, Ok(Err(RequestDropped)));
+    outbox.complete_request(second, Err(RequestError::Dropped));
+    assert_eq!(response.await, Ok(Err(RequestError::Dropped)));
 
     let (third, response) = send_request().unwrap();
     let waiter = tokio::spawn({
