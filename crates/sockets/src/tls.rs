@@ -49,22 +49,17 @@ pub enum ClientAuth {
 #[derive(Debug, thiserror::Error)]
 #[error("{}: {kind}", path.display())]
 pub struct TlsError {
-    /// The offending file.
     pub path: PathBuf,
-    /// The cause.
     pub kind: TlsErrorKind,
 }
 
 /// The cause of a [`TlsError`].
 #[derive(Debug, thiserror::Error)]
 pub enum TlsErrorKind {
-    /// The file cannot be read.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// The file is not valid PEM.
     #[error(transparent)]
     Pem(#[from] pem::Error),
-    /// The file has no certificate section.
     #[error("no PEM certificate found")]
     NoCertificate,
     /// The file has no unencrypted private key section.
@@ -94,7 +89,6 @@ pub struct TlsConfig {
     pub server: Arc<ServerConfig>,
     /// For outgoing connections. Presents the same certificate if the server requests one.
     pub client: Arc<ClientConfig>,
-    /// The certificates in use.
     pub certificates: Certificates,
 }
 
@@ -114,9 +108,6 @@ struct ReloadState {
 
 impl TlsLoader {
     /// Loads the certificates and the key.
-    ///
-    /// # Errors
-    /// Fails if a file is unreadable or invalid.
     pub fn load(settings: TlsSettings) -> Result<Self, TlsError> {
         // Read the times first, so that a change during loading triggers a reload.
         let mtimes = settings.read_mtimes();
