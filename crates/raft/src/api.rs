@@ -1,7 +1,6 @@
 //! The traits that users of this crate implement: [`StateMachine`] and [`Transport`].
 
 use std::fmt;
-use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -146,9 +145,6 @@ pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 pub trait Transport: Send + Sync + 'static {
     /// Sends a message without blocking. Messages to one node are delivered in order. A disconnect
     /// loses the messages in flight and is reported to both hosts through `on_down`.
-    ///
-    /// # Errors
-    /// Fails if the node is not connected.
     fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected>;
 
     /// Returns whether the send queue to `to` is short enough to accept more appends.

@@ -42,17 +42,12 @@ async fn run_transfer(
     let Some(term) = group.state_machine.stop_proposing() else {
         return Err(GroupError::Refused("this node is not the leader".into()));
     };
-    let to_error = |error: openraft::errors::Fatal<Types>| GroupError::Refused(error.to_string());
-    instance.raft.trigger().transfer_leader(to.0).await.map_err(to_error)?;
+    instance.raft.trigger().transfer_leader(to.0).await.map_err(GroupError::refused)?;
     let has_new_leader = move |metrics: &openraft::RaftMetrics<Types>| {
         metrics.current_term > term && metrics.current_leader.is_some()
     };
-    let result = instance
-        .raft
-        .wait(Some(TRANSFER_TIMEOUT))
-        .metrics(has_new_leader, "new leader elected")
-        .await;
-    if result.is_ok() {
+    let wait = instance.raft.wait(Some(TRANSFER_TIMEOUT));
+    if wait.metrics(has_new_leader, "new leader elected").await.is_ok() {
         return Ok(());
     }
     group.abandon_term(term).await?;
@@ -77,18 +72,15 @@ impl Host {
                 || metrics.current_leader != Some(metrics.id)
                 || metrics.running_state.is_err()
         };
-        let initialized = instance
-            .raft
-            .wait(Some(QUORUM_TIMEOUT))
-            .metrics(is_initialized, "initial membership committed")
-            .await;
-        initialized.map_err(|error| GroupError::Refused(error.to_string()))?;
+        let wait = instance.raft.wait(Some(QUORUM_TIMEOUT));
+        let initialized = wait.metrics(is_initialized, "initial membership committed").await;
+        initialized.map_err(GroupError::refused)?;
         let was_leader = matches!(group.state_machine.role(), Role::Leader { .. });
         let to_error = |error: &RaftError<Types, ClientWriteError<Types>>| {
             if was_leader && error.forward_to_leader().is_some() {
                 return GroupError::Interrupted;
             }
-            GroupError::Refused(error.to_string())
+            GroupError::refused(error)
         };
         let changes = match change {
             MembershipChange::AddLearner(node) => {
@@ -121,7 +113,7 @@ impl Host {
         // transfer.
         let shared = Arc::clone(&self.shared);
         let task = Types::spawn(async move { run_transfer(&shared, &group, to).await });
-        task.await.unwrap_or_else(|error| Err(GroupError::Refused(error.to_string())))
+        task.await.unwrap_or_else(|error| Err(GroupError::refused(error)))
     }
 
     /// Confirms leadership with a majority and waits until everything committed before the call is
@@ -136,19 +128,12 @@ impl Host {
         let option =
             LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(QUORUM_TIMEOUT);
         let read = Types::timeout(QUORUM_TIMEOUT, instance.raft.ensure_linearizable(option)).await;
-        match read {
-            Ok(Ok(read)) => Ok(read.log_id().index),
-            Ok(Err(error)) => Err(GroupError::Refused(error.to_string())),
-            Err(_) => Err(GroupError::Refused(
-                "timed out waiting for a majority to confirm leadership".into(),
-            )),
-        }
+        let timed_out = "timed out waiting for a majority to confirm leadership";
+        let read = read.map_err(|_| GroupError::refused(timed_out))?;
+        Ok(read.map_err(GroupError::refused)?.log_id().index)
     }
 
     /// Takes a snapshot and purges the log entries that are no longer needed.
-    ///
-    /// # Errors
-    /// Fails if the group is not running on this node.
     pub async fn take_snapshot(&self, id: GroupId) -> Result<(), GroupError> {
         self.group(id)?.take_snapshot().await
     }

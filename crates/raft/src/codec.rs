@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes};
 use model::DecodeError;
 
 use crate::types::{LogId, Membership, StoredMembership, Vote, log_id, vote};
@@ -103,18 +103,7 @@ impl Reader {
 }
 
 /// Encodes the values that [`Reader`] decodes.
-pub(crate) trait WriteExt {
-    fn put_bool(&mut self, value: bool);
-    fn put_count(&mut self, value: usize);
-    fn put_len_prefixed(&mut self, bytes: &[u8]);
-    fn put_log_id(&mut self, id: &LogId);
-    fn put_optional_log_id(&mut self, id: Option<&LogId>);
-    fn put_vote(&mut self, value: &Vote);
-    fn put_membership(&mut self, value: &Membership);
-    fn put_stored_membership(&mut self, membership: &StoredMembership);
-}
-
-impl WriteExt for BytesMut {
+pub(crate) trait WriteExt: BufMut {
     fn put_bool(&mut self, value: bool) {
         self.put_u8(u8::from(value));
     }
@@ -167,3 +156,5 @@ impl WriteExt for BytesMut {
         self.put_membership(membership.membership());
     }
 }
+
+impl<B: BufMut> WriteExt for B {}

@@ -23,9 +23,6 @@ const TERM_GAP: u64 = 1_000_000;
 
 impl Host {
     /// Changes the ID under which the group sends and receives messages.
-    ///
-    /// # Errors
-    /// Fails if the group is not started on this node.
     pub fn set_address(&self, id: GroupId, address: GroupId) -> Result<(), GroupError> {
         let group = self.group(id)?;
         group.address.set(address);
@@ -58,7 +55,7 @@ impl Group {
     async fn become_sole_voter(self: &Arc<Self>, local_id: NodeId) -> Result<(), GroupError> {
         let refused = |reason: String| GroupError::Refused(reason);
         let last = self.log.last().ok_or_else(|| refused("the Raft log has no entries".into()))?;
-        let vote_term = self.log.vote().map_or(0, |vote| vote.leader_id.term);
+        let vote_term = self.log.term();
         let term = vote_term.max(last.leader_id.term) + TERM_GAP;
         let id = log_id(term, last.index + 1);
         let members = Membership::new_with_defaults(vec![BTreeSet::from([local_id.0])], []);

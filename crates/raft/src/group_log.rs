@@ -20,6 +20,7 @@ use std::{fmt, io};
 use bytes::{Bytes, BytesMut};
 use journal::handle::JournalHandle;
 use journal::op::{self, Lsn, Op, PutClass};
+use model::DecodeError;
 use model::id::{Seq, StreamId};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
@@ -71,6 +72,7 @@ pub(crate) struct GroupLog {
     submitted_lsn: AtomicU64,
 }
 
+#[derive(Default)]
 struct State {
     next_position: u64,
     vote: Option<(Vote, Seq)>,
@@ -130,13 +132,6 @@ struct CacheMiss {
     id: LogId,
     kind: EntryKind,
     position: Seq,
-}
-
-/// The positions of a new record and of the record it supersedes.
-#[derive(Clone, Copy)]
-struct Replacement {
-    position: Seq,
-    old: Option<Seq>,
 }
 
 /// Payload bytes that a hibernating group keeps cached.
@@ -199,14 +194,10 @@ impl GroupLog {
     ) -> Self {
         let snapshot = recovered.snapshot;
         let bodies = snapshot_bodies(&recovered);
-        let orphans = recovered.received_bodies.iter().map(|(_, position)| *position);
-        let orphans: Vec<Seq> = orphans
-            .filter(|position| {
-                snapshot.is_none_or(|(_, snapshot_position)| *position > snapshot_position)
-            })
-            .collect();
         let mut stale = std::mem::take(&mut recovered.stale);
-        stale.extend(orphans);
+        // Bodies received after the last snapshot belong to an unfinished transfer.
+        let received = recovered.received_bodies.iter().map(|(_, position)| *position);
+        stale.extend(received.filter(|position| snapshot.is_none_or(|(_, at)| *position > at)));
         let first_index = recovered.purged.map_or(0, |(id, _)| id.index + 1);
         let slot = |entry: &RecoveredEntry| EntrySlot {
             term: entry.id.leader_id.term,
@@ -233,27 +224,17 @@ impl GroupLog {
             purged: recovered.purged,
             committed,
             snapshot,
-            snapshot_bytes: 0,
-            received_snapshot_id: None,
             first_index,
             cached_from: first_index + slots.len() as u64,
             slots,
-            cached_bytes: 0,
             bytes,
             snapshot_request_index,
             bytes_since_request,
-            deleted: false,
-            bootstrap_ops: Vec::new(),
             bodies,
+            ..State::default()
         };
-        let log = Self {
-            stream,
-            class,
-            storage,
-            state_machine,
-            state: Mutex::new(state),
-            submitted_lsn: AtomicU64::new(0),
-        };
+        let (state, submitted_lsn) = (Mutex::new(state), AtomicU64::new(0));
+        let log = Self { stream, class, storage, state_machine, state, submitted_lsn };
         log.release(&stale);
         log
     }
@@ -365,6 +346,11 @@ impl GroupLog {
             }));
         }
         Ok(memberships)
+    }
+
+    /// The term of the latest vote, or 0.
+    pub(crate) fn term(&self) -> u64 {
+        self.vote().map_or(0, |vote| vote.leader_id.term)
     }
 
     pub(crate) fn vote(&self) -> Option<Vote> {
@@ -506,12 +492,7 @@ impl GroupLog {
         state.cached_from = state.cached_from.max(state.first_index);
         let position = state.allocate_position();
         let old = state.purged.replace((up_to, position)).map(|(_, at)| at);
-        self.replace_record(
-            state,
-            &RecordHeader::Purged(up_to),
-            Bytes::new(),
-            Replacement { position, old },
-        );
+        self.replace_record(state, &RecordHeader::Purged(up_to), position, old);
     }
 
     /// The watermark that determines when this log's entries are durable.
@@ -522,17 +503,16 @@ impl GroupLog {
         }
     }
 
-    /// Writes a record and releases its predecessor. The record must be of the reserved class so
-    /// that the release cannot overtake it on a full disk.
+    /// Writes a header-only record and releases its predecessor `old`. The record must be of the
+    /// reserved class so that the release cannot overtake it on a full disk.
     fn replace_record(
         &self,
         state: &mut State,
         header: &RecordHeader,
-        payload: Bytes,
-        replacement: Replacement,
+        position: Seq,
+        old: Option<Seq>,
     ) -> Lsn {
-        let Replacement { position, old } = replacement;
-        let mut ops = vec![self.put_op(position, header, payload)];
+        let mut ops = vec![self.put_op(position, header, Bytes::new())];
         ops.extend(old.map(|at| Op::Release { stream: self.stream, first: at, last: at }));
         self.submit(state, ops)
     }
@@ -542,13 +522,7 @@ impl GroupLog {
             let mut state = self.state.lock();
             let position = state.allocate_position();
             let old = state.vote.replace((vote, position)).map(|(_, at)| at);
-            let replacement = Replacement { position, old };
-            let lsn = self.replace_record(
-                &mut state,
-                &RecordHeader::Vote(vote),
-                Bytes::new(),
-                replacement,
-            );
+            let lsn = self.replace_record(&mut state, &RecordHeader::Vote(vote), position, old);
             (state.slots.back().map_or(Lsn(0), |slot| slot.lsn), lsn)
         };
         self.state_machine.on_vote(vote);
@@ -570,12 +544,7 @@ impl GroupLog {
         } else {
             let position = state.allocate_position();
             state.committed = Some((id, position));
-            self.replace_record(
-                &mut state,
-                &header,
-                Bytes::new(),
-                Replacement { position, old: None },
-            );
+            self.replace_record(&mut state, &header, position, None);
         }
     }
 
@@ -614,7 +583,8 @@ impl GroupLog {
             let payloads = self.read_payloads(positions).await?;
             let mut failure = None;
             for (missing, payload) in missing.iter().zip(payloads) {
-                match payload.and_then(|bytes| decode_payload(missing.kind, bytes)) {
+                let decode = |bytes| decode_payload(missing.kind, bytes).map_err(io::Error::other);
+                match payload.and_then(decode) {
                     Ok(payload) => {
                         entries[missing.offset] = Some(Entry { log_id: missing.id, payload });
                     }
@@ -886,16 +856,12 @@ impl GroupLog {
         // An entry can be applied before it is locally durable. An idle group would never evict
         // that entry, so retry after the sync.
         let lsn = state.slot(index).map(|slot| slot.lsn);
-        let Some(lsn) =
-            lsn.filter(|lsn| *lsn > durable && state.cached_bytes > 2 * GROUP_ALLOWANCE_BYTES)
-        else {
-            return;
-        };
+        let is_large = state.cached_bytes > 2 * GROUP_ALLOWANCE_BYTES;
+        let Some(lsn) = lsn.filter(|lsn| *lsn > durable && is_large) else { return };
         drop(state);
         let (log, (sender, synced)) = (Arc::downgrade(self), oneshot::channel());
-        self.storage
-            .watermark
-            .on_reached(Durability::All, lsn, move |result| drop(sender.send(result)));
+        let watermark = &self.storage.watermark;
+        watermark.on_reached(Durability::All, lsn, move |result| drop(sender.send(result)));
         drop(Types::spawn(async move {
             if let (Ok(Ok(())), Some(log)) = (synced.await, log.upgrade()) {
                 log.evict(index);
@@ -929,7 +895,7 @@ fn snapshot_bodies(recovered: &RecoveredLog) -> Vec<BodyRecord> {
     bodies
 }
 
-fn encode_payload(payload: &Payload) -> (EntryKind, Bytes) {
+pub(crate) fn encode_payload(payload: &Payload) -> (EntryKind, Bytes) {
     match payload {
         Payload::Blank => (EntryKind::Blank, Bytes::new()),
         Payload::Normal(data) => (EntryKind::Normal, data.0.clone()),
@@ -941,14 +907,14 @@ fn encode_payload(payload: &Payload) -> (EntryKind, Bytes) {
     }
 }
 
-fn decode_payload(kind: EntryKind, bytes: Bytes) -> io::Result<Payload> {
+pub(crate) fn decode_payload(kind: EntryKind, bytes: Bytes) -> Result<Payload, DecodeError> {
     Ok(match kind {
         EntryKind::Blank => Payload::Blank,
         EntryKind::Normal => Payload::Normal(ProposalData(bytes)),
         EntryKind::Membership => {
             let mut reader = Reader::new(bytes);
-            let membership = reader.membership().map_err(io::Error::other)?;
-            reader.finish().map_err(io::Error::other)?;
+            let membership = reader.membership()?;
+            reader.finish()?;
             Payload::Membership(membership)
         }
     })

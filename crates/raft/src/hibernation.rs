@@ -16,7 +16,6 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -91,18 +90,6 @@ pub(crate) struct RaftInstance {
     adapter_dropped: Mutex<Option<oneshot::Receiver<Infallible>>>,
 }
 
-impl fmt::Debug for HibernationState {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match *self.phase.lock() {
-            Phase::Hibernating(_) => "hibernating",
-            Phase::Waking(..) => "waking",
-            Phase::Awake(..) => "awake",
-            Phase::Suspending(..) => "suspending",
-            Phase::Stopped(..) => "stopped",
-        })
-    }
-}
-
 impl HibernationState {
     pub(crate) fn new(summary: MembershipSummary) -> Self {
         Self { phase: Mutex::new(Phase::Hibernating(summary)) }
@@ -132,15 +119,10 @@ impl RaftInstance {
             let matched = replication
                 .map(|(node, matched)| (NodeId(*node), matched.map(|id| id.index)))
                 .collect();
-            MembershipSummary {
-                is_changing: metrics.membership_config != metrics.committed_membership_config,
-                membership,
-                matched: if group.state_machine.leader_term().is_some() {
-                    matched
-                } else {
-                    Vec::new()
-                },
-            }
+            let is_changing = metrics.membership_config != metrics.committed_membership_config;
+            let is_leader = group.state_machine.leader_term().is_some();
+            let matched = if is_leader { matched } else { Vec::new() };
+            MembershipSummary { membership, is_changing, matched }
         })
     }
 }
@@ -151,15 +133,12 @@ pub(crate) fn voter_sets(membership: &StoredMembership) -> Vec<BTreeSet<NodeId>>
     sets.iter().map(|set| set.iter().copied().map(NodeId).collect()).collect()
 }
 
-pub(crate) fn member_statuses(
-    membership: &StoredMembership,
-    matched: impl Fn(NodeId) -> Option<u64>,
-) -> Vec<MemberStatus> {
-    let membership = membership.membership();
-    let is_voter = |node: &u64| membership.get_joint_config().iter().any(|set| set.contains(node));
+fn member_statuses(summary: &MembershipSummary) -> Vec<MemberStatus> {
+    let membership = summary.membership.membership();
+    let matched = |node| summary.matched.iter().find(|(peer, _)| *peer == node)?.1;
     let member = |(node, ()): (&u64, &())| MemberStatus {
         node: NodeId(*node),
-        is_voter: is_voter(node),
+        is_voter: membership.get_joint_config().iter().any(|set| set.contains(node)),
         matched: matched(NodeId(*node)),
     };
     membership.nodes().map(member).collect()
@@ -182,27 +161,20 @@ impl Group {
 
     /// Returns the status without waking the group.
     pub(crate) fn view(&self) -> GroupView {
-        let applied = self.applied_state.lock().applied;
+        let applied = self.applied();
         let phase = self.hibernation.phase.lock();
         let view = |is_hibernating, summary: &MembershipSummary, committed| {
-            let matched = |node| summary.matched.iter().find(|(peer, _)| *peer == node)?.1;
-            let members = member_statuses(&summary.membership, matched);
-            GroupView {
-                is_hibernating,
-                members,
-                is_changing: summary.is_changing,
-                committed,
-                applied,
-            }
+            let members = member_statuses(summary);
+            let is_changing = summary.is_changing;
+            GroupView { is_hibernating, members, is_changing, committed, applied }
         };
         match &*phase {
             Phase::Hibernating(summary) => view(true, summary, applied),
-            Phase::Waking(_, summary) => view(false, summary, applied),
+            Phase::Waking(_, summary) | Phase::Stopped(_, summary) => view(false, summary, applied),
             Phase::Awake(instance, _) | Phase::Suspending(_, instance) => {
                 let committed = instance.with_metrics(|metrics| metrics.local_committed);
                 view(false, &instance.summary(self), committed)
             }
-            Phase::Stopped(_, summary) => view(false, summary, applied),
         }
     }
 

@@ -1,6 +1,5 @@
 //! [`Host`] starts and stops the Raft groups of a node and dispatches their messages.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -126,6 +125,12 @@ pub enum GroupError {
     Interrupted,
 }
 
+impl GroupError {
+    pub(crate) fn refused(reason: impl fmt::Display) -> Self {
+        Self::Refused(reason.to_string())
+    }
+}
+
 /// Sends the response to a request from another host.
 pub type ReplyCallback = Box<dyn FnOnce(Bytes) + Send>;
 
@@ -235,9 +240,6 @@ impl Host {
     ///
     /// Installs the latest snapshot and applies the entries known to be committed. The group has no
     /// leader yet unless it is bootstrapped with one ([`RecoveredLog::with_bootstrap`]).
-    ///
-    /// # Errors
-    /// See [`StartError`].
     pub async fn start(
         &self,
         id: GroupId,
@@ -352,24 +354,18 @@ impl Host {
                 self.shared.wakeup.check_group(id);
                 Ok(())
             }
-            Err(error) => Err(GroupError::Refused(error.to_string())),
+            Err(error) => Err(GroupError::refused(error)),
         }
     }
 
     /// Starts an election even if there is a leader. Other members grant their vote only if they
     /// have lost the leader.
-    ///
-    /// # Errors
-    /// Fails if the group is not running on this node.
     pub async fn campaign(&self, id: GroupId) -> Result<(), GroupError> {
         self.group(id)?.campaign(0).await
     }
 
     /// Wakes a hibernating group. A leader replicates to lagging members and stays awake for a
     /// while to let them catch up.
-    ///
-    /// # Errors
-    /// Fails if the group is not started on this node or cannot be woken.
     pub async fn wake(&self, id: GroupId) -> Result<(), GroupError> {
         self.group(id)?.wake().await.map(drop)
     }
@@ -377,12 +373,8 @@ impl Host {
     /// Proposes an entry without blocking. The caller must bound the proposals in flight.
     ///
     /// The state machine observes the outcome: either the entry is applied or leadership is lost.
-    ///
-    /// # Errors
-    /// Fails if this node is not the leader.
     pub fn propose(&self, id: GroupId, payload: Bytes) -> Result<(), NotLeader> {
-        let group = self.shared.group(id).ok_or(NotLeader)?;
-        group.propose(payload)
+        self.shared.group(id).ok_or(NotLeader)?.propose(payload)
     }
 
     /// Makes the supervisor handle this group first, because a client is waiting for its leader.
@@ -482,7 +474,7 @@ impl Host {
                             group.state_machine.on_leader(term, from);
                         }
                         group.deliver_append(|raft| {
-                            group.inbox.on_append(raft, &origin, seq, request)
+                            group.inbox.on_append(raft, &origin, seq, request);
                         });
                     }
                     None if seq == 0 => self.end_session_after_start(origin),
@@ -578,13 +570,11 @@ impl HostShared {
         if self.is_closed() {
             return Err(StartError::ShuttingDown(group.id));
         }
-        match groups.entry(group.id) {
-            Entry::Occupied(_) => Err(StartError::AlreadyStarted(group.id)),
-            Entry::Vacant(entry) => {
-                entry.insert(Arc::clone(group));
-                Ok(())
-            }
+        if groups.contains_key(&group.id) {
+            return Err(StartError::AlreadyStarted(group.id));
         }
+        groups.insert(group.id, Arc::clone(group));
+        Ok(())
     }
 
     /// Unregisters a group that failed to start.
@@ -727,9 +717,7 @@ impl HostShared {
             // Bypass the leader lease if the leader's node is known to be down.
             let leader = group.log.vote().filter(|vote| vote.committed);
             let leader = leader.map(|vote| NodeId(vote.leader_id.voted_for));
-            if leader.is_some_and(|leader| {
-                leader != self.options.local_id && self.links.generation(leader).is_none()
-            }) {
+            if leader.is_some_and(|leader| !self.is_up(leader)) {
                 request.leadership_transfer = true;
             }
             return group.wake().await.ok()?.raft.vote(request).await.ok();
@@ -794,12 +782,12 @@ impl Group {
 
     /// Starts an election in a term greater than `above_term`.
     pub(crate) async fn campaign(self: &Arc<Self>, above_term: u64) -> Result<(), GroupError> {
-        if self.log.vote().map_or(0, |vote| vote.leader_id.term) < above_term {
+        if self.log.term() < above_term {
             self.advance_term(above_term).await?;
         }
         self.state_machine.ballot.start_campaign(self.voter_sets());
         let result = self.wake().await?.raft.trigger().elect(false).await;
-        result.map_err(|error| GroupError::Refused(error.to_string()))
+        result.map_err(GroupError::refused)
     }
 
     /// Advances to `term` by voting for a nonexistent node, which ends any earlier leadership or
@@ -812,7 +800,7 @@ impl Group {
             leadership_transfer: true,
         };
         let result = self.wake().await?.raft.vote(request).await;
-        result.map(drop).map_err(|error| GroupError::Refused(error.to_string()))
+        result.map(drop).map_err(GroupError::refused)
     }
 
     /// The voter sets of the latest membership, committed or not. A quorum needs a majority of
@@ -841,15 +829,8 @@ impl Group {
     ) -> Option<Bytes> {
         let instance = self.wake().await.ok()?;
         let progress = {
-            let mut incoming_snapshot = self.incoming_snapshot.lock();
-            IncomingTransfer::on_chunk(
-                &mut incoming_snapshot,
-                &self.log,
-                from,
-                session,
-                seq,
-                chunk,
-            )?
+            let mut transfer = self.incoming_snapshot.lock();
+            IncomingTransfer::on_chunk(&mut transfer, &self.log, from, session, seq, chunk)?
         };
         let vote = match progress {
             TransferProgress::InProgress { last_lsn } => {

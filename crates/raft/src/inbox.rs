@@ -3,12 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::task::{Context, Poll};
 
-use futures_util::{Stream, StreamExt};
+use futures_util::{StreamExt, stream};
 use model::id::NodeId;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
@@ -21,13 +20,14 @@ use crate::state_machine_adapter::StateMachineAdapter;
 use crate::types::{AppendRequest, Types};
 
 pub(crate) type Raft = openraft::Raft<Types, StateMachineAdapter>;
+type RequestReceiver = mpsc::UnboundedReceiver<AppendRequest>;
 
 /// The incoming append sessions of a group.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     sessions: Mutex<BTreeMap<(NodeId, u64), IncomingSession>>,
     /// Sessions opened while the group was not awake.
-    pending: Mutex<Vec<(mpsc::UnboundedReceiver<AppendRequest>, SessionOrigin)>>,
+    pending: Mutex<Vec<(RequestReceiver, SessionOrigin)>>,
     /// Number of running session tasks, including those still draining a closed session.
     serving: Arc<AtomicUsize>,
 }
@@ -121,12 +121,7 @@ impl Inbox {
         }
     }
 
-    fn serve(
-        &self,
-        raft: &Raft,
-        requests: mpsc::UnboundedReceiver<AppendRequest>,
-        origin: SessionOrigin,
-    ) {
+    fn serve(&self, raft: &Raft, requests: RequestReceiver, origin: SessionOrigin) {
         let serving = ServingGuard::new(&self.serving);
         let raft = raft.clone();
         drop(Types::spawn(async move {
@@ -158,12 +153,9 @@ impl Inbox {
     }
 }
 
-async fn serve(
-    raft: Raft,
-    requests: mpsc::UnboundedReceiver<AppendRequest>,
-    origin: SessionOrigin,
-) {
-    let mut results = pin!(raft.stream_append(RequestStream(requests)));
+async fn serve(raft: Raft, mut requests: RequestReceiver, origin: SessionOrigin) {
+    let requests = stream::poll_fn(move |context| requests.poll_recv(context));
+    let mut results = pin!(raft.stream_append(requests));
     let mut seq = 0;
     while let Some(Ok(result)) = results.next().await {
         let is_rejected = result.is_err();
@@ -177,14 +169,4 @@ async fn serve(
     }
     // Either the group has stopped, or the leader closed the session and ignores this message.
     origin.end();
-}
-
-struct RequestStream(mpsc::UnboundedReceiver<AppendRequest>);
-
-impl Stream for RequestStream {
-    type Item = AppendRequest;
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.0.poll_recv(context)
-    }
 }

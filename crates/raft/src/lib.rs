@@ -30,68 +30,45 @@
 )]
 
 // Public API.
-pub mod group;
-
 pub mod api;
-
-pub mod records;
-
-pub mod host;
-
 pub mod change;
-
+pub mod group;
+pub mod host;
+pub mod records;
 pub mod status;
 
 // Log storage in the node's journal.
+pub mod bootstrap;
+mod cache_budget;
+mod force_shrink;
+mod group_log;
+pub mod offline;
+mod record;
+pub mod recovered;
+mod snapshot;
 pub mod watermark;
 
-pub mod recovered;
-
-pub mod bootstrap;
-
-pub mod offline;
-
-mod force_shrink;
-mod record;
-
-mod cache_budget;
-
-mod group_log;
-
-mod snapshot;
-
 // openraft integration.
+mod config;
+mod state_machine_adapter;
+mod state_machine_handle;
 mod types;
 
-mod config;
-
-mod state_machine_adapter;
-
-mod state_machine_handle;
-
 // Leader election and background maintenance.
-mod vote_guard;
-
-mod supervisor;
-
 mod maintenance;
+mod supervisor;
+mod vote_guard;
 
 // Hibernation of idle groups.
 pub mod hibernation;
 
 // Communication between hosts.
 pub mod codec;
-
-mod rpc;
-
-mod links;
-
-mod network;
-
-mod session;
-
 mod inbox;
-
+mod links;
+mod network;
+mod rpc;
+mod session;
 mod snapshot_transfer;
 
 #[cfg(feature = "sim")]

@@ -40,7 +40,7 @@ pub(crate) async fn run(
                 }
             }
             MaintenanceEvent::InstanceStopped(id, instance_id) => {
-                shared.on_instance_stopped(id, instance_id)
+                shared.on_instance_stopped(id, instance_id);
             }
         }
     }
@@ -64,23 +64,22 @@ impl Group {
     /// Takes a snapshot and purges the log entries that are no longer needed.
     pub(crate) async fn take_snapshot(self: &Arc<Self>) -> Result<(), GroupError> {
         let instance = self.wake().await?;
-        let to_error = |error: &dyn std::fmt::Display| GroupError::Refused(error.to_string());
         let previous = self.log.snapshot_id();
         // Do not use openraft's metrics here: they lag, and a skipped snapshot is not retried.
-        let applied = self.applied_state.lock().applied;
+        let applied = self.applied();
         if applied > previous {
-            instance.raft.trigger().snapshot().await.map_err(|error| to_error(&error))?;
+            instance.raft.trigger().snapshot().await.map_err(GroupError::refused)?;
             let is_newer = move |metrics: &openraft::RaftMetrics<Types>| {
                 metrics.snapshot > previous || metrics.running_state.is_err()
             };
             let wait = instance.raft.wait(Some(SNAPSHOT_TIMEOUT));
-            wait.metrics(is_newer, "snapshot built").await.map_err(|error| to_error(&error))?;
+            wait.metrics(is_newer, "snapshot built").await.map_err(GroupError::refused)?;
         }
         if let Some(up_to) = self.log.purgeable_index() {
-            instance.raft.trigger().purge_log(up_to).await.map_err(|error| to_error(&error))?;
+            instance.raft.trigger().purge_log(up_to).await.map_err(GroupError::refused)?;
             // After openraft has processed the trigger, end sessions to disconnected members if
             // they block the purge.
-            instance.raft.with_raft_state(|_| ()).await.map_err(|error| to_error(&error))?;
+            instance.raft.with_raft_state(|_| ()).await.map_err(GroupError::refused)?;
             if self.log.purged().is_none_or(|purged| purged.index < up_to) {
                 instance.sessions.interrupt_disconnected();
             }

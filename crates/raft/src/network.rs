@@ -1,13 +1,12 @@
 //! openraft's network traits, implemented on top of [`Transport`].
 
 use std::error::Error;
-use std::fmt;
-use std::future::Future;
-use std::pin::{Pin, pin};
+use std::pin::pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::Stream;
+use futures_util::future::BoxFuture;
+use futures_util::stream::{BoxStream, Stream};
 use model::id::NodeId;
 use openraft::async_runtime::Select2;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -41,23 +40,11 @@ pub(crate) struct NetworkFactory {
     pub(crate) snapshot_sender: SnapshotSender,
 }
 
-impl fmt::Debug for NetworkFactory {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NetworkFactory").field("group", &self.address.get()).finish_non_exhaustive()
-    }
-}
-
 /// Sends one group's RPCs to one member.
 pub(crate) struct PeerClient {
     route: Route,
     state_machine: Arc<StateMachineHandle>,
     snapshot_sender: SnapshotSender,
-}
-
-impl fmt::Debug for PeerClient {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.route, f)
-    }
 }
 
 impl RaftNetworkFactory<Types> for NetworkFactory {
@@ -80,11 +67,7 @@ impl RaftNetworkFactory<Types> for NetworkFactory {
 }
 
 impl PeerClient {
-    async fn request(
-        &self,
-        request: Request,
-        option: &RPCOption,
-    ) -> Result<Bytes, RPCError<Types>> {
+    async fn request(&self, request: Request, option: &RPCOption) -> RpcResult<Bytes> {
         let Route { to, transport, .. } = &self.route;
         let reply = transport.request(*to, request.encode(), option.hard_ttl()).await;
         reply.map_err(|error| match error {
@@ -98,16 +81,15 @@ fn network_error(error: &(impl Error + 'static)) -> RPCError<Types> {
     RPCError::Network(NetworkError::new(error))
 }
 
-type BoxFuture<'s, T> = Pin<Box<dyn Future<Output = T> + Send + 's>>;
-type BoxStream<'s, T> = Pin<Box<dyn Stream<Item = T> + Send + 's>>;
-type ResponseStream<'s> = BoxStream<'s, Result<AppendResult, RPCError<Types>>>;
+type RpcResult<T> = Result<T, RPCError<Types>>;
+type ResponseStream<'s> = BoxStream<'s, RpcResult<AppendResult>>;
 
 impl NetStreamAppend<Types> for PeerClient {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         _: RPCOption,
-    ) -> BoxFuture<'s, Result<ResponseStream<'s>, RPCError<Types>>>
+    ) -> BoxFuture<'s, RpcResult<ResponseStream<'s>>>
     where
         S: Stream<Item = AppendRequest> + Send + Unpin + 'static,
     {
@@ -117,11 +99,7 @@ impl NetStreamAppend<Types> for PeerClient {
 }
 
 impl NetVote<Types> for PeerClient {
-    async fn vote(
-        &mut self,
-        request: VoteRequest,
-        option: RPCOption,
-    ) -> Result<VoteResponse, RPCError<Types>> {
+    async fn vote(&mut self, request: VoteRequest, option: RPCOption) -> RpcResult<VoteResponse> {
         let term = request.vote.leader_id.term;
         let request = Request::Vote { group: self.route.address.get(), request };
         let reply = self.request(request, &option).await;
@@ -139,7 +117,7 @@ impl NetVote<Types> for PeerClient {
         &mut self,
         request: VoteRequest,
         option: RPCOption,
-    ) -> Result<VoteResponse, RPCError<Types>> {
+    ) -> RpcResult<VoteResponse> {
         let request = Request::PreVote { group: self.route.address.get(), request };
         let reply = self.request(request, &option).await?;
         rpc::decode_vote_response(reply).map_err(|error| network_error(&error))
@@ -151,7 +129,7 @@ impl NetTransferLeader<Types> for PeerClient {
         &mut self,
         request: TransferRequest,
         option: RPCOption,
-    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+    ) -> RpcResult<TransferLeaderResponse<Types>> {
         let request = Request::Transfer { group: self.route.address.get(), request };
         self.request(request, &option).await?;
         Ok(Ok(()))

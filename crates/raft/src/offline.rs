@@ -69,10 +69,7 @@ pub enum OfflineError {
 }
 
 impl OfflineLog {
-    /// Opens the log recovered from `stream`.
-    ///
-    /// # Errors
-    /// Fails if the log is corrupt or empty.
+    /// Opens the log recovered from `stream`. Fails if the log is corrupt or empty.
     pub fn new(stream: StreamId, mut recovered: RecoveredLog) -> Result<Self, OfflineError> {
         recovered.validate();
         if let Some(corruption) = recovered.corruption() {
@@ -94,9 +91,6 @@ impl OfflineLog {
     }
 
     /// Passes the snapshot and all later entries to `visit`. Blocks on disk reads.
-    ///
-    /// # Errors
-    /// Fails if a record cannot be read or `visit` returns an error.
     pub fn replay<E: Into<Box<dyn Error + Send + Sync>>>(
         &self,
         log: &dyn JournalHandle,
@@ -110,9 +104,7 @@ impl OfflineLog {
             snapshot_index = Some(id.index);
             visit(ReplayItem::Snapshot(id.index, stored.state))?;
         }
-        let is_after_snapshot = |entry: &&RecoveredEntry| {
-            snapshot_index.is_none_or(|snapshot_index| entry.id.index > snapshot_index)
-        };
+        let is_after_snapshot = |entry: &&RecoveredEntry| Some(entry.id.index) > snapshot_index;
         let entries: Vec<&RecoveredEntry> =
             self.recovered.entries.iter().filter(is_after_snapshot).collect();
         for batch in entries.chunks(READ_BATCH_ENTRIES) {
@@ -173,11 +165,7 @@ impl OfflineLog {
         };
         let mut ops: Vec<Op> = positions.zip(records).map(put).collect();
         // Release the superseded vote.
-        ops.extend(self.recovered.vote.map(|(_, position)| Op::Release {
-            stream,
-            first: position,
-            last: position,
-        }));
+        ops.extend(self.recovered.vote.map(|(_, at)| Op::Release { stream, first: at, last: at }));
         ops
     }
 }

@@ -18,8 +18,8 @@ use bytes::{BufMut, Bytes};
 use journal::op;
 use model::DecodeError;
 
-use crate::codec::Reader;
-use crate::types::{LogId, Vote, vote};
+use crate::codec::{Reader, WriteExt};
+use crate::types::{LogId, Vote};
 
 /// The type of a log entry, which determines its payload format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,16 +78,13 @@ impl RecordHeader {
         let mut bytes = Vec::with_capacity(op::RecordMeta::MAX_LEN);
         let put_id = |bytes: &mut Vec<u8>, code: u8, id: &LogId| {
             bytes.put_u8(code);
-            bytes.put_u64_le(id.leader_id.term);
-            bytes.put_u64_le(id.index);
+            bytes.put_log_id(id);
         };
         match self {
             Self::Entry { kind, id } => put_id(&mut bytes, kind.code(), id),
             Self::Vote(vote) => {
                 bytes.put_u8(VOTE);
-                bytes.put_u64_le(vote.leader_id.term);
-                bytes.put_u64_le(vote.leader_id.voted_for);
-                bytes.put_u8(u8::from(vote.committed));
+                bytes.put_vote(vote);
             }
             Self::Purged(id) => put_id(&mut bytes, PURGED, id),
             Self::Committed(id) => put_id(&mut bytes, COMMITTED, id),
@@ -110,7 +107,7 @@ impl RecordHeader {
             code @ (BLANK | NORMAL | MEMBERSHIP) => {
                 Self::Entry { kind: EntryKind::from_code(code)?, id: reader.log_id()? }
             }
-            VOTE => Self::Vote(vote(reader.u64()?, reader.u64()?, reader.bool()?)),
+            VOTE => Self::Vote(reader.vote()?),
             PURGED => Self::Purged(reader.log_id()?),
             COMMITTED => Self::Committed(reader.log_id()?),
             SNAPSHOT => Self::Snapshot(reader.log_id()?),
@@ -126,7 +123,7 @@ impl RecordHeader {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::log_id;
+    use crate::types::{log_id, vote};
 
     #[test]
     fn headers_round_trip() {

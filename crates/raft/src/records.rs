@@ -1,6 +1,5 @@
 //! The state machine's access to the journal records of its group.
 
-use std::fmt;
 use std::sync::Arc;
 
 use journal::op::{Payload, PutClass};
@@ -10,15 +9,9 @@ use crate::group_log::GroupLog;
 use crate::record::RecordHeader;
 
 /// Lets a state machine relocate bodies and release records.
-#[derive(Clone)]
+#[derive(Debug, Clone)]
 pub struct GroupRecords {
     pub(crate) log: Arc<GroupLog>,
-}
-
-impl fmt::Debug for GroupRecords {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&self.log, f)
-    }
 }
 
 impl GroupRecords {

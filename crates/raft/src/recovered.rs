@@ -125,7 +125,7 @@ impl RecoveredLog {
         };
         match *header {
             RecordHeader::Entry { kind, id } => {
-                self.push_entry(RecoveredEntry { id, kind, position, bytes })
+                self.push_entry(RecoveredEntry { id, kind, position, bytes });
             }
             RecordHeader::Vote(vote) => {
                 let old = self.vote.replace((vote, position));
@@ -159,17 +159,13 @@ impl RecoveredLog {
             let reason = format!("entries are purged up to {purged}, but no snapshot covers them");
             self.corruption.get_or_insert(reason);
         }
-        let mut next = self.purged.map(|(id, _)| id.index + 1);
-        for entry in &self.entries {
+        // A log that was never purged starts at index 0, whether bootstrapped or replicated.
+        let first = self.purged.map_or(0, |(id, _)| id.index + 1);
+        for (entry, expected) in self.entries.iter().zip(first..) {
             let index = entry.id.index;
-            // A log that was never purged starts at index 0, whether bootstrapped or replicated.
-            let expected = *next.get_or_insert(0);
             if index != expected {
-                self.corruption
-                    .get_or_insert(format!("entry {expected} is missing before {index}"));
-                return;
+                return self.mark_corrupt(format!("entry {expected} is missing before {index}"));
             }
-            next = Some(index + 1);
         }
     }
 }

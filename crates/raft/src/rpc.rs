@@ -10,12 +10,13 @@ use openraft::raft::StreamAppendError;
 
 use crate::codec::{Reader, WriteExt};
 use crate::group::GroupId;
+use crate::group_log::{decode_payload, encode_payload};
 use crate::record::EntryKind;
 use crate::snapshot_transfer::Chunk;
 use crate::supervisor::plan::LeaderProbeReply;
 use crate::types::{
-    AppendRequest, AppendResult, Entry, LogId, Payload, ProposalData, TransferRequest, Vote,
-    VoteRequest, VoteResponse,
+    AppendRequest, AppendResult, Entry, LogId, Payload, TransferRequest, Vote, VoteRequest,
+    VoteResponse,
 };
 
 /// A one-way message of an append session.
@@ -45,8 +46,7 @@ impl Message {
         match self {
             Self::Append { group, session, seq, request } => {
                 bytes.reserve(128 + estimate_encoded_len(&request.entries));
-                bytes.put_u8(APPEND);
-                put_session(&mut bytes, *group, *session);
+                put_session_header(&mut bytes, APPEND, *group, *session);
                 bytes.put_u64_le(*seq);
                 bytes.put_vote(&request.vote);
                 bytes.put_optional_log_id(request.prev_log_id.as_ref());
@@ -55,8 +55,7 @@ impl Message {
                 request.entries.iter().for_each(|entry| put_entry(&mut bytes, entry));
             }
             Self::AppendResponse { group, session, seq, result } => {
-                bytes.put_u8(APPEND_RESPONSE);
-                put_session(&mut bytes, *group, *session);
+                put_session_header(&mut bytes, APPEND_RESPONSE, *group, *session);
                 bytes.put_u64_le(*seq);
                 match result {
                     Ok(id) => {
@@ -74,16 +73,13 @@ impl Message {
                 }
             }
             Self::FollowerClosed { group, session } => {
-                bytes.put_u8(FOLLOWER_CLOSED);
-                put_session(&mut bytes, *group, *session);
+                put_session_header(&mut bytes, FOLLOWER_CLOSED, *group, *session);
             }
             Self::LeaderClosed { group, session } => {
-                bytes.put_u8(LEADER_CLOSED);
-                put_session(&mut bytes, *group, *session);
+                put_session_header(&mut bytes, LEADER_CLOSED, *group, *session);
             }
             Self::LeaderHibernated { group, session, term } => {
-                bytes.put_u8(LEADER_HIBERNATED);
-                put_session(&mut bytes, *group, *session);
+                put_session_header(&mut bytes, LEADER_HIBERNATED, *group, *session);
                 bytes.put_u64_le(*term);
             }
         }
@@ -126,7 +122,8 @@ impl Message {
     }
 }
 
-fn put_session(bytes: &mut BytesMut, group: GroupId, session: u64) {
+fn put_session_header(bytes: &mut BytesMut, kind: u8, group: GroupId, session: u64) {
+    bytes.put_u8(kind);
     bytes.put_u64_le(group.0);
     bytes.put_u64_le(session);
 }
@@ -143,43 +140,20 @@ fn estimate_encoded_len(entries: &[Entry]) -> usize {
 }
 
 fn put_entry(bytes: &mut BytesMut, entry: &Entry) {
-    match &entry.payload {
-        Payload::Blank => {
-            bytes.put_u8(EntryKind::Blank.code());
-            bytes.put_log_id(&entry.log_id);
-            bytes.put_count(0);
-        }
-        Payload::Normal(data) => {
-            bytes.put_u8(EntryKind::Normal.code());
-            bytes.put_log_id(&entry.log_id);
-            bytes.put_len_prefixed(&data.0);
-        }
-        Payload::Membership(membership) => {
-            bytes.put_u8(EntryKind::Membership.code());
-            bytes.put_log_id(&entry.log_id);
-            let mut inner = BytesMut::new();
-            inner.put_membership(membership);
-            bytes.put_len_prefixed(&inner);
-        }
-    }
+    let (kind, payload) = encode_payload(&entry.payload);
+    bytes.put_u8(kind.code());
+    bytes.put_log_id(&entry.log_id);
+    bytes.put_len_prefixed(&payload);
 }
 
 fn read_entry(reader: &mut Reader) -> Result<Entry, DecodeError> {
     let kind = EntryKind::from_code(reader.u8()?)?;
     let log_id = reader.log_id()?;
     let bytes = reader.slice()?;
-    let payload = match kind {
-        EntryKind::Blank if bytes.is_empty() => Payload::Blank,
-        EntryKind::Blank => return Err(DecodeError("unexpected payload in blank entry")),
-        EntryKind::Normal => Payload::Normal(ProposalData(bytes)),
-        EntryKind::Membership => {
-            let mut reader = Reader::new(bytes);
-            let membership = reader.membership()?;
-            reader.finish()?;
-            Payload::Membership(membership)
-        }
-    };
-    Ok(Entry { log_id, payload })
+    if kind == EntryKind::Blank && !bytes.is_empty() {
+        return Err(DecodeError("unexpected payload in blank entry"));
+    }
+    Ok(Entry { log_id, payload: decode_payload(kind, bytes)? })
 }
 
 /// A request between hosts.
@@ -209,7 +183,7 @@ impl Request {
         match self {
             Self::Vote { group, request } => put_vote_request(&mut bytes, VOTE, *group, request),
             Self::PreVote { group, request } => {
-                put_vote_request(&mut bytes, PRE_VOTE, *group, request)
+                put_vote_request(&mut bytes, PRE_VOTE, *group, request);
             }
             Self::Transfer { group, request } => {
                 bytes.put_u8(TRANSFER);
@@ -227,8 +201,7 @@ impl Request {
                 }
             }
             Self::SnapshotChunk { group, session, seq, chunk } => {
-                bytes.put_u8(SNAPSHOT_CHUNK);
-                put_session(&mut bytes, *group, *session);
+                put_session_header(&mut bytes, SNAPSHOT_CHUNK, *group, *session);
                 bytes.put_u64_le(*seq);
                 chunk.encode(&mut bytes);
             }

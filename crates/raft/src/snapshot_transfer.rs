@@ -136,11 +136,9 @@ impl SnapshotSender {
         let state = snapshot.snapshot.state().clone();
         // The first chunk opens the transfer, so send it even if the state is empty.
         transfer.send_chunk(Chunk::State(state.slice(..state.len().min(CHUNK_BYTES)))).await?;
-        let mut offset = state.len().min(CHUNK_BYTES);
-        while offset < state.len() {
+        for offset in (CHUNK_BYTES..state.len()).step_by(CHUNK_BYTES) {
             let end = state.len().min(offset + CHUNK_BYTES);
             transfer.send_chunk(Chunk::State(state.slice(offset..end))).await?;
-            offset = end;
         }
         transfer.send_all_bodies(&state).await?;
         let mut meta = BytesMut::new();
@@ -173,9 +171,8 @@ impl OutgoingTransfer<'_> {
             let mut locations =
                 self.sender.state_machine.call(|machine| machine.export_bodies(state));
             if unreadable.iter().any(|body| locations.contains(body)) {
-                return Err(SendError::Disk(io::Error::other(
-                    "a message body referenced by the snapshot is unreadable",
-                )));
+                let reason = "a message body referenced by the snapshot is unreadable";
+                return Err(io::Error::other(reason).into());
             }
             locations.retain(|(key, _)| !sent.contains(key));
             unreadable = self.send_bodies(&locations).await?;
@@ -231,9 +228,7 @@ impl OutgoingTransfer<'_> {
             let body = match location {
                 BodySource::Bytes(body) => body,
                 BodySource::Record { position, offset, length } => {
-                    let index = positions
-                        .binary_search(&position)
-                        .expect("the position is in the read batch");
+                    let index = positions.binary_search(&position).expect("the position was read");
                     let Ok(record) = &records[index] else {
                         unreadable.push((key, BodySource::Record { position, offset, length }));
                         continue;
@@ -345,11 +340,8 @@ impl IncomingTransfer {
                 let Self { state, bodies, last_lsn, .. } = transfer;
                 let data = SnapshotPayload::Received { state: state.freeze(), bodies, last_lsn };
                 let snapshot = Snapshot { meta, snapshot: data };
-                return Some(TransferProgress::Complete(Box::new(ReceivedSnapshot {
-                    vote,
-                    snapshot,
-                    positions,
-                })));
+                let received = ReceivedSnapshot { vote, snapshot, positions };
+                return Some(TransferProgress::Complete(Box::new(received)));
             }
         }
         Some(TransferProgress::InProgress { last_lsn })

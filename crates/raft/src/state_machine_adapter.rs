@@ -174,9 +174,8 @@ impl RaftStateMachine<Types> for StateMachineAdapter {
         let (done, installed) = oneshot::channel();
         self.state_machine
             .call(|machine| machine.install_snapshot(last.index, state, bodies, done));
-        installed
-            .await
-            .map_err(|_| io::Error::other("the state machine failed to install the snapshot"))?;
+        let to_error = |_| io::Error::other("the state machine failed to install the snapshot");
+        installed.await.map_err(to_error)?;
         let membership = meta.last_membership.clone();
         *self.applied_state.lock() = AppliedState { applied: Some(last), membership };
         self.state_machine.on_membership(meta.last_membership.membership());
@@ -235,10 +234,7 @@ pub(crate) async fn restore_state_machine(
         }
         adapter.apply_batch(&mut entries);
     }
-    let (applied, membership) = {
-        let applied_state = adapter.applied_state.lock();
-        (applied_state.applied, applied_state.membership.clone())
-    };
+    let SnapshotMeta { last_log_id: applied, last_membership: membership } = adapter.meta();
     if let Some(applied) = applied.filter(|applied| adapter.log.last() < Some(*applied)) {
         // The node stopped after storing a received snapshot but before purging the log.
         adapter.log.purge(applied);

@@ -58,13 +58,9 @@ impl StateMachineHandle {
         ballot: Ballot,
     ) -> Self {
         let role = Role::Follower { term, leader: None };
-        let state = Mutex::new(State {
-            machine: Some(machine),
-            vote: None,
-            role,
-            resigned_term: 0,
-            failed: false,
-        });
+        let machine = Some(machine);
+        let state =
+            Mutex::new(State { machine, vote: None, role, resigned_term: 0, failed: false });
         let (leader_term, last_used) = (AtomicU64::new(0), AtomicU64::new(0));
         Self { local_id, state, leader_term, last_used, ballot }
     }
@@ -111,7 +107,7 @@ impl StateMachineHandle {
     pub(crate) fn on_committed(&self, entries: Vec<CommittedEntry>) {
         let Some(last) = entries.last() else { return };
         let term = last.term;
-        self.last_used.store(USE_CLOCK.fetch_add(1, Ordering::Relaxed), Ordering::Relaxed);
+        self.mark_used();
         let mut state = self.state.lock();
         state.call(|machine| machine.apply(entries));
         let is_elected = |vote: Vote| {

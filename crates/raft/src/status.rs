@@ -79,7 +79,7 @@ impl Host {
             self.shared.all_groups().into_iter().filter(|group| !group.state_machine.has_failed());
         let to_info = |group: std::sync::Arc<Group>| LeaderInfo {
             group: group.id,
-            term: group.log.vote().map_or(0, |vote| vote.leader_id.term),
+            term: group.log.term(),
             leader: self.shared.leader_of(group.state_machine.role()),
         };
         groups.map(to_info).collect()

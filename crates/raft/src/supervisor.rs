@@ -175,11 +175,8 @@ async fn run_round(shared: &Arc<HostShared>, suspects: Option<BTreeSet<GroupId>>
     };
     let without_quorum: Vec<Arc<Group>> =
         leaderless.iter().filter(|group| shared.has_lost_quorum(group)).cloned().collect();
-    stream::iter(without_quorum)
-        .map(resign)
-        .buffer_unordered(MAX_CONCURRENT_ELECTIONS)
-        .collect::<()>()
-        .await;
+    let resignations = stream::iter(without_quorum).map(resign);
+    resignations.buffer_unordered(MAX_CONCURRENT_ELECTIONS).collect::<()>().await;
     leaderless.retain(|group| {
         let is_leaderless = shared.is_leaderless(group);
         if !is_leaderless {
@@ -282,7 +279,7 @@ fn apply_probe_replies(
     voters: &[NodeId],
     replies: &[(NodeId, LeaderProbeReply)],
 ) -> Option<u64> {
-    let term = group.log.vote().map_or(0, |vote| vote.leader_id.term);
+    let term = group.log.term();
     let deferred_since = group.election.lock().deferred_since;
     let deferred_for = deferred_since.map_or(Duration::ZERO, |since| since.elapsed());
     let (id, local_id, last) = (group.id, shared.options.local_id, group.log.last());
@@ -300,13 +297,10 @@ fn apply_probe_replies(
     election.last_decision = Some(DecisionInputs { term, last, leaderless_peers });
     match plan {
         Plan::Defer => _ = election.deferred_since.get_or_insert_with(Types::now),
-        Plan::Campaign { .. } => {}
+        Plan::Campaign { above_term } => return Some(above_term),
         Plan::Follow { .. } | Plan::Wait => election.deferred_since = None,
     }
-    match plan {
-        Plan::Campaign { above_term } => Some(above_term),
-        Plan::Defer | Plan::Follow { .. } | Plan::Wait => None,
-    }
+    None
 }
 
 /// Starts an election and waits up to [`ELECTION_SLOT_TIMEOUT`] for the outcome.
@@ -347,11 +341,8 @@ async fn catch_up(groups: Vec<Arc<Group>>, member: NodeId) {
         let wait = instance.raft.wait(Some(CATCH_UP_SLOT_TIMEOUT));
         drop(wait.metrics(is_caught_up, "member caught up").await);
     };
-    stream::iter(groups)
-        .map(catch_up_group)
-        .buffer_unordered(MAX_CONCURRENT_ELECTIONS)
-        .collect::<()>()
-        .await;
+    let catch_ups = stream::iter(groups).map(catch_up_group);
+    catch_ups.buffer_unordered(MAX_CONCURRENT_ELECTIONS).collect::<()>().await;
 }
 
 impl HostShared {
@@ -402,18 +393,15 @@ impl HostShared {
             // A failed replica cannot take part until it is restarted.
             return LeaderProbeReply::Unknown;
         }
-        let term = group.log.vote().map_or(0, |vote| vote.leader_id.term);
+        let term = group.log.term();
         if self.is_leader(group) {
             return LeaderProbeReply::Leader { term };
         }
         if let Some(leader) = self.live_leader(group) {
             return LeaderProbeReply::Following { leader, term };
         }
-        LeaderProbeReply::Leaderless {
-            term,
-            last: group.log.last(),
-            is_candidate: group.state_machine.ballot.is_candidate(),
-        }
+        let (last, is_candidate) = (group.log.last(), group.state_machine.ballot.is_candidate());
+        LeaderProbeReply::Leaderless { term, last, is_candidate }
     }
 
     /// Replies to a leader probe. Also wakes the supervisor for each group that is leaderless here,

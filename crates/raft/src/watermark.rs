@@ -2,8 +2,7 @@
 //!
 //! The journal listener advances the watermarks on the writer thread, so callbacks must be short.
 
-use std::cmp::Ordering;
-use std::collections::BinaryHeap;
+use std::collections::BTreeMap;
 use std::{fmt, io};
 
 use journal::listener::Listener;
@@ -36,14 +35,17 @@ struct State {
 #[derive(Default)]
 struct WaitQueue {
     reached: Lsn,
-    waiters: BinaryHeap<Waiter>,
+    /// Keyed by LSN and registration order.
+    waiters: BTreeMap<(Lsn, u64), Callback>,
 }
 
 impl WaitQueue {
-    fn advance(&mut self, lsn: Lsn, due: &mut Vec<Waiter>) {
+    fn advance(&mut self, lsn: Lsn, due: &mut Vec<Callback>) {
         self.reached = self.reached.max(lsn);
-        while self.waiters.peek().is_some_and(|first| first.lsn <= self.reached) {
-            due.extend(self.waiters.pop());
+        while let Some(first) = self.waiters.first_entry()
+            && first.key().0 <= self.reached
+        {
+            due.push(first.remove());
         }
     }
 }
@@ -55,33 +57,6 @@ pub(crate) enum Durability {
     All,
     /// All operations are durable except bulk puts blocked on a full disk.
     Reserved,
-}
-
-struct Waiter {
-    lsn: Lsn,
-    seq: u64,
-    callback: Callback,
-}
-
-impl PartialEq for Waiter {
-    fn eq(&self, other: &Self) -> bool {
-        self.cmp(other) == Ordering::Equal
-    }
-}
-
-impl Eq for Waiter {}
-
-impl PartialOrd for Waiter {
-    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl Ord for Waiter {
-    /// Reversed, because `BinaryHeap` is a max-heap.
-    fn cmp(&self, other: &Self) -> Ordering {
-        (other.lsn, other.seq).cmp(&(self.lsn, self.seq))
-    }
 }
 
 impl fmt::Debug for Watermark {
@@ -108,8 +83,8 @@ impl Watermark {
         state.reserved.advance(lsn, &mut due);
         state.durable.advance(lsn, &mut due);
         drop(state);
-        for waiter in due {
-            (waiter.callback)(Ok(()));
+        for callback in due {
+            callback(Ok(()));
         }
     }
 
@@ -117,8 +92,8 @@ impl Watermark {
     pub fn advance_reserved(&self, lsn: Lsn) {
         let mut due = Vec::new();
         self.state.lock().reserved.advance(lsn, &mut due);
-        for waiter in due {
-            (waiter.callback)(Ok(()));
+        for callback in due {
+            callback(Ok(()));
         }
     }
 
@@ -126,11 +101,11 @@ impl Watermark {
     pub fn fail(&self, error: &io::Error) {
         let mut state = self.state.lock();
         state.failure = Some(error.to_string());
-        let mut waiters = std::mem::take(&mut state.reserved.waiters).into_vec();
-        waiters.extend(std::mem::take(&mut state.durable.waiters));
+        let reserved = std::mem::take(&mut state.reserved.waiters);
+        let durable = std::mem::take(&mut state.durable.waiters);
         drop(state);
-        for waiter in waiters {
-            (waiter.callback)(Err(io::Error::other(error.to_string())));
+        for callback in reserved.into_values().chain(durable.into_values()) {
+            callback(Err(io::Error::other(error.to_string())));
         }
     }
 
@@ -157,7 +132,7 @@ impl Watermark {
             drop(state);
             return callback(Err(io::Error::other(reason)));
         }
-        queue.waiters.push(Waiter { lsn, seq, callback: Box::new(callback) });
+        queue.waiters.insert((lsn, seq), Box::new(callback));
     }
 
     /// Waits until `lsn` is reached.
@@ -212,7 +187,7 @@ mod tests {
         assert_eq!(calls.lock().last(), Some(&(5, true)));
         let reserved = Arc::clone(&calls);
         watermark.on_reached(Durability::Reserved, Lsn(4), move |result| {
-            reserved.lock().push((8, result.is_ok()))
+            reserved.lock().push((8, result.is_ok()));
         });
         watermark.advance_reserved(Lsn(6));
         assert_eq!(calls.lock().last(), Some(&(8, true)));

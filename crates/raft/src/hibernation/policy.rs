@@ -87,7 +87,7 @@ impl Activity {
             // The leader wakes a follower to send missing entries.
             return Ok(());
         }
-        // Elected but unable to propose: the leader is taking office or transferring leadership.
+        // Elected but unable to propose: the no-op entry is unapplied, or a transfer is running.
         stay_awake_if(self.elected_term != self.leader_term, StayAwake::Election)?;
         stay_awake_if(self.last != self.committed, StayAwake::PendingEntries)?;
         stay_awake_if(
@@ -100,11 +100,8 @@ impl Activity {
 /// Returns the idle timeout that applies while `awake` groups are awake.
 pub(crate) fn effective_idle_timeout(policy: HibernationPolicy, awake: usize) -> Option<Duration> {
     let idle_timeout = policy.idle_timeout?;
-    Some(if awake > policy.max_awake {
-        idle_timeout.min(OVER_LIMIT_IDLE_TIMEOUT)
-    } else {
-        idle_timeout
-    })
+    let is_over_limit = awake > policy.max_awake;
+    Some(if is_over_limit { idle_timeout.min(OVER_LIMIT_IDLE_TIMEOUT) } else { idle_timeout })
 }
 
 #[cfg(test)]

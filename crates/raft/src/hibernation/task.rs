@@ -16,11 +16,8 @@ const MAX_CONCURRENT_SUSPENDS: usize = 16;
 
 /// Runs until the host is closed or dropped. Returns immediately if hibernation is disabled.
 pub(crate) async fn run(shared: Weak<HostShared>) {
-    let Some(idle_timeout) =
-        shared.upgrade().and_then(|shared| shared.options.hibernation.idle_timeout)
-    else {
-        return;
-    };
+    let idle_timeout = shared.upgrade().and_then(|shared| shared.options.hibernation.idle_timeout);
+    let Some(idle_timeout) = idle_timeout else { return };
     let interval = (idle_timeout / 4).clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL);
     loop {
         Types::sleep(interval).await;
@@ -50,10 +47,8 @@ async fn hibernate_idle_groups(shared: &Arc<HostShared>) {
     let mut awake = groups.len();
     let mut candidates = Vec::new();
     for (last_used, group) in groups {
-        let Some(idle_timeout) = policy::effective_idle_timeout(shared.options.hibernation, awake)
-        else {
-            return;
-        };
+        let idle_timeout = policy::effective_idle_timeout(shared.options.hibernation, awake);
+        let Some(idle_timeout) = idle_timeout else { return };
         let idle = Duration::from_millis(group.now_millis().saturating_sub(last_used));
         if idle < idle_timeout {
             break;

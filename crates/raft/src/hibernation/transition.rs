@@ -36,16 +36,22 @@ impl Transition {
     }
 }
 
-/// Returns a predicate that holds once openraft accepts leader operations in `term`, has moved to a
-/// later term, or has stopped.
-fn leadership_resolved(term: u64) -> impl Fn(&openraft::RaftMetrics<Types>) -> bool + Send {
-    move |metrics| {
+/// Waits until openraft accepts leader operations in `term`, moves to a later term, or stops.
+async fn wait_for_leadership(
+    instance: &RaftInstance,
+    term: u64,
+    timeout: Option<Duration>,
+) -> Result<(), GroupError> {
+    let is_resolved = move |metrics: &openraft::RaftMetrics<Types>| {
         let voters = metrics.membership_config.membership().voter_ids().count();
         metrics.last_quorum_acked.is_some()
             || voters == 1
             || metrics.current_term > term
             || metrics.running_state.is_err()
-    }
+    };
+    let wait = instance.raft.wait(timeout);
+    let result = wait.metrics(is_resolved, "leader acknowledged by a majority").await;
+    result.map(drop).map_err(GroupError::refused)
 }
 
 /// Passes a proposal to openraft without blocking.
@@ -131,8 +137,7 @@ impl Group {
         shared: &Arc<HostShared>,
         resume_leadership: bool,
     ) -> Result<RaftInstance, String> {
-        let (id, log, state_machine) =
-            (self.id, Arc::clone(&self.log), Arc::clone(&self.state_machine));
+        let (log, state_machine) = (Arc::clone(&self.log), Arc::clone(&self.state_machine));
         let sessions = Arc::new(AppendSessions::default());
         *self.sessions.lock() = Some(Arc::clone(&sessions));
         let transport = Arc::clone(&shared.transport);
@@ -152,16 +157,10 @@ impl Group {
         };
         let instance_id = NEXT_INSTANCE_ID.fetch_add(1, Ordering::Relaxed);
         let (alive, adapter_dropped) = oneshot::channel();
-        let applied_state = Arc::clone(&self.applied_state);
-        let adapter = StateMachineAdapter::new(
-            id,
-            instance_id,
-            log,
-            state_machine,
-            applied_state,
-            shared.events.clone(),
-            alive,
-        );
+        let applied = Arc::clone(&self.applied_state);
+        let (id, events) = (self.id, shared.events.clone());
+        let adapter =
+            StateMachineAdapter::new(id, instance_id, log, state_machine, applied, events, alive);
         let store = LogStore(Arc::clone(&self.log));
         let config = if resume_leadership {
             config::for_resumed_leader()
@@ -175,26 +174,15 @@ impl Group {
         let ready = raft.with_raft_state(|_| ()).await;
         ready.map_err(|error| error.to_string())?;
         let adapter_dropped = Mutex::new(Some(adapter_dropped));
-        Ok(RaftInstance {
-            raft,
-            sessions,
-            id: instance_id,
-            last_used: AtomicU64::new(0),
-            adapter_dropped,
-        })
+        let last_used = AtomicU64::new(0);
+        Ok(RaftInstance { raft, sessions, id: instance_id, last_used, adapter_dropped })
     }
 
     /// Submits the buffered proposals once a majority has acknowledged the resumed leader; openraft
     /// would reject them earlier. Drops them if leadership is lost.
     async fn open_gate(self: Arc<Self>, instance: Arc<RaftInstance>, term: u64) {
         // An error means that openraft has stopped.
-        drop(
-            instance
-                .raft
-                .wait(None)
-                .metrics(leadership_resolved(term), "leader acknowledged by a majority")
-                .await,
-        );
+        drop(wait_for_leadership(&instance, term, None).await);
         let mut phase = self.hibernation.phase.lock();
         let Phase::Awake(_, gate) = &mut *phase else { return };
         let Some(gate) = gate.take() else { return };
@@ -216,12 +204,7 @@ impl Group {
     ) -> Result<Arc<RaftInstance>, GroupError> {
         let instance = self.wake().await?;
         if let Some(term) = self.state_machine.leader_term() {
-            let result = instance
-                .raft
-                .wait(Some(timeout))
-                .metrics(leadership_resolved(term), "leader acknowledged by a majority")
-                .await;
-            result.map_err(|error| GroupError::Refused(error.to_string()))?;
+            wait_for_leadership(&instance, term, Some(timeout)).await?;
         }
         Ok(instance)
     }
@@ -231,7 +214,7 @@ impl Group {
         let last = self.log.last();
         let (elected_term, leader_term) =
             (self.state_machine.elected_term(), self.state_machine.leader_term());
-        let applied = self.applied_state.lock().applied;
+        let applied = self.applied();
         let is_receiving = !self.inbox.is_empty() || self.incoming_snapshot.lock().is_some();
         let idle = self.now_millis().saturating_sub(instance.last_used());
         instance.with_metrics(|metrics| {
@@ -285,13 +268,11 @@ impl Group {
             return false;
         }
         // Announce the state that was checked above, even if it has advanced since.
-        let leader_term = activity
-            .leader_term
-            .filter(|_| self.state_machine.leader_term() == activity.leader_term);
+        let current_term = self.state_machine.leader_term();
+        let leader_term = activity.leader_term.filter(|term| current_term == Some(*term));
         let vote = leader_term.map(|term| vote(term, shared.options.local_id.0, true));
-        instance
-            .sessions
-            .set_hibernating(vote.map(|vote| HibernatingLeader { vote, last: activity.committed }));
+        let leader = vote.map(|vote| HibernatingLeader { vote, last: activity.committed });
+        instance.sessions.set_hibernating(leader);
         // An error means that openraft had already stopped, which its metrics report.
         drop(instance.raft.shutdown().await);
         let adapter_dropped = instance.adapter_dropped.lock().take();
@@ -329,8 +310,7 @@ impl Group {
     fn cancel_suspend(self: &Arc<Self>) {
         let mut phase = self.hibernation.phase.lock();
         let Phase::Suspending(transition, instance) = &mut *phase else { return };
-        let (transition, instance) = (std::mem::take(transition), Arc::clone(instance));
-        let mut transition = transition;
+        let (mut transition, instance) = (std::mem::take(transition), Arc::clone(instance));
         instance.touch(self.now_millis());
         for payload in std::mem::take(&mut transition.proposals) {
             // The proposer learns of a rejection through the role change.

@@ -105,10 +105,8 @@ impl Ballot {
     /// Records that `node` rejected the vote request for `term` or was unreachable.
     pub(crate) fn on_rejected(&self, term: u64, node: NodeId) {
         let mut state = self.state.lock();
-        let Some(campaign) = state.campaign.as_mut().filter(|campaign| campaign.term == term)
-        else {
-            return;
-        };
+        let campaign = state.campaign.as_mut().filter(|campaign| campaign.term == term);
+        let Some(campaign) = campaign else { return };
         campaign.rejected_by.insert(node);
         if can_win(&campaign.voters, &campaign.rejected_by) {
             return;
@@ -134,13 +132,10 @@ impl Ballot {
     pub(crate) fn is_busy(&self, is_up: impl Fn(NodeId) -> bool) -> bool {
         let state = self.state.lock();
         let timeout = ELECTION_TIMEOUT * (1 << state.timeouts.min(MAX_TIMEOUT_DOUBLINGS));
-        let is_campaigning = state
-            .campaign
-            .as_ref()
-            .is_some_and(|is_campaigning| is_campaigning.started_at.elapsed() < timeout);
-        let has_voted = state
-            .granted
-            .is_some_and(|(node, granted_at)| is_up(node) && granted_at.elapsed() < timeout);
+        let campaign = state.campaign.as_ref();
+        let is_campaigning = campaign.is_some_and(|current| current.started_at.elapsed() < timeout);
+        let has_voted =
+            state.granted.is_some_and(|(node, at)| is_up(node) && at.elapsed() < timeout);
         is_campaigning || has_voted || state.backoff_until.is_some_and(|until| Types::now() < until)
     }
 }
