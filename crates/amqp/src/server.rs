@@ -405,7 +405,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
         }
         let spare_capacity = self.input.capacity() - self.input.len();
         let read = ready!(pin!(self.socket.stream.read_buf(&mut self.input)).poll(cx))?;
-        tracing::trace!(target: "walk", "read");
+        tracing::trace!(target: "message_path", "read");
         self.read_total += read as u64;
         if read == spare_capacity {
             self.read_size = (self.read_size * 2).min(MAX_READ_BYTES);

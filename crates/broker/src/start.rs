@@ -130,7 +130,7 @@ struct NodeJournalListener {
 
 impl Listener for NodeJournalListener {
     fn on_durable(&self, lsn: Lsn) {
-        tracing::trace!(target: "walk", "sync");
+        tracing::trace!(target: "message_path", "sync");
         self.watermark.advance(lsn);
         self.shards.wake_all();
     }

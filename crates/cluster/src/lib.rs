@@ -94,6 +94,7 @@ pub struct Cluster {
     /// Nonces of earlier boots and of the current one, oldest first; see [`admission`].
     pub boot_nonces: Vec<u64>,
     /// `None` until the node has bootstrapped or joined a cluster.
+    #[expect(clippy::struct_field_names, reason = "`id` would suggest the node ID")]
     cluster_id: Mutex<Option<u64>>,
     /// Set when a node of another cluster refuses this node; cleared when a peer connects.
     refused_as_foreign: AtomicBool,

@@ -46,7 +46,7 @@ impl Gateway {
     }
 
     fn publish_with_mode(&mut self, publish: Publish, mode: &mut ConfirmMode) -> Result<(), Error> {
-        tracing::trace!(target: "walk", "route");
+        tracing::trace!(target: "message_path", "route");
         self.refresh_metadata();
         if self.last_publisher != Some(publish.channel) && !self.internal {
             self.last_publisher = Some(publish.channel);

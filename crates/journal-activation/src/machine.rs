@@ -468,7 +468,7 @@ impl ActivationMachine {
             Phase::Bootstrapping => self.acquire(out),
             Phase::Pairing(PairingStep::WritingState) => self.create_register(out),
             Phase::Incrementing { token, step, reason } => {
-                self.on_increment_written(token, step, reason, out)
+                self.on_increment_written(token, step, reason, out);
             }
             Phase::Passive(passive) => self.on_passive_written(passive, out),
             Phase::Closing { token, after_close: AfterClose::AwaitWrite { stop } } => {

@@ -282,7 +282,7 @@ pub(crate) async fn close_journal(journal: Box<dyn JournalStore>) {
         }
         Ok(Err(error)) => tracing::error!(%error, "failed to close a named journal cleanly"),
         Err(error) => {
-            tracing::error!(%error, "task closing a named journal panicked or was cancelled")
+            tracing::error!(%error, "task closing a named journal panicked or was cancelled");
         }
     }
 }

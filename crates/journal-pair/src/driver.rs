@@ -333,13 +333,13 @@ impl Driver {
         match input {
             Input::Event(event) => self.step(event),
             Input::LockResponse(request_id, event) if request_id == self.request_id => {
-                self.step(event)
+                self.step(event);
             }
             Input::AcquireResponse(request_id, event, sent_at) => {
-                self.on_acquire_response(request_id, event, sent_at)
+                self.on_acquire_response(request_id, event, sent_at);
             }
             Input::RenewResponse(token, sent_at, result) => {
-                self.on_renew_response(token, sent_at, result)
+                self.on_renew_response(token, sent_at, result);
             }
             Input::ServeResponse(generation, result) => self.on_serve_response(generation, result),
             Input::Loaded(generation) => self.on_loaded(generation).await,

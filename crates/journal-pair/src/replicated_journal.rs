@@ -225,7 +225,7 @@ impl ReplicatedJournal {
     /// Notifies the backup that initial sync is complete.
     pub(crate) fn send_sync_done(self: &Arc<Self>, sequence: ActivationSequence) {
         self.with_sender(|sender, effects| {
-            sender.send_sync_done(lease_clock::now(), sequence, effects)
+            sender.send_sync_done(lease_clock::now(), sequence, effects);
         });
     }
 
@@ -317,7 +317,7 @@ impl ReplicatedJournal {
                     self.release_confirms(state);
                 }
                 Effect::Lost(reason) => {
-                    self.notify_driver(ReplicationEvent::BackupLost(reason), stream.session)
+                    self.notify_driver(ReplicationEvent::BackupLost(reason), stream.session);
                 }
             }
         }
@@ -363,7 +363,7 @@ impl ReplicatedJournal {
                 let Some(replicated) = replicated.upgrade() else { return };
                 match read_chunk(&*replicated.journal, stream_id, &records) {
                     Ok((payloads, up_to)) => {
-                        replicated.send_chunk(session, stream_id, payloads, up_to)
+                        replicated.send_chunk(session, stream_id, payloads, up_to);
                     }
                     Err((seq, error)) => {
                         tracing::error!(
@@ -445,7 +445,10 @@ impl ReplicatedJournal {
                 for effect in follow_ups {
                     match effect {
                         Effect::Lost(reason) => {
-                            self.notify_driver(ReplicationEvent::BackupLost(reason), stream.session)
+                            self.notify_driver(
+                                ReplicationEvent::BackupLost(reason),
+                                stream.session,
+                            );
                         }
                         Effect::Throttle(throttled) => stream.is_throttled = throttled,
                         _ => {}

@@ -223,7 +223,7 @@ impl Sender {
                 out.extend(self.acked_position.map(Effect::Acked));
             }
             BackupMessage::InSync | BackupMessage::Register { .. } => {
-                self.mark_lost(LossReason::ProtocolViolation, out)
+                self.mark_lost(LossReason::ProtocolViolation, out);
             }
         }
     }

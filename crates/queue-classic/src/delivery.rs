@@ -64,7 +64,7 @@ impl ClassicQueue {
         let message = self.prepare_for_delivery(message, delivery_count);
         let (channel, consumer, queue) = (recipient.view.channel, Some(consumer), self.spec.id);
         let delivery = Delivery { channel, consumer, queue, seq, redelivered, message };
-        tracing::trace!(target: "walk", "deliver");
+        tracing::trace!(target: "message_path", "deliver");
         cx.outboxes.push(recipient.outbox, Event::Deliver(delivery));
     }
 

@@ -229,7 +229,7 @@ impl ClassicQueue {
             self.apply_effects(cx, None);
             return (false, false);
         }
-        tracing::trace!(target: "walk", "enqueue");
+        tracing::trace!(target: "message_path", "enqueue");
         self.next_seq = seq.next();
         self.counters.enqueued += u64::from(accepted);
         let durable = enqueue.persistent && self.spec.durable;
@@ -267,7 +267,7 @@ impl ClassicQueue {
                 self.get_holders.remove(&delivery.seq.0);
             }
         }
-        tracing::trace!(target: "walk", "settle");
+        tracing::trace!(target: "message_path", "settle");
         let is_consecutive =
             |a: &Unsettled, b: &Unsettled| a.consumer == b.consumer && a.seq.next() == b.seq;
         let mut runs = unsettled.chunk_by(is_consecutive).peekable();

@@ -61,7 +61,7 @@ impl ClassicQueue {
         if !stored || !self.in_journal || cancelled_puts == last.0 - first.0 + 1 {
             return;
         }
-        tracing::trace!(target: "walk", "release");
+        tracing::trace!(target: "message_path", "release");
         match self.releases.last_mut() {
             Some((_, end)) if end.next() == first => *end = last,
             _ => self.releases.push((first, last)),

@@ -38,7 +38,7 @@ fn main() {
         subscription.timeout = Some(Millis(1_800_000));
     });
     bench_flow("ten consumers, ack each run", messages, 10, 10, |subscription| {
-        subscription.prefetch = 100
+        subscription.prefetch = 100;
     });
     bench_requeue(messages / 10);
     println!("{:<48} {:>7} bytes", "an empty queue", size_of::<Queue>());

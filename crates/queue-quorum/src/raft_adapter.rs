@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::id::{NodeId, QueueId, StreamId};
 use parking_lot::Mutex;
 use queue_shard::shards::Shards;
 use raft::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};

@@ -674,7 +674,7 @@ impl Replica {
                 Outgoing::Deliver { consumer, seq, redelivered, delivery_count, resent },
                 Some(message),
             ) => {
-                tracing::trace!(target: "walk", "deliver");
+                tracing::trace!(target: "message_path", "deliver");
                 let removed = self.removed_consumers.get(&consumer).copied();
                 let Some((boot, _)) = removed.or_else(|| self.machine.consumer_location(consumer))
                 else {

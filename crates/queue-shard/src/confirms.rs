@@ -54,7 +54,7 @@ impl PendingConfirms {
         }
         if let Some(connection) = &self.connection {
             if !self.confirms.is_empty() {
-                tracing::trace!(target: "walk", "confirm");
+                tracing::trace!(target: "message_path", "confirm");
                 let mut events: Vec<Event> = self
                     .confirms
                     .into_iter()

@@ -246,7 +246,7 @@ impl Shard {
         }
         let mut lsn = Lsn::default();
         if !self.cx.ops.is_empty() {
-            tracing::trace!(target: "walk", "journal");
+            tracing::trace!(target: "message_path", "journal");
             let next = Vec::with_capacity(self.cx.ops.len().min(1024));
             lsn = self.cx.journal.submit(std::mem::replace(&mut self.cx.ops, next));
         }

@@ -230,7 +230,8 @@ impl Request {
             LEADER_PROBE => {
                 let count = reader.count(9)?;
                 let mut read_probe = || Ok((group(&mut reader)?, reader.optional_log_id()?));
-                let groups = (0..count).map(|_| read_probe()).collect::<Result<_, _>>()?;
+                let groups =
+                    (0..count).map(|_| read_probe()).collect::<Result<_, DecodeError>>()?;
                 Self::LeaderProbe { groups }
             }
             SNAPSHOT_CHUNK => {

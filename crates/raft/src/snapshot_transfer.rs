@@ -80,7 +80,7 @@ impl Chunk {
             BODIES => {
                 let count = reader.count(13)?;
                 let mut body = || Ok((reader.u64()?, reader.bool()?, reader.slice()?));
-                Ok(Self::Bodies((0..count).map(|_| body()).collect::<Result<_, _>>()?))
+                Ok(Self::Bodies((0..count).map(|_| body()).collect::<Result<_, DecodeError>>()?))
             }
             END => Ok(Self::End(reader.vote()?, reader.slice()?)),
             _ => Err(DecodeError("unknown snapshot chunk type")),

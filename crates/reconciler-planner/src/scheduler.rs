@@ -198,7 +198,7 @@ impl Scheduler {
             Event::Reloaded(config) => self.reload(now, config),
             Event::Examined(queue, plan) => self.on_examined(now, queue, &plan),
             Event::Finished { queue, step, outcome } => {
-                self.on_finished(now, queue, &step, outcome)
+                self.on_finished(now, queue, &step, outcome);
             }
         }
         self.finish_pass_if_done(now);

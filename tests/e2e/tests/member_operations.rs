@@ -181,8 +181,7 @@ fn timed_out_add_member_completes_in_background() {
     let other = cluster.api(1).post("queues/quorum/%2F/one/replicas/add", &body);
     assert_eq!((other.status, other.reason().as_str()), (503, "cluster_change_not_permitted"));
     let other = leveretctl(&cluster.api(0), &["add_member", "one", NODE_NAMES[1]]);
-    let reason =
-        "another change of the queue's members is under way (cluster_change_not_permitted)";
+    let reason = "another membership change is in progress (cluster_change_not_permitted)";
     assert_eq!((other.code, other.error.as_str()), (69, reason));
     // The queue stays available, and the change completes when the node resumes.
     publish(&cluster, 1, "one", 10..20);

@@ -127,7 +127,7 @@ fn invalid_member_changes_are_refused_without_side_effects() {
     assert_eq!((node_down.status, node_down.reason()), (503, "node_not_running".to_owned()));
     let refused = delete_member(&cluster, 1, "q", NODE_NAMES[1]);
     assert_eq!(refused.status, 503);
-    assert!(refused.reason().starts_with("1 of the 2 members"), "{}", refused.reason());
+    assert!(refused.reason().starts_with("1 of the 2 remaining members"), "{}", refused.reason());
     assert_eq!(cluster.queue_info(0, "q")["members"], json!(NODE_NAMES));
     assert_eq!(members(&cluster, 0, "one"), expected_voters(&[0], 0));
 

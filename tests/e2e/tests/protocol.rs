@@ -482,7 +482,7 @@ fn connection_limit_holds_in_a_burst() {
         match client {
             Ok(_) => succeeded += 1,
             Err(ClientError::Connection { code: 530, text: actual, .. }) => {
-                assert_eq!(*actual, text)
+                assert_eq!(*actual, text);
             }
             Err(other) => panic!("{other:?}"),
         }

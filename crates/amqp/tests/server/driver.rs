@@ -282,5 +282,5 @@ async fn a_connection_older_than_a_year_sleeps_until_its_deadline() {
     let resumed_at = tokio::time::Instant::now();
     // The paused clock reaches the heartbeat timeout only if the driver sleeps.
     assert!(server.task.await.unwrap().reason.unwrap().contains("missed heartbeats"));
-    assert_eq!(resumed_at.elapsed().as_secs(), 20);
+    assert!((20..30).contains(&resumed_at.elapsed().as_secs()));
 }

@@ -207,7 +207,7 @@ impl ActivationMachine {
             }
             Phase::AwaitingSuccessor { .. } => out.push(Output::SetTimer(Timer::Retry)),
             Phase::Pairing(PairingStep::CreatingRegister | PairingStep::Acquiring) => {
-                self.retry_pairing_later(out)
+                self.retry_pairing_later(out);
             }
             Phase::Incrementing { token, step, .. } => {
                 if let Some((_, to)) = self.swap_values(step) {

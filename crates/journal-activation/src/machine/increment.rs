@@ -74,10 +74,10 @@ impl ActivationMachine {
         }
         match step {
             IncrementStep::RepairRegister => {
-                self.start_increment_step(token, IncrementStep::Claim, reason, out)
+                self.start_increment_step(token, IncrementStep::Claim, reason, out);
             }
             IncrementStep::Claim => {
-                self.start_increment_step(token, IncrementStep::WriteFile, reason, out)
+                self.start_increment_step(token, IncrementStep::WriteFile, reason, out);
             }
             IncrementStep::Commit => self.finish_increment(token, reason, out),
             IncrementStep::RepairFile | IncrementStep::WriteFile => {
@@ -95,10 +95,10 @@ impl ActivationMachine {
     ) {
         match step {
             IncrementStep::RepairFile => {
-                self.start_increment_step(token, IncrementStep::RepairRegister, reason, out)
+                self.start_increment_step(token, IncrementStep::RepairRegister, reason, out);
             }
             IncrementStep::WriteFile => {
-                self.start_increment_step(token, IncrementStep::Commit, reason, out)
+                self.start_increment_step(token, IncrementStep::Commit, reason, out);
             }
             IncrementStep::RepairRegister | IncrementStep::Claim | IncrementStep::Commit => {
                 unreachable!("this step does not write the state file")

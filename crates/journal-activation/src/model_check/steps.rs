@@ -14,6 +14,7 @@ use crate::sequence::ActivationSequence;
 
 /// A transition. `usize` fields are node indices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(clippy::enum_variant_names, reason = "stepping down is the standard term")]
 pub(super) enum Step {
     Start(usize),
     /// The process dies; unsynced writes survive.

@@ -65,7 +65,7 @@ impl Driver {
                 }
             }
             Output::SendSyncDone(sequence) => {
-                self.with_replicated(|replicated| replicated.send_sync_done(sequence))
+                self.with_replicated(|replicated| replicated.send_sync_done(sequence));
             }
             Output::DropReplica => self.with_replicated(|replicated| replicated.detach()),
             Output::SendStopping => self.with_replicated(ReplicatedJournal::send_stopping),

@@ -403,7 +403,7 @@ impl Harness {
             match (queue.next_deadline(), model.deadline()) {
                 // Consumer timeout deadlines may be reported early.
                 (Some(reported), Some(due)) => {
-                    assert!(reported <= due, "{reported:?} is after {due:?}")
+                    assert!(reported <= due, "{reported:?} is after {due:?}");
                 }
                 (None, Some(due)) => panic!("{due:?} would be missed"),
                 (_, None) => {}

@@ -124,7 +124,7 @@ fn inject_faults(observed: &mut ObservedState, rng: &mut Rng) {
         }
         if rng.one_in(12) {
             update_member(observed, id, |member| {
-                member.match_index = Some(LAST_INDEX - LIMITS.max_lag - 1)
+                member.match_index = Some(LAST_INDEX - LIMITS.max_lag - 1);
             });
         }
     }

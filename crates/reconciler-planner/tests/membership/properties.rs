@@ -41,10 +41,10 @@ fn random_state(rng: &mut Rng) -> (DesiredState, ObservedState) {
             }
             5 if is_member => update_member(&mut observed, id, |member| member.is_voter = false),
             6 if is_member => update_member(&mut observed, id, |member| {
-                member.match_index = Some(LAST_INDEX - 100)
+                member.match_index = Some(LAST_INDEX - 100);
             }),
             7 => crate::fixture::update_nodes(&mut observed, |node| {
-                node.hosts_queues &= node.id.0 != id
+                node.hosts_queues &= node.id.0 != id;
             }),
             8 if !is_member => observed.unstarted.push(NodeId(id)),
             _ => {}

@@ -217,7 +217,7 @@ pub(super) async fn run_publisher(
                 WaitResult::NodeCrashed => break,
                 WaitResult::TimedOut => {}
                 WaitResult::Events(events) => {
-                    record_confirms(&world, publisher, &mut unconfirmed, events)
+                    record_confirms(&world, publisher, &mut unconfirmed, events);
                 }
             }
             // Occasionally disconnect without waiting for outstanding confirms.

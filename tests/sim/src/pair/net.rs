@@ -224,7 +224,7 @@ impl World {
                 match self.silent_since(&node_a, &node_b).map(|since| since + SESSION_TIMEOUT) {
                     Some(deadline) if deadline <= Instant::now() => break (false, true),
                     Some(deadline) => {
-                        drop(tokio::time::timeout_at(deadline, changed.changed()).await)
+                        drop(tokio::time::timeout_at(deadline, changed.changed()).await);
                     }
                     None => {
                         if changed.changed().await.is_err() {

@@ -402,7 +402,7 @@ impl World {
                 }
             }
             Packet::QueueCommands { queue, batch } => {
-                post(Command::Queue(queue, QueueOp::RemoteCommands { batch }))
+                post(Command::Queue(queue, QueueOp::RemoteCommands { batch }));
             }
             Packet::QueueResponse(bytes) => {
                 let response = QueueResponse::decode(bytes).expect("encoded response is valid");

@@ -332,7 +332,7 @@ fn metadata_leader(cluster: &Cluster) -> Option<usize> {
         let last = log
             .lines()
             .rev()
-            .find(|measure_fault| measure_fault.contains("metadata group role="))?
+            .find(|measure_fault| measure_fault.contains("metadata group role changed"))?
             .to_owned();
         let (_, term) = last.split_once("role=leader of term ")?;
         Some((term.trim().parse::<u64>().ok()?, node))

@@ -16,9 +16,11 @@ use lapin::{BasicProperties, Connection, ConnectionProperties};
 /// Returns the bold names of the numbered steps in `ARCHITECTURE.md`.
 fn documented_steps() -> Vec<String> {
     let text = include_str!("../../../ARCHITECTURE.md");
-    let (_, walk) = text.split_once("## The walk of one message").expect("the section exists");
-    let (walk, _) = walk.split_once("\n## ").expect("another section follows");
-    walk.lines()
+    let (_, message_path) =
+        text.split_once("## The path of a message").expect("the section exists");
+    let (message_path, _) = message_path.split_once("\n## ").expect("another section follows");
+    message_path
+        .lines()
         .filter_map(|line| line.split_once(". **"))
         .filter(|(number, _)| number.bytes().all(|byte| byte.is_ascii_digit()))
         .filter_map(|(_, remaining)| remaining.split_once("**"))
@@ -49,13 +51,13 @@ async fn connect(port: u16) -> Connection {
 }
 
 #[tokio::test]
-async fn the_walk_is_as_documented() {
+async fn message_follows_the_documented_path() {
     let dir = tempfile::tempdir().expect("create temporary directory");
     let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
     let port = listener.local_addr().expect("the listener is bound").port();
     drop(listener);
     let mut child = Command::new(env!("CARGO_BIN_EXE_leveret"))
-        .args(["--set", "log.level=off,walk=trace"])
+        .args(["--set", "log.level=off,message_path=trace"])
         .args(["--set", "listeners.http=none", "--set", "listeners.metrics=none"])
         .args(["--set", &format!("listeners.amqp=127.0.0.1:{port}")])
         .args(["--set", &format!("data_dir={}", dir.path().join("data").display())])
@@ -66,7 +68,7 @@ async fn the_walk_is_as_documented() {
     let reader = std::thread::spawn(move || {
         log.lines()
             .map_while(Result::ok)
-            .filter_map(|line| line.split_once(" walk: ").map(|(_, step)| step.to_owned()))
+            .filter_map(|line| line.split_once(" message_path: ").map(|(_, step)| step.to_owned()))
             .collect::<Vec<String>>()
     });
     let mut node = NodeProcess(child);
@@ -75,19 +77,27 @@ async fn the_walk_is_as_documented() {
     let channel = connection.create_channel().await.expect("a channel");
     let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
     let no_arguments = FieldTable::default();
-    channel.queue_declare("walk".into(), durable, no_arguments.clone()).await.expect("a queue");
+    channel
+        .queue_declare("message_path".into(), durable, no_arguments.clone())
+        .await
+        .expect("a queue");
     channel.confirm_select(ConfirmSelectOptions::default()).await.expect("confirms");
     let persistent = BasicProperties::default().with_delivery_mode(2);
     let options = BasicPublishOptions::default();
     let confirm = channel
-        .basic_publish("".into(), "walk".into(), options, b"hello", persistent)
+        .basic_publish("".into(), "message_path".into(), options, b"hello", persistent)
         .await
         .expect("publish")
         .await
         .expect("receive confirm");
     assert!(confirm.is_ack());
     let mut consumer = channel
-        .basic_consume("walk".into(), "".into(), BasicConsumeOptions::default(), no_arguments)
+        .basic_consume(
+            "message_path".into(),
+            "".into(),
+            BasicConsumeOptions::default(),
+            no_arguments,
+        )
         .await
         .expect("a consumer");
     let delivery = consumer.next().await.expect("a delivery").expect("the connection is open");
