@@ -242,11 +242,12 @@ impl SequenceChange<'_> {
     fn confirmation_error(&self) -> CommandError {
         let Self { copy, to } = self;
         CommandError::data(format!(
-            "nothing was changed: the activation sequence of journal '{name}' would change \
-             from {before} to {to} on this node.\nWith a higher sequence this copy may become \
-             active and overwrite the other copies; confirmed messages missing from it would \
-             be lost.\nCompare the copies on all nodes first (leveretctl activation list); \
-             then repeat with --force --confirm {name}",
+            "nothing was changed: the activation sequence of journal '{name}' would change from \
+             {before} to {to} on this node.\n\
+             With a higher sequence this copy may become active and overwrite the other copies; \
+             confirmed messages missing from it would be lost.\n\
+             Compare the copies on all nodes first (leveretctl activation list); then repeat with \
+             --force --confirm {name}",
             name = copy.name,
             before = self.describe_current()
         ))

@@ -1,5 +1,5 @@
 //! Runs the same workloads against two brokers and generates `docs/benchmarks.md` or
-//! `docs/benchmarks-quorum.md`.
+//! `docs/benchmarks-quorum-NODES.md`.
 //!
 //! Absolute results on a shared host are noisy, so the runs are interleaved and reported with
 //! ratios. Each round runs every workload on both brokers, alternating which broker goes first.

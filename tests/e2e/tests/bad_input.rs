@@ -398,8 +398,8 @@ fn all_config_file_errors_are_reported() {
     .unwrap();
     let path = file.display();
     let expected_errors = format!(
-        "leveret: {path}:3: unknown key listeners.ampq; did you mean listeners.amqp?\nleveret: \
-         {path}:4: heartbeat: \"fast\" is not a duration from 1s to 65535s (default unit: \
+        "leveret: {path}:3: unknown key listeners.ampq; did you mean listeners.amqp?\n\
+         leveret: {path}:4: heartbeat: \"fast\" is not a duration from 1s to 65535s (default unit: \
          seconds), or \"none\"\n"
     );
     for arguments in [&["config", "check"][..], &[]] {

@@ -66,7 +66,7 @@ fn metadata_survives_a_crash() {
     client.declare_exchange(1, "gone", "direct", 0, &table! {}).unwrap();
     client.bind(1, "durable", "x", "k", &table! {}).unwrap();
     client.bind(1, "transient", "x", "k", &table! {}).unwrap();
-    broker.add_user("somebody", ".*", ".*", ".*");
+    broker.add_user("alice", ".*", ".*", ".*");
     broker.set_policy("p", "^durable$", &json!({ "message-ttl": 60_000 }));
     broker.node().kill_and_restart();
     let mut names: Vec<String> = broker
@@ -85,7 +85,7 @@ fn metadata_survives_a_crash() {
     assert_eq!(broker.api.get(&broker.exchange_path("gone")).status, 404);
     let bindings = broker.api.get_json(&format!("{}/bindings/source", broker.exchange_path("x")));
     assert_eq!(bindings.as_array().map(Vec::len), Some(1));
-    let mut client = broker.options().login("somebody", "secret").connect().unwrap();
+    let mut client = broker.options().login("alice", "secret").connect().unwrap();
     client.open_channel(1).unwrap();
     client.declare_queue(1, "durable", DURABLE, &table! { "x-max-length" => 7 }).unwrap();
 }

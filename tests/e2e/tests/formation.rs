@@ -20,12 +20,11 @@ fn any_start_order_forms_the_same_cluster() {
             cluster.spawn(node);
             // Wait until this node is up, so that the start order is deterministic.
             until("the node responds", || {
-                cluster.node(node).log().contains("listening")
-                    || cluster
-                        .api(node)
-                        .anonymous()
-                        .request("GET", "/api/health/checks/is-in-service", None)
-                        .is_ok()
+                cluster
+                    .api(node)
+                    .anonymous()
+                    .request("GET", "/api/health/checks/is-in-service", None)
+                    .is_ok()
             });
         }
         cluster.await_formed();

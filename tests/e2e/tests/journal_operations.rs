@@ -74,7 +74,7 @@ fn drained_node_switches_over_and_can_be_forgotten() {
         (status["nodes"].as_array().map(Vec::len), &status["paired"]),
         (Some(1), &true.into())
     );
-    publish(&cluster, 1, "goes on");
+    publish(&cluster, 1, "still available");
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn adopt_restores_queues_after_total_metadata_loss() {
     client.bind(1, "bound", "amq.topic", "a.*", &table! {}).unwrap();
     client.confirm_select(1).unwrap();
     client.publish(1, "amq.topic", "a.b", &persistent(), "by a binding").unwrap();
-    client.publish_to_queue(1, "q", "by the name").unwrap();
+    client.publish_to_queue(1, "q", "routed by name").unwrap();
     assert_eq!(client.collect_confirms(1, 2).unwrap().acked(), [1, 2]);
     drop(client);
     // Leave the backup one activation sequence behind before the metadata is lost.
@@ -188,7 +188,7 @@ fn adopt_restores_queues_after_total_metadata_loss() {
     assert!(adopted.stdout.contains("node\tleveret@n0\n"), "{}", adopted.stdout);
     await_state(&cluster, 0, &["single"]);
     await_served(&cluster, 0, "leveret@n0");
-    assert_next_message(&cluster, 0, "by the name");
+    assert_next_message(&cluster, 0, "routed by name");
     assert_next_message(&cluster, 0, "n0 alone");
     let mut client = cluster.channel(0);
     assert_eq!(client.await_get(1, "bound").text(), "by a binding");

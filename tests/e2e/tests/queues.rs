@@ -562,11 +562,11 @@ fn user_id_must_match_authenticated_user() {
     let as_user = |name: &str| Properties { user_id: Some(name.into()), ..Properties::default() };
     client.publish(1, "", "q", &as_user("guest"), "m").unwrap();
     assert_eq!(client.await_get(1, "q").properties.user_id.as_deref(), Some("guest"));
-    client.publish(1, "", "q", &as_user("somebody"), "m").unwrap();
+    client.publish(1, "", "q", &as_user("alice"), "m").unwrap();
     assert_channel_error(
         client.sync(1),
         406,
-        "PRECONDITION_FAILED - user_id property set to 'somebody' but authenticated user was \
+        "PRECONDITION_FAILED - user_id property set to 'alice' but authenticated user was \
          'guest'",
     );
 }

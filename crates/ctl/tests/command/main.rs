@@ -402,8 +402,11 @@ fn inspect_prints_activation_sequence_and_saved_copies() {
     for path in [dir.clone(), dir.join("data")] {
         let (exit, out, err, _) = run_ctl(&["journal", "inspect", path.to_str().unwrap()], &[]);
         assert_eq!(exit, Exit::Success, "{err}");
-        let prefix = "activation sequence\t6\nstate file\t6\nincarnation\tnone\n\
-                    saved copy\t4-9\tsequence 4\t5 bytes\nsaved copy\t3-10\tsequence 3\t5 bytes\n";
+        let prefix = "activation sequence\t6\n\
+                      state file\t6\n\
+                      incarnation\tnone\n\
+                      saved copy\t4-9\tsequence 4\t5 bytes\n\
+                      saved copy\t3-10\tsequence 3\t5 bytes\n";
         assert!(out.starts_with(prefix), "{out}");
     }
     let path = dir.to_str().unwrap();

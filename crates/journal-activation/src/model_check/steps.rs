@@ -550,8 +550,8 @@ impl World {
         let Some(machine) = &mut self.nodes[index].machine else { return };
         let mut outputs = Vec::new();
         machine.step(event, &mut outputs);
-        for perform_output in outputs {
-            self.perform_output(index, perform_output);
+        for output in outputs {
+            self.perform_output(index, output);
         }
         // The process exits when its state machine stops.
         if matches!(self.nodes[index].phase(), Phase::Stopped) && event != Event::Start {

@@ -29,8 +29,10 @@ impl Confirmation {
             return Ok(());
         }
         Err(ApiError::precondition_failed(format!(
-            "nothing was changed: this would {action}.\n{}\nTo accept these risks, repeat the \
-             request with force and the journal's name as confirmation.",
+            "nothing was changed: this would {action}.\n\
+             {}\n\
+             To accept these risks, repeat the request with force and the journal's name as \
+             confirmation.",
             dangers.iter().map(|danger| format!("- {danger}")).collect::<Vec<_>>().join("\n")
         )))
     }

@@ -115,8 +115,9 @@ pub(super) fn parse(body: &JsonBody, vhost: &str, name: &str) -> ApiResult<Polic
         "" => ApplyTo::All,
         value => ApplyTo::parse(value).ok_or_else(|| {
             ApiError::bad_request(format!(
-                "Validation failed\n\napply-to '{value}' unrecognised; should be one of: 'queues', \
-                 'classic_queues',  'quorum_queues', 'streams', 'exchanges', or 'all'\n"
+                "Validation failed\n\n\
+                 apply-to '{value}' unrecognised; should be one of: 'queues', 'classic_queues',  \
+                 'quorum_queues', 'streams', 'exchanges', or 'all'\n"
             ))
         })?,
     };

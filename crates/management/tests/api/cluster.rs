@@ -260,7 +260,7 @@ async fn health_checks_cover_quorum_queues() {
 async fn failed_health_checks_name_only_visible_queues() {
     let (api, _) = setup_cluster();
     api.node.add_unreachable(THIRD, "leveret@third");
-    for (name, in_vhost) in [("member", true), ("stranger", false)] {
+    for (name, in_vhost) in [("member", true), ("outsider", false)] {
         let user = api.create_user(name, "management", in_vhost).await;
         let response = user.get("health/checks/node-is-quorum-critical").await;
         assert_eq!((response.status, response.text.contains("queue 'q'")), (503, in_vhost));

@@ -345,7 +345,7 @@ impl AdminApi for FakeNode {
     async fn submit(&self, command: Command, _user: &str) -> Result<bool, Refusal> {
         let fail_after = self.inner.lock().fail_after.take();
         if fail_after == Some(0) {
-            return Err(Refusal::unavailable("no majority of the cluster answers"));
+            return Err(Refusal::unavailable("no majority of the cluster is reachable"));
         }
         self.inner.lock().fail_after = fail_after.map(|commands| commands - 1);
         Ok(self.apply(command)?.created)
@@ -754,7 +754,7 @@ impl AdminApi for FakeNode {
 
     async fn sync_metadata(&self) -> Result<(), Refusal> {
         if self.no_majority.load(Ordering::Relaxed) {
-            return Err(Refusal::unavailable("no majority of the cluster answers"));
+            return Err(Refusal::unavailable("no majority of the cluster is reachable"));
         }
         Ok(())
     }

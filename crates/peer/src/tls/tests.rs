@@ -30,10 +30,10 @@ fn changed_files_are_reloaded_only_if_valid() {
     let first = tls.0.current();
     tls.0.reload_if_changed();
     assert!(Arc::ptr_eq(&first, &tls.0.current()), "nothing has changed");
-    install("key.pem", "stranger.key", 50);
+    install("key.pem", "untrusted.key", 50);
     tls.0.reload_if_changed();
     assert!(Arc::ptr_eq(&first, &tls.0.current()), "the key does not match the certificate");
-    install("cert.pem", "stranger.pem", 50);
+    install("cert.pem", "untrusted.pem", 50);
     tls.0.reload_if_changed();
     assert!(!Arc::ptr_eq(&first, &tls.0.current()));
 }
@@ -48,5 +48,5 @@ fn load_errors_name_the_file() {
     assert!(load("node.pem", "node.key", "absent.pem").contains("absent.pem: No such file"));
     assert!(load("node.key", "node.key", "ca.pem").contains("node.key: no PEM certificate found"));
     assert!(load("node.pem", "node.pem", "ca.pem").contains("node.pem: no PEM private key found"));
-    assert!(load("node.pem", "stranger.key", "ca.pem").contains("stranger.key: "));
+    assert!(load("node.pem", "untrusted.key", "ca.pem").contains("untrusted.key: "));
 }

@@ -42,8 +42,8 @@ impl Proxy {
         Self { address, paused, disconnects, accept_task }
     }
 
-    pub(crate) fn pause(&self, pause: bool) {
-        self.paused.send_replace(pause);
+    pub(crate) fn pause(&self, paused: bool) {
+        self.paused.send_replace(paused);
     }
 
     pub(crate) fn disconnect_all(&self) {

@@ -55,7 +55,7 @@ async fn untrusted_and_plaintext_peers_are_rejected() {
     wait_for_dial_error(&b, "a", "TLS: invalid peer certificate: UnknownIssuer").await;
     b.stop().await;
     // The dialer's certificate is from another CA.
-    let b = dial(with_tls(node(), "stranger", "ca.pem", true)).start().await;
+    let b = dial(with_tls(node(), "untrusted", "ca.pem", true)).start().await;
     wait_for_dial_error(&b, "a", "UnknownCA").await;
     b.stop().await;
     // The dialer does not use TLS.

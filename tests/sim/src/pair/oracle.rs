@@ -38,11 +38,11 @@ const MAGIC: &[u8] = b"a message named ";
 
 /// Builds a body from the prefix, the ID and `length` filler bytes derived from the ID.
 pub(super) fn encode_body(id: MessageId, length: u64) -> Vec<u8> {
-    let mut encode_body = MAGIC.to_vec();
-    encode_body.extend(id.0.to_le_bytes());
-    encode_body.extend(id.1.to_le_bytes());
-    encode_body.extend((0..length).map(|offset| (id.0 ^ id.1 ^ offset) as u8));
-    encode_body
+    let mut body = MAGIC.to_vec();
+    body.extend(id.0.to_le_bytes());
+    body.extend(id.1.to_le_bytes());
+    body.extend((0..length).map(|offset| (id.0 ^ id.1 ^ offset) as u8));
+    body
 }
 
 /// Extracts the ID from any buffer that contains a message body.

@@ -385,10 +385,10 @@ impl ReplicaHost for SimCluster {
     }
 
     fn change_group(&self, queue: QueueId, spec: ReplicaSpec) {
-        let (group, force_shrink) = (spec.group, spec.is_sole_survivor());
+        let (group, is_sole_survivor) = (spec.group, spec.is_sole_survivor());
         let host = self.0.host.clone();
         tokio::spawn(async move {
-            if force_shrink {
+            if is_sole_survivor {
                 drop(host.force_shrink(queue.into(), group).await);
             } else {
                 drop(host.set_address(queue.into(), group));

@@ -332,27 +332,30 @@ fn set_register(state: &mut State, token: u64, expected: i64, new: i64) {
 /// is unchanged.
 #[test]
 fn wiped_node_rejoins_pair_as_new_incarnation() {
-    const A2: u64 = 17;
-    const B2: u64 = 18;
+    const NEW_A: u64 = 17;
+    const NEW_B: u64 = 18;
     let mut state = three_node_state();
     state.apply(create("orders", UID, A, B)).unwrap();
     let token = acquire_lock(&mut state, A, 1);
     set_register(&mut state, token, 0, -1);
     set_register(&mut state, token, -1, 1);
     state.apply(serve(A, token)).unwrap();
-    let outcome = state.apply(put_node(B2, "b", NodeRole::Full)).unwrap();
+    let outcome = state.apply(put_node(NEW_B, "b", NodeRole::Full)).unwrap();
     assert_eq!(outcome.journals_changed, ["orders".into()]);
     let journal = state.journal("orders").unwrap();
-    assert_eq!((journal.node, journal.backup), (NodeId(A), NodeId(B2)));
+    assert_eq!((journal.node, journal.backup), (NodeId(A), NodeId(NEW_B)));
     assert_eq!(journal.active, Some(ActiveBoot { node: A, boot: 1 }));
     assert!(!journal.is_on(NodeId(B)));
     // The previous incarnation is refused if it is still running.
     assert!(state.expect_refusal(serve(B, token)).text.contains("has no copy"));
 
     // After the active node is wiped, no node is active until the peer takes over.
-    state.apply(put_node(A2, "a", NodeRole::Full)).unwrap();
+    state.apply(put_node(NEW_A, "a", NodeRole::Full)).unwrap();
     let journal = state.journal("orders").unwrap();
-    assert_eq!((journal.node, journal.backup, journal.active), (NodeId(A2), NodeId(B2), None));
+    assert_eq!(
+        (journal.node, journal.backup, journal.active),
+        (NodeId(NEW_A), NodeId(NEW_B), None)
+    );
     let view = state.coordination_view(UID);
     // The lock stays held until its lease expires, as for any unresponsive node.
     assert_eq!(view.lock_token, Some(token));
@@ -362,7 +365,7 @@ fn wiped_node_rejoins_pair_as_new_incarnation() {
     let refusal = state.expect_refusal(change(JournalChange::RemoveBackup { name }));
     assert!(refusal.text.contains("newest copy is unknown"), "{refusal}");
     // Registering the node again changes nothing.
-    let repeated = state.apply(put_node(A2, "a", NodeRole::Full)).unwrap();
+    let repeated = state.apply(put_node(NEW_A, "a", NodeRole::Full)).unwrap();
     assert!(repeated.journals_changed.is_empty());
 }
 

@@ -65,11 +65,11 @@ fn main() -> ExitCode {
         "restarts" => vec![restarts::measure(argument.unwrap_or(300))],
         _ => {
             eprintln!(
-                "usage: acceptance SCENARIO [ARGUMENT]\nscenarios: crash-recovery, disk-reclaim, \
-                 backlog, resource-limits, chaos, leader-failover, many-queues, \
-                 quorum-disk-reclaim, rolling-restart, pair-failover, pair-throughput, \
-                 wiped-node, forget-node, idle-reconciliation, restarts (see \
-                 tests/e2e/README.md)"
+                "usage: acceptance SCENARIO [ARGUMENT]\n\
+                 scenarios: crash-recovery, disk-reclaim, backlog, resource-limits, chaos, \
+                 leader-failover, many-queues, quorum-disk-reclaim, rolling-restart, \
+                 pair-failover, pair-throughput, wiped-node, forget-node, idle-reconciliation, \
+                 restarts (see tests/e2e/README.md)"
             );
             return ExitCode::from(64);
         }

@@ -329,11 +329,8 @@ fn await_unreplicated(cluster: &Cluster, victim: usize, fault: Fault) {
 fn metadata_leader(cluster: &Cluster) -> Option<usize> {
     let leader_term = |node: usize| {
         let log = cluster.nodes.get(node)?.log();
-        let last = log
-            .lines()
-            .rev()
-            .find(|measure_fault| measure_fault.contains("metadata group role changed"))?
-            .to_owned();
+        let last =
+            log.lines().rev().find(|line| line.contains("metadata group role changed"))?.to_owned();
         let (_, term) = last.split_once("role=leader of term ")?;
         Some((term.trim().parse::<u64>().ok()?, node))
     };
