@@ -142,7 +142,7 @@ impl Listener for NodeJournalListener {
 
     fn on_full(&self, full: bool) {
         if full {
-            tracing::warn!("the journal is full; publishers are blocked");
+            tracing::warn!("the journal is full; publishers are blocked until disk space is freed");
         } else {
             tracing::info!("the journal has free space again");
         }

@@ -65,7 +65,10 @@ impl Cluster {
 
     pub(super) fn on_alarms(&self, from: NodeId, message: &[u8]) {
         let Some(alarms) = decode(message) else {
-            return tracing::warn!(%from, "failed to decode alarm message from peer");
+            return tracing::warn!(
+                node = %self.peer_name(from),
+                "failed to decode alarm message from peer"
+            );
         };
         self.alarms.set_remote(from, alarms);
     }

@@ -187,7 +187,10 @@ impl ClusterController {
         for NodeBoot { node, boot } in boots {
             let command = Command::BootEnded { id: node.0, boot };
             if let Err(refusal) = self.metadata.submit(command).await {
-                tracing::warn!(%node, %refusal, "failed to delete transient objects of a stopped node");
+                tracing::warn!(
+                    node = %state.node_name(node), %refusal,
+                    "failed to delete transient objects of a stopped node"
+                );
             }
         }
     }
@@ -198,10 +201,16 @@ impl ClusterController {
         let Some(group) = &self.cluster.metadata_group else { return };
         let (voters, learners) = group.proposer.members();
         for previous in removable_incarnations(&self.metadata.state(), &voters, &learners) {
-            tracing::info!(node = %previous, "removing previous incarnation from the metadata group");
+            tracing::info!(
+                node = %self.metadata.state().node_name(previous), id = %previous,
+                "removing previous incarnation from the metadata group"
+            );
             let remove = MembershipChange::Remove(previous);
             if let Err(error) = self.cluster.change_metadata_members(remove).await {
-                tracing::warn!(node = %previous, %error, "failed to remove previous incarnation from the metadata group");
+                tracing::warn!(
+                    node = %self.metadata.state().node_name(previous), id = %previous, %error,
+                    "failed to remove previous incarnation from the metadata group"
+                );
             }
         }
     }
@@ -361,10 +370,11 @@ impl Cluster {
         node: NodeId,
         request: &FormationRequest,
     ) -> Result<(), String> {
+        let name = self.peer_name(node);
         let response =
             self.transport.request(node, channel::FORMATION, request.encode(), JOIN_TIMEOUT).await;
-        let response = response.ok_or_else(|| format!("node {node} did not respond"))?;
-        formation::decode_result(&response).map_err(|reason| format!("node {node}: {reason}"))
+        let response = response.ok_or_else(|| format!("node {name} did not respond"))?;
+        formation::decode_result(&response).map_err(|reason| format!("node {name}: {reason}"))
     }
 
     /// Starts the local replica as an initial member of the group that `from` is bootstrapping.

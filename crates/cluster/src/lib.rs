@@ -226,7 +226,10 @@ impl Cluster {
 
     fn handler(&self, from: NodeId, channel: u8) -> Option<Arc<dyn ChannelHandler>> {
         let Some(handler) = self.handlers.get(usize::from(channel)) else {
-            tracing::warn!(%from, channel, "dropping peer traffic on unknown channel");
+            tracing::warn!(
+                node = %self.peer_name(from), channel,
+                "dropping peer traffic on unknown channel"
+            );
             return None;
         };
         handler.get()?.upgrade()
@@ -318,7 +321,10 @@ impl Cluster {
                     let result =
                         self.on_bootstrap_request(from, &names, &members, cluster_id).await;
                     if let Err(reason) = &result {
-                        tracing::warn!(%from, %reason, "rejected cluster bootstrap request");
+                        tracing::warn!(
+                            node = %self.peer_name(from), %reason,
+                            "rejected cluster bootstrap request"
+                        );
                     }
                     responder.send(formation::encode_result(result));
                 });
@@ -375,6 +381,12 @@ impl Cluster {
             return Some(self.local);
         }
         self.peers.lock().get(&node).map(|peer| NodeBoot { node, boot: peer.boot })
+    }
+
+    /// Returns the name of a peer for log and error messages, or its ID if it is not connected.
+    /// Locks [`peers`](Self::peers).
+    pub fn peer_name(&self, node: NodeId) -> String {
+        self.peers.lock().get(&node).map_or_else(|| node.to_string(), |peer| peer.name.to_string())
     }
 
     /// Returns whether `node` is known to have stopped, or has outlasted its grace period.
@@ -603,7 +615,10 @@ impl Handler for PeerDispatcher {
             channel::METADATA => cluster.on_proposal(payload, responder),
             channel::FORMATION => match FormationRequest::decode(payload) {
                 Ok(request) => cluster.on_formation_request(from, request, responder),
-                Err(error) => tracing::warn!(%from, %error, "failed to decode formation request"),
+                Err(error) => tracing::warn!(
+                    node = %cluster.peer_name(from), %error,
+                    "failed to decode formation request"
+                ),
             },
             _ => {
                 if let Some(handler) = cluster.handler(from, channel) {

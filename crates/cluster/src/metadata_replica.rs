@@ -44,6 +44,10 @@ impl MetadataReplica {
 }
 
 impl StateMachine for MetadataReplica {
+    fn display_name(&self) -> String {
+        "metadata".to_owned()
+    }
+
     fn on_open(&self, records: GroupRecords) {
         self.retained.lock().records = Some(records);
     }

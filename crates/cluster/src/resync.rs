@@ -94,7 +94,11 @@ impl Cluster {
         self.host.read_index(METADATA_GROUP).await.map_err(|error| error.to_string())?;
         let status = self.host.status(METADATA_GROUP).ok_or("the metadata group has stopped")?;
         if status.members.iter().any(|member| member.node == node) {
-            tracing::warn!(%node, "a node has lost journal data; removing its metadata vote until it has resynchronised");
+            tracing::warn!(
+                node = %self.peer_name(node),
+                "a node has lost journal data; removing its metadata vote until it has \
+                 resynchronised"
+            );
             self.change_metadata_members(MembershipChange::Remove(node))
                 .await
                 .map_err(|error| error.to_string())

@@ -48,9 +48,11 @@ impl GatewayContext {
             _ => {}
         }
         if let Err(refusal) = self.delete_queue_by_id(queue).await {
+            let (vhost, name) = self.router.state().queue_label(queue);
             tracing::error!(
-                %queue, %refusal,
-                "failed to remove unused queue from the metadata store"
+                %vhost, queue = %name, %refusal,
+                "failed to remove unused queue from the metadata store; delete the queue \
+                 manually"
             );
         }
     }

@@ -180,7 +180,7 @@ impl fmt::Display for BlockReason {
             Self::Marked(mark) => write!(f, "the copy was set aside: {mark}"),
             Self::Unreadable => f.write_str("the state file is damaged"),
             Self::Unloadable => f.write_str("the queues cannot be loaded"),
-            Self::DiskFull => f.write_str("the disk has no room to load the queues"),
+            Self::DiskFull => f.write_str("not enough disk space to load the queues"),
             Self::ProtocolViolation => f.write_str("the active node sent an invalid message"),
         }
     }

@@ -94,7 +94,7 @@ impl fmt::Display for Diagnostic {
             Self::WriteFailed(sequence) => write!(
                 f,
                 "failed to write sequence {sequence} to the state file; stopping this node. If \
-                 no in-sync node repairs the claim, an operator must"
+                 no in-sync node repairs the claim, see `leveretctl activation list`"
             ),
             Self::LeaseExpired => f.write_str("the lock is lost; no longer sending confirms"),
             Self::DiskStalled => {
@@ -118,11 +118,11 @@ impl fmt::Display for Diagnostic {
                  {sequence}"
             ),
             Self::FailbackNotAllowed => {
-                f.write_str("the preferred node is in sync, but failback is disabled")
+                f.write_str("the primary is in sync, but failback is disabled")
             }
-            Self::FailbackTimedOut => f.write_str(
-                "failback abandoned: the preferred node was not announced as backup in time",
-            ),
+            Self::FailbackTimedOut => {
+                f.write_str("failback abandoned: the primary was not announced as backup in time")
+            }
             Self::CannotStepDown => f.write_str("cannot switch over: no replica is in sync"),
             Self::LoadFailed => f.write_str("failed to load the queues; released the lock"),
         }

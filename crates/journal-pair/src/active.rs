@@ -249,7 +249,7 @@ impl ActiveJournal {
 
     /// Stops the shard, waits for the remaining short-lived references to the journal, and closes
     /// it cleanly.
-    pub(crate) async fn close(self, pairs: &PairRegistry) {
+    pub(crate) async fn close(self, name: &str, pairs: &PairRegistry) {
         let Self { uid, mut replicated, inbox, task, .. } = self;
         pairs.unregister_inbox(uid);
         if let Some(task) = task {
@@ -268,21 +268,30 @@ impl ActiveJournal {
                 }
             }
         };
-        close_journal(journal).await;
+        close_journal(name, journal).await;
     }
 }
 
 /// Closes a journal on a blocking thread.
-pub(crate) async fn close_journal(journal: Box<dyn JournalStore>) {
+pub(crate) async fn close_journal(name: &str, journal: Box<dyn JournalStore>) {
     match task::spawn_blocking(move || journal.close()).await {
         Ok(Ok(())) => {}
         // Records that were waiting for disk space were never confirmed.
         Ok(Err(error)) if storage::is_resource_exhausted(&error) => {
-            tracing::warn!(%error, "closed a named journal without writing its unconfirmed records: the disk is full");
+            tracing::warn!(
+                journal = name, %error,
+                "closed the journal without writing its unconfirmed records: the disk is full"
+            );
         }
-        Ok(Err(error)) => tracing::error!(%error, "failed to close a named journal cleanly"),
+        Ok(Err(error)) => tracing::error!(
+            journal = name, %error,
+            "failed to close the journal cleanly"
+        ),
         Err(error) => {
-            tracing::error!(%error, "task closing a named journal panicked or was cancelled");
+            tracing::error!(
+                journal = name, %error,
+                "task closing the journal panicked or was cancelled"
+            );
         }
     }
 }

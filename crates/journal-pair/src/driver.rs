@@ -312,13 +312,20 @@ impl Driver {
 
     /// Stops the node.
     fn fail(&self, reason: String) {
-        tracing::error!(%reason, "stopping the node after a journal failure");
+        tracing::error!(
+            journal = %self.name, %reason,
+            "stopping the node after a journal failure"
+        );
         self.cx.failed.send_replace(Some(reason));
     }
 
     fn start(&mut self) {
         if let Some(state_file_error) = &self.state_file_error {
-            tracing::error!(journal = %self.name, %state_file_error, "failed to decode the state file of the local copy");
+            tracing::error!(
+                journal = %self.name, %state_file_error,
+                "failed to decode the state file of the local copy; compare the copies with \
+                 `leveretctl activation list`"
+            );
             self.step(Event::Unreadable);
         } else {
             self.step(Event::Start);
@@ -585,10 +592,10 @@ impl Driver {
     /// Postpones initial sync, which cannot complete without the message. The read error may be
     /// transient, or an operator may remove the message.
     fn on_unreadable_message(&mut self, queue: QueueId, seq: Seq) {
-        let (_, name) = self.cx.router.state().queue_label(queue);
+        let (vhost, name) = self.cx.router.state().queue_label(queue);
         let reason = format!(
-            "message {seq} of queue {name} cannot be read; the backup cannot sync until the \
-             message is readable or removed"
+            "message {seq} of queue '{name}' in vhost '{vhost}' cannot be read; the backup cannot \
+             sync until the message is readable or removed"
         );
         tracing::error!(journal = %self.name, %reason, "initial sync failed");
         self.read_failure = Some((deadline_after(READ_RETRY_DELAY), reason));

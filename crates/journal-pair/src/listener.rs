@@ -91,7 +91,10 @@ impl Listener for JournalListener {
                 journal,
                 "journal is out of disk space; publishers are blocked until space is freed"
             ),
-            (true, false) => tracing::warn!(journal, "backup copy is out of disk space"),
+            (true, false) => tracing::warn!(
+                journal,
+                "backup copy is out of disk space; free disk space on this node"
+            ),
             (false, _) => tracing::info!(journal, "journal has disk space again"),
         }
     }

@@ -130,7 +130,12 @@ impl LockClient {
         match self.metadata.submit(Command::ChangeJournal(pair)).await {
             Ok(_) => Event::RegisterCreated(Incarnation(self.incarnation)),
             Err(refusal) => {
-                tracing::warn!(journal = %self.id, %refusal, "failed to create the journal's register; will retry");
+                let state = self.metadata.state();
+                let name = state.journal_by_uid(&self.id).map_or(&self.id, |entry| &entry.name);
+                tracing::warn!(
+                    journal = %name, %refusal,
+                    "failed to create the journal's register; will retry"
+                );
                 Event::Unavailable
             }
         }

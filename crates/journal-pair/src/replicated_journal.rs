@@ -367,7 +367,7 @@ impl ReplicatedJournal {
                     }
                     Err((seq, error)) => {
                         tracing::error!(
-                            queue = stream_id.0, %seq, %error,
+                            stream = stream_id.0, %seq, %error,
                             "failed to read a message for the initial sync"
                         );
                         replicated.on_read_failed(session, stream_id, seq);

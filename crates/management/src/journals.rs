@@ -157,7 +157,7 @@ impl<'s> JournalInfo<'s> {
                 format!("served by {}", names(&JournalMember::is_serving))
             }
             JournalHealth::Degraded => format!(
-                "served by {} alone; {} is not in sync",
+                "served by {} without replication; {} is not in sync",
                 names(&JournalMember::is_serving),
                 names(&|member| !member.is_serving())
             ),

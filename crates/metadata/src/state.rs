@@ -193,6 +193,11 @@ impl State {
         self.queues_by_id.get(&id.0)
     }
 
+    /// Returns the name of a node for log and error messages. An unknown node is named by its ID.
+    pub fn node_name(&self, node: NodeId) -> String {
+        self.node(node).map_or_else(|| node.to_string(), |record| record.name.to_string())
+    }
+
     /// Returns the virtual host and name of a queue for log messages. An unknown queue is named by
     /// its ID.
     pub fn queue_label(&self, id: QueueId) -> (Name, Name) {

@@ -213,7 +213,10 @@ impl ChannelHandler for NodeClusterHandle {
             channel::QUEUE_RESPONSES => self.on_queue_response(from, message),
             channel::BODY_FETCH => self.on_body_fetch(from, message),
             channel::LEADER_ANNOUNCEMENTS => self.on_announcements(from, message),
-            _ => tracing::warn!(%from, channel, "dropping queue message on unknown channel"),
+            _ => tracing::warn!(
+                node = %self.cluster.peer_name(from), channel,
+                "dropping queue message on unknown channel"
+            ),
         }
     }
 }
@@ -264,7 +267,10 @@ impl NodeClusterHandle {
 
     fn on_queue_commands(&self, from: NodeId, mut message: Bytes) {
         let Ok(queue) = message.try_get_u64_le().map(QueueId) else {
-            return tracing::warn!(%from, "dropping queue commands with a truncated header");
+            return tracing::warn!(
+                node = %self.cluster.peer_name(from),
+                "dropping queue commands with a truncated header"
+            );
         };
         self.post_commands(queue, message);
     }
@@ -272,7 +278,10 @@ impl NodeClusterHandle {
     fn on_queue_response(&self, from: NodeId, message: Bytes) {
         match QueueResponse::decode(message) {
             Ok(response) => self.shards.post_event(response.queue, response),
-            Err(error) => tracing::warn!(%from, %error, "failed to decode queue response"),
+            Err(error) => tracing::warn!(
+                node = %self.cluster.peer_name(from), %error,
+                "failed to decode queue response"
+            ),
         }
     }
 
@@ -285,7 +294,10 @@ impl NodeClusterHandle {
             Ok(BodyFetch::Response(queue, bodies)) => {
                 self.shards.post_event(queue, QuorumEvent::BodiesFetched { from, bodies });
             }
-            Err(error) => tracing::warn!(%from, %error, "failed to decode body fetch message"),
+            Err(error) => tracing::warn!(
+                node = %self.cluster.peer_name(from), %error,
+                "failed to decode body fetch message"
+            ),
         }
     }
 
@@ -295,8 +307,10 @@ impl NodeClusterHandle {
             let queue = QueueId(message.get_u64_le());
             let leader = Leader { node: NodeId(message.get_u64_le()), term: message.get_u64_le() };
             if leader.node != from {
-                tracing::warn!(%from, %queue,
-                    "ignoring leader announcement that names a node other than the sender");
+                tracing::warn!(
+                    node = %self.cluster.peer_name(from), %queue,
+                    "ignoring leader announcement that names a node other than the sender"
+                );
                 continue;
             }
             let mut led_queues = self.led_queues.lock();

@@ -116,8 +116,14 @@ impl QuorumQueue {
         let Some(spec) = self.replica_spec() else { return };
         let (id, stream, body_index) = (self.proxy.spec.id, spec.stream, Arc::default());
         let shards = Arc::clone(&cx.shards);
-        let adapter =
-            RaftAdapter { queue: id, stream, shards, body_index: Arc::clone(&body_index) };
+        let adapter = RaftAdapter {
+            queue: id,
+            vhost: Arc::clone(&spec.vhost),
+            name: Arc::clone(&spec.name),
+            stream,
+            shards,
+            body_index: Arc::clone(&body_index),
+        };
         self.host.start_replica(id, Arc::new(adapter), spec);
         self.replica = Some(Replica::new(stream, body_index));
     }

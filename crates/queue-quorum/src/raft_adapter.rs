@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use metadata::objects::Name;
 use model::id::{NodeId, QueueId, StreamId};
 use parking_lot::Mutex;
 use queue_shard::shards::Shards;
@@ -19,6 +20,8 @@ use crate::replica::snapshot::referenced_containers;
 #[derive(Debug)]
 pub(crate) struct RaftAdapter {
     pub(crate) queue: QueueId,
+    pub(crate) vhost: Name,
+    pub(crate) name: Name,
     /// Distinguishes this replica from earlier replicas of the same queue on this node.
     pub(crate) stream: StreamId,
     pub(crate) shards: Arc<Shards>,
@@ -33,6 +36,10 @@ impl RaftAdapter {
 }
 
 impl StateMachine for RaftAdapter {
+    fn display_name(&self) -> String {
+        format!("queue '{}' in vhost '{}'", self.name, self.vhost)
+    }
+
     fn on_open(&self, records: GroupRecords) {
         self.post(RaftEvent::Started(records));
     }

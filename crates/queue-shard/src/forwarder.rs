@@ -298,7 +298,7 @@ impl Forwarder {
             match self.route(cx, source, letter, &mut pass) {
                 // Blocking publishers does not stop this kind of growth.
                 Ok(Some(routed)) if routed.amplifies && cx.cluster.has_alarm() => {
-                    return self.warn_pending(cx, source, "a resource alarm pauses their fan-out");
+                    return self.warn_pending(cx, source, "a resource alarm is in effect");
                 }
                 Ok(routed) => {
                     self.unrouted.pop_front();

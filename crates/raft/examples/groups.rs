@@ -40,6 +40,10 @@ struct CountingStateMachine {
 }
 
 impl StateMachine for CountingStateMachine {
+    fn display_name(&self) -> String {
+        "counter".to_owned()
+    }
+
     fn on_open(&self, _: GroupRecords) {}
 
     fn apply(&self, entries: Vec<CommittedEntry>) {

@@ -71,6 +71,10 @@ pub enum BodySource {
 /// Calls are serialized and ordered, but may come from different threads. Methods must return
 /// promptly and must not wait for the host.
 pub trait StateMachine: Send + Sync + 'static {
+    /// Names the group in log messages, such as `queue 'orders' in vhost '/'`. Read once, before
+    /// the group starts.
+    fn display_name(&self) -> String;
+
     /// Called first when the group starts, with a handle to its journal records.
     fn on_open(&self, records: GroupRecords);
 

@@ -95,15 +95,15 @@ pub enum FailureDetection {
 /// Error returned by [`Host::start`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
-    #[error("{0} is already started")]
+    #[error("the Raft group is already started")]
     AlreadyStarted(GroupId),
     /// The group's records are corrupt. The member must be replaced.
-    #[error("the log of {0} is damaged: {1}")]
+    #[error("the Raft log is damaged: {1}")]
     Corrupt(GroupId, String),
     /// The log could not be read or openraft failed to start.
-    #[error("failed to start {0}: {1}")]
+    #[error("failed to start the Raft group: {1}")]
     Failed(GroupId, String),
-    #[error("cannot start {0}: the node is shutting down")]
+    #[error("cannot start the Raft group: the node is shutting down")]
     ShuttingDown(GroupId),
 }
 
@@ -115,7 +115,7 @@ pub struct NotLeader;
 /// Error returned by operations on a group.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GroupError {
-    #[error("{0} is not started on this node")]
+    #[error("the Raft group is not started on this node")]
     NotStarted(GroupId),
     /// The operation was rejected or timed out, or the group has stopped.
     #[error("{0}")]
@@ -733,7 +733,10 @@ impl HostShared {
                 group.wake().await.ok()?.raft.vote(request).await.ok()
             }
             Err(rejection) => {
-                tracing::info!(group = %group.id, %from, reason = ?rejection, "rejected vote request");
+                tracing::info!(
+                    group = group.state_machine.display_name.as_str(), %from, reason = ?rejection,
+                    "rejected vote request"
+                );
                 let local_vote =
                     group.log.vote().unwrap_or_else(|| vote(0, self.options.local_id.0, false));
                 Some(VoteResponse::new(local_vote, group.log.last(), false))

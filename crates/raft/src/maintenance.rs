@@ -34,7 +34,10 @@ pub(crate) async fn run(
                 if let Some(group) = shared.group(id) {
                     drop(Types::spawn(async move {
                         if let Err(error) = group.take_snapshot().await {
-                            tracing::warn!(group = %id, %error, "failed to take snapshot; the Raft log was not purged");
+                            tracing::warn!(
+                                group = group.state_machine.display_name.as_str(), %error,
+                                "failed to take snapshot; the Raft log was not purged"
+                            );
                         }
                     }));
                 }
@@ -55,7 +58,11 @@ impl HostShared {
         let error = state
             .err()
             .map_or_else(|| "openraft stopped unexpectedly".into(), |error| error.to_string());
-        tracing::error!(group = %id, error, "Raft group failed; the local replica is offline until the node restarts");
+        tracing::error!(
+            group = group.state_machine.display_name.as_str(),
+            error,
+            "Raft group failed; the local replica is offline until the node restarts"
+        );
         group.state_machine.fail(error);
     }
 }

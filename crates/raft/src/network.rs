@@ -166,7 +166,10 @@ impl NetSnapshot<Types> for PeerClient {
             Select2::Second(Ok(vote)) => Ok(SnapshotResponse::new(vote)),
             // `Unreachable` makes openraft back off, which suits every cause.
             Select2::Second(Err(error)) => {
-                tracing::warn!(route = ?self.route, %error, "failed to send snapshot; retrying");
+                tracing::warn!(
+                    group = self.state_machine.display_name.as_str(), %to, %error,
+                    "failed to send snapshot; retrying"
+                );
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
             }
         }

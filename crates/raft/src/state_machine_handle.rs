@@ -17,6 +17,8 @@ use crate::types::{Membership, Vote, vote};
 
 /// The state machine of one group, together with this node's role in the group.
 pub(crate) struct StateMachineHandle {
+    /// See [`StateMachine::display_name`].
+    pub(crate) display_name: String,
     local_id: NodeId,
     /// Held during state machine calls to serialize them.
     state: Mutex<State>,
@@ -58,11 +60,12 @@ impl StateMachineHandle {
         ballot: Ballot,
     ) -> Self {
         let role = Role::Follower { term, leader: None };
+        let display_name = machine.display_name();
         let machine = Some(machine);
         let state =
             Mutex::new(State { machine, vote: None, role, resigned_term: 0, failed: false });
         let (leader_term, last_used) = (AtomicU64::new(0), AtomicU64::new(0));
-        Self { local_id, state, leader_term, last_used, ballot }
+        Self { display_name, local_id, state, leader_term, last_used, ballot }
     }
 
     pub(crate) fn role(&self) -> Role {

@@ -204,7 +204,11 @@ async fn run_round(shared: &Arc<HostShared>, suspects: Option<BTreeSet<GroupId>>
 /// Steps down as leader of a group that has lost its majority.
 async fn resign(group: Arc<Group>) {
     let Some(term) = group.state_machine.elected_term() else { return };
-    tracing::info!(group = %group.id, term, "stepping down as leader: a majority of voters is unreachable");
+    tracing::info!(
+        group = group.state_machine.display_name.as_str(),
+        term,
+        "stepping down as leader: a majority of voters is unreachable"
+    );
     group.state_machine.stop_proposing();
     // An error means that the group has stopped, which is reported to its state machine.
     drop(group.advance_term(term + 1).await);

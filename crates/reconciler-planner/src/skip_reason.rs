@@ -146,7 +146,7 @@ impl SkipReason {
 impl fmt::Display for SkipReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Disabled => f.write_str("continuous membership reconciliation is switched off"),
+            Self::Disabled => f.write_str("continuous membership reconciliation is disabled"),
             Self::NodesUnknown => f.write_str("the nodes of the cluster are not known yet"),
             Self::NotInCluster => f.write_str("this node is not in the cluster's list of nodes"),
             Self::NotLeader { leader: Some(leader) } => write!(f, "{leader} leads the queue"),

@@ -216,8 +216,9 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             Ok(()) => {
                 let queue = self.queue(id)?;
                 tracing::info!(
-                    queue = %queue.name, vhost = %queue.vhost, %node,
-                    members = queue.members.len(), "added quorum queue member"
+                    queue = %queue.name, vhost = %queue.vhost,
+                    node = %self.backend.state().node_name(node), members = queue.members.len(),
+                    "added quorum queue member"
                 );
                 Ok(MemberChangeOutcome { changed: true, size: queue.members.len() })
             }
@@ -365,11 +366,17 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         let (vhost, name) = self.backend.state().queue_label(id);
         let is_member = status.members.iter().any(|peer| peer.node == node);
         if is_member && let Err(error) = self.remove_from_group(id, node, false).await {
-            tracing::warn!(%vhost, queue = %name, %node, %error, "failed to remove member from the Raft group during rollback");
+            tracing::warn!(
+                %vhost, queue = %name, node = %self.backend.state().node_name(node), %error,
+                "failed to remove member from the Raft group during rollback"
+            );
             return;
         }
         if let Err(error) = self.remove_record(id, member).await {
-            tracing::warn!(%vhost, queue = %name, %node, %error, "failed to remove member record during rollback");
+            tracing::warn!(
+                %vhost, queue = %name, node = %self.backend.state().node_name(node), %error,
+                "failed to remove member record during rollback"
+            );
         }
     }
 
@@ -402,8 +409,9 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
         if changed {
             tracing::info!(
-                queue = %queue.name, vhost = %queue.vhost, %node,
-                members = queue.members.len(), "removed quorum queue member"
+                queue = %queue.name, vhost = %queue.vhost,
+                node = %self.backend.state().node_name(node), members = queue.members.len(),
+                "removed quorum queue member"
             );
         }
         Ok(MemberChangeOutcome { changed, size: queue.members.len() })

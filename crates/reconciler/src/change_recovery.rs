@@ -202,16 +202,30 @@ pub async fn recover_queue<S: MembershipBackend>(executor: &ChangeExecutor<S>, i
         let RecoveryPlan { to_add, stale_records, to_remove, .. } =
             plan_recovery(&state, queue, &status, |node| executor.backend.is_up(node));
         for node in to_remove {
-            tracing::warn!(vhost = %queue.vhost, queue = %queue.name, %node, "removing Raft member that has no member record");
+            tracing::warn!(
+                vhost = %queue.vhost, queue = %queue.name, node = %state.node_name(node),
+                "removing Raft member that has no member record"
+            );
             if let Err(error) = executor.remove_from_group(id, node, false).await {
-                tracing::warn!(vhost = %queue.vhost, queue = %queue.name, %node, %error, "failed to remove unrecorded member");
+                tracing::warn!(
+                    vhost = %queue.vhost, queue = %queue.name, node = %state.node_name(node),
+                    %error,
+                    "failed to remove unrecorded member"
+                );
             }
         }
         for member in stale_records {
             let node = member.node;
-            tracing::info!(vhost = %queue.vhost, queue = %queue.name, %node, "removing stale member record");
+            tracing::info!(
+                vhost = %queue.vhost, queue = %queue.name, node = %state.node_name(node),
+                "removing stale member record"
+            );
             if let Err(error) = executor.remove_record(id, &member).await {
-                tracing::warn!(vhost = %queue.vhost, queue = %queue.name, %node, %error, "failed to remove stale member record");
+                tracing::warn!(
+                    vhost = %queue.vhost, queue = %queue.name, node = %state.node_name(node),
+                    %error,
+                    "failed to remove stale member record"
+                );
             }
         }
         to_add
@@ -219,7 +233,10 @@ pub async fn recover_queue<S: MembershipBackend>(executor: &ChangeExecutor<S>, i
     for node in to_add {
         if let Err(error) = executor.execute(id, node, MemberChange::Add).await {
             let (vhost, name) = executor.backend.state().queue_label(id);
-            tracing::info!(%vhost, queue = %name, %node, %error, "failed to add pending member; will retry");
+            tracing::info!(
+                %vhost, queue = %name, node = %executor.backend.state().node_name(node), %error,
+                "failed to add pending member; will retry"
+            );
         }
     }
 }

@@ -228,7 +228,10 @@ impl Reconciler {
         match lost {
             Some(Ok(lost)) => self.on_lost_replicas(node, lost.into_iter().map(QueueId).collect()),
             Some(Err(error)) => {
-                tracing::warn!(%node, %error, "failed to decode the peer's list of lost replicas");
+                tracing::warn!(
+                    node = %self.metadata.state().node_name(node), %error,
+                    "failed to decode the peer's list of lost replicas"
+                );
             }
             None => {}
         }

@@ -18,7 +18,10 @@ pub(super) async fn reports(node: &Node) -> Vec<ReconciliationReport> {
         match response.map(|bytes| admin_request::decode(&bytes)) {
             Some(Ok(report)) => reports.push(report),
             Some(Err(error)) => {
-                tracing::warn!(node = %from, %error, "failed to decode reconciliation report");
+                tracing::warn!(
+                    node = %node.router.state().node_name(from), %error,
+                    "failed to decode reconciliation report"
+                );
             }
             None => {}
         }

@@ -57,7 +57,10 @@ impl ReportFetcher {
                 }
                 Err(reason) => {
                     if self.unresponsive.lock().insert(from) {
-                        tracing::warn!(node = %from, reason, "failed to fetch node statistics; listings are incomplete");
+                        tracing::warn!(
+                            node = %node.router.state().node_name(from), reason,
+                            "failed to fetch node statistics; listings are incomplete"
+                        );
                     }
                 }
             }
@@ -260,12 +263,20 @@ impl ChannelHandler for Node {
         let request = match AdminRequest::decode(&request) {
             Ok(request) => request,
             // Dropping the responder fails the request at the caller.
-            Err(error) => return tracing::warn!(%from, %error, "failed to decode admin request"),
+            Err(error) => {
+                return tracing::warn!(
+                    node = %self.cluster.peer_name(from), %error,
+                    "failed to decode admin request"
+                );
+            }
         };
         tokio::spawn(async move {
             let bytes = handle_request(&self, request).await;
             if bytes.len() > MAX_PAYLOAD_BYTES {
-                tracing::warn!(%from, bytes = bytes.len(), "dropping admin response that exceeds the maximum payload size");
+                tracing::warn!(
+                    node = %self.cluster.peer_name(from), bytes = bytes.len(),
+                    "dropping admin response that exceeds the maximum payload size"
+                );
             } else {
                 responder.send(bytes.into());
             }

@@ -63,11 +63,12 @@ impl Driver {
             return;
         }
         let previous = self.close_task.take();
+        let name = Arc::clone(&self.name);
         self.close_task = Some(task::spawn(async move {
             join(previous).await;
             let reset = join(reset_task).await.and_then(Result::ok);
             for journal in journal.into_iter().chain(reset.map(|(journal, _)| journal)) {
-                active::close_journal(journal).await;
+                active::close_journal(&name, journal).await;
             }
         }));
     }

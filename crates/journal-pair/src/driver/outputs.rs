@@ -241,11 +241,12 @@ impl Driver {
             (self.active.take(), self.load_task.take(), Arc::clone(&self.cx.pairs));
         self.successor = active.as_ref().and_then(|active| active.replicated.session());
         let (sender, previous_close) = (self.sender.clone(), self.close_task.take());
+        let name = Arc::clone(&self.name);
         self.close_task = Some(task::spawn(async move {
             join(previous_close).await;
             let loaded = join(load_task).await.and_then(Result::ok);
             for active in active.into_iter().chain(loaded) {
-                active.close(&pairs).await;
+                active.close(&name, &pairs).await;
             }
             drop(sender.send(Input::Event(Event::Closed)));
         }));

@@ -71,7 +71,7 @@ pub fn write(families: &mut MetricFamilies, state: &State, copies: &[JournalCopy
         ),
         ("takeovers", "Attempts to take over from the active node", |counts| counts.takeovers),
         ("hand_overs", "Switchovers from this node to its backup", |counts| counts.hand_overs),
-        ("failbacks", "Automatic switchovers to the preferred node", |counts| counts.failbacks),
+        ("failbacks", "Automatic switchovers to the primary", |counts| counts.failbacks),
         ("leases_lost", "Deactivations caused by lease expiry", |counts| counts.leases_lost),
         ("copies", "Completed initial syncs from the active node", |counts| counts.copies),
         ("self_repairs", "Repairs of this node's own uncommitted claims", |counts| {

@@ -252,7 +252,10 @@ async fn health_checks_report_eligible_and_waiting_copies() {
     let failed = api.get(in_sync).await;
     assert_eq!(failed.status, 503);
     let journal = &failed.json["journals"][0];
-    assert_eq!(journal["summary"], "served by leveret@test alone; leveret@b is not in sync");
+    assert_eq!(
+        journal["summary"],
+        "served by leveret@test without replication; leveret@b is not in sync"
+    );
     // The node with the newest copy is unreachable.
     api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "seeking", 5)]);
     let failed = api.get(served).await;

@@ -263,7 +263,9 @@ impl State {
         let journal = self.require_journal_by_uid(uid)?;
         if journal.node != initial_node {
             return Err(Refusal::invalid(format!(
-                "node {initial_node} is not the initial node of journal {uid}"
+                "node {} is not the primary of journal '{}'",
+                self.node_name(initial_node),
+                journal.name
             )));
         }
         if journal.paired {
@@ -293,12 +295,16 @@ impl State {
         let journal = self.require_journal_by_uid(uid)?;
         let name = &journal.name;
         if !journal.is_on(node) {
-            return Err(Refusal::invalid(format!("node {node} has no copy of journal '{name}'")));
+            return Err(Refusal::invalid(format!(
+                "node {} has no copy of journal '{name}'",
+                self.node_name(node)
+            )));
         }
         let holds_lock = self.coordination_view(uid).lock_token == Some(token);
         if journal.paired && !holds_lock {
             return Err(Refusal::invalid(format!(
-                "node {node} does not hold the lock of journal '{name}'"
+                "node {} does not hold the lock of journal '{name}'",
+                self.node_name(node)
             )));
         }
         let active = Some(ActiveBoot { node: node.0, boot });
@@ -374,10 +380,6 @@ impl State {
         } else {
             Err(Refusal::invalid(format!("node {} cannot host queues", record.name)))
         }
-    }
-
-    fn node_name(&self, node: NodeId) -> String {
-        self.node(node).map_or_else(|| node.to_string(), |record| record.name.to_string())
     }
 }
 

@@ -9,6 +9,7 @@ use crate::objects::member::{Member, MemberStage};
 use crate::objects::node::NodeRole;
 use crate::objects::queue::Queue;
 use crate::outcome::Outcome;
+use crate::quoted;
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
 use crate::store::record::Record;
@@ -22,7 +23,7 @@ impl State {
         }
         let host = self.require_node(node)?;
         if host.lost {
-            return Err(Refusal::not_allowed(format!("node {node} was replaced")));
+            return Err(Refusal::not_allowed(format!("node '{}' was replaced", host.name)));
         }
         if host.role != NodeRole::Full {
             return Err(Refusal::not_allowed(format!("node '{}' cannot host queues", host.name)));
@@ -83,14 +84,20 @@ impl State {
         let queue = queue.ok_or_else(|| Refusal::not_found(format!("no {id}")))?;
         let member = queue.members.iter().find(|candidate| matches_ref(candidate, &member_ref));
         let Some(&member) = member else {
-            return Err(Refusal::not_found(format!("node {node} has no member of {id}")));
+            return Err(Refusal::not_found(format!(
+                "node {} has no member of {}",
+                self.node_name(node),
+                quoted::queue(&queue.vhost, &queue.name)
+            )));
         };
         if !matches!(
             member.stage,
             MemberStage::Initial | MemberStage::Started | MemberStage::SoleSurvivor
         ) {
             return Err(Refusal::precondition(format!(
-                "the member of {id} on node {node} has no data to recover from"
+                "the member of {} on node {} has no data to recover from",
+                quoted::queue(&queue.vhost, &queue.name),
+                self.node_name(node)
             )));
         }
         if member.stage == MemberStage::SoleSurvivor && queue.members.len() == 1 {

@@ -119,8 +119,12 @@ impl Group {
                 *phase = Phase::Stopped(error.clone(), summary.clone());
                 drop(phase);
                 if shared.group(self.id).is_some_and(|group| Arc::ptr_eq(&group, &self)) {
-                    tracing::error!(group = %self.id, error, "failed to wake Raft group; the local replica is offline until the node \
-                         restarts");
+                    tracing::error!(
+                        group = self.state_machine.display_name.as_str(),
+                        error,
+                        "failed to wake Raft group; the local replica is offline until the node \
+                         restarts"
+                    );
                     self.notify_followers_of_stop(&summary);
                     self.state_machine.fail(error);
                 }

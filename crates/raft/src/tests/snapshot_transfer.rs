@@ -34,6 +34,10 @@ const GROUP: GroupId = GroupId(40);
 struct RelocatingStateMachine(Mutex<Vec<Vec<(u64, BodySource)>>>);
 
 impl StateMachine for RelocatingStateMachine {
+    fn display_name(&self) -> String {
+        "relocating".to_owned()
+    }
+
     fn on_open(&self, _: GroupRecords) {}
     fn apply(&self, _: Vec<CommittedEntry>) {}
     fn on_role_change(&self, _: Role) {}

@@ -298,6 +298,10 @@ impl Recorder {
 }
 
 impl StateMachine for Recorder {
+    fn display_name(&self) -> String {
+        "recorder".to_owned()
+    }
+
     fn on_open(&self, records: GroupRecords) {
         *self.records.lock() = Some(records);
     }

@@ -277,7 +277,7 @@ fn lag_and_large_log_block_growth() {
 fn no_step_when_disabled() {
     let off = DesiredState { enabled: false, ..with_auto_remove(5) };
     let world = wiped(forgotten(observed(5, &[1, 2, 3]), &[2]), 3, 30);
-    let expected = "continuous membership reconciliation is switched off";
+    let expected = "continuous membership reconciliation is disabled";
     assert_eq!(skip_messages(&off, &world), [expected]);
 }
 

@@ -420,6 +420,10 @@ impl ObservedStateMachine {
 }
 
 impl StateMachine for ObservedStateMachine {
+    fn display_name(&self) -> String {
+        self.state_machine.display_name()
+    }
+
     fn on_open(&self, records: GroupRecords) {
         self.state_machine.on_open(records);
     }
