@@ -33,9 +33,9 @@ pub enum Diagnostic {
     InSync(ActivationSequence),
     /// The active node was lost or has stepped down.
     TakingOver(ActivationSequence),
-    /// The preferred node is in sync, and `allow_failback` is off.
+    /// The primary is in sync, and `allow_failback` is off.
     FailbackNotAllowed,
-    /// The preferred node was not announced as the backup in time. This node stays active.
+    /// The primary was not announced as the backup in time. This node stays active.
     FailbackTimedOut,
     /// There is no in-sync replica to switch over to.
     CannotStepDown,

@@ -17,7 +17,7 @@ pub enum Event {
     /// Starts the state machine, initially or after [`Event::Stop`].
     Start,
     /// Stops cleanly because the node is shutting down or no longer hosts the journal. Never waits
-    /// for the quorum.
+    /// for the metadata quorum.
     Stop,
     /// Switches over to the replica if it is in sync. Caused by an operator command or a drain.
     StepDown {
@@ -48,7 +48,7 @@ pub enum Event {
     /// The local disk has not completed writes that the in-sync replica completed long ago. The
     /// driver stops renewing the lease.
     DiskStalled,
-    /// This node is an in-sync replica and can no longer reach the quorum.
+    /// This node is an in-sync replica and can no longer reach the metadata quorum.
     QuorumLost,
 
     /// Response to [`crate::output::Output::Write`]: the file and its directory are synced.
@@ -70,7 +70,7 @@ pub enum Event {
 
     /// Active side: a node requests to become the replica.
     Registration {
-        /// Whether the requester is the journal's preferred node.
+        /// Whether the requester is the journal's primary.
         preferred: bool,
     },
     /// Active side: all existing data has been sent; only the live stream follows.

@@ -18,7 +18,7 @@
 //!           stop, restart, or switch over ► AwaitingSuccessor
 //! ```
 //!
-//! An unreachable quorum leads to `AwaitingQuorum`, and a failed write to `Failed`.
+//! An unreachable metadata quorum leads to `AwaitingQuorum`, and a failed write to `Failed`.
 //!
 //! # Invariants
 //!
@@ -52,8 +52,7 @@ use crate::sequence::ActivationSequence;
 pub struct Settings {
     /// Whether the journal has a register, that is, has or once had a backup.
     pub paired: bool,
-    /// Whether to switch over to the preferred node automatically once it is in sync. Off by
-    /// default.
+    /// Whether to switch over to the primary automatically once it is in sync. Off by default.
     pub allow_failback: bool,
 }
 
@@ -81,7 +80,7 @@ pub enum Phase {
     Unpaired { serving: bool },
     /// An unpaired journal is getting its register and first sequence.
     Pairing(PairingStep),
-    /// The quorum is unreachable.
+    /// The metadata quorum is unreachable.
     AwaitingQuorum,
     /// Reading the register without the lock.
     Reading { linearizable: bool },
@@ -118,7 +117,7 @@ pub enum PairingStep {
     WritingState,
     CreatingRegister,
     Acquiring,
-    /// The quorum is unreachable or the lock is busy; waiting to retry.
+    /// The metadata quorum is unreachable or the lock is busy; waiting to retry.
     Backoff,
 }
 
@@ -151,8 +150,7 @@ pub enum IncrementReason {
     Pairing,
 }
 
-/// The replication state of an active node. `preferred` means that the replica is the preferred
-/// node.
+/// The replication state of an active node. `preferred` means that the replica is the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ActiveMode {
     /// No replica is attached.

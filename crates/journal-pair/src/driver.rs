@@ -204,7 +204,7 @@ pub(crate) struct Driver {
     counts: CopyCounters,
     saved: Vec<SavedCopy>,
     switchover_waiters: Vec<oneshot::Sender<SwitchoverResult>>,
-    /// Since when the preferred node has been eligible for failback.
+    /// Since when the primary has been eligible for failback.
     failback_since: Option<Millis>,
     declarations: DeclarationsState,
 }

@@ -251,7 +251,7 @@ impl Writer {
             self.on_job_result(now, job_result, step)?;
         }
         self.write_all(now, step)?;
-        self.write_collected(now, step)?;
+        self.write_compaction_output(now, step)?;
         let due = self.unsynced_since.is_some_and(|since| now >= since + self.options.sync_delay);
         if self.synced < self.written && (self.urgent || due || self.closing) {
             self.sync()?;

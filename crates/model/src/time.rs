@@ -1,9 +1,9 @@
-//! Time types for the deterministic cores, which receive the time as an input.
+//! Time types for the state machines, which receive the time as an input.
 
 use std::ops::Add;
 use std::time::Duration;
 
-/// Milliseconds since the Unix epoch. Drivers supply timestamps; cores never read the clock.
+/// Milliseconds since the Unix epoch. Supplied by drivers; state machines never read the clock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Timestamp(pub u64);
 

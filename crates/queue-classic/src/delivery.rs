@@ -147,7 +147,7 @@ impl ClassicQueue {
             }
             if self.bodies.get(seq).is_none() {
                 seqs.push(seq);
-                bytes += self.state_machine.message_meta(seq).map_or(0, |header| header.size());
+                bytes += self.state_machine.message_meta(seq).map_or(0, |meta| meta.size());
             }
         }
         // Read ahead: the next ready messages are usually adjacent in the journal.
@@ -159,14 +159,14 @@ impl ClassicQueue {
                     break;
                 }
                 if self.bodies.get(seq).is_none()
-                    && let Some(header) = self.state_machine.message_meta(seq)
+                    && let Some(meta) = self.state_machine.message_meta(seq)
                     && !seqs.contains(&seq)
                 {
-                    if bytes + header.size() > read_ahead_bytes {
+                    if bytes + meta.size() > read_ahead_bytes {
                         break;
                     }
                     seqs.push(seq);
-                    bytes += header.size();
+                    bytes += meta.size();
                 }
             }
         }

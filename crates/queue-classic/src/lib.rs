@@ -236,12 +236,12 @@ impl ClassicQueue {
         let spilled = !durable && cx.should_spill();
         let journalled = durable || spilled;
         if journalled {
-            let header = self.state_machine.initial_meta(cx.now, &entry);
+            let meta = self.state_machine.initial_meta(cx.now, &entry);
             let payload = match &enqueue.content {
                 Content::Owned(message) => Payload::Message(message.clone()),
                 Content::Shared(shared) => Payload::Shared(Arc::clone(shared)),
             };
-            self.puts.push((seq, encode_record_meta(header, spilled, cx.now), payload));
+            self.puts.push((seq, encode_record_meta(meta, spilled, cx.now), payload));
             if spilled {
                 self.spilled.insert(seq, entry.bytes.into());
             }

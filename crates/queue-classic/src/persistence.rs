@@ -7,7 +7,7 @@ use queue_core::meta::MessageMeta;
 
 use super::ClassicQueue;
 
-/// Record metadata is the state machine's message header followed by a little-endian `u32`. Bit 0
+/// Record metadata is the state machine's `MessageMeta` followed by a little-endian `u32`. Bit 0
 /// marks a spilled message, which a restart drops. The other bits are the arrival time in seconds
 /// since [`ARRIVAL_EPOCH`].
 const RECORD_META_LEN: usize = MessageMeta::LEN + 4;
@@ -82,9 +82,9 @@ impl ClassicQueue {
         for seq in std::mem::take(&mut self.meta_updates) {
             // Transient messages have no record; the journal ignores updates for missing records.
             if self.in_journal
-                && let Some(header) = self.state_machine.message_meta(seq)
+                && let Some(message_meta) = self.state_machine.message_meta(seq)
             {
-                let meta = self.record_meta(seq, header);
+                let meta = self.record_meta(seq, message_meta);
                 ops.push(Op::UpdateMeta { stream, seq, meta });
             }
         }
@@ -116,17 +116,17 @@ impl ClassicQueue {
                 continue;
             }
             scanned += 1;
-            if let Some(header) = self.state_machine.message_meta(Seq(cursor)) {
-                records.push((Seq(cursor), self.record_meta(Seq(cursor), header)));
+            if let Some(message_meta) = self.state_machine.message_meta(Seq(cursor)) {
+                records.push((Seq(cursor), self.record_meta(Seq(cursor), message_meta)));
             }
             cursor += 1;
         }
         MessageScan { records, last_scanned: Seq(cursor - 1), is_last: cursor > last }
     }
 
-    fn record_meta(&self, seq: Seq, header: MessageMeta) -> RecordMeta {
+    fn record_meta(&self, seq: Seq, message_meta: MessageMeta) -> RecordMeta {
         let arrived_at = self.state_machine.arrived_at(seq).unwrap_or(self.last_used_at);
-        encode_record_meta(header, self.spilled.contains(seq), arrived_at)
+        encode_record_meta(message_meta, self.spilled.contains(seq), arrived_at)
     }
 
     /// Evicts bodies that are durable at `lsn`, down to `max_bytes`.
@@ -138,23 +138,23 @@ impl ClassicQueue {
 
 /// See [`RECORD_META_LEN`] for the format.
 pub(super) fn encode_record_meta(
-    header: MessageMeta,
+    message_meta: MessageMeta,
     spilled: bool,
     arrived_at: Timestamp,
 ) -> RecordMeta {
     let seconds = (arrived_at.0 / 1000).saturating_sub(ARRIVAL_EPOCH);
     let suffix = u32::try_from(seconds << 1).unwrap_or(!1) | u32::from(spilled);
     let mut bytes = [0; RECORD_META_LEN];
-    bytes[..MessageMeta::LEN].copy_from_slice(&header.encode());
+    bytes[..MessageMeta::LEN].copy_from_slice(&message_meta.encode());
     bytes[MessageMeta::LEN..].copy_from_slice(&suffix.to_le_bytes());
     RecordMeta::new(&bytes)
 }
 
-/// Splits record metadata into the message header, the spilled flag and the arrival time.
+/// Splits record metadata into the `MessageMeta`, the spilled flag and the arrival time.
 pub(super) fn decode_record_meta(stored: &[u8]) -> Option<(&[u8], bool, Timestamp)> {
-    let (header, suffix) = stored.split_last_chunk()?;
+    let (message_meta, suffix) = stored.split_last_chunk()?;
     let suffix = u64::from(u32::from_le_bytes(*suffix));
-    Some((header, suffix & 1 == 1, Timestamp(((suffix >> 1) + ARRIVAL_EPOCH) * 1000)))
+    Some((message_meta, suffix & 1 == 1, Timestamp(((suffix >> 1) + ARRIVAL_EPOCH) * 1000)))
 }
 
 #[cfg(test)]

@@ -778,7 +778,7 @@ impl Replica {
             if self.bodies.get(seq).is_some() || self.fetch.contains(seq) {
                 continue;
             }
-            let size = self.machine.queue().message_meta(seq).map_or(0, |header| header.size());
+            let size = self.machine.queue().message_meta(seq).map_or(0, |meta| meta.size());
             let only_ahead = read_ahead_limit.is_some() && batch.is_empty();
             let limit = read_ahead_limit.unwrap_or(read::MAX_READ_BYTES);
             if only_ahead || !batch.add(&body_index, seq, size, limit) {

@@ -1,7 +1,7 @@
-//! The replicated state machine of a quorum queue: the core queue plus command deduplication.
+//! The replicated state machine of a quorum queue: `queue-core` plus command deduplication.
 //!
 //! ```text
-//!  log entry ─► DedupTable: new, duplicate, gap ─► core queue ─► outputs
+//!  log entry ─► DedupTable: new, duplicate, gap ─► queue-core ─► outputs
 //! ```
 //!
 //! Every replica applies every entry and reaches the same state. Only the leader executes the
@@ -47,7 +47,7 @@ pub enum Output {
     Stored { seq: Seq, publish: PublishedMessage },
     /// A publish consumed `seq` but was not enqueued, for example a refused or duplicate one.
     Dropped { seq: Seq },
-    /// An effect of the core queue.
+    /// An effect of the `queue-core` state machine.
     Effect(Effect),
     /// A publish was refused.
     Refused { sender: NodeBoot, number: u64 },
@@ -111,7 +111,7 @@ pub struct QueueStateMachine {
     cancelled: BTreeMap<ConsumerId, (NodeBoot, ConnectionId)>,
     /// Unsettled messages fetched with `basic.get`.
     gets: BTreeMap<Seq, GetDelivery>,
-    /// Reusable buffer for the core queue's effects; empty between commands.
+    /// Reusable buffer for the effects of `queue-core`; empty between commands.
     effects: Vec<Effect>,
 }
 

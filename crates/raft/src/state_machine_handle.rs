@@ -39,7 +39,7 @@ struct State {
     vote: Option<Vote>,
     role: Role,
     /// The last term in which this node gave up leadership.
-    resigned_term: u64,
+    step_down_term: u64,
     failed: bool,
 }
 
@@ -63,7 +63,7 @@ impl StateMachineHandle {
         let display_name = machine.display_name();
         let machine = Some(machine);
         let state =
-            Mutex::new(State { machine, vote: None, role, resigned_term: 0, failed: false });
+            Mutex::new(State { machine, vote: None, role, step_down_term: 0, failed: false });
         let (leader_term, last_used) = (AtomicU64::new(0), AtomicU64::new(0));
         Self { display_name, local_id, state, leader_term, last_used, ballot }
     }
@@ -120,7 +120,7 @@ impl StateMachineHandle {
                 // Term 0 belongs to the bootstrap entry and has no leader.
                 && term != 0
         };
-        if state.vote.is_some_and(is_elected) && state.resigned_term != term {
+        if state.vote.is_some_and(is_elected) && state.step_down_term != term {
             self.set_role(&mut state, Role::Leader { term });
         }
     }
@@ -143,7 +143,7 @@ impl StateMachineHandle {
     pub(crate) fn stop_proposing(&self) -> Option<u64> {
         let mut state = self.state.lock();
         let Role::Leader { term } = state.role else { return None };
-        state.resigned_term = term;
+        state.step_down_term = term;
         self.set_role(&mut state, Role::Follower { term, leader: None });
         Some(term)
     }

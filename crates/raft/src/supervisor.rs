@@ -175,8 +175,8 @@ async fn run_round(shared: &Arc<HostShared>, suspects: Option<BTreeSet<GroupId>>
     };
     let without_quorum: Vec<Arc<Group>> =
         leaderless.iter().filter(|group| shared.has_lost_quorum(group)).cloned().collect();
-    let resignations = stream::iter(without_quorum).map(resign);
-    resignations.buffer_unordered(MAX_CONCURRENT_ELECTIONS).collect::<()>().await;
+    let step_downs = stream::iter(without_quorum).map(step_down);
+    step_downs.buffer_unordered(MAX_CONCURRENT_ELECTIONS).collect::<()>().await;
     leaderless.retain(|group| {
         let is_leaderless = shared.is_leaderless(group);
         if !is_leaderless {
@@ -202,7 +202,7 @@ async fn run_round(shared: &Arc<HostShared>, suspects: Option<BTreeSet<GroupId>>
 }
 
 /// Steps down as leader of a group that has lost its majority.
-async fn resign(group: Arc<Group>) {
+async fn step_down(group: Arc<Group>) {
     let Some(term) = group.state_machine.elected_term() else { return };
     tracing::info!(
         group = group.state_machine.display_name.as_str(),

@@ -9,7 +9,7 @@
 //!                    add a member if the group is below its target size
 //! ```
 //!
-//! Removals come first: growing while dead members still count can leave the group with an even
+//! Removals come first: growing while ghost members still count can leave the group with an even
 //! size or unable to commit.
 
 use crate::desired::{DesiredState, SafetyLimits};

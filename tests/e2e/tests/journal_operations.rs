@@ -124,7 +124,7 @@ fn journal_fails_back_to_preferred_node_once() {
         (1, 1)
     );
     assert_eq!(crate::statistics::metric(&cluster, 1, "leveret_journal_failbacks_total", ""), 1);
-    // n1 stays in sync but is not the preferred node, so no further switchover may happen.
+    // n1 stays in sync but is not the primary, so no further switchover may happen.
     let target = load.confirmed() + 2000;
     until("more messages are confirmed without a switchover", || {
         assert_eq!(activation_sequences(&cluster, 0), (3, 3));

@@ -45,7 +45,7 @@ use crate::quorum_queue::rng::Rng;
 
 /// Time allowed for a queue to become available after the last fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time allowed for the switchover to the preferred node.
+/// Time allowed for the switchover to the primary.
 const FAILBACK_TIMEOUT: Duration = Duration::from_secs(8);
 /// Maximum time without progress while draining a queue.
 const DRAIN_IDLE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -122,7 +122,7 @@ pub struct CopyCounters {
     pub takeovers: u64,
     /// Switchovers to the backup.
     pub hand_overs: u64,
-    /// Automatic switchovers to the preferred node. Included in `hand_overs`.
+    /// Automatic switchovers to the primary. Included in `hand_overs`.
     pub failbacks: u64,
     /// Deactivations caused by lease expiry.
     pub leases_lost: u64,

@@ -333,7 +333,7 @@ fn pairing_does_not_interrupt_service() {
         StateRecord { state: CopyState::Valid(ActivationSequence::ZERO), incarnation: None };
     assert_eq!(step(&mut machine, Event::Pair), [Output::Write(record_zero)]);
     assert_eq!(step(&mut machine, Event::Written(record_zero)), [Output::CreateRegister]);
-    // Pairing retries while the quorum is unavailable.
+    // Pairing retries while the metadata quorum is unavailable.
     assert_eq!(step(&mut machine, Event::Unavailable), [Output::SetTimer(Timer::Retry)]);
     assert_eq!(step(&mut machine, Event::Timer(Timer::Retry)), [Output::CreateRegister]);
     assert_eq!(step(&mut machine, Event::RegisterCreated(Incarnation(1))), [Output::Acquire]);

@@ -31,8 +31,8 @@ fn node_that_stopped_first_stays_passive() {
     assert_eq!(register(&world), 4);
 }
 
-/// The replication link fails while both nodes reach the quorum. Node 1 finds the lock busy, node 0
-/// increments and crashes, and node 1 sees the new value and becomes passive.
+/// The replication link fails while both nodes reach the metadata quorum. Node 1 finds the lock
+/// busy, node 0 increments and crashes, and node 1 sees the new value and becomes passive.
 #[test]
 fn partitioned_replica_becomes_stale() {
     let world = apply_steps(confirm_replicated(pair(), 0, 1), &[Step::BreakReplicaEnd(1)]);
@@ -161,13 +161,13 @@ fn node_repairs_own_claim() {
     assert_eq!(register(&activate(stopped(-2, 2, 1), 0)), 3);
 }
 
-/// Neither node is preferred.
+/// Neither node is the primary.
 #[test]
 fn peers_alternate_without_data_loss() {
     node_that_stopped_first_stays_passive();
 }
 
-/// The quorum is lost between the state file write and the commit.
+/// The metadata quorum is lost between the state file write and the commit.
 #[test]
 fn node_repairs_claim_after_quorum_loss() {
     let world =

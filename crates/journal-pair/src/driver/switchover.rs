@@ -1,4 +1,4 @@
-//! Switchover to the backup, for a node drain or a failback to the preferred node.
+//! Switchover to the backup, for a node drain or a failback to the primary.
 
 use journal_activation::event::Event;
 use journal_activation::machine::{ActiveMode, Phase};
@@ -22,7 +22,7 @@ pub enum SwitchoverError {
     BackupLost,
 }
 
-/// How long the preferred node must be in sync before failback.
+/// How long the primary must be in sync before failback.
 const FAILBACK_DELAY: Millis = Millis(1000);
 
 impl Driver {
@@ -62,7 +62,7 @@ impl Driver {
         }
     }
 
-    /// Starts failback once the preferred node has been in sync for [`FAILBACK_DELAY`] and accepts
+    /// Starts failback once the primary has been in sync for [`FAILBACK_DELAY`] and accepts
     /// queues.
     pub(super) fn check_failback(&mut self, now: Millis) {
         let is_pending = matches!(

@@ -388,7 +388,7 @@ impl Writer {
     // ---- compaction ----
 
     /// Writes the live records or tombstones that the segment worker has collected.
-    pub(super) fn write_collected(
+    pub(super) fn write_compaction_output(
         &mut self,
         now: Duration,
         step: &mut StepOutput,

@@ -287,7 +287,7 @@ mod tests {
         let outcome = state.apply(put(7, "a", 2)).unwrap();
         let deleted: Vec<_> = outcome.queues_deleted.iter().map(|queue| &*queue.name).collect();
         assert_eq!(deleted, ["mine", "mine-false"]);
-        // The end of a superseded boot is ignored.
+        // The end of an earlier boot is ignored.
         let ended = Command::BootEnded { id: 7, boot: 1 };
         assert!(state.apply(ended).unwrap().queues_deleted.is_empty());
         assert!(state.has_transient_queues(state.node(NodeId(8)).unwrap()));

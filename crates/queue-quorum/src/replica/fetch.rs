@@ -188,8 +188,8 @@ impl Replica {
                 (Some(body), _) => resolved.push((seq, Some(body.message.clone()))),
                 (None, Some(_)) => {
                     // The leader requests the bodies that do not fit again.
-                    let header = self.machine.queue().message_meta(seq);
-                    let size = header.map_or(MAX_READ_BYTES, |header| header.size());
+                    let meta = self.machine.queue().message_meta(seq);
+                    let size = meta.map_or(MAX_READ_BYTES, |meta| meta.size());
                     batch.add(&body_index, seq, size, MAX_READ_BYTES);
                 }
                 (None, None) => resolved.push((seq, None)),

@@ -340,7 +340,7 @@ fn exercise_outages(cluster: &mut Cluster, audit: &mut Audit) {
     assert!(cluster.api(1).post("nodes/leveret@n0/drain", &json!({})).status < 300);
     pair::await_in_sync(cluster, 1);
     audit.observe(cluster);
-    // The new owners have no bodies in memory.
+    // The nodes that took over the queues have no bodies in memory.
     let mut client = cluster.channel(1);
     for queue in QUEUES {
         client.await_get(1, queue);

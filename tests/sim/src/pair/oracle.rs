@@ -120,7 +120,7 @@ pub(super) struct Stats {
     pub(super) disk_errors: u64,
     /// Nodes that lost their disk and rejoined with a new ID.
     pub(super) wipes: u64,
-    /// Switchovers from a running node back to the preferred node.
+    /// Switchovers from a running node back to the primary.
     pub(super) failbacks: u64,
     pub(super) cuts: u64,
     pub(super) elections: u64,
