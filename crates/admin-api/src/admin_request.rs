@@ -125,7 +125,7 @@ pub struct StatsQuery {
 }
 
 impl StatsQuery {
-    /// Everything except exchange counters and head timestamps.
+    /// Everything except exchange counters and `head_timestamps`.
     pub const ALL: Self = Self {
         cluster_wide: true,
         queues: true,

@@ -3,7 +3,8 @@
 //! Input: the socket is read only while the announced size of partial messages and open
 //! transactions is reserved. Output: credit requests of queues and large `basic.get` replies wait
 //! for a reservation, and whatever is buffered for the socket is charged. A connection that holds
-//! memory of a full pool without making progress is closed.
+//! memory of a full pool without making progress is closed. Meanwhile, the small overflow pool
+//! serves the newest requests. In this file, a grant is reserved credit, not prefetch slots.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
@@ -60,7 +61,7 @@ pub(crate) struct ConnectionMemory {
     /// Credit whose last delivery has not arrived, with its expiry.
     granted: BTreeMap<(ConsumerId, Seq), (CreditRequest, u64)>,
     granted_bytes: u64,
-    /// Grants not yet reported to the broker.
+    /// Credit that is reserved but not yet reported to the broker.
     pub(crate) new_grants: Vec<CreditRequest>,
     pending_get: Option<PendingGet>,
     /// The largest message to expect; stored ones may exceed the configured limit.
@@ -116,7 +117,7 @@ impl ConnectionMemory {
     }
 
     pub(crate) fn on_credit_request(&mut self, request: CreditRequest) {
-        // A new leader repeats a request whose grant it may not have seen.
+        // A new leader repeats a request whose response it may not have seen.
         self.release_grant(request.consumer, request.last);
         if self.waiting.insert(request.consumer, request).is_none() {
             self.order.push_back(request.consumer);
@@ -163,7 +164,7 @@ impl ConnectionMemory {
     }
 
     /// Adjusts the reservations to what the session holds. Returns whether the server has
-    /// something to act on: a grant, or the closing of the connection.
+    /// something to act on: a completed reservation, or the closing of the connection.
     pub(crate) fn poll(
         &mut self,
         cx: &mut Context<'_>,

@@ -305,7 +305,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
             || self.is_waiting_for_memory()
     }
 
-    /// Whether reading pauses for memory. A parked get lets some input in, to notice a hang-up.
+    /// Whether reading pauses for memory. While a `basic.get` waits, some input is still read, to
+    /// detect a disconnect.
     fn is_waiting_for_memory(&self) -> bool {
         self.memory.is_input_paused()
             || (self.parked_get.is_some() && self.input.len() >= MAX_READ_BYTES)

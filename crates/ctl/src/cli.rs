@@ -537,7 +537,7 @@ pub enum Command {
         #[arg(long)]
         force: bool,
     },
-    /// Fails if a quorum queue member on the node has not finished its initial sync.
+    /// Fails if a quorum queue member on the node is still a learner.
     CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync,
     /// Fails if a quorum queue has a member on a node that is no longer in the cluster.
     CheckForQuorumQueuesWithGhostMembers,
@@ -615,7 +615,7 @@ pub enum ActivationCommand {
         /// Classify each copy against this coordinated sequence (negative for a claim).
         #[arg(long, allow_negative_numbers = true, requires = "directory")]
         coordinated: Option<i64>,
-        /// Treat the node as the journals' initial member, which may activate a journal that has
+        /// Treat the node as the journals' primary, which may activate a journal that has
         /// never been active.
         #[arg(long, requires = "directory")]
         founder: bool,

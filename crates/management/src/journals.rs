@@ -1,5 +1,5 @@
 //! Cluster-wide status of named journals: classifies each copy and explains which nodes may
-//! activate. Performs no I/O.
+//! activate. Performs no I/O. A member here is a node assigned to the journal.
 
 use admin_api::cluster_stats::NodeNames;
 use admin_api::view::copy::{JournalCopy, NodeCopies, StateFileStatus, register_view};
@@ -75,7 +75,7 @@ impl<'s> JournalInfo<'s> {
         Self { journal, view, members }
     }
 
-    /// The local state of each member, in order, for assessing the risks of a forced change.
+    /// The local state of each member, in order, for assessing the dangers of a forced change.
     pub fn local_states(&self) -> Vec<Option<LocalState>> {
         self.members.iter().map(JournalMember::local_state).collect()
     }

@@ -170,7 +170,7 @@ pub enum Command {
     /// an unknown member.
     MemberLost(MemberRef),
     /// Shrinks a quorum queue that has permanently lost its majority to this single member, under a
-    /// new group ID. The other members delete their data.
+    /// new group address. The other members delete their data.
     ForceShrink(MemberRef),
     /// Records that a member has left its Raft group, so that its node deletes the replica. A no-op
     /// if the member is unknown or was replaced.

@@ -47,7 +47,7 @@ pub enum CoordinationCommand {
         /// The renewal count when the leader started timing the lease.
         renewals: u64,
     },
-    /// Creates a register with the value 0. Idempotent for the same initial node and incarnation.
+    /// Creates a register with the value 0. Idempotent for the same `initial_node` and incarnation.
     Create {
         id: Name,
         /// The ID of the creating node.

@@ -1,8 +1,9 @@
 //! Limits on what clients can put into the replicated state.
 //!
-//! [`Command::encode_checked`] validates one command before it is proposed. [`State::check_capacity`]
-//! bounds the memory that all of them occupy together. Sizes are estimates of parsed values, because
-//! a one-byte field on the wire takes dozens of bytes in memory.
+//! [`Command::encode_checked`] validates one command before it is proposed.
+//! [`State::check_capacity`] bounds the memory that all of them occupy together. Sizes are
+//! estimates of parsed values, because a one-byte field on the wire takes dozens of bytes in
+//! memory.
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use crate::refusal::{Refusal, Result};
 use crate::state::{CompiledPolicy, State};
 use crate::state_machine::users;
 
-/// Maximum nesting of a value. The JSON parser stops at 128 levels, envelopes included.
+/// Maximum nesting of a value. The JSON parser stops at 128 levels, counting the enclosing command.
 const MAX_DEPTH: usize = 64;
 /// Maximum parsed size of an argument table, a policy definition or a parameter, in bytes.
 const MAX_VALUE_BYTES: usize = 256 << 10;

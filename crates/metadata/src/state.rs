@@ -42,7 +42,7 @@ pub struct State {
     pub(crate) queues_by_id: OrdMap<u64, Arc<Queue>>,
     /// (connection ID, queue ID) pairs, so that closing a connection does not scan all queues.
     pub(crate) exclusive_by_owner: OrdSet<(u64, u64)>,
-    /// The last allocated queue ID. Stream and Raft group IDs share this counter.
+    /// The last allocated queue ID. Stream IDs and group addresses share this counter.
     pub(crate) last_queue_id: u64,
     pub(crate) nodes: OrdMap<u64, Arc<Node>>,
     /// The IDs of forgotten nodes, which must never rejoin with their old data.

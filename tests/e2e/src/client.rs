@@ -1,7 +1,8 @@
 //! A blocking, low-level AMQP client.
 //!
-//! Frames are read only while a call is waiting. Events that the call does not match stay in their
-//! channel's inbox, in order, so a test can inspect replies, deliveries and confirms in any order.
+//! Frames are read only while a call is waiting. Events that the call does not match stay in a
+//! per-channel queue (the inbox), in order, so a test can inspect replies, deliveries and confirms
+//! in any order.
 
 pub mod basic;
 pub mod confirms;

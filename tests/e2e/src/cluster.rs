@@ -143,7 +143,7 @@ impl ClusterBuilder {
             }
             nodes.push(setup.prepare());
         }
-        Cluster { nodes, proxies, frozen: vec![false; self.size], isolated: vec![false; self.size] }
+        Cluster { nodes, proxies, paused: vec![false; self.size], isolated: vec![false; self.size] }
     }
 }
 
@@ -184,7 +184,7 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// Keyed by `(dialling node, target node)`.
     proxies: BTreeMap<(usize, usize), Proxy>,
-    frozen: Vec<bool>,
+    paused: Vec<bool>,
     isolated: Vec<bool>,
 }
 
@@ -231,23 +231,23 @@ impl Cluster {
     /// Sends SIGKILL to a node.
     pub fn kill(&mut self, node: usize) {
         self.node(node).kill();
-        self.set_frozen(node, false);
+        self.set_paused(node, false);
     }
 
     /// Sends SIGSTOP to a node.
-    pub fn freeze(&mut self, node: usize) {
-        self.node(node).freeze();
-        self.set_frozen(node, true);
+    pub fn pause(&mut self, node: usize) {
+        self.node(node).pause();
+        self.set_paused(node, true);
     }
 
     /// Sends SIGCONT to a node.
-    pub fn thaw(&mut self, node: usize) {
-        self.node(node).thaw();
-        self.set_frozen(node, false);
+    pub fn resume(&mut self, node: usize) {
+        self.node(node).resume();
+        self.set_paused(node, false);
     }
 
-    fn set_frozen(&mut self, node: usize, frozen: bool) {
-        *self.frozen.get_mut(node).expect("node index out of range") = frozen;
+    fn set_paused(&mut self, node: usize, paused: bool) {
+        *self.paused.get_mut(node).expect("node index out of range") = paused;
     }
 
     /// Blocks or unblocks traffic in one direction. Requires [`ClusterBuilder::proxied`].
@@ -282,12 +282,12 @@ impl Cluster {
         }
     }
 
-    /// Returns the nodes that are running and neither frozen nor isolated.
+    /// Returns the nodes that are running and neither paused nor isolated.
     pub fn reachable(&self) -> Vec<usize> {
         let flag = |list: &[bool], node: usize| list.get(node).copied().unwrap_or_default();
         (0..self.nodes.len())
             .filter(|node| self.nodes.get(*node).is_some_and(Node::is_running))
-            .filter(|node| !flag(&self.frozen, *node) && !flag(&self.isolated, *node))
+            .filter(|node| !flag(&self.paused, *node) && !flag(&self.isolated, *node))
             .collect()
     }
 
@@ -370,10 +370,10 @@ impl Drop for Cluster {
         }
         let mut text = String::new();
         for (index, node) in self.nodes.iter().enumerate() {
-            let state = match (node.is_running(), self.frozen.get(index), self.isolated.get(index))
+            let state = match (node.is_running(), self.paused.get(index), self.isolated.get(index))
             {
                 (false, ..) => "is not running",
-                (_, Some(true), _) => "is frozen",
+                (_, Some(true), _) => "is paused",
                 (_, _, Some(true)) => "is isolated",
                 _ => "is running",
             };

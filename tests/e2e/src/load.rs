@@ -204,8 +204,8 @@ impl CrashTest {
             let recovered =
                 client.consume_ready(1, &queue_name(queue)).expect("consume recovered messages");
             self.check_queue(queue, &publishers, consumed, &recovered);
-            // The barrier's confirm makes these settlements durable, so the messages must not
-            // reappear.
+            // Publish a barrier: its confirm shows that these settlements are durable, so the
+            // messages must not reappear.
             client.sync(1).expect("sync channel");
             client.publish_to_queue(1, &queue_name(queue), "barrier").expect("publish");
         }

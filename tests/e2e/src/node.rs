@@ -308,12 +308,12 @@ impl Node {
     }
 
     /// Sends SIGSTOP, which suspends the process and leaves its sockets open.
-    pub fn freeze(&self) {
+    pub fn pause(&self) {
         self.signal("STOP");
     }
 
-    /// Sends SIGCONT to undo [`freeze`](Self::freeze).
-    pub fn thaw(&self) {
+    /// Sends SIGCONT to undo [`pause`](Self::pause).
+    pub fn resume(&self) {
         self.signal("CONT");
     }
 

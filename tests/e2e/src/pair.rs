@@ -1,4 +1,4 @@
-//! Fixture for journal pair tests and measurements: two brokers that share a journal, and a
+//! Fixture for journal pair tests and measurements: two nodes with a copy each, and a
 //! witness.
 
 use std::time::Duration;

@@ -123,7 +123,7 @@ fn consumers_of_a_reconnecting_node_do_not_resume_after_a_revocation() {
         consumer.consume_with(1, name, name, NO_ACK, &table! {}).unwrap();
     }
 
-    cluster.freeze(2);
+    cluster.pause(2);
     until("the link is down", || {
         api.get(&format!("nodes/leveret@{}", cluster::node_name(2))).json()["running"] == false
     });
@@ -134,7 +134,7 @@ fn consumers_of_a_reconnecting_node_do_not_resume_after_a_revocation() {
         publisher.publish_to_queue(1, name, "secret").unwrap();
         publisher.inspect_queue(1, name).unwrap();
     }
-    cluster.thaw(2);
+    cluster.resume(2);
 
     for _ in &queues {
         consumer.await_cancel(1).unwrap();
@@ -182,7 +182,7 @@ fn connection_and_channel_limits_count_across_the_cluster() {
     ];
     for limit in limits {
         put(&api, limit, &json!({"value": 1}));
-        // An orderly close frees the slot for the next node at once.
+        // A clean close frees the slot for the next node at once.
         for node in 0..3 {
             let client = connect_as_tenant(cluster.amqp(node)).unwrap();
             assert_eq!(reply_code(connect_as_tenant(cluster.amqp((node + 1) % 3))), 530, "{limit}");

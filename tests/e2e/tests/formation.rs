@@ -220,7 +220,7 @@ fn witness_serves_clients_and_votes_on_metadata() {
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     drop(client);
     cluster.await_available(2, "q");
-    // The remaining full node and the witness form a majority of the metadata group.
+    // The witness and the other remaining node form a majority of the metadata group.
     cluster.kill(1);
     until("metadata changes are accepted", || {
         e2e::cluster::channel(cluster.amqp(0))

@@ -272,7 +272,7 @@ fn a_node_of_an_earlier_cluster_is_refused_under_the_name_of_a_member() {
     }
     cluster.await_formed();
     cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
-    // The foreign node is refused even while the member of that name is down.
+    // The other cluster's node is refused even while the member of that name is down.
     cluster.kill(2);
     foreign.spawn();
     for node in [&foreign, &cluster.nodes[0]] {

@@ -155,13 +155,13 @@ fn http_and_cli_refuse_invalid_operations_without_side_effects() {
 
 #[test]
 fn timed_out_add_member_completes_in_background() {
-    // Keep a frozen node from being detected as down.
+    // Keep a paused node from being detected as down.
     let mut cluster = ClusterBuilder::new().set("cluster.silence_timeout", "60s").start();
     cluster.channel(0).declare_queue(1, "one", DURABLE, &single_member_args()).unwrap();
     await_voters(&cluster, 0, "one", &[0]);
     publish(&cluster, 0, "one", 0..10);
-    cluster.freeze(2);
-    // A node without a member probes all nodes for the leader. It must not wait for the frozen
+    cluster.pause(2);
+    // A node without a member probes all nodes for the leader. It must not wait for the paused
     // node.
     let started_at = Instant::now();
     let body = json!({ "node": NODE_NAMES[1] }).to_string();
@@ -185,7 +185,7 @@ fn timed_out_add_member_completes_in_background() {
     assert_eq!((other.code, other.error.as_str()), (69, reason));
     // The queue stays available, and the change completes when the node resumes.
     publish(&cluster, 1, "one", 10..20);
-    cluster.thaw(2);
+    cluster.resume(2);
     await_voters(&cluster, 0, "one", &[0, 2]);
     cluster.await_depth(2, "one", 20);
 }
@@ -197,14 +197,14 @@ fn removal_without_majority_times_out_and_can_be_retried() {
     await_voters(&cluster, 0, "q", &[0, 1, 2]);
     until("n0 is the leader", || members(&cluster, 0, "q")[0][1] == "leader");
     publish(&cluster, 0, "q", 0..10);
-    cluster.freeze(1);
-    cluster.freeze(2);
+    cluster.pause(1);
+    cluster.pause(2);
     let path = "queues/quorum/%2F/q/replicas/delete";
     let body = json!({ "node": NODE_NAMES[2] }).to_string();
     let timed_out = cluster.api(0).call("DELETE", path, Some(&body));
     assert_eq!((timed_out.status, timed_out.reason().as_str()), (503, "timeout"));
-    cluster.thaw(1);
-    cluster.thaw(2);
+    cluster.resume(1);
+    cluster.resume(2);
     // The removal may have committed in the meantime. Retrying is safe.
     let try_remove = || cluster.api(0).call("DELETE", path, Some(&body)).status < 300;
     until("the member is removed", try_remove);

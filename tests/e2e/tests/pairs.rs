@@ -1,4 +1,4 @@
-//! Journal pairs under crashes, freezes and partitions, in a cluster of two data nodes and a
+//! Journal pairs under crashes, pauses and partitions, in a cluster of two nodes and a
 //! witness.
 
 use std::time::{Duration, Instant};
@@ -17,7 +17,7 @@ use crate::statistics::metric;
 
 /// Time allowed for consuming the remaining messages once publishing stops.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-fn load_plan(
+fn workload_spec(
     cluster: &Cluster,
     publisher_nodes: &[usize],
     consumer_nodes: &[usize],
@@ -37,7 +37,7 @@ fn verify(report: &WorkloadReport) {
 #[test]
 fn backup_takes_over_when_active_node_crashes_under_load() {
     let mut cluster = start_pair(ClusterBuilder::new());
-    let load = load_plan(&cluster, &[1], &[1]).start();
+    let load = workload_spec(&cluster, &[1], &[1]).start();
     load.await_more_confirms(scaled_count(500, 5000));
     let started_at = Instant::now();
     cluster.kill(0);
@@ -54,7 +54,7 @@ fn backup_takes_over_when_active_node_crashes_under_load() {
 #[test]
 fn repeated_failovers_lose_no_messages() {
     let mut cluster = start_pair(ClusterBuilder::new());
-    let load = load_plan(&cluster, &[0, 1], &[1, 0]).start();
+    let load = workload_spec(&cluster, &[0, 1], &[1, 0]).start();
     for round in 0..scaled_count(2, 50) {
         let active = round % 2;
         load.await_more_confirms(300);
@@ -69,7 +69,7 @@ fn repeated_failovers_lose_no_messages() {
 #[test]
 fn crashed_backup_resyncs_after_restart() {
     let mut cluster = start_pair(ClusterBuilder::new());
-    let load = load_plan(&cluster, &[0], &[0]).start();
+    let load = workload_spec(&cluster, &[0], &[0]).start();
     load.await_more_confirms(500);
     let (coordinated, local) = activation_sequences(&cluster, 0);
     assert_eq!(coordinated, local);
@@ -191,7 +191,7 @@ fn artemis_3430_backup_repairs_unpersisted_claim() {
 #[test]
 fn clean_stop_switches_over() {
     let mut cluster = start_pair(ClusterBuilder::new());
-    let load = load_plan(&cluster, &[1], &[1]).start();
+    let load = workload_spec(&cluster, &[1], &[1]).start();
     load.await_more_confirms(500);
     let started_at = Instant::now();
     cluster.node(0).stop();
@@ -211,7 +211,7 @@ fn clean_stop_switches_over() {
 #[test]
 fn pair_recovers_from_replication_link_partition() {
     let cluster = start_pair(ClusterBuilder::new().proxied());
-    let load = load_plan(&cluster, &[0], &[0]).start();
+    let load = workload_spec(&cluster, &[0], &[0]).start();
     load.await_more_confirms(500);
     let started_at = Instant::now();
     cluster.cut(0, 1, true);
@@ -234,36 +234,36 @@ fn pair_recovers_from_replication_link_partition() {
     );
 }
 
-/// Confirms are delayed only until the unresponsive backup is detached.
+/// Confirms are delayed only until the active node continues without the unresponsive backup.
 #[test]
 fn frozen_backup_delays_confirms_until_timeout() {
     let mut cluster = start_pair(ClusterBuilder::new());
     // Without a consumer, every confirm waits for both disks.
-    let load = load_plan(&cluster, &[0], &[]).start();
+    let load = workload_spec(&cluster, &[0], &[]).start();
     load.await_more_confirms(500);
     let started_at = Instant::now();
-    cluster.freeze(1);
+    cluster.pause(1);
     await_state(&cluster, 0, &["active, alone"]);
     load.await_more_confirms(500);
     let ended_at = Instant::now();
-    cluster.thaw(1);
+    cluster.resume(1);
     await_in_sync(&cluster, 0);
     let report = load.finish(DRAIN_TIMEOUT);
     verify(&report);
     let gap = report.longest_gap_in(started_at, ended_at);
-    eprintln!("longest gap when the backup was frozen: {gap:?}");
+    eprintln!("longest gap when the backup was paused: {gap:?}");
     assert!((Duration::from_millis(100)..Duration::from_secs(6)).contains(&gap), "{gap:?}");
 }
 
 #[test]
 fn a_frozen_active_node_confirms_nothing_that_its_successor_lacks() {
     let mut cluster = start_pair(ClusterBuilder::new());
-    let load = load_plan(&cluster, &[0, 1], &[1, 0]).start();
+    let load = workload_spec(&cluster, &[0, 1], &[1, 0]).start();
     load.await_more_confirms(500);
-    cluster.freeze(0);
+    cluster.pause(0);
     await_active(&cluster, 1);
     load.await_more_confirms(500);
-    cluster.thaw(0);
+    cluster.resume(0);
     await_in_sync(&cluster, 1);
     load.await_more_confirms(200);
     verify(&load.finish(DRAIN_TIMEOUT));
@@ -276,7 +276,7 @@ fn backup_can_be_added_and_removed_under_load() {
     assert_eq!(created.status, 201, "{}", created.text());
     await_state(&cluster, 0, &["single"]);
     declare_pair_queue(&mut cluster, 0);
-    let load = load_plan(&cluster, &[0], &[0]).start();
+    let load = workload_spec(&cluster, &[0], &[0]).start();
     load.await_more_confirms(500);
     let set = cluster.api(1).put("journals/j/backup", &json!({ "node": "n1" }));
     assert_eq!(set.status, 204, "{}", set.text());

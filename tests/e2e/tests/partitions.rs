@@ -1,4 +1,4 @@
-//! Network partitions, injected by proxies in front of the peer listeners, and frozen nodes.
+//! Network partitions, injected by proxies in front of the peer listeners, and paused nodes.
 
 use std::time::{Duration, Instant};
 
@@ -32,7 +32,7 @@ fn isolated_leader_is_replaced_under_load() {
     let gap = report.longest_gap_in(cut, healed);
     eprintln!("longest gap while the leader was isolated: {gap:?}");
     assert_eq!((report.nacked, report.unknown, report.duplicates), (0, 0, 0), "{report}");
-    // Allow for the two-second silence timeout plus an election.
+    // Allow for two seconds of failure detection plus an election.
     assert!(gap < Duration::from_secs(6), "{gap:?}");
 }
 
@@ -126,9 +126,9 @@ fn frozen_leader_sends_no_stale_confirms_after_resuming() {
     let load = WorkloadSpec::new("q", &[cluster.amqp(1)], &[cluster.amqp(2)]).start();
     load.await_more_confirms(300);
     for _ in 0..2 {
-        cluster.freeze(0);
+        cluster.pause(0);
         load.await_more_confirms(300);
-        cluster.thaw(0);
+        cluster.resume(0);
         load.await_more_confirms(300);
     }
     cluster.await_formed();

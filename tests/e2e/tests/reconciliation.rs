@@ -359,8 +359,8 @@ fn failed_addition_is_rolled_back_and_retried_on_another_node() {
         let step = plan(&cluster, 0, "q")["steps"][0]["step"].as_str()?.to_owned();
         (0..5).find(|node| step == format!("add a member on n{node}"))
     });
-    // Freeze the chosen node, so that it still appears to be up when the step starts.
-    cluster.freeze(chosen);
+    // Pause the chosen node, so that it still appears to be up when the step starts.
+    cluster.pause(chosen);
     let trigger_pass =
         || assert_eq!(cluster.api(0).post("reconciliation/now", &json!({})).status, 200);
     trigger_pass();
@@ -383,12 +383,12 @@ fn failed_addition_is_rolled_back_and_retried_on_another_node() {
         voters(&cluster, 0, "q").filter(|voters| voters.len() == 3)
     });
     assert!(!final_voters.contains(&name), "{final_voters:?} without {name}");
-    cluster.thaw(chosen);
-    until("the thawed node is reported as running", || {
+    cluster.resume(chosen);
+    until("the resumed node is reported as running", || {
         let nodes = cluster.api(0).get_json("nodes");
         nodes.as_array().unwrap().iter().all(|node| node["running"] == true)
     });
-    until_equal("the thawed node has no member", &Some(final_voters), || {
+    until_equal("the resumed node has no member", &Some(final_voters), || {
         voters(&cluster, chosen, "q")
     });
     cluster.await_depth(chosen, "q", 40);

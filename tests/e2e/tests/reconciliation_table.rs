@@ -283,7 +283,7 @@ fn outcomes_with_three_nodes() {
     set_drained(&cluster, 1, false);
     await_converged(&cluster, "drained", 3, &[]);
 
-    // With `auto_remove`, forgetting a node leaves two members and no candidate.
+    // With `auto_remove`, forgetting a node leaves two members and no eligible node.
     kill_and_await_down(&mut cluster, 2);
     assert_stable(&cluster, &[("one-of-three", 3), ("drained", 3)]);
     forget(&cluster, 2);
@@ -332,7 +332,7 @@ fn outcomes_with_five_nodes() {
     await_converged(&cluster, "five-of-three", 5, &[]);
     assert_stable(&cluster, &[("three-of-four", 4), ("five-of-three", 5)]);
 
-    // Move the leaders off n0, so that their successors do the reconciliation.
+    // Move the leaders off n0, so that the new leaders do the reconciliation.
     let queues = declare_until_on(&cluster, "n4", 0);
     let set_target = |cluster: &Cluster, size: u64| {
         let policy = json!({
@@ -349,7 +349,7 @@ fn outcomes_with_five_nodes() {
     }
     set_drained(&cluster, 0, false);
 
-    // While a member is down, the queue does not grow, despite having two candidates.
+    // While a member is down, the queue does not grow, despite having two eligible nodes.
     let affected: Vec<&String> =
         queues.iter().filter(|queue| has_member_on(&cluster, queue, "n4")).collect();
     kill_and_await_down(&mut cluster, 4);

@@ -99,8 +99,8 @@ fn messages_held_on_a_node_that_stays_down_return_after_a_cluster_restart() {
     fill(&mut client, "q");
     client.consume(1, "q", "c").unwrap();
     assert_eq!(receive_bodies(&mut client, 6), "012345");
-    // Freezing first keeps the nodes from noticing each other's exit.
-    (0..3).for_each(|node| cluster.freeze(node));
+    // Pausing first keeps the nodes from noticing each other's exit.
+    (0..3).for_each(|node| cluster.pause(node));
     (0..3).for_each(|node| cluster.kill(node));
     cluster.spawn(1);
     cluster.start(2);

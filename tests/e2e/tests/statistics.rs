@@ -276,7 +276,7 @@ fn a_frozen_backup_shows_as_replication_lag() {
     let mut cluster = pair::start_pair(setup.set("journal.lease", "30s"));
     let mut client = cluster.channel(0);
     client.confirm_select(1).unwrap();
-    cluster.freeze(1);
+    cluster.pause(1);
     client.publish_to_queue(1, "q", "x").unwrap();
     client.sync(1).unwrap();
     for name in ["confirms_held", "replica_lag_bytes", "replica_lag_seconds"] {

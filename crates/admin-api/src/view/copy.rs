@@ -22,7 +22,7 @@ pub fn register_view(state: &State, uid: &str) -> RegisterView {
 /// A node's status for a named journal. The field names are part of the HTTP API.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalCopy {
-    /// The journal's uid.
+    /// The journal's UID.
     pub uid: String,
     /// The driver's state, such as `active, replicated`.
     pub state: String,
@@ -102,7 +102,7 @@ pub enum StateFileStatus {
     Copying,
     /// Segments of the copy are missing or truncated.
     Incomplete,
-    /// The copy is set aside.
+    /// The copy is marked: it may not activate, for a reason not listed here.
     SetAside,
     /// The state file cannot be read.
     Damaged,
@@ -149,7 +149,7 @@ pub enum CopyAmendment {
     /// Marks the copy as valid regardless of its state file, with the sequence and incarnation that
     /// the register is about to adopt.
     Adopt { sequence: u64, incarnation: u64 },
-    /// Sets the copy aside, so that an initial sync can replace it.
+    /// Moves the copy to the saved copies, so that an initial sync can replace it.
     Discard,
     /// Replaces the copy with a saved copy.
     Restore {
@@ -174,7 +174,7 @@ impl JournalCopy {
             (StateFileStatus::Incomplete, sequence) => {
                 CopyState::Marked(CopyMark::Damaged, sequence)
             }
-            // The remaining marks are equivalent here.
+            // The reason that the copy was marked does not matter here.
             (StateFileStatus::SetAside, sequence) => {
                 CopyState::Marked(CopyMark::Operator, sequence)
             }

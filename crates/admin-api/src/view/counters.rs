@@ -175,7 +175,7 @@ pub const MESSAGE_SIZE_BOUNDS: [u64; 8] =
 /// A histogram of published body sizes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct MessageSizes {
-    /// Messages per size class (not cumulative): up to each bound of [`MESSAGE_SIZE_BOUNDS`], then
+    /// Messages per bucket (not cumulative): up to each bound of [`MESSAGE_SIZE_BOUNDS`], then
     /// the rest.
     pub buckets: [u64; 9],
     /// Bytes of all bodies.

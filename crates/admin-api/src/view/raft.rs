@@ -21,7 +21,7 @@ pub struct RaftMember {
     pub log_bytes: u64,
     /// Whether the member is hibernating after a period without use.
     pub hibernated: bool,
-    /// The state machine version in force. Only set in the status of a single queue.
+    /// The effective state machine version. Only set in the status of a single queue.
     pub machine_version: Option<u8>,
 }
 

@@ -55,9 +55,9 @@ pub struct PlanReport {
     pub members: Vec<PlannedMember>,
     /// The planned steps in order, assuming that each succeeds.
     pub steps: Vec<PlannedStep>,
-    /// The reasons that block further changes now; empty if no change is needed.
+    /// The skip reasons that block further changes now; empty if no change is needed.
     pub refusals: Vec<PlanBlocker>,
-    /// The reasons that would remain after all steps.
+    /// The skip reasons that would remain after all steps.
     pub afterwards: Vec<PlanBlocker>,
     /// The member count after all steps.
     pub size_afterwards: u64,
@@ -87,7 +87,7 @@ pub struct PlannedStep {
     pub reason: String,
 }
 
-/// A reason that prevents a membership change.
+/// A skip reason: why the planner cannot take a step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanBlocker {
     /// Machine-readable code.

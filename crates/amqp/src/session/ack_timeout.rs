@@ -26,7 +26,7 @@ impl Session {
         self.timers.next_ack_check = self.timers.next_ack_check.min(expires_at);
     }
 
-    /// Closes the channels that have an overdue delivery, and schedules the next check.
+    /// Closes the channels that have a timed-out delivery, and schedules the next check.
     pub(super) fn check_ack_timeouts(&mut self) {
         self.timers.next_ack_check = u64::MAX;
         for number in self.channels.running_ids() {

@@ -24,7 +24,7 @@ impl Session {
         self.outbox.retained_bytes()
     }
 
-    /// Detaches stalled output from the larger buffers that it is part of. Call it periodically.
+    /// Copies stalled output out of the larger buffers that it is part of. Call it periodically.
     pub(crate) fn compact_output(&mut self) {
         self.outbox.compact_if_stalled();
     }

@@ -174,7 +174,7 @@ fn only_increasing_the_sequence_requires_confirmation() {
     assert!(err.contains("exceeds the maximum activation sequence"), "{err}");
 }
 
-/// Marking a syncing or set-aside copy as valid requires `--force`.
+/// Making a syncing or marked copy valid requires `--force`.
 #[test]
 fn incomplete_copies_need_force() {
     for state in

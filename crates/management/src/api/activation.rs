@@ -166,7 +166,7 @@ async fn set_coordinated<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Overwrites the journal's register.
 ///
 /// Fails with 409 if a node holds the lock, or if the register no longer matches `expected`, from
-/// which the risks were assessed.
+/// which the dangers were assessed.
 pub(super) async fn force_register<N: AdminApi>(
     cx: &RequestContext<N>,
     uid: &Name,

@@ -5,7 +5,7 @@ use crate::http::error::{ApiError, ApiResult};
 
 /// The `force`, `confirm` and `dry_run` fields of a request.
 pub(super) struct Confirmation {
-    /// The operator accepted the risks by setting `force` and naming the journal in `confirm`.
+    /// The operator accepted the dangers by setting `force` and naming the journal in `confirm`.
     pub(super) confirmed: bool,
     /// Report the effects without changing anything.
     pub(super) dry_run: bool,

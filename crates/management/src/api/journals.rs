@@ -213,7 +213,7 @@ async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let member = unlocked_copy(&state, &info, &node)?;
     let record = member.local_state().map(|local| local.record);
     // A valid copy keeps its sequence and incarnation, so it stays comparable with other copies. A
-    // copy that was set aside or has no sequence shares no known history and gets a new
+    // copy that is marked or has no sequence shares no known history and gets a new
     // incarnation. The state file is written first, so a retry after an interruption finds the same
     // values.
     let recorded = match record {
@@ -254,7 +254,7 @@ async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     })))
 }
 
-/// Describes the risks of `force` once the copy of `member` has the forced sequence.
+/// Describes the dangers of `force` once the copy of `member` has the forced sequence.
 fn dangers_of_promoting(
     info: &JournalInfo<'_>,
     member: &JournalMember,
@@ -421,7 +421,7 @@ async fn restore<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     })))
 }
 
-/// Sets aside the unused copy on `node`, which then runs an initial sync from the active node.
+/// Discards the unused copy on `node`, which then runs an initial sync from the active node.
 ///
 /// Requires `force` and `confirm` if the copy is eligible for activation or the journal has no
 /// active node.

@@ -426,7 +426,7 @@ async fn override_is_refused_after_concurrent_register_change() {
     assert!(refused.text.contains("expected 5, found 6"), "{}", refused.text);
     let state = AdminApi::state(&*api.node);
     assert_eq!(state.coordination_view(&uid).register.unwrap().value, 6);
-    // A retry reports the new risk.
+    // A retry reports the new danger.
     let refused = api.put(path, json!({"to": 5})).await;
     assert!(refused.text.contains("confirmed under sequence 6"), "{}", refused.text);
 }
@@ -581,7 +581,7 @@ async fn abandoned_journal_is_adopted_with_its_queues() {
     assert_eq!((&listed[1]["node"], &listed[1]["sequence"]), (&json!(NODE_B), &json!(6)));
     assert_eq!(api.post("journals/other/adopt", json!({})).await.status, 404);
     let path = "journals/orders/adopt";
-    // The newer copy is chosen, and its unreachable node is reported as a risk.
+    // The newer copy is chosen, and its unreachable node is reported as a danger.
     let refused = api.post(path, json!({})).await;
     assert_eq!(refused.status, 412);
     assert!(refused.text.contains("leveret@b is unreachable"), "{}", refused.text);

@@ -26,7 +26,7 @@ pub struct Member {
     #[serde(with = "ids::Stream")]
     pub stream: StreamId,
     pub stage: MemberStage,
-    /// The Raft group ID. 0 stands for the queue ID, which is used until the group is force-shrunk.
+    /// The group address. 0 stands for the queue ID, which is used until the group is force-shrunk.
     #[serde(default, skip_serializing_if = "ids::is_zero")]
     pub group: u64,
 }
@@ -45,7 +45,7 @@ pub enum MemberStage {
     /// Has lost its data and is being replaced on the same node. The group's leader completes the
     /// replacement.
     Lost,
-    /// Must continue from its local log as the only member, under a new group ID, because the
+    /// Must continue from its local log as the only member, under a new group address, because the
     /// majority is permanently lost.
     SoleSurvivor,
 }

@@ -91,7 +91,7 @@ pub struct Capabilities {
     pub temporary: bool,
     /// Supports `x-max-priority`.
     pub max_priority: bool,
-    /// Supports delayed redelivery of returned messages.
+    /// Supports delayed redelivery of requeued messages.
     pub delayed_retry: bool,
     /// Supports the `at-least-once` dead-letter strategy.
     pub at_least_once_dead_letters: bool,

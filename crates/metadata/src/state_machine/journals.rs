@@ -1,4 +1,4 @@
-//! Named journals and their assignment to nodes.
+//! Named journals and their assignment to nodes. A journal is paired once it has a register.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -158,7 +158,7 @@ impl State {
         let is_on_node = |journal: &&Arc<Journal>| journal.is_on(id);
         let journals: Vec<Arc<Journal>> = self.journals().filter(is_on_node).cloned().collect();
         for journal in journals {
-            // Until the journal is paired, only the initial node has data.
+            // Until the journal is paired, only the primary has data.
             let other = journal.peer_of(id).filter(|_| journal.paired || journal.node != id);
             let Some(other) = other else {
                 self.drop_queues(|queue| queue.journal.as_ref() == Some(&journal.name), out);
@@ -179,7 +179,7 @@ impl State {
     /// silently replace confirmed messages.
     pub(super) fn reassign_copies(&mut self, old: NodeId, new: NodeId, out: &mut Outcome) {
         let should_move = |journal: &&Arc<Journal>| {
-            // Until the journal is paired, only the initial node has data.
+            // Until the journal is paired, only the primary has data.
             let has_other_copy = journal.backup.0 != 0 && (journal.paired || journal.backup == old);
             journal.is_on(old) && has_other_copy && !journal.is_on(new)
         };
@@ -198,9 +198,9 @@ impl State {
         }
     }
 
-    /// Makes `new` the initial node if `old` was wiped before the journal was ever served, in which
-    /// case no message was confirmed. The register gets a new incarnation, which invalidates any
-    /// claim by `old`.
+    /// Makes `new` the register's `initial_node` if `old` was wiped before the journal was ever
+    /// served, in which case no message was confirmed. The register gets a new incarnation, which
+    /// invalidates any claim by `old`.
     fn reset_register_if_never_served(
         &mut self,
         journal: &Journal,

@@ -38,7 +38,7 @@ impl State {
         out.put_record(Record::LastQueue(QueueId(self.last_queue_id)));
         let mut changed = Queue::clone(&queue);
         changed.members.retain(|member| member.node != node);
-        // All members have the same group ID.
+        // All members have the same group address.
         let group = queue.members.first().map_or(0, |member| member.group);
         let member = Member::unstarted(StreamId(self.last_queue_id), node);
         changed.members.push(Member { group, ..member });
@@ -104,7 +104,7 @@ impl State {
             out.queue = Some(queue);
             return Ok(());
         }
-        // Allocate the group ID from the queue ID counter, so that it is unique.
+        // Allocate the group address from the queue ID counter, so that it is unique.
         self.last_queue_id += 1;
         out.put_record(Record::LastQueue(QueueId(self.last_queue_id)));
         let mut changed = Queue::clone(&queue);
@@ -350,7 +350,7 @@ mod tests {
             crate::objects::member::initial_members(&state.queue_by_id(id).unwrap().members);
         assert_eq!(initial_members, []);
         state.apply(Command::MembersStarted(vec![member_ref(id, 2, initial_stream)])).unwrap();
-        // Members added later get the new group ID.
+        // Members added later get the new group address.
         state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 1 }).unwrap();
         assert!(
             state

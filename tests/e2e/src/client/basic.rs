@@ -129,7 +129,7 @@ impl Client {
         (0..count).map(|_| self.await_delivery(channel)).collect()
     }
 
-    /// Takes a delivery from the inbox without reading from the socket.
+    /// Takes a buffered delivery without reading from the socket.
     pub fn take_delivery(&mut self, channel: u16) -> Option<Delivery> {
         let event = self.take_event(channel, |event| event.id == (60, 60))?;
         parse_delivery(event).ok()

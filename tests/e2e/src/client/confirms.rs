@@ -84,7 +84,7 @@ impl Client {
         Ok(())
     }
 
-    /// Records the confirms in the inbox without reading from the socket.
+    /// Records the buffered confirms without reading from the socket.
     pub fn take_confirms(&mut self, channel: u16, confirms: &mut Confirms) {
         while let Some(event) = self.take_event(channel, |event| matches!(event.id, (60, 80 | 120)))
         {

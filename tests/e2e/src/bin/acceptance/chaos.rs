@@ -1,4 +1,4 @@
-//! `chaos`: kills, freezes or partitions one node at a time under a numbered workload.
+//! `chaos`: kills, pauses or partitions one node at a time under a workload of numbered messages.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ const STUCK_TIMEOUT: Duration = Duration::from_mins(1);
 #[derive(Debug, Clone, Copy)]
 enum Fault {
     Kill,
-    Freeze,
+    Pause,
     Partition,
 }
 
@@ -44,11 +44,11 @@ pub(crate) fn measure(minutes: usize, seed: u64) -> Measurement {
                 (0..3).filter_map(|offset| addresses.get((first + offset) % 3).copied()).collect()
             };
             // Vary the placement of the clients relative to the leader.
-            let mut plan =
+            let mut spec =
                 WorkloadSpec::new(&queue, &nodes_from(number), &nodes_from(number + number / 3));
-            plan.rate = RATE;
-            plan.timeout = Duration::from_secs(4);
-            plan.start()
+            spec.rate = RATE;
+            spec.timeout = Duration::from_secs(4);
+            spec.start()
         })
         .collect();
     let mut rng = Rng::new(seed);
@@ -62,7 +62,7 @@ pub(crate) fn measure(minutes: usize, seed: u64) -> Measurement {
         next_fault += FAULT_INTERVAL;
         let victim = rng.below(3);
         let kind = rng.below(3);
-        let fault = [Fault::Kill, Fault::Freeze, Fault::Partition][kind];
+        let fault = [Fault::Kill, Fault::Pause, Fault::Partition][kind];
         counts[kind] += 1;
         let fault_duration = Duration::from_millis(500 + rng.below(4500) as u64);
         set_fault(&mut cluster, victim, fault, true);
@@ -104,14 +104,14 @@ pub(crate) fn measure(minutes: usize, seed: u64) -> Measurement {
         }
     }
     let [confirmed, nacked, unknown, duplicates, lost] = totals;
-    let [kills, freezes, partitions] = counts;
+    let [kills, pauses, partitions] = counts;
     if !stuck.is_empty() {
         write!(details, "\n  stuck: {stuck:?}").expect("writing to a String cannot fail");
         cluster.save_logs();
     }
     Measurement {
         summary: format!(
-            "{minutes} minutes, seed {seed}: {kills} kills, {freezes} freezes, {partitions} \
+            "{minutes} minutes, seed {seed}: {kills} kills, {pauses} pauses, {partitions} \
              partitions; {confirmed} confirmed, {lost} of them lost; {nacked} nacked, {unknown} \
              unconfirmed, {duplicates} redelivered; slowest recovery {:?} ({}){details}",
             slowest.0, slowest.1,
@@ -124,8 +124,8 @@ fn set_fault(cluster: &mut Cluster, victim: usize, fault: Fault, inject: bool) {
     match (fault, inject) {
         (Fault::Kill, true) => cluster.kill(victim),
         (Fault::Kill, false) => cluster.spawn(victim),
-        (Fault::Freeze, true) => cluster.freeze(victim),
-        (Fault::Freeze, false) => cluster.thaw(victim),
+        (Fault::Pause, true) => cluster.pause(victim),
+        (Fault::Pause, false) => cluster.resume(victim),
         (Fault::Partition, true) => cluster.isolate(victim),
         (Fault::Partition, false) => cluster.rejoin(victim),
     }

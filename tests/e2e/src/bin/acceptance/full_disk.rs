@@ -78,8 +78,8 @@ fn open_channel(node: &Node) -> Client {
 /// Number of messages in each of the queues that are purged or deleted.
 const SEED_MESSAGES: u32 = 10;
 
-/// Declares the objects that [`change_topology`] modifies.
-fn declare_topology(client: &mut Client) {
+/// Declares the objects that [`change_metadata`] modifies.
+fn declare_metadata(client: &mut Client) {
     client.declare_exchange(1, "x", "direct", DURABLE, &table! {}).expect("declare");
     for queue in ["doomed", "purged"] {
         client.declare_queue(1, queue, DURABLE, &table! {}).expect("declare");
@@ -92,9 +92,9 @@ fn declare_topology(client: &mut Client) {
     }
 }
 
-/// Checks that topology changes complete on a full disk, within ten seconds each. Operators need
+/// Checks that metadata changes complete on a full disk, within ten seconds each. Operators need
 /// them to free space.
-fn change_topology(node: &Node) -> Result<(), String> {
+fn change_metadata(node: &Node) -> Result<(), String> {
     let mut client = open_channel(node);
     client.timeout = Duration::from_secs(10);
     let describe_failure =
@@ -118,7 +118,7 @@ fn change_topology(node: &Node) -> Result<(), String> {
 }
 
 fn fill_and_drain(node: &mut Node, mount: &Path) -> Result<String, String> {
-    declare_topology(&mut open_channel(node));
+    declare_metadata(&mut open_channel(node));
     let mut publisher = open_channel(node);
     publisher.declare_queue(1, "q", DURABLE, &table! {}).expect("declare");
     publisher.confirm_select(1).expect("enable confirms");
@@ -156,7 +156,7 @@ fn fill_and_drain(node: &mut Node, mount: &Path) -> Result<String, String> {
     while file.write_all(&[0; 4096]).is_ok() {}
     drop(file);
     let started = Instant::now();
-    change_topology(node)?;
+    change_metadata(node)?;
     let change_time = started.elapsed();
     // Consumers must be able to drain the queue while the disk is full.
     let started = Instant::now();

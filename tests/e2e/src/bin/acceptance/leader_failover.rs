@@ -86,9 +86,9 @@ fn run_round(partition: bool) -> (Duration, Duration, String) {
     let mut client = cluster.channel(0);
     client.declare_queue(1, "watched", DURABLE, &quorum_arguments()).expect("declare");
     declare_sequentially(&mut client, "other", BACKGROUND_QUEUES).expect("declare");
-    let mut plan = WorkloadSpec::new("watched", &[cluster.amqp(1)], &[cluster.amqp(2)]);
-    plan.rate = 1000;
-    let load = plan.start();
+    let mut spec = WorkloadSpec::new("watched", &[cluster.amqp(1)], &[cluster.amqp(2)]);
+    spec.rate = 1000;
+    let load = spec.start();
     load.await_more_confirms(3000);
     let started = Instant::now();
     if partition {

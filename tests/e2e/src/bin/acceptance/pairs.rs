@@ -1,6 +1,6 @@
 //! Journal pair scenarios.
 //!
-//! `pair-failover` measures the gap between confirms while nodes are killed, stopped, frozen or
+//! `pair-failover` measures the gap between confirms while nodes are killed, stopped, paused or
 //! partitioned, or their disks hang. `pair-throughput` measures the cost of replication.
 
 use std::time::{Duration, Instant};
@@ -35,7 +35,7 @@ enum Fault {
     KillActive,
     StopActive,
     KillBackup,
-    FreezeBackup,
+    PauseBackup,
     IsolateBackup,
     CutLink,
     HangBackupDisk,
@@ -48,7 +48,7 @@ pub(crate) fn measure_failover(rounds: usize) -> Vec<Measurement> {
         measure_fault(Fault::KillActive, rounds),
         measure_fault(Fault::StopActive, reduced_rounds),
         measure_fault(Fault::KillBackup, reduced_rounds),
-        measure_fault(Fault::FreezeBackup, reduced_rounds),
+        measure_fault(Fault::PauseBackup, reduced_rounds),
         measure_fault(Fault::IsolateBackup, reduced_rounds),
         measure_fault(Fault::CutLink, reduced_rounds),
         measure_hung_disk(false, reduced_rounds),
@@ -104,8 +104,8 @@ impl std::fmt::Display for Throughput {
 
 /// Publishes to the first node as fast as possible for `duration`.
 fn run_unthrottled(cluster: &mut Cluster, duration: Duration) -> (Throughput, WorkloadReport) {
-    let plan = WorkloadSpec::new("q", &[cluster.amqp(0)], &[]);
-    let load = plan.start();
+    let spec = WorkloadSpec::new("q", &[cluster.amqp(0)], &[]);
+    let load = spec.start();
     load.await_more_confirms(1000);
     let cpu_times = |cluster: &mut Cluster| [0, 1].map(|node| cluster.node(node).cpu_time());
     let (before, first, started) = (cpu_times(cluster), load.confirmed(), Instant::now());
@@ -135,7 +135,7 @@ fn measure_hung_disk(active: bool, rounds: usize) -> Measurement {
     // Rebind so that the disks are dropped before the nodes: a process blocked on a frozen disk
     // cannot be killed.
     let disks = disks;
-    let load = load_plan(&cluster);
+    let load = start_workload(&cluster);
     let mut faults = Vec::new();
     for _ in 0..rounds {
         let active_node = await_replicated(&cluster);
@@ -158,11 +158,11 @@ fn measure_hung_disk(active: bool, rounds: usize) -> Measurement {
     evaluate(fault, &report, &faults)
 }
 
-fn load_plan(cluster: &Cluster) -> Workload {
+fn start_workload(cluster: &Cluster) -> Workload {
     let addresses = [cluster.amqp(0), cluster.amqp(1)];
     // No consumer, so that every confirm waits for both disks.
-    let plan = WorkloadSpec::new("q", &addresses, &[]);
-    WorkloadSpec { timeout: Duration::from_secs(8), rate: RATE, ..plan }.start()
+    let spec = WorkloadSpec::new("q", &addresses, &[]);
+    WorkloadSpec { timeout: Duration::from_secs(8), rate: RATE, ..spec }.start()
 }
 
 /// Injects `fault` repeatedly and measures the confirm gap after each injection.
@@ -173,7 +173,7 @@ fn measure_fault(fault: Fault, rounds: usize) -> Measurement {
     } else {
         ClusterBuilder::new()
     });
-    let load = load_plan(&cluster);
+    let load = start_workload(&cluster);
     let mut faults = Vec::new();
     for round in 0..rounds {
         let active = await_replicated(&cluster);
@@ -220,7 +220,7 @@ fn evaluate(
         Fault::KillActive => (MAX_GAP_ACTIVE_KILLED, MAX_GAP_LEADER_KILLED),
         Fault::StopActive => (MAX_GAP_SWITCHOVER, MAX_GAP_SWITCHOVER),
         Fault::KillBackup => (MAX_GAP_BACKUP_KILLED, MAX_GAP_BACKUP_KILLED),
-        Fault::FreezeBackup | Fault::IsolateBackup | Fault::CutLink | Fault::HangBackupDisk => {
+        Fault::PauseBackup | Fault::IsolateBackup | Fault::CutLink | Fault::HangBackupDisk => {
             (MAX_GAP_BACKUP_UNRESPONSIVE, MAX_GAP_BACKUP_UNRESPONSIVE)
         }
         Fault::HangActiveDisk => (MAX_GAP_ACTIVE_HUNG, MAX_GAP_ACTIVE_HUNG),
@@ -256,10 +256,10 @@ fn evaluate(
     }
 }
 
-/// Restarts the two brokers alternately, waiting only until the pair is in sync.
+/// Restarts the pair's nodes alternately, waiting only until the pair is in sync.
 fn measure_rolling_restart(rounds: usize) -> Measurement {
     let mut cluster = start_pair(ClusterBuilder::new());
-    let load = load_plan(&cluster);
+    let load = start_workload(&cluster);
     let started = Instant::now();
     for _ in 0..rounds {
         for node in 0..2 {
@@ -294,8 +294,8 @@ fn set_fault(cluster: &mut Cluster, fault: Fault, victim: usize, inject: bool) {
             assert!(cluster.node(victim).stop().success(), "node did not shut down cleanly");
         }
         (Fault::KillActive | Fault::KillBackup | Fault::StopActive, false) => cluster.start(victim),
-        (Fault::FreezeBackup, true) => cluster.freeze(victim),
-        (Fault::FreezeBackup, false) => cluster.thaw(victim),
+        (Fault::PauseBackup, true) => cluster.pause(victim),
+        (Fault::PauseBackup, false) => cluster.resume(victim),
         (Fault::IsolateBackup, true) => cluster.isolate(victim),
         (Fault::IsolateBackup, false) => cluster.rejoin(victim),
         (Fault::HangBackupDisk | Fault::HangActiveDisk, _) => {

@@ -24,10 +24,10 @@ pub(crate) fn measure(rounds: usize) -> Measurement {
             let nodes_from = |first: usize| -> Vec<_> {
                 (0..3).filter_map(|offset| addresses.get((first + offset) % 3).copied()).collect()
             };
-            let mut plan =
+            let mut spec =
                 WorkloadSpec::new(&queue, &nodes_from(number), &nodes_from(number + number / 3));
-            plan.rate = 500;
-            plan.start()
+            spec.rate = 500;
+            spec.start()
         })
         .collect();
     let started = Instant::now();
