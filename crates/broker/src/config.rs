@@ -129,7 +129,7 @@ pub struct QuorumQueues {
     pub consumer_disconnected_timeout: Duration,
     /// Idle time after which a Raft group hibernates; `None` disables hibernation.
     pub hibernate_after: Option<Duration>,
-    /// Number of awake groups above which idle groups hibernate early.
+    /// Number of non-hibernating groups above which idle groups hibernate early.
     pub awake_max: u64,
     pub reconciliation: ReconciliationConfig,
     /// Whether members may be changed over HTTP.

@@ -77,7 +77,8 @@ impl Node {
         self.number.borrow().is_some()
     }
 
-    /// Returns views of the queues that this node hosts or leads, and of its leaderless replicas.
+    /// Returns statistics (views) of the queues that this node hosts or leads, and of its
+    /// leaderless replicas.
     pub(crate) async fn local_queue_views(&self) -> Vec<QueueView> {
         self.collect_queue_views(false).await
     }

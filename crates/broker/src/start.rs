@@ -120,7 +120,7 @@ pub(crate) struct RunningNode {
 #[derive(Debug)]
 struct NodeJournalListener {
     shards: Arc<Shards>,
-    /// Durable watermark of reserved writes. The metadata store uses it so that it does not wait
+    /// Durable watermark of reserved puts. The metadata store uses it so that it does not wait
     /// behind messages that are blocked by a full journal.
     reserved_durable: watch::Sender<Lsn>,
     watermark: Arc<Watermark>,

@@ -70,7 +70,7 @@ async fn cancelled_get_requeues_message() {
             std::task::Poll::Ready(call.as_mut().poll(context).is_pending())
         });
         assert!(is_pending.await);
-        // The shard replies to the get before it serves this view.
+        // The shard replies to the get before it serves this statistics request.
         assert_eq!(fixture.view("q").await.unsettled, 1);
     }
     drop(gateway);
@@ -143,7 +143,7 @@ async fn requeued_spilled_transient_message_is_dropped_on_restart() {
     client.declare(with_argument(queue("q"), "x-delivery-limit", 9)).await;
     client.publish("q", true, b"persistent");
     client.publish("q", false, b"transient");
-    // The view waits for the shard to finish the batch, after which the memory budget is exhausted.
+    // `view` waits for the shard to finish the batch, after which the memory budget is exhausted.
     assert_eq!(fixture.view("q").await.in_memory, 2);
     for _ in 0..2 {
         client.publish("q", false, b"transient");
@@ -290,7 +290,7 @@ async fn dead_letters_survive_source_queue_deletion() {
     );
     fixture.running.node.shards.post(stream, Batch::single(delete));
     assert_eq!(deleted.await, Ok(DeleteResult::Deleted(0)));
-    // Each view makes the shard process a batch.
+    // Each call to `view` makes the shard process a batch.
     let all = async { while fixture.view("dead").await.ready < COUNT {} };
     tokio::time::timeout(Duration::from_mins(1), all).await.expect("all dead letters arrive");
 }

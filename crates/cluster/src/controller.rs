@@ -2,7 +2,7 @@
 //!
 //! The controller runs after every change, and several times a second while work remains. It
 //! bootstraps or joins the metadata group and registers the current boot. On the leader it also
-//! creates the default definitions and cleans up after departed nodes.
+//! creates the default definitions and cleans up after terminated boots and wiped nodes.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -173,7 +173,8 @@ impl ClusterController {
         true
     }
 
-    /// On the leader: removes previous incarnations, and the transient objects of terminated boots.
+    /// On the leader: removes previous incarnations, and the transient objects (such as exclusive
+    /// queues) of terminated boots.
     async fn clean_up_departed_nodes(&self) {
         if !self.cluster.is_metadata_leader() {
             return;
@@ -229,7 +230,7 @@ impl ClusterController {
     }
 }
 
-/// Returns the previous incarnations in the metadata group whose successor is a voter or has been
+/// Returns the previous incarnations in the metadata group whose replacement is a voter or has been
 /// forgotten.
 pub fn removable_incarnations(
     state: &State,
@@ -519,7 +520,7 @@ mod tests {
         assert_eq!(removable(&[1, 2, 33], &[3]), [NodeId(3)]);
         assert_eq!(removable(&[1, 2, 33], &[]), []);
         assert_eq!(removable(&[1, 2, 3], &[]), []);
-        // The successor is forgotten before it becomes a voter.
+        // The new incarnation is forgotten before it becomes a voter.
         state.apply(Command::ForgetNode { id: 33 }).expect("forget node");
         let ids = [NodeId(1), NodeId(2), NodeId(3)];
         assert_eq!(removable_incarnations(&state, &ids, &[]), [NodeId(3)]);

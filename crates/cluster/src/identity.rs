@@ -72,7 +72,7 @@ pub struct NodeIdentity {
     pub cluster_id: u64,
     /// Metadata recovery is in progress, and the journal is unusable until it completes.
     pub recovering: bool,
-    /// The uid of the node's journal, once it has one.
+    /// The UID of the node's journal, once it has one.
     pub journal: Option<u64>,
     /// The journal has lost data; see [`crate::resync`].
     pub resync: bool,

@@ -25,14 +25,14 @@ use crate::formation::FormationRequest;
 use crate::metadata_store::MetadataStore;
 use crate::{Cluster, METADATA_GROUP, MetadataGroup, identity};
 
-/// Reported in the log and by the HTTP API during a resynchronisation.
+/// Reported in the log and by the HTTP API during a resync.
 pub const STATUS_MESSAGE: &str = "this node's journal has lost data; the node does not vote or \
     serve until it has resynchronised, which needs a majority of the cluster without this node";
 
 /// How often the log repeats why the node is waiting.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// A failure that ends a resynchronisation. All other failures are retried.
+/// A failure that ends a resync. All other failures are retried.
 #[derive(Debug, thiserror::Error)]
 pub enum ResyncError {
     #[error(transparent)]

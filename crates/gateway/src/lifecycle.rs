@@ -86,7 +86,8 @@ impl Gateway {
         let Some(routes) = state.routes().vhost(vhost).map(Arc::clone) else {
             return Err(Error::not_allowed(format!("vhost {vhost} not found")));
         };
-        // The revocation task handles deletions from here on; earlier ones are caught below.
+        // `crate::revocation` handles user and vhost deletions from here on; earlier ones are
+        // caught below.
         self.record.set_access(access.clone());
         if let Some(reason) = revocation::close_reason(&self.cx, &self.record) {
             return Err(Error::new(code::CONNECTION_FORCED, reason));

@@ -96,8 +96,8 @@ impl Gateway {
             return Err(Error::new(code::ACCESS_REFUSED, text));
         }
         if self.exchange_meter.switch_to(&self.cx.exchange_counts, &vhost, name) {
-            // The fast path counts against the selected exchange, so the cached route must match
-            // it.
+            // The fast path counts against the exchange that was published to last, so the cached
+            // route must match it.
             self.last_route.route.clear();
         }
         self.check_user_id(&properties)?;

@@ -101,7 +101,8 @@ impl ClassicQueue {
     }
 
     pub(super) fn cache_body(&mut self, incoming: IncomingMessage<'_>) {
-        // A memory-only message is never evicted and would pin its whole read buffer.
+        // A message that is not in the journal is never evicted and would pin its whole read
+        // buffer.
         let message = if incoming.journalled {
             incoming.message.clone()
         } else {

@@ -108,7 +108,7 @@ pub struct ClassicQueue {
     has_flushed_puts: bool,
     /// Whether the queue has ever written to the journal.
     in_journal: bool,
-    /// Whether the queue is on the shard's dirty list.
+    /// Whether the queue is scheduled for flushing at the end of the batch.
     dirty: bool,
     /// The deadline currently registered with the shard.
     deadline: Option<Timestamp>,

@@ -52,7 +52,7 @@ pub struct ClassicQueues {
     pub(super) remote_clients: RemoteClients,
     /// The highest ID of a classic queue that this shard has hosted. IDs ascend with declaration.
     pub(super) newest_queue: QueueId,
-    /// Whether the shard serves a paired journal. Such a shard ignores remote commands for unknown
+    /// Whether the shard serves a journal pair. Such a shard ignores remote commands for unknown
     /// queues instead of treating the queues as deleted.
     pub(super) is_paired: bool,
     /// Scans deferred until the batch has been submitted to the journal.
@@ -80,7 +80,7 @@ impl ClassicQueues {
         }
     }
 
-    /// Makes these the queues of a paired journal that is active on this node.
+    /// Makes these the queues of a journal pair that is active on this node.
     #[must_use]
     pub fn paired(self) -> Self {
         Self { is_paired: true, ..self }

@@ -104,7 +104,8 @@ impl ClassicQueue {
     }
 
     /// Lists up to `max_records` messages starting at `from`, including pending dead letters. The
-    /// result may include memory-only messages. Call only after the batch has been flushed.
+    /// result may include messages that are not in the journal. Call only after the batch has been
+    /// flushed.
     pub fn scan(&self, from: Seq, max_records: usize) -> MessageScan {
         let last = self.next_seq.0 - 1;
         let mut records = Vec::new();

@@ -38,7 +38,7 @@ impl RemoteQueue {
         }
         let owner = self.journal()?;
         let active = owner.active_node?;
-        // A different boot of that node has not claimed the journal.
+        // A different boot of that node has not activated the journal.
         let is_connected = self.transport.boot_of(active.node) == Some(active);
         is_connected.then_some(Leader { node: active.node, term: owner.term })
     }

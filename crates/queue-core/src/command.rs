@@ -39,7 +39,7 @@ pub enum Command {
         /// Total body size.
         bytes: u64,
     },
-    /// Grants an `Effect::CreditRequest`. No-op if the request is no longer open.
+    /// Answers an `Effect::CreditRequest`. No-op if the request is no longer open.
     Credit {
         consumer: ConsumerId,
         /// Identifies the request.

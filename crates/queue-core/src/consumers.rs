@@ -134,7 +134,7 @@ impl Consumer {
 #[derive(Debug, Clone)]
 struct PriorityGroup {
     priority: i32,
-    /// Number of live consumers with this priority, including blocked ones.
+    /// Number of live (not cancelled) consumers with this priority, including blocked ones.
     members: usize,
     ring: VecDeque<ConsumerSlot>,
 }

@@ -1,4 +1,4 @@
-//! Byte credit of one consumer.
+//! The credit of one consumer, in bytes.
 //!
 //! Assigning a message to a consumer costs no memory; delivering it loads its body. An assigned
 //! message is delivered at once if it fits the consumer's standing credit. Otherwise it waits here

@@ -116,7 +116,7 @@ impl Settings {
         self.dead_letter && self.overflow == Overflow::RejectPublishDlx
     }
 
-    /// Maps a message's `priority` property to a level of this queue.
+    /// Maps a message's `priority` property to a priority level of this queue.
     pub fn priority_level(&self, priority: Option<u8>) -> u8 {
         match (self.semantics, self.max_priority) {
             (Semantics::Classic, None) => 0,

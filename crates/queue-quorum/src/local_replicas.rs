@@ -137,8 +137,8 @@ impl LocalReplicas {
         });
     }
 
-    /// Changes the group ID that the replicas of `queue` use on the wire. A sole survivor also
-    /// becomes the only member.
+    /// Changes the group address of `queue`. The survivor of a forced shrink also becomes the only
+    /// member.
     pub fn set_address(&self, queue: QueueId, spec: ReplicaSpec) {
         let this = self.clone();
         self.spawn_ordered(queue, async move {

@@ -87,10 +87,10 @@ pub struct QuorumQueue {
     voters: Vec<NodeId>,
     learners: Vec<NodeId>,
     capacity: ConsumerCapacity,
-    /// Nodes that exceeded the node loss timeout and have not reconnected.
+    /// Nodes that exceeded their grace period and have not reconnected.
     lost_nodes: BTreeSet<NodeId>,
     /// Nodes with consumers or unsettled messages that were disconnected when this node became
-    /// leader, and when each will be considered lost.
+    /// leader, and when the grace period of each ends.
     reconnect_deadlines: BTreeMap<NodeId, Timestamp>,
 }
 
@@ -230,8 +230,8 @@ impl QuorumQueue {
         }
     }
 
-    /// Removes the consumers of a node that has been unreachable for too long. The command is
-    /// proposed now, or when this node becomes leader.
+    /// Removes the consumers of a node whose grace period has ended. The command is proposed now,
+    /// or when this node becomes leader.
     fn on_node_lost(&mut self, node: NodeId) {
         self.lost_nodes.insert(node);
         if let Some(replica) = &mut self.replica {
@@ -310,7 +310,8 @@ impl QuorumQueue {
             }
             RaftEvent::Role(Role::Follower { term, leader }) => {
                 replica.step_down();
-                // A leader announces itself when it is ready. The hint covers a lost announcement.
+                // A leader announces itself when it is ready. Raft's view of the leader is a
+                // fallback in case that message is lost.
                 self.proxy.client.set_leader_hint(cx.now, leader.map(|node| Leader { node, term }));
                 let local = self.proxy.client.local_boot().node;
                 let is_stale = |current: Leader| {
@@ -600,7 +601,7 @@ impl RpcQueue for QuorumQueue {
     }
 }
 
-/// The Raft group ID, which defaults to the queue ID.
+/// The group address, which defaults to the queue ID.
 fn group_id(queue: QueueId, member: &Member) -> GroupId {
     if member.group == 0 { queue.into() } else { GroupId(member.group) }
 }

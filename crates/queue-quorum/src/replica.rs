@@ -103,7 +103,7 @@ struct LeaderState {
     /// once sent.
     deferred_releases: BTreeSet<Seq>,
     /// How far an earlier leader's clock was ahead of the local one. Added to timestamps, so that
-    /// queue time does not stall until the local clock catches up.
+    /// the state machine's time does not stall until the local clock catches up.
     clock_offset: Millis,
     /// Whether a tick has been submitted but not yet committed.
     tick_pending: bool,
@@ -288,7 +288,7 @@ impl Replica {
         })
     }
 
-    /// Proposes to requeue the messages of a lost node, if it may hold any.
+    /// Proposes to requeue the messages of a node whose grace period has ended, if it may hold any.
     pub(crate) fn on_node_lost(&mut self, node: NodeId) {
         if self.leader.is_some()
             && (self.has_unapplied_commands() || self.machine.nodes().contains(&node))

@@ -18,7 +18,7 @@ use crate::body_fetch::FetchedBody;
 
 /// Runs this node's replicas and connects them to the other members. No method blocks.
 pub trait ReplicaHost: QueueTransport {
-    /// Whether a disconnected node is known to have stopped, or has been unreachable for too long.
+    /// Whether a disconnected node is known to have stopped, or its grace period has ended.
     fn is_presumed_down(&self, node: NodeId) -> bool;
 
     /// The newest queue state machine version that a connected node supports.
@@ -27,7 +27,8 @@ pub trait ReplicaHost: QueueTransport {
     /// Stops the local replica of a queue after a fatal error, until the node restarts.
     fn halt_replica(&self, queue: QueueId);
 
-    /// How long the consumers of an unreachable node keep their unsettled messages.
+    /// The grace period: how long the consumers of an unreachable node keep their unsettled
+    /// messages.
     fn node_loss_timeout(&self) -> Millis;
 
     /// Requests bodies from the replica on another node. A response is not guaranteed.
@@ -59,7 +60,8 @@ pub trait ReplicaHost: QueueTransport {
         replica_spec: ReplicaSpec,
     );
 
-    /// Changes the Raft group ID of a queue. A sole survivor also becomes the only member.
+    /// Changes the group address of a queue. The survivor of a forced shrink also becomes the only
+    /// member.
     fn change_group(&self, queue: QueueId, spec: ReplicaSpec);
 
     /// Drops the state kept for a deleted queue.
@@ -79,7 +81,7 @@ pub struct ReplicaSpec {
     /// Lifecycle stage of the member. A replica that has run before must not start without its
     /// data.
     pub stage: MemberStage,
-    /// The Raft group ID that members use to address each other.
+    /// The group address.
     pub group: GroupId,
     /// The members to bootstrap with if the journal has no data for the group.
     pub initial_members: Vec<NodeId>,

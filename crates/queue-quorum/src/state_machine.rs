@@ -367,7 +367,7 @@ impl QueueStateMachine {
                 self.apply_to_queue(Command::RequireGrants { consumer }, outputs);
             }
             QueueCommand::Detach { connection, mut detach } => {
-                // If the sender was considered lost, another connection may have fetched these
+                // If the sender's grace period ended, another connection may have fetched these
                 // messages since.
                 let is_owner =
                     |get: &GetDelivery| get.sender == sender && get.connection == connection;
@@ -576,7 +576,7 @@ impl QueueStateMachine {
             self.apply_to_queue(command, outputs);
         }
         if owned.is_empty() && !more {
-            // End the series with an empty range, so that messages requeued earlier in it are
+            // Finish with an empty range, so that messages requeued by the earlier ranges are
             // dispatched.
             let (consumer, first, last) = (None, Seq(1), Seq(0));
             self.apply_to_queue(Command::Settle { consumer, first, last, outcome, more }, outputs);

@@ -45,7 +45,8 @@ const MAX_RECEIVED_RANGES: usize = 1 << 16;
 
 /// In-flight commands are resent after this long without a response.
 const RESEND_TIMEOUT_MS: u64 = 5000;
-/// How long to wait for a leader to announce itself before using the local replica's hint.
+/// How long to wait for a leader to announce itself before using the *hint*, the leader that the
+/// local replica reports.
 const LEADER_HINT_DELAY_MS: u64 = 1000;
 
 /// The leader of a queue, as known to this node.
@@ -155,7 +156,7 @@ impl QueueClient {
         self.leader
     }
 
-    /// Whether the queue has a leader and no command is overdue.
+    /// Whether the queue has a leader and no command has timed out.
     pub(crate) fn is_responsive(&self, now: Timestamp) -> bool {
         let oldest = self.resend_buffer.pending().next();
         self.leader.is_some()

@@ -77,7 +77,7 @@ pub enum QueueCommand {
     Tick,
     /// Leader only: a node has reconnected. Requeues the messages of its boots before `current`.
     NodeRestarted { current: NodeBoot },
-    /// Leader only: a node has been unreachable for too long. Removes its consumers.
+    /// Leader only: a node's grace period has ended. Removes its consumers.
     NodeLost { node: NodeId },
     /// Leader only: removes pending dead letters that have been forwarded.
     AckDeadLetters { seqs: Vec<Seq> },

@@ -12,14 +12,14 @@ use crate::client::{QueueClient, Waiter};
 use crate::command::{self, AckMode, ConsumerSpec, QueueCommand};
 use crate::response::QueueResponse;
 
-/// Represents a queue on a node whose connections use it. The owner sets the client's leader and
-/// sends its batches.
+/// Represents a queue on a node whose connections use it. The enclosing `RpcQueue` sets the queue
+/// client's leader and sends its batches.
 #[derive(Debug)]
 pub struct QueueProxy {
     pub spec: QueueSpec,
     pub client: QueueClient,
     pub used_at: Timestamp,
-    /// Whether the queue is on the shard's dirty list.
+    /// Whether the queue is scheduled for flushing at the end of the batch.
     pub(super) dirty: bool,
     /// The deadline currently registered with the shard.
     pub(super) deadline: Option<Timestamp>,
@@ -92,7 +92,7 @@ impl QueueProxy {
                 }
                 return;
             }
-            // The owner handles these if they apply to its queue type.
+            // The enclosing `RpcQueue` handles these if they apply to its queue type.
             QueueOp::Configure(_)
             | QueueOp::Remove
             | QueueOp::View { .. }
@@ -142,7 +142,7 @@ impl QueueProxy {
         self.client.oldest_publish().map(expiry).into_iter().chain(self.client.deadline()).min()
     }
 
-    /// Resends overdue commands and nacks the publishes that have timed out.
+    /// Resends unanswered commands and nacks the publishes that have timed out.
     pub fn tick(&mut self, cx: &ShardContext) {
         self.deadline = None;
         self.used_at = cx.now;

@@ -137,7 +137,7 @@ pub enum ShardEvent {
     NodeUp(NodeBoot),
     /// A node has disconnected, so the queues that it led have no leader.
     NodeLost(NodeId),
-    /// A node has been disconnected long enough for its consumers to be removed.
+    /// A disconnected node has terminated or outlasted its grace period: removes its consumers.
     NodeExpired(NodeId),
 }
 

@@ -171,7 +171,8 @@ impl ShardContext {
     }
 
     /// If too many read buffers are pinned, removes the oldest pin and returns the queue that must
-    /// detach its bodies. Pinned buffers may use as much memory as the cache budget.
+    /// copy its bodies out of that buffer. Pinned buffers may use as much memory as the cache
+    /// budget.
     pub(crate) fn pop_excess_pin(&mut self) -> Option<QueueId> {
         let max_buffers =
             (self.budget.cached / body_cache::READ_BUFFER_BYTES as u64).max(MIN_PINNED_BUFFERS);

@@ -44,9 +44,10 @@ const MAX_BATCH_MESSAGES: usize = 512;
 const ROUTING_STEPS_PER_MESSAGE: usize = 1000;
 /// One lane may use this fraction of the node's dead-letter memory, or one message if that is more.
 const LANE_SHARE: u64 = 16;
-/// Milliseconds between checks for stalled lanes and changed routes while dead letters are pending.
+/// Milliseconds between checks for stalled lanes and routing changes while dead letters are
+/// pending.
 const CHECK_INTERVAL_MS: u64 = 500;
-/// A target that settles nothing for this long is reported in the log.
+/// A target that completes no dead letter for this long is reported in the log.
 const WARN_AFTER: Millis = Millis(3_000);
 /// Minimum time between two warnings of the same kind for one queue.
 const WARN_INTERVAL: Millis = Millis(60_000);
@@ -101,7 +102,7 @@ impl Drop for ForwardReceipt {
 /// The progress of a dead letter with several targets.
 #[derive(Debug, Default)]
 struct Fanout {
-    /// Sorted; includes the targets that have already settled the message.
+    /// Sorted; includes the targets that have already given a final result.
     targets: Vec<QueueId>,
     unsettled: usize,
 }
@@ -118,7 +119,7 @@ struct SendPass {
 enum SendBlocked {
     /// The body must be read from the journal first.
     MissingBody,
-    /// The pass is over; a deadline or the memory pool resumes the queue.
+    /// A work or memory limit was reached; a deadline or the memory pool resumes the queue.
     Throttled,
 }
 
@@ -129,7 +130,7 @@ pub struct Forwarder {
     lanes: BTreeMap<QueueId, Lane>,
     fanouts: BTreeMap<Seq, Fanout>,
     unroutable: Vec<PendingLetter>,
-    /// No newer than the routes under which any of `unroutable` was tried.
+    /// No newer than the routing table under which any of `unroutable` was tried.
     routing: RoutingVersion,
     reroute_at: Timestamp,
     missing_bodies: Vec<Seq>,
@@ -177,7 +178,7 @@ impl Forwarder {
             return false;
         }
         self.retry_unroutable(cx, source);
-        // A leader that cannot commit must not run ahead: its successor would repeat everything.
+        // A leader that cannot commit must not run ahead: the next leader would repeat everything.
         if self.finished.len() < MAX_BATCH_MESSAGES {
             self.send(cx, source);
         }

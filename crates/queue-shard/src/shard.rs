@@ -230,8 +230,8 @@ impl Shard {
         }
     }
 
-    /// Flushes the dirty queues, submits their operations as one journal write and schedules the
-    /// batch's confirms.
+    /// Flushes the queues that changed in this batch, submits their operations as one journal write
+    /// and schedules the batch's confirms.
     fn flush(&mut self) {
         let mut dirty = std::mem::take(&mut self.cx.dirty);
         let mut has_puts = false;

@@ -104,13 +104,14 @@ impl Placement {
     }
 }
 
-/// A paired journal and the node that serves it.
+/// A journal pair and the node that serves it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalOwner {
     pub journal: JournalUid,
-    /// The node boot that most recently registered as active.
+    /// The node boot that was most recently recorded as active.
     pub active_node: Option<NodeBoot>,
-    /// The term assigned to that registration.
+    /// The number that the metadata assigned to that activation. Queue RPC uses it as the leader's
+    /// term.
     pub term: u64,
 }
 

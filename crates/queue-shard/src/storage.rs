@@ -8,7 +8,7 @@ use journal::op::Lsn;
 use model::time::Timestamp;
 use runtime::clock;
 
-/// The log that a shard writes to: the node's journal, a paired journal or a simulated disk.
+/// The log that a shard writes to: the node's journal, a journal pair or a simulated disk.
 pub trait ShardStorage: JournalHandle + fmt::Debug {
     /// Returns the durable watermark.
     fn durable(&self) -> Lsn;

@@ -11,7 +11,7 @@ pub type Task = Pin<Box<dyn Future<Output = Box<dyn Any + Send>> + Send>>;
 
 /// The sources of nondeterminism that a deterministic simulation must control.
 pub trait Env {
-    /// Returns the reading of both the TTL clock and the lease clock.
+    /// Returns the reading of both `crate::clock` and `crate::lease_clock`.
     fn now(&self) -> Millis;
 
     /// Returns a random number.

@@ -1,7 +1,8 @@
 //! Accepts connections within the node's budgets for file descriptors and handshake memory.
 //!
-//! Every accepted socket holds a [`Permit`]. Until it authenticates it can be evicted: when a budget
-//! is exhausted, the source with the most unauthenticated connections loses its oldest one.
+//! Every accepted socket holds a [`Permit`]. Until it authenticates it can be evicted: when a
+//! budget is exhausted, the source address with the most unauthenticated connections loses its
+//! oldest one.
 //!
 //! [`tls`] loads the certificates of the AMQP and inter-node listeners.
 
@@ -27,7 +28,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum connections of the HTTP listener, and of the metrics listener.
 const MAX_HTTP_CONNECTIONS: usize = 1024;
-/// Descriptors that AMQP connections leave for probes, operators and scrapers.
+/// Descriptors that AMQP connections leave for health checks, operators and metrics scrapers.
 const OPERATOR_RESERVE: usize = 64;
 /// Maximum concurrent handshakes on the peer listener.
 const MAX_PEER_HANDSHAKES: usize = 64;
@@ -101,8 +102,8 @@ impl SocketBudget {
         Self { capacity: files - reserve, handshakes, state: Arc::default() }
     }
 
-    /// A separate budget for peer handshakes, taken from the reserve so that clients cannot exhaust
-    /// it.
+    /// A separate budget for peer handshakes, taken from the reserved descriptors so that clients
+    /// cannot exhaust it.
     pub fn for_peers() -> Self {
         let handshakes = Pool::new(MAX_PEER_HANDSHAKES as u64 * Protocol::Peer.handshake_bytes());
         Self { capacity: MAX_PEER_HANDSHAKES, handshakes, state: Arc::default() }
@@ -248,7 +249,7 @@ impl Permit {
     }
 
     /// Protects the connection from eviction and releases its handshake memory. A quarter of the
-    /// HTTP connections stay evictable, so that logged-in users cannot starve probes either.
+    /// HTTP connections stay evictable, so that logged-in users cannot starve health checks either.
     pub fn mark_authenticated(&self) {
         let Socket { budget, source, id, .. } = &*self.0;
         let (mut state, protocol) = (budget.state.lock(), source.0);

@@ -61,7 +61,8 @@ const NODES: u64 = 5;
 /// Duration of fault injection. The recovery timeout starts afterwards.
 const FAULT_PHASE_MS: u64 = 60_000;
 const RECOVERY_TIMEOUT_MS: u64 = 400_000;
-/// Upper bound on a lost-replica probe plus the decision based on its reply.
+/// Upper bound on a *probe*, which asks a node for its lost replicas, plus the decision based on
+/// its reply.
 const PROBE_GRACE_PERIOD: Duration = Duration::from_millis(500);
 
 struct Rng(u64);
@@ -354,7 +355,7 @@ impl World {
     }
 
     /// Models the cluster controller: removes a wiped node's previous incarnation from the metadata
-    /// group once its successor is a voter.
+    /// group once the new incarnation is a voter.
     fn remove_previous_incarnation(&mut self) {
         let Some(leader) = self.voters.iter().copied().find(|node| self.has_metadata_quorum(*node))
         else {

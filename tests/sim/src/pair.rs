@@ -12,8 +12,8 @@
 //!
 //! The production code runs for pair drivers, activation, replication, initial sync, the journal
 //! state machine, shards and queues, queue RPC, the metadata state machine, proposals and lease
-//! expiry. Metadata consensus, peer sessions, disks and threads are simulated. The seed determines
-//! the whole run, and a failure prints the command that reproduces it.
+//! expiry. Metadata consensus, links, disks and threads are simulated. The seed determines the
+//! whole run, and a failure prints the command that reproduces it.
 
 mod clients;
 mod crash_point;

@@ -22,7 +22,8 @@ use tokio::sync::oneshot;
 use crate::admin::views;
 use crate::node::Node;
 
-/// How long one request waits for optional details: head timestamps on disk and machine versions.
+/// How long one request waits for optional details: the `timestamp` property of each queue's oldest
+/// message, and state machine versions.
 const DETAILS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects the local statistics selected by `query`.
@@ -70,7 +71,7 @@ async fn local_queue_view(node: &Node, queue: QueueId) -> Option<QueueView> {
     let state = node.router.state();
     let record = state.queue_by_id(queue)?;
     if record.journal.is_some() {
-        // The queue lives on its journal's shard; the regular shard only has an RPC client for it.
+        // The queue lives on its journal's shard; the regular shard only has a proxy for it.
         for inbox in node.subsystems.pairs.inboxes() {
             let (reply_tx, reply_rx) = oneshot::channel();
             inbox.post(Batch::single(Command::Queue(queue, QueueOp::View { reply_tx })));
@@ -177,7 +178,7 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
     })
 }
 
-/// [`local_raft_member`] with the machine version, which only the queue's shard knows.
+/// [`local_raft_member`] with the effective version, which only the queue's shard knows.
 pub(super) async fn member_status(node: &Node, queue: QueueId) -> Option<RaftMember> {
     let command = |reply_tx| Command::Queue(queue, QueueOp::View { reply_tx });
     let view = node.gateway.call_shard(queue, command);

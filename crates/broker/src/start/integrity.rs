@@ -12,7 +12,7 @@ use model::id::NodeId;
 
 use crate::start::StartError;
 
-/// Makes the node's journal ready to open and returns its uid. If it has lost data, the loss is
+/// Makes the node's journal ready to open and returns its UID. If it has lost data, the loss is
 /// recorded first, and a cluster node is marked for [`resync`](cluster::resync).
 ///
 /// # Errors
@@ -48,7 +48,8 @@ pub(super) fn lost_identity_error(data_dir: &Path) -> StartError {
     ))
 }
 
-/// Logs an unacknowledged loss, with the durable queues whose only copy is in the node's journal.
+/// Logs a data loss that the operator has not acknowledged, with the durable queues whose only copy
+/// is in the node's journal.
 pub(super) fn report_loss(data_dir: &Path, state: &State, local_id: NodeId) {
     const MAX_LISTED_QUEUES: usize = 50;
     let Some(loss) = loss_log::unacknowledged(data_dir) else { return };

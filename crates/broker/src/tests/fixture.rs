@@ -96,7 +96,7 @@ impl Fixture {
         self.running.node.router.state().queue("/", queue).map(|queue| queue.id)
     }
 
-    /// Returns the view of a queue. Panics if the queue does not exist.
+    /// Returns the statistics of a queue. Panics if the queue does not exist.
     pub(super) async fn view(&self, queue: &str) -> QueueView {
         let id = self.queue_id(queue).expect("the queue is known");
         let views = self.running.node.collect_queue_views(true).await;

@@ -98,7 +98,7 @@ async fn submit_without_majority_times_out_then_fails_fast() {
     let started_at = Instant::now();
     assert!(fixture.submit(b"b").await.unwrap().is_err());
     assert_eq!(started_at.elapsed(), Duration::ZERO);
-    // The cancelled command is sent as an empty placeholder; the detached command is kept.
+    // The cancelled command is sent as an empty placeholder; that of `submit_detached` is kept.
     fixture.proposer.submit_detached(Bytes::from_static(b"lasting"));
     fixture.proposer.on_up(THIRD);
     fixture.proposer.on_leader_changed(2, Some(THIRD));

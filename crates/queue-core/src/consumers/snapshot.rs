@@ -9,7 +9,8 @@
 //!  flags (active, draining) · ID of the active consumer, if any
 //! ```
 //!
-//! Slots and derived counters are omitted, as are grants, which are 0 between commands.
+//! Runs are defined in `crate::run_length`. Slot indexes and derived counters are omitted, as are
+//! grants, which are 0 between commands.
 
 use std::collections::BTreeSet;
 

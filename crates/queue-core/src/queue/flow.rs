@@ -1,4 +1,4 @@
-//! Assignment of messages to consumers, and their delivery under byte credit (`crate::credit`).
+//! Assignment of messages to consumers, and their delivery as credit allows (`crate::credit`).
 
 use model::id::{ConsumerId, Seq};
 use model::time::{Millis, Timestamp};

@@ -187,7 +187,8 @@ impl Queue {
         self.requeue_buffer = requeued;
     }
 
-    /// Updates a consumer after a settlement, which may have unblocked or drained it.
+    /// Updates a consumer after a settlement, which may have unblocked it or left it without
+    /// messages.
     fn on_consumer_settled(
         &mut self,
         now: Timestamp,

@@ -5,8 +5,9 @@
 //!      priority · requeued count, runs · backlog count, runs
 //! ```
 //!
-//! Requeued messages stay separate from the backlog, as in memory, because a backlog can only be
-//! appended to. Empty levels, chunk boundaries and spare capacity are omitted.
+//! Runs are defined in `crate::run_length`. Requeued messages stay separate from the others (the
+//! backlog), as in memory, because a backlog can only be appended to. Empty levels, chunk
+//! boundaries and spare capacity are omitted.
 
 use model::id::Seq;
 

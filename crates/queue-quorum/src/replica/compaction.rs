@@ -26,7 +26,7 @@ use crate::body_index::BodyLocation;
 pub struct Compaction {
     /// First sequence number of the container.
     first: Seq,
-    /// The replica's snapshot epoch when the messages were read.
+    /// How many snapshots the replica had installed when the messages were read.
     snapshot_epoch: u64,
     messages: Vec<Seq>,
 }

@@ -216,7 +216,8 @@ fn commands_sent_to_hinted_leader_are_resent_on_announcement() {
     fixture.client.set_leader(at(0), None);
     fixture.client.set_leader_hint(at(20_000), Some(NEXT_LEADER));
     fixture.client.set_leader_hint(at(20_900), Some(NEXT_LEADER));
-    // The delay counts from the hint, however long the command has waited.
+    // The delay counts from when the local replica reported the leader, however long the command
+    // has waited.
     fixture.client.tick(at(20_999));
     assert_eq!(fixture.client.leader(), None);
     fixture.client.tick(at(21_000));

@@ -10,7 +10,7 @@ use super::{MAX_BATCH_MESSAGES, PendingLetter};
 /// The retry delay doubles after each failure, from the minimum to the maximum.
 const MIN_BACKOFF_MS: u64 = 50;
 const MAX_BACKOFF_MS: u64 = 2_000;
-/// A target that settles nothing for this long no longer holds up the other targets.
+/// A target that completes no dead letter for this long no longer holds up the other targets.
 const STALL_TIMEOUT: Millis = Millis(1_000);
 
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub(super) struct Lane {
     window_bytes: u64,
     backoff: u64,
     pub(super) retry_at: Timestamp,
-    /// When the lane was created or last settled a message.
+    /// When the lane was created or last completed a dead letter.
     pub(super) progress_at: Timestamp,
     /// Whether the lane has failed or stalled and has not cleared its backlog since.
     catching_up: bool,

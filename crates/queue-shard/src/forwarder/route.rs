@@ -16,7 +16,7 @@ use crate::discards::DiscardReason;
 use crate::router::{DeliveryOptions, Router};
 use crate::spec::{DeadLetterTarget, QueueSpec};
 
-/// Maximum copies of one message in one generation of a fan-out loop; see [`is_runaway`].
+/// Maximum copies of one message in one round of a fan-out loop; see [`is_runaway`].
 const MAX_LOOP_COPIES: usize = 1_000;
 
 /// A dead letter that is ready to be published.
@@ -76,9 +76,9 @@ impl RoutedLetter {
     }
 }
 
-/// Whether a fan-out loop must be cut early. When n queues dead-letter to each other, the cycle rule
-/// alone lets a message take every path through them, which makes n! copies. `visited` targets have
-/// dead-lettered the message before and `unvisited` ones have not.
+/// Whether a fan-out loop must be cut early. When n queues dead-letter to each other, cycle
+/// detection alone lets a message take every path through them, which makes n! copies. `visited`
+/// targets have dead-lettered the message before and `unvisited` ones have not.
 pub(super) fn is_runaway(visited: usize, unvisited: usize) -> bool {
     visited > 1
         && (unvisited..=unvisited + visited).fold(1, usize::saturating_mul) > MAX_LOOP_COPIES

@@ -1,4 +1,4 @@
-//! Simulated backend for the change executor.
+//! Simulated backend for `ChangeExecutor`, which performs membership changes.
 
 use super::*;
 

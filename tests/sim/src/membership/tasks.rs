@@ -76,7 +76,7 @@ pub(super) fn now(started_at: Instant) -> Timestamp {
     Timestamp(started_at.elapsed().as_millis() as u64)
 }
 
-/// Runs a reconciler loop with the production scheduler and observer.
+/// Runs a reconciler loop with the production code that schedules passes and observes membership.
 pub(super) async fn reconcile(executor: Arc<ChangeExecutor<SimBackend>>) {
     let started_at = Instant::now();
     let Some(world) = executor.backend.world() else { return };

@@ -30,7 +30,7 @@ pub(super) enum CrashPoint {
     LossFile,
     LossCommit,
     LossIncremented,
-    /// An open claim, left by either node, is being repaired.
+    /// A claim abandoned by either node is being repaired.
     RepairFile,
     RepairRegister,
     /// The claim that follows a repair.
@@ -152,7 +152,7 @@ impl ArmedFault {
     /// Creates a fault that targets `point`, or a random point if `None`.
     pub(super) fn new(rng: &mut Rng, point: Option<CrashPoint>) -> Self {
         let random_point = *rng.pick(&CrashPoint::ALL).expect("list is not empty");
-        // Repair points are reachable only after an earlier fault has left a claim open.
+        // Repair points are reachable only after an earlier fault has left a claim uncommitted.
         let open_claim_points =
             [CrashPoint::File, CrashPoint::Commit, CrashPoint::LossFile, CrashPoint::LossCommit];
         let open_claim_point = *rng.pick(&open_claim_points).expect("list is not empty");
@@ -197,8 +197,8 @@ impl World {
             if !world.is_alive(local) {
                 return;
             }
-            // Faults that only prepare the planned crash point, by leaving a claim open, do not
-            // count.
+            // Faults that only prepare the planned crash point, by leaving a claim uncommitted, do
+            // not count.
             let is_planned = world.plan.crash_point.is_none_or(|point| point == fault.point);
             world.oracle.lock().stats.crash_points_fired += u64::from(is_planned);
             inject_fault(&world, rng, local);

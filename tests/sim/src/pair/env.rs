@@ -40,14 +40,14 @@ impl Env for SimEnv {
 
     fn wrap_task(&self, task: Task) -> Task {
         match current_process() {
-            Some(process) => Box::pin(process.adopt(task)),
+            Some(process) => Box::pin(process.wrap_task(task)),
             None => task,
         }
     }
 
     fn wrap_blocking(&self, task: Task) -> Task {
         match current_process() {
-            Some(process) => process.adopt_blocking(task),
+            Some(process) => process.wrap_blocking(task),
             None => task,
         }
     }

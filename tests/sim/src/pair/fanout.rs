@@ -1,4 +1,4 @@
-//! Propagates metadata changes to the shard and the pair drivers of a simulated node.
+//! Propagates metadata changes to the shard and the journal pair drivers of a simulated node.
 
 use std::sync::Arc;
 

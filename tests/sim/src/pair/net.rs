@@ -1,5 +1,5 @@
-//! Simulated network with one session between any two nodes. Each direction of each link can be cut
-//! independently.
+//! Simulated network with one link session between any two nodes. Each direction of each link can
+//! be cut independently.
 //!
 //! ```text
 //!  both nodes up, no cut ─► session up, ends notified ─► crash, reset, or a long cut or pause

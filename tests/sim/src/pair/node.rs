@@ -52,7 +52,7 @@ use super::probe::Probe;
 use super::process::SimProcess;
 use super::world::World;
 
-/// How long the consumers of an unreachable node keep their unacked messages.
+/// The grace period: how long the consumers of an unreachable node keep their unacked messages.
 const NODE_LOSS_TIMEOUT: Duration = Duration::from_secs(6);
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a publish waits for the journal to have an active node.
@@ -336,7 +336,7 @@ impl Node {
         self.proposer.on_up(peer.node);
     }
 
-    /// Handles the end of a session. A crashed peer is given up without waiting for the timeout.
+    /// Handles the end of a link session. A crashed peer gets no grace period.
     pub(super) fn on_down(self: &Arc<Self>, node: NodeId, peer_crashed: bool) {
         self.peers.lock().remove(&node);
         self.broadcast(|| Command::Event(ShardEvent::NodeLost(node)));

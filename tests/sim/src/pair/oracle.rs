@@ -106,10 +106,10 @@ pub(super) struct Stats {
     pub(super) activations: u64,
     /// Completed initial syncs.
     pub(super) synced: u64,
-    /// Copies that were set aside.
+    /// Copies that were discarded and became saved copies.
     pub(super) discarded: u64,
-    /// Open claims repaired by a node without the claimed sequence. `self_repairs` counts those
-    /// repaired by a node that has it.
+    /// Abandoned claims repaired by a node without the claimed sequence. `self_repairs` counts
+    /// those repaired by a node that has it.
     pub(super) auto_repairs: u64,
     pub(super) self_repairs: u64,
     pub(super) crash_points_fired: u64,
@@ -186,7 +186,7 @@ pub(super) struct Oracle {
     incarnation: Option<u64>,
     lock_holder: Option<u64>,
     views: BTreeMap<NodeId, NodeView>,
-    /// Messages submitted but not yet released, by node boot and replication position.
+    /// Submitted messages that may not be confirmed yet, by node boot and replication position.
     unreleased: BTreeMap<NodeBoot, BTreeMap<u64, Vec<MessageId>>>,
     /// The last activation sequence under which a message was confirmed without a replica.
     last_unreplicated_sequence: u64,
@@ -521,7 +521,7 @@ impl World {
         });
     }
 
-    /// Called when a copy is set aside.
+    /// Called when a copy is discarded and becomes a saved copy.
     pub(super) fn on_discard(&self, node: NodeId, record: &StateRecord, is_empty: bool) {
         self.check(|oracle| {
             oracle.stats.discarded += 1;
@@ -572,7 +572,7 @@ impl World {
                 return Ok(());
             }
             changed = true;
-            // The register is recreated if the initial node is wiped before the first activation.
+            // The register is recreated if the primary is wiped before the first activation.
             let is_recreated = std::mem::replace(&mut oracle.incarnation, incarnation)
                 != incarnation
                 && register == Some(Register::Committed(ActivationSequence::ZERO))
@@ -654,7 +654,7 @@ impl World {
             |copy: &DiskCopy| may_serve(activation_sequence(copy.record.as_ref()), register);
         let has_eligible_copy =
             oracle.copies.iter().any(|(node, copy)| *node != absent && is_eligible(copy));
-        // Only the initial node has ever had data.
+        // Only the primary has ever had data.
         let is_new =
             register.is_none_or(|register| register.sequence() == ActivationSequence::ZERO);
         if is_new && absent == self.pair()[0] {

@@ -71,11 +71,11 @@ impl SimProcess {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        tokio::spawn(self.adopt(task))
+        tokio::spawn(self.wrap_task(task))
     }
 
     /// Makes `task` run as part of this process.
-    pub(crate) fn adopt<F: Future>(
+    pub(crate) fn wrap_task<F: Future>(
         self: &Arc<Self>,
         task: F,
     ) -> impl Future<Output = F::Output> + use<F> {
@@ -83,14 +83,14 @@ impl SimProcess {
     }
 
     /// Simulates a blocking operation: waits a random time, then runs `work` atomically.
-    pub(crate) fn adopt_blocking(self: &Arc<Self>, work: Task) -> Task {
+    pub(crate) fn wrap_blocking(self: &Arc<Self>, work: Task) -> Task {
         let delay = {
             let mut state = self.state.lock();
             let max_blocking_ms = state.max_blocking_ms;
             state.rng.millis(0, max_blocking_ms)
         };
         let process = Arc::clone(self);
-        Box::pin(self.adopt(async move {
+        Box::pin(self.wrap_task(async move {
             if delay > Duration::ZERO {
                 tokio::time::sleep(delay).await;
             }

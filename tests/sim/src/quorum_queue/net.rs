@@ -1,5 +1,5 @@
-//! Simulated network with one session between any two nodes. Each direction of each link can be cut
-//! independently.
+//! Simulated network with one link session between any two nodes. Each direction of each link can
+//! be cut independently.
 //!
 //! ```text
 //!  no session ─► both paths open ─► up, each end notified separately ─► long cut, crash or reset

@@ -48,10 +48,10 @@ use super::disk::{Disk, DurableState};
 use super::net::{Packet, SimTransport};
 use super::world::World;
 
-/// How long the consumers of an unreachable node keep their unacked messages.
+/// The grace period: how long the consumers of an unreachable node keep their unacked messages.
 const NODE_LOSS_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The reason that a session with a peer ended.
+/// The reason that a link session with a peer ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DisconnectReason {
     /// The peer's process has exited.

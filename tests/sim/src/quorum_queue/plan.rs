@@ -48,7 +48,7 @@ pub(super) struct Plan {
     pub(super) stalls_per_mille: u32,
     /// Idle time after which a group hibernates. 0 disables hibernation.
     pub(super) hibernate_after_ms: u64,
-    /// Groups hibernate sooner while more than this many are awake.
+    /// Groups hibernate sooner while more than this many are not hibernating.
     pub(super) max_awake: usize,
     /// When the queues are declared, which is either before or after the nodes connect.
     pub(super) declare_at_ms: u64,

@@ -420,7 +420,7 @@ impl TestCluster {
         }
     }
 
-    /// Declares a durable classic queue whose home is the first node.
+    /// Declares a durable classic queue whose home node is the first node.
     pub(super) async fn declare_classic(&self, queue: QueueId) {
         for node in &self.nodes {
             node.post(Command::Open(Box::new(QueueSpec {
@@ -604,7 +604,7 @@ impl TestNode {
         .await;
     }
 
-    /// Announces again the queues that this node leads.
+    /// Notifies the other nodes again of the queues that this node leads.
     fn reannounce(&self, queues: &BTreeMap<QueueId, Vec<MemberRecord>>, network: &Arc<Network>) {
         for &queue in queues.keys() {
             if let Some(Role::Leader { term }) = self.host.role(queue.into()) {
