@@ -26,7 +26,7 @@ pub enum CopyMark {
     Reincarnated,
     /// Segments are missing or truncated. The copy is replaced from the active node.
     Damaged,
-    /// An operator set the copy aside.
+    /// An operator marked the copy.
     Operator,
 }
 

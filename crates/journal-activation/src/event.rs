@@ -73,7 +73,7 @@ pub enum Event {
         /// Whether the requester is the journal's primary.
         preferred: bool,
     },
-    /// Active side: all existing data has been sent; only the live stream follows.
+    /// Active side: all existing data has been sent; only new operations follow.
     CopySent,
     /// Active side: the replica has persisted its sequence and acknowledges every operation.
     ReplicaInSync,

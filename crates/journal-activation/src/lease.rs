@@ -7,7 +7,7 @@
 
 use model::time::Millis;
 
-/// A granted lease. Times are milliseconds on the boot clock.
+/// A granted lease. Times are milliseconds on `CLOCK_BOOTTIME`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Lease {
     duration: Millis,
@@ -31,7 +31,7 @@ impl Lease {
     /// Records a successful renewal sent at `sent_at`, and returns whether the lease is still
     /// usable.
     ///
-    /// Out-of-order responses have no effect. An expired lease is never revived, because other
+    /// Out-of-order responses have no effect. An expired lease is never extended, because other
     /// components may already have observed the expiry and stopped.
     pub fn on_renewed(&mut self, sent_at: Millis, now: Millis) -> bool {
         let usable = self.is_usable(now);

@@ -45,7 +45,7 @@ pub enum Output {
     /// Open the queues to clients.
     Serve,
 
-    /// Active side: accept the registration, and start the initial sync and the live stream.
+    /// Active side: accept the registration, and start the initial sync and replication.
     Accept,
     /// Active side: decline the registration.
     Decline,
@@ -55,13 +55,13 @@ pub enum Output {
     DropReplica,
     /// Active side: notify the replica that this node is stopping.
     SendStopping,
-    /// Active side: notify the replica that the stream has ended and the lock is being released.
+    /// Active side: notify the replica that replication has ended and the lock is being released.
     SendSwitchover,
 
     /// Replica side: find the active node and register with it. Response: `Accepted` or
     /// `NotAccepted`.
     DiscoverActive,
-    /// Replica side: move the old copy aside and receive the initial sync.
+    /// Replica side: save the old copy and receive the initial sync.
     ReceiveCopy,
     /// Replica side: notify the active node that the sequence is durable.
     SendInSync,

@@ -113,7 +113,7 @@ impl AbandonedJournal {
         Ok(streams.iter().map(|stream| stream.stream).max().unwrap_or_default())
     }
 
-    /// Marks the copy as set aside, because it may be stale. Blocks.
+    /// Marks the copy to exclude it from activation, because it may be stale. Blocks.
     pub fn mark_reincarnated(&self) -> io::Result<()> {
         let record = self.read_state()?.unwrap_or(StateRecord::NONE);
         let state = CopyState::Marked(CopyMark::Reincarnated, record.state.sequence());

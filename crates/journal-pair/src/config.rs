@@ -19,7 +19,7 @@ pub struct JournalConfig {
     pub replica_timeout: Duration,
     /// Whether a pair switches back to its primary once that is in sync.
     pub allow_failback: bool,
-    /// Number of superseded copies to retain; `None` retains all.
+    /// Number of saved copies to retain; `None` retains all.
     pub max_saved_copies: Option<u64>,
 }
 

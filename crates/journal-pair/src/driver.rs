@@ -87,7 +87,8 @@ pub enum Input {
     AcquireResponse(u64, Event, Millis),
     /// The outcome of a lease renewal sent at this time, or `None` if there was no response.
     RenewResponse(FencingToken, Millis, Option<bool>),
-    /// The outcome of recording this node as active: the generation, and the term or an error.
+    /// The outcome of recording this node as active: `Driver::generation`, and the term or an
+    /// error.
     ServeResponse(u64, Result<u64, String>),
     /// `Driver::load_task` of this generation has finished.
     Loaded(u64),
@@ -149,7 +150,7 @@ pub(crate) struct Driver {
     machine: ActivationMachine,
     limits: Limits,
     lease_duration: Millis,
-    /// The current lock grant and its lease.
+    /// The fencing token and lease of the lock, if held.
     lease: Option<(FencingToken, Lease)>,
     /// Whether `lease` has been published to `deadline`.
     is_lease_published: bool,
@@ -161,7 +162,7 @@ pub(crate) struct Driver {
     /// Incremented whenever the journal is opened or closed, to detect stale task results.
     generation: u64,
     load_task: Option<JoinHandle<Result<ActiveJournal, OpenFailure>>>,
-    /// Sets the old copy aside and opens an empty journal.
+    /// Saves the old copy and opens an empty journal.
     reset_task: Option<JoinHandle<ResetResult>>,
     active: Option<ActiveJournal>,
     serve_task: Option<JoinHandle<()>>,
@@ -638,7 +639,7 @@ fn settings(cx: &PairContext, entry: &JournalEntry) -> Settings {
     Settings { paired: entry.paired, allow_failback: cx.settings.allow_failback }
 }
 
-/// Returns the time on the lease clock `delay` from now.
+/// Returns the time on `runtime::lease_clock` `delay` from now.
 fn deadline_after(delay: Millis) -> Millis {
     Millis(delay.0 + lease_clock::now().0)
 }

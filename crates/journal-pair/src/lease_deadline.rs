@@ -1,6 +1,6 @@
 //! The expiry time of a journal's lease, checked before every confirm.
 //!
-//! An expired lease cannot be extended. A later grant starts a new lease.
+//! An expired lease cannot be extended. Acquiring the lock again starts a new lease.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

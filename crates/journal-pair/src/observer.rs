@@ -13,10 +13,10 @@ use crate::lease_deadline::LeaseDeadline;
 /// Receives events synchronously, for example to check invariants across nodes. Locks may be held
 /// during a call, so an observer must not call back into the pair.
 pub trait PairObserver: fmt::Debug + Send + Sync {
-    /// The replicated journal accepted `ops` at `position`.
+    /// The replicated journal accepted `ops` as the batch numbered `position`.
     fn on_submitted(&self, position: u64, ops: &[Op]);
 
-    /// `positions` were released for confirmation under `gate`.
+    /// The batches at `positions` may now be confirmed under `gate`.
     fn on_released(&self, positions: &ConfirmRange, gate: ConfirmGate);
 
     /// The journal's shard is sending confirms or deliveries to clients.

@@ -305,7 +305,7 @@ impl ReplicatedJournal {
                     }
                 }
                 Effect::ReadChunk => self.request_chunk(stream, &mut effects),
-                // Withholding confirms stops writers once their windows are full.
+                // Withholding confirms stops publishers once their windows are full.
                 Effect::Throttle(throttled) => {
                     stream.is_throttled = throttled;
                     self.release_confirms(state);
@@ -771,7 +771,7 @@ mod tests {
         assert!(fixture.inputs.try_recv().is_err());
     }
 
-    /// A backup that is not yet in sync slows writers only when it falls behind.
+    /// A backup that is not yet in sync slows publishers only when it falls behind.
     #[tokio::test]
     async fn lagging_backup_throttles_writers() {
         let limits = Limits { max_backlog: 300, ..Limits::DEFAULT };
@@ -779,7 +779,7 @@ mod tests {
         let replicated = &fixture.replicated;
         fixture.durable.send_replace(Lsn(7));
         let submit = || {
-            // Streams created after the sync began are live from the start.
+            // Streams created after the sync began are replicated immediately.
             let last = replicated.submit(vec![Op::Drop { stream: StreamId(2) }]);
             (last, ShardStorage::durable(&**replicated) >= last)
         };

@@ -45,7 +45,7 @@ pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
     fn set_sequence(&self, to: ActivationSequence, forced: bool) -> io::Result<String>;
 
     /// Durably replaces the state file. If `record` marks the copy as syncing, the previous state
-    /// is kept until the copy is set aside.
+    /// is kept until the copy is saved.
     ///
     /// # Errors
     /// Fails on an I/O error. The file may then hold either the old or the new state. The call can
@@ -63,7 +63,8 @@ pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
     /// description of the previous state.
     fn adopt(&self, sequence: ActivationSequence, incarnation: Incarnation) -> io::Result<String>;
 
-    /// Sets the copy aside regardless of its state. Returns a description of that state.
+    /// Turns the copy into a saved copy, regardless of its state. Returns a description of that
+    /// state.
     fn discard(&self) -> io::Result<String>;
 
     /// Replaces the current copy with a saved copy. Returns a description of the previous state.

@@ -1,4 +1,5 @@
-//! Decides which batches may be confirmed to clients, using watermarks over their positions.
+//! Decides which batches may be confirmed to clients, using watermarks over their positions
+//! (consecutive batch numbers).
 //!
 //! ```text
 //!   positions:                  1 2 3 4 5 6 7 8 9

@@ -3,7 +3,7 @@
 //! ```text
 //!   active node                                        backup
 //!   Sender   ──── numbered requests, in order ─────►   Receiver
-//!     │           sync chunks, live batches,             │  stores requests and
+//!     │           sync chunks, new batches,              │  stores requests and
 //!     │           sync done, stopping, switched over     │  acknowledges them once durable
 //!     │      ◄─── cumulative acks, in sync ──────────    │
 //!   ConfirmTracker                                     activation state machine

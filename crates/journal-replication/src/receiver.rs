@@ -84,7 +84,7 @@ pub struct Receiver {
 
 impl Receiver {
     /// Limit on requests buffered before the copy may be overwritten. Far above what the sender's
-    /// sync window allows.
+    /// `Limits::sync_window` allows.
     pub const MAX_BUFFERED_REQUESTS: usize = 100_000;
 
     /// Registers with an active node.

@@ -12,11 +12,11 @@
 //! Requests are numbered and acknowledged in order. The backup times out based on the oldest
 //! unacknowledged request, so an idle backup never times out.
 //!
-//! The initial sync sends the existing data in chunks, interleaved with the batches appended in the
-//! meantime. `SyncDone` is sent when the backlog is small, so that confirms pause for one round
-//! trip rather than for the whole sync. Under steady load the backlog may never be small, so
-//! `SyncDone` is also sent after a timeout. Writers then receive no confirms and the backlog
-//! drains. [`Limits::max_backlog`] bounds how long that takes.
+//! The initial sync sends the existing data in chunks, interleaved with the *live batches* appended
+//! in the meantime. The *backlog* is the unacknowledged data. `SyncDone` is sent when the backlog
+//! is small, so that confirms pause for one round trip rather than for the whole sync. Under steady
+//! load the backlog may never be small, so `SyncDone` is also sent after a timeout. Publishers then
+//! receive no confirms and the backlog drains. [`Limits::max_backlog`] bounds how long that takes.
 
 use std::collections::VecDeque;
 
@@ -38,7 +38,7 @@ pub struct Limits {
     /// `SyncDone` is sent regardless this long after the last chunk is acknowledged (default 500
     /// ms).
     pub sync_done_timeout: Millis,
-    /// Unacknowledged bytes of live batches above which writers are throttled, until the backlog
+    /// Unacknowledged bytes of live batches above which publishers are throttled, until the backlog
     /// drops to half (default 8 MiB). Chunks are bounded by `sync_window` instead.
     pub max_backlog: usize,
 }
@@ -59,7 +59,7 @@ pub enum Effect {
     Send(ActiveMessage),
     /// Read the next initial sync chunk and pass it to [`Sender::send_chunk`].
     ReadChunk,
-    /// Start (`true`) or stop throttling writers.
+    /// Start (`true`) or stop throttling publishers.
     Throttle(bool),
     /// Report to the activation state machine that all chunks were sent
     /// ([`journal_activation::event::Event::CopySent`]).

@@ -55,7 +55,8 @@ pub enum ReadError {
     /// No such record: never put, not yet written, or released.
     #[error("no such record")]
     Missing,
-    /// The record failed validation. It stays quarantined; the caller should report and release it.
+    /// The record failed validation. It stays in the journal; the caller should report and release
+    /// it.
     #[error("the record is damaged on disk")]
     Corrupt,
     /// The file system failed.

@@ -13,7 +13,7 @@ use crate::inline::InlineJournal;
 use crate::options::Options;
 use crate::sim::SimDisk;
 
-/// The uid of the journal that images belong to.
+/// The ID of the journal that images belong to.
 const UID: u64 = 0;
 
 /// Opens a journal whose only segment file contains `bytes`, reads the recovered records and runs

@@ -21,7 +21,7 @@ pub trait Listener: Send + Sync {
     /// proceed. The journal resumes automatically.
     fn on_full(&self, is_full: bool);
 
-    /// A write or sync failed permanently, and the owner must stop.
+    /// A write or sync failed permanently, and the node must stop.
     ///
     /// Nothing more is written or reported durable. Operations not yet reported durable may or may
     /// not survive a restart. A full disk is not a failure, even during close.

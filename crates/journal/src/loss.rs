@@ -1,7 +1,7 @@
 //! Detection of missing and truncated segments.
 //!
-//! An incomplete journal does not open, and stays unchanged, until its owner calls [`accept`].
-//! That removes the evidence, so the owner first records durably that this copy lacks data.
+//! An incomplete journal does not open, and stays unchanged, until the caller runs [`accept`].
+//! That removes the evidence, so the caller first records durably that this copy lacks data.
 
 use std::path::Path;
 use std::{fmt, io};
@@ -79,7 +79,7 @@ pub struct CheckResult {
 }
 
 /// Checks the segment headers in `dir` against the manifest, without writing anything. Returns
-/// `None` if `dir` holds no journal; only the owner knows whether it should.
+/// `None` if `dir` holds no journal; only the caller knows whether it should.
 ///
 /// # Errors
 /// If the journal is in use, has another format version or cannot be read.
@@ -95,7 +95,7 @@ pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<CheckResult>, OpenErr
     Ok(Some(CheckResult { uid, losses: directory.find_losses()? }))
 }
 
-/// Gives up the lost records so that the journal in `dir` opens with the rest, and returns its uid.
+/// Gives up the lost records so that the journal in `dir` opens with the rest, and returns its ID.
 /// Creates an empty journal if there is none. It can be repeated after a crash.
 pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
     let directory = Directory { disk, dir };

@@ -14,7 +14,8 @@ use crate::disk::salvage::SalvageReader;
 use crate::index::{MAX_SLOT, Slot};
 use crate::segment_worker::fill_with_zeros;
 
-/// The table grows in pages. It starts in the second one, so the identity is never rewritten.
+/// The table grows in pages. It starts in the second one, so the journal ID in the first page is
+/// never rewritten.
 const PAGE_BYTES: u64 = 4096;
 /// Size of an entry. It divides the sector size, so an entry is never torn.
 const ENTRY_LEN: usize = 16;

@@ -17,8 +17,8 @@ pub struct Lsn(pub u64);
 /// Identifies a record.
 pub(crate) type Key = (StreamId, Seq);
 
-/// Up to 24 opaque bytes stored with a payload. Recovery returns them so that the owner can rebuild
-/// its state without reading payloads.
+/// Up to 24 opaque bytes stored with a payload. Recovery returns them so that the caller can
+/// rebuild its state without reading payloads.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct RecordMeta {
     length: u8,

@@ -5,7 +5,7 @@
 //! 3. Replay their records into the index (keys and metadata, not payloads).
 //! 4. After a crash, seal the last segment: discard the torn tail, sync and write its index.
 //!    If free segments are scarce, resume appending to that segment instead.
-//! 5. Let the owner iterate over the live records.
+//! 5. Let the caller iterate over the live records.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -38,7 +38,7 @@ pub(crate) const IDENTITY_FILE: &str = "JOURNAL";
 /// Locked while the journal is open. Contains the holder's PID.
 pub(crate) const LOCK_FILE: &str = "LOCK";
 
-/// A summary of recovery, for logging and for the owner to decide how to handle corruption.
+/// A summary of recovery, for logging and for the caller to decide how to handle corruption.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct RecoveryReport {
     /// Whether the journal was closed cleanly.

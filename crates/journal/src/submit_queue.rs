@@ -7,7 +7,8 @@ use parking_lot::{Condvar, Mutex};
 use crate::op::{Lsn, Op};
 use crate::segment_worker::JobResult;
 
-/// Passes operations and job results to the writer, and wakes the writer when needed.
+/// Passes operations and the segment worker's job results to the writer, and wakes the writer when
+/// needed.
 #[derive(Debug, Default)]
 pub(crate) struct SubmitQueue {
     pending: Mutex<PendingWork>,
@@ -23,10 +24,10 @@ pub(crate) struct PendingWork {
     pub(crate) submitted: u64,
     /// Payload bytes submitted but not yet written.
     pub(crate) bytes: usize,
-    /// The writer should run without waiting for the write delay.
+    /// The writer should run without waiting for `Options::write_delay`.
     pub(crate) urgent: bool,
     pub(crate) force_sync: bool,
-    /// Submission time of the oldest non-urgent operation.
+    /// Submission time of the oldest operation that may be delayed.
     pub(crate) deferred_since: Option<Instant>,
     pub(crate) shutdown: ShutdownMode,
     /// The writer has stopped or failed, so new operations are discarded.

@@ -105,7 +105,8 @@ pub(crate) struct Writer {
     instance: u64,
     index: Arc<Mutex<Index>>,
     stats: Arc<Mutex<Stats>>,
-    /// Set while the owner iterates over recovered records, which must not move meanwhile.
+    /// Set while the caller of `open` iterates over recovered records, which must not move
+    /// meanwhile.
     recovering: Arc<AtomicBool>,
 
     backlog: VecDeque<IntoIter<Op>>,
@@ -306,7 +307,8 @@ impl Writer {
             budget = budget.saturating_sub(self.buffer.len() as u64);
             self.flush(now)?;
             match stall {
-                // The put at the front of a blocked queue may just have been cancelled.
+                // The put at the front of `blocked_bulk` or `blocked_reserved` may just have been
+                // cancelled.
                 None if self.try_unblock() => {}
                 None => return Ok(()),
                 Some(_) if budget == 0 => {
@@ -742,8 +744,8 @@ impl Writer {
         self.seal(true, &mut step)
     }
 
-    /// Resumes each blocked queue whose first operation can proceed. Returns whether any queue was
-    /// resumed.
+    /// Resumes each of `blocked_bulk` and `blocked_reserved` whose first operation can proceed.
+    /// Returns whether any queue was resumed.
     fn try_unblock(&mut self) -> bool {
         let reserved = self.reserved_paused
             && self

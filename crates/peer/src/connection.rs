@@ -37,7 +37,8 @@ fn reserve_for_read(input: &mut BytesMut, missing: usize) {
 /// Payloads up to this size are copied next to their header, which is cheaper than another I/O
 /// slice.
 const MAX_INLINE_PAYLOAD_BYTES: usize = 2048;
-/// Staging stops once a batch reaches this size, which bounds the delay of a ping.
+/// Staging (encoding frames for the next write) stops once a batch reaches this size, which bounds
+/// the delay of a ping.
 const WRITE_BATCH_BYTES: usize = 256 * 1024;
 const MAX_IO_SLICES: usize = 64;
 const READ_BUFFER_BYTES: usize = 128 * 1024;

@@ -72,7 +72,7 @@ pub(crate) struct DialError {
     pub(crate) refusal: Option<Refusal>,
 }
 
-/// Connects to the peer `name` and authenticates, within the silence timeout.
+/// Connects to the peer `name` and authenticates, within `Options::silence_timeout`.
 pub(crate) async fn dial(
     shared: Arc<Shared>,
     name: Arc<str>,

@@ -63,7 +63,7 @@ pub enum DisconnectReason {
     Refused,
     /// A connection broke and could not be re-established.
     Unreachable,
-    /// Nothing was received within the silence timeout.
+    /// Nothing was received within `Options::silence_timeout`.
     TimedOut,
     /// A connection broke and was re-established to the same process, so only in-flight data is
     /// lost. `on_up` follows immediately.

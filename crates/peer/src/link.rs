@@ -26,9 +26,9 @@
 //! - A connection is always closed before it is replaced.
 //! - At most one dial is in progress, and only while there is no outbound connection.
 //!
-//! Each end pings at a rate derived from its own silence timeout, so nodes may use different
-//! settings. Pings are skipped while data is arriving, so with equal settings one end pings and the
-//! other responds.
+//! Each end pings at a rate derived from its own *silence timeout* (how long it waits for data
+//! before it considers the peer down), so nodes may use different settings. Pings are skipped while
+//! data is arriving, so with equal settings one end pings and the other responds.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

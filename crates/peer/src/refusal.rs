@@ -18,7 +18,7 @@ pub enum Reason {
     NameTaken = 5,
     /// The same node is connected from elsewhere: a copy of its data directory is in use.
     DuplicateIdentity = 6,
-    /// The same process is already connected with a later session.
+    /// The same process is already connected with a later link session.
     StaleSession = 7,
     /// The node dialed itself.
     SelfConnection = 8,

@@ -1,4 +1,4 @@
-//! State shared by all peer tasks: the peer registry and the routing table.
+//! State shared by all peer tasks: the peer registry and the outbox (*route*) of each peer.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -146,7 +146,7 @@ impl Shared {
         true
     }
 
-    /// Returns a session number above those used by all earlier links.
+    /// Returns a link session number above those used by all earlier links.
     pub(crate) fn allocate_initial_session(&self) -> u64 {
         self.links_created.fetch_add(1, Ordering::Relaxed) << 40
     }

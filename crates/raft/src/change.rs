@@ -32,7 +32,7 @@ pub enum MembershipChange {
     Remove(NodeId),
 }
 
-/// Transfers leadership to `to`. On timeout, abandons the term to force an election.
+/// Transfers leadership to `to`. On timeout, moves to a later term to force an election.
 async fn run_transfer(
     shared: &HostShared,
     group: &Arc<Group>,

@@ -63,7 +63,8 @@ pub(crate) struct LogLimits {
 /// The Raft log, vote and snapshot of one group.
 pub(crate) struct GroupLog {
     stream: StreamId,
-    /// Journal class of log entries, which determines their behaviour on a full disk.
+    /// Whether bulk or reserved puts store log entries, which determines their behaviour on a full
+    /// disk.
     class: PutClass,
     storage: SharedStorage,
     state_machine: Arc<StateMachineHandle>,
@@ -215,7 +216,7 @@ impl GroupLog {
         let bytes_since_request = after_snapshot.map(|entry| u64::from(entry.bytes)).sum();
         let last = recovered.entries.last().map(|entry| entry.id);
         let last = last.or(recovered.purged.map(|(id, _)| id));
-        // On a full disk the commit hint may have overtaken entries that were then lost.
+        // On a full disk the saved commit index may have overtaken entries that were then lost.
         let committed = recovered.committed.filter(|(id, _)| Some(*id) <= last);
         stale.extend(recovered.committed.filter(|_| committed.is_none()).map(|(_, at)| at));
         let state = State {
@@ -503,8 +504,8 @@ impl GroupLog {
         }
     }
 
-    /// Writes a header-only record and releases its predecessor `old`. The record must be of the
-    /// reserved class so that the release cannot overtake it on a full disk.
+    /// Writes a header-only record and releases its predecessor `old`. The record must be a
+    /// reserved put so that the release cannot overtake it on a full disk.
     fn replace_record(
         &self,
         state: &mut State,
@@ -532,7 +533,7 @@ impl GroupLog {
         self.storage.watermark.wait_for(self.durability(), entries_lsn).await
     }
 
-    /// Updates the commit hint without waiting for a sync.
+    /// Updates the saved commit index without waiting for a sync.
     fn save_committed(&self, id: LogId) {
         let mut state = self.state.lock();
         let header = RecordHeader::Committed(id);
@@ -792,7 +793,7 @@ impl GroupLog {
         Op::Put { stream: self.stream, seq, class, meta: header.encode(), payload }
     }
 
-    /// Small records that Raft needs to make progress on a full disk use the reserved class.
+    /// Small records that Raft needs to make progress on a full disk are reserved puts.
     fn record_class(&self, header: &RecordHeader) -> PutClass {
         match header {
             RecordHeader::Vote(_) | RecordHeader::Purged(_) | RecordHeader::Committed(_) => {
@@ -876,8 +877,8 @@ impl Drop for GroupLog {
     }
 }
 
-/// Returns the records that the snapshot may reference: the entries it covers and standalone
-/// bodies.
+/// Returns the records that the snapshot may reference: the entries it covers and bodies in records
+/// of their own.
 fn snapshot_bodies(recovered: &RecoveredLog) -> Vec<BodyRecord> {
     let Some((snapshot, snapshot_position)) = recovered.snapshot else { return Vec::new() };
     let entries = recovered.purged_entries.iter().chain(&recovered.entries);

@@ -155,7 +155,8 @@ pub(crate) struct HostShared {
     pub(crate) events: mpsc::UnboundedSender<MaintenanceEvent>,
     /// Awake groups that are subject to hibernation.
     pub(crate) awake_groups: Mutex<BTreeSet<GroupId>>,
-    /// Groups whose bootstrap records may not have been submitted to the journal yet.
+    /// Groups whose bootstrap records (initial vote and membership) may not have been submitted to
+    /// the journal yet.
     pub(crate) unflushed_bootstraps: Mutex<Vec<GroupId>>,
     /// Total number of times a group entered hibernation.
     pub(crate) hibernation_count: AtomicU64,

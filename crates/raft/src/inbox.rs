@@ -22,7 +22,7 @@ use crate::types::{AppendRequest, Types};
 pub(crate) type Raft = openraft::Raft<Types, StateMachineAdapter>;
 type RequestReceiver = mpsc::UnboundedReceiver<AppendRequest>;
 
-/// The incoming append sessions of a group.
+/// The incoming append sessions of a group. Unrelated to a shard's inbox.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     sessions: Mutex<BTreeMap<(NodeId, u64), IncomingSession>>,

@@ -8,7 +8,7 @@
 //! Vote                The latest vote. Writing it releases the previous vote.
 //! Purged(index)       The log starts after this index. Purged Entry records remain as message
 //!                     bodies until the state machine releases them.
-//! Committed           A commit hint, updated lazily in place. Ignored if beyond the log.
+//! Committed           The commit index, updated lazily in place. Ignored if beyond the log.
 //! Snapshot            The state and membership at an index.
 //! RelocatedBody(key)  A message body that the state machine moved out of an entry.
 //! ReceivedBody(key)   A body from a snapshot transfer; valid once a later Snapshot exists.

@@ -35,7 +35,7 @@ static USE_CLOCK: AtomicU64 = AtomicU64::new(1);
 struct State {
     /// Cleared on stop to break the reference cycle state machine → log → handle.
     machine: Option<Arc<dyn StateMachine>>,
-    /// The latest vote saved since the group started. Votes of previous incarnations are ignored.
+    /// The latest vote saved since the group started. Votes of earlier boots are ignored.
     vote: Option<Vote>,
     role: Role,
     /// The last term in which this node gave up leadership.

@@ -73,7 +73,7 @@ impl VoteGuard<'_> {
     pub(crate) fn live_leader(&self, link: impl Fn(NodeId) -> Option<u64>) -> Option<NodeId> {
         let vote = self.vote.filter(|vote| vote.committed)?;
         let (leader, term) = (NodeId(vote.leader_id.voted_for), vote.leader_id.term);
-        // A vote for this node from a previous incarnation does not imply a live leader.
+        // A vote for this node from an earlier boot does not imply a live leader.
         let link = link(leader).filter(|_| leader != self.local_id)?;
         let is_current = |contact: LeaderContact| {
             (contact.leader, contact.term, contact.link) == (leader, term, link)

@@ -33,7 +33,7 @@ pub struct Plan {
 
 impl Plan {
     /// Whether the queue needs no attention until the next external event.
-    pub fn is_settled(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.step.is_none() && !self.skip_reasons.iter().any(SkipReason::is_transient)
     }
 

@@ -10,8 +10,8 @@
 //! ```
 //!
 //! A pass examines every queue led by this node, pausing at the concurrency limit. Passes run
-//! periodically and after triggers, which are debounced with a bounded delay. A queue that had a
-//! step or a transient skip reason is rechecked individually.
+//! periodically and after *triggers* (changes that may affect all queues), which are debounced with
+//! a bounded delay. A queue that had a step or a transient skip reason is rechecked individually.
 //!
 //! Failed steps are retried with exponential backoff per queue, and the node on which an addition
 //! failed is temporarily avoided for that queue. The backoff is reset when that node comes back up,
@@ -349,7 +349,7 @@ impl Scheduler {
         if let Some(step) = &plan.step {
             self.ready.insert(queue, step.clone());
         }
-        if !plan.is_settled() {
+        if !plan.is_idle() {
             self.schedule_recheck(now, queue);
         }
     }

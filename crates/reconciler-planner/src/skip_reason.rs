@@ -118,7 +118,8 @@ impl SkipReason {
         }
     }
 
-    /// Whether the condition can clear without a trigger event, so that the queue must be polled.
+    /// Whether the condition can clear without an event that starts a pass, so that the queue must
+    /// be polled.
     pub fn is_transient(&self) -> bool {
         match self {
             Self::NodesUnknown

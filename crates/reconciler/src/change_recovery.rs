@@ -6,7 +6,7 @@
 //!  started or not      learner                    promote once the node is reachable
 //!  not started         absent                     add once the node is reachable
 //!  lost                any                        replace
-//!  not started, lost   absent, node wiped/gone    add the successor, or remove the record
+//!  not started, lost   absent, node wiped/gone    add new incarnation, or remove the record
 //!  started             absent                     remove the record
 //!  none                present                    remove from the group
 //! ```
@@ -246,7 +246,7 @@ enum NodeState {
     Current,
     /// The node was wiped and has rejoined with this ID.
     ReplacedBy(NodeId),
-    /// The node was forgotten, or has no successor that can host queues.
+    /// The node was forgotten, or has no new incarnation that can host queues.
     Removed,
 }
 
@@ -290,7 +290,7 @@ fn plan_recovery(
                 if !matches!(node_state(state, member.node), NodeState::Current) =>
             {
                 match node_state(state, member.node) {
-                    // Adding the successor also removes the records of its previous incarnations.
+                    // Adding the new incarnation also removes the records of previous incarnations.
                     NodeState::ReplacedBy(successor) if queue.member(successor).is_none() => {
                         if is_up(successor) && !plan.to_add.contains(&successor) {
                             plan.to_add.push(successor);
@@ -531,7 +531,7 @@ mod tests {
             let plan = plan_recovery(&state, &queue, &status, |node| node != NodeId(34));
             assert_eq!(plan, RecoveryPlan::default(), "waits for the successor to connect");
         }
-        // The successor is recorded already.
+        // The new incarnation is recorded already.
         let queue = queue(&[(1, Started), (3, Lost), (34, Unstarted)]);
         let plan = plan_recovery(&state, &queue, &status, |_| true);
         assert_eq!((nodes(&plan.stale_records), plan.to_add), (vec![3], vec![NodeId(34)]));

@@ -254,7 +254,7 @@ mod tests {
             BTreeSet::new(),
             "already reported"
         );
-        // Forgetting the successor leaves the member dangling.
+        // Forgetting the new incarnation leaves the member dangling.
         state.apply(Command::ForgetNode { id: 4 }).unwrap();
         assert_eq!(data(&observer, &state, 3), (c(), ReplicaData::Intact));
     }

@@ -48,7 +48,7 @@ fn valid_copy_is_classified_by_sequence() {
     check(-5, 6, CopyClass::Blocked(BlockReason::LocalAhead));
 }
 
-/// Lost metadata must not be mistaken for a first start.
+/// Lost metadata must not be mistaken for a new journal.
 #[test]
 fn missing_or_foreign_register_blocks_copy() {
     for state in [CopyState::Empty, CopyState::Syncing, valid(0), valid(5)] {

@@ -16,8 +16,8 @@ impl ActivationMachine {
         out.push(Output::DiscoverActive);
     }
 
-    /// The local copy is discarded only once a sync source exists, and only if a linearizable read
-    /// shows that the copy is obsolete.
+    /// The local copy is discarded only once an active node can replace it, and only if a
+    /// linearizable read shows that the copy is obsolete.
     pub(super) fn on_accepted(&mut self, out: &mut Vec<Output>) {
         match self.phase {
             Phase::Passive(PassivePhase::Discovering) => {

@@ -94,7 +94,7 @@ fn detects_lost_confirmed_operations() {
     )
     .bounds(WITH_POWER_LOSS)
     .check();
-    let start = confirm_alone_then_pair();
+    let start = confirm_unreplicated_then_pair();
     Mutation::driver("the copy is not durable", DriverModel::UnsyncedCopy, start, expected)
         .bounds(WITH_POWER_LOSS)
         .check();
@@ -209,7 +209,7 @@ fn newer_and_older_copy() -> World {
     world
 }
 
-fn confirm_alone_then_pair() -> World {
+fn confirm_unreplicated_then_pair() -> World {
     let world = crate::model_check::fixtures::confirm_unreplicated(
         crate::model_check::fixtures::unreplicated(),
         0,

@@ -221,7 +221,7 @@ fn incomplete_copy_is_not_activated_after_outage() {
     assert_eq!(outcomes(&world).into_iter().collect::<Vec<_>>(), [(0, 2)]);
 }
 
-/// After a pause longer than its lease, the node fails to increment, confirms nothing and resyncs
+/// After a pause longer than its lease, the node fails to increment, confirms nothing and rejoins
 /// as a replica.
 #[test]
 fn paused_node_is_fenced_and_rejoins() {

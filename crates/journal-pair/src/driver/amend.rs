@@ -59,8 +59,8 @@ impl Driver {
         self.restart_after(Some((amendment, reply_tx)));
     }
 
-    /// Stops the idle machine, applies the amendment if there is one, and starts a new machine from
-    /// the state file.
+    /// Stops the idle state machine, applies the amendment if there is one, and starts a new state
+    /// machine from the state file.
     pub(super) fn restart_after(
         &mut self,
         request: Option<(CopyAmendment, oneshot::Sender<AmendResult>)>,

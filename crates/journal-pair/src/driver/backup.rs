@@ -111,7 +111,7 @@ impl Driver {
         }
     }
 
-    /// Sets the old copy aside and opens an empty journal.
+    /// Saves the old copy and opens an empty journal.
     pub(super) fn reset_copy(&mut self) {
         let (cx, name, dir) = (self.cx.clone(), self.name.clone(), Arc::clone(&self.dir));
         let previous = self.previous_record;

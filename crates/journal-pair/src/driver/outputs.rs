@@ -184,8 +184,9 @@ impl Driver {
         self.deferred_state_write = Some((record, deadline_after(WRITE_RETRY_DELAY)));
     }
 
-    /// Starts a new generation and runs `open` on a blocking thread once the previous journal is
-    /// closed. Reports completion with the input `done(generation)`.
+    /// Increments `generation`, which invalidates the results of earlier tasks, and runs `open` on
+    /// a blocking thread once the previous journal is closed. Reports completion with the input
+    /// `done(generation)`.
     pub(super) fn spawn_open<T: Send + 'static>(
         &mut self,
         done: fn(u64) -> Input,

@@ -269,7 +269,7 @@ fn stale_state() -> LocalState {
     }
 }
 
-/// The session is lost while the old copy is being set aside, and a new session is accepted
+/// The session is lost while the old copy is being saved, and a new session is accepted
 /// immediately. Only one task may use the directory at a time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copy_resets_are_serialized() {

@@ -54,7 +54,7 @@ impl JournalModel {
 #[derive(Debug, Clone)]
 enum Step {
     Put(u64),
-    Note(u64, u64),
+    UpdateMeta(u64, u64),
     Release(u64, u64, u64),
     Drop(u64),
     Scan,
@@ -66,7 +66,7 @@ fn step() -> impl Strategy<Value = Step> {
     let stream = || 0..STREAMS;
     prop_oneof![
         4 => stream().prop_map(Step::Put),
-        2 => (stream(), 1..20_u64).prop_map(|(stream, seq)| Step::Note(stream, seq)),
+        2 => (stream(), 1..20_u64).prop_map(|(stream, seq)| Step::UpdateMeta(stream, seq)),
         2 => (stream(), 1..20_u64, 0..4_u64).prop_map(|(stream, first, span)| Step::Release(stream, first, first + span)),
         1 => stream().prop_map(Step::Drop),
         3 => Just(Step::Scan),
@@ -132,7 +132,7 @@ impl Fixture {
                 let payload = Payload::Bytes(Bytes::copy_from_slice(&self.count.to_be_bytes()));
                 self.submit(Op::Put { stream, seq, class: PutClass::Bulk, meta, payload });
             }
-            Step::Note(stream, seq) => {
+            Step::UpdateMeta(stream, seq) => {
                 self.submit(Op::UpdateMeta { stream: StreamId(stream), seq: Seq(seq), meta });
             }
             Step::Release(stream, first, last) => {

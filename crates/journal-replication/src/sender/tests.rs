@@ -60,7 +60,7 @@ fn window_bounds_initial_sync() {
     assert_eq!(out.pop(), Some(Effect::ReadChunk));
     sender.send_chunk(Millis(0), Some(chunk(1)), &mut out);
     assert!(!out.contains(&Effect::ReadChunk), "20 bytes are in flight");
-    // The window does not apply to live batches.
+    // The window does not apply to batches of new operations.
     out.clear();
     sender.send_batch(Millis(0), 1, bytes(), &mut out);
     assert_eq!(out.len(), 1);

@@ -131,8 +131,8 @@ impl Directory<'_> {
         OpenError::UnsupportedVersion { dir: self.dir.into(), found, supported: VERSION }
     }
 
-    /// Acquires the lock and returns its guard and the journal ID. Creates the directory and
-    /// identity file if needed.
+    /// Acquires the lock and returns its guard and the journal ID. Creates the directory and the
+    /// identity file (`JOURNAL`) if needed.
     pub(crate) fn lock_and_init(&self) -> Result<(Box<dyn LockGuard>, u64), OpenError> {
         self.disk.create_dir(self.dir).map_err(|error| match error.kind() {
             io::ErrorKind::AlreadyExists | io::ErrorKind::NotADirectory => {

@@ -4,7 +4,7 @@
 //!
 //! - Durable, unreleased records are recovered byte for byte.
 //! - Durably released records do not reappear.
-//! - A put not reported durable may survive, but only with all earlier puts of its class.
+//! - A put not reported durable may survive, but only with all earlier puts of its `PutClass`.
 //! - Metadata is the last durable version or newer.
 //!
 //! Runs 200 seeds by default. Use `SEEDS=1000` for a full run and `SEED=N SEEDS=1` to reproduce a
@@ -97,7 +97,7 @@ impl Oracle {
         live.map(|(&key, _)| key).collect()
     }
 
-    /// Checks the recovered records, then adopts them as the expected state.
+    /// Checks the recovered records, then takes them as the expected state.
     fn check(&mut self, watermarks: Watermarks, recovery: Recovery, journal: &InlineJournal) {
         assert!(recovery.report().quarantined.is_empty(), "{:?}", recovery.report());
         let recovered: BTreeMap<StreamId, Seq> = recovery

@@ -20,7 +20,7 @@ const PAYLOAD: [u8; 1500] = [7; 1500];
 /// Limits the disk to seven segments and submits twice as many puts as fit. Returns the journal and
 /// the highest durable sequence number.
 fn fill_disk(sim: &SimDisk, now: &mut Duration) -> (InlineJournal, u64) {
-    // `INITIAL_BYTES` accounts for the identity file.
+    // `INITIAL_BYTES` accounts for the `JOURNAL` file.
     sim.set_capacity(INITIAL_BYTES + 7 * SEGMENT_BYTES + 100);
     let disk: Arc<dyn Disk> = Arc::new(sim.clone());
     let mut journal = open(&disk, Path::new(DIR)).0;

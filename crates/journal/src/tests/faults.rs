@@ -151,7 +151,7 @@ fn full_disk_at_any_step_only_delays_writes() {
 #[test]
 fn full_disk_blocks_puts_but_not_releases() {
     let disk = SimDisk::new(1);
-    // Space for the identity file and seven segments.
+    // Space for the `JOURNAL` file and seven segments.
     disk.set_capacity(INITIAL_BYTES + 7 * SEGMENT_BYTES + 100);
     let disk: Arc<dyn Disk> = Arc::new(disk);
     let mut journal = open(&disk, Path::new(DIR)).0;

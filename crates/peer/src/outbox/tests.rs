@@ -14,7 +14,7 @@ async fn full_outbox_rejects_until_frames_are_written() {
     assert_eq!(outbox.push_message(1, payload.clone()), Ok(()));
     assert_eq!(outbox.push_message(1, payload.clone()), Err(SendError::Full));
     assert_eq!(outbox.push_request(1, payload.clone()).unwrap_err(), SendError::Full);
-    // Responses and forced messages ignore the limit.
+    // Responses and `force_push_message` ignore the limit.
     outbox.push_response(7, Some(payload.clone()));
     assert_eq!(outbox.force_push_message(1, payload.clone()), Ok(()));
     let waiter = tokio::spawn({

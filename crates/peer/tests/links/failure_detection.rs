@@ -115,7 +115,7 @@ async fn stopped_peer_is_down_immediately_and_up_after_restart() {
     });
     let (_, late) = b.handler.expect_request().await;
     b.stop().await;
-    // The silence timeout equals the test timeout, so it cannot be what detects the stop.
+    // `silence_timeout` equals the test timeout, so it cannot be what detects the stop.
     let start = Instant::now();
     assert_eq!(request.await, Err(RequestError::Lost));
     assert_eq!(waiting.await.unwrap(), Err(RequestError::Lost));

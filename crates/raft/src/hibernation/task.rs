@@ -1,4 +1,5 @@
-//! The per-host task that hibernates idle groups and flushes bootstrap records.
+//! The per-host task that hibernates idle groups and writes the initial vote and membership of
+//! bootstrapped groups to the journal.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

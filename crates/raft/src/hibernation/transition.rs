@@ -1,4 +1,5 @@
-//! Transitions into and out of hibernation.
+//! Transitions into and out of hibernation (*suspending* and *waking*). A *resumed leader* has
+//! woken and continues its term without an election.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

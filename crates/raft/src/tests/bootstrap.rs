@@ -72,7 +72,7 @@ async fn crashed_initial_leader_is_replaced() {
     assert_eq!(role(&cluster, successor), Role::Leader { term: 2 });
     cluster.propose(successor, "one");
     cluster.wait_for_entries(&[node(2), node(3)], 1).await;
-    // Node 1 never flushed its bootstrap records, so it bootstraps again.
+    // Node 1 never flushed its initial vote and membership, so it bootstraps again.
     let log = cluster.crashed_journal(node(1));
     assert!(log.recovered(GROUP.stream()).is_empty());
     cluster.restart(node(1), &std::collections::BTreeSet::new()).await;
@@ -81,7 +81,7 @@ async fn crashed_initial_leader_is_replaced() {
     assert_eq!(role(&cluster, node(1)), Role::Follower { term: 2, leader: Some(successor) });
 }
 
-/// The previous incarnation may have replicated entries that its own disk lost.
+/// The previous boot may have replicated entries that its own disk lost.
 #[tokio::test(start_paused = true)]
 async fn restarted_initial_leader_does_not_resume_term() {
     let mut cluster = bootstrapped_cluster(3).await;

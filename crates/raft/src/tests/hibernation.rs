@@ -275,7 +275,7 @@ async fn hibernating_group_supports_leader_operations() {
     assert_eq!(cluster.host(node(2)).status(GROUP), None);
 }
 
-/// openraft accepts leader operations only after a majority has acknowledged the resumed leader.
+/// openraft accepts leader operations only after a majority has acknowledged the woken leader.
 #[tokio::test(start_paused = true)]
 async fn membership_change_after_wake_tolerates_latency() {
     let (cluster, leader) = hibernating_cluster().await;

@@ -109,7 +109,7 @@ async fn log_state_survives_restart() {
     store.0.save_snapshot(&meta, &Bytes::from("state")).await.unwrap();
     store.purge(log_id(2, 1)).await.unwrap();
     store.purge(log_id(2, 2)).await.unwrap();
-    // All six entry records remain, plus one vote, commit hint, snapshot and purge marker.
+    // All six entry records remain, plus one vote, commit index, snapshot and purge marker.
     assert_eq!(log.positions(GROUP.stream()).len(), 6 + 4);
     drop(store);
     let mut store = open(&log.crash(), 1 << 20);

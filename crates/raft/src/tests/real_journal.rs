@@ -62,16 +62,16 @@ async fn boot(disk: &SimDisk) -> SingleNode {
 async fn applied_entries_survive_crashes() {
     let disk = SimDisk::new(11);
     let mut applied: Vec<(u64, Bytes)> = Vec::new();
-    for incarnation in 0..12_u64 {
+    for boot_number in 0..12_u64 {
         let node = boot(&disk).await;
         let recorded = node.recorder.recorded.borrow().clone();
-        assert!(recorded.entries.len() >= applied.len(), "incarnation {incarnation}");
-        assert_eq!(recorded.entries[..applied.len()], applied[..], "incarnation {incarnation}");
+        assert!(recorded.entries.len() >= applied.len(), "boot {boot_number}");
+        assert_eq!(recorded.entries[..applied.len()], applied[..], "boot {boot_number}");
         for number in 0..250_u64 {
             let length =
-                usize::try_from(8 + (incarnation * 7919 + number * 104_729) % 3000).unwrap();
+                usize::try_from(8 + (boot_number * 7919 + number * 104_729) % 3000).unwrap();
             let mut payload = vec![u8::try_from(number).unwrap(); length];
-            payload[..8].copy_from_slice(&(incarnation * 1000 + number).to_le_bytes());
+            payload[..8].copy_from_slice(&(boot_number * 1000 + number).to_le_bytes());
             node.host.propose(GROUP, Bytes::from(payload)).unwrap();
         }
         let target = applied.len() + 120;

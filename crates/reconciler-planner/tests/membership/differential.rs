@@ -112,7 +112,7 @@ fn matches_oracle_without_safety_limits() {
     assert!(seen.iter().all(|count| *count > 300), "{seen:?}");
 }
 
-/// Adds conditions that the upstream design ignores.
+/// Adds conditions that RabbitMQ's design ignores.
 fn inject_faults(observed: &mut ObservedState, rng: &mut Rng) {
     let local_id = observed.local_id.0;
     for id in crate::fixture::member_ids(observed).into_iter().filter(|id| *id != local_id) {
@@ -139,7 +139,7 @@ fn inject_faults(observed: &mut ObservedState, rng: &mut Rng) {
 }
 
 /// Every difference from the oracle is either a skip reason from an additional safety check, or a
-/// promotion that upstream's Raft performs automatically.
+/// promotion that RabbitMQ's Raft performs automatically.
 #[test]
 fn safety_checks_explain_all_differences() {
     let mut rng = Rng(33);

@@ -94,7 +94,7 @@ fn zero_target_means_unset() {
     let zero = TargetSize { policy: Some(0), argument: Some(0), ..TargetSize::default() };
     let desired = DesiredState { target: zero, ..desired(0) };
     let actual = plan(&desired, &observed(5, &[1]));
-    assert!(actual.step.is_none() && actual.skip_reasons.is_empty() && actual.is_settled());
+    assert!(actual.step.is_none() && actual.skip_reasons.is_empty() && actual.is_idle());
 }
 
 /// The skip reason names the member, so that an operator can see why the queue does not grow.
@@ -125,9 +125,9 @@ fn follower_skips_and_unconfirmed_leader_retries() {
     let elsewhere =
         ObservedState { leadership: Leadership::Elsewhere(Some(NodeId(2))), ..world.clone() };
     assert_eq!(skip_messages(&with_auto_remove(3), &elsewhere), ["n2 leads the queue"]);
-    assert!(plan(&with_auto_remove(3), &elsewhere).is_settled());
+    assert!(plan(&with_auto_remove(3), &elsewhere).is_idle());
     let unconfirmed = ObservedState { leadership: Leadership::Unconfirmed, ..world };
-    assert!(!plan(&with_auto_remove(3), &unconfirmed).is_settled());
+    assert!(!plan(&with_auto_remove(3), &unconfirmed).is_idle());
 }
 
 // The node was wiped and rejoined under the same name without being forgotten.
@@ -228,7 +228,7 @@ fn learner_blocks_growth() {
     });
     let expected = "cannot grow: the member on n3 is still a learner";
     assert_eq!(skip_messages(&desired(5), &world), [expected]);
-    assert!(!plan(&desired(5), &world).is_settled());
+    assert!(!plan(&desired(5), &world).is_idle());
     assert!(plan(&desired(3), &world).is_below_target(), "learners do not count");
 }
 
@@ -321,6 +321,6 @@ fn unknown_progress_wakes_a_group_only_if_it_can_grow() {
             member.match_index = None;
         }
         let actual = plan(&desired(5), &idle);
-        assert_eq!((actual.awaits_progress(), actual.is_settled()), (can_grow, !can_grow));
+        assert_eq!((actual.awaits_progress(), actual.is_idle()), (can_grow, !can_grow));
     }
 }

@@ -34,7 +34,7 @@ impl Harness {
     }
 
     /// A scheduler that leads `queues` queues and has examined each once.
-    fn with_settled_queues(queues: u64) -> Self {
+    fn with_idle_queues(queues: u64) -> Self {
         let mut harness = Self::new(CONFIG);
         for queue in 0..queues {
             harness.on_event(Event::LeadershipGained(QueueId(queue)));
@@ -106,7 +106,7 @@ fn blocked_plan(skip_reason: SkipReason) -> Plan {
 fn passes_run_at_interval() {
     let mut harness = Harness::new(CONFIG);
     assert_eq!(harness.scheduler.deadline(), Some(Timestamp(INTERVAL)));
-    let mut with_queues = Harness::with_settled_queues(3);
+    let mut with_queues = Harness::with_idle_queues(3);
     // The queues were examined on gaining leadership, before the first pass.
     assert_eq!(with_queues.now, TRIGGER_INTERVAL);
     with_queues.advance_to_deadline();
@@ -133,7 +133,7 @@ fn jitter_is_limited_to_ten_percent() {
 
 #[test]
 fn triggers_are_debounced() {
-    let mut harness = Harness::with_settled_queues(2);
+    let mut harness = Harness::with_idle_queues(2);
     harness.on_event(Event::Trigger);
     assert_eq!(harness.scheduler.deadline(), Some(Timestamp(harness.now + TRIGGER_INTERVAL)));
     harness.now += TRIGGER_INTERVAL - 1;
@@ -148,7 +148,7 @@ fn triggers_are_debounced() {
 /// A steady stream of triggers must not postpone the pass forever.
 #[test]
 fn debounce_delay_is_bounded() {
-    let mut harness = Harness::with_settled_queues(1);
+    let mut harness = Harness::with_idle_queues(1);
     let started = harness.now;
     while harness.next_task().is_none() {
         harness.on_event(Event::Trigger);
@@ -163,7 +163,7 @@ fn debounce_delay_is_bounded() {
 
 #[test]
 fn triggers_coalesce_into_one_pass() {
-    let mut harness = Harness::with_settled_queues(1);
+    let mut harness = Harness::with_idle_queues(1);
     for _ in 0..5 {
         harness.on_event(Event::Trigger);
     }
@@ -174,7 +174,7 @@ fn triggers_coalesce_into_one_pass() {
 
 #[test]
 fn changed_queue_is_examined_individually() {
-    let mut harness = Harness::with_settled_queues(3);
+    let mut harness = Harness::with_idle_queues(3);
     harness.on_event(Event::QueueChanged(QueueId(1)));
     harness.on_event(Event::QueueChanged(QueueId(9)));
     harness.now += TRIGGER_INTERVAL / 2;
@@ -190,7 +190,7 @@ fn changed_queue_is_examined_individually() {
 
 #[test]
 fn queue_is_rechecked_after_step() {
-    let mut harness = Harness::with_settled_queues(2);
+    let mut harness = Harness::with_idle_queues(2);
     harness.on_event(Event::QueueChanged(QueueId(1)));
     harness.advance_to_deadline();
     assert_eq!(harness.examine(&below_target()), Some(1));
@@ -207,7 +207,7 @@ fn queue_is_rechecked_after_step() {
 
 #[test]
 fn concurrency_is_limited() {
-    let mut harness = Harness::with_settled_queues(5);
+    let mut harness = Harness::with_idle_queues(5);
     harness.on_event(Event::RunNow);
     let mut running = Vec::new();
     for _ in 0..CONFIG.concurrency {
@@ -229,7 +229,7 @@ fn concurrency_is_limited() {
 
 #[test]
 fn queue_with_running_step_is_skipped() {
-    let mut harness = Harness::with_settled_queues(2);
+    let mut harness = Harness::with_idle_queues(2);
     harness.on_event(Event::RunNow);
     harness.examine(&below_target());
     harness.perform();
@@ -243,7 +243,7 @@ fn queue_with_running_step_is_skipped() {
 
 #[test]
 fn failures_back_off_and_avoid_node() {
-    let mut harness = Harness::with_settled_queues(2);
+    let mut harness = Harness::with_idle_queues(2);
     harness.on_event(Event::QueueChanged(QueueId(1)));
     harness.advance_to_deadline();
     assert_eq!(harness.next_task(), Some(Task::Examine(QueueId(1))));
@@ -276,8 +276,8 @@ fn failures_back_off_and_avoid_node() {
     assert_eq!(harness.scheduler.stats().failed, BTreeMap::from([(ActionKind::Add, 14)]));
 }
 
-/// Runs until a step starts for queue 1 and returns the elapsed milliseconds. Other queues are
-/// settled.
+/// Runs until a step starts for queue 1 and returns the elapsed milliseconds. Other queues need no
+/// change.
 fn run_until_step(harness: &mut Harness) -> u64 {
     let started = harness.now;
     loop {
@@ -297,7 +297,7 @@ fn run_until_step(harness: &mut Harness) -> u64 {
 
 /// A harness in which the step for queue 1 has failed `times` times in a row.
 fn after_failures(times: u32) -> Harness {
-    let mut harness = Harness::with_settled_queues(2);
+    let mut harness = Harness::with_idle_queues(2);
     harness.on_event(Event::QueueChanged(QueueId(1)));
     for attempt in 0..times {
         let waited = run_until_step(&mut harness);
@@ -310,7 +310,7 @@ fn after_failures(times: u32) -> Harness {
 
 #[test]
 fn unstarted_step_is_not_a_failure() {
-    let mut harness = Harness::with_settled_queues(2);
+    let mut harness = Harness::with_idle_queues(2);
     harness.on_event(Event::QueueChanged(QueueId(1)));
     for _ in 0..5 {
         assert_eq!(run_until_step(&mut harness), TRIGGER_INTERVAL, "no backoff");
@@ -319,7 +319,7 @@ fn unstarted_step_is_not_a_failure() {
     }
     let counts = harness.scheduler.stats();
     assert_eq!((counts.failed, counts.done), (BTreeMap::new(), BTreeMap::new()));
-    // An unstarted step does not reset the failure count either.
+    // A step that never started does not reset the failure count either.
     let mut harness = after_failures(4);
     assert_eq!(run_until_step(&mut harness), TRIGGER_INTERVAL << 3);
     harness.finish(1, Outcome::NotStarted);
@@ -362,7 +362,7 @@ fn only_transient_skips_are_rechecked() {
         (SkipReason::LogTooLarge { bytes: 2, limit: 1 }, true),
         (SkipReason::NoCandidate { size: 2, target: 3 }, false),
     ] {
-        let mut harness = Harness::with_settled_queues(3);
+        let mut harness = Harness::with_idle_queues(3);
         harness.on_event(Event::QueueChanged(QueueId(1)));
         harness.advance_to_deadline();
         let kind = skip_reason.kind();
@@ -401,7 +401,7 @@ fn disabled_scheduler_is_idle_until_enabled() {
 
 #[test]
 fn queue_removal_during_task_is_tolerated() {
-    let mut harness = Harness::with_settled_queues(1);
+    let mut harness = Harness::with_idle_queues(1);
     harness.on_event(Event::RunNow);
     assert_eq!(harness.examine(&below_target()), Some(0));
     harness.perform().expect("a step is ready");
@@ -422,7 +422,7 @@ fn queue_removal_during_task_is_tolerated() {
 /// Leadership may change between the start of a pass and the queue's examination.
 #[test]
 fn leadership_loss_frees_concurrency_slot() {
-    let mut harness = Harness::with_settled_queues(8);
+    let mut harness = Harness::with_idle_queues(8);
     harness.on_event(Event::RunNow);
     // Lose more queues than there are slots.
     for _ in 0..5 {
@@ -440,7 +440,7 @@ fn leadership_loss_frees_concurrency_slot() {
 
 #[test]
 fn pass_issues_one_task_per_settled_queue() {
-    let mut harness = Harness::with_settled_queues(10_000);
+    let mut harness = Harness::with_idle_queues(10_000);
     harness.on_event(Event::RunNow);
     let plan = settled();
     assert_eq!(harness.examine_all(&plan).len(), 10_000);

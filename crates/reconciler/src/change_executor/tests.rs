@@ -480,7 +480,7 @@ async fn refused_change_has_no_effect() {
     assert_refused(with_wiped_node(), 3, MemberChange::Add, MemberError::UnknownNode).await;
     let offline = Fixture { down: [NodeId(4)].into(), ..fixture() };
     assert_refused(offline, 4, MemberChange::Add, MemberError::NodeNotRunning).await;
-    // The previous incarnation stays while its successor is offline.
+    // The previous incarnation stays while the new incarnation is offline.
     let offline = Fixture { down: [NodeId(33)].into(), ..with_wiped_node() };
     assert_refused(offline, 33, MemberChange::Add, MemberError::NodeNotRunning).await;
     let critical = Fixture { down: [NodeId(2)].into(), ..with_wiped_node() };
