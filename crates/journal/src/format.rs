@@ -292,7 +292,7 @@ impl<'a> Entry<'a> {
         let bytes = bytes.get(..prefix.index_length())?;
         let stream = || StreamId(u64_at(bytes, PREFIX_LEN));
         let key = || (stream(), Seq(u64_at(bytes, PREFIX_LEN + 8)));
-        let meta = &bytes[bytes.len() - prefix.meta_len as usize..];
+        let meta = &bytes[bytes.len().checked_sub(prefix.meta_len as usize)?..];
         let payload_len = prefix.length.saturating_sub(prefix.index_length() as u32);
         let lost = prefix.flags & FLAG_LOST != 0;
         let fields = match prefix.kind {
@@ -518,5 +518,26 @@ impl Identity {
             Some(version) => Err(BlockError::UnsupportedVersion(version)),
             None => Err(BlockError::Corrupt),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Recovery decodes records that failed their checksum, to name the affected stream.
+    #[test]
+    fn corrupt_kind_and_lengths_do_not_panic() {
+        let mut bytes = [0; 64];
+        let mut decoded = 0;
+        for kind in 1..=7 {
+            for (length, meta_len) in (0..80).flat_map(|length| (0..40).map(move |n| (length, n))) {
+                (bytes[4], bytes[8], bytes[9]) = (length, kind ^ LAYOUT_TAG, meta_len);
+                if let Some(prefix) = RecordPrefix::decode(&bytes) {
+                    decoded += usize::from(Entry::decode(0, &prefix, &bytes).is_some());
+                }
+            }
+        }
+        assert!(decoded > 0);
     }
 }
