@@ -46,7 +46,7 @@ pub(super) struct SyncLatency {
 
 /// The simulated journal and clock of one boot of a node.
 pub(super) struct Disk {
-    state: Mutex<State>,
+    state: Mutex<DiskInner>,
     work: Notify,
     watermark: Arc<Watermark>,
     shards: Arc<Shards>,
@@ -55,7 +55,7 @@ pub(super) struct Disk {
     clock_skew_ms: u64,
 }
 
-struct State {
+struct DiskInner {
     durable_state: DurableState,
     pending: Vec<(Lsn, Op)>,
     /// Ranges that pending operations release. These records are already unreadable.
@@ -83,7 +83,7 @@ impl Disk {
         start: Instant,
         clock_skew_ms: u64,
     ) -> Arc<Self> {
-        let state = State {
+        let state = DiskInner {
             durable_state,
             pending: Vec::new(),
             pending_releases: Vec::new(),
@@ -224,7 +224,7 @@ fn is_urgent(op: &Op) -> bool {
     matches!(op, Op::Put { .. } | Op::Drop { .. })
 }
 
-impl State {
+impl DiskInner {
     fn sync_up_to(&mut self, up_to: Lsn) {
         let count = self.pending.partition_point(|(lsn, _)| *lsn <= up_to);
         let mut blocked: Vec<(Lsn, Op)> = Vec::new();
