@@ -666,6 +666,7 @@ impl HostShared {
     /// Clears the leader contact when its session closes. The leader may open another session, be
     /// transferring leadership or have stopped, so the supervisor probes.
     fn on_session_closed(&self, group: &Group, leader: NodeId, session: u64) {
+        group.election.lock().session_closed = true;
         let mut contact = group.contact.lock();
         let is_same_session = |contact: LeaderContact| {
             contact.leader == leader && (contact.session == session || contact.session == 0)

@@ -97,6 +97,8 @@ pub(crate) struct ElectionState {
     last_decision: Option<DecisionInputs>,
     /// The term in which this node lost its majority as leader.
     pub(crate) quorum_lost_term: Option<u64>,
+    /// Whether a leader has closed an append session since the last probe was sent.
+    pub(crate) session_closed: bool,
 }
 
 /// The inputs of an election decision. While they are unchanged, a peer's probe need not trigger
@@ -221,6 +223,9 @@ async fn probe_and_elect(shared: &Arc<HostShared>, groups: &[Arc<Group>]) {
     let link_changes = shared.links.change_count();
     let voters: Vec<Vec<NodeId>> = groups.iter().map(|group| group.voters()).collect();
     let votes: Vec<_> = groups.iter().map(|group| group.log.vote()).collect();
+    for group in groups {
+        group.election.lock().session_closed = false;
+    }
     let all_replies = probe_voters(shared, groups, &voters).await;
     let mut elections = Vec::new();
     for (((group, voters), replies), vote) in groups.iter().zip(&voters).zip(all_replies).zip(votes)
@@ -292,6 +297,11 @@ fn apply_probe_replies(
     if let Plan::Follow { leader, term } = plan {
         shared.on_leader_contact(group, leader, term, 0);
         group.state_machine.on_leader(term, leader);
+        // The leader may have stopped after it replied. Nothing would report that again, so drop
+        // the contact; the next round probes once more.
+        if group.election.lock().session_closed {
+            group.contact.lock().take_if(|contact| contact.session == 0);
+        }
     }
     let is_leaderless = |reply: &&(NodeId, LeaderProbeReply)| {
         matches!(reply.1, LeaderProbeReply::Leaderless { .. })
