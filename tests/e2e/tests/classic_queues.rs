@@ -136,10 +136,10 @@ fn declare_and_consume_fail_while_home_node_is_down() {
 #[test]
 fn exclusive_queue_is_deleted_on_connection_or_node_loss() {
     let mut cluster = ClusterBuilder::new().start();
-    let is_deleted = |cluster: &Cluster, queue: &str| {
-        channel(cluster.amqp(2)).is_ok_and(|mut client| {
+    let is_deleted = |cluster: &Cluster, node: usize| {
+        channel(cluster.amqp(node)).is_ok_and(|mut client| {
             matches!(
-                client.declare_queue(1, queue, PASSIVE, &table! {}),
+                client.declare_queue(1, "mine", PASSIVE, &table! {}),
                 Err(ClientError::Channel { code: 404, .. })
             )
         })
@@ -151,11 +151,13 @@ fn exclusive_queue_is_deleted_on_connection_or_node_loss() {
         other => panic!("expected 405 for another connection's exclusive queue, got {other:?}"),
     }
     drop(owner);
-    until("the queue is deleted after its connection closed", || is_deleted(&cluster, "mine"));
+    until("the queue is deleted after its connection closed", || {
+        is_deleted(&cluster, 1) && is_deleted(&cluster, 2)
+    });
     let mut owner = cluster.channel(1);
     owner.declare_queue(1, "mine", EXCLUSIVE, &table! {}).unwrap();
     cluster.kill(1);
-    until("the queue is deleted after its node crashed", || is_deleted(&cluster, "mine"));
+    until("the queue is deleted after its node crashed", || is_deleted(&cluster, 2));
     cluster.start(1);
     cluster.channel(1).declare_queue(1, "mine", EXCLUSIVE, &table! {}).unwrap();
 }

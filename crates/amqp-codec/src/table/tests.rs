@@ -60,7 +60,9 @@ fn errors_name_the_cause() {
 /// The maximum depth fits a small stack, and 10,000 levels are rejected without overflowing it.
 #[test]
 fn depth_is_bounded() {
-    let deep = std::thread::Builder::new().stack_size(512 * 1024).spawn(|| {
+    // A tokio worker has 2 MiB. Unoptimised parser frames are several times larger.
+    let stack_size = if cfg!(debug_assertions) { 2 << 20 } else { 512 << 10 };
+    let deep = std::thread::Builder::new().stack_size(stack_size).spawn(|| {
         for tag in [b'F', b'A'] {
             assert_eq!(validate(&nested(tag, 10_000)), Err(TableError::TooDeep));
             assert_eq!(parse(&nested(tag, MAX_DEPTH + 1)).err(), Some(TableError::TooDeep));

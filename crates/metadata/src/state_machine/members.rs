@@ -86,7 +86,7 @@ impl State {
         let Some(&member) = member else {
             return Err(Refusal::not_found(format!(
                 "node {} has no member of {}",
-                self.node_name(node),
+                self.node_name(NodeId(node)),
                 quoted::queue(&queue.vhost, &queue.name)
             )));
         };
@@ -97,7 +97,7 @@ impl State {
             return Err(Refusal::precondition(format!(
                 "the member of {} on node {} has no data to recover from",
                 quoted::queue(&queue.vhost, &queue.name),
-                self.node_name(node)
+                self.node_name(NodeId(node))
             )));
         }
         if member.stage == MemberStage::SoleSurvivor && queue.members.len() == 1 {
