@@ -167,6 +167,7 @@ impl Gateway {
             }
             None => None,
         };
+        let user_incarnation = session.access.user.incarnation;
         let (user, vhost) = (Arc::clone(&session.access.user.name), Arc::clone(&session.vhost));
         let connection = Arc::clone(&self.handle);
         let consumer = self.cx.next_consumer_id();
@@ -191,6 +192,7 @@ impl Gateway {
                 credit,
                 arguments: consume.arguments,
                 user,
+                user_incarnation,
                 reply_tx,
             }))
         };

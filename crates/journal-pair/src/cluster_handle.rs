@@ -34,8 +34,8 @@ impl ClusterStatus for PairClusterHandle {
         self.inner.has_alarm()
     }
 
-    fn may_consume(&self, user: &str, queue: &QueueSpec) -> bool {
-        self.inner.may_consume(user, queue)
+    fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {
+        self.inner.may_consume(user, incarnation, queue)
     }
 }
 

@@ -110,7 +110,7 @@ impl ClusterStatus for NoPeers {
         false
     }
 
-    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+    fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
         true
     }
 }

@@ -341,7 +341,11 @@ impl ClassicQueues {
         // Only consumers of paired queues resubscribe without a new request from the client.
         if self.is_paired
             && let Some(classic) = self.queues.get(&sink.queue)
-            && !cx.cluster.may_consume(&subscription.user, &classic.spec)
+            && !cx.cluster.may_consume(
+                &subscription.user,
+                subscription.user_incarnation,
+                &classic.spec,
+            )
         {
             let reply = Reply::Consumed(ConsumeResult::NoQueue);
             return sink.send(vec![QueueEvent::Reply { number, reply }]);
@@ -366,6 +370,7 @@ impl ClassicQueues {
             credit: StandingCredit::remote(subscription.credit),
             arguments: subscription.arguments,
             user: subscription.user.into(),
+            user_incarnation: subscription.user_incarnation,
             reply_tx: remote_reply_sender(sink, number, Reply::Consumed),
         };
         self.handle(cx, sink.queue, QueueOp::Consume(Box::new(consume)));

@@ -69,7 +69,7 @@ impl ClusterStatus for RecordingTransport {
         false
     }
 
-    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+    fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
         true
     }
 }

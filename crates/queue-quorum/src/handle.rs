@@ -77,10 +77,13 @@ impl ClusterStatus for NodeClusterHandle {
         self.cluster.alarms.is_blocked()
     }
 
-    fn may_consume(&self, user: &str, queue: &QueueSpec) -> bool {
+    fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {
         self.cluster.metadata_group.as_ref().is_none_or(|group| {
             let access = group.replica.metadata.state().access(user, &queue.vhost);
-            access.is_ok_and(|access| access.check_queue(Right::Read, &queue.name).is_ok())
+            access.is_ok_and(|access| {
+                access.user.incarnation == incarnation
+                    && access.check_queue(Right::Read, &queue.name).is_ok()
+            })
         })
     }
 }

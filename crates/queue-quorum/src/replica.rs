@@ -578,7 +578,12 @@ impl Replica {
         let consumers = self.machine.subscriptions().values();
         let forbidden: Vec<ConsumerId> = consumers
             .filter(|subscription| {
-                subscription.node_boot == node && !cx.cluster.may_consume(&subscription.user, spec)
+                subscription.node_boot == node
+                    && !cx.cluster.may_consume(
+                        &subscription.user,
+                        subscription.user_incarnation,
+                        spec,
+                    )
             })
             .map(|subscription| subscription.consumer)
             .collect();

@@ -161,6 +161,8 @@ pub struct ConsumerSpec {
     pub credit: u32,
     pub arguments: amq_protocol_types::FieldTable,
     pub user: String,
+    /// Distinguishes the user from a later one with the same name.
+    pub user_incarnation: u64,
 }
 
 /// Consecutive commands of one sender, decoded on demand.
@@ -582,6 +584,7 @@ impl ConsumerSpec {
         });
         out.put_u32_le(self.window);
         out.put_u32_le(self.credit);
+        out.put_u64_le(self.user_incarnation);
         put_bytes(out, self.tag.as_bytes());
         put_bytes(out, self.user.as_bytes());
         // Skip the table's own big-endian length prefix.
@@ -599,6 +602,7 @@ impl ConsumerSpec {
         let prefetch = bytes.try_get_u16_le()?;
         let window = bytes.try_get_u32_le()?;
         let credit = bytes.try_get_u32_le()?;
+        let user_incarnation = bytes.try_get_u64_le()?;
         let (tag, user, table) = (take_string(bytes)?, take_string(bytes)?, take_bytes(bytes)?);
         let arguments = amqp_codec::table::parse(&table)
             .map_err(|_| DecodeError("invalid consumer arguments"))?;
@@ -617,6 +621,7 @@ impl ConsumerSpec {
             credit,
             arguments,
             user,
+            user_incarnation,
         })
     }
 }

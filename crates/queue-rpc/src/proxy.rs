@@ -122,6 +122,7 @@ impl QueueProxy {
             credit: consume.credit.bytes,
             arguments: consume.arguments.clone(),
             user: consume.user.to_string(),
+            user_incarnation: consume.user_incarnation,
         }
     }
 

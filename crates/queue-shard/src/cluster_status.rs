@@ -9,9 +9,9 @@ pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
     /// Whether any node of the cluster has a memory or disk alarm.
     fn has_alarm(&self) -> bool;
 
-    /// Whether `user` may consume from `queue`, according to this node's metadata.
+    /// Whether this node's metadata lets the given incarnation of `user` consume from `queue`.
     ///
     /// Checked when a consumer resumes, because its own node may have missed a revocation while it
     /// was disconnected.
-    fn may_consume(&self, user: &str, queue: &QueueSpec) -> bool;
+    fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool;
 }

@@ -253,6 +253,8 @@ pub struct Consume {
     pub credit: StandingCredit,
     pub arguments: amq_protocol_types::FieldTable,
     pub user: Arc<str>,
+    /// Distinguishes the user from a later one with the same name.
+    pub user_incarnation: u64,
     pub reply_tx: oneshot::Sender<ConsumeResult>,
 }
 

@@ -105,6 +105,15 @@ fn revoked_read_permission_cancels_consumers_of_every_queue_type() {
 
 #[test]
 fn consumers_of_a_reconnecting_node_do_not_resume_after_a_revocation() {
+    check_consumers_do_not_resume(false);
+}
+
+#[test]
+fn consumers_of_a_reconnecting_node_do_not_resume_as_a_recreated_user() {
+    check_consumers_do_not_resume(true);
+}
+
+fn check_consumers_do_not_resume(recreate_user: bool) {
     let mut cluster = cluster::ClusterBuilder::new().start();
     let api = cluster.api(0);
     grant(&api, ".*");
@@ -130,14 +139,22 @@ fn consumers_of_a_reconnecting_node_do_not_resume_after_a_revocation() {
     until("the permission is cleared", || {
         matches!(api.delete("permissions/%2F/tenant").status, 204 | 404)
     });
+    if recreate_user {
+        assert_eq!(api.delete("users/tenant").status, 204);
+        grant(&api, ".*");
+    }
     for (name, _) in &queues {
         publisher.publish_to_queue(1, name, "secret").unwrap();
         publisher.inspect_queue(1, name).unwrap();
     }
     cluster.resume(2);
 
-    for _ in &queues {
-        consumer.await_cancel(1).unwrap();
+    if recreate_user {
+        assert_eq!(consumer.await_close().reply().unwrap().0, 320);
+    } else {
+        for _ in &queues {
+            consumer.await_cancel(1).unwrap();
+        }
     }
     for (name, _) in &queues {
         cluster.await_depth(0, name, 1);

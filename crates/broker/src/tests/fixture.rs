@@ -172,6 +172,7 @@ impl Client {
             flow: Flow::Prefetch(0),
             arguments: FieldTable::default(),
             user: "guest".into(),
+            user_incarnation: 1,
             reply_tx: reply,
         };
         (consumer, Command::consume(consume), reply_rx)

@@ -26,6 +26,7 @@ fn consume(node_boot: NodeBoot, consumer: u64) -> QueueCommand {
         credit: 0,
         arguments: amq_protocol_types::FieldTable::default(),
         user: "guest".into(),
+        user_incarnation: 1,
     }))
 }
 

@@ -62,6 +62,7 @@ fn sample_commands() -> Vec<QueueCommand> {
             credit: 5,
             arguments: table(),
             user: "guest".into(),
+            user_incarnation: 1,
         })),
         QueueCommand::Limit { consumer: ConsumerId(1) },
         QueueCommand::ConnectionLost { connection: ConnectionId(1) },

@@ -124,6 +124,7 @@ impl Connection {
                 ),
                 arguments: amq_protocol_types::FieldTable::default(),
                 user: "guest".into(),
+                user_incarnation: 1,
                 reply_tx: reply,
             };
         self.post(0, vec![Command::consume(consume)]);

@@ -415,7 +415,7 @@ impl ClusterStatus for SimCluster {
         false
     }
 
-    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+    fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
         true
     }
 }

@@ -143,6 +143,7 @@ impl Connection {
                 ),
                 arguments: amq_protocol_types::FieldTable::default(),
                 user: "guest".into(),
+                user_incarnation: 1,
                 reply_tx: reply,
             })
         })

@@ -162,7 +162,7 @@ impl ClusterStatus for TestClusterHandle {
         false
     }
 
-    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+    fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
         true
     }
 }
@@ -755,6 +755,7 @@ impl TestClient {
                 flow,
                 arguments: amq_protocol_types::FieldTable::default(),
                 user: "guest".into(),
+                user_incarnation: 1,
                 reply_tx: reply_to,
             })
         })

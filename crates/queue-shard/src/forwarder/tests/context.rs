@@ -47,7 +47,7 @@ impl ClusterStatus for NoopBackend {
         false
     }
 
-    fn may_consume(&self, _: &str, _: &QueueSpec) -> bool {
+    fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
         true
     }
 }
