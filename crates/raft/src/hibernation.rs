@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Work that arrives while a group is not awake is held back: proposals in this module, append
-//! sessions in `crate::inbox`, and everything else in [`Group::wake`].
+//! sessions in `crate::inbox`, and everything else in `Group::wake`.
 //!
 //! A hibernating leader resumes its term without an election if its vote is unchanged. This is safe
 //! because it is the same process and its log was fully synced. Proposals are passed to openraft

@@ -1,6 +1,6 @@
 //! The node services that membership changes depend on.
 //!
-//! [`NodeBackend`] is the production implementation; tests and simulations provide their own.
+//! `NodeBackend` is the production implementation; tests and simulations provide their own.
 
 use std::sync::Arc;
 use std::time::Duration;
