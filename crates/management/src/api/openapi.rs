@@ -33,8 +33,18 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 
 /// Returns this description of the API.
 #[utoipa::path(get, path = "/openapi.json")]
-async fn get(Extension(description): Extension<Arc<OpenApi>>) -> ApiResponse {
-    ApiResponse::Json(json!(*description))
+async fn get(Extension(description): Extension<Description>) -> ApiResponse {
+    ApiResponse::Json(serde_json::from_str(&description.0).expect("the description is valid JSON"))
+}
+
+/// The API description as JSON text. As an [`OpenApi`] value it would occupy several megabytes.
+#[derive(Clone)]
+pub(super) struct Description(Arc<str>);
+
+impl Description {
+    pub(super) fn serialize(description: &OpenApi) -> Self {
+        Self(json!(description).to_string().into())
+    }
 }
 
 /// Creates a description without paths.

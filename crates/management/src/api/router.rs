@@ -3,7 +3,6 @@
 //! As in RabbitMQ, an unknown path (404) or method (405) is reported before authentication (401).
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use admin_api::AdminApi;
 use axum::body::Body;
@@ -133,7 +132,8 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         let path = if path.contains('*') { path } else { path + "/" };
         router = router.route(&path, methods.fallback(other_method));
     }
-    let router: Router = router.layer(Extension(Arc::new(description))).with_state(api);
+    let description = Extension(openapi::Description::serialize(&description));
+    let router: Router = router.layer(description).with_state(api);
     let paths = ["/api", "/api/", "/api/{*path}"];
     paths.iter().fold(Router::new(), |outer, path| outer.route(path, any(serve))).with_state(router)
 }
