@@ -3,8 +3,10 @@
 //! Input: the socket is read only while the announced size of partial messages and open
 //! transactions is reserved. Output: credit requests of queues and large `basic.get` replies wait
 //! for a reservation, and whatever is buffered for the socket is charged. A connection that holds
-//! memory of a full pool without making progress is closed. Meanwhile, the small overflow pool
-//! serves the newest requests. In this file, a grant is reserved credit, not prefetch slots.
+//! memory of a full pool without making progress is closed. Meanwhile, a small spare pool, the
+//! *overflow pool*, serves the newest requests.
+//!
+//! In this file, a grant is reserved credit, not prefetch slots.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;

@@ -23,6 +23,7 @@ const MAX_MARK_BYTES: u64 = 64 * 1024;
 /// Output up to this size is worth copying when the client has stalled.
 const MAX_COMPACT_BYTES: usize = 2 << 20;
 
+/// The position in the output at which deliveries count as written.
 #[derive(Debug)]
 struct DeliveryMark {
     written: WrittenDeliveries,

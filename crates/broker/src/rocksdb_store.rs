@@ -1,5 +1,5 @@
 //! The RocksDB implementation of [`KvStore`]. Holds the metadata of a standalone node and the
-//! delivery marks of a clean shutdown.
+//! sequence number up to which each queue had delivered at a clean shutdown.
 
 use std::path::Path;
 

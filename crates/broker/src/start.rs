@@ -699,7 +699,8 @@ fn restore_queues(
     Ok(RestoredQueues { shards: by_shard, groups, orphaned_streams })
 }
 
-/// Reads and deletes the delivery marks of the last shutdown. Returns `None` if there are none.
+/// Reads and deletes the record of how far each queue had delivered at the last shutdown, which
+/// determines the messages to flag as redelivered. Returns `None` if there is no record.
 fn take_delivery_marks(kv: &dyn KvStore) -> Option<HashMap<QueueId, Seq>> {
     let bytes = kv.get(DELIVERY_MARKS_KEY).ok()??;
     if let Err(error) = kv.delete(DELIVERY_MARKS_KEY) {

@@ -23,13 +23,13 @@ use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
+use journal::data_dir::{
+    HEADER_PREFIX, IDENTITY_FILE, UnsupportedVersion, VERSION, check_version, parse_version,
+    verify_checksum,
+};
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
 
-const FILE_NAME: &str = "identity";
-const HEADER_PREFIX: &str = "leveret identity ";
-/// Format version of the data directory. Increment it when any stored format changes.
-const VERSION: u32 = 3;
 /// Length of the boot history. A peer that was offline for all of these boots cannot distinguish
 /// this directory from a copy.
 const MAX_BOOT_NONCES: usize = 512;
@@ -37,12 +37,8 @@ const MAX_BOOT_NONCES: usize = 512;
 /// A failure to read or write the identity file.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error(
-        "data_dir {directory} has format version {found}, and this build reads only version \
-         {VERSION}; nothing was changed. Run the build that wrote it, or start with an empty \
-         directory"
-    )]
-    UnsupportedVersion { directory: PathBuf, found: u32 },
+    #[error(transparent)]
+    UnsupportedVersion(#[from] UnsupportedVersion),
     #[error(
         "{0} is damaged; restore it from a backup, or start with an empty data directory and let \
          the node join again"
@@ -117,22 +113,19 @@ pub fn begin_boot(
 
 /// Reads the identity file. Returns `None` if it does not exist.
 pub fn read(directory: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
-    let path = directory.join(FILE_NAME);
+    let path = directory.join(IDENTITY_FILE);
     let text = match fs::read_to_string(&path) {
         Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(IdentityError::Io(path, error)),
     };
-    // Only the header and checksum lines are the same in all versions.
-    if let Some(found) = parse_version(&text).filter(|found| *found != VERSION) {
-        return Err(IdentityError::UnsupportedVersion { directory: directory.to_owned(), found });
-    }
+    check_version(directory, &text)?;
     parse(&text).map(Some).ok_or(IdentityError::Corrupt(path))
 }
 
 /// Durably replaces the identity file.
 fn write(directory: &Path, identity: &NodeIdentity) -> Result<(), IdentityError> {
-    let path = directory.join(FILE_NAME);
+    let path = directory.join(IDENTITY_FILE);
     replace_atomically(directory, &path, &serialize(identity))
         .map_err(|error| IdentityError::Io(path, error))
 }
@@ -145,7 +138,7 @@ pub fn update(
     // Several tasks of a node update different fields.
     static UPDATE_LOCK: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
     let _guard = UPDATE_LOCK.lock();
-    let missing = || IdentityError::Missing(directory.join(FILE_NAME));
+    let missing = || IdentityError::Missing(directory.join(IDENTITY_FILE));
     let before = read(directory)?.ok_or_else(missing)?;
     let mut after = before.clone();
     change(&mut after);
@@ -193,17 +186,6 @@ fn serialize(identity: &NodeIdentity) -> String {
     let body = lines.join("\n") + "\n";
     let checksum = crc32fast::hash(body.as_bytes());
     format!("{body}checksum {checksum:08x}\n")
-}
-
-/// Returns the text before the checksum line if the checksum matches.
-fn verify_checksum(text: &str) -> Option<&str> {
-    let (body, checksum) = text.strip_suffix('\n')?.rsplit_once('\n')?;
-    let checksum = u32::from_str_radix(checksum.strip_prefix("checksum ")?, 16).ok()?;
-    (checksum == crc32fast::hash(format!("{body}\n").as_bytes())).then_some(body)
-}
-
-fn parse_version(text: &str) -> Option<u32> {
-    verify_checksum(text)?.lines().next()?.strip_prefix(HEADER_PREFIX)?.parse().ok()
 }
 
 fn parse(text: &str) -> Option<NodeIdentity> {
@@ -309,7 +291,7 @@ mod tests {
     #[test]
     fn other_versions_are_reported_and_left_unchanged() {
         let dir = tempfile::tempdir().expect("create temp dir");
-        let path = dir.path().join(FILE_NAME);
+        let path = dir.path().join(IDENTITY_FILE);
         for version in [1, 2, VERSION + 1] {
             let body = format!("leveret identity {version}\nnode aa\nboot 1\nnoted bb\nset cc\n");
             let text = format!("{body}checksum {:08x}\n", crc32fast::hash(body.as_bytes()));
@@ -324,7 +306,7 @@ mod tests {
     fn corrupt_identity_is_rejected_and_left_unchanged() {
         let dir = tempfile::tempdir().expect("create temp dir");
         begin_boot(dir.path()).expect("first boot");
-        let path = dir.path().join(FILE_NAME);
+        let path = dir.path().join(IDENTITY_FILE);
         let original = fs::read_to_string(&path).expect("read file");
         let truncated =
             original.trim_end_matches(|last: char| last.is_ascii_hexdigit() || last == '\n');

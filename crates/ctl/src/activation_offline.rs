@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use journal::disk::real::RealDisk;
 use journal::disk::{Disk as _, LockResult};
-use journal::{atomic_file, audit};
+use journal::{atomic_file, audit, data_dir};
 use journal_activation::class::classify;
 use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
 use journal_activation::file::{self, JournalUid};
@@ -43,7 +43,7 @@ struct JournalCopy {
 ///
 /// # Errors
 /// Returns [`Exit::Unavailable`] if the directory to change is in use, and [`Exit::Data`] if the
-/// change was not confirmed or a file cannot be accessed.
+/// change was not confirmed, the directory has another format version or a file cannot be accessed.
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     let Command::Activation(command) = &cx.arguments.command else { return Ok(false) };
     match command {
@@ -65,6 +65,8 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
             ..
         } => {
             let to = validate_sequence(*to)?;
+            // Check first, because taking a lock writes a lock file.
+            check_format_version(directory)?;
             let _node_lock = lock_dir(&directory.join("journal"))?;
             let copy = find_copies(directory, Some(journal))?.remove(0);
             let _journal_lock = lock_dir(&copy.dir)?;
@@ -80,6 +82,23 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
         }
     }
     Ok(true)
+}
+
+/// Refuses a data directory whose format version is unsupported or unreadable. As at broker
+/// startup, a directory without an identity file passes this check.
+fn check_format_version(directory: &Path) -> Result<()> {
+    let path = directory.join(data_dir::IDENTITY_FILE);
+    let bytes = atomic_file::peek(&RealDisk, directory, data_dir::IDENTITY_FILE)
+        .map_err(|error| CommandError::io(&path, &error))?;
+    let Some(bytes) = bytes else { return Ok(()) };
+    let text = String::from_utf8_lossy(&bytes);
+    if data_dir::parse_version(&text).is_none() {
+        return Err(CommandError::data(format!(
+            "{} is damaged; nothing was changed. Restore it from a backup",
+            path.display()
+        )));
+    }
+    data_dir::check_version(directory, &text).map_err(|error| CommandError::data(error.to_string()))
 }
 
 /// Converts the `--to` argument to an activation sequence.

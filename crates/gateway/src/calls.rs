@@ -7,7 +7,7 @@ use client_api::request::{ChannelId, Consume, Delivery, Error, FetchedMessage, R
 use metadata::arguments;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
-use queue_shard::command::{Consume as Subscribe, ConsumeResult, GetResult, QueueOp};
+use queue_shard::command::{ConsumeRequest, ConsumeResult, GetResult, QueueOp};
 use queue_shard::credit::StandingCredit;
 
 use crate::{Gateway, VhostSession, reply_to, to_amqp_error};
@@ -178,7 +178,7 @@ impl Gateway {
         let priority =
             i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
         let subscribe = |reply_tx| {
-            QueueOp::Consume(Box::new(Subscribe {
+            QueueOp::Consume(Box::new(ConsumeRequest {
                 queue: id,
                 consumer,
                 connection,

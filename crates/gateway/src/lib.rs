@@ -8,8 +8,9 @@
 //!  declare, bind, delete … ─► metadata store      consume, get, purge … ─► shard, reply awaited
 //! ```
 //!
-//! The requests from one socket read are flushed as one batch per shard. Staged commands are also
-//! flushed before any request that needs a reply, so a client's requests are never reordered.
+//! The requests from one socket read are *staged* (buffered), then flushed as one batch per shard.
+//! Staged commands are also flushed before any request that needs a reply, so a client's
+//! requests are never reordered.
 //!
 //! All gateways of a node share a [`GatewayContext`]. Two background tasks use it too:
 //! `queue_reaper` deletes unused queues, and [`revocation`] applies access changes to open

@@ -141,7 +141,11 @@ impl ChannelHandler for ReplyToRegistry {
         match Message::decode(reply) {
             Ok(message) if self.deliver(message.routing_key(), &message) => {}
             Ok(_) => self.discards.add(DiscardReason::DirectReply, 1),
-            Err(error) => tracing::warn!(%from, ?error, "failed to decode direct reply from peer"),
+            Err(error) => {
+                let name = self.cluster.peers.lock().get(&from).map(|peer| peer.name.clone());
+                let node = name.unwrap_or_else(|| from.to_string().into());
+                tracing::warn!(%node, ?error, "failed to decode direct reply from peer");
+            }
         }
     }
 

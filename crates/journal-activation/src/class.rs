@@ -1,6 +1,8 @@
 //! Classifies the local copy by comparing its state file with the register.
 //!
 //! Every combination has exactly one class. A negative register value is an open claim.
+//! The *adopted incarnation* is the register incarnation whose copies remain usable after an
+//! operator forces the register.
 //!
 //! ```text
 //!  register      state file    condition                        class
@@ -177,7 +179,7 @@ impl fmt::Display for BlockReason {
             Self::LocalAhead => f.write_str("the copy is newer than the coordinated sequence"),
             Self::QuorumDataLost => f.write_str("the coordinated sequence was lost"),
             Self::NeedsAdoption => f.write_str("there is data without a state file"),
-            Self::Marked(mark) => write!(f, "the copy was set aside: {mark}"),
+            Self::Marked(mark) => write!(f, "the copy was quarantined: {mark}"),
             Self::Unreadable => f.write_str("the state file is damaged"),
             Self::Unloadable => f.write_str("the queues cannot be loaded"),
             Self::DiskFull => f.write_str("not enough disk space to load the queues"),

@@ -69,8 +69,8 @@ impl fmt::Display for CopyState {
             Self::Empty => f.write_str("none"),
             Self::Valid(sequence) => write!(f, "{sequence}"),
             Self::Syncing => f.write_str("being copied"),
-            Self::Marked(mark, None) => write!(f, "set aside ({mark})"),
-            Self::Marked(mark, Some(sequence)) => write!(f, "set aside at {sequence} ({mark})"),
+            Self::Marked(mark, None) => write!(f, "quarantined ({mark})"),
+            Self::Marked(mark, Some(sequence)) => write!(f, "quarantined at {sequence} ({mark})"),
         }
     }
 }

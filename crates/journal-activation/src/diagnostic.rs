@@ -14,7 +14,7 @@ pub enum Diagnostic {
     /// The copy may not be served, so this node becomes passive.
     NotCandidate(CopyClass, Option<Register>),
     Blocked(BlockReason, Option<Register>),
-    /// This node now serves without a replica under the given sequence.
+    /// This node now serves without a backup under the given sequence.
     Incremented(ActivationSequence, IncrementCause),
     /// A claim, repair or commit was refused. Contains the requested and the current value.
     SwapRefused(Register, Option<Register>),
@@ -23,11 +23,11 @@ pub enum Diagnostic {
     /// The state file write failed. This node stops; another node may repair the claim.
     WriteFailed(ActivationSequence),
     LeaseExpired,
-    /// The local disk makes no progress while the replica's disk does.
+    /// The local disk makes no progress while the backup's disk does.
     DiskStalled,
     WaitingForQuorum,
     ReplicaInSync(ActivationSequence),
-    /// The replica was lost and the sequence is being incremented.
+    /// The backup was lost and the sequence is being incremented.
     ReplicaLost(ActivationSequence),
     /// This node is in sync with the active node.
     InSync(ActivationSequence),
@@ -37,7 +37,7 @@ pub enum Diagnostic {
     FailbackNotAllowed,
     /// The primary was not announced as the backup in time. This node stays active.
     FailbackTimedOut,
-    /// There is no in-sync replica to switch over to.
+    /// There is no in-sync backup to switch over to.
     CannotStepDown,
     LoadFailed,
 }
@@ -47,7 +47,7 @@ pub enum Diagnostic {
 pub enum IncrementCause {
     /// The node became active.
     Activation,
-    /// A replica that was or may have been in sync was lost.
+    /// A backup that was or may have been in sync was lost.
     ReplicaLost,
     /// The journal was paired.
     Pairing,
@@ -55,41 +55,34 @@ pub enum IncrementCause {
 
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let register = |register: &Option<Register>| {
-            register.map_or_else(|| "absent".to_owned(), |register| register.to_string())
-        };
         match self {
             Self::Candidate(class, value) => {
-                write!(f, "this copy is {class} (coordinated {value}) and may be served")
+                write!(f, "this copy is {class} ({}) and may be served", describe(Some(*value)))
             }
-            Self::NotCandidate(class, value) => write!(
-                f,
-                "this copy is {class} (coordinated {}), so it is not served",
-                register(value)
-            ),
+            Self::NotCandidate(class, value) => {
+                write!(f, "this copy is {class} ({}), so it is not served", describe(*value))
+            }
             Self::Blocked(reason, value) => write!(
                 f,
-                "this copy is held: {reason} (coordinated {}); it is neither served nor \
+                "this copy is held: {reason} ({}); it is neither served nor \
                  overwritten until the cause clears or an operator intervenes",
-                register(value)
+                describe(*value)
             ),
             Self::Incremented(sequence, cause) => {
                 let cause = match cause {
                     IncrementCause::Activation => "this node became active",
-                    IncrementCause::ReplicaLost => "the replica was lost",
+                    IncrementCause::ReplicaLost => "the backup was lost",
                     IncrementCause::Pairing => "the journal was paired",
                 };
-                write!(f, "serving without a replica at sequence {sequence}: {cause}")
+                write!(f, "serving without a backup at sequence {sequence}: {cause}")
             }
-            Self::SwapRefused(to, found) => write!(
-                f,
-                "failed to set the coordinated sequence to {to}: refused, current value is {}",
-                register(found)
-            ),
+            Self::SwapRefused(to, found) => {
+                write!(f, "the cluster refused to {} ({})", describe_update(*to), describe(*found))
+            }
             Self::SwapUnknown(to) => write!(
                 f,
-                "no response to setting the coordinated sequence to {to}; restarting \
-                 activation"
+                "no response to the request to {}; restarting activation",
+                describe_update(*to)
             ),
             Self::WriteFailed(sequence) => write!(
                 f,
@@ -98,15 +91,15 @@ impl fmt::Display for Diagnostic {
             ),
             Self::LeaseExpired => f.write_str("the lock is lost; no longer sending confirms"),
             Self::DiskStalled => {
-                f.write_str("local disk writes have stalled; yielding the lock to the replica")
+                f.write_str("local disk writes have stalled; yielding the lock to the backup")
             }
             Self::WaitingForQuorum => f.write_str("waiting for a majority of the cluster"),
             Self::ReplicaInSync(sequence) => {
-                write!(f, "the replica is in sync at sequence {sequence}")
+                write!(f, "the backup is in sync at sequence {sequence}")
             }
             Self::ReplicaLost(sequence) => write!(
                 f,
-                "lost the replica at sequence {sequence}; holding confirms until the next \
+                "lost the backup at sequence {sequence}; holding confirms until the next \
                  sequence is committed"
             ),
             Self::InSync(sequence) => {
@@ -123,8 +116,26 @@ impl fmt::Display for Diagnostic {
             Self::FailbackTimedOut => {
                 f.write_str("failback abandoned: the primary was not announced as backup in time")
             }
-            Self::CannotStepDown => f.write_str("cannot switch over: no replica is in sync"),
+            Self::CannotStepDown => f.write_str("cannot switch over: no backup is in sync"),
             Self::LoadFailed => f.write_str("failed to load the queues; released the lock"),
         }
+    }
+}
+
+/// Describes the register in words. Its `Display` form shows a claim as a negative number.
+fn describe(register: Option<Register>) -> String {
+    match register {
+        Some(Register::Committed(sequence)) => format!("sequence {sequence} committed"),
+        Some(Register::Claimed(sequence)) => {
+            format!("sequence {sequence} claimed but not committed")
+        }
+        None => "no coordinated sequence".to_owned(),
+    }
+}
+
+fn describe_update(to: Register) -> String {
+    match to {
+        Register::Committed(sequence) => format!("commit sequence {sequence}"),
+        Register::Claimed(sequence) => format!("claim sequence {sequence}"),
     }
 }

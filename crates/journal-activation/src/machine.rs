@@ -307,8 +307,8 @@ impl ActivationMachine {
         }
     }
 
-    /// Whether confirms also require a usable lease. False while no other copy exists, because no
-    /// other node could take over.
+    /// Whether confirms also require a lease that is at least the safety margin away from expiry.
+    /// False while no other copy exists, because no other node could take over.
     pub fn needs_lease(&self) -> bool {
         match self.phase {
             Phase::Unpaired { .. } | Phase::Pairing(_) => false,

@@ -161,7 +161,7 @@ mod tests {
         assert_eq!(abandoned[0].sequence, None);
         assert_eq!(
             abandoned[0].standing,
-            "set aside at 5 (the data directory was restored or copied)"
+            "quarantined at 5 (the data directory was restored or copied)"
         );
         let error = read_declarations(tmp.path(), "0").unwrap_err().to_string();
         assert!(error.contains("no such journal"), "{error}");

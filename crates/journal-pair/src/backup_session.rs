@@ -1,4 +1,6 @@
 //! The backup side of a pair: stores and acknowledges the active node's requests.
+//!
+//! A *replication session* lasts from the backup's registration until either node disconnects.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -55,7 +57,7 @@ impl BackupSession {
         match wire::decode_active_message(message) {
             Ok(message) => self.receiver.on_message(message, out),
             Err(error) => {
-                tracing::error!(journal = %self.session.journal, ?error, "failed to decode a message from the active node; closing the session");
+                tracing::error!(journal = %self.session.journal, %error, "failed to decode a message from the active node; closing the session");
                 self.receiver.on_closed(out);
             }
         }

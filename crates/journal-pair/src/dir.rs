@@ -145,7 +145,7 @@ impl FsJournalDir {
         audit::append(&RealDisk, &self.path, AUDIT_FILE, &line)
     }
 
-    fn move_aside(&self, state: &StateRecord) -> io::Result<()> {
+    fn move_to_saved(&self, state: &StateRecord) -> io::Result<()> {
         let data = self.data_path();
         if !data.exists() {
             return Ok(());
@@ -225,7 +225,7 @@ impl JournalDir for FsJournalDir {
 
     /// A retry resumes an interrupted call, because the previous state is removed only after the
     /// data has moved.
-    fn set_aside(&self, state: &StateRecord) -> io::Result<()> {
+    fn archive(&self, state: &StateRecord) -> io::Result<()> {
         let previous = atomic_file::peek(&RealDisk, &self.path, PREVIOUS_STATE_FILE)?;
         let previous = previous.map(|bytes| file::decode(self.journal, &bytes));
         let state = match &previous {
@@ -236,7 +236,7 @@ impl JournalDir for FsJournalDir {
             // Any recorded previous state is stale: the copy was not marked as syncing after all.
             _ => *state,
         };
-        self.move_aside(&state)?;
+        self.move_to_saved(&state)?;
         if previous.is_some() {
             RealDisk.remove(&self.path.join(PREVIOUS_STATE_FILE))?;
             RealDisk.sync_dir(&self.path)?;
@@ -260,7 +260,7 @@ impl JournalDir for FsJournalDir {
         self.append_audit(&format!("discarded: {before}"))?;
         // Clear the state file first, so that it never vouches for missing data.
         self.write_state(&StateRecord::NONE)?;
-        self.set_aside(&record)?;
+        self.archive(&record)?;
         Ok(before)
     }
 
@@ -281,7 +281,7 @@ impl JournalDir for FsJournalDir {
         let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
         if from.join("data").exists() {
             self.write_state(&syncing)?;
-            self.set_aside(&record)?;
+            self.archive(&record)?;
             RealDisk.rename(&from.join("data"), &self.data_path())?;
             RealDisk.sync_dir(&from)?;
             RealDisk.sync_dir(&self.path)?;
@@ -388,12 +388,12 @@ mod tests {
         for sequence in 1..=4 {
             std::fs::create_dir(dir.data_path()).unwrap();
             std::fs::write(dir.data_path().join("segment"), sequence.to_string()).unwrap();
-            dir.set_aside(&record(sequence)).unwrap();
+            dir.archive(&record(sequence)).unwrap();
         }
         // A partial copy is not saved.
         std::fs::create_dir(dir.data_path()).unwrap();
         let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
-        dir.set_aside(&syncing).unwrap();
+        dir.archive(&syncing).unwrap();
         assert_eq!(dir.list_saved().unwrap().len(), 4);
         for limit in [None, Some(9)] {
             dir.prune(limit).unwrap();
@@ -425,7 +425,7 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
         fill(&dir, "old");
-        dir.set_aside(&record(3)).unwrap();
+        dir.archive(&record(3)).unwrap();
         fill(&dir, "new");
         dir.write_state(&record(5)).unwrap();
         let saved = dir.saved_copies().unwrap();
@@ -445,7 +445,7 @@ mod tests {
         // A partial copy is replaced without being saved.
         let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
         dir.write_state(&syncing).unwrap();
-        dir.set_aside(&syncing).unwrap();
+        dir.archive(&syncing).unwrap();
         fill(&dir, "half");
         dir.restore(&saved[0].name).unwrap();
         assert_eq!(
@@ -463,11 +463,11 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
         fill(&dir, "old");
-        dir.set_aside(&record(3)).unwrap();
+        dir.archive(&record(3)).unwrap();
         let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
         // The restore replaces a partial copy.
         dir.write_state(&syncing).unwrap();
-        dir.set_aside(&syncing).unwrap();
+        dir.archive(&syncing).unwrap();
         fill(&dir, "half");
         dir.restore("3-1").unwrap();
         assert_eq!(
@@ -475,7 +475,7 @@ mod tests {
             (record(3), "old".to_owned())
         );
         // Interrupted after moving the data.
-        dir.set_aside(&record(3)).unwrap();
+        dir.archive(&record(3)).unwrap();
         dir.write_state(&syncing).unwrap();
         let saved = dir.path.join("saved/3-1");
         std::fs::rename(saved.join("data"), dir.data_path()).unwrap();
@@ -486,7 +486,7 @@ mod tests {
         );
         assert!(!saved.exists());
         // Interrupted before removing the saved directory.
-        dir.set_aside(&record(3)).unwrap();
+        dir.archive(&record(3)).unwrap();
         std::fs::rename(saved.join("data"), dir.data_path()).unwrap();
         dir.restore("3-1").unwrap();
         assert_eq!(
@@ -495,7 +495,7 @@ mod tests {
         );
         assert!(!saved.exists());
         // The saved copy has lost its data and is not the current copy.
-        dir.set_aside(&record(3)).unwrap();
+        dir.archive(&record(3)).unwrap();
         std::fs::remove_dir_all(saved.join("data")).unwrap();
         dir.write_state(&record(5)).unwrap();
         let error = dir.restore("3-1").unwrap_err();
@@ -522,7 +522,7 @@ mod tests {
             let state = dir.read_contents().unwrap().record;
             assert_eq!(state, syncing);
             dir.write_state(&syncing).unwrap();
-            dir.set_aside(&state).unwrap();
+            dir.archive(&state).unwrap();
             let saved = dir.saved_copies().unwrap();
             assert_eq!(saved.len(), number, "{saved:?}");
             let kept = dir.path.join("saved").join(&saved[number - 1].name).join("data/segment");
@@ -531,14 +531,14 @@ mod tests {
             // The partial copy that follows is not saved.
             fill(&dir, "half");
             dir.write_state(&syncing).unwrap();
-            dir.set_aside(&syncing).unwrap();
+            dir.archive(&syncing).unwrap();
             assert_eq!(dir.saved_copies().unwrap().len(), number);
             assert!(!dir.data_path().exists());
         }
     }
 
     #[test]
-    fn interrupted_set_aside_resumes() {
+    fn interrupted_archive_resumes() {
         let tmp = tempfile::tempdir().unwrap();
         let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
         let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
@@ -562,9 +562,9 @@ mod tests {
         dir.write_state(&syncing).unwrap();
         // Interrupted after moving the data, before removing the previous state.
         let before = std::fs::read(dir.path.join(PREVIOUS_STATE_FILE)).unwrap();
-        dir.set_aside(&syncing).unwrap();
+        dir.archive(&syncing).unwrap();
         std::fs::write(dir.path.join(PREVIOUS_STATE_FILE), before).unwrap();
-        dir.set_aside(&syncing).unwrap();
+        dir.archive(&syncing).unwrap();
         let saved = dir.saved_copies().unwrap();
         assert_eq!((saved.len(), saved[0].sequence), (1, Some(7)));
         assert!(!dir.path.join(PREVIOUS_STATE_FILE).exists());
@@ -573,7 +573,7 @@ mod tests {
         dir.write_state(&record(9)).unwrap();
         dir.write_state(&syncing).unwrap();
         std::fs::create_dir(dir.path.join("saved/9-7")).unwrap();
-        dir.set_aside(&syncing).unwrap();
+        dir.archive(&syncing).unwrap();
         assert_eq!(
             std::fs::read_to_string(dir.path.join("saved/9-8/data/segment")).unwrap(),
             "next"
@@ -585,7 +585,7 @@ mod tests {
         let tmp = tempfile::tempdir().unwrap();
         let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
         fill(&dir, "old");
-        dir.set_aside(&record(3)).unwrap();
+        dir.archive(&record(3)).unwrap();
         fill(&dir, "new");
         dir.write_state(&record(5)).unwrap();
         dir.write_state(&StateRecord { state: CopyState::Syncing, incarnation: None }).unwrap();

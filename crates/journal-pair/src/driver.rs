@@ -152,7 +152,7 @@ pub(crate) struct Driver {
     lease_duration: Millis,
     /// The fencing token and lease of the lock, if held.
     lease: Option<(FencingToken, Lease)>,
-    /// Whether `lease` has been published to `deadline`.
+    /// Whether the expiry time of `lease` has been copied to `deadline`.
     is_lease_published: bool,
     renewal_sent_at: Millis,
     deadline: Arc<LeaseDeadline>,
@@ -540,7 +540,7 @@ impl Driver {
             match wire::decode_backup_message(message) {
                 Ok(message) => active.replicated.on_message(&message),
                 Err(error) => {
-                    tracing::error!(journal = %self.name, ?error, "failed to decode a message from the backup; closing the session");
+                    tracing::error!(journal = %self.name, %error, "failed to decode a message from the backup; closing the session");
                     active.replicated.on_closed();
                 }
             }
@@ -584,7 +584,7 @@ impl Driver {
                 self.step(Event::ReplicaInSync);
             }
             ReplicationEvent::BackupLost(loss) => {
-                tracing::warn!(journal = %self.name, ?loss, "lost the backup");
+                tracing::warn!(journal = %self.name, reason = %loss, "lost the backup");
                 self.step(Event::ReplicaLost);
             }
         }

@@ -14,6 +14,8 @@
 //! Request numbers and batch positions must be consecutive. A gap would leave a hole in the copy,
 //! so it ends the connection.
 
+use std::fmt;
+
 use journal_activation::file::JournalUid;
 use journal_activation::sequence::ActivationSequence;
 
@@ -47,6 +49,15 @@ pub enum EndReason {
     Closed,
     /// The active node sent an unexpected message, such as an out-of-order request.
     ProtocolViolation,
+}
+
+impl fmt::Display for EndReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Closed => f.write_str("the connection was closed"),
+            Self::ProtocolViolation => f.write_str("the active node sent an unexpected message"),
+        }
+    }
 }
 
 /// The receiver's protocol state.

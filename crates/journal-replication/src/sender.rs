@@ -19,6 +19,7 @@
 //! receive no confirms and the backlog drains. [`Limits::max_backlog`] bounds how long that takes.
 
 use std::collections::VecDeque;
+use std::fmt;
 
 use bytes::Bytes;
 use journal_activation::sequence::ActivationSequence;
@@ -83,6 +84,17 @@ pub enum LossReason {
     ProtocolViolation,
     /// The initial sync failed to read local data.
     Unreadable,
+}
+
+impl fmt::Display for LossReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Closed => f.write_str("the connection was closed"),
+            Self::Timeout => f.write_str("no acknowledgement within replica_timeout"),
+            Self::ProtocolViolation => f.write_str("the backup sent an unexpected message"),
+            Self::Unreadable => f.write_str("the initial sync failed to read local data"),
+        }
+    }
 }
 
 /// The sender's protocol state.

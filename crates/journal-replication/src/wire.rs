@@ -18,6 +18,8 @@
 //!
 //! A node that receives a different version rejects the connection before storing anything.
 
+use std::fmt;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use journal_activation::file::JournalUid;
 use journal_activation::sequence::ActivationSequence;
@@ -36,6 +38,18 @@ pub enum DecodeError {
     UnexpectedKind(u8),
     /// The message is truncated, has trailing bytes or contains an invalid value.
     InvalidFields,
+}
+
+impl fmt::Display for DecodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::UnsupportedVersion(version) => {
+                write!(f, "the peer uses format version {version}, this node uses {VERSION}")
+            }
+            Self::UnexpectedKind(kind) => write!(f, "unexpected message kind {kind}"),
+            Self::InvalidFields => f.write_str("the message is malformed"),
+        }
+    }
 }
 
 impl From<TryGetError> for DecodeError {

@@ -105,7 +105,8 @@ pub(crate) struct Segment {
     pub(crate) written: u32,
     /// Set if a live record is corrupt, unreadable or too large for the configured segment size.
     pub(crate) skip_compaction: bool,
-    /// Set if even the record keys cannot be read, which rules out a tombstone rewrite.
+    /// Set if even the record keys cannot be read, which rules out releasing the dead records
+    /// again in a newer segment.
     pub(crate) unreadable: bool,
     pub(crate) live_records: u64,
     pub(crate) live_bytes: u64,

@@ -33,6 +33,7 @@ mod submit_queue;
 mod writer;
 
 // On-disk format and recovery.
+pub mod data_dir;
 mod format;
 pub mod loss;
 pub mod recovery;

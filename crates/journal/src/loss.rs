@@ -1,4 +1,4 @@
-//! Detection of missing and truncated segments.
+//! Detection of missing and truncated segments, which make a journal *incomplete*.
 //!
 //! An incomplete journal does not open, and stays unchanged, until the caller runs [`accept`].
 //! That removes the evidence, so the caller first records durably that this copy lacks data.

@@ -88,7 +88,7 @@ pub struct SharedMessage {
 /// The segment generation and offset of a shared body; generation 0 means not written.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct BodyLocation {
-    /// Identifies the open journal instance that wrote the body.
+    /// The random ID of the journal that wrote the body, regenerated each time a journal is opened.
     pub(crate) instance: u64,
     pub(crate) generation: u64,
     pub(crate) offset: u32,

@@ -44,7 +44,7 @@ pub(crate) enum Job {
     Sync { file: Arc<dyn File> },
     /// Read a batch of live records from a sealed segment, for compaction.
     CollectLive { slot: Slot, file: Arc<dyn File>, header: SegmentHeader },
-    /// List the keys of the dead records in a sealed segment, for a tombstone rewrite.
+    /// List the keys of the dead records in a sealed segment, so that they can be released again.
     CollectDead { slot: Slot, file: Arc<dyn File>, header: SegmentHeader },
     /// Query the free space of the file system.
     CheckSpace,

@@ -410,7 +410,8 @@ fn refuse<T>(out: &mut BytesMut, refusal: Refusal) -> Result<T, HandshakeError> 
 }
 
 fn wrong_version(remote_version: u16) -> Refusal {
-    let detail = format!("protocol versions {remote_version} and {VERSION} are incompatible");
+    let detail =
+        format!("this node uses protocol version {VERSION}, the peer uses {remote_version}");
     Refusal::new(Reason::WrongVersion, detail)
 }
 

@@ -17,7 +17,7 @@ use queue_rpc::command::{self, ConsumerSpec, PublishedMessage, QueueCommand};
 use queue_rpc::response::{QueueEvent, QueueResponse, Reply};
 use queue_rpc::transport::QueueTransport;
 use queue_shard::command::{
-    ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, GetResult, QueueOp,
+    ConfirmTarget, ConsumeRequest, ConsumeResult, Content, Enqueue, GetResult, QueueOp,
 };
 use queue_shard::confirms::{PendingConfirms, RemoteResponse};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
@@ -356,7 +356,7 @@ impl ClassicQueues {
             totals: Arc::clone(&cx.totals),
             in_flight: InFlightBytes::default(),
         };
-        let consume = Consume {
+        let consume = ConsumeRequest {
             queue: sink.queue,
             consumer: subscription.consumer,
             connection: Arc::new(connection),

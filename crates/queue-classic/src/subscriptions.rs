@@ -3,7 +3,7 @@
 use client_api::request::{ChannelId, Error, Event, Flow, Outcome, Unsettled};
 use model::id::{ConnectionId, ConsumerId, Seq};
 use queue_core::command::{Command as CoreCommand, Detach, Reply, Subscription};
-use queue_shard::command::{self, Consume, ConsumeResult, DeleteConditions, Settlement};
+use queue_shard::command::{self, ConsumeRequest, ConsumeResult, DeleteConditions, Settlement};
 use queue_shard::context::ShardContext;
 use queue_shard::credit::StandingCredit;
 use queue_shard::discards::DiscardReason;
@@ -31,7 +31,7 @@ impl ClassicQueue {
     }
 
     /// Handles `basic.consume`.
-    pub fn consume(&mut self, cx: &mut ShardContext, consume: Consume) {
+    pub fn consume(&mut self, cx: &mut ShardContext, consume: ConsumeRequest) {
         self.last_used_at = cx.now;
         let (prefetch, requires_grants) = match consume.flow {
             Flow::Prefetch(count) => (count, false),

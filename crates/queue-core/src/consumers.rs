@@ -1,4 +1,5 @@
-//! The consumers of a queue and their round-robin rotation.
+//! The consumers of a queue and their *rotation*: the round-robin list of consumers that can
+//! receive a message. A consumer's *slot* is its index in the queue, reused after its removal.
 //!
 //! ```text
 //!              ┌──────── served, can receive more ───────────────┐

@@ -146,6 +146,8 @@ impl ReplicaHost for NodeClusterHandle {
 
     fn halt_replica(&self, queue: QueueId) {
         self.forget_leadership(queue);
+        // A failed replica produces no snapshot and drops the reply channel instead, which stops
+        // the Raft group on this node (see `StateMachine::snapshot`).
         let host = self.cluster.host.clone();
         tokio::spawn(async move { host.trigger_snapshot(GroupId::from(queue)).await });
     }
@@ -249,7 +251,7 @@ impl NodeClusterHandle {
         self.led_queues.lock().keys().copied().collect()
     }
 
-    /// Discards the leader announcements of a disconnected peer.
+    /// Discards a disconnected peer's reports of which queues it leads.
     pub fn forget_announcements(&self, node: NodeId) {
         self.remote_leaders.lock().retain(|_, leader| leader.node != node);
     }

@@ -73,8 +73,8 @@ impl LocalReplicas {
         *self.0.orphaned.lock() = streams;
     }
 
-    /// Drops the orphaned streams that no queue in `state` uses. `state` must include all commands
-    /// committed before this boot.
+    /// Drops the streams that belonged to no known queue at startup, unless a queue in `state` uses
+    /// them. `state` must include all commands committed before this boot.
     pub fn drop_orphaned_streams(&self, state: &State, local_id: NodeId) {
         let mut streams = std::mem::take(&mut *self.0.orphaned.lock());
         if streams.is_empty() {

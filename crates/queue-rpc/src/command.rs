@@ -6,9 +6,9 @@
 //! command = length of the rest u32 · kind u8 · fields
 //! ```
 //!
-//! Integers are little-endian. A batch from node 0 holds the leader's internal commands, which are
-//! not numbered. The timestamp is the leader's clock in milliseconds, so that every replica applies
-//! the entry at the same logical time.
+//! Integers are little-endian. A batch from node 0 holds *internal commands*, which the leader
+//! itself adds to the log and does not number. The timestamp is the leader's clock in milliseconds,
+//! so that every replica applies the entry at the same logical time.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use client_api::request::{ChannelId, Flow, Outcome, Unsettled};

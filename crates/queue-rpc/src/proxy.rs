@@ -3,7 +3,7 @@
 use model::id::ConnectionId;
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;
-use queue_shard::command::{Consume, QueueOp};
+use queue_shard::command::{ConsumeRequest, QueueOp};
 use queue_shard::context::ShardContext;
 use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
@@ -60,7 +60,8 @@ impl QueueProxy {
             QueueOp::Consume(consume) => {
                 self.used_at = cx.now;
                 let subscription = Box::new(self.subscription(cx, &consume));
-                let Consume { consumer, connection, channel, credit, reply_tx, .. } = *consume;
+                let ConsumeRequest { consumer, connection, channel, credit, reply_tx, .. } =
+                    *consume;
                 let (outboxes, acks) = (&mut cx.outboxes, subscription.acks);
                 self.client.add_consumer(outboxes, consumer, &connection, channel, acks, credit);
                 (QueueCommand::Consume(subscription), Waiter::Consume(consumer, reply_tx))
@@ -106,7 +107,7 @@ impl QueueProxy {
     }
 
     /// The description of a local consumer that is sent to the leader.
-    pub fn subscription(&self, cx: &ShardContext, consume: &Consume) -> ConsumerSpec {
+    pub fn subscription(&self, cx: &ShardContext, consume: &ConsumeRequest) -> ConsumerSpec {
         ConsumerSpec {
             node_boot: self.client.local_boot(),
             connection: consume.connection.id,

@@ -74,6 +74,7 @@ pub enum Reply {
     TooLarge(u64),
     /// The request was already applied or was malformed, and no result is available.
     Lost,
+    /// `basic.get` was refused because the queue has a single active consumer.
     SingleActive,
     Purged(u64),
     Deleted(DeleteResult),

@@ -55,7 +55,7 @@ pub enum Command {
 
 impl Command {
     /// Adds a consumer to its queue.
-    pub fn consume(consume: Consume) -> Self {
+    pub fn consume(consume: ConsumeRequest) -> Self {
         Self::Queue(consume.queue, QueueOp::Consume(Box::new(consume)))
     }
 
@@ -89,7 +89,7 @@ pub enum QueueOp {
     /// Channels of a connection have closed: removes their consumers and requeues their messages.
     Detach { connection: ConnectionId, detach: Box<Detach> },
     /// `basic.consume`.
-    Consume(Box<Consume>),
+    Consume(Box<ConsumeRequest>),
     /// `basic.cancel`. The reply is `true` if the caller must now auto-delete the queue.
     Cancel { consumer: ConsumerId, reply_tx: oneshot::Sender<bool> },
     /// `basic.get`.
@@ -239,7 +239,7 @@ impl From<Settlement> for queue_core::command::Outcome {
 
 /// A request to add a consumer to a queue.
 #[derive(Debug)]
-pub struct Consume {
+pub struct ConsumeRequest {
     pub queue: QueueId,
     pub consumer: ConsumerId,
     pub connection: Arc<ConnectionHandle>,

@@ -40,7 +40,8 @@ use crate::spec::QueueSpec;
 /// Maximum number of messages handled by one pump, in flight to one target, or finished and not yet
 /// taken.
 const MAX_BATCH_MESSAGES: usize = 512;
-/// Routing steps that count as one more message of a pump, so that it cannot stall the shard.
+/// The routing cost (such as bindings visited) that counts as one more message towards a pump's
+/// limit, so that expensive routing cannot stall the shard.
 const ROUTING_STEPS_PER_MESSAGE: usize = 1000;
 /// One lane may use this fraction of the node's dead-letter memory, or one message if that is more.
 const LANE_SHARE: u64 = 16;

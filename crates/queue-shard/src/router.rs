@@ -55,8 +55,8 @@ impl Router {
         }
     }
 
-    /// Returns the target queues of a dead letter and the routing steps used. There are no targets
-    /// if the exchange does not exist or routing is too expensive.
+    /// Returns the target queues of a dead letter and the routing cost, such as bindings visited.
+    /// There are no targets if the exchange does not exist or routing is too expensive.
     pub(crate) fn dead_letter_targets(
         &self,
         vhost: &str,

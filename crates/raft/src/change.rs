@@ -123,8 +123,8 @@ impl Host {
     /// Fails if this node is not the leader or cannot reach a majority.
     pub async fn read_index(&self, id: GroupId) -> Result<u64, GroupError> {
         let instance = self.group(id)?.wake().await?;
-        // Leases of supervised groups never expire, so a lease read would be unsafe. A majority
-        // must acknowledge a message sent after the read began.
+        // Leases never expire in groups without heartbeats, so a lease read would be unsafe.
+        // A majority must acknowledge a message sent after the read began.
         let option =
             LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(QUORUM_TIMEOUT);
         let read = Types::timeout(QUORUM_TIMEOUT, instance.raft.ensure_linearizable(option)).await;

@@ -63,7 +63,7 @@ pub struct Options {
     pub retain_entries: u64,
     /// Maximum total size of the retained entries. Default: 8 MiB.
     pub retain_bytes: u64,
-    /// Hibernation policy for supervised groups. Default: disabled.
+    /// Hibernation policy for groups without heartbeats. Default: disabled.
     pub hibernation: HibernationPolicy,
 }
 

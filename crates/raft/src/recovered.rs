@@ -17,7 +17,9 @@ pub struct RecoveredLog {
     pub(crate) entries: Vec<RecoveredEntry>,
     /// Purged entries that may still hold message bodies, in index order.
     pub(crate) purged_entries: Vec<RecoveredEntry>,
+    /// Bodies that were moved out of log entries into their own records, by body ID.
     pub(crate) relocated_bodies: Vec<(u64, Seq)>,
+    /// Bodies from a snapshot transfer; valid only if a later snapshot record exists.
     pub(crate) received_bodies: Vec<(u64, Seq)>,
     pub(crate) vote: Option<(Vote, Seq)>,
     pub(crate) purged: Option<(LogId, Seq)>,

@@ -1,5 +1,6 @@
-//! Ensures that every supervised group has a leader. These groups send no heartbeats, so a node
-//! probes its peers instead.
+//! Ensures that every *supervised group*, a group without heartbeats or election timers, has a
+//! leader. A node sends *leader probes* instead: batched requests for a peer's view of the leaders.
+//! A *suspect* is a group that may have no leader.
 //!
 //! One task runs per host and idles while all groups have a leader. It wakes when a node connects
 //! or disconnects, a group starts, a leader closes its session, an election is lost or a peer

@@ -329,7 +329,7 @@ fn copy_of_reincarnated_node_is_blocked_until_discarded() {
         await_state(&cluster, other, &["active, alone"]);
         let directory = cluster.node(node).directory.display().to_string();
         let printed = run_leveret(&["reincarnate", &directory]);
-        assert!(printed.contains("The copy of journal 'j' is set aside and held"), "{printed}");
+        assert!(printed.contains("The copy of journal 'j' is quarantined"), "{printed}");
         cluster.start(node);
         await_state(&cluster, node, &["held"]);
         let name = format!("n{node}");

@@ -103,7 +103,8 @@ pub enum StateFileStatus {
     /// Segments of the copy are missing or truncated.
     Incomplete,
     /// The copy is marked: it may not activate, for a reason not listed here.
-    SetAside,
+    #[serde(rename = "set_aside")]
+    Quarantined,
     /// The state file cannot be read.
     Damaged,
 }
@@ -175,7 +176,7 @@ impl JournalCopy {
                 CopyState::Marked(CopyMark::Damaged, sequence)
             }
             // The reason that the copy was marked does not matter here.
-            (StateFileStatus::SetAside, sequence) => {
+            (StateFileStatus::Quarantined, sequence) => {
                 CopyState::Marked(CopyMark::Operator, sequence)
             }
             (StateFileStatus::Valid, None) | (StateFileStatus::Damaged, _) => return None,

@@ -74,8 +74,7 @@ pub(crate) fn reincarnate(
     for journal_dir in abandoned::list_dirs(directory).map_err(io_error)? {
         journal_dir.mark_reincarnated().map_err(io_error)?;
         print(&format!(
-            "The copy of journal '{}' is set aside and held until an operator adopts or discards \
-             it.",
+            "The copy of journal '{}' is quarantined until an operator adopts or discards it.",
             journal_dir.name
         ));
     }

@@ -15,7 +15,7 @@ use client_api::session::ClientSession;
 use gateway::{ClientEndpoint, Gateway};
 use model::id::{ConsumerId, QueueId};
 use model::message::Message;
-use queue_shard::command::{Command, Consume as Subscribe, ConsumeResult};
+use queue_shard::command::{Command, ConsumeRequest, ConsumeResult};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
 use queue_shard::view::QueueView;
@@ -158,7 +158,7 @@ impl Client {
     ) -> (ConsumerId, Command, oneshot::Receiver<ConsumeResult>) {
         let consumer = self.node.gateway.next_consumer_id();
         let (reply, reply_rx) = oneshot::channel();
-        let consume = Subscribe {
+        let consume = ConsumeRequest {
             credit: queue_shard::credit::StandingCredit::default(),
             queue,
             consumer,

@@ -92,7 +92,7 @@ fn list_classifies_copies() {
         data.list(&[]),
         "a-b\tUID\t5\tvalid\t00000000000000ab\t\t\n\
          c\tUID\t\tbeing copied\t00000000000000ab\t\t\n\
-         d\tUID\t\tset aside at 7 (the data directory was restored or copied)\t00000000000000ab\t\t\n\
+         d\tUID\t\tquarantined at 7 (the data directory was restored or copied)\t00000000000000ab\t\t\n\
          empty\tUID\t\tnone\t\t\t\n"
     );
     // A claim is negative.
@@ -202,4 +202,25 @@ fn set_refuses_locked_directory() {
         drop(lock);
     }
     assert_eq!(data.run("set", &["--journal", "j", "--to", "4"]).0, Exit::Success);
+}
+
+#[test]
+fn set_leaves_other_format_versions_unchanged() {
+    let data = DataDir::new().with_copy("j", valid(5));
+    let identity = data.path().join("identity");
+    let args = ["--journal", "j", "--to", "4", "--force", "--confirm", "j"];
+    for (text, expected) in [
+        ("leveret identity 2\nchecksum 2e6d0613\n", "has format version 2,"),
+        ("leveret identity 99\nchecksum 4e79a09a\n", "has format version 99,"),
+        ("nonsense", "is damaged"),
+    ] {
+        fs::write(&identity, text).unwrap();
+        let before = data.files();
+        let (exit, _, err) = data.run("set", &args);
+        assert_eq!(exit, Exit::Data);
+        assert!(err.contains(expected), "{err}");
+        assert_eq!(data.files(), before);
+    }
+    fs::write(&identity, "leveret identity 3\nchecksum 37763752\n").unwrap();
+    assert_eq!(data.run("set", &args).0, Exit::Success);
 }

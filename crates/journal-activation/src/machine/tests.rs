@@ -95,6 +95,34 @@ fn copy_ahead_triggers_linearizable_read() {
     assert_eq!(step(&mut machine, Event::Read(view(5))), [Output::Acquire]);
 }
 
+/// Another node may have incremented the sequence before the lock was granted.
+#[test]
+fn read_under_lock_is_linearizable() {
+    let mut machine = machine_in(Phase::Acquiring);
+    assert_eq!(step(&mut machine, Event::Acquired(TOKEN)), [Output::Read { linearizable: true }]);
+}
+
+/// The read that made the node passive may have been stale.
+#[test]
+fn discard_requires_linearizable_read() {
+    let mut machine = machine_in(Phase::Passive(PassivePhase::Discovering));
+    assert_eq!(step(&mut machine, Event::Accepted), [Output::Read { linearizable: true }]);
+    // A copy that is in sync with the register, or ahead of it, is kept.
+    for (register, expected) in [(5, Output::Acquire), (4, Output::SetTimer(Timer::Recheck))] {
+        let mut machine = machine;
+        assert_eq!(step(&mut machine, Event::Read(view(register))), [Output::Disconnect, expected]);
+    }
+}
+
+/// Otherwise a crash during the initial sync would leave a partial copy that appears valid.
+#[test]
+fn copy_is_marked_syncing_before_overwrite() {
+    let mut machine = machine_in(Phase::Passive(PassivePhase::Verifying));
+    let record = StateRecord { state: CopyState::Syncing, incarnation: Some(Incarnation(1)) };
+    assert_eq!(step(&mut machine, Event::Read(view(6))), [Output::Write(record)]);
+    assert_eq!(step(&mut machine, Event::Written(record)), [Output::ReceiveCopy]);
+}
+
 #[test]
 fn second_replica_is_declined() {
     let mut machine = active(ActiveMode::Unreplicated);
@@ -408,9 +436,12 @@ fn interrupted_pairing_resumes() {
 fn diagnostics_include_coordinated_sequence() {
     let diagnostic =
         Diagnostic::NotCandidate(crate::class::CopyClass::Stale, Register::from_signed(6));
-    assert_eq!(diagnostic.to_string(), "this copy is stale (coordinated 6), so it is not served");
+    assert_eq!(
+        diagnostic.to_string(),
+        "this copy is stale (sequence 6 committed), so it is not served"
+    );
     let diagnostic = Diagnostic::Blocked(BlockReason::QuorumDataLost, None);
-    assert!(diagnostic.to_string().contains("(coordinated absent)"), "{diagnostic}");
+    assert!(diagnostic.to_string().contains("(no coordinated sequence)"), "{diagnostic}");
 }
 
 #[test]

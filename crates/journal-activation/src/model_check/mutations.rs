@@ -179,11 +179,14 @@ fn copy_ahead_of_register_is_not_discarded() {
 
 /// The linearizable read is the last of three guards: nothing is discarded before an active node
 /// accepts, and an unreplicated active node has the only copy at its sequence.
+///
+/// The search starts from stopped nodes because `pair()` runs the discard path under test, so a
+/// defect there could yield a start state from which no discard is reachable.
 #[test]
 fn stale_read_causes_no_unsafe_discard() {
     assert_holds(
         Invariant::SafeServeAndDiscard,
-        &pair(),
+        &stopped(1, 1, 1),
         Bounds { stale_reads: true, ..SMALL_BOUNDS },
     );
 }

@@ -111,7 +111,7 @@ pub(super) struct Node {
     pub(super) unconfirmed: OperationSet,
     /// Whether the replica has acknowledged `unconfirmed`.
     pub(super) replica_acked: bool,
-    /// A linearizable read showed the copy to be obsolete, and it has not changed since.
+    /// A linearizable read showed that the copy may be overwritten, and it has not changed since.
     pub(super) verified_obsolete: bool,
 }
 

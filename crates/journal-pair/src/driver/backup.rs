@@ -100,7 +100,7 @@ impl Driver {
                 // No active node had accepted the registration, so none was lost.
                 Effect::Ended(_) if self.is_discovering() => Some(Event::NotAccepted),
                 Effect::Ended(reason) => {
-                    tracing::warn!(journal = %self.name, ?reason, "replication session with the active node ended");
+                    tracing::warn!(journal = %self.name, %reason, "replication session with the active node ended");
                     Some(Event::ActiveLost)
                 }
                 Effect::Send(_) | Effect::Store(..) => None,
@@ -117,7 +117,7 @@ impl Driver {
         let previous = self.previous_record;
         let (saved_tx, io_progress) = (self.sender.clone(), self.io_progress.clone());
         self.reset_task = Some(self.spawn_open(Input::CopyReset, move || {
-            dir.set_aside(&previous).map_err(|error| OpenFailure::io(&error, error.to_string()))?;
+            dir.archive(&previous).map_err(|error| OpenFailure::io(&error, error.to_string()))?;
             if let Ok(saved) = dir.saved_copies() {
                 drop(saved_tx.send(Input::SavedCopies(saved)));
             }

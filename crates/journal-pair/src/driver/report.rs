@@ -46,7 +46,7 @@ impl CopyReport {
             CopyState::Valid(_) => StateFileStatus::Valid,
             CopyState::Syncing => StateFileStatus::Copying,
             CopyState::Marked(CopyMark::Damaged, _) => StateFileStatus::Incomplete,
-            CopyState::Marked(..) => StateFileStatus::SetAside,
+            CopyState::Marked(..) => StateFileStatus::Quarantined,
         };
         JournalCopy {
             uid: uid.to_string(),

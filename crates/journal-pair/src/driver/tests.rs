@@ -52,7 +52,7 @@ impl JournalDirs for Stub {
 /// An operation on the journal directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    SetAside,
+    Archive,
     Open,
     Close,
     Inspect,
@@ -99,8 +99,8 @@ impl JournalDir for SteppedDir {
         self.write_file()
     }
 
-    fn set_aside(&self, _: &StateRecord) -> io::Result<()> {
-        self.step(Step::SetAside);
+    fn archive(&self, _: &StateRecord) -> io::Result<()> {
+        self.step(Step::Archive);
         Ok(())
     }
 
@@ -276,7 +276,7 @@ async fn copy_resets_are_serialized() {
     let mut fixture = Fixture::new(stale_state());
     fixture.register(1);
     fixture.driver.reset_copy();
-    fixture.expect(Step::SetAside);
+    fixture.expect(Step::Archive);
     fixture.driver.end_backup_session();
     fixture.register(2);
     fixture.driver.reset_copy();
@@ -286,7 +286,7 @@ async fn copy_resets_are_serialized() {
     fixture.resume();
     fixture.expect(Step::Close);
     fixture.resume();
-    fixture.expect(Step::SetAside);
+    fixture.expect(Step::Archive);
     fixture.resume();
     fixture.expect(Step::Open);
     fixture.resume();
@@ -300,7 +300,7 @@ async fn amendment_waits_for_copy_reset() {
     let mut fixture = Fixture::new(stale_state());
     fixture.register(1);
     fixture.driver.reset_copy();
-    fixture.expect(Step::SetAside);
+    fixture.expect(Step::Archive);
     fixture.driver.end_backup_session();
     fixture.driver.machine.step(Event::Unreadable, &mut Vec::new());
     let (reply_tx, mut reply_rx) = oneshot::channel();
@@ -343,7 +343,7 @@ fn syncing_fixture() -> Fixture {
 async fn full_disk_postpones_initial_sync() {
     let mut fixture = syncing_fixture();
     *fixture.open_error.lock() = Some(io::ErrorKind::StorageFull);
-    for step in [Step::SetAside, Step::Open] {
+    for step in [Step::Archive, Step::Open] {
         fixture.expect(step);
         fixture.resume();
     }
@@ -363,7 +363,7 @@ async fn full_disk_postpones_initial_sync() {
 async fn failed_copy_reset_stops_node() {
     let mut fixture = syncing_fixture();
     *fixture.open_error.lock() = Some(io::ErrorKind::PermissionDenied);
-    for step in [Step::SetAside, Step::Open] {
+    for step in [Step::Archive, Step::Open] {
         fixture.expect(step);
         fixture.resume();
     }
@@ -375,7 +375,7 @@ async fn failed_copy_reset_stops_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_filling_during_sync_delays_retry() {
     let mut fixture = syncing_fixture();
-    for step in [Step::SetAside, Step::Open] {
+    for step in [Step::Archive, Step::Open] {
         fixture.expect(step);
         fixture.resume();
     }
@@ -435,7 +435,7 @@ async fn state_write_is_retried_on_full_disk() {
     fixture.handle_next_input(|input| matches!(input, Input::Event(Event::Written(_)))).await;
     assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Copying));
     assert_eq!(*fixture.driver.cx.failed.borrow(), None);
-    for step in [Step::SetAside, Step::Open] {
+    for step in [Step::Archive, Step::Open] {
         fixture.expect(step);
         fixture.resume();
     }

@@ -51,8 +51,13 @@ impl Driver {
             return;
         }
         self.watchdog.is_hung = true;
+        let operation = match phase {
+            Phase::Loading(_) => "loading the queues",
+            Phase::Closing { .. } => "closing the queues",
+            _ => "writing the state file",
+        };
         tracing::warn!(
-            journal = %self.name, ?phase,
+            journal = %self.name, operation,
             "disk is making no progress; letting the lease expire so that the other copy can \
              take over"
         );

@@ -420,7 +420,7 @@ fn corruption_in_unindexed_segment_does_not_stop_compaction() {
 /// A page that is unreadable during recovery loses only its own records, and the loss is reported.
 #[test]
 fn unreadable_page_does_not_prevent_opening() {
-    let (mut opened, mut set_aside, mut max_lost) = (0, 0, 0);
+    let (mut opened, mut quarantined, mut max_lost) = (0, 0, 0);
     for close in [true, false] {
         let good = populated_disk(1, close);
         good.kill();
@@ -445,7 +445,7 @@ fn unreadable_page_does_not_prevent_opening() {
                 opened += 1;
                 if page == 0 {
                     assert_eq!(report.quarantined.len() + losses.len(), 1, "{path:?}");
-                    set_aside += 1;
+                    quarantined += 1;
                 }
                 let found = super::support::recovered_records(recovery);
                 let mut lost = 0;
@@ -476,7 +476,7 @@ fn unreadable_page_does_not_prevent_opening() {
             }
         }
     }
-    assert!(opened > 100 && set_aside > 5, "{opened} {set_aside}");
+    assert!(opened > 100 && quarantined > 5, "{opened} {quarantined}");
     // A page overlaps up to four 1,500-byte records and the tiny records between them.
     assert!((1..=8).contains(&max_lost), "{max_lost}");
 }

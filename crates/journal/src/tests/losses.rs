@@ -162,7 +162,8 @@ fn accept_can_be_retried_after_power_loss() {
     }
 }
 
-/// Creates, reuses and removes segments. An oversized segment is removed when it is freed.
+/// Creates, reuses and removes segments. A segment sized for an unusually large record is removed
+/// when it is freed.
 fn churn(sim: &SimDisk) -> io::Result<()> {
     let mut journal =
         InlineJournal::open(options(dir()), as_disk(sim)).map_err(io::Error::other)?.0;

@@ -444,14 +444,14 @@ async fn discard<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             member.name
         ));
     }
-    let action = format!("set aside the copy of journal '{name}' on {}", member.name);
+    let action = format!("archive the copy of journal '{name}' on {}", member.name);
     confirmation.check(&action, &dangers)?;
     let mut from = copy.standing.clone();
     if !confirmation.dry_run {
         from = amend_copy(&cx, member, &info.journal.uid, CopyAmendment::Discard).await?;
         tracing::warn!(
             journal = %name, node = member.name, %from, by = cx.username(),
-            "a copy was set aside by an operator"
+            "a copy was archived by an operator"
         );
     }
     Ok(ApiResponse::Json(json!({

@@ -384,9 +384,9 @@ async fn adopting_copy_without_state_file_blocks_other_copies() {
     assert_eq!(summarize_copies(&status)[1].1, "held: the coordinated sequence was lost");
     // A copy with a known sequence is compared with the other copies of its incarnation.
     force_register(&api, &uid, 6, 7);
-    let set_aside =
-        JournalCopy { file: StateFileStatus::SetAside, ..journal_copy(&uid, "held", 5) };
-    api.node.set_copies(LOCAL_NAME, vec![set_aside]);
+    let quarantined =
+        JournalCopy { file: StateFileStatus::Quarantined, ..journal_copy(&uid, "held", 5) };
+    api.node.set_copies(LOCAL_NAME, vec![quarantined]);
     api.node.set_copies(NODE_B, vec![journal_copy(&uid, "held", 5)]);
     let body = with_confirmation(&json!({"node": "b", "dry_run": true}));
     let dry_run = api.post("journals/orders/adopt", body).await;

@@ -268,7 +268,10 @@ fn version_mismatch_reports_both_versions() {
     fixture.to_acceptor[9] = 2;
     let accepted = fixture.accept(1000);
     let Err(HandshakeError::RefusedLocally(refusal)) = accepted else { panic!("{accepted:?}") };
-    assert_eq!(refusal.to_string(), "wrong version: protocol versions 2 and 3 are incompatible");
+    assert_eq!(
+        refusal.to_string(),
+        "wrong version: this node uses protocol version 3, the peer uses 2"
+    );
     assert_eq!(fixture.dial(1000), Err(HandshakeError::RefusedByPeer(refusal)));
 }
 

@@ -133,7 +133,8 @@ async fn heartbeat_group_fails_over() {
     cluster.wait_for_entries(&cluster.ids(), 2).await;
 }
 
-/// Heartbeat groups wait only for the reserved watermark, so their entries must be reserved puts.
+/// Groups that send heartbeats wait only for the reserved watermark, so their entries must be
+/// reserved puts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeat_group_persists_entries_on_full_disk() {
     let mut cluster = Cluster::new(3);

@@ -9,8 +9,8 @@ use client_api::request::{Event, Flow, Outcome, Unsettled};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId};
 use model::message::Message;
 use queue_shard::command::{
-    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, QueueOp, Settlement,
-    ShardEvent,
+    Batch, Command, ConfirmTarget, ConsumeRequest, ConsumeResult, Content, Enqueue, QueueOp,
+    Settlement, ShardEvent,
 };
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
@@ -108,7 +108,7 @@ impl Connection {
     ) -> Option<ConsumeResult> {
         let (reply, reply_rx) = oneshot::channel();
         let consume =
-            Consume {
+            ConsumeRequest {
                 queue,
                 consumer,
                 connection: Arc::clone(&self.handle),

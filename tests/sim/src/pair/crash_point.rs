@@ -168,7 +168,7 @@ impl ArmedFault {
 }
 
 impl World {
-    /// Fires the disk hang and the armed fault, if any, that match a node's phase transition.
+    /// Fires the disk hang and the pending fault, if any, that match a node's phase transition.
     pub(super) fn fire_crash_points(&self, local: NodeBoot, before: Option<Phase>, phase: Phase) {
         if !self.pair().contains(&local.node) {
             return;

@@ -193,8 +193,8 @@ impl JournalDir for SimJournalDir {
         Ok(())
     }
 
-    fn set_aside(&self, record: &StateRecord) -> io::Result<()> {
-        self.check_closed("set the copy aside");
+    fn archive(&self, record: &StateRecord) -> io::Result<()> {
+        self.check_closed("archive the copy");
         if let Some(world) = self.dirs.world.upgrade() {
             world.on_discard(self.dirs.drive.node, record, self.is_empty()?);
         }
@@ -224,7 +224,7 @@ impl JournalDir for SimJournalDir {
     fn discard(&self) -> io::Result<String> {
         let record = self.inspect()?.record;
         self.write_state(&StateRecord::NONE)?;
-        self.set_aside(&record)?;
+        self.archive(&record)?;
         Ok(record.state.to_string())
     }
 

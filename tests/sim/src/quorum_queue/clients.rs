@@ -9,8 +9,8 @@ use client_api::request::{Delivery, Event, Flow, Outcome, Unsettled};
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq};
 use model::message::Message;
 use queue_shard::command::{
-    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, Enqueue, GetResult, QueueOp,
-    Settlement, ShardEvent,
+    Batch, Command, ConfirmTarget, ConsumeRequest, ConsumeResult, Content, Enqueue, GetResult,
+    QueueOp, Settlement, ShardEvent,
 };
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
@@ -127,7 +127,7 @@ impl Connection {
     ) -> Option<ConsumeResult> {
         let handle = Arc::clone(&self.handle);
         self.request(|reply| {
-            Command::consume(Consume {
+            Command::consume(ConsumeRequest {
                 queue,
                 consumer,
                 connection: handle,

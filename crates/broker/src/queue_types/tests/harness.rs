@@ -32,8 +32,8 @@ use queue_rpc::version::LATEST;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{
-    Batch, Command, ConfirmTarget, Consume, ConsumeResult, Content, DeleteConditions, DeleteResult,
-    Enqueue, GetResult, QueueOp, Settlement, ShardEvent,
+    Batch, Command, ConfirmTarget, ConsumeRequest, ConsumeResult, Content, DeleteConditions,
+    DeleteResult, Enqueue, GetResult, QueueOp, Settlement, ShardEvent,
 };
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::{ShardConfig, ShardContext};
@@ -741,7 +741,7 @@ impl TestClient {
     ) -> ConsumeResult {
         let connection = Arc::clone(&self.origin);
         self.request(|reply_to| {
-            Command::consume(Consume {
+            Command::consume(ConsumeRequest {
                 credit: queue_shard::credit::StandingCredit::default(),
                 queue,
                 consumer,

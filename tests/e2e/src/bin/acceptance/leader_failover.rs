@@ -75,8 +75,8 @@ fn measure_variant(label: &str, rounds: usize, busy: bool, partition: bool) -> M
     }
 }
 
-/// Returns the longest confirm gap, the time until all background queues confirmed again, and a
-/// description of any violations.
+/// Returns the longest time between two confirms, the time until all background queues confirmed
+/// again, and a description of any violations.
 fn run_round(partition: bool) -> (Duration, Duration, String) {
     let mut setup = ClusterBuilder::new();
     if partition {

@@ -165,7 +165,7 @@ fn start_workload(cluster: &Cluster) -> Workload {
     WorkloadSpec { timeout: Duration::from_secs(8), rate: RATE, ..spec }.start()
 }
 
-/// Injects `fault` repeatedly and measures the confirm gap after each injection.
+/// Injects `fault` repeatedly and measures the pause in confirms after each injection.
 fn measure_fault(fault: Fault, rounds: usize) -> Measurement {
     let needs_proxy = matches!(fault, Fault::IsolateBackup | Fault::CutLink);
     let mut cluster = start_pair(if needs_proxy {

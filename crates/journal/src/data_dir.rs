@@ -1,0 +1,49 @@
+//! The format version of a node's data directory, checked by the broker and by offline tools.
+//!
+//! The version is in the header of the identity file. Only that file's header and checksum lines
+//! are the same in all versions; the `cluster` crate defines the rest.
+
+use std::path::{Path, PathBuf};
+
+/// Name of the identity file in the data directory.
+pub const IDENTITY_FILE: &str = "identity";
+/// The text before the version in the first line of the identity file.
+pub const HEADER_PREFIX: &str = "leveret identity ";
+/// Format version of the data directory. Increment it when any stored format changes.
+pub const VERSION: u32 = 3;
+
+/// The data directory was written in another format version.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "data_dir {directory} has format version {found}, and this build reads only version \
+     {VERSION}; nothing was changed. Run the build that wrote it, or start with an empty directory"
+)]
+pub struct UnsupportedVersion {
+    directory: PathBuf,
+    found: u32,
+}
+
+/// Checks the version in `text`, the contents of the identity file of `directory`.
+///
+/// # Errors
+/// Fails if the file is intact and has a version other than [`VERSION`].
+pub fn check_version(directory: &Path, text: &str) -> Result<(), UnsupportedVersion> {
+    match parse_version(text) {
+        Some(found) if found != VERSION => {
+            Err(UnsupportedVersion { directory: directory.to_owned(), found })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the text before the checksum line if the checksum matches.
+pub fn verify_checksum(text: &str) -> Option<&str> {
+    let (body, checksum) = text.strip_suffix('\n')?.rsplit_once('\n')?;
+    let checksum = u32::from_str_radix(checksum.strip_prefix("checksum ")?, 16).ok()?;
+    (checksum == crc32fast::hash(format!("{body}\n").as_bytes())).then_some(body)
+}
+
+/// Returns the version of an identity file, or `None` if the file is damaged.
+pub fn parse_version(text: &str) -> Option<u32> {
+    verify_checksum(text)?.lines().next()?.strip_prefix(HEADER_PREFIX)?.parse().ok()
+}
