@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use client_api::session::ClientSession;
 use client_api::status::TlsPeer;
+use runtime::net::{TcpListener, TcpStream};
 use sockets::{Permit, Protocol, SocketBudget};
-use tokio::net::{TcpListener, TcpStream};
 
 use crate::server::{CloseSummary, Connection, serve};
 use crate::tls::Tls;
@@ -65,11 +65,7 @@ async fn handle_connection<H: ConnectionHandler>(
     handler: Arc<H>,
     permit: Permit,
 ) {
-    // Replies and confirms are small; Nagle's algorithm would delay them.
-    if stream.set_nodelay(true).is_err() {
-        return;
-    }
-    let Ok(local) = stream.local_addr() else { return };
+    let local = stream.local_addr();
     let Some(tls) = tls else {
         let peer = PeerInfo { address, local, tls: None };
         let Some(connection) = handler.on_connected(&peer) else { return };

@@ -23,6 +23,7 @@ pub mod limits;
 pub mod logging;
 mod maintenance;
 mod node;
+pub mod platform;
 mod queue_types;
 pub mod rocksdb_store;
 pub mod run;

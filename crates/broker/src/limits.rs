@@ -24,6 +24,7 @@ use usage::Usage;
 
 use crate::config::value::DisplaySize;
 use crate::config::{Config, MemoryLimit};
+use crate::platform::Platform;
 
 /// The resources that this node may use, determined at startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +58,8 @@ impl ResourceLimits {
         usize::try_from(memory / 4).unwrap_or(usize::MAX)
     }
 
-    fn new(
+    /// Applies the configured limits to the given resources.
+    pub fn new(
         config: &Config,
         available: AvailableMemory,
         open_files: u64,
@@ -111,9 +113,9 @@ impl fmt::Display for Mebibytes {
 }
 
 /// Returns the alarms at startup, before clients connect. No alarm is raised if sampling fails.
-pub fn initial_alarms(limits: &ResourceLimits, data_dir: &Path) -> Alarms {
+pub fn initial_alarms(platform: &dyn Platform, limits: &ResourceLimits, data_dir: &Path) -> Alarms {
     let mut monitor = AlarmMonitor::new(limits.memory_limit, limits.disk_free_limit);
-    let sample = Usage::sample(data_dir).ok();
+    let sample = platform.sample_usage(data_dir).ok();
     sample.and_then(|sample| monitor.update(sample)).unwrap_or_default()
 }
 
@@ -121,6 +123,7 @@ pub fn initial_alarms(limits: &ResourceLimits, data_dir: &Path) -> Alarms {
 ///
 /// Returns when all receivers of `usage` have been dropped. Cancel safe.
 pub async fn run_monitor(
+    platform: &dyn Platform,
     limits: ResourceLimits,
     data_dir: PathBuf,
     alarms: watch::Sender<Alarms>,
@@ -131,7 +134,7 @@ pub async fn run_monitor(
     let mut delay = Duration::ZERO;
     loop {
         tokio::time::sleep(delay).await;
-        let sample = match Usage::sample(&data_dir) {
+        let sample = match platform.sample_usage(&data_dir) {
             Ok(sample) => sample,
             Err(error) => {
                 if !failed {
@@ -200,10 +203,16 @@ mod tests {
         let mut config = Config::default();
         config.memory.limit = MemoryLimit::Bytes(0);
         let limits = ResourceLimits::detect(&config);
-        assert!(initial_alarms(&limits, dir.path()).memory);
+        assert!(initial_alarms(&crate::platform::System, &limits, dir.path()).memory);
         let (alarms, mut changed) = watch::channel(Alarms::default());
         let (usage, mut samples) = watch::channel(Usage::default());
-        let task = tokio::spawn(run_monitor(limits, dir.path().to_owned(), alarms, usage));
+        let task = tokio::spawn(run_monitor(
+            &crate::platform::System,
+            limits,
+            dir.path().to_owned(),
+            alarms,
+            usage,
+        ));
         let raised = *changed.wait_for(|alarms| alarms.memory).await.expect("the alarm is raised");
         assert_eq!(raised.reason(), Some("low on memory"));
         samples.changed().await.expect("usage is sampled");

@@ -8,10 +8,10 @@ use amqp::listener::listen;
 use amqp::tls::{Tls, TlsFiles};
 use management::server;
 use model::address::Address;
+use runtime::net::TcpListener;
 use sockets::SocketBudget;
-use tokio::net::TcpListener;
-use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::sync::watch;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 
 use crate::acceptor::AmqpAcceptor;
@@ -19,6 +19,7 @@ use crate::admin::AdminBackend;
 use crate::cli::ConfigSources;
 use crate::config::{Config, Verify};
 use crate::node::{BoundListener, Node};
+use crate::platform::{Platform, System};
 use crate::start;
 
 /// Runs a node until it receives SIGTERM or SIGINT, or hits a fatal error.
@@ -33,24 +34,34 @@ pub fn run(config: Config, sources: ConfigSources) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let code = runtime.block_on(run_node(config, sources));
+    let code = runtime.block_on(async {
+        match Signals::register() {
+            Ok(signals) => run_node(config, sources, &System, signals).await,
+            Err(error) => fail_startup(&format!("failed to register signal handlers: {error}")),
+        }
+    });
     // Abandoned blocking reads of message bodies must not delay the exit.
     runtime.shutdown_background();
     code
 }
 
-async fn run_node(config: Config, sources: ConfigSources) -> ExitCode {
+/// Like [`run`], within a Tokio runtime that the caller shuts down afterwards.
+pub async fn run_node(
+    config: Config,
+    sources: ConfigSources,
+    platform: &'static dyn Platform,
+    signals: Signals,
+) -> ExitCode {
     let shutdown_timeout = config.shutdown_timeout;
-    let mut running = match start::start_node(config, sources.config.clone()).await {
+    let started = tokio::select! {
+        biased;
+        started = start::start_node(config, sources.config.clone(), platform) => started,
+        // A start can wait for other nodes indefinitely, and is safe to interrupt.
+        () = signals.shutdown.notified() => return ExitCode::SUCCESS,
+    };
+    let mut running = match started {
         Ok(running) => running,
         Err(error) => return fail_startup(&error.to_string()),
-    };
-    let mut signals = match ShutdownSignals::register() {
-        Ok(signals) => signals,
-        Err(error) => {
-            running.stop(shutdown_timeout).await;
-            return fail_startup(&format!("failed to register signal handlers: {error}"));
-        }
     };
     let (stop, stopped) = watch::channel(false);
     // Open the admin listeners first, so that operators can inspect a node that has not joined yet.
@@ -62,7 +73,7 @@ async fn run_node(config: Config, sources: ConfigSources) -> ExitCode {
         }
     };
     let node = Arc::clone(&running.node);
-    let reload_task = tokio::spawn(reload_on_sighup(Arc::clone(&node), sources));
+    let reload_task = tokio::spawn(reload_on_sighup(Arc::clone(&node), sources, signals.clone()));
     let serve = async {
         let mut number = node.number.clone();
         drop(number.wait_for(Option::is_some).await);
@@ -105,24 +116,38 @@ fn fail_startup(reason: &str) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// The SIGTERM and SIGINT streams. They are registered once, so that a signal that arrives between
-/// two calls to `wait` is not lost.
-struct ShutdownSignals {
-    terminate: Signal,
-    interrupt: Signal,
+/// Requests to a running node. Send them with [`Notify::notify_one`], so that a request made before
+/// the node waits for it is not lost.
+#[derive(Debug, Clone, Default)]
+pub struct Signals {
+    /// SIGTERM or SIGINT.
+    pub shutdown: Arc<Notify>,
+    /// SIGHUP.
+    pub reload: Arc<Notify>,
 }
 
-impl ShutdownSignals {
+impl Signals {
     fn register() -> std::io::Result<Self> {
-        let (terminate, interrupt) = (SignalKind::terminate(), SignalKind::interrupt());
-        Ok(Self { terminate: signal(terminate)?, interrupt: signal(interrupt)? })
+        let signals = Self::default();
+        for (kind, target) in [
+            (SignalKind::terminate(), &signals.shutdown),
+            (SignalKind::interrupt(), &signals.shutdown),
+            (SignalKind::hangup(), &signals.reload),
+        ] {
+            let (mut stream, target) = (signal(kind)?, Arc::clone(target));
+            tokio::spawn(async move {
+                while stream.recv().await.is_some() {
+                    target.notify_one();
+                }
+            });
+        }
+        Ok(signals)
     }
 
-    /// Waits for a signal (`true`) or a fatal error (`false`). Cancel safe.
-    async fn wait(&mut self, failed: &mut watch::Receiver<Option<String>>) -> bool {
+    /// Waits for a shutdown request (`true`) or a fatal error (`false`). Cancel safe.
+    async fn wait(&self, failed: &mut watch::Receiver<Option<String>>) -> bool {
         tokio::select! {
-            _ = self.terminate.recv() => true,
-            _ = self.interrupt.recv() => true,
+            () = self.shutdown.notified() => true,
             _ = failed.wait_for(Option::is_some) => false,
         }
     }
@@ -162,13 +187,9 @@ async fn pause_listeners_during_maintenance(node: Arc<Node>, tasks: Vec<JoinHand
 
 /// Reloads the configuration on each SIGHUP. Only the reconciliation settings and some journal pair
 /// settings take effect at runtime.
-async fn reload_on_sighup(node: Arc<Node>, sources: ConfigSources) {
-    let Ok(mut hangup) = signal(SignalKind::hangup()) else {
-        return tracing::error!(
-            "failed to register the SIGHUP handler; configuration reload is unavailable"
-        );
-    };
-    while hangup.recv().await.is_some() {
+async fn reload_on_sighup(node: Arc<Node>, sources: ConfigSources, signals: Signals) {
+    loop {
+        signals.reload.notified().await;
         let sources = sources.clone();
         let loaded = tokio::task::spawn_blocking(move || sources.load()).await;
         let config = match loaded {
@@ -252,7 +273,7 @@ pub(crate) async fn serve_unavailable(
     reason: &str,
 ) -> String {
     if let Some(address) = &config.listeners.http {
-        match TcpListener::bind(address.to_string()).await {
+        match TcpListener::bind(&address.to_string()).await {
             Ok(listener) => server::serve_unavailable(listener, sockets, reason).await,
             Err(error) => return format!("listeners.http {address}: {error}"),
         }
@@ -290,7 +311,7 @@ async fn bind(
     address: &Address,
 ) -> Result<TcpListener, String> {
     let bind_error = |error: std::io::Error| format!("{key} {address}: {error}");
-    let listener = TcpListener::bind(address.to_string()).await.map_err(bind_error)?;
+    let listener = TcpListener::bind(&address.to_string()).await.map_err(bind_error)?;
     let address: SocketAddr = listener.local_addr().map_err(bind_error)?;
     node.listeners.lock().push(BoundListener { protocol, address });
     tracing::info!(%address, "{protocol} listener started");
@@ -307,7 +328,7 @@ mod tests {
 
     #[tokio::test]
     async fn signal_received_before_wait_is_not_lost() {
-        let mut signals = ShutdownSignals::register().unwrap();
+        let signals = Signals::register().unwrap();
         let (_sender, mut failed) = watch::channel(None);
         let mut observer = signal(SignalKind::terminate()).unwrap();
         kill_process(getpid(), Signal::TERM).unwrap();

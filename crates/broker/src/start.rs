@@ -30,7 +30,6 @@ use cluster::resource_alarms::ResourceAlarms;
 use cluster::{Cluster, ClusterDeps, METADATA_GROUP, MetadataGroup, channel};
 use gateway::context::{GatewayConfig, GatewayContext};
 use gateway::exchange_counts::ExchangeCounts;
-use journal::disk::real::RealDisk;
 use journal::journal::Journal;
 use journal::listener::Listener;
 use journal::op::{Lsn, Op};
@@ -60,6 +59,7 @@ use reconciler::members::MembershipService;
 use reconciler::{Reconciler, change_recovery};
 use runtime::clock;
 use runtime::critical_task::spawn_critical;
+use runtime::disk;
 use sockets::SocketBudget;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
@@ -68,8 +68,8 @@ use crate::config::Config;
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
 use crate::node::{BoundListener, Node, QuorumReplicaHealth};
+use crate::platform::Platform;
 use crate::queue_types;
-use crate::rocksdb_store::RocksDbStore;
 use crate::start::standalone::MetadataLoader;
 use crate::wiring::Subsystems;
 use crate::wiring::metadata_fanout::MetadataFanout;
@@ -106,7 +106,7 @@ impl From<IdentityError> for StartError {
 #[derive(Debug)]
 pub(crate) struct RunningNode {
     pub(crate) node: Arc<Node>,
-    kv: Arc<RocksDbStore>,
+    kv: Arc<dyn KvStore>,
     shard_tasks: Vec<JoinHandle<()>>,
     queue_reaper: JoinHandle<()>,
     tasks: Vec<JoinHandle<()>>,
@@ -161,6 +161,7 @@ impl Listener for NodeJournalListener {
 struct OpenedStorage {
     config: Config,
     config_file: Option<PathBuf>,
+    platform: &'static dyn Platform,
     resource_limits: ResourceLimits,
     local: NodeBoot,
     /// The identity file as written at the start of this boot.
@@ -175,7 +176,7 @@ struct OpenedStorage {
     failed: watch::Receiver<Option<String>>,
     journal: Arc<Journal>,
     recovery: Recovery,
-    kv: Arc<RocksDbStore>,
+    kv: Arc<dyn KvStore>,
     delivery_marks: Option<HashMap<QueueId, Seq>>,
     totals: Arc<Totals>,
     exchange_counts: Arc<ExchangeCounts>,
@@ -196,12 +197,13 @@ struct ClusterComponents {
 pub(crate) async fn start_node(
     mut config: Config,
     config_file: Option<PathBuf>,
+    platform: &'static dyn Platform,
 ) -> Result<RunningNode, StartError> {
     join_file::add_seed(&mut config)?;
     if config.cluster.peers.is_empty() {
-        return start_standalone(config, config_file);
+        return start_standalone(config, config_file, platform);
     }
-    let opened = OpenedStorage::open(config, config_file)?.ensure_startable()?;
+    let opened = OpenedStorage::open(config, config_file, platform)?.ensure_startable()?;
     let components = clustered::join(&opened).await?;
     opened.launch(components)
 }
@@ -210,8 +212,9 @@ pub(crate) async fn start_node(
 pub(crate) fn start_standalone(
     config: Config,
     config_file: Option<PathBuf>,
+    platform: &'static dyn Platform,
 ) -> Result<RunningNode, StartError> {
-    let opened = OpenedStorage::open(config, config_file)?.ensure_startable()?;
+    let opened = OpenedStorage::open(config, config_file, platform)?.ensure_startable()?;
     if opened.cluster_id.is_some() {
         return Err(StartError(format!(
             "data_dir {} belongs to a clustered node; list the other nodes in cluster.peers",
@@ -233,12 +236,16 @@ pub(crate) fn start_standalone(
 }
 
 impl OpenedStorage {
-    fn open(config: Config, config_file: Option<PathBuf>) -> Result<Self, StartError> {
-        let resource_limits = ResourceLimits::detect(&config);
+    fn open(
+        config: Config,
+        config_file: Option<PathBuf>,
+        platform: &'static dyn Platform,
+    ) -> Result<Self, StartError> {
+        let resource_limits = platform.resource_limits(&config);
         tracing::info!("{resource_limits}");
         // An unsupported format is refused before anything is created.
         let is_new = identity::read(&config.data_dir)?.is_none();
-        std::fs::create_dir_all(&config.data_dir).map_err(|error| {
+        disk::current().create_dir(&config.data_dir).map_err(|error| {
             StartError(format!("data_dir {}: {error}", config.data_dir.display()))
         })?;
         let journal_dir = config.data_dir.join("journal");
@@ -265,11 +272,11 @@ impl OpenedStorage {
         options.sync_delay = config.journal.sync_delay;
         options.write_delay = config.journal.write_delay;
         let (journal, recovery) =
-            Journal::open(options, Arc::new(RealDisk), listener).map_err(StartError::new)?;
+            Journal::open(options, disk::current(), listener).map_err(StartError::new)?;
         log_recovery(&recovery);
 
         let kv_dir = config.data_dir.join("metadata");
-        let kv = Arc::new(RocksDbStore::open(&kv_dir).map_err(StartError::new)?);
+        let kv = platform.open_store(&kv_dir).map_err(StartError::new)?;
         // Remove the marks before the store is loaded, because they are not a metadata object.
         let delivery_marks = take_delivery_marks(&*kv);
         let has_group = has_stream(&recovery, METADATA_GROUP.stream());
@@ -289,6 +296,7 @@ impl OpenedStorage {
         Ok(Self {
             config,
             config_file,
+            platform,
             resource_limits,
             local: identity.local,
             cluster_id: (has_group || identity.resync).then_some(identity.cluster_id),
@@ -340,7 +348,7 @@ impl OpenedStorage {
         let deps = MetadataStoreDeps {
             published: Arc::clone(&router.state),
             journal: Arc::clone(&self.journal),
-            kv: Arc::clone(&self.kv) as Arc<dyn KvStore>,
+            kv: Arc::clone(&self.kv),
             durable: self.durable.clone(),
             observer: Box::new(MetadataFanout {
                 shards: Arc::clone(&self.shards),
@@ -409,7 +417,11 @@ impl OpenedStorage {
         let (usage_sender, usage) = watch::channel(Usage::default());
         let (alarms_sender, alarms) = watch::channel(Alarms::default());
         let data_dir = config.data_dir.clone();
-        resource_alarms.set_sampled(crate::limits::initial_alarms(&resource_limits, &data_dir));
+        resource_alarms.set_sampled(crate::limits::initial_alarms(
+            self.platform,
+            &resource_limits,
+            &data_dir,
+        ));
         let members = Arc::new(MembershipService::new(
             Arc::clone(&cluster),
             Arc::clone(&metadata_store),
@@ -517,8 +529,13 @@ impl OpenedStorage {
         };
         let (stop_pairs, stop_pairs_rx) = oneshot::channel();
         let queue_reaper = Arc::clone(&gateway).run_queue_reaper(delete_rx);
-        let monitor =
-            crate::limits::run_monitor(resource_limits, data_dir, alarms_sender, usage_sender);
+        let monitor = crate::limits::run_monitor(
+            self.platform,
+            resource_limits,
+            data_dir,
+            alarms_sender,
+            usage_sender,
+        );
         let notifier = gateway.notify_connections_of_alarms(Arc::clone(&resource_alarms));
         let broadcaster = Arc::clone(&node.cluster).broadcast_alarms();
         let mut tasks = vec![

@@ -309,8 +309,9 @@ async fn startup_fails_if_metadata_replay_is_refused() {
     drop(node);
     let Fixture { running, dir: _dir } = fixture;
     running.stop(Duration::from_secs(10)).await;
-    let error =
-        crate::start::start_standalone(config, None).expect_err("startup fails").to_string();
+    let error = crate::start::start_standalone(config, None, &crate::platform::System)
+        .expect_err("startup fails")
+        .to_string();
     let prefix = format!("failed to replay metadata command {seq}");
     assert!(error.starts_with(&prefix), "{error}");
     assert!(error.contains("no node"), "the cause is missing: {error}");

@@ -19,14 +19,14 @@
 //! The file is replaced atomically and synced, so a boot number is never reused and peers can tell
 //! messages from different boots apart.
 
-use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use journal::data_dir::{
     HEADER_PREFIX, IDENTITY_FILE, UnsupportedVersion, VERSION, check_version, parse_version,
     verify_checksum,
 };
+use journal::{atomic_file, disk};
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
 
@@ -114,9 +114,9 @@ pub fn begin_boot(
 /// Reads the identity file. Returns `None` if it does not exist.
 pub fn read(directory: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
     let path = directory.join(IDENTITY_FILE);
-    let text = match fs::read_to_string(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+    let text = match atomic_file::peek(&*disk::current(), directory, IDENTITY_FILE) {
+        Ok(Some(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
+        Ok(None) => return Ok(None),
         Err(error) => return Err(IdentityError::Io(path, error)),
     };
     check_version(directory, &text)?;
@@ -126,8 +126,13 @@ pub fn read(directory: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
 /// Durably replaces the identity file.
 fn write(directory: &Path, identity: &NodeIdentity) -> Result<(), IdentityError> {
     let path = directory.join(IDENTITY_FILE);
-    replace_atomically(directory, &path, &serialize(identity))
-        .map_err(|error| IdentityError::Io(path, error))
+    atomic_file::replace(
+        &*disk::current(),
+        directory,
+        IDENTITY_FILE,
+        serialize(identity).as_bytes(),
+    )
+    .map_err(|error| IdentityError::Io(path, error))
 }
 
 /// Durably changes an existing identity.
@@ -155,15 +160,6 @@ pub fn regenerate(directory: &Path) -> Result<NodeId, IdentityError> {
 /// 0 is reserved for "no node".
 fn random_nonzero() -> u64 {
     rand::random_range(1..=u64::MAX)
-}
-
-fn replace_atomically(directory: &Path, path: &Path, text: &str) -> io::Result<()> {
-    let temp_path = path.with_extension("new");
-    let mut file = File::create(&temp_path)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&temp_path, path)?;
-    File::open(directory)?.sync_all()
 }
 
 fn serialize(identity: &NodeIdentity) -> String {
@@ -233,6 +229,8 @@ fn parse(text: &str) -> Option<NodeIdentity> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn begin_boot(directory: &Path) -> Result<NodeIdentity, IdentityError> {

@@ -6,8 +6,6 @@ use std::path::{Path, PathBuf};
 
 use admin_api::view::copy::AbandonedJournalInfo;
 use journal::atomic_file;
-use journal::disk::Disk as _;
-use journal::disk::real::RealDisk;
 use journal::error::OpenError;
 use journal::inspect::inspect;
 use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
@@ -15,6 +13,7 @@ use journal_activation::file::{self, JournalUid, StateFileError};
 use journal_activation::sequence::ActivationSequence;
 use metadata::declarations::{Declarations, DeclarationsDecodeError};
 use metadata::state::State;
+use runtime::disk;
 
 use crate::dir::{DECLARATIONS_FILE, STATE_FILE};
 
@@ -43,7 +42,7 @@ pub struct AbandonedJournal {
 /// Lists all journal directories in `data_dir`, abandoned or not. Blocks.
 pub fn list_dirs(data_dir: &Path) -> io::Result<Vec<AbandonedJournal>> {
     let journals = data_dir.join("journals");
-    let names = match RealDisk.list(&journals) {
+    let names = match disk::current().list(&journals) {
         Ok(names) => names,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Err(error) => return Err(error),
@@ -94,22 +93,22 @@ pub fn read_declarations(data_dir: &Path, uid: &str) -> Result<String, Declarati
 impl AbandonedJournal {
     /// Returns the content of the state file, or the decoding error. Blocks.
     fn read_state(&self) -> io::Result<Result<StateRecord, StateFileError>> {
-        let bytes = atomic_file::peek(&RealDisk, &self.path, STATE_FILE)?;
+        let bytes = atomic_file::peek(&*disk::current(), &self.path, STATE_FILE)?;
         Ok(bytes.map_or(Ok(StateRecord::NONE), |bytes| file::decode(self.uid, &bytes)))
     }
 
     fn read_declarations(&self) -> Result<Declarations, DeclarationsError> {
-        let bytes = atomic_file::peek(&RealDisk, &self.path, DECLARATIONS_FILE)?;
+        let bytes = atomic_file::peek(&*disk::current(), &self.path, DECLARATIONS_FILE)?;
         Ok(Declarations::decode(&bytes.ok_or(DeclarationsError::Missing)?)?)
     }
 
     /// Returns the highest ID of a queue that has or had messages in the journal. Blocks.
     fn highest_queue_id(&self) -> Result<u64, OpenError> {
         let data = self.path.join("data");
-        if !data.exists() {
+        if !disk::current().exists(&data) {
             return Ok(0);
         }
-        let streams = inspect(&RealDisk, &data, true)?.streams;
+        let streams = inspect(&*disk::current(), &data, true)?.streams;
         Ok(streams.iter().map(|stream| stream.stream).max().unwrap_or_default())
     }
 
@@ -118,7 +117,12 @@ impl AbandonedJournal {
         let record = self.read_state()?.unwrap_or(StateRecord::NONE);
         let state = CopyState::Marked(CopyMark::Reincarnated, record.state.sequence());
         let record = StateRecord { state, ..record };
-        atomic_file::replace(&RealDisk, &self.path, STATE_FILE, &file::encode(self.uid, &record))
+        atomic_file::replace(
+            &*disk::current(),
+            &self.path,
+            STATE_FILE,
+            &file::encode(self.uid, &record),
+        )
     }
 }
 
@@ -148,7 +152,8 @@ mod tests {
             state: CopyState::Valid(ActivationSequence::new(5).unwrap()),
             incarnation: None,
         };
-        atomic_file::replace(&RealDisk, &dir, STATE_FILE, &file::encode(uid, &record)).unwrap();
+        atomic_file::replace(&*disk::current(), &dir, STATE_FILE, &file::encode(uid, &record))
+            .unwrap();
         let abandoned = list(tmp.path(), &State::new()).unwrap();
         assert_eq!(abandoned.len(), 1);
         assert_eq!(
@@ -193,7 +198,7 @@ mod tests {
         let listener = Arc::new(JournalListener::new("j", watch::channel(None).0, Arc::default()));
         let mut options = Options::new(dir.join("data"));
         options.segment_bytes = 1 << 20;
-        let (journal, _) = Journal::open(options, Arc::new(RealDisk), listener).unwrap();
+        let (journal, _) = Journal::open(options, disk::current(), listener).unwrap();
         let put = |stream| Op::Put {
             stream: StreamId(stream),
             seq: Seq(1),

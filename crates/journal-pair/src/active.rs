@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use cluster::metadata_store::MetadataStore;
 use cluster::resource_alarms::ResourceAlarms;
-use journal::disk::real::RealDisk;
 use journal::error::OpenError;
 use journal::journal::Journal;
 use journal::op::Op;
@@ -30,6 +29,7 @@ use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
 use queue_shard::totals::Totals;
+use runtime::disk;
 use runtime::{clock, critical_task, task};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::sync::{oneshot, watch};
@@ -91,7 +91,7 @@ pub(crate) fn open_journal(
     options.reserve_segments = cx.settings.reserve_segments;
     options.sync_delay = cx.settings.sync_delay;
     options.write_delay = cx.settings.write_delay;
-    let disk = Arc::new(MonitoredDisk { disk: RealDisk, io_progress: io_progress.clone() });
+    let disk = Arc::new(MonitoredDisk { disk: disk::current(), io_progress: io_progress.clone() });
     let (journal, recovery) = Journal::open(options, disk, Arc::clone(&listener) as _)
         .map_err(|error| on_open_error(cx, name, &error))?;
     Ok((journal, recovery, listener))

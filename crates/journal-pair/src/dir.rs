@@ -15,13 +15,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use admin_api::view::copy::SavedCopy;
-use journal::disk::real::RealDisk;
-use journal::disk::{Disk as _, LockGuard, LockResult};
+use journal::disk::{LockGuard, LockResult};
 use journal::{atomic_file, audit};
 use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::file::{self, JournalUid};
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
+use runtime::disk;
 
 use crate::active::{self, PairContext};
 use crate::io_progress::IoProgress;
@@ -61,11 +61,11 @@ impl FsJournalDir {
     pub(crate) fn open(data_dir: &Path, name: &str, journal: JournalUid) -> io::Result<Self> {
         let journals = data_dir.join("journals");
         let path = journals.join(format!("{name}-{journal}"));
-        RealDisk.create_dir(&path)?;
+        disk::current().create_dir(&path)?;
         for dir in [data_dir, &journals, &path] {
-            RealDisk.sync_dir(dir)?;
+            disk::current().sync_dir(dir)?;
         }
-        match RealDisk.lock(&atomic_file::lock_file(&path))? {
+        match disk::current().lock(&atomic_file::lock_file(&path))? {
             LockResult::Acquired(lock) => {
                 Ok(Self { journal, data_dir: data_dir.into(), path, _lock: lock })
             }
@@ -89,7 +89,7 @@ impl FsJournalDir {
 
     /// Returns the content of the state file, and the reason if it cannot be decoded.
     pub(super) fn read_state(&self) -> io::Result<(StateRecord, Option<String>)> {
-        Ok(match atomic_file::open(&RealDisk, &self.path, STATE_FILE)? {
+        Ok(match atomic_file::open(&*disk::current(), &self.path, STATE_FILE)? {
             None => (StateRecord::NONE, None),
             Some(bytes) => match file::decode(self.journal, &bytes) {
                 Ok(record) => (record, None),
@@ -100,9 +100,9 @@ impl FsJournalDir {
 
     /// Returns whether the copy contains no records.
     fn is_vacant(&self) -> io::Result<bool> {
-        match RealDisk.list(&self.data_path()) {
+        match disk::current().list(&self.data_path()) {
             Ok(names) if names.is_empty() => Ok(true),
-            Ok(_) => Ok(journal::inspect::inspect(&RealDisk, &self.data_path(), false)
+            Ok(_) => Ok(journal::inspect::inspect(&*disk::current(), &self.data_path(), false)
                 .is_ok_and(|inspection| inspection.report.records == 0)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
             Err(error) => Err(error),
@@ -142,30 +142,35 @@ impl FsJournalDir {
     /// Logs an operator action before it is carried out.
     fn append_audit(&self, action: &str) -> io::Result<()> {
         let line = format!("journal {} {action}", self.journal);
-        audit::append(&RealDisk, &self.path, AUDIT_FILE, &line)
+        audit::append(&*disk::current(), &self.path, AUDIT_FILE, &line)
     }
 
     fn move_to_saved(&self, state: &StateRecord) -> io::Result<()> {
         let data = self.data_path();
-        if !data.exists() {
+        if !disk::current().exists(&data) {
             return Ok(());
         }
         if state.state == CopyState::Syncing || self.is_vacant()? {
             // A partial or empty copy is useless and must not displace useful saved copies.
-            std::fs::remove_dir_all(&data)?;
-            return RealDisk.sync_dir(&self.path);
+            disk::current().remove_dir(&data)?;
+            return disk::current().sync_dir(&self.path);
         }
         let saved = self.path.join("saved");
-        RealDisk.create_dir(&saved)?;
+        disk::current().create_dir(&saved)?;
         let sequence =
             state.state.sequence().map_or("none".to_owned(), |sequence| sequence.get().to_string());
         let number = self.list_saved()?.last().map_or(1, |(number, _)| number + 1);
         let target = saved.join(format!("{sequence}-{number}"));
-        RealDisk.create_dir(&target)?;
-        atomic_file::replace(&RealDisk, &target, STATE_FILE, &file::encode(self.journal, state))?;
-        RealDisk.rename(&data, &target.join("data"))?;
+        disk::current().create_dir(&target)?;
+        atomic_file::replace(
+            &*disk::current(),
+            &target,
+            STATE_FILE,
+            &file::encode(self.journal, state),
+        )?;
+        disk::current().rename(&data, &target.join("data"))?;
         for dir in [&target, &saved, &self.path] {
-            RealDisk.sync_dir(dir)?;
+            disk::current().sync_dir(dir)?;
         }
         Ok(())
     }
@@ -173,15 +178,14 @@ impl FsJournalDir {
     /// Returns the number and path of each saved copy, oldest first.
     fn list_saved(&self) -> io::Result<Vec<(u64, PathBuf)>> {
         let saved = self.path.join("saved");
-        let names = match std::fs::read_dir(&saved) {
+        let names = match disk::current().list(&saved) {
             Ok(names) => names,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             Err(error) => return Err(error),
         };
         let mut copies = Vec::new();
         for name in names {
-            let name = name?.file_name();
-            let number = name.to_str().and_then(|name| name.rsplit_once('-')?.1.parse().ok());
+            let number = name.rsplit_once('-').and_then(|(_, number)| number.parse().ok());
             if let Some(number) = number {
                 copies.push((number, saved.join(name)));
             }
@@ -209,7 +213,7 @@ impl JournalDir for FsJournalDir {
 
     fn write_state(&self, record: &StateRecord) -> io::Result<()> {
         if record.state == CopyState::Syncing {
-            let state = match atomic_file::peek(&RealDisk, &self.path, STATE_FILE)? {
+            let state = match atomic_file::peek(&*disk::current(), &self.path, STATE_FILE)? {
                 None => StateRecord::NONE,
                 // A copy with a corrupt state file is still worth saving.
                 Some(bytes) => file::decode(self.journal, &bytes).unwrap_or(StateRecord::NONE),
@@ -217,16 +221,21 @@ impl JournalDir for FsJournalDir {
             // If the copy is already marked as syncing, keep the state recorded at that time.
             if state.state != CopyState::Syncing {
                 let state = file::encode(self.journal, &state);
-                atomic_file::replace(&RealDisk, &self.path, PREVIOUS_STATE_FILE, &state)?;
+                atomic_file::replace(&*disk::current(), &self.path, PREVIOUS_STATE_FILE, &state)?;
             }
         }
-        atomic_file::replace(&RealDisk, &self.path, STATE_FILE, &file::encode(self.journal, record))
+        atomic_file::replace(
+            &*disk::current(),
+            &self.path,
+            STATE_FILE,
+            &file::encode(self.journal, record),
+        )
     }
 
     /// A retry resumes an interrupted call, because the previous state is removed only after the
     /// data has moved.
     fn archive(&self, state: &StateRecord) -> io::Result<()> {
-        let previous = atomic_file::peek(&RealDisk, &self.path, PREVIOUS_STATE_FILE)?;
+        let previous = atomic_file::peek(&*disk::current(), &self.path, PREVIOUS_STATE_FILE)?;
         let previous = previous.map(|bytes| file::decode(self.journal, &bytes));
         let state = match &previous {
             // Save the data even if its previous state cannot be decoded.
@@ -238,8 +247,8 @@ impl JournalDir for FsJournalDir {
         };
         self.move_to_saved(&state)?;
         if previous.is_some() {
-            RealDisk.remove(&self.path.join(PREVIOUS_STATE_FILE))?;
-            RealDisk.sync_dir(&self.path)?;
+            disk::current().remove(&self.path.join(PREVIOUS_STATE_FILE))?;
+            disk::current().sync_dir(&self.path)?;
         }
         Ok(())
     }
@@ -249,7 +258,7 @@ impl JournalDir for FsJournalDir {
         let saved = self.list_saved()?;
         let surplus = saved.len().saturating_sub(usize::try_from(max_copies).unwrap_or(usize::MAX));
         for (_, path) in &saved[..surplus] {
-            std::fs::remove_dir_all(path)?;
+            disk::current().remove_dir(path)?;
         }
         Ok(())
     }
@@ -272,32 +281,32 @@ impl JournalDir for FsJournalDir {
         let (_, from) = entry.ok_or_else(|| {
             io::Error::other(format!("no saved copy named {name} exists on this node"))
         })?;
-        let saved = match atomic_file::peek(&RealDisk, &from, STATE_FILE)? {
+        let saved = match atomic_file::peek(&*disk::current(), &from, STATE_FILE)? {
             Some(bytes) => file::decode(self.journal, &bytes).map_err(io::Error::other)?,
             None => return Err(io::Error::other(format!("copy {name} has no state file"))),
         };
         let (record, before) = self.describe_state()?;
         self.append_audit(&format!("restored: {name} in the place of {before}"))?;
         let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
-        if from.join("data").exists() {
+        if disk::current().exists(&from.join("data")) {
             self.write_state(&syncing)?;
             self.archive(&record)?;
-            RealDisk.rename(&from.join("data"), &self.data_path())?;
-            RealDisk.sync_dir(&from)?;
-            RealDisk.sync_dir(&self.path)?;
+            disk::current().rename(&from.join("data"), &self.data_path())?;
+            disk::current().sync_dir(&from)?;
+            disk::current().sync_dir(&self.path)?;
         } else if record != syncing && record != saved {
             return Err(io::Error::other(format!("copy {name} has no data")));
         }
         // If the data had already moved, an earlier attempt was interrupted in the last two steps.
         self.write_state(&saved)?;
-        std::fs::remove_dir_all(&from)?;
+        disk::current().remove_dir(&from)?;
         Ok(before)
     }
 
     fn saved_copies(&self) -> io::Result<Vec<SavedCopy>> {
         let mut copies = Vec::new();
         for (_, path) in self.list_saved()? {
-            let record = match atomic_file::peek(&RealDisk, &path, STATE_FILE)? {
+            let record = match atomic_file::peek(&*disk::current(), &path, STATE_FILE)? {
                 None => Err("there is no state file".to_owned()),
                 Some(bytes) => {
                     file::decode(self.journal, &bytes).map_err(|error| error.to_string())
@@ -316,7 +325,7 @@ impl JournalDir for FsJournalDir {
     }
 
     fn write_declarations(&self, text: &str) -> io::Result<()> {
-        atomic_file::replace(&RealDisk, &self.path, DECLARATIONS_FILE, text.as_bytes())
+        atomic_file::replace(&*disk::current(), &self.path, DECLARATIONS_FILE, text.as_bytes())
     }
 
     fn open(
@@ -342,14 +351,14 @@ impl JournalDir for FsJournalDir {
 
 /// Returns the total size in bytes of the files in `dir`, or 0 if it does not exist.
 fn dir_size(dir: &Path) -> io::Result<u64> {
-    let entries = match std::fs::read_dir(dir) {
+    let entries = match disk::current().list(dir) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
         Err(error) => return Err(error),
     };
     let mut bytes = 0;
     for entry in entries {
-        bytes += entry?.metadata()?.len();
+        bytes += disk::current().open(&dir.join(entry), disk::Access::Read)?.length()?;
     }
     Ok(bytes)
 }
@@ -404,7 +413,7 @@ mod tests {
         let kept: Vec<_> =
             saved.iter().map(|(_, path)| path.file_name().unwrap().to_owned()).collect();
         assert_eq!(kept, ["3-3", "4-4"]);
-        let bytes = atomic_file::peek(&RealDisk, &saved[1].1, STATE_FILE).unwrap().unwrap();
+        let bytes = atomic_file::peek(&*disk::current(), &saved[1].1, STATE_FILE).unwrap().unwrap();
         assert_eq!(file::decode(JOURNAL, &bytes), Ok(record(4)));
         assert_eq!(std::fs::read(saved[1].1.join("data/segment")).unwrap(), b"4");
         dir.prune(Some(0)).unwrap();
@@ -547,7 +556,7 @@ mod tests {
         // Interrupted after recording the previous state. The state file is unchanged, so the copy
         // stays in use.
         atomic_file::replace(
-            &RealDisk,
+            &*disk::current(),
             &dir.path,
             PREVIOUS_STATE_FILE,
             &file::encode(JOURNAL, &record(5)),

@@ -5,11 +5,11 @@
 
 use std::io;
 
-use journal::disk::real::RealDisk;
 use journal::error::OpenError;
 use journal::loss;
 use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
 use journal_activation::sequence::ActivationSequence;
+use runtime::disk;
 
 use crate::dir::FsJournalDir;
 use crate::loss_log;
@@ -41,7 +41,7 @@ impl FsJournalDir {
     pub(super) fn accept_loss(&self, must_exist: bool) -> io::Result<()> {
         if let Some(loss) = self.find_loss(must_exist)? {
             loss_log::record(&self.data_dir, &self.data_path(), &loss)?;
-            loss::accept(&RealDisk, &self.data_path()).map_err(into_io)?;
+            loss::accept(&*disk::current(), &self.data_path()).map_err(into_io)?;
         }
         Ok(())
     }
@@ -56,7 +56,7 @@ impl FsJournalDir {
     }
 
     fn find_loss(&self, must_exist: bool) -> io::Result<Option<String>> {
-        match loss::check(&RealDisk, &self.data_path()) {
+        match loss::check(&*disk::current(), &self.data_path()) {
             Ok(None) => Ok(must_exist.then(|| "the directory is missing or empty".to_owned())),
             Ok(Some(report)) if report.losses.is_empty() => Ok(None),
             Ok(Some(report)) => Ok(Some(loss::describe(&report.losses))),

@@ -28,19 +28,19 @@ impl IoProgress {
 
 /// A disk that counts every completed operation.
 #[derive(Debug)]
-pub(crate) struct MonitoredDisk<D> {
-    pub(crate) disk: D,
+pub(crate) struct MonitoredDisk {
+    pub(crate) disk: Arc<dyn Disk>,
     pub(crate) io_progress: IoProgress,
 }
 
-impl<D: Disk> MonitoredDisk<D> {
+impl MonitoredDisk {
     fn wrap_file(&self, file: Arc<dyn File>) -> Arc<dyn File> {
         let file = self.io_progress.track(file);
         Arc::new(MonitoredFile { file, io_progress: self.io_progress.clone() })
     }
 }
 
-impl<D: Disk> Disk for MonitoredDisk<D> {
+impl Disk for MonitoredDisk {
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
         self.io_progress.track(self.disk.create_dir(dir))
     }
@@ -63,6 +63,14 @@ impl<D: Disk> Disk for MonitoredDisk<D> {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.io_progress.track(self.disk.remove(path))
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        self.io_progress.track(self.disk.remove_dir(dir))
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        self.io_progress.track(self.disk.exists(path))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
@@ -125,7 +133,8 @@ mod tests {
     fn open_and_recovery_report_progress() {
         let (disk, io_progress) = (SimDisk::new(1), IoProgress::default());
         let open = || {
-            let disk = MonitoredDisk { disk: disk.clone(), io_progress: io_progress.clone() };
+            let disk =
+                MonitoredDisk { disk: Arc::new(disk.clone()), io_progress: io_progress.clone() };
             Journal::open(Options::new("/data"), Arc::new(disk), Arc::new(NoopListener)).unwrap()
         };
         let (journal, recovery) = open();

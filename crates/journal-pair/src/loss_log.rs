@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 
-use journal::disk::real::RealDisk;
+use runtime::disk;
 
 const FILE_NAME: &str = "journal-losses";
 
@@ -15,13 +15,13 @@ const FILE_NAME: &str = "journal-losses";
 pub fn record(data_dir: &Path, journal: &Path, description: &str) -> io::Result<()> {
     let line = format!("journal {} has lost data: {description}", journal.display());
     tracing::error!("{line}; confirmed messages that have no copy on another node may be lost");
-    journal::audit::append(&RealDisk, data_dir, FILE_NAME, &line)
+    journal::audit::append(&*disk::current(), data_dir, FILE_NAME, &line)
 }
 
 /// Returns the text for logs and health checks if there is an unacknowledged loss.
 pub fn unacknowledged(data_dir: &Path) -> Option<String> {
     let path = data_dir.join(FILE_NAME);
-    path.exists().then(|| {
+    disk::current().exists(&path).then(|| {
         format!(
             "a journal on this node has lost data; see {}, and delete that file to acknowledge \
              the loss",

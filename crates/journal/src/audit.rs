@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::Path;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::disk::{Access, Disk};
 
@@ -11,7 +10,7 @@ use crate::disk::{Access, Disk};
 /// # Errors
 /// Returns an error if the line cannot be written. The caller must then abandon the audited action.
 pub fn append(disk: &dyn Disk, dir: &Path, name: &str, line: &str) -> io::Result<()> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
+    let now = runtime::clock::system_time_ms() / 1000;
     let path = dir.join(name);
     let file = match disk.open(&path, Access::Write) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => disk.create(&path)?,

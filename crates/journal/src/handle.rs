@@ -28,7 +28,7 @@ pub trait JournalHandle: Send + Sync + 'static {
         seqs: Vec<Seq>,
         callback: ReadCallback,
     ) {
-        drop(tokio::task::spawn_blocking(move || {
+        drop(runtime::task::spawn_blocking(move || {
             let mut out = Vec::with_capacity(seqs.len());
             self.read(stream, &seqs, &mut out);
             callback(out);

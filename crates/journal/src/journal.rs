@@ -1,5 +1,7 @@
 //! The journal handle and its two background threads.
 
+mod task;
+
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
@@ -11,6 +13,7 @@ use bytes::Bytes;
 use model::id::{Seq, StreamId};
 use parking_lot::Mutex;
 
+use self::task::WriterTask;
 use crate::disk::{Disk, LockGuard};
 use crate::error::{OpenError, ReadError};
 use crate::index::Index;
@@ -30,10 +33,16 @@ use crate::writer::{StepOutput, Writer};
 /// that are not durable may be lost, and the next open has to scan the last segment.
 pub struct Journal {
     shared: Arc<SharedState>,
-    writer: Option<JoinHandle<io::Result<()>>>,
-    worker: Option<JoinHandle<()>>,
+    /// `None` after shutdown.
+    executor: Option<Executor>,
     /// Declared last so that the lock is released last.
     _lock: Box<dyn LockGuard>,
+}
+
+/// Runs the writer and the segment worker.
+enum Executor {
+    Threads { writer: JoinHandle<io::Result<()>>, worker: JoinHandle<()> },
+    Task(Arc<Mutex<WriterTask>>),
 }
 
 /// State shared by the handle and both threads.
@@ -77,15 +86,25 @@ impl Journal {
             listener,
         });
         let (jobs, job_queue) = mpsc::channel();
-        let worker = {
-            let shared = Arc::clone(&shared);
-            spawn("journal-worker", move || run_worker(&shared, worker, &job_queue))
+        let writer = WriterLoop {
+            shared: Arc::clone(&shared),
+            writer,
+            jobs,
+            write_delay,
+            wake_at: Some(Duration::ZERO),
+            batches: Vec::new(),
+            job_results: Vec::new(),
         };
-        let writer = {
+        let executor = if runtime::env::is_simulated() {
+            Executor::Task(WriterTask::spawn(writer, worker, job_queue))
+        } else {
             let shared = Arc::clone(&shared);
-            spawn("journal-writer", move || run_writer(&shared, writer, &jobs, write_delay))
+            Executor::Threads {
+                worker: spawn("journal-worker", move || run_worker(&shared, worker, &job_queue)),
+                writer: spawn("journal-writer", move || writer.run()),
+            }
         };
-        let journal = Self { shared, writer: Some(writer), worker: Some(worker), _lock: lock };
+        let journal = Self { shared, executor: Some(executor), _lock: lock };
         Ok((journal, recovery))
     }
 
@@ -155,16 +174,14 @@ impl Journal {
 
     fn shutdown(&mut self, shutdown: ShutdownMode) -> io::Result<()> {
         self.shared.submit_queue.shutdown(shutdown);
-        let mut result = Ok(());
-        if let Some(writer) = self.writer.take() {
-            result = writer.join().unwrap_or_else(|_| Err(panic_error("writer")));
+        match self.executor.take() {
+            Some(Executor::Threads { writer, worker }) => {
+                let result = writer.join().unwrap_or_else(|_| Err(panic_error("writer")));
+                worker.join().map_err(|_| panic_error("segment worker")).and(result)
+            }
+            Some(Executor::Task(task)) => task.lock().join(),
+            None => Ok(()),
         }
-        if let Some(worker) = self.worker.take()
-            && worker.join().is_err()
-        {
-            result = Err(panic_error("segment worker"));
-        }
-        result
     }
 }
 
@@ -198,30 +215,6 @@ fn run_worker(shared: &SharedState, mut worker: SegmentWorker, jobs: &mpsc::Rece
     }
 }
 
-fn run_writer(
-    shared: &SharedState,
-    mut writer: Writer,
-    jobs: &mpsc::Sender<Job>,
-    write_delay: Duration,
-) -> io::Result<()> {
-    let body = AssertUnwindSafe(|| writer_loop(shared, &mut writer, jobs, write_delay));
-    let result = catch_unwind(body).unwrap_or_else(|_| Err(panic_error("writer")));
-    shared.submit_queue.close();
-    match result {
-        Ok(WriterExit::Normal) => Ok(()),
-        // A full disk is not a disk failure, so only the caller of `close` gets the error.
-        Ok(WriterExit::DiskFull) => Err(io::Error::new(
-            io::ErrorKind::StorageFull,
-            "disk is full; the journal was closed with unwritten records",
-        )),
-        Err(error) => {
-            shared.stats.lock().failed = true;
-            shared.listener.on_failed(&error);
-            Err(error)
-        }
-    }
-}
-
 /// How the writer stopped, if it did not fail.
 enum WriterExit {
     /// Closed cleanly or aborted.
@@ -230,36 +223,80 @@ enum WriterExit {
     DiskFull,
 }
 
-fn writer_loop(
-    shared: &SharedState,
-    writer: &mut Writer,
-    jobs: &mpsc::Sender<Job>,
+/// Feeds the writer from the submit queue and publishes its progress.
+struct WriterLoop {
+    shared: Arc<SharedState>,
+    writer: Writer,
+    jobs: mpsc::Sender<Job>,
     write_delay: Duration,
-) -> io::Result<WriterExit> {
-    let epoch = Instant::now();
-    let (mut batches, mut job_results) = (Vec::new(), Vec::new());
-    let mut deadline = Some(epoch);
-    loop {
-        let (force_sync, shutdown) = shared.submit_queue.take(deadline, write_delay, |pending| {
-            std::mem::swap(&mut pending.batches, &mut batches);
-            std::mem::swap(&mut pending.job_results, &mut job_results);
-            (std::mem::take(&mut pending.force_sync), pending.shutdown)
+    /// When a step is due even without input, measured from the start of the loop.
+    wake_at: Option<Duration>,
+    batches: Vec<Vec<Op>>,
+    job_results: Vec<JobResult>,
+}
+
+impl WriterLoop {
+    fn run(mut self) -> io::Result<()> {
+        let epoch = Instant::now();
+        let body = AssertUnwindSafe(|| {
+            loop {
+                if let Some(exit) =
+                    self.step(self.wake_at.map(|at| epoch + at), || epoch.elapsed())?
+                {
+                    return Ok(exit);
+                }
+            }
         });
+        let result = catch_unwind(body).unwrap_or_else(|_| Err(panic_error("writer")));
+        self.finish(result)
+    }
+
+    /// Waits for input until `deadline` and runs one writer step. Returns `None` unless the writer
+    /// has stopped.
+    fn step(
+        &mut self,
+        deadline: Option<Instant>,
+        now: impl FnOnce() -> Duration,
+    ) -> io::Result<Option<WriterExit>> {
+        let Self { shared, writer, batches, job_results, .. } = self;
+        let (force_sync, shutdown) =
+            shared.submit_queue.take(deadline, self.write_delay, |pending| {
+                std::mem::swap(&mut pending.batches, batches);
+                std::mem::swap(&mut pending.job_results, job_results);
+                (std::mem::take(&mut pending.force_sync), pending.shutdown)
+            });
         match shutdown {
             ShutdownMode::Running => {}
             ShutdownMode::Close => writer.close(),
-            ShutdownMode::Abort => return Ok(WriterExit::Normal),
+            ShutdownMode::Abort => return Ok(Some(WriterExit::Normal)),
         }
-        let step = writer.step(epoch.elapsed(), &mut batches, &mut job_results, force_sync)?;
-        deadline = step.wake_at.map(|at| epoch + at);
-        let is_finished = shutdown == ShutdownMode::Close && step.idle;
-        let is_stuck = shutdown == ShutdownMode::Close && writer.is_stuck();
-        apply_step(shared, step, jobs);
-        if is_stuck {
-            return Ok(WriterExit::DiskFull);
+        let step = writer.step(now(), batches, job_results, force_sync)?;
+        self.wake_at = step.wake_at;
+        let is_idle = step.idle;
+        apply_step(shared, step, &self.jobs);
+        match shutdown {
+            ShutdownMode::Close if writer.is_stuck() => Ok(Some(WriterExit::DiskFull)),
+            ShutdownMode::Close if is_idle => writer.finish().map(|()| Some(WriterExit::Normal)),
+            _ => Ok(None),
         }
-        if is_finished {
-            return writer.finish().map(|()| WriterExit::Normal);
+    }
+
+    /// Rejects further input and reports a failure to the listener.
+    fn finish(&self, result: io::Result<WriterExit>) -> io::Result<()> {
+        let shared = &self.shared;
+        shared.submit_queue.close();
+        match result {
+            Ok(WriterExit::Normal) => Ok(()),
+            // A full disk is not a disk failure, so only the caller of `close` gets the error.
+            Ok(WriterExit::DiskFull) => Err(io::Error::new(
+                io::ErrorKind::StorageFull,
+                "disk is full; the journal was closed with unwritten records",
+            )),
+            Err(error) => {
+                shared.stats.lock().failed = true;
+                shared.listener.on_failed(&error);
+                Err(error)
+            }
         }
     }
 }

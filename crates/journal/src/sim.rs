@@ -176,6 +176,11 @@ impl SimDisk {
         self.state.lock().fault = Some((step, fault));
     }
 
+    /// Returns whether [`Fault::Offline`] has taken effect.
+    pub fn is_offline(&self) -> bool {
+        self.state.lock().offline
+    }
+
     /// Cancels any scheduled or active [`Fault`].
     pub fn clear_faults(&self) {
         let mut state = self.state.lock();
@@ -245,6 +250,8 @@ impl SimDisk {
             }
         }
         state.durable_names = state.names.clone();
+        let parents = state.names.keys().flat_map(|path| path.ancestors().skip(1));
+        state.dirs.extend(parents.map(Path::to_owned));
         state.restart();
     }
 
@@ -354,7 +361,7 @@ impl Disk for SimDisk {
         }
         if !state.dirs.contains(dir) {
             state.step(None, false)?;
-            state.dirs.insert(dir.into());
+            state.dirs.extend(dir.ancestors().map(Path::to_owned));
         }
         Ok(())
     }
@@ -364,7 +371,7 @@ impl Disk for SimDisk {
         if !state.dirs.contains(dir) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        let names = state.names.keys().filter(|path| path.parent() == Some(dir));
+        let names = state.names.keys().chain(&state.dirs).filter(|path| path.parent() == Some(dir));
         Ok(names.filter_map(|path| Some(path.file_name()?.to_str()?.to_owned())).collect())
     }
 
@@ -392,6 +399,18 @@ impl Disk for SimDisk {
         let mut state = self.state.lock();
         // A rename may need space to grow the directory.
         state.step(None, true)?;
+        if state.dirs.contains(from) {
+            // A directory moves atomically, so its files must not be reverted one by one.
+            let moved = |path: &PathBuf| {
+                path.strip_prefix(from).map_or_else(|_| path.clone(), |rest| to.join(rest))
+            };
+            let DiskState { dirs, names, durable_names, .. } = &mut *state;
+            *dirs = dirs.iter().map(moved).collect();
+            for names in [names, durable_names] {
+                *names = names.iter().map(|(path, inode)| (moved(path), *inode)).collect();
+            }
+            return Ok(());
+        }
         let inode = state.names.remove(from).ok_or(io::ErrorKind::NotFound)?;
         state.names.insert(to.into(), inode);
         Ok(())
@@ -402,6 +421,20 @@ impl Disk for SimDisk {
         state.step(None, false)?;
         state.names.remove(path).ok_or(io::ErrorKind::NotFound)?;
         Ok(())
+    }
+
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        let mut state = self.state.lock();
+        state.step(None, false)?;
+        state.dirs.take(dir).ok_or(io::ErrorKind::NotFound)?;
+        state.dirs.retain(|path| !path.starts_with(dir));
+        state.names.retain(|path, _| !path.starts_with(dir));
+        Ok(())
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        let state = self.state.lock();
+        state.names.contains_key(path) || state.dirs.contains(path)
     }
 
     fn sync_dir(&self, _: &Path) -> io::Result<()> {

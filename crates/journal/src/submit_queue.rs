@@ -13,6 +13,8 @@ use crate::segment_worker::JobResult;
 pub(crate) struct SubmitQueue {
     pending: Mutex<PendingWork>,
     wakeup: Condvar,
+    /// Replaces `wakeup` for a writer that runs as a task.
+    pub(crate) task_wakeup: tokio::sync::Notify,
 }
 
 /// Input that the writer has not taken yet.
@@ -46,6 +48,11 @@ pub(crate) enum ShutdownMode {
 }
 
 impl SubmitQueue {
+    fn notify(&self) {
+        self.wakeup.notify_one();
+        self.task_wakeup.notify_one();
+    }
+
     /// Queues operations and returns the LSN of the last operation.
     pub(crate) fn submit(&self, ops: Vec<Op>) -> Lsn {
         let (mut urgent, mut bytes) = (false, 0);
@@ -76,14 +83,14 @@ impl SubmitQueue {
         };
         drop(pending);
         if should_wake {
-            self.wakeup.notify_one();
+            self.notify();
         }
         lsn
     }
 
     pub(crate) fn push_job_result(&self, result: JobResult) {
         self.pending.lock().job_results.push(result);
-        self.wakeup.notify_one();
+        self.notify();
     }
 
     pub(crate) fn request_sync(&self) {
@@ -91,18 +98,18 @@ impl SubmitQueue {
         pending.force_sync = true;
         pending.urgent = true;
         drop(pending);
-        self.wakeup.notify_one();
+        self.notify();
     }
 
     /// Makes the writer run a step now, without requesting a sync.
     pub(crate) fn wake_writer(&self) {
         self.pending.lock().urgent = true;
-        self.wakeup.notify_one();
+        self.notify();
     }
 
     pub(crate) fn shutdown(&self, shutdown: ShutdownMode) {
         self.pending.lock().shutdown = shutdown;
-        self.wakeup.notify_one();
+        self.notify();
     }
 
     /// Returns the pending payload bytes and the total number of operations submitted.

@@ -20,8 +20,8 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
+use runtime::net::TcpListener;
 use sockets::{Protocol, SocketBudget};
-use tokio::net::TcpListener;
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
@@ -104,12 +104,17 @@ async fn run_on_dedicated_thread<F>(
 where
     F: Future<Output = ()>,
 {
+    let TcpListener::System(listener) = listener else {
+        // A simulation has no threads.
+        serve(listener).await;
+        return Ok(());
+    };
     let listener = listener.into_std()?;
     let (result_tx, result_rx) = oneshot::channel();
     let run = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
-            serve(TcpListener::from_std(listener)?).await;
+            serve(TcpListener::System(tokio::net::TcpListener::from_std(listener)?)).await;
             Ok(())
         })
     };
@@ -138,10 +143,6 @@ async fn accept_loop(
             accepted = sockets.accept(&listener, protocol) => accepted,
             () = &mut shutdown => break,
         };
-        // Nagle's algorithm would delay a response until the previous response is acknowledged.
-        if stream.set_nodelay(true).is_err() {
-            continue;
-        }
         let (router, socket) = (router.clone(), permit.clone());
         let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
             let mut request = request.map(Body::new);

@@ -33,7 +33,7 @@ pub enum WriteOp {
 pub type ScanVisitor<'v> = dyn FnMut(&[u8], &[u8]) -> bool + 'v;
 
 /// An ordered key-value store.
-pub trait KvStore: Send + Sync {
+pub trait KvStore: std::fmt::Debug + Send + Sync {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError>;
 
     /// Writes a batch atomically. The batch survives a process crash, but survives a power failure

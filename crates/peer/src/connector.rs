@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use ring::rand::{SecureRandom, SystemRandom};
+use runtime::net::{TcpListener, TcpStream};
 use sockets::{Protocol, SocketBudget};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -92,8 +92,6 @@ pub(crate) async fn dial(
             },
             ..error(failure.to_string())
         })?;
-        // Nagle's algorithm would delay small frames.
-        stream.set_nodelay(true).map_err(|failure| error(failure.to_string()))?;
         let stream: Box<dyn Stream> = match &shared.tls {
             None => Box::new(stream),
             Some(tls) => tls
@@ -178,7 +176,6 @@ async fn handshake_inbound(
     address: SocketAddr,
     shared: Arc<Shared>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    stream.set_nodelay(true)?;
     let mut stream: Box<dyn Stream> = match &shared.tls {
         None => Box::new(stream),
         Some(tls) => tls.accept(stream).await.map_err(|error| format!("TLS: {error}"))?,

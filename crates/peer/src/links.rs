@@ -10,8 +10,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use model::id::NodeId;
 use parking_lot::Mutex;
+use runtime::net::TcpListener;
 use sockets::tls::{Certificates, TlsError};
-use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -76,7 +76,8 @@ impl Links {
         options.validate()?;
         let tls = options.tls.take().map(Tls::load).transpose().map_err(LinksError::Tls)?;
         let listen_error = |error| LinksError::Listen { address: options.listen, error };
-        let listener = TcpListener::bind(options.listen).await.map_err(listen_error)?;
+        let listener =
+            TcpListener::bind(&options.listen.to_string()).await.map_err(listen_error)?;
         let address = listener.local_addr().map_err(listen_error)?;
         if options.identity.address.is_empty() {
             options.identity.address = address.to_string();

@@ -24,6 +24,11 @@ use crate::refusal::{Reason, Refusal};
 use crate::responder::Responder;
 use crate::shared::{Shared, SharedPeerState};
 
+/// Reads Tokio's clock, which also drives the timers.
+fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
 /// A command for a [`PeerTask`].
 #[derive(Debug)]
 pub(crate) enum Command {
@@ -82,7 +87,7 @@ impl PeerTask {
         state: SharedPeerState,
         commands: mpsc::UnboundedReceiver<Command>,
     ) -> Self {
-        let now = Instant::now();
+        let now = now();
         let name = Arc::clone(&state.lock().name);
         Self {
             link: Link::new(shared.silence_timeout, shared.allocate_initial_session(), now),
@@ -123,7 +128,7 @@ impl PeerTask {
                 }
                 Wakeup::Io(side, Ok(progress)) => {
                     if progress.read {
-                        self.link.on_received(side, Instant::now());
+                        self.link.on_received(side, now());
                         self.dispatch_frames(side);
                     }
                 }
@@ -259,7 +264,7 @@ impl PeerTask {
     /// are closed.
     fn step(&mut self, event: Event, mut new: Option<NewConnection>) {
         let mut effects = std::mem::take(&mut self.effects);
-        self.link.step(Instant::now(), event, &mut effects);
+        self.link.step(now(), event, &mut effects);
         for effect in effects.drain(..) {
             if !matches!(effect, Effect::Close(_)) {
                 self.install(new.take());

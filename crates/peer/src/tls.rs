@@ -7,9 +7,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use runtime::net::TcpStream;
 use rustls::pki_types::ServerName;
 use sockets::tls::{Certificates, ClientAuth, TlsError, TlsLoader, TlsSettings};
-use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::connection::Stream;

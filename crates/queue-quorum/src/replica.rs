@@ -22,7 +22,7 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use amq_protocol_types::AMQPValue;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -47,6 +47,7 @@ use queue_shard::memory::PoolKind;
 use queue_shard::spec::QueueSpec;
 use queue_shard::totals::Counters;
 use raft::api::CommittedEntry;
+use tokio::time::Instant;
 
 use crate::body_index::{BodyIndex, BodyLocation};
 use crate::replica_host::ReplicaHost;

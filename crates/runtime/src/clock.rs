@@ -24,14 +24,18 @@ pub fn now() -> Timestamp {
     static START: LazyLock<(Instant, Mutex<SlewingClock>)> =
         LazyLock::new(|| (Instant::now(), Mutex::new(SlewingClock::new(system_time_ms()))));
     if let Some(env) = env::current() {
-        return Timestamp(env.now().0);
+        return env.wall_clock();
     }
     let (start, clock) = &*START;
     let elapsed = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
     Timestamp(clock.lock().advance(elapsed, system_time_ms()))
 }
 
-fn system_time_ms() -> u64 {
+/// Returns the system clock in milliseconds since the Unix epoch. Unlike [`now`], it can jump.
+pub fn system_time_ms() -> u64 {
+    if let Some(env) = env::current() {
+        return env.wall_clock().0;
+    }
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
 }

@@ -1,18 +1,35 @@
-//! A per-thread replacement for the system's clocks, scheduling and randomness.
+//! A per-thread replacement for the system's clocks, disk, network and threads.
 
 use std::any::Any;
 use std::cell::Cell;
+use std::io;
 use std::pin::Pin;
+use std::sync::Arc;
 
-use model::time::Millis;
+use model::time::{Millis, Timestamp};
+
+use crate::disk::Disk;
+use crate::net::{TcpListener, TcpStream};
+
+/// A connection attempt.
+pub type Connecting = Pin<Box<dyn Future<Output = io::Result<TcpStream>> + Send>>;
 
 /// A type-erased task.
 pub type Task = Pin<Box<dyn Future<Output = Box<dyn Any + Send>> + Send>>;
 
 /// The sources of nondeterminism that a deterministic simulation must control.
 pub trait Env {
-    /// Returns the reading of both `crate::clock` and `crate::lease_clock`.
+    /// Returns the reading of [`crate::lease_clock`].
     fn now(&self) -> Millis;
+
+    /// Returns the reading of [`crate::clock`].
+    fn wall_clock(&self) -> Timestamp;
+
+    fn disk(&self) -> Arc<dyn Disk>;
+
+    fn bind(&self, address: &str) -> io::Result<TcpListener>;
+
+    fn connect(&self, address: &str) -> Connecting;
 
     /// Returns a random number.
     fn random(&self) -> u64;
@@ -31,6 +48,11 @@ thread_local! {
 /// Replaces the environment of the current thread. `None` restores the system's.
 pub fn set(env: Option<&'static dyn Env>) {
     CURRENT.set(env);
+}
+
+/// Returns whether this thread runs a simulation, in which no other threads may be started.
+pub fn is_simulated() -> bool {
+    current().is_some()
 }
 
 pub(super) fn current() -> Option<&'static dyn Env> {

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use memory_budget::{MemoryBudget, Pool, Reservation};
 use parking_lot::Mutex;
-use tokio::net::{TcpListener, TcpStream};
+use runtime::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 

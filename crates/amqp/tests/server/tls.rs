@@ -12,10 +12,11 @@ use amqp::server::{CloseSummary, Connection};
 use amqp::tls::{Tls, TlsFiles};
 use client_api::mailbox::Mailbox;
 use client_api::status::SaslMechanism;
+use runtime::net::TcpListener;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 

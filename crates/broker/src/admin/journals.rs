@@ -42,7 +42,7 @@ pub(super) async fn amend(
 /// Lists the journals in the data directory that are unknown to the metadata.
 pub(super) async fn local_abandoned(node: &Node) -> NodeAbandonedJournals {
     let (data_dir, state) = (node.config.data_dir.clone(), node.router.state());
-    let result = tokio::task::spawn_blocking(move || abandoned::list(&data_dir, &state)).await;
+    let result = runtime::task::spawn_blocking(move || abandoned::list(&data_dir, &state)).await;
     let journals = match result {
         Ok(Ok(journals)) => journals,
         Ok(Err(error)) => {
@@ -69,6 +69,6 @@ pub(super) async fn all_abandoned(node: &Node) -> Vec<NodeAbandonedJournals> {
 pub(super) async fn abandoned_declarations(node: &Node, uid: String) -> Result<String, String> {
     let data_dir = node.config.data_dir.clone();
     let result =
-        tokio::task::spawn_blocking(move || abandoned::read_declarations(&data_dir, &uid)).await;
+        runtime::task::spawn_blocking(move || abandoned::read_declarations(&data_dir, &uid)).await;
     result.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
 }

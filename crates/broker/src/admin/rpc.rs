@@ -290,7 +290,7 @@ async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
         AdminRequest::Report(query) => {
             let report = report::node_report(node, query).await;
             // Encoding thousands of queues would block the runtime.
-            tokio::task::spawn_blocking(move || report.encode()).await.unwrap_or_default()
+            runtime::task::spawn_blocking(move || report.encode()).await.unwrap_or_default()
         }
         AdminRequest::MemberStatus(queue) => encode(&report::member_status(node, queue).await),
         AdminRequest::TransferLeadership { queue, to } => {

@@ -4,11 +4,11 @@ use std::path::Path;
 
 use cluster::identity;
 use cluster::resync::has_other_copy;
-use journal::disk::real::RealDisk;
 use journal::loss::{self, CheckResult};
 use journal_pair::loss_log;
 use metadata::state::State;
 use model::id::NodeId;
+use runtime::disk;
 
 use crate::start::StartError;
 
@@ -20,7 +20,7 @@ use crate::start::StartError;
 pub(super) fn prepare_journal(data_dir: &Path, dir: &Path) -> Result<u64, StartError> {
     let stored = identity::read(data_dir)?;
     let expected = stored.as_ref().and_then(|stored| stored.journal);
-    let loss = match (loss::check(&RealDisk, dir).map_err(StartError::new)?, expected) {
+    let loss = match (loss::check(&*disk::current(), dir).map_err(StartError::new)?, expected) {
         (None, None) => None,
         (None, Some(_)) => Some("the directory is missing or empty".to_owned()),
         (Some(found), Some(uid)) if found.uid != uid => {
@@ -37,7 +37,7 @@ pub(super) fn prepare_journal(data_dir: &Path, dir: &Path) -> Result<u64, StartE
             .map_err(|error| StartError(format!("failed to record the loss: {error}")))?;
         identity::update(data_dir, |identity| identity.resync = identity.cluster_id != 0)?;
     }
-    loss::accept(&RealDisk, dir).map_err(StartError::new)
+    loss::accept(&*disk::current(), dir).map_err(StartError::new)
 }
 
 pub(super) fn lost_identity_error(data_dir: &Path) -> StartError {

@@ -4,10 +4,9 @@
 //! so the configuration need not name any peer. Resetting the node deletes the file, which makes
 //! the node standalone again.
 
-use std::fs;
-use std::io::ErrorKind;
 use std::path::Path;
 
+use journal::{atomic_file, disk};
 use model::address::Peer;
 
 use crate::config::{Config, MIN_SECRET_LEN};
@@ -22,7 +21,7 @@ const FILE_NAME: &str = "join";
 /// missing.
 pub(crate) fn add_seed(config: &mut Config) -> Result<(), StartError> {
     let path = config.data_dir.join(FILE_NAME);
-    let Some(peer) = read_seed(&path)? else { return Ok(()) };
+    let Some(peer) = read_seed(&config.data_dir)? else { return Ok(()) };
     if peer.name == config.node.name {
         let (path, name) = (path.display(), &peer.name);
         return Err(StartError(format!("{path}: node {name} cannot join itself")));
@@ -42,10 +41,11 @@ pub(crate) fn add_seed(config: &mut Config) -> Result<(), StartError> {
     Ok(())
 }
 
-fn read_seed(path: &Path) -> Result<Option<Peer>, StartError> {
-    let text = match fs::read_to_string(path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+fn read_seed(data_dir: &Path) -> Result<Option<Peer>, StartError> {
+    let path = data_dir.join(FILE_NAME);
+    let text = match atomic_file::peek(&*disk::current(), data_dir, FILE_NAME) {
+        Ok(Some(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
+        Ok(None) => return Ok(None),
         Err(error) => return Err(StartError(format!("{}: {error}", path.display()))),
     };
     let entry = text.trim();
@@ -66,7 +66,8 @@ mod tests {
         let mut config = Config { data_dir, ..Config::default() };
         add_seed(&mut config).unwrap();
         assert_eq!(config.cluster.peers, []);
-        let write_file = |text: &str| fs::write(directory.path().join(FILE_NAME), text).unwrap();
+        let write_file =
+            |text: &str| std::fs::write(directory.path().join(FILE_NAME), text).unwrap();
         write_file("a@10.0.0.1:25672\n");
         let error_message = |config: &mut Config| add_seed(config).unwrap_err().0;
         assert_eq!(

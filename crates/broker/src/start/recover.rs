@@ -31,6 +31,7 @@ use raft::recovered::RecoveredLog;
 
 use crate::config::Config;
 use crate::node::cluster_name;
+use crate::platform::System;
 use crate::start::{OpenedStorage, StartError, clustered, has_stream};
 
 /// Maximum number of lost queues that the summary lists by name.
@@ -76,7 +77,7 @@ pub(crate) fn recover(
     if identity::read(&directory)?.is_none() {
         return Err(StartError(format!("{} is not a Leveret data directory", directory.display())));
     }
-    let offline = OfflineMetadata::read(OpenedStorage::open(config, None)?)?;
+    let offline = OfflineMetadata::read(OpenedStorage::open(config, None, &System)?)?;
     let OfflineMetadata { state, offline_log, opened } = offline;
     let local = opened.local;
     let local_record = state.node(local.node).map(Arc::clone).ok_or_else(|| {

@@ -5,13 +5,14 @@
 //! acknowledged. Its quorum queue members can be rebuilt from other replicas, but its classic
 //! queues have no other copy, so the operator must confirm their loss.
 
+use std::io;
 use std::path::Path;
-use std::{fs, io};
 
 use cluster::identity;
 use journal_pair::abandoned;
 
 use crate::config::{Config, sources};
+use crate::platform::System;
 use crate::start::recover::{OfflineMetadata, close_journal};
 use crate::start::{OpenedStorage, StartError};
 
@@ -41,7 +42,7 @@ pub(crate) fn reincarnate(
     let Some(previous) = identity::read(directory)? else {
         return Err(StartError(format!("{dir_name} is not a Leveret data directory")));
     };
-    let opened = OpenedStorage::open(config_for(directory)?, None)?;
+    let opened = OpenedStorage::open(config_for(directory)?, None, &System)?;
     if opened.cluster_id.is_none() {
         close_journal(opened.journal)?;
         print(&format!(
@@ -82,7 +83,7 @@ pub(crate) fn reincarnate(
     // with an identity but no journal does not vote.
     for subdir in ["journal", "metadata"] {
         let path = directory.join(subdir);
-        match fs::remove_dir_all(&path) {
+        match runtime::disk::current().remove_dir(&path) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(StartError(format!("{}: {error}", path.display()))),

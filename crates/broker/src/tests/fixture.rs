@@ -48,7 +48,8 @@ impl Fixture {
         let dir = tempfile::tempdir().expect("create temporary directory");
         let mut config = config(dir.path());
         configure(&mut config);
-        let running = start::start_standalone(config, None).expect("the node starts");
+        let running = start::start_standalone(config, None, &crate::platform::System)
+            .expect("the node starts");
         Self { running, dir }
     }
 
@@ -62,7 +63,8 @@ impl Fixture {
         let Self { running, dir } = self;
         let config = running.node.config.clone();
         running.stop(Duration::from_secs(10)).await;
-        let running = start::start_standalone(config, None).expect("the node starts again");
+        let running = start::start_standalone(config, None, &crate::platform::System)
+            .expect("the node starts again");
         Self { running, dir }
     }
 

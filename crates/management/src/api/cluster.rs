@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
@@ -13,6 +13,7 @@ use metadata::objects::journal::Journal;
 use metadata::objects::queue::{Queue, QueueKind};
 use model::id::NodeId;
 use serde_json::{Value, json};
+use tokio::time::Instant;
 use utoipa_axum::routes;
 
 use super::access::Access;

@@ -3,9 +3,10 @@
 use std::sync::Arc;
 
 use management::server::{serve, serve_metrics};
+use runtime::net::TcpListener;
 use sockets::SocketBudget;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
 use crate::fake::FakeNode;

@@ -34,6 +34,22 @@ impl Env for SimEnv {
         Millis(INITIAL_TIME_MS + EPOCH.get().elapsed().as_millis() as u64)
     }
 
+    fn wall_clock(&self) -> model::time::Timestamp {
+        model::time::Timestamp(self.now().0)
+    }
+
+    fn disk(&self) -> std::sync::Arc<dyn runtime::disk::Disk> {
+        unreachable!("journal directories are simulated")
+    }
+
+    fn bind(&self, _: &str) -> std::io::Result<runtime::net::TcpListener> {
+        unreachable!("links are simulated")
+    }
+
+    fn connect(&self, _: &str) -> env::Connecting {
+        unreachable!("links are simulated")
+    }
+
     fn random(&self) -> u64 {
         current_process().expect("only simulated processes draw random numbers").random()
     }

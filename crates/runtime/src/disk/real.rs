@@ -56,6 +56,14 @@ impl Disk for RealDisk {
         fs::remove_file(path)
     }
 
+    fn remove_dir(&self, dir: &Path) -> io::Result<()> {
+        fs::remove_dir_all(dir)
+    }
+
+    fn exists(&self, path: &Path) -> bool {
+        path.exists()
+    }
+
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         // The parent of a single-component relative path is the empty path.
         let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
