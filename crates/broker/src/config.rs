@@ -502,6 +502,8 @@ impl EffectiveConfig {
                 .expect("bounded to 64"),
             sync_delay: self.duration("journal.sync_delay"),
             write_delay: self.duration("journal.write_delay"),
+            scrub_rate: self.size("journal.scrub_rate"),
+            scrub_interval: self.duration("journal.scrub_interval"),
             lease: self.duration("journal.lease"),
             replica_timeout: self.duration("journal.replica_timeout"),
             allow_failback: self.flag("journal.allow_failback"),

@@ -271,6 +271,8 @@ impl OpenedStorage {
         options.reserve_segments = config.journal.reserve_segments;
         options.sync_delay = config.journal.sync_delay;
         options.write_delay = config.journal.write_delay;
+        options.scrub_rate = config.journal.scrub_rate;
+        options.scrub_interval = config.journal.scrub_interval;
         let (journal, recovery) =
             Journal::open(options, disk::current(), listener).map_err(StartError::new)?;
         log_recovery(&recovery);

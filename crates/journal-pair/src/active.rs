@@ -91,6 +91,8 @@ pub(crate) fn open_journal(
     options.reserve_segments = cx.settings.reserve_segments;
     options.sync_delay = cx.settings.sync_delay;
     options.write_delay = cx.settings.write_delay;
+    options.scrub_rate = cx.settings.scrub_rate;
+    options.scrub_interval = cx.settings.scrub_interval;
     let disk = Arc::new(MonitoredDisk { disk: disk::current(), io_progress: io_progress.clone() });
     let (journal, recovery) = Journal::open(options, disk, Arc::clone(&listener) as _)
         .map_err(|error| on_open_error(cx, name, &error))?;

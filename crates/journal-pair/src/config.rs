@@ -13,6 +13,10 @@ pub struct JournalConfig {
     pub sync_delay: Duration,
     /// How long acknowledgements may wait to be written, at most `sync_delay`.
     pub write_delay: Duration,
+    /// Read rate of the scrub of each journal, in bytes per second; 0 disables the scrub.
+    pub scrub_rate: u64,
+    /// Minimum time between the starts of two scrub passes.
+    pub scrub_interval: Duration,
     /// Lease duration of a journal pair's lock, 500 ms to 1 min.
     pub lease: Duration,
     /// How long the active node waits for a response from the passive node, 100 ms to 1 min.

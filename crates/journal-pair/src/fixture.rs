@@ -85,6 +85,8 @@ pub(super) fn isolated_pair_context(
             reserve_segments: 2,
             sync_delay: Duration::from_millis(20),
             write_delay: Duration::from_millis(2),
+            scrub_rate: 0,
+            scrub_interval: Duration::ZERO,
             lease: Duration::from_millis(500),
             replica_timeout: Duration::from_millis(300),
             allow_failback: false,

@@ -56,6 +56,9 @@ fn add_io(total: &mut JournalStats, stats: &Stats) {
     total.sync_micros += stats.sync_us;
     total.reads += stats.reads;
     total.read_bytes += stats.read_bytes;
+    total.scrubbed_bytes += stats.scrubbed_bytes;
+    total.scrub_passes += stats.scrub_passes;
+    total.damaged_files += stats.damaged_files;
 }
 
 /// A journal that is listed in [`OpenJournals`].

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
+use crate::disk::salvage::is_unreadable;
 use crate::loss::{self, SegmentLoss};
 
 /// An error from opening a journal. Nothing was changed on disk, except where noted.
@@ -33,7 +34,7 @@ pub enum OpenError {
     /// The path exists but does not contain a valid journal.
     #[error("{} is not a journal: {reason}", dir.display())]
     NotAJournal { dir: PathBuf, reason: String },
-    /// Segments are missing or truncated; see [`crate::loss`].
+    /// Synced records may be missing; see [`crate::loss`].
     #[error("journal {} is incomplete: {}", dir.display(), loss::describe(losses))]
     Incomplete { dir: PathBuf, losses: Vec<SegmentLoss> },
     /// The journal was written in another format version.
@@ -62,4 +63,11 @@ pub enum ReadError {
     /// The file system failed.
     #[error("journal read failed: {0}")]
     Io(Arc<io::Error>),
+}
+
+impl ReadError {
+    /// Whether the stored record is damaged, so that a retry is unlikely to succeed.
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Corrupt) || matches!(self, Self::Io(error) if is_unreadable(error))
+    }
 }

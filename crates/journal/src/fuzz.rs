@@ -94,6 +94,7 @@ pub fn seed_image() -> Vec<u8> {
         .and_then(|()| disk.create(Path::new("/journal/JOURNAL")))
         .and_then(|file| file.write_at(&Identity { uid: UID }.encode(), 0));
     identity.expect("the simulated disk has no capacity limit");
+    crate::loss::accept(&disk, &options.dir).expect("the disk does not fail");
     let (mut journal, recovery) =
         InlineJournal::open(options, Arc::new(disk.clone())).expect("the disk does not fail");
     drop(recovery);

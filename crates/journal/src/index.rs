@@ -18,7 +18,7 @@
 //! into it. A segment with a tombstone for a record in segment S lists S in `tombstones_for` until
 //! S is recycled.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use model::id::{Seq, StreamId};
@@ -108,6 +108,8 @@ pub(crate) struct Segment {
     /// Set if even the record keys cannot be read, which rules out releasing the dead records
     /// again in a newer segment.
     pub(crate) unreadable: bool,
+    /// Set by the scrub. The segment takes no more records, and is compacted and removed.
+    pub(crate) damaged: bool,
     pub(crate) live_records: u64,
     pub(crate) live_bytes: u64,
     /// The last write that made a record in this segment obsolete. That write must be synced before
@@ -135,7 +137,7 @@ impl Segment {
     }
 
     pub(crate) fn is_free(&self) -> bool {
-        self.state == SegmentState::Free
+        self.state == SegmentState::Free && !self.damaged
     }
 
     pub(crate) fn is_sealed(&self) -> bool {
@@ -330,6 +332,8 @@ pub(crate) struct Index {
     pub(crate) segment_emptied: bool,
     /// Number of corrupt records encountered.
     pub(crate) quarantined: u64,
+    /// Damaged live records that the listener has not been notified of.
+    pub(crate) damaged_records: BTreeSet<Key>,
 }
 
 impl Index {
@@ -386,6 +390,20 @@ impl Index {
         self.by_id
             .get(&stream)
             .map_or(Location::NONE, |&pos| self.stream(pos).meta_update_location(seq.0))
+    }
+
+    /// Reports the live records whose payload or latest metadata update `is_damaged`. Visits the
+    /// whole index.
+    pub(crate) fn report_damage(&mut self, is_damaged: impl Fn(Location) -> bool) {
+        for stream in &self.streams {
+            for chunk in &stream.chunks {
+                for locations in std::iter::once(&chunk.locations).chain(&chunk.meta_updates) {
+                    let damaged = (0..CHUNK_LEN).filter(|pos| is_damaged(locations[*pos as usize]));
+                    let key = |pos| (stream.id, Seq(chunk.number * CHUNK_LEN + pos));
+                    self.damaged_records.extend(damaged.map(key));
+                }
+            }
+        }
     }
 
     /// Whether the record at `location` has been written to its file.

@@ -1,6 +1,6 @@
 //! A single-threaded journal for simulations and tests.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,6 +35,7 @@ pub struct InlineJournal {
     durable: u64,
     reserved_durable: u64,
     full: bool,
+    damaged_records: BTreeSet<(StreamId, Seq)>,
     wake_at: Option<Duration>,
     idle: bool,
     _lock: Box<dyn LockGuard>,
@@ -58,6 +59,7 @@ impl InlineJournal {
             durable: 0,
             reserved_durable: 0,
             full: false,
+            damaged_records: BTreeSet::new(),
             wake_at: None,
             idle: false,
             _lock: lock,
@@ -96,6 +98,7 @@ impl InlineJournal {
             "the reserved watermark must not lag behind the durable watermark"
         );
         self.full = step.full.unwrap_or(self.full);
+        self.damaged_records.extend(step.damaged_records);
         self.wake_at = step.wake_at;
         self.idle = step.idle;
         self.jobs.extend(step.jobs);
@@ -122,6 +125,11 @@ impl InlineJournal {
     /// The LSN of the last submitted operation.
     pub fn submitted(&self) -> Lsn {
         Lsn(self.submitted)
+    }
+
+    /// The records that the scrub has reported as damaged.
+    pub fn damaged_records(&self) -> &BTreeSet<(StreamId, Seq)> {
+        &self.damaged_records
     }
 
     /// Whether the disk is full.

@@ -147,6 +147,12 @@ impl Journal {
         let read_stats = read::read(&self.shared.index, stream, seqs, out);
         self.shared.reads.fetch_add(read_stats.preads, Ordering::Relaxed);
         self.shared.read_bytes.fetch_add(read_stats.bytes, Ordering::Relaxed);
+        for (seq, result) in seqs.iter().zip(&out[out.len() - seqs.len()..]) {
+            if result.as_ref().is_err_and(ReadError::is_damage) {
+                self.shared.index.lock().damaged_records.insert((stream, *seq));
+                self.shared.submit_queue.wake_writer();
+            }
+        }
     }
 
     pub fn stats(&self) -> Stats {
@@ -321,5 +327,11 @@ fn apply_step(shared: &SharedState, step: StepOutput, jobs: &mpsc::Sender<Job>) 
     }
     if let Some(full) = step.full {
         shared.listener.on_full(full);
+    }
+    if step.has_lost_file {
+        shared.listener.on_damage(&[]);
+    }
+    if !step.damaged_records.is_empty() {
+        shared.listener.on_damage(&step.damaged_records);
     }
 }

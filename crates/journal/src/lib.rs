@@ -44,6 +44,7 @@ pub mod atomic_file;
 pub mod audit;
 pub mod disk;
 mod manifest;
+mod scrub;
 mod segment_worker;
 
 // For tools, tests and simulations.

@@ -2,6 +2,8 @@
 
 use std::io;
 
+use model::id::{Seq, StreamId};
+
 use crate::op::Lsn;
 
 /// Receives journal events in order. Methods run on the writer thread and should return quickly.
@@ -20,6 +22,13 @@ pub trait Listener: Send + Sync {
     /// Submitted bulk puts wait in order, while reserved puts, releases, metadata updates and drops
     /// proceed. The journal resumes automatically.
     fn on_full(&self, is_full: bool);
+
+    /// The scrub or a read has found that the live `records` are damaged on disk. They are reported
+    /// again, by every scrub pass and failed read, until they are released.
+    ///
+    /// An empty slice means damage of unknown extent: a segment in use was deleted or truncated.
+    /// The journal then relocates the records that it can still read and reports the others.
+    fn on_damage(&self, _records: &[(StreamId, Seq)]) {}
 
     /// A write or sync failed permanently, and the node must stop.
     ///

@@ -1,8 +1,9 @@
-//! Detection of missing and truncated segments, which make a journal *incomplete*.
+//! Detection of damage that hides synced records from recovery and makes a journal *incomplete*.
 //!
 //! An incomplete journal does not open, and stays unchanged, until the caller runs [`accept`].
 //! That removes the evidence, so the caller first records durably that this copy lacks data.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fmt, io};
 
@@ -16,6 +17,8 @@ use crate::format::{
     padded,
 };
 use crate::index::Slot;
+use crate::manifest::ManifestEntry;
+use crate::recovery::IDENTITY_FILE;
 use crate::recovery::replay::Directory;
 use crate::scan::{read_header, read_segment};
 use crate::segment_worker::{file_name, fill_with_zeros, open_segment, parse_slot};
@@ -23,7 +26,7 @@ use crate::segment_worker::{file_name, fill_with_zeros, open_segment, parse_slot
 /// A segment that was in use and has lost some or all of its records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 pub struct SegmentLoss {
-    /// The number in the segment's file name.
+    /// The number in the segment's file name, or 0 for [`LossKind::Manifest`].
     pub segment: u32,
     pub kind: LossKind,
 }
@@ -43,16 +46,24 @@ pub enum LossKind {
         /// Length according to the header.
         expected: u64,
     },
+    /// Synced records are corrupt, and the segment has no index that identifies them.
+    Corrupt,
+    /// The manifest is lost, so segments may be missing unnoticed.
+    Manifest,
 }
 
 impl fmt::Display for SegmentLoss {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "segment {} ", file_name(self.segment))?;
+        let name = file_name(self.segment);
         match self.kind {
-            LossKind::Missing => f.write_str("is missing"),
-            LossKind::Invalid => f.write_str("has a damaged or outdated header"),
+            LossKind::Missing => write!(f, "segment {name} is missing"),
+            LossKind::Invalid => write!(f, "segment {name} has a damaged or outdated header"),
             LossKind::Truncated { length, expected } => {
-                write!(f, "is truncated to {length} of {expected} bytes")
+                write!(f, "segment {name} is truncated to {length} of {expected} bytes")
+            }
+            LossKind::Corrupt => write!(f, "segment {name} has corrupt records"),
+            LossKind::Manifest => {
+                write!(f, "the list of segments in {IDENTITY_FILE} is missing or damaged")
             }
         }
     }
@@ -78,7 +89,7 @@ pub struct CheckResult {
     pub losses: Vec<SegmentLoss>,
 }
 
-/// Checks the segment headers in `dir` against the manifest, without writing anything. Returns
+/// Checks the segments in `dir` against the manifest, without writing anything. Returns
 /// `None` if `dir` holds no journal; only the caller knows whether it should.
 ///
 /// # Errors
@@ -100,8 +111,11 @@ pub fn check(disk: &dyn Disk, dir: &Path) -> Result<Option<CheckResult>, OpenErr
 pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
     let directory = Directory { disk, dir };
     let (_lock, uid) = directory.lock_and_init()?;
+    if let Err(OpenError::Incomplete { .. }) = directory.open_manifest(Access::Read) {
+        directory.create_identity(uid).map_err(directory.io_error("rebuilding the manifest"))?;
+    }
     let manifest = directory.open_manifest(Access::Write)?;
-    for SegmentLoss { segment, kind } in directory.find_losses()? {
+    for SegmentLoss { segment, kind } in directory.check_files()?.losses {
         let name = file_name(segment);
         let repair = || match kind {
             LossKind::Missing => manifest.set(segment, None),
@@ -111,8 +125,16 @@ pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
                 manifest.set(segment, None)
             }
             LossKind::Truncated { .. } => seal_truncated(&*open_segment(disk, dir, segment)?),
+            LossKind::Corrupt | LossKind::Manifest => Ok(()),
         };
         repair().map_err(directory.io_error(format!("repairing {name}")))?;
+    }
+    for (segment, entry) in directory.find_corrupt(&directory.check_files()?)? {
+        // The entry must not cover records that exist only in the page cache.
+        open_segment(disk, dir, segment)
+            .and_then(|file| file.sync())
+            .and_then(|()| manifest.set(segment, Some(entry)))
+            .map_err(directory.io_error("updating the manifest"))?;
     }
     Ok(uid)
 }
@@ -137,12 +159,49 @@ fn seal_truncated(file: &dyn File) -> io::Result<()> {
     file.sync()
 }
 
+/// The result of [`Directory::check_files`].
+pub(crate) struct CheckedFiles {
+    pub(crate) losses: Vec<SegmentLoss>,
+    /// The other segments in use.
+    present: Vec<(Slot, SegmentHeader, Option<ManifestEntry>)>,
+}
+
 impl Directory<'_> {
-    /// Compares the segment files with the manifest and with the lengths in their headers.
+    /// Finds losses of every kind. Reads as much as a replay does.
     pub(crate) fn find_losses(&self) -> Result<Vec<SegmentLoss>, OpenError> {
-        let manifest = self.open_manifest(Access::Read)?;
-        let mut listed = manifest.read().map_err(self.io_error("reading the manifest"))?;
-        let mut losses = Vec::new();
+        let mut files = self.check_files()?;
+        for (segment, _) in self.find_corrupt(&files)? {
+            files.losses.push(SegmentLoss { segment, kind: LossKind::Corrupt });
+        }
+        Ok(files.losses)
+    }
+
+    /// Returns the segments that have lost records, each with the entry that accepts the loss.
+    fn find_corrupt(&self, files: &CheckedFiles) -> Result<Vec<(Slot, ManifestEntry)>, OpenError> {
+        let last = files.present.iter().map(|(_, header, _)| header.generation).max();
+        let mut corrupt = Vec::new();
+        for (slot, header, listed) in &files.present {
+            let (name, generation) = (file_name(*slot), header.generation);
+            let (seed, is_last) = (checksum_seed(header.uid, generation), last == Some(generation));
+            let scan = self.disk.open(&self.dir.join(&name), Access::Read).and_then(|file| {
+                read_segment(&SalvageReader::new(&*file), header, seed, is_last, &mut |_| {})
+            });
+            let scan = scan.map_err(self.io_error(format!("reading {name}")))?;
+            let entry = ManifestEntry::scanned(generation, &scan);
+            if entry.has_new_loss(listed.as_ref()) {
+                corrupt.push((*slot, entry));
+            }
+        }
+        Ok(corrupt)
+    }
+
+    /// Compares the segment files with the manifest and with the lengths in their headers.
+    pub(crate) fn check_files(&self) -> Result<CheckedFiles, OpenError> {
+        let (mut listed, mut losses) = match self.open_manifest(Access::Read) {
+            Err(OpenError::Incomplete { losses, .. }) => (BTreeMap::new(), losses),
+            manifest => (manifest?.entries(), Vec::new()),
+        };
+        let mut present = Vec::new();
         for name in self.list()? {
             let Some(segment) = parse_slot(&name) else { continue };
             let read_error = self.io_error(format!("reading {name}"));
@@ -154,9 +213,15 @@ impl Directory<'_> {
                     return Err(self.unsupported_version(found));
                 }
                 (Err(BlockError::Corrupt), Some(_)) => LossKind::Invalid,
-                (Ok(header), Some(listed)) if header.generation < listed => LossKind::Invalid,
+                (Ok(header), Some(listed)) if header.generation < listed.generation => {
+                    LossKind::Invalid
+                }
                 (Ok(header), _) if !header.free && length < header.bytes => {
                     LossKind::Truncated { length, expected: header.bytes }
+                }
+                (Ok(header), listed) if !header.free => {
+                    present.push((segment, header, listed));
+                    continue;
                 }
                 _ => continue,
             };
@@ -164,6 +229,6 @@ impl Directory<'_> {
         }
         let missing = |segment: Slot| SegmentLoss { segment, kind: LossKind::Missing };
         losses.extend(listed.into_keys().map(missing));
-        Ok(losses)
+        Ok(CheckedFiles { losses, present })
     }
 }

@@ -4,86 +4,198 @@
 //! unlisted before its header is marked free. A crash can therefore leave a segment in use that is
 //! not listed, but never a listed segment that is not in use. Entries are overwritten in place, so
 //! that segments can be reused on a full disk.
+//!
+//! After each sync, the writer stores the synced length in the segment's entry, without syncing it.
+//! That length is a lower bound which distinguishes a damaged last write from a torn one.
 
 use std::collections::BTreeMap;
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
-use crate::disk::File;
+use parking_lot::Mutex;
+
 use crate::disk::salvage::SalvageReader;
+use crate::disk::{Access, Disk, File};
+use crate::format::{Identity, checksum, u32_at};
 use crate::index::{MAX_SLOT, Slot};
-use crate::segment_worker::fill_with_zeros;
+use crate::recovery::IDENTITY_FILE;
+use crate::scan::ScanResult;
 
 /// The table grows in pages. It starts in the second one, so the journal ID in the first page is
 /// never rewritten.
-const PAGE_BYTES: u64 = 4096;
+const PAGE_BYTES: usize = 4096;
 /// Size of an entry. It divides the sector size, so an entry is never torn.
 const ENTRY_LEN: usize = 16;
 /// Size of a new `JOURNAL` file.
-pub(crate) const INITIAL_BYTES: u64 = 2 * PAGE_BYTES;
-/// The generation that is reported for an entry with a wrong checksum. Real ones start at 1.
-pub(crate) const UNKNOWN_GENERATION: u64 = 0;
+pub(crate) const INITIAL_BYTES: u64 = 2 * PAGE_BYTES as u64;
+
+/// A segment in use. The default stands for an entry with a wrong checksum.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct ManifestEntry {
+    /// Starts at 1.
+    pub(crate) generation: u64,
+    /// The synced length of the segment, less any accepted corruption. A multiple of eight.
+    intact_bytes: u32,
+    /// The owner has accepted the loss of corrupt records in this segment.
+    has_accepted_loss: bool,
+}
+
+impl ManifestEntry {
+    pub(crate) fn synced(generation: u64, intact_bytes: u32) -> Self {
+        Self { generation, intact_bytes, has_accepted_loss: false }
+    }
+
+    /// Describes a durable segment as a scan found it.
+    pub(crate) fn scanned(generation: u64, scan: &ScanResult) -> Self {
+        let corrupt = scan.corruptions.iter().filter(|found| found.offset < scan.records_end);
+        let corrupt_bytes = corrupt.fold(0, |sum, found| found.bytes.saturating_add(sum));
+        let intact_bytes = scan.records_end.saturating_sub(corrupt_bytes) & !7;
+        Self { generation, intact_bytes, has_accepted_loss: !scan.corruptions.is_empty() }
+    }
+
+    /// Whether this scanned segment lacks synced records whose loss has not been accepted.
+    pub(crate) fn has_new_loss(self, listed: Option<&Self>) -> bool {
+        let listed = listed.filter(|listed| listed.generation == self.generation);
+        let listed = listed.copied().unwrap_or_default();
+        self.intact_bytes < listed.intact_bytes
+            || self.has_accepted_loss && !listed.has_accepted_loss
+    }
+}
 
 /// A handle to the table. The writer and the segment worker never update the same slot
 /// concurrently.
 #[derive(Debug, Clone)]
-pub(crate) struct Manifest(pub(crate) Arc<dyn File>);
+pub(crate) struct Manifest(Arc<Mutex<ManifestFile>>);
+
+#[derive(Debug)]
+struct ManifestFile {
+    file: Arc<dyn File>,
+    /// The expected contents of the file.
+    image: Vec<u8>,
+    is_dirty: bool,
+}
 
 impl Manifest {
-    /// Returns the generation of each listed slot.
-    pub(crate) fn read(&self) -> io::Result<BTreeMap<Slot, u64>> {
-        let end = self.0.length()?.min(offset(MAX_SLOT) + ENTRY_LEN as u64);
-        let mut table = vec![0; end.saturating_sub(offset(1)) as usize];
-        SalvageReader::new(&*self.0).read_at(&mut table, offset(1))?;
-        let mut listed = BTreeMap::new();
-        for (slot, entry) in (1..).zip(table.chunks_exact(ENTRY_LEN)) {
-            if entry != [0; ENTRY_LEN] {
-                let generation = u64::from_le_bytes(*entry.first_chunk().expect("16 bytes"));
-                let is_intact = entry == encode(Some(generation));
-                listed.insert(slot, if is_intact { generation } else { UNKNOWN_GENERATION });
-            }
-        }
-        Ok(listed)
+    /// Returns `None` if the file is missing, truncated, unreadable or without a valid journal ID.
+    pub(crate) fn open(disk: &dyn Disk, dir: &Path, access: Access) -> io::Result<Option<Self>> {
+        let file = match disk.open(&dir.join(IDENTITY_FILE), access) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened?,
+        };
+        let mut image = vec![0; file.length()?.min(offset(MAX_SLOT + 1) as u64) as usize];
+        let reader = SalvageReader::new(&*file);
+        let is_intact = reader.read_at(&mut image, 0)? as u64 >= INITIAL_BYTES
+            && reader.unreadable_ranges().is_empty()
+            && Identity::decode(&image).is_ok();
+        let manifest = ManifestFile { file, image, is_dirty: false };
+        Ok(is_intact.then(|| Self(Arc::new(Mutex::new(manifest)))))
+    }
+
+    pub(crate) fn entries(&self) -> BTreeMap<Slot, ManifestEntry> {
+        let manifest = self.0.lock();
+        let slots = (1..).zip(manifest.image[offset(1)..].chunks_exact(ENTRY_LEN));
+        let listed = slots.filter(|(_, bytes)| *bytes != [0; ENTRY_LEN]);
+        listed.map(|(slot, bytes)| (slot, decode(bytes))).collect()
     }
 
     /// Allocates disk space for the entry of `slot`.
     pub(crate) fn reserve(&self, slot: Slot) -> io::Result<()> {
-        let (length, needed) = (self.0.length()?, offset(slot) + ENTRY_LEN as u64);
+        let (length, needed) = (self.0.lock().image.len(), offset(slot + 1));
         if length < needed {
-            fill_with_zeros(&*self.0, length, needed.next_multiple_of(PAGE_BYTES))?;
-            self.0.sync()?;
+            self.write_at(&vec![0; needed.next_multiple_of(PAGE_BYTES) - length], length)?;
+            self.sync()?;
         }
         Ok(())
     }
 
-    /// Durably lists `slot` with a generation, or unlists it.
-    pub(crate) fn set(&self, slot: Slot, generation: Option<u64>) -> io::Result<()> {
-        self.0.write_at(&encode(generation), offset(slot))?;
-        self.0.sync()
+    /// Lists or unlists `slot`, without syncing.
+    pub(crate) fn write(&self, slot: Slot, entry: Option<ManifestEntry>) -> io::Result<()> {
+        self.write_at(&entry.map_or([0; ENTRY_LEN], encode), offset(slot))
     }
 
-    /// Durably lists exactly the segments `in_use`, whose headers must be durable.
-    pub(crate) fn reconcile(&self, in_use: &BTreeMap<Slot, u64>) -> io::Result<()> {
-        let listed = self.read()?;
+    /// Durably lists or unlists `slot`.
+    pub(crate) fn set(&self, slot: Slot, entry: Option<ManifestEntry>) -> io::Result<()> {
+        self.write(slot, entry)?;
+        self.sync()
+    }
+
+    /// Durably lists exactly the segments `in_use`, whose headers and records must be durable.
+    pub(crate) fn reconcile(&self, in_use: &BTreeMap<Slot, ManifestEntry>) -> io::Result<()> {
+        let listed = self.entries();
         for slot in listed.keys().chain(in_use.keys()) {
             if listed.get(slot) != in_use.get(slot) {
-                self.0.write_at(&encode(in_use.get(slot).copied()), offset(*slot))?;
+                self.write(*slot, in_use.get(slot).copied())?;
             }
         }
         // Sync even if nothing changed: the previous process may have crashed before its sync.
-        self.0.sync()
+        self.sync()
+    }
+
+    /// Syncs pending updates, and writes the file again if it was damaged or deleted. Returns
+    /// whether it was.
+    pub(crate) fn scrub(&self, disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
+        if self.0.lock().is_dirty {
+            self.sync()?;
+        }
+        let mut manifest = self.0.lock();
+        if let Some(found) = Self::open(disk, dir, Access::Read)? {
+            let found = found.0.lock();
+            if found.image.starts_with(&manifest.image) {
+                return Ok(false);
+            }
+            if Identity::decode(&found.image) != Identity::decode(&manifest.image) {
+                return Err(io::Error::other("the directory now holds another journal"));
+            }
+        }
+        let temp_path = dir.join(format!("{IDENTITY_FILE}.new"));
+        let file = disk.create(&temp_path)?;
+        file.write_at(&manifest.image, 0)?;
+        file.sync()?;
+        disk.rename(&temp_path, &dir.join(IDENTITY_FILE))?;
+        manifest.file = file;
+        disk.sync_dir(dir).map(|()| true)
+    }
+
+    fn write_at(&self, bytes: &[u8], offset: usize) -> io::Result<()> {
+        let mut manifest = self.0.lock();
+        manifest.file.write_at(bytes, offset as u64)?;
+        let end = offset + bytes.len();
+        if manifest.image.len() < end {
+            manifest.image.resize(end, 0);
+        }
+        manifest.image[offset..end].copy_from_slice(bytes);
+        manifest.is_dirty = true;
+        Ok(())
+    }
+
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        let mut manifest = self.0.lock();
+        manifest.is_dirty = false;
+        let file = Arc::clone(&manifest.file);
+        drop(manifest);
+        file.sync()
     }
 }
 
-fn offset(slot: Slot) -> u64 {
-    PAGE_BYTES + u64::from(slot) * ENTRY_LEN as u64
+fn offset(slot: Slot) -> usize {
+    PAGE_BYTES + slot as usize * ENTRY_LEN
 }
 
-fn encode(generation: Option<u64>) -> [u8; ENTRY_LEN] {
-    let mut entry = [0; ENTRY_LEN];
-    if let Some(generation) = generation.map(u64::to_le_bytes) {
-        entry[..8].copy_from_slice(&generation);
-        entry[8..12].copy_from_slice(&crc32fast::hash(&generation).to_le_bytes());
-    }
-    entry
+fn encode(entry: ManifestEntry) -> [u8; ENTRY_LEN] {
+    let generation = entry.generation.to_le_bytes();
+    let length = entry.intact_bytes | u32::from(entry.has_accepted_loss);
+    let mut bytes = [0; ENTRY_LEN];
+    bytes[..8].copy_from_slice(&generation);
+    bytes[8..12].copy_from_slice(&checksum(length, &generation).to_le_bytes());
+    bytes[12..].copy_from_slice(&length.to_le_bytes());
+    bytes
+}
+
+fn decode(bytes: &[u8]) -> ManifestEntry {
+    let generation = u64::from_le_bytes(*bytes.first_chunk().expect("16 bytes"));
+    let length = u32_at(bytes, 12);
+    let entry =
+        ManifestEntry { generation, intact_bytes: length & !7, has_accepted_loss: length & 1 != 0 };
+    if bytes == encode(entry) { entry } else { ManifestEntry::default() }
 }

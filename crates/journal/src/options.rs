@@ -26,6 +26,11 @@ pub struct Options {
     /// Maximum time before releases and metadata updates are written to the page cache, where they
     /// survive a process crash. Default: 2 ms. At most `sync_delay`.
     pub write_delay: Duration,
+    /// Average read rate of a scrub pass, in bytes per second. Default: 8 MiB. 0 disables the scrub.
+    pub scrub_rate: u64,
+    /// Minimum time between the starts of two scrub passes. Default: 24 h. The first pass starts
+    /// within seconds of opening the journal.
+    pub scrub_interval: Duration,
 }
 
 impl Options {
@@ -42,6 +47,8 @@ impl Options {
             disk_free_min: 0,
             sync_delay: Duration::from_millis(20),
             write_delay: Duration::from_millis(2),
+            scrub_rate: 8 << 20,
+            scrub_interval: Duration::from_hours(24),
         }
     }
 

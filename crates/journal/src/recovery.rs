@@ -2,11 +2,13 @@
 //!
 //! 1. Acquire the lock and read the journal ID. Fail if segments are missing or truncated.
 //! 2. Read the segment headers and sort the segments in use by generation (log order).
-//! 3. Replay their records into the index (keys and metadata, not payloads).
+//! 3. Replay their records into the index (keys and metadata, not payloads). Fail if synced
+//!    records are lost.
 //! 4. After a crash, seal the last segment: discard the torn tail, sync and write its index.
 //!    If free segments are scarce, resume appending to that segment instead.
 //! 5. Let the caller iterate over the live records.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -20,10 +22,13 @@ use crate::disk::{Access, Disk, LockGuard};
 use crate::error::OpenError;
 use crate::format::Entry;
 use crate::index::{Index, IndexedStream, Slot};
+use crate::loss::{LossKind, SegmentLoss};
+use crate::manifest::ManifestEntry;
 use crate::options::Options;
 use crate::recovery::replay::{Directory, SegmentSource};
 use crate::recovery::walk::RecordWalker;
 use crate::scan::read_segment;
+use crate::scrub::Scrubber;
 use crate::segment_worker::SegmentWorker;
 use crate::stats::Stats;
 use crate::submit_queue::SubmitQueue;
@@ -51,7 +56,7 @@ pub struct RecoveryReport {
     pub scanned: u64,
     /// The discarded torn tail, if any.
     pub torn: Option<TornTail>,
-    /// Corruption found before the tail.
+    /// Corruption that lost no records, or whose loss has been accepted.
     pub quarantined: Vec<CorruptRange>,
     /// Duration of the recovery.
     pub took: Duration,
@@ -199,11 +204,20 @@ pub(crate) fn open(
     options.validate()?;
     let directory = Directory { disk: &*disk, dir: &options.dir };
     let (lock, uid) = directory.lock_and_init()?;
-    let losses = directory.find_losses()?;
-    if !losses.is_empty() {
-        return Err(OpenError::Incomplete { dir: options.dir.clone(), losses });
-    }
+    let refuse_if_any = |losses: Vec<SegmentLoss>| {
+        let dir = options.dir.clone();
+        if losses.is_empty() { Ok(()) } else { Err(OpenError::Incomplete { dir, losses }) }
+    };
+    refuse_if_any(directory.check_files()?.losses)?;
     let mut replayed = directory.replay(uid, Some(options.segment_bytes))?;
+    let manifest = directory.open_manifest(Access::Write)?;
+    let listed = manifest.entries();
+    let in_use: BTreeMap<Slot, ManifestEntry> = std::iter::zip(&replayed.sources, &replayed.scans)
+        .map(|(source, scan)| (source.slot, ManifestEntry::scanned(source.header.generation, scan)))
+        .collect();
+    let corrupt = in_use.iter().filter(|(slot, entry)| entry.has_new_loss(listed.get(slot)));
+    let kind = LossKind::Corrupt;
+    refuse_if_any(corrupt.map(|(&segment, _)| SegmentLoss { segment, kind }).collect())?;
     let mut resumed = None;
     if let Some(tail) = replayed.tail.take() {
         let segment_size = options.segment_bytes;
@@ -216,12 +230,10 @@ pub(crate) fn open(
             tail.seal().map_err(directory.io_error("sealing the last segment"))?;
         }
     }
-    // Only now is the header of the last segment known to be durable.
-    let manifest = directory.open_manifest(Access::Write)?;
-    let in_use = replayed.sources.iter().map(|source| (source.slot, source.header.generation));
+    // Only now is the last segment known to be durable.
     manifest
         .reserve(replayed.index.segments.len().saturating_sub(1) as Slot)
-        .and_then(|()| manifest.reconcile(&in_use.collect()))
+        .and_then(|()| manifest.reconcile(&in_use))
         .map_err(directory.io_error("updating the manifest"))?;
     replayed.report.took = started.elapsed();
 
@@ -247,6 +259,7 @@ pub(crate) fn open(
     let instance = disk.random();
     let worker = SegmentWorker {
         failed: false,
+        scrubber: Scrubber::new(&options),
         disk,
         dir: options.dir.clone(),
         uid,

@@ -115,15 +115,33 @@ pub(crate) fn check_segment(
     is_last: bool,
     visit: &mut dyn FnMut(Entry<'_>),
 ) -> io::Result<(ScanResult, bool)> {
-    let mut index_is_intact = true;
-    if let Some(trailer) = read_trailer(file, header)?
-        && trailer.index_bytes > 0
-    {
-        let mut bytes = vec![0; trailer.index_bytes as usize];
-        let read = file.read_at(&mut bytes, u64::from(trailer.records_end))?;
-        index_is_intact = read == bytes.len() && checksum(seed, &bytes) == trailer.index_crc;
-    }
+    let index_is_intact = is_index_intact(file, header, seed)?;
     Ok((read_records(file, header, seed, is_last, false, visit)?, index_is_intact))
+}
+
+/// Returns `true` also if the segment has no index.
+pub(crate) fn is_index_intact(
+    file: &dyn File,
+    header: &SegmentHeader,
+    seed: u32,
+) -> io::Result<bool> {
+    let trailer = read_trailer(file, header)?.filter(|trailer| trailer.index_bytes > 0);
+    let Some(trailer) = trailer else { return Ok(true) };
+    let mut bytes = vec![0; trailer.index_bytes as usize];
+    let read = file.read_at(&mut bytes, u64::from(trailer.records_end))?;
+    Ok(read == bytes.len() && checksum(seed, &bytes) == trailer.index_crc)
+}
+
+/// Checksums the records of a segment that is known to be written up to `end`.
+pub(crate) fn find_corruptions(
+    file: &dyn File,
+    end: u32,
+    seed: u32,
+    visit: &mut dyn FnMut(Entry<'_>),
+) -> io::Result<Vec<Corruption>> {
+    let mut scanned = ScanResult { sealed: true, ..ScanResult::default() };
+    scan(file, end.into(), seed, TailState::Synced, &mut scanned, visit)?;
+    Ok(scanned.corruptions)
 }
 
 fn read_records(
@@ -346,6 +364,9 @@ fn find_next_intact(
     let mut candidate = u64::from(pos) + 8;
     while candidate + PREFIX_LEN as u64 <= window.end {
         let bytes = window.get(candidate, PREFIX_LEN)?;
+        if bytes.len() < PREFIX_LEN {
+            break;
+        }
         let is_mark =
             RecordPrefix::decode(bytes).is_some_and(|prefix| prefix.kind == RecordKind::SyncMark);
         let mut unlimited = u64::MAX;

@@ -1,7 +1,7 @@
 //! The segment worker: creates, frees and removes segment files, and reads records for compaction.
 //! Jobs run one at a time, in submission order.
 //!
-//! No job touches the current segment, so the worker runs concurrently with the writer.
+//! No job writes to the current segment, so the worker runs concurrently with the writer.
 //!
 //! A failed write or sync is permanent, because later jobs depend on earlier jobs. For example, a
 //! segment may be freed only after the segments for which it holds tombstones.
@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use model::id::StreamId;
 use parking_lot::Mutex;
@@ -23,6 +24,7 @@ use crate::index::{Index, Location, Slot};
 use crate::manifest::Manifest;
 use crate::op::{Key, RecordMeta};
 use crate::scan::read_segment;
+use crate::scrub::{ScrubOutcome, Scrubber};
 
 /// Write size for zero-filling a file.
 const ZERO_FILL_BYTES: usize = 1 << 20;
@@ -48,6 +50,8 @@ pub(crate) enum Job {
     CollectDead { slot: Slot, file: Arc<dyn File>, header: SegmentHeader },
     /// Query the free space of the file system.
     CheckSpace,
+    /// Run the part of the scrub that is due at `now`, on the writer's clock.
+    Scrub { now: Duration },
 }
 
 /// The outcome of a [`Job`].
@@ -70,6 +74,7 @@ pub(crate) enum JobResult {
         slot: Slot,
     },
     Synced,
+    Scrubbed(ScrubOutcome),
     LiveCollected(LiveRecords),
     DeadCollected(DeadRecords),
     /// An I/O error occurred while collecting records from the segment.
@@ -175,6 +180,7 @@ pub(crate) fn write_header(file: &dyn File, header: &SegmentHeader) -> io::Resul
 pub(crate) struct SegmentWorker {
     /// Once set, all further jobs fail.
     pub(crate) failed: bool,
+    pub(crate) scrubber: Scrubber,
     pub(crate) disk: Arc<dyn Disk>,
     pub(crate) dir: PathBuf,
     pub(crate) uid: u64,
@@ -196,7 +202,7 @@ impl SegmentWorker {
         })
     }
 
-    fn try_run(&self, job: Job) -> io::Result<JobResult> {
+    fn try_run(&mut self, job: Job) -> io::Result<JobResult> {
         match job {
             Job::Prepare { slot, bytes } => self.prepare(slot, bytes),
             Job::Retire { slot, file, header, remove } => {
@@ -204,12 +210,12 @@ impl SegmentWorker {
                 write_header(&*file, &SegmentHeader { free: true, ..header })?;
                 file.sync()?;
                 if remove {
-                    self.disk.remove(&self.path(slot))?;
+                    self.remove(slot)?;
                 }
                 Ok(JobResult::Retired { slot, removed: remove })
             }
             Job::Remove { slot } => {
-                self.disk.remove(&self.path(slot))?;
+                self.remove(slot)?;
                 Ok(JobResult::Removed { slot })
             }
             Job::Sync { file } => {
@@ -224,12 +230,20 @@ impl SegmentWorker {
             Job::CollectDead { slot, file, header } => Ok(self
                 .collect_dead(slot, &*file, &header)
                 .unwrap_or(JobResult::Unreadable { slot })),
+            Job::Scrub { now } => self.scrub(now).map(JobResult::Scrubbed),
             Job::CheckSpace => Ok(JobResult::FreeSpace { free: self.disk.free_bytes(&self.dir)? }),
         }
     }
 
     fn path(&self, slot: Slot) -> PathBuf {
         self.dir.join(file_name(slot))
+    }
+
+    fn remove(&self, slot: Slot) -> io::Result<()> {
+        match self.disk.remove(&self.path(slot)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
     }
 
     fn prepare(&self, slot: Slot, bytes: u64) -> io::Result<JobResult> {

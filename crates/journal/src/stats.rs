@@ -47,6 +47,12 @@ pub struct Stats {
     pub recycled_segments: u64,
     /// Corrupt records encountered, including during recovery.
     pub quarantined: u64,
+    /// Bytes verified by the scrub.
+    pub scrubbed_bytes: u64,
+    /// Completed scrub passes.
+    pub scrub_passes: u64,
+    /// Files that the scrub found corrupt, truncated or deleted.
+    pub damaged_files: u64,
     /// Memory usage of the index.
     pub index_bytes: u64,
     /// Whether the disk is full.

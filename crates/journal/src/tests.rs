@@ -7,5 +7,6 @@ mod faults;
 mod golden;
 mod losses;
 mod opening;
+mod scrub;
 mod support;
 mod threads;

@@ -37,10 +37,11 @@ use crate::format::{
     SegmentHeader, TRAILER_SPACE, checksum_seed, padded,
 };
 use crate::index::{Index, Segment, SegmentState, Slot};
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, ManifestEntry};
 use crate::op::{BodyLocation, Key, Lsn, Op, Payload, PutClass, RecordMeta};
 use crate::options::Options;
 use crate::release_batch::ReleaseBatch;
+use crate::scrub::Scrubber;
 use crate::segment_worker::{Job, JobResult};
 use crate::stats::Stats;
 use crate::writer::current::{CurrentSegment, ResumedSegment};
@@ -70,6 +71,10 @@ pub(crate) struct StepOutput {
     pub(crate) reserved_durable: Option<Lsn>,
     /// Change of the disk-full state for the listener.
     pub(crate) full: Option<bool>,
+    /// A segment in use was deleted or truncated.
+    pub(crate) has_lost_file: bool,
+    /// Damaged live records for the listener.
+    pub(crate) damaged_records: Vec<Key>,
     /// Jobs for the segment worker to run in order. Pass the results to a later step.
     pub(crate) jobs: Vec<Job>,
     /// Deadline for the next step, on the same clock as `now`.
@@ -137,6 +142,8 @@ pub(crate) struct Writer {
     reserved_durable: u64,
 
     reclaim: reclaim::ReclaimState,
+    /// When the next scrub job is due; `None` while one is in flight or the scrub is disabled.
+    scrub_at: Option<Duration>,
     /// Whether the last segment records a clean shutdown. Only used while `current` is `None`.
     clean: bool,
     closing: bool,
@@ -175,6 +182,7 @@ impl Writer {
             CurrentSegment::resume(resumed, &mut index, params.uid)
         });
         Self {
+            scrub_at: Scrubber::first_run(&params.options),
             options: params.options,
             uid: params.uid,
             manifest: params.manifest,
@@ -251,6 +259,7 @@ impl Writer {
         for job_result in job_results.drain(..) {
             self.on_job_result(now, job_result, step)?;
         }
+        self.drive_scrub(now, step)?;
         self.write_all(now, step)?;
         self.write_compaction_output(now, step)?;
         let due = self.unsynced_since.is_some_and(|since| now >= since + self.options.sync_delay);
@@ -263,13 +272,30 @@ impl Writer {
         }
         self.plan(now, step);
         let sync_at = self.unsynced_since.map(|since| since + self.options.sync_delay);
-        let deadlines = [step.wake_at, sync_at, self.reclaim.wake_at(now)];
+        let deadlines = [step.wake_at, sync_at, self.scrub_at, self.reclaim.wake_at(now)];
         step.wake_at = deadlines.into_iter().flatten().min();
         step.idle = self.backlog.is_empty()
             && self.blocked_bulk.is_empty()
             && self.blocked_reserved.is_empty()
             && self.synced == self.written
             && self.reclaim.is_idle();
+        Ok(())
+    }
+
+    /// Schedules the scrub, reports damaged records and leaves a damaged current segment.
+    fn drive_scrub(&mut self, now: Duration, step: &mut StepOutput) -> io::Result<()> {
+        if self.scrub_at.take_if(|at| *at <= now).is_some() && !self.closing {
+            self.submit_job(Job::Scrub { now }, step);
+        }
+        let mut index = self.index.lock();
+        step.damaged_records.extend(std::mem::take(&mut index.damaged_records));
+        let current = self.current.as_ref();
+        let is_damaged =
+            current.is_some_and(|current| index.segments[current.slot as usize].damaged);
+        drop(index);
+        if is_damaged {
+            self.roll_segment(0, WriteClass::Bulk, step)?;
+        }
         Ok(())
     }
 
@@ -647,6 +673,8 @@ impl Writer {
         let current = self.current.as_mut().expect("unsynced writes are in the current segment");
         let started = Instant::now();
         current.file.sync()?;
+        let entry = ManifestEntry::synced(current.header.generation, current.end);
+        self.manifest.write(current.slot, Some(entry))?;
         current.synced = current.end;
         self.synced = self.written;
         self.unsynced_since = None;
@@ -666,14 +694,13 @@ impl Writer {
     ) -> io::Result<bool> {
         let found = self.find_free_segment(&self.index.lock(), needed, write_class);
         let Some(slot) = found else { return Ok(false) };
-        self.index.lock().segments[slot as usize].state = SegmentState::Current;
         self.seal(false, step)?;
         let generation = self.next_generation;
         self.next_generation += 1;
         let mut index = self.index.lock();
+        index.segments[slot as usize].state = SegmentState::Current;
         self.reserve_low = self.is_reserve_low(&index);
         let segment = &mut index.segments[slot as usize];
-        segment.state = SegmentState::Current;
         segment.written = RECORDS_OFFSET;
         segment.generation = generation;
         segment.seed = checksum_seed(self.uid, generation);
@@ -703,6 +730,7 @@ impl Writer {
         let trailer = current.seal(clean)?;
         if clean {
             current.file.sync()?;
+            self.manifest.sync()?;
         } else {
             self.submit_job(Job::Sync { file: Arc::clone(&current.file) }, step);
         }

@@ -177,7 +177,7 @@ fn an_incomplete_active_copy_is_replaced_from_the_backup() {
 
 #[test]
 fn a_backup_that_lost_a_segment_while_running_does_not_take_over() {
-    let mut cluster = start_pair(ClusterBuilder::new());
+    let mut cluster = start_pair(ClusterBuilder::new().set("journal.scrub_rate", "0"));
     fill(&cluster, 0, "q", 10);
     fs::remove_file(named_journal_dir(&cluster, 1).join("00000001.seg")).unwrap();
     cluster.kill(0);

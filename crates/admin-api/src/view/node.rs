@@ -134,4 +134,8 @@ pub struct JournalStats {
     pub sync_micros: u64,
     pub reads: u64,
     pub read_bytes: u64,
+    pub scrubbed_bytes: u64,
+    pub scrub_passes: u64,
+    /// Files that the scrub found corrupt, truncated or deleted.
+    pub damaged_files: u64,
 }

@@ -444,6 +444,20 @@ pub const KEYS: &[Key] = &[
          written, they survive a process crash. Must not exceed journal.sync_delay.",
     ),
     key(
+        "journal.scrub_rate",
+        size(0, 16 * GIB),
+        "\"8MiB\"",
+        "Bytes per second that the background scrub reads from each journal to find damage.\n\
+         0 disables the scrub, including its check for deleted and truncated files.",
+    ),
+    key(
+        "journal.scrub_interval",
+        millis(100, 30 * 24 * 3_600_000),
+        "\"24h\"",
+        "Minimum time between the starts of two scrub passes over a journal. The first pass\n\
+         starts within five seconds of opening the journal.",
+    ),
+    key(
         "journal.lease",
         millis(500, 60_000),
         "\"2s\"",

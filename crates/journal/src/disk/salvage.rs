@@ -82,7 +82,7 @@ impl File for SalvageReader<'_> {
 }
 
 /// Whether `error` indicates localized data loss rather than a general failure of the file system.
-fn is_unreadable(error: &io::Error) -> bool {
+pub(crate) fn is_unreadable(error: &io::Error) -> bool {
     let media_errors = [Errno::IO, Errno::BADMSG, Errno::UCLEAN];
     Errno::from_io_error(error).is_some_and(|errno| media_errors.contains(&errno))
 }

@@ -13,6 +13,7 @@ use crate::format::{
     TRAILER_SPACE, Trailer, VERSION, checksum, checksum_seed,
 };
 use crate::index::{Index, Segment, SegmentState, Slot};
+use crate::loss::{LossKind, SegmentLoss};
 use crate::manifest::{self, Manifest};
 use crate::recovery::{CorruptRange, IDENTITY_FILE, LOCK_FILE, RecoveryReport, TornTail};
 use crate::scan::{Corruption, ScanResult, read_header, read_segment};
@@ -150,7 +151,9 @@ impl Directory<'_> {
         };
         let uid = match self.read_identity()? {
             Some(uid) => uid,
-            None => self.create_identity().map_err(self.io_error("creating the identity file"))?,
+            None => self
+                .create_identity(self.disk.random())
+                .map_err(self.io_error("creating the identity file"))?,
         };
         for name in names.iter().filter(|name| has_extension(name, "new")) {
             // Temporary file left by a crash. It may have disappeared since the listing.
@@ -192,32 +195,49 @@ impl Directory<'_> {
         }
     }
 
+    /// Fails with [`OpenError::Incomplete`] if the manifest is lost.
     pub(crate) fn open_manifest(&self, access: Access) -> Result<Manifest, OpenError> {
-        let file = self.disk.open(&self.dir.join(IDENTITY_FILE), access);
-        file.map(Manifest).map_err(self.io_error(format!("opening {IDENTITY_FILE}")))
+        let manifest = Manifest::open(self.disk, self.dir, access);
+        manifest.map_err(self.io_error(format!("reading {IDENTITY_FILE}")))?.ok_or_else(|| {
+            let losses = vec![SegmentLoss { segment: 0, kind: LossKind::Manifest }];
+            OpenError::Incomplete { dir: self.dir.into(), losses }
+        })
     }
 
-    /// Returns the journal ID, or `None` if the identity file does not exist.
+    /// Returns the journal ID from the identity file, or else from a segment header. Returns `None`
+    /// if there is neither.
     pub(crate) fn read_identity(&self) -> Result<Option<u64>, OpenError> {
         let read_error = self.io_error(format!("reading {IDENTITY_FILE}"));
         let file = match self.disk.open(&self.dir.join(IDENTITY_FILE), Access::Read) {
             Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.segment_uid(),
             Err(error) => return Err(read_error(error)),
         };
         let mut block = [0; BLOCK_LEN];
-        let read = file.read_at(&mut block, 0).map_err(&read_error)?;
+        let read = SalvageReader::new(&*file).read_at(&mut block, 0).map_err(&read_error)?;
         match Identity::decode(&block[..read]) {
             Ok(identity) => Ok(Some(identity.uid)),
-            Err(BlockError::Corrupt) => {
-                Err(self.not_a_journal(format!("{IDENTITY_FILE} is damaged")))
-            }
+            Err(BlockError::Corrupt) => match self.segment_uid()? {
+                None => Err(self.not_a_journal(format!("{IDENTITY_FILE} is damaged"))),
+                uid => Ok(uid),
+            },
             Err(BlockError::UnsupportedVersion(found)) => Err(self.unsupported_version(found)),
         }
     }
 
-    fn create_identity(&self) -> io::Result<u64> {
-        let uid = self.disk.random();
+    fn segment_uid(&self) -> Result<Option<u64>, OpenError> {
+        for name in self.list()?.iter().filter(|name| parse_slot(name).is_some()) {
+            let file = self.disk.open(&self.dir.join(name), Access::Read);
+            let header = file.and_then(|file| read_header(&SalvageReader::new(&*file)));
+            if let Ok(header) = header.map_err(self.io_error(format!("reading {name}")))? {
+                return Ok(Some(header.uid));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Creates or replaces the identity file, with an empty manifest.
+    pub(crate) fn create_identity(&self, uid: u64) -> io::Result<u64> {
         let temp_path = self.dir.join(format!("{IDENTITY_FILE}.new"));
         let file = self.disk.create(&temp_path)?;
         fill_with_zeros(&*file, 0, manifest::INITIAL_BYTES)?;
@@ -391,6 +411,7 @@ impl Directory<'_> {
                 entry_count,
             });
         }
+        replayed.index.segments[slot as usize].written = scanned.records_end;
         replayed.scans.push(scanned);
         Ok(())
     }

@@ -245,17 +245,8 @@ fn bit_flips_never_yield_wrong_payloads() {
             }
         }
         let disk: Arc<dyn Disk> = Arc::new(sim.clone());
-        let options = options(Path::new(DIR));
-        let (journal, recovery) = match InlineJournal::open(options, Arc::clone(&disk)) {
-            Ok(opened) => opened,
-            Err(OpenError::NotAJournal { reason, .. }) => {
-                assert!(reason.contains("damaged"), "{reason}");
-                continue;
-            }
-            // The flips hit both header copies, or the manifest entry of an unused slot.
-            Err(OpenError::Incomplete { .. }) => continue,
-            Err(error) => panic!("seed {seed}: {error}"),
-        };
+        loss::accept(&sim, Path::new(DIR)).unwrap();
+        let (journal, recovery) = open(&disk, Path::new(DIR));
         let mut keys = Vec::new();
         recovery.for_each(|stream, seq, _, _| keys.push((stream, seq))).unwrap();
         let mut out = Vec::new();
@@ -318,7 +309,8 @@ fn find_bytes(sim: &SimDisk, data: &[u8]) -> (std::path::PathBuf, u64) {
     panic!("data not found in any file");
 }
 
-/// In an unsealed segment, the distinction relies on sync marks.
+/// In an unsealed segment, the distinction relies on sync marks and, for the last write, on the
+/// manifest.
 #[test]
 fn corruption_is_distinguished_from_torn_tail() {
     let setup = || {
@@ -336,6 +328,9 @@ fn corruption_is_distinguished_from_torn_tail() {
     let (sim, disk) = setup();
     let (path, offset) = find_bytes(&sim, &payload(2));
     sim.flip_bit(&path, offset, 0);
+    let refused = InlineJournal::open(options(Path::new(DIR)), Arc::clone(&disk));
+    assert!(matches!(refused, Err(OpenError::Incomplete { .. })));
+    loss::accept(&sim, Path::new(DIR)).unwrap();
     let (journal, recovery) = open(&disk, Path::new(DIR));
     let report = recovery.report();
     assert_eq!((report.records, report.torn.is_some()), (4, false), "{report:?}");
@@ -348,6 +343,9 @@ fn corruption_is_distinguished_from_torn_tail() {
     let (sim, disk) = setup();
     let (path, offset) = find_bytes(&sim, &payload(5));
     sim.flip_bit(&path, offset, 0);
+    let refused = InlineJournal::open(options(Path::new(DIR)), Arc::clone(&disk));
+    assert!(matches!(refused, Err(OpenError::Incomplete { .. })));
+    loss::accept(&sim, Path::new(DIR)).unwrap();
     let (journal, recovery) = open(&disk, Path::new(DIR));
     let report = recovery.report();
     assert_eq!((report.records, report.torn.is_some()), (4, true), "{report:?}");

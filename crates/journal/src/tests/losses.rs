@@ -140,12 +140,45 @@ fn losing_free_segments_is_not_a_loss() {
 fn corrupt_manifest_is_rebuilt() {
     let sim = populated_disk(1, true);
     sim.flip_bit(&dir().join("JOURNAL"), 4096 + 16, 7);
-    truncate(&sim, &dir().join("JOURNAL"), 4096 + 40);
     assert_eq!(open(&as_disk(&sim), dir()).1.report().records, RECORDS);
     for path in segments(&sim, false) {
         sim.remove(&path).unwrap();
     }
     assert_incomplete(&sim, &[LossKind::Missing; 3]);
+}
+
+#[test]
+fn lost_manifest_is_a_loss_and_keeps_all_records() {
+    let faults: [fn(&SimDisk, &Path); 4] = [
+        |sim, path| sim.remove(path).unwrap(),
+        |sim, path| sim.flip_bit(path, 13, 0),
+        |sim, path| sim.add_bad_sector(path, 4096),
+        |sim, path| truncate(sim, path, 4096 + 40),
+    ];
+    for fault in faults {
+        let sim = populated_disk(1, false);
+        fault(&sim, &dir().join("JOURNAL"));
+        assert_incomplete(&sim, &[LossKind::Manifest]);
+        assert_eq!(accept(&sim), RECORDS);
+    }
+}
+
+#[test]
+fn zeroed_end_of_segment_is_detected_each_time_it_grows() {
+    for position in 0..3 {
+        let sim = populated_disk(1, true);
+        let path = &segments(&sim, false)[position];
+        for from in [20_000, 4096] {
+            let mut bytes = sim.bytes(path).unwrap();
+            bytes[from..].fill(0);
+            overwrite(&sim, path, &bytes);
+            assert_incomplete(&sim, &[LossKind::Corrupt]);
+            loss::accept(&sim, dir()).unwrap();
+            for _ in 0..2 {
+                assert!(open(&as_disk(&sim), dir()).1.report().records < RECORDS);
+            }
+        }
+    }
 }
 
 #[test]
@@ -197,11 +230,11 @@ fn crash_during_segment_lifecycle_is_not_a_loss() {
 }
 
 #[test]
-fn put_within_segment_costs_one_write_and_one_sync() {
+fn put_within_segment_costs_two_writes_and_one_sync() {
     let sim = SimDisk::new(1);
     let (mut journal, mut now) = (open_only(&as_disk(&sim), dir()), Duration::ZERO);
     apply(&mut journal, &mut now, vec![put(1, 1, b"first")]);
     let before = sim.steps();
     apply(&mut journal, &mut now, vec![put(1, 2, b"second")]);
-    assert_eq!(sim.steps() - before, 2);
+    assert_eq!(sim.steps() - before, 3);
 }

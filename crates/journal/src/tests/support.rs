@@ -29,7 +29,7 @@ pub(super) fn on_both_disks(test: impl Fn(&Arc<dyn Disk>, &Path)) {
 }
 
 pub(super) fn options(dir: &Path) -> Options {
-    Options { segment_bytes: SEGMENT_BYTES, ..Options::new(dir) }
+    Options { segment_bytes: SEGMENT_BYTES, scrub_rate: 0, ..Options::new(dir) }
 }
 
 pub(super) fn open(disk: &Arc<dyn Disk>, dir: &Path) -> (InlineJournal, Recovery) {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use crate::disk::File;
 use crate::format::{MAX_INDEX_DIVISOR, SegmentHeader, TRAILER_SPACE, Trailer, checksum};
 use crate::index::{Index, SegmentState, Slot};
-use crate::manifest::Manifest;
+use crate::manifest::{Manifest, ManifestEntry};
 use crate::segment_worker::write_header;
 
 /// Write position and pending index of the current segment.
@@ -68,7 +68,7 @@ impl CurrentSegment {
         if !self.header_written {
             write_header(&*self.file, &self.header)?;
             self.file.sync()?;
-            manifest.set(self.slot, Some(self.header.generation))?;
+            manifest.set(self.slot, Some(ManifestEntry::synced(self.header.generation, 0)))?;
             self.header_written = true;
         }
         Ok(())

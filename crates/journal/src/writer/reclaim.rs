@@ -155,6 +155,14 @@ impl Writer {
                 segment.skip_compaction = true;
                 index.quarantined += 1;
             }
+            JobResult::Scrubbed(outcome) => {
+                self.scrub_at = Some(outcome.next_run);
+                step.has_lost_file |= outcome.has_lost_file;
+                let mut stats = self.stats.lock();
+                stats.scrubbed_bytes += outcome.bytes;
+                stats.scrub_passes += u64::from(outcome.ends_pass);
+                stats.damaged_files += outcome.damaged_files;
+            }
             JobResult::FreeSpace { free } => {
                 self.reclaim.low_space = free < self.options.disk_free_min;
             }
@@ -240,7 +248,8 @@ impl Writer {
                 continue;
             }
             let segment_size = self.options.segment_bytes;
-            let remove = segment.bytes != segment_size
+            let remove = segment.damaged
+                || segment.bytes != segment_size
                 || free_count(index, segment_size) > self.options.reserve_segments as usize
                     && exceeds_disk_target(index, segment_size);
             let file = segment.file.clone().expect("a sealed segment has a file");
@@ -251,23 +260,25 @@ impl Writer {
         }
     }
 
-    /// Selects a segment for compaction or a tombstone rewrite if there is too much dead data.
+    /// Selects a segment for compaction or a tombstone rewrite if there is too much dead data, or
+    /// a damaged segment to remove.
     fn plan_compaction(&mut self, now: Duration, index: &Index, step: &mut StepOutput) {
         let busy = self.reclaim.collecting || self.reclaim.has_collected();
         let sealed = || index.segments.iter().filter(|segment| segment.is_sealed());
         let sealed_bytes: u64 = sealed().map(|segment| segment.bytes).sum();
         let target_bytes = 2 * index.live_bytes() + self.options.segment_bytes;
-        if busy
-            || now < self.reclaim.compact_after
-            || sealed_bytes <= target_bytes && !self.has_blocked_puts()
-        {
+        let needs_space = sealed_bytes > target_bytes || self.has_blocked_puts();
+        // Compacting a damaged segment may free no space, so it must not use up the reserve.
+        let has_damage = sealed().any(|segment| segment.damaged) && !self.is_reserve_low(index);
+        if busy || now < self.reclaim.compact_after || !needs_space && !has_damage {
             return;
         }
         let live = (0..)
             .zip(&index.segments)
             .filter(|(_, segment)| segment.is_sealed() && segment.live_records > 0);
+        let live = live.filter(|(_, segment)| !segment.skip_compaction);
+        let damaged = live.clone().find(|(_, segment)| has_damage && segment.damaged);
         let sparsest = live
-            .filter(|(_, segment)| !segment.skip_compaction)
             .map(|(slot, segment): (Slot, _)| (segment.live_bytes * 1000 / segment.bytes, slot))
             .min();
         let is_live = |&&slot: &&Slot| {
@@ -283,10 +294,14 @@ impl Writer {
             .min()
             .unzip();
         let max_live_permille = if self.has_blocked_puts() { 750 } else { 500 };
-        let (slot, rewrite_tombstones) = match (sparsest, blocker) {
-            (Some((permille, slot)), None) if permille <= max_live_permille => (slot, false),
-            (Some((permille, slot)), Some(_)) if permille <= 125 => (slot, false),
-            (_, Some(slot)) => (slot, true),
+        let must_unpin =
+            needs_space || sealed().any(|segment| segment.damaged && segment.live_records == 0);
+        let (slot, rewrite_tombstones) = match (damaged, sparsest.filter(|_| needs_space), blocker)
+        {
+            (Some((slot, _)), ..) => (slot, false),
+            (_, Some((permille, slot)), None) if permille <= max_live_permille => (slot, false),
+            (_, Some((permille, slot)), Some(_)) if permille <= 125 => (slot, false),
+            (.., Some(slot)) if must_unpin => (slot, true),
             _ => return,
         };
         let segment = &index.segments[slot as usize];
@@ -363,7 +378,7 @@ impl Writer {
         self.submit_job(Job::Prepare { slot: slot as Slot, bytes }, step);
     }
 
-    /// Removes one surplus or odd-sized free segment.
+    /// Removes one surplus, damaged or odd-sized free segment.
     fn plan_trim(&mut self, index: &mut Index, step: &mut StepOutput) {
         let segment_size = self.options.segment_bytes;
         let is_odd_sized = |segment: &Segment| segment.is_free() && segment.bytes != segment_size;
@@ -372,7 +387,11 @@ impl Writer {
             && (count > MAX_FREE_SEGMENTS || exceeds_disk_target(index, segment_size));
         let is_blocked = self.has_blocked_puts();
         let free = |segment: &Segment| segment.is_free() && segment.bytes == segment_size;
-        let slot = match index.segments.iter().position(is_odd_sized).filter(|_| !is_blocked) {
+        let is_unusable = |segment: &Segment| {
+            segment.state == SegmentState::Free && segment.damaged
+                || is_odd_sized(segment) && !is_blocked
+        };
+        let slot = match index.segments.iter().position(is_unusable) {
             Some(slot) => slot,
             None if has_surplus => {
                 index.segments.iter().position(free).expect("a surplus implies a free segment")

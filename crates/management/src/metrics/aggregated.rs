@@ -101,6 +101,12 @@ pub fn write_journal(families: &mut MetricFamilies, node: &NodeStats) {
         "Total I/O sync time",
         to_f64(journal.sync_micros) / 1e6,
     );
+    let help = "Journal bytes verified by the scrub";
+    families.counter("leveret_journal_scrubbed_bytes_total", help, journal.scrubbed_bytes);
+    let help = "Completed scrub passes";
+    families.counter("leveret_journal_scrub_passes_total", help, journal.scrub_passes);
+    let help = "Journal files that the scrub found corrupt, truncated or deleted";
+    families.counter("leveret_journal_damaged_files_total", help, journal.damaged_files);
     let help = "Journal records that have not been released";
     families.gauge("leveret_journal_live_records", help, journal.live_records);
     families.gauge("leveret_journal_segments", "Segment files of the journal", journal.segments);

@@ -64,6 +64,8 @@ impl Plan {
             reserve_segments: 2,
             sync_delay: Duration::from_millis(20),
             write_delay: Duration::from_millis(2),
+            scrub_rate: 0,
+            scrub_interval: Duration::ZERO,
             lease: Duration::from_millis(pick(&[500, 1_000, 2_000])),
             replica_timeout: Duration::from_millis(pick(&[300, 1_000, 3_000])),
             allow_failback: pick(&[0, 1]) == 1,

@@ -1,0 +1,167 @@
+//! The background scrub, which finds damage in an open journal. It runs on the segment worker.
+//!
+//! Every few seconds it checks that the files exist and have their length. A *pass* verifies the
+//! checksums of one segment after another, at a limited rate.
+//!
+//! The in-memory index identifies the live records in a damaged range, which the writer reports to
+//! the listener. The writer also compacts the segment and removes it. A deleted file loses no
+//! record that way, because it is still open.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::disk::salvage::SalvageReader;
+use crate::disk::{File, is_out_of_descriptors};
+use crate::format::{RECORDS_OFFSET, RecordFields, SegmentHeader};
+use crate::index::{Segment, SegmentState, Slot};
+use crate::options::Options;
+use crate::scan::{find_corruptions, is_index_intact, read_header};
+use crate::segment_worker::{SegmentWorker, is_disk_full, parse_slot};
+
+/// Maximum time between two checks of the files.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The schedule of the scrub. Times are on the writer's clock.
+#[derive(Debug, Default)]
+pub(crate) struct Scrubber {
+    rate: u64,
+    interval: Duration,
+    check_files_at: Duration,
+    next_pass_at: Duration,
+    /// The rate limit allows the next segment to be read at this time.
+    read_at: Duration,
+    /// The segments that remain in this pass.
+    remaining: Vec<Slot>,
+}
+
+/// The result of one scrub job.
+#[derive(Debug, Default)]
+pub(crate) struct ScrubOutcome {
+    pub(crate) next_run: Duration,
+    pub(crate) bytes: u64,
+    pub(crate) ends_pass: bool,
+    pub(crate) damaged_files: u64,
+    /// A segment in use was deleted or truncated.
+    pub(crate) has_lost_file: bool,
+}
+
+impl Scrubber {
+    pub(crate) fn new(options: &Options) -> Self {
+        Self { rate: options.scrub_rate, interval: options.scrub_interval, ..Self::default() }
+    }
+
+    /// Returns `None` if the scrub is disabled.
+    pub(crate) fn first_run(options: &Options) -> Option<Duration> {
+        (options.scrub_rate > 0).then(|| options.scrub_interval.min(FILE_CHECK_INTERVAL))
+    }
+
+    fn next_read(&self) -> Duration {
+        if self.remaining.is_empty() { self.read_at.max(self.next_pass_at) } else { self.read_at }
+    }
+}
+
+fn has_records(segment: &Segment) -> bool {
+    matches!(segment.state, SegmentState::Current | SegmentState::Sealed)
+        && segment.written > RECORDS_OFFSET
+}
+
+impl SegmentWorker {
+    pub(crate) fn scrub(&mut self, now: Duration) -> io::Result<ScrubOutcome> {
+        let mut outcome = ScrubOutcome::default();
+        if self.scrubber.check_files_at <= now {
+            self.scrubber.check_files_at = now + self.scrubber.interval.min(FILE_CHECK_INTERVAL);
+            match self.check_files(&mut outcome) {
+                Err(error) if is_disk_full(&error) || is_out_of_descriptors(&error) => {}
+                // The whole directory is gone.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    outcome.has_lost_file = true
+                }
+                checked => checked?,
+            }
+        }
+        if self.scrubber.next_read() <= now {
+            if self.scrubber.remaining.is_empty() {
+                let index = self.index.lock();
+                let in_use = (0..).zip(&index.segments).filter(|(_, segment)| has_records(segment));
+                self.scrubber.remaining = in_use.map(|(slot, _)| slot).collect();
+                self.scrubber.next_pass_at = now + self.scrubber.interval;
+            }
+            if let Some(slot) = self.scrubber.remaining.pop() {
+                // Media errors count as corruption. Other read errors may be transient.
+                drop(self.verify_segment(slot, &mut outcome));
+            }
+            outcome.ends_pass = self.scrubber.remaining.is_empty();
+            let pause = outcome.bytes.saturating_mul(1_000_000) / self.scrubber.rate;
+            self.scrubber.read_at = now + Duration::from_micros(pause);
+        }
+        outcome.next_run = self.scrubber.next_read().min(self.scrubber.check_files_at);
+        Ok(outcome)
+    }
+
+    /// Only this worker creates and removes segment files, so the listing cannot be outdated.
+    fn check_files(&self, outcome: &mut ScrubOutcome) -> io::Result<()> {
+        let names = self.disk.list(&self.dir)?;
+        let present: BTreeSet<Slot> = names.iter().filter_map(|name| parse_slot(name)).collect();
+        let files: Vec<(Slot, Arc<dyn File>, u64)> = (0..)
+            .zip(&self.index.lock().segments)
+            .filter(|(_, segment)| !segment.damaged && segment.state != SegmentState::Retiring)
+            .filter_map(|(slot, segment)| Some((slot, segment.file.clone()?, segment.bytes)))
+            .collect();
+        for (slot, file, bytes) in files {
+            if !present.contains(&slot) || file.length().is_ok_and(|length| length < bytes) {
+                outcome.has_lost_file |= has_records(&self.index.lock().segments[slot as usize]);
+                drop(self.verify_segment(slot, outcome));
+                self.mark_damaged(slot, outcome);
+            }
+        }
+        outcome.damaged_files += u64::from(self.manifest.scrub(&*self.disk, &self.dir)?);
+        Ok(())
+    }
+
+    /// Only this worker frees segments, so the segment cannot be reused meanwhile.
+    fn verify_segment(&self, slot: Slot, outcome: &mut ScrubOutcome) -> io::Result<()> {
+        let index = self.index.lock();
+        let segment = &index.segments[slot as usize];
+        let Some(file) = segment.file.clone().filter(|_| has_records(segment)) else {
+            return Ok(());
+        };
+        let Segment { generation, bytes, seed, written, state, .. } = *segment;
+        drop(index);
+        let header = SegmentHeader { free: false, generation, bytes, uid: self.uid };
+        let file = SalvageReader::new(&*file);
+        outcome.bytes += u64::from(written);
+        // Payloads that compaction found corrupt have valid checksums.
+        let mut lost = BTreeSet::new();
+        let corruptions =
+            find_corruptions(&file, written, seed, &mut |entry| match entry.fields {
+                RecordFields::Put { lost: true, .. } => _ = lost.insert(entry.offset),
+                RecordFields::Ref { lost: true, body_offset, .. } => _ = lost.insert(body_offset),
+                _ => {}
+            })?;
+        if !corruptions.is_empty() || !lost.is_empty() {
+            let is_damaged = |offset| {
+                let next =
+                    corruptions.partition_point(|found| found.offset + found.bytes <= offset);
+                corruptions.get(next).is_some_and(|found| found.offset <= offset)
+                    || lost.contains(&offset)
+            };
+            let mut index = self.index.lock();
+            index
+                .report_damage(|location| location.slot() == slot && is_damaged(location.offset()));
+        }
+        if !corruptions.is_empty()
+            || read_header(&file)? != Ok(header)
+            || state == SegmentState::Sealed && !is_index_intact(&file, &header, seed)?
+        {
+            self.mark_damaged(slot, outcome);
+        }
+        Ok(())
+    }
+
+    fn mark_damaged(&self, slot: Slot, outcome: &mut ScrubOutcome) {
+        let damaged = &mut self.index.lock().segments[slot as usize].damaged;
+        outcome.damaged_files += u64::from(!std::mem::replace(damaged, true));
+    }
+}

@@ -1,0 +1,88 @@
+//! Damage to the files of an open journal.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::support::{SEGMENT_BYTES, apply, open, options, put, read, recovered_records, release};
+use crate::disk::Disk;
+use crate::disk::real::RealDisk;
+use crate::inline::InlineJournal;
+use crate::inspect::verify;
+use crate::options::Options;
+use crate::sim::{SimDisk, SimRng};
+
+fn open_scrubbed(disk: &Arc<dyn Disk>, dir: &Path, scrub_rate: u64) -> InlineJournal {
+    let options = Options { scrub_rate, scrub_interval: Duration::from_secs(1), ..options(dir) };
+    InlineJournal::open(options, Arc::clone(disk)).unwrap().0
+}
+
+fn run_for(journal: &mut InlineJournal, now: &mut Duration, seconds: u64) {
+    for _ in 0..seconds * 20 {
+        *now += Duration::from_millis(50);
+        journal.step(*now, true).unwrap();
+        while journal.run_job() {}
+    }
+}
+
+#[test]
+fn scrub_keeps_its_rate_and_finds_nothing_in_a_busy_journal() {
+    let disk: Arc<dyn Disk> = Arc::new(SimDisk::new(1));
+    let mut journal = open_scrubbed(&disk, Path::new("/journal"), SEGMENT_BYTES);
+    let mut now = Duration::ZERO;
+    for seq in 20..120 {
+        journal.submit(vec![put(1, seq, &vec![7; 15_000]), release(1, 0, seq - 20)]);
+        run_for(&mut journal, &mut now, 1);
+    }
+    let stats = journal.stats();
+    assert!((70..=100).contains(&(stats.scrubbed_bytes / SEGMENT_BYTES)), "{stats:?}");
+    assert!(stats.scrub_passes > 5 && stats.damaged_files == 0, "{stats:?}");
+}
+
+#[test]
+fn exactly_the_unreadable_records_are_reported_and_the_rest_is_saved() {
+    let disk: Arc<dyn Disk> = Arc::new(RealDisk);
+    let mut reported = 0;
+    for seed in 0..48 {
+        let (scratch, mut rng) = (tempfile::tempdir().unwrap(), SimRng(seed));
+        let (dir, mut now) = (scratch.path(), Duration::ZERO);
+        let mut journal = open_scrubbed(&disk, dir, u64::MAX);
+        // Segments with small records have no index.
+        let (count, size) = if seed < 24 { (100, 1500) } else { (1000, 100) };
+        apply(&mut journal, &mut now, (1..=count).map(|seq| put(1, seq, &vec![7; size])).collect());
+        apply(&mut journal, &mut now, vec![release(1, 1, 5)]);
+
+        let path = match seed / 4 % 6 {
+            0 => dir.join("JOURNAL"),
+            slot => dir.join(format!("{slot:08}.seg")),
+        };
+        let mut bytes = fs::read(&path).unwrap();
+        let offset = rng.below(bytes.len() as u64 / 2) as usize;
+        match seed % 4 {
+            0 => bytes[offset] ^= 1,
+            1 => bytes[offset..].fill(0),
+            2 => bytes.truncate(offset),
+            _ => {}
+        }
+        if seed % 4 == 3 { fs::remove_file(path) } else { fs::write(path, bytes) }.unwrap();
+        run_for(&mut journal, &mut now, 3);
+
+        let (intact, unreadable): (BTreeSet<u64>, BTreeSet<u64>) =
+            (6..=count).partition(|seq| read(&journal, 1, *seq).is_ok());
+        let damaged: BTreeSet<u64> = journal.damaged_records().iter().map(|key| key.1.0).collect();
+        assert_eq!(damaged, unreadable, "seed {seed}");
+        assert!(seed % 4 != 3 || damaged.is_empty(), "seed {seed}");
+        reported += damaged.len();
+
+        journal.submit(damaged.iter().map(|seq| release(1, *seq, *seq)).collect());
+        run_for(&mut journal, &mut now, 2);
+        drop(journal);
+        let verified = verify(&*disk, dir, false).unwrap();
+        assert!(verified.losses.is_empty() && verified.live_damaged == 0, "{seed}: {verified:?}");
+        let recovered = recovered_records(open(&disk, dir).1);
+        assert!(recovered.iter().map(|record| record.1).eq(intact), "seed {seed}");
+    }
+    assert!(reported > 0);
+}
