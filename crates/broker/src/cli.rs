@@ -171,7 +171,7 @@ pub fn recover_metadata(arguments: &RecoverMetadataArgs) -> ExitCode {
 /// Runs `leveret reincarnate`.
 pub fn reincarnate(directory: &Path, force: bool) -> ExitCode {
     match reincarnate::reincarnate(directory, force, &mut print_line) {
-        Ok(ReincarnateOutcome::Reincarnated | ReincarnateOutcome::Standalone) => ExitCode::SUCCESS,
+        Ok(ReincarnateOutcome::Reincarnated | ReincarnateOutcome::SingleNode) => ExitCode::SUCCESS,
         Ok(ReincarnateOutcome::ForceRequired) => ExitCode::from(EXIT_USAGE),
         Err(error) => fail(EXIT_DATA, &error.to_string()),
     }

@@ -85,7 +85,7 @@ pub struct Listeners {
     pub http: Option<Address>,
     /// Prometheus.
     pub metrics: Option<Address>,
-    /// Connections from other nodes. Always set on a clustered node.
+    /// Connections from other nodes. Always set if there are peers.
     pub peer: Option<Address>,
 }
 
@@ -96,9 +96,9 @@ pub struct Cluster {
     pub name: String,
     /// Address of this node's own entry in `cluster.peers`, if any.
     pub advertised: Option<Address>,
-    /// The other nodes; empty on a standalone node.
+    /// The other nodes. If there are none, an empty data directory starts a cluster of one.
     pub peers: Vec<Peer>,
-    /// Shared secret that authenticates nodes. Always set on a clustered node.
+    /// Shared secret that authenticates nodes. If empty, the peer listener is not opened.
     pub secret: String,
     /// A peer is considered down if nothing is received from it for this long.
     pub silence_timeout: Duration,
@@ -402,6 +402,8 @@ impl EffectiveConfig {
             if self.address("listeners.peer").is_none() {
                 reject("listeners.peer", "required when cluster.peers is set");
             }
+        } else if (1..MIN_SECRET_LEN).contains(&cluster.secret.len()) {
+            reject("cluster.secret", &format!("must have at least {MIN_SECRET_LEN} characters"));
         }
         let quorum_queues = QuorumQueues {
             initial_group_size: self.count("quorum_queue.initial_group_size"),

@@ -80,8 +80,5 @@ pub(crate) async fn revive(node: &Arc<Node>) -> Result<(), Refusal> {
 
 async fn set_maintenance(node: &Arc<Node>, enabled: bool) -> Result<(), Refusal> {
     let local_id = node.cluster.local.node;
-    if node.cluster.metadata_group.is_some() {
-        node.metadata_store.submit(Command::SetMaintenance { id: local_id.0, enabled }).await?;
-    }
-    Ok(())
+    node.metadata_store.submit(Command::SetMaintenance { id: local_id.0, enabled }).await.map(drop)
 }

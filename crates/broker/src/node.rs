@@ -54,7 +54,7 @@ pub(crate) struct Node {
     pub(crate) members: Arc<MembershipService>,
     /// Keeps quorum queues at their target group size.
     pub(crate) reconciler: Arc<Reconciler>,
-    /// The node number assigned by the cluster: `None` until the node has joined, 0 if standalone.
+    /// The node number assigned by the cluster: `None` until the node has joined.
     pub(crate) number: watch::Receiver<Option<u16>>,
     pub(crate) journal: Arc<Journal>,
     pub(crate) totals: Arc<Totals>,

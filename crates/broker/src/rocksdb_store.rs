@@ -1,4 +1,4 @@
-//! The RocksDB implementation of [`KvStore`]. Holds the metadata of a standalone node and the
+//! The RocksDB implementation of [`KvStore`]. Holds the applied metadata and the
 //! sequence number up to which each queue had delivered at a clean shutdown.
 
 use std::path::Path;

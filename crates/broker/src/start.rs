@@ -1,9 +1,7 @@
 //! Node startup and shutdown.
 //!
 //! ```text
-//!  identity ─► journal ─► store ─┬─ standalone: replay commands, bootstrap if new ─┐
-//!                                └─ clustered: replay the metadata Raft log ───────┤
-//!          listeners ◄─ shards ◄─ restore queues from their streams ◄──────────────┘
+//!  identity ─► journal ─► metadata ─► peer links ─► queues ─► shards ─► listeners
 //! ```
 //!
 //! Shutdown stops the components in reverse order.
@@ -11,9 +9,9 @@
 mod clustered;
 mod integrity;
 pub(crate) mod join_file;
+mod local_metadata;
 pub(crate) mod recover;
 pub(crate) mod reincarnate;
-mod standalone;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -27,6 +25,7 @@ use cluster::identity::{self, IdentityError, NodeIdentity};
 use cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
 use cluster::proposer::Proposer;
 use cluster::resource_alarms::ResourceAlarms;
+use cluster::stored_metadata::AppliedMetadata;
 use cluster::{Cluster, ClusterDeps, METADATA_GROUP, MetadataGroup, channel};
 use gateway::context::{GatewayConfig, GatewayContext};
 use gateway::exchange_counts::ExchangeCounts;
@@ -36,9 +35,8 @@ use journal::op::{Lsn, Op};
 use journal::recovery::Recovery;
 use journal_pair::active::PairContext;
 use journal_pair::registry::PairRegistry;
-use metadata::command::Command;
 use metadata::state::State;
-use metadata::store::KvStore;
+use metadata::store::{AUXILIARY_TAG, KvStore};
 use model::id::{QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
@@ -68,9 +66,8 @@ use crate::config::Config;
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
 use crate::node::{BoundListener, Node, QuorumReplicaHealth};
-use crate::platform::Platform;
+use crate::platform::{Platform, System};
 use crate::queue_types;
-use crate::start::standalone::MetadataLoader;
 use crate::wiring::Subsystems;
 use crate::wiring::metadata_fanout::MetadataFanout;
 
@@ -82,8 +79,9 @@ const JOURNAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Lower bound on the interval between lease checks, reached when a lease is about to expire.
 const MIN_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// Store key under which a clean shutdown records how far each queue has delivered.
-const DELIVERY_MARKS_KEY: &[u8] = b"~delivery-marks";
+/// Store key under which a clean shutdown records its boot nonce and how far each queue has
+/// delivered.
+const DELIVERY_MARKS_KEY: &[u8] = &[AUXILIARY_TAG, b'm'];
 
 /// A startup failure, described in one sentence for the operator.
 #[derive(Debug, thiserror::Error)]
@@ -176,15 +174,14 @@ struct OpenedStorage {
     failed: watch::Receiver<Option<String>>,
     journal: Arc<Journal>,
     recovery: Recovery,
-    kv: Arc<dyn KvStore>,
-    delivery_marks: Option<HashMap<QueueId, Seq>>,
     totals: Arc<Totals>,
     exchange_counts: Arc<ExchangeCounts>,
     pairs: Arc<PairRegistry>,
 }
 
-/// The components whose construction differs between standalone and clustered nodes.
+/// The second stage of startup: the metadata is loaded, but no queue is running yet.
 struct ClusterComponents {
+    kv: Arc<dyn KvStore>,
     router: Arc<Router>,
     metadata_store: Arc<MetadataStore>,
     subsystems: Arc<Subsystems>,
@@ -200,46 +197,25 @@ pub(crate) async fn start_node(
     platform: &'static dyn Platform,
 ) -> Result<RunningNode, StartError> {
     join_file::add_seed(&mut config)?;
-    if config.cluster.peers.is_empty() {
-        return start_standalone(config, config_file, platform);
-    }
-    let opened = OpenedStorage::open(config, config_file, platform)?.ensure_startable()?;
-    let components = clustered::join(&opened).await?;
-    opened.launch(components)
-}
-
-/// Like [`start_node`], for a standalone node.
-pub(crate) fn start_standalone(
-    config: Config,
-    config_file: Option<PathBuf>,
-    platform: &'static dyn Platform,
-) -> Result<RunningNode, StartError> {
-    let opened = OpenedStorage::open(config, config_file, platform)?.ensure_startable()?;
-    if opened.cluster_id.is_some() {
-        return Err(StartError(format!(
-            "data_dir {} belongs to a clustered node; list the other nodes in cluster.peers",
-            opened.config.data_dir.display()
-        )));
-    }
-    let mut metadata = MetadataLoader::load(&*opened.kv, &opened.journal, &opened.recovery)?;
-    if !metadata.state.is_bootstrapped() {
-        metadata.execute(standalone::bootstrap_command(&opened.config))?;
-        tracing::info!(vhost = %opened.config.first_boot.vhost, "first boot with an empty data directory");
-    }
-    metadata.execute(Command::Restarted)?;
-    let MetadataLoader { state, applied, .. } = metadata;
-    let (metadata_store, router) = opened.metadata_store(state, applied, None);
-    let subsystems = opened.subsystems(None);
-    let (_, number) = watch::channel(Some(0));
-    let tasks = Vec::new();
-    opened.launch(ClusterComponents { router, metadata_store, subsystems, number, tasks })
+    let mut opened =
+        OpenedStorage::open(config, config_file, platform, true)?.ensure_startable()?;
+    let local = local_metadata::load(&mut opened).await?;
+    let delivery_marks = read_delivery_marks(&*local.kv, &opened.identity);
+    let components = clustered::join(&opened, local).await?;
+    opened.launch(components, delivery_marks.as_ref())
 }
 
 impl OpenedStorage {
+    /// Opens the directory of a stopped node without counting a boot.
+    fn open_offline(config: Config) -> Result<Self, StartError> {
+        Self::open(config, None, &System, false)
+    }
+
     fn open(
         config: Config,
         config_file: Option<PathBuf>,
         platform: &'static dyn Platform,
+        is_boot: bool,
     ) -> Result<Self, StartError> {
         let resource_limits = platform.resource_limits(&config);
         tracing::info!("{resource_limits}");
@@ -277,31 +253,37 @@ impl OpenedStorage {
             Journal::open(options, disk::current(), listener).map_err(StartError::new)?;
         log_recovery(&recovery);
 
-        let kv_dir = config.data_dir.join("metadata");
-        let kv = platform.open_store(&kv_dir).map_err(StartError::new)?;
-        // Remove the marks before the store is loaded, because they are not a metadata object.
-        let delivery_marks = take_delivery_marks(&*kv);
         let has_group = has_stream(&recovery, METADATA_GROUP.stream());
-        if is_new && (has_group || has_quorum_queues(&*kv)?) {
+        if is_new && has_group {
             // Raft members are tied to the node id. No new identity is written, so that the next
             // start is refused too.
             return Err(integrity::lost_identity_error(&config.data_dir));
         }
-        let identity = identity::begin_boot(&config.data_dir, |identity| {
+        let update = |identity: &mut NodeIdentity| {
             identity.journal = Some(journal_uid);
             identity.resync |= identity.formed && !has_group;
             if !has_group && !identity.resync {
                 // An attempt to join a cluster, if any, ended before the first Raft record.
-                identity.cluster_id = 0;
+                identity.sole_member = is_boot && config.cluster.peers.is_empty();
+                identity.cluster_id =
+                    if identity.sole_member { rand::random_range(1..=u64::MAX) } else { 0 };
             }
-        })?;
+        };
+        let identity = if is_boot {
+            identity::begin_boot(&config.data_dir, update)?
+        } else {
+            identity::update(&config.data_dir, update)?;
+            identity::read(&config.data_dir)?
+                .ok_or_else(|| integrity::lost_identity_error(&config.data_dir))?
+        };
         Ok(Self {
             config,
             config_file,
             platform,
             resource_limits,
             local: identity.local,
-            cluster_id: (has_group || identity.resync).then_some(identity.cluster_id),
+            cluster_id: (has_group || identity.resync || identity.sole_member)
+                .then_some(identity.cluster_id),
             identity,
             shards,
             resource_alarms,
@@ -311,8 +293,6 @@ impl OpenedStorage {
             failed,
             journal: Arc::new(journal),
             recovery,
-            kv,
-            delivery_marks,
             totals: Arc::default(),
             exchange_counts: Arc::default(),
             pairs: Arc::default(),
@@ -342,15 +322,13 @@ impl OpenedStorage {
     /// Creates the metadata store and the router that reads its published state.
     fn metadata_store(
         &self,
-        state: State,
-        applied: u64,
-        proposer: Option<Arc<Proposer>>,
+        kv: Arc<dyn KvStore>,
+        stored: Option<AppliedMetadata>,
     ) -> (Arc<MetadataStore>, Arc<Router>) {
-        let router = Arc::new(Router::new(state.clone()));
+        let router = Arc::new(Router::new(State::new()));
         let deps = MetadataStoreDeps {
             published: Arc::clone(&router.state),
-            journal: Arc::clone(&self.journal),
-            kv: Arc::clone(&self.kv),
+            kv,
             durable: self.durable.clone(),
             observer: Box::new(MetadataFanout {
                 shards: Arc::clone(&self.shards),
@@ -363,14 +341,14 @@ impl OpenedStorage {
                 default_group_size: self.config.quorum_queues.initial_group_size,
                 consumer_timeout: self.config.consumer_timeout.map(Millis::from),
                 capacity: self.resource_limits.metadata_capacity(),
-                proposer,
+                proposer: Arc::new(Proposer::new(self.local)),
             },
         };
-        (Arc::new(MetadataStore::new(deps, state, applied, 0)), router)
+        (Arc::new(MetadataStore::new(deps, stored)), router)
     }
 
-    /// Creates the cluster and the components attached to it. A standalone node has no `group`.
-    fn subsystems(&self, group: Option<MetadataGroup>) -> Arc<Subsystems> {
+    /// Creates the cluster and the components attached to it.
+    fn subsystems(&self, group: MetadataGroup) -> Arc<Subsystems> {
         let deps = ClusterDeps {
             journal: Arc::clone(&self.journal),
             watermark: Arc::clone(&self.watermark),
@@ -395,14 +373,17 @@ impl OpenedStorage {
     }
 
     /// Restores the queues and spawns the shards and background tasks.
-    fn launch(self, components: ClusterComponents) -> Result<RunningNode, StartError> {
+    fn launch(
+        self,
+        components: ClusterComponents,
+        marks: Option<&HashMap<QueueId, Seq>>,
+    ) -> Result<RunningNode, StartError> {
         let Self { config, resource_limits, local, shards, resource_alarms, .. } = self;
         let (journal, totals, failed) = (self.journal, self.totals, &self.failed_sender);
         let ClusterComponents { router, metadata_store, subsystems, number, .. } = components;
         let cluster = Arc::clone(&subsystems.cluster);
         let state = metadata_store.finish_startup();
         integrity::report_loss(&config.data_dir, &state, local.node);
-        let marks = self.delivery_marks.as_ref();
         let RestoredQueues { shards: restored, groups, orphaned_streams } =
             restore_queues(&metadata_store, &state, &journal, self.recovery, marks, &shards)?;
         subsystems.queues.replicas.add_recovered(groups);
@@ -412,7 +393,7 @@ impl OpenedStorage {
             shards.post(queue.id, Batch::single(open));
         }
         subsystems.queues.replicas.set_orphaned_streams(orphaned_streams);
-        if cluster.metadata_group.is_none() {
+        if state.node(local.node).is_some_and(|record| record.boot == local.boot) {
             subsystems.queues.replicas.drop_orphaned_streams(&state, local.node);
         }
 
@@ -557,7 +538,7 @@ impl OpenedStorage {
         let pair_supervisor = spawn_critical("journal pair supervisor", failed, supervisor);
         Ok(RunningNode {
             node,
-            kv: self.kv,
+            kv: components.kv,
             shard_tasks,
             queue_reaper,
             tasks,
@@ -589,14 +570,6 @@ fn has_stream(recovery: &Recovery, stream: StreamId) -> bool {
 fn highest_seq(recovery: &Recovery, stream: StreamId) -> Seq {
     let info = recovery.streams().iter().find(|info| info.stream == stream);
     info.map_or(Seq(0), |info| info.highest_seq)
-}
-
-/// Whether the store of a standalone node has a quorum queue.
-fn has_quorum_queues(kv: &dyn KvStore) -> Result<bool, StartError> {
-    let stored = metadata::store::load(kv).map_err(StartError::new)?;
-    Ok(stored.is_some_and(|(state, _)| {
-        state.all_queues().any(|queue| queue.kind.capabilities().raft_group)
-    }))
 }
 
 /// Expires lock leases. Has an effect only while this node leads the metadata Raft group.
@@ -718,14 +691,11 @@ fn restore_queues(
     Ok(RestoredQueues { shards: by_shard, groups, orphaned_streams })
 }
 
-/// Reads and deletes the record of how far each queue had delivered at the last shutdown, which
-/// determines the messages to flag as redelivered. Returns `None` if there is no record.
-fn take_delivery_marks(kv: &dyn KvStore) -> Option<HashMap<QueueId, Seq>> {
-    let bytes = kv.get(DELIVERY_MARKS_KEY).ok()??;
-    if let Err(error) = kv.delete(DELIVERY_MARKS_KEY) {
-        tracing::error!(%error, "failed to delete the delivery marks from the metadata store");
-        return None;
-    }
+/// Reads how far each queue had delivered, which determines the messages to flag as redelivered.
+/// Returns `None` unless the previous boot recorded that at shutdown.
+fn read_delivery_marks(kv: &dyn KvStore, identity: &NodeIdentity) -> Option<HashMap<QueueId, Seq>> {
+    let record = kv.get(DELIVERY_MARKS_KEY).ok()??;
+    let bytes = record.strip_prefix(&identity.boot_nonces.iter().nth_back(1)?.to_le_bytes())?;
     let read_u64 = |bytes: &[u8]| bytes.try_into().map(u64::from_le_bytes).unwrap_or_default();
     let read_mark = |pair: &[u8]| (QueueId(read_u64(&pair[..8])), Seq(read_u64(&pair[8..])));
     Some(bytes.chunks_exact(16).map(read_mark).collect())
@@ -760,7 +730,7 @@ impl RunningNode {
             pair_supervisor.abort();
         }
         drop(pair_supervisor.await);
-        let mut delivery_marks = Vec::new();
+        let mut delivery_marks = node.cluster.boot_nonce().to_le_bytes().to_vec();
         for index in 0..node.shards.len() {
             let (reply_tx, reply_rx) = oneshot::channel();
             node.shards.inbox(index).post(Batch::single(ShardCommand::Stop { reply_tx }));
@@ -777,8 +747,10 @@ impl RunningNode {
             tracing::warn!("timed out waiting for queue deletions to finish");
         }
         node.cluster.stop().await;
-        node.metadata_store.flush_all();
-        if let Err(error) = kv.put(DELIVERY_MARKS_KEY, &delivery_marks).and_then(|()| kv.flush()) {
+        // The first flush may rewrite the store, which would delete the marks.
+        let flushed = node.metadata_store.flush().await;
+        let marked = flushed.and_then(|()| kv.put(DELIVERY_MARKS_KEY, &delivery_marks));
+        if let Err(error) = marked.and_then(|()| kv.flush()) {
             tracing::error!(%error, "failed to flush the metadata store during shutdown");
         }
         for task in tasks {

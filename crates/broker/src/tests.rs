@@ -12,15 +12,14 @@ use amq_protocol_types::AMQPValue;
 use client_api::request::{Outcome, QueueDeclare, Reply, Request};
 use fixture::{Fixture, queue, with_argument};
 use gateway::declare::delete_command;
-use journal::op::{Op, Payload, PutClass, RecordMeta};
-use model::id::{ConnectionId, Seq};
+use model::id::ConnectionId;
 use queue_core::command::Detach;
 use queue_shard::command::{Batch, Command, DeleteConditions, DeleteResult, QueueOp};
 use tokio::sync::oneshot;
 
 #[tokio::test]
 async fn connection_panic_releases_messages_and_queues() {
-    let fixture = Fixture::start();
+    let fixture = Fixture::start().await;
     let mut other = fixture.client().await;
     let mut crashing = fixture.client().await;
     crashing.declare(queue("q")).await;
@@ -44,6 +43,8 @@ async fn connection_panic_releases_messages_and_queues() {
 
     let view = fixture.view("q").await;
     assert_eq!((view.ready, view.unsettled, view.consumers.len()), (3, 1, 0));
+    // The commands of a node are applied in order.
+    other.declare(queue("later")).await;
     assert_eq!(fixture.queue_id("own"), None);
     // The reaper deletes the auto-delete queue asynchronously, so it is not checked here.
     other.settle(&kept, Outcome::Accept);
@@ -56,7 +57,7 @@ async fn connection_panic_releases_messages_and_queues() {
 
 #[tokio::test]
 async fn cancelled_get_requeues_message() {
-    let fixture = Fixture::start();
+    let fixture = Fixture::start().await;
     let mut client = fixture.client().await;
     client.declare(queue("q")).await;
     client.publish("q", true, b"x");
@@ -80,7 +81,7 @@ async fn cancelled_get_requeues_message() {
 
 #[tokio::test]
 async fn declare_during_delete_creates_new_queue() {
-    let fixture = Fixture::start();
+    let fixture = Fixture::start().await;
     let mut client = fixture.client().await;
     client.declare(queue("q")).await;
     let state = fixture.running.node.router.state();
@@ -108,7 +109,7 @@ async fn declare_during_delete_creates_new_queue() {
 
 #[tokio::test]
 async fn queue_being_deleted_is_not_found() {
-    let fixture = Fixture::start();
+    let fixture = Fixture::start().await;
     let mut client = fixture.client().await;
     client.declare(queue("q")).await;
     let id = fixture.queue_id("q").expect("the queue exists");
@@ -138,7 +139,7 @@ async fn queue_being_deleted_is_not_found() {
 
 #[tokio::test]
 async fn requeued_spilled_transient_message_is_dropped_on_restart() {
-    let fixture = Fixture::start_without_memory();
+    let fixture = Fixture::start_without_memory().await;
     let mut client = fixture.client().await;
     client.declare(with_argument(queue("q"), "x-delivery-limit", 9)).await;
     client.publish("q", true, b"persistent");
@@ -169,7 +170,7 @@ async fn requeued_spilled_transient_message_is_dropped_on_restart() {
 #[tokio::test]
 async fn unsettled_bodies_read_from_disk_respect_cache_limit() {
     const CACHE_BYTES: u64 = 64 * 1024;
-    let fixture = Fixture::start_with(|config| config.memory.message_cache = CACHE_BYTES);
+    let fixture = Fixture::start_with(|config| config.memory.message_cache = CACHE_BYTES).await;
     let mut client = fixture.client().await;
     client.declare(queue("q")).await;
     let body = [0; 1024];
@@ -191,7 +192,7 @@ async fn unsettled_bodies_read_from_disk_respect_cache_limit() {
 
 #[tokio::test]
 async fn shutdown_during_deletions_is_clean() {
-    let fixture = Fixture::start();
+    let fixture = Fixture::start().await;
     let mut client = fixture.client().await;
     for index in 0..50 {
         let name = format!("q{index}");
@@ -208,7 +209,7 @@ async fn shutdown_during_deletions_is_clean() {
 
 #[tokio::test]
 async fn cancelled_no_ack_consumer_receives_assigned_messages() {
-    let fixture = Fixture::start();
+    let fixture = Fixture::start().await;
     let mut client = fixture.client().await;
     client.declare(QueueDeclare { auto_delete: true, ..queue("q") }).await;
     for _ in 0..100 {
@@ -266,7 +267,7 @@ async fn cancelled_no_ack_consumer_receives_assigned_messages() {
 async fn dead_letters_survive_source_queue_deletion() {
     // More than are dead-lettered in one batch.
     const COUNT: u64 = 1500;
-    let fixture = Fixture::start();
+    let fixture = Fixture::start().await;
     let mut client = fixture.client().await;
     client.declare(queue("dead")).await;
     let mut source = with_argument(queue("q"), "x-message-ttl", 0);
@@ -296,23 +297,15 @@ async fn dead_letters_survive_source_queue_deletion() {
 }
 
 #[tokio::test]
-async fn startup_fails_if_metadata_replay_is_refused() {
-    let fixture = Fixture::start();
-    let node = Arc::clone(&fixture.running.node);
-    let seq = node.metadata_store.applied() + 1;
-    // Simulate the loss of the earlier command that registered this node.
-    let payload = Payload::Bytes(metadata::command::Command::ForgetNode { id: 99 }.encode());
-    let (stream, class) = (cluster::metadata_store::METADATA_STREAM, PutClass::Reserved);
-    let put = Op::Put { stream, seq: Seq(seq), class, meta: RecordMeta::default(), payload };
-    node.journal.submit(vec![put]);
-    let config = node.config.clone();
-    drop(node);
-    let Fixture { running, dir: _dir } = fixture;
-    running.stop(Duration::from_secs(10)).await;
-    let error = crate::start::start_standalone(config, None, &crate::platform::System)
-        .expect_err("startup fails")
-        .to_string();
-    let prefix = format!("failed to replay metadata command {seq}");
-    assert!(error.starts_with(&prefix), "{error}");
-    assert!(error.contains("no node"), "the cause is missing: {error}");
+async fn only_durable_declarations_wait_for_the_sync() {
+    let fixture = Fixture::start().await;
+    let (node, mut client) = (&fixture.running.node, fixture.client().await);
+    for index in 0..20 {
+        let before = node.journal.submit(Vec::new());
+        client.declare(queue(&format!("q{index}"))).await;
+        assert!(node.journal.reserved_durable() > before);
+        let transient =
+            metadata::command::Command::DeleteExclusiveQueues { owner: ConnectionId(0) };
+        assert_eq!(node.metadata_store.submit_unsynced(transient).await.expect("accepted").1, None);
+    }
 }

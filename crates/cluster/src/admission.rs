@@ -168,13 +168,14 @@ impl Cluster {
     }
 
     /// Returns the nonce of the current boot.
-    pub(crate) fn boot_nonce(&self) -> u64 {
+    pub fn boot_nonce(&self) -> u64 {
         self.boot_nonces.last().copied().unwrap_or_default()
     }
 
     /// Durably binds this node to a cluster, and starts its member of the metadata group.
     pub(super) async fn enter_cluster(&self, cluster_id: u64) -> Result<(), String> {
-        let (Some(group), Some(links)) = (&self.metadata_group, self.transport.links()) else {
+        let group = &self.metadata_group;
+        let Some(links) = self.transport.links() else {
             return Ok(());
         };
         identity::update(&group.data_dir, |identity| identity.cluster_id = cluster_id)
@@ -186,14 +187,15 @@ impl Cluster {
         self.start_metadata_group(RecoveredLog::default()).await.map_err(|error| error.to_string())
     }
 
-    /// Disconnects nodes of other clusters that were admitted while this node belonged to none.
+    /// Disconnects nodes of other clusters that were admitted while this node belonged to none, and
+    /// nodes that were forgotten while running.
     pub(super) fn disconnect_foreign_peers(&self) {
         let Some(links) = self.transport.links() else { return };
         for peer in links.peers() {
             if let Some(Err(refusal)) = peer.up.map(|identity| self.admit(&identity))
-                && refusal.reason == Reason::OtherCluster
+                && matches!(refusal.reason, Reason::OtherCluster | Reason::Removed)
             {
-                tracing::warn!(peer = &*peer.name, %refusal, "disconnecting peer that belongs to another cluster");
+                tracing::warn!(peer = &*peer.name, %refusal, "disconnecting peer that does not belong to this cluster");
                 links.remove_peer(&peer.name);
                 if let Some(address) = &peer.address {
                     links.add_peer(&peer.name, address);
@@ -211,13 +213,13 @@ impl Cluster {
     }
 
     pub(super) fn admit(&self, peer: &Identity) -> Result<(), Refusal> {
-        let Some(group) = &self.metadata_group else { return Ok(()) };
+        let group = &self.metadata_group;
         admit(peer, *self.cluster_id.lock(), &group.replica.metadata.state())
     }
 
     /// Handles a handshake refused by `peer`, stopping the node if the refusal is fatal.
     pub(super) fn on_refused(&self, peer: &str, refusal: &Refusal) {
-        let Some(group) = &self.metadata_group else { return };
+        let group = &self.metadata_group;
         let state = group.replica.metadata.state();
         let local = self.local;
         let is_registered = state.node(local.node).is_some_and(|record| {
@@ -248,9 +250,7 @@ impl Cluster {
         if let Some(record) =
             state.node(node).filter(|record| record.supersedes(boot, &self.boot_nonces))
         {
-            if let Some(group) = &self.metadata_group {
-                group.mark_superseded();
-            }
+            self.metadata_group.mark_superseded();
             self.fail(&copied_directory_error(&format!(
                 "the cluster has recorded boot {} of this node, which did not run on this \
                  directory (current boot: {boot})",
@@ -260,7 +260,7 @@ impl Cluster {
     }
 
     fn fail(&self, reason: &str) {
-        let Some(group) = &self.metadata_group else { return };
+        let group = &self.metadata_group;
         // Keep the first failure reason.
         let is_first = group.replica.failed.send_if_modified(|failed| {
             let is_first = failed.is_none();

@@ -60,7 +60,7 @@ pub struct ClusterController {
 impl ClusterController {
     /// Runs until shutdown.
     pub async fn run(self) {
-        let Some(group) = &self.cluster.metadata_group else { return };
+        let group = &self.cluster.metadata_group;
         loop {
             let done = self.step().await;
             let interval = if done { IDLE_INTERVAL } else { RETRY_INTERVAL };
@@ -71,9 +71,19 @@ impl ClusterController {
         }
     }
 
+    /// Elects this node, which must be the only voter, and waits until its boot is registered.
+    pub async fn lead_alone(&self) -> Result<(), GroupError> {
+        self.cluster.host.campaign(METADATA_GROUP).await?;
+        while !self.step().await {
+            let changed = self.cluster.metadata_group.changed.notified();
+            drop(tokio::time::timeout(RETRY_INTERVAL, changed).await);
+        }
+        Ok(())
+    }
+
     /// Runs one iteration. Returns `true` if no work remains.
     async fn step(&self) -> bool {
-        let Some(group) = &self.cluster.metadata_group else { return true };
+        let group = &self.cluster.metadata_group;
         self.cluster.disconnect_foreign_peers();
         if !group.formed.load(Ordering::Acquire) {
             if let Err(reason) = self.cluster.try_form(&group.configured_peers).await {
@@ -99,6 +109,9 @@ impl ClusterController {
         self.clean_up_departed_nodes().await;
         if done {
             self.persist_registration();
+            if let Err(reason) = self.cluster.begin_sole_membership().await {
+                self.log_once(reason, "failed to record that this node is the only member");
+            }
             self.observer.on_caught_up(&self.metadata.state());
         }
         done
@@ -199,7 +212,7 @@ impl ClusterController {
     /// On the leader: removes previous incarnations that an interrupted join left in the metadata
     /// group.
     async fn remove_previous_incarnations(&self) {
-        let Some(group) = &self.cluster.metadata_group else { return };
+        let group = &self.cluster.metadata_group;
         let (voters, learners) = group.proposer.members();
         for previous in removable_incarnations(&self.metadata.state(), &voters, &learners) {
             tracing::info!(
@@ -266,8 +279,7 @@ fn boots_to_clean_up(state: &State, ended: &mut BTreeSet<NodeBoot>) -> Vec<NodeB
 impl Cluster {
     /// Runs one step of cluster formation. An error says why it cannot proceed yet.
     async fn try_form(&self, configured: &[String]) -> Result<(), String> {
-        if self.metadata_group.as_ref().is_some_and(|group| !group.proposer.members().0.is_empty())
-        {
+        if !self.metadata_group.proposer.members().0.is_empty() {
             // A peer has bootstrapped the group with this node as an initial member.
             self.mark_formed();
             return Ok(());
@@ -301,7 +313,7 @@ impl Cluster {
     /// Repeats the join request if this node is still a learner. A concurrent change or a leader
     /// failure can interrupt a join, and only the joining node resumes it.
     async fn ensure_voter(&self) -> Result<(), String> {
-        let Some(group) = &self.metadata_group else { return Ok(()) };
+        let group = &self.metadata_group;
         let (voters, learners) = group.proposer.members();
         if voters.contains(&self.local.node) || !learners.contains(&self.local.node) {
             return Ok(());
@@ -328,7 +340,8 @@ impl Cluster {
 
     /// Updates the links to discovered peers to match the metadata.
     fn sync_discovered_peers(&self, state: &State) {
-        let (Some(group), Some(links)) = (&self.metadata_group, self.transport.links()) else {
+        let group = &self.metadata_group;
+        let Some(links) = self.transport.links() else {
             return;
         };
         let others = peer_addresses(state, self.local.node);
@@ -341,10 +354,8 @@ impl Cluster {
     }
 
     fn mark_formed(&self) {
-        if let Some(group) = &self.metadata_group {
-            group.formed.store(true, Ordering::Release);
-            group.changed.notify_one();
-        }
+        self.metadata_group.formed.store(true, Ordering::Release);
+        self.metadata_group.changed.notify_one();
     }
 
     async fn bootstrap_cluster(
@@ -386,7 +397,7 @@ impl Cluster {
         members: &[NodeId],
         cluster_id: u64,
     ) -> Result<(), String> {
-        let group = self.metadata_group.as_ref().ok_or("this node is not clustered")?;
+        let group = &self.metadata_group;
         if group.formed.load(Ordering::Acquire) {
             return Err("this node already belongs to a cluster".into());
         }
@@ -411,7 +422,7 @@ impl Cluster {
     /// Fails if this node is not the leader, a membership change fails or the learner does not
     /// catch up in time.
     pub(crate) async fn on_join_request(&self, node: NodeId, name: &str) -> Result<(), String> {
-        let group = self.metadata_group.as_ref().ok_or("this node is not clustered")?;
+        let group = &self.metadata_group;
         if !self.is_metadata_leader() {
             return Err("this node is not the metadata leader".into());
         }
@@ -450,10 +461,11 @@ impl Cluster {
         &self,
         change: MembershipChange,
     ) -> Result<(), GroupError> {
-        let group = self.metadata_group.as_ref().ok_or(GroupError::NotStarted(METADATA_GROUP))?;
+        let group = &self.metadata_group;
         let Ok(_guard) = group.membership_change.try_lock() else {
             return Err(GroupError::Refused("another membership change is in progress".into()));
         };
+        self.end_sole_membership().await.map_err(|error| GroupError::Refused(error.to_string()))?;
         self.host.change(METADATA_GROUP, change).await
     }
 

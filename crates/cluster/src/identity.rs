@@ -13,6 +13,7 @@
 //!  recovering            metadata recovery has started but not finished
 //!  journal 1c07…         UID of the node's journal
 //!  resync                the journal has lost data, and its Raft logs must not be used
+//!  sole                  this node is the only member of the metadata group
 //!  checksum 9a33…
 //! ```
 //!
@@ -72,6 +73,8 @@ pub struct NodeIdentity {
     pub journal: Option<u64>,
     /// The journal has lost data; see [`crate::resync`].
     pub resync: bool,
+    /// No other node has the metadata log. Cleared before a learner is added.
+    pub sole_member: bool,
 }
 
 impl NodeIdentity {
@@ -87,6 +90,7 @@ impl NodeIdentity {
             recovering: false,
             journal: None,
             resync: false,
+            sole_member: false,
         }
     }
 }
@@ -177,6 +181,7 @@ fn serialize(identity: &NodeIdentity) -> String {
         identity.recovering.then(|| "recovering".to_owned()),
         identity.journal.map(|uid| format!("journal {uid:016x}")),
         identity.resync.then(|| "resync".to_owned()),
+        identity.sole_member.then(|| "sole".to_owned()),
     ];
     lines.extend(optional_lines.into_iter().flatten());
     let body = lines.join("\n") + "\n";
@@ -212,6 +217,7 @@ fn parse(text: &str) -> Option<NodeIdentity> {
         None => None,
     };
     let resync = lines.next_if_eq(&"resync").is_some();
+    let sole_member = lines.next_if_eq(&"sole").is_some();
     let is_valid = lines.next().is_none() && node != 0;
     let local = NodeBoot { node: NodeId(node), boot };
     is_valid.then_some(NodeIdentity {
@@ -224,6 +230,7 @@ fn parse(text: &str) -> Option<NodeIdentity> {
         recovering,
         journal,
         resync,
+        sole_member,
     })
 }
 

@@ -2,7 +2,7 @@
 //!
 //! [`Cluster`] owns a node's peer links and Raft host, and tracks which peers are connected.
 //! [`metadata_store::MetadataStore`] applies changes to virtual hosts, users, exchanges, queues and
-//! policies. A standalone node uses both, but has no links and no metadata Raft group.
+//! policies. A single node is a cluster of one, which needs no links.
 //!
 //! ```text
 //!  links ─┬─ Raft requests and messages ─► Raft host ─► metadata and queue replicas
@@ -15,7 +15,8 @@
 //! | Concern | Modules |
 //! |---|---|
 //! | Joining a cluster | [`identity`], [`admission`], `formation`, [`controller`], [`resync`] |
-//! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`] |
+//! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`], [`stored_metadata`] |
+//! | A cluster of one | `sole_member` |
 //! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`] |
 //! | Blocking publishers | [`alarms`], [`resource_alarms`] |
 //!
@@ -37,6 +38,8 @@ pub mod proposer;
 pub mod resource_alarms;
 pub mod resync;
 pub mod send_queues;
+mod sole_member;
+pub mod stored_metadata;
 pub mod transport;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,8 +79,7 @@ use crate::resource_alarms::ResourceAlarms;
 use crate::send_queues::SendQueues;
 use crate::transport::PeerTransport;
 
-/// ID of the metadata Raft group and of its journal stream. Stream 1 is the metadata log of a
-/// standalone node.
+/// ID of the metadata Raft group and of its journal stream.
 pub const METADATA_GROUP: GroupId = GroupId(2);
 /// Response sent by the leader when it accepts a forwarded proposal.
 const PROPOSAL_ACCEPTED: &[u8] = b"accepted";
@@ -103,8 +105,7 @@ pub struct Cluster {
     pub transport: PeerTransport,
     /// Carries messages that must not be dropped while the peer is connected.
     pub send_queues: Arc<SendQueues<PeerTransport>>,
-    /// `None` on a standalone node.
-    pub metadata_group: Option<MetadataGroup>,
+    pub metadata_group: MetadataGroup,
     /// Currently connected peers.
     pub peers: Mutex<BTreeMap<NodeId, Identity>>,
     /// How long the consumers of an unreachable node keep their unacknowledged messages.
@@ -167,15 +168,14 @@ impl fmt::Debug for Cluster {
 }
 
 impl Cluster {
-    /// Creates the cluster state and the Raft host. A standalone node has no `metadata_group`.
+    /// Creates the cluster state and the Raft host.
     pub fn new(
         local: NodeBoot,
         name: &str,
         deps: ClusterDeps,
-        metadata_group: Option<MetadataGroup>,
+        metadata_group: MetadataGroup,
     ) -> Self {
-        let replica = metadata_group.as_ref().map(|group| &group.replica);
-        let transport = replica.map(|replica| replica.transport.clone()).unwrap_or_default();
+        let transport = metadata_group.replica.transport.clone();
         let log = Arc::clone(&deps.journal) as Arc<dyn JournalHandle>;
         let raft_transport = Arc::new(transport.clone());
         let options = Options { hibernation: deps.hibernation, ..Options::new(local.node) };
@@ -241,12 +241,9 @@ impl Cluster {
         }
     }
 
-    /// Counts the voters of the metadata group. A standalone node counts as the only voter.
+    /// Counts the voters of the metadata group.
     pub fn metadata_votes(&self) -> MetadataQuorum {
-        let Some(group) = &self.metadata_group else {
-            return MetadataQuorum { voters: 1, running: 1, local_is_voter: true };
-        };
-        let (voters, _) = group.proposer.members();
+        let (voters, _) = self.metadata_group.proposer.members();
         let local_is_voter = voters.contains(&self.local.node);
         let peers = self.peers.lock();
         let connected_voters = voters.iter().filter(|voter| peers.contains_key(voter)).count();
@@ -256,10 +253,8 @@ impl Cluster {
 
     /// Transfers leadership to a connected voter if this node is the metadata leader.
     pub async fn transfer_metadata_leadership(&self) {
-        if let Some(group) = &self.metadata_group
-            && self.is_metadata_leader()
-        {
-            let (voters, _) = group.proposer.members();
+        if self.is_metadata_leader() {
+            let (voters, _) = self.metadata_group.proposer.members();
             let successor = voters.into_iter().find(|voter| self.peers.lock().contains_key(voter));
             if let Some(successor) = successor {
                 let transfer = self.host.transfer_leadership(METADATA_GROUP, successor);
@@ -280,7 +275,7 @@ impl Cluster {
 
     /// Starts the local metadata replica. Does nothing if it is already running.
     pub async fn start_metadata_group(&self, recovered: RecoveredLog) -> Result<(), StartError> {
-        let Some(group) = &self.metadata_group else { return Ok(()) };
+        let group = &self.metadata_group;
         let mut started = group.started.lock().await;
         if *started {
             return Ok(());
@@ -294,7 +289,7 @@ impl Cluster {
 
     /// Returns the status reported to peers that are looking for a cluster.
     fn formation_status(&self) -> FormationStatus {
-        let Some(group) = &self.metadata_group else { return FormationStatus::default() };
+        let group = &self.metadata_group;
         let formed = group.formed.load(Ordering::Acquire);
         let cluster_id = self.cluster_id.lock().filter(|_| formed);
         let (members, leader) = (self.metadata_members(), self.metadata_leader());
@@ -351,24 +346,20 @@ impl Cluster {
     }
 
     fn on_applied_index(&self, from: NodeId, mut message: &[u8]) {
-        if let (Some(group), Ok(index)) = (&self.metadata_group, message.try_get_u64_le()) {
-            group.proposer.on_peer_applied(from, index);
+        if let Ok(index) = message.try_get_u64_le() {
+            self.metadata_group.proposer.on_peer_applied(from, index);
         }
     }
 
-    /// Returns the metadata leader if it and a majority are reachable. A standalone node returns
-    /// its own ID.
+    /// Returns the metadata leader if it and a majority are reachable.
     pub fn metadata_leader(&self) -> Option<NodeId> {
-        match &self.metadata_group {
-            Some(group) => group.proposer.leader().filter(|_| group.proposer.is_available()),
-            None => Some(self.local.node),
-        }
+        let proposer = &self.metadata_group.proposer;
+        proposer.leader().filter(|_| proposer.is_available())
     }
 
     /// Returns whether the local replica considers itself the leader, even without a majority.
     fn is_metadata_leader(&self) -> bool {
-        let leader = self.metadata_group.as_ref().and_then(|group| group.proposer.leader());
-        leader == Some(self.local.node)
+        self.metadata_group.proposer.leader() == Some(self.local.node)
     }
 
     pub fn connected_peers(&self) -> Vec<Identity> {
@@ -410,10 +401,8 @@ impl Cluster {
             self.notify(PeerEvent::Up(NodeBoot { node: peer.id, boot: peer.boot }));
         }
         self.notify(PeerEvent::Ready(peer.id));
-        if let Some(group) = &self.metadata_group {
-            group.proposer.on_up(peer.id);
-            group.changed.notify_one();
-        }
+        self.metadata_group.proposer.on_up(peer.id);
+        self.metadata_group.changed.notify_one();
     }
 
     fn on_down(self: Arc<Self>, peer: &Identity, reason: DisconnectReason) {
@@ -435,20 +424,18 @@ impl Cluster {
                 Arc::clone(&self).start_grace_period(NodeBoot { node, boot: peer.boot });
             }
         }
-        if let Some(group) = &self.metadata_group {
-            let was_leader = group.proposer.leader() == Some(node);
-            group.proposer.on_down(peer.id);
-            group.changed.notify_one();
-            if was_leader {
-                Arc::clone(&self).schedule_campaign();
-            }
+        let was_leader = self.metadata_group.proposer.leader() == Some(node);
+        self.metadata_group.proposer.on_down(peer.id);
+        self.metadata_group.changed.notify_one();
+        if was_leader {
+            Arc::clone(&self).schedule_campaign();
         }
     }
 
     /// Campaigns after the metadata leader disconnects, without waiting for the election timeout.
     /// Voters are staggered by node ID.
     fn schedule_campaign(self: Arc<Self>) {
-        let Some(group) = &self.metadata_group else { return };
+        let group = &self.metadata_group;
         let (voters, _) = group.proposer.members();
         if !voters.contains(&self.local.node) {
             return;
@@ -463,7 +450,7 @@ impl Cluster {
             // Give the other voters time to detect the disconnect.
             tokio::time::sleep(CAMPAIGN_DELAY + CAMPAIGN_STAGGER.saturating_mul(rank)).await;
             let Some(cluster) = cluster.upgrade() else { return };
-            let Some(group) = &cluster.metadata_group else { return };
+            let group = &cluster.metadata_group;
             if group.proposer.has_leader() {
                 return;
             }
@@ -487,14 +474,12 @@ impl Cluster {
             self.ended_boots.lock().insert(boot);
             self.notify(PeerEvent::Expired(node));
         }
-        if let Some(group) = &self.metadata_group {
-            group.changed.notify_one();
-        }
+        self.metadata_group.changed.notify_one();
     }
 
     /// Covers nodes that stopped before this one started: the links never report those as down.
     fn on_not_listening(&self, name: &str) {
-        let Some(group) = &self.metadata_group else { return };
+        let group = &self.metadata_group;
         let state = group.replica.metadata.state();
         for node in state.nodes().filter(|node| !node.lost && *node.name == *name) {
             if self.boot_of(node.id).is_none() && !self.is_presumed_down(node.id) {
@@ -630,8 +615,6 @@ impl Handler for PeerDispatcher {
 
     fn on_panic(&self, error: String) {
         let Some(cluster) = self.0.upgrade() else { return };
-        if let Some(group) = &cluster.metadata_group {
-            group.replica.failed.send_replace(Some(error));
-        }
+        cluster.metadata_group.replica.failed.send_replace(Some(error));
     }
 }

@@ -5,6 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use journal::op::Lsn;
 use model::id::{NodeId, Seq};
 use parking_lot::Mutex;
 use raft::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};
@@ -34,9 +35,28 @@ pub struct RetainedRecords {
     records: Option<GroupRecords>,
     /// `(log index, journal sequence number)`, sorted by index.
     entries: VecDeque<(u64, Seq)>,
+    is_sole_member: bool,
 }
 
 impl MetadataReplica {
+    pub(crate) fn is_sole_member(&self) -> bool {
+        self.retained.lock().is_sole_member
+    }
+
+    /// Returns the LSN of the last entry that was committed before its sync.
+    pub(crate) fn set_sole_member(&self, is_sole_member: bool) -> Lsn {
+        self.retained.lock().is_sole_member = is_sole_member;
+        self.update_early_commit()
+    }
+
+    /// Early commit relies on a message being synced after the declaration of its queue, which
+    /// holds only while both are in the node's journal.
+    fn update_early_commit(&self) -> Lsn {
+        let retained = self.retained.lock();
+        let enabled = retained.is_sole_member && self.metadata.state().journals().next().is_none();
+        retained.records.as_ref().map_or(Lsn(0), |records| records.set_early_commit(enabled))
+    }
+
     fn fail(&self, reason: String) {
         tracing::error!(%reason, "local metadata replica failed; stopping the node");
         self.failed.send_replace(Some(reason));
@@ -61,6 +81,7 @@ impl StateMachine for MetadataReplica {
             Ok(results) => results,
             Err(error) => return self.fail(error.to_string()),
         };
+        self.metadata.set_early_lsn(self.update_early_commit());
         for result in results {
             match result {
                 ApplyResult::Applied { sender, seq, index, result } => {
@@ -95,8 +116,15 @@ impl StateMachine for MetadataReplica {
     }
 
     fn snapshot(&self, reply: oneshot::Sender<Bytes>) {
-        // The receiver is gone if the group is stopping.
-        drop(reply.send(self.metadata.snapshot()));
+        // The log is purged next, so the store can no longer catch up from an earlier position.
+        let (snapshot, flush) = (self.metadata.snapshot(), self.metadata.flush());
+        tokio::spawn(async move {
+            if let Err(error) = flush.await {
+                tracing::error!(%error, "failed to flush the metadata store");
+            }
+            // The receiver is gone if the group is stopping.
+            drop(reply.send(snapshot));
+        });
     }
 
     fn install_snapshot(

@@ -1,28 +1,24 @@
 //! Owns the metadata state machine on this node.
 //!
 //! ```text
-//!  standalone  command ─► State::apply ─► journal (stream 1) ─► RocksDB ─► observer ─► publish
-//!                         └──────────── serialised by one lock ─────────────────────────────┘
-//!  clustered   command ─► proposer ─► metadata Raft log ─► State::apply ─► observer ─► publish
+//!  command ─► proposer ─► Raft log ─► State::apply ─► observer ─► key-value store ─► publish
 //! ```
 //!
-//! On a clustered node the state is rebuilt from the last Raft snapshot and the log after it;
-//! RocksDB is not used.
+//! The key-value store is written without sync. A start loads it and applies the later entries, or
+//! rebuilds it from the Raft snapshot and log.
 //!
-//! On a standalone node every accepted command is written to the journal in apply order, so that a
-//! replay assigns the same queue IDs. Callers wait for the sync outside the lock, and only if the
-//! command affects a durable object. RocksDB is written without sync, and journal records are
-//! released once RocksDB has flushed them.
+//! A cluster of one commits entries before they are synced. Callers then wait for the sync only if
+//! the command affects a durable object.
 
 use std::collections::BTreeSet;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use journal::journal::Journal;
-use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
+use bytes::Bytes;
+use journal::op::Lsn;
 use metadata::command::{Command, CommandDecodeError};
 use metadata::leases::LeaseTracker;
 use metadata::objects::Name;
@@ -32,34 +28,30 @@ use metadata::outcome::Outcome;
 use metadata::placement;
 use metadata::refusal::Refusal;
 use metadata::state::State;
-use metadata::store::{self, KvStore, dump};
-use model::id::{NodeId, QueueId, Seq, StreamId};
+use metadata::store::{KvStore, StoreError};
+use model::id::{NodeId, QueueId};
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
 use model::time::Millis;
 use parking_lot::Mutex;
 use raft::api::CommittedEntry;
+use raft::offline::LogEnd;
 use runtime::lease_clock;
 use tokio::sync::{Notify, watch};
 
 use crate::observer::MetadataObserver;
 use crate::proposal::Proposal;
 use crate::proposer::{CommandResult, Proposer};
-
-/// Journal stream that holds the metadata commands of a standalone node.
-pub const METADATA_STREAM: StreamId = StreamId(1);
-/// Number of commands after which the key-value store is flushed and their journal records are
-/// released.
-const COMMANDS_PER_FLUSH: u64 = 4096;
-/// Format version of metadata Raft snapshots.
-const SNAPSHOT_VERSION: u8 = 1;
+use crate::stored_metadata::{AppliedMetadata, StoreWriter, VERSION};
 
 /// Applies metadata commands, notifies the observer and publishes the resulting state.
 pub struct MetadataStore {
     inner: Mutex<Inner>,
     published: Arc<ArcSwap<State>>,
-    journal: Arc<Journal>,
     observer: Box<dyn MetadataObserver>,
-    kv: Arc<dyn KvStore>,
+    /// The log index at which the key-value store was loaded. Raft replays earlier entries too.
+    loaded_index: Option<u64>,
+    /// LSN of the last entry that was committed before its sync.
+    early_lsn: AtomicU64,
     durable: watch::Receiver<Lsn>,
     pub local_node: LocalNode,
     access_changed: Notify,
@@ -75,19 +67,7 @@ pub struct LocalNode {
     pub consumer_timeout: Option<Millis>,
     /// Memory limit for declared objects, in bytes; see [`State::check_capacity`].
     pub capacity: usize,
-    /// `None` on a standalone node.
-    pub proposer: Option<Arc<Proposer>>,
-}
-
-impl LocalNode {
-    /// Returns the latest recorded boot of `node`. If that boot is still running, it is applying
-    /// the current command for the first time rather than replaying it.
-    pub fn recorded_boot(&self, state: &State, node: NodeId) -> Option<NodeBoot> {
-        match &self.proposer {
-            Some(_) => state.node(node).map(|record| NodeBoot { node, boot: record.boot }),
-            None => (node == self.local.node).then_some(self.local),
-        }
-    }
+    pub proposer: Arc<Proposer>,
 }
 
 /// The result of processing one command from the Raft log.
@@ -104,7 +84,7 @@ pub enum ApplyResult {
 pub enum ApplyError {
     #[error("entry {index} of the metadata group cannot be applied: {reason}")]
     UnsupportedEntry { index: u64, reason: String },
-    #[error("unsupported metadata snapshot version {0} (expected {SNAPSHOT_VERSION})")]
+    #[error("unsupported metadata snapshot version {0} (expected {VERSION})")]
     SnapshotVersion(u8),
     #[error("metadata snapshot is truncated")]
     TruncatedSnapshot(#[from] bytes::TryGetError),
@@ -113,21 +93,21 @@ pub enum ApplyError {
 }
 
 struct Inner {
-    state: State,
-    /// Number of applied commands (standalone) or last applied log index (clustered).
-    applied: u64,
-    /// Last applied sequence number of each proposer.
-    dedup: DedupTable,
+    applied: AppliedMetadata,
+    writer: StoreWriter,
     /// Suppresses `before_publish` during startup, when the shards are built from the full
     /// state.
     starting: bool,
-    /// Journal records up to this sequence number have been released.
-    flushed: u64,
-    /// A write to the key-value store has failed. Later writes are skipped, because the store would
-    /// otherwise claim a position whose commands it lacks. The next flush rewrites the whole state.
-    kv_stale: bool,
     /// Lock lease timers, tracked only on the metadata leader.
     leases: LeaseTracker,
+}
+
+impl Inner {
+    fn rewrite_store_if_stale(&mut self) {
+        if let Err(error) = self.writer.rewrite_if_stale(&self.applied) {
+            tracing::error!(%error, "failed to rewrite the metadata store; retrying at the next snapshot");
+        }
+    }
 }
 
 impl std::fmt::Debug for MetadataStore {
@@ -138,9 +118,8 @@ impl std::fmt::Debug for MetadataStore {
 
 /// Node components and settings needed to construct a [`MetadataStore`].
 pub struct MetadataStoreDeps {
-    /// Receives each new state. Must initially hold the state passed to [`MetadataStore::new`].
+    /// Receives each new state.
     pub published: Arc<ArcSwap<State>>,
-    pub journal: Arc<Journal>,
     pub observer: Box<dyn MetadataObserver>,
     pub kv: Arc<dyn KvStore>,
     pub durable: watch::Receiver<Lsn>,
@@ -148,28 +127,33 @@ pub struct MetadataStoreDeps {
 }
 
 impl MetadataStore {
-    /// Creates the store from a recovered `state` that reflects `applied` commands, of which
-    /// `flushed` are durable in the key-value store. Change notifications begin with
-    /// [`MetadataStore::finish_startup`].
-    pub fn new(deps: MetadataStoreDeps, state: State, applied: u64, flushed: u64) -> Self {
-        let MetadataStoreDeps { published, journal, observer, kv, durable, local_node } = deps;
-        let inner = Mutex::new(Inner {
-            state,
-            applied,
-            dedup: DedupTable::default(),
-            starting: true,
-            flushed,
-            kv_stale: false,
-            leases: LeaseTracker::new(),
-        });
-        let access_changed = Notify::new();
-        Self { inner, published, journal, observer, kv, durable, local_node, access_changed }
+    /// Creates the store. Without `loaded`, the state starts empty and replaces the contents of the
+    /// key-value store in [`MetadataStore::finish_startup`].
+    pub fn new(deps: MetadataStoreDeps, loaded: Option<AppliedMetadata>) -> Self {
+        let MetadataStoreDeps { published, observer, kv, durable, local_node } = deps;
+        let loaded_index = loaded.as_ref().map(|loaded| loaded.last.index);
+        let applied = loaded.unwrap_or_else(AppliedMetadata::empty);
+        published.store(Arc::new(applied.state.clone()));
+        let writer = StoreWriter { kv, owner: local_node.local.node, index: loaded_index };
+        let inner =
+            Mutex::new(Inner { applied, writer, starting: true, leases: LeaseTracker::new() });
+        let (early_lsn, access_changed) = (AtomicU64::new(0), Notify::new());
+        Self {
+            inner,
+            published,
+            observer,
+            loaded_index,
+            early_lsn,
+            durable,
+            local_node,
+            access_changed,
+        }
     }
 
     /// Runs `callback` while changes are blocked. The observer has already been notified of the
     /// given state.
     pub fn with_locked_state<T>(&self, callback: impl FnOnce(&State) -> T) -> T {
-        callback(&self.inner.lock().state)
+        callback(&self.inner.lock().applied.state)
     }
 
     /// Starts or stops tracking lock leases when this node gains or loses metadata leadership.
@@ -189,8 +173,8 @@ impl MetadataStore {
             let inner = self.inner.lock();
             let now = lease_clock::now();
             let time_until = |end: Millis| Duration::from_millis(end.0.saturating_sub(now.0));
-            let next = inner.leases.deadline(&inner.state).map(time_until);
-            (inner.leases.expired(&inner.state, now), next)
+            let next = inner.leases.deadline(&inner.applied.state).map(time_until);
+            (inner.leases.expired(&inner.applied.state, now), next)
         };
         for expire in expired {
             self.submit_detached(Command::Coordinate(expire));
@@ -211,27 +195,24 @@ impl MetadataStore {
     pub fn finish_startup(&self) -> State {
         let mut inner = self.inner.lock();
         inner.starting = false;
-        inner.state.clone()
+        inner.rewrite_store_if_stale();
+        inner.applied.state.clone()
     }
 
     /// Waits until commands can be submitted. Returns `false` if the metadata group has been
     /// unavailable for too long.
     pub async fn wait_available(&self) -> bool {
-        match &self.local_node.proposer {
-            Some(proposer) => proposer.wait_available().await,
-            None => true,
-        }
+        self.local_node.proposer.wait_available().await
     }
 
     /// Applies a command. On return the change is visible and, if it affects a durable object,
-    /// synced locally (standalone) or on a majority (clustered).
+    /// synced on a majority.
     ///
     /// Dropping the future does not cancel the command.
     ///
     /// # Errors
-    /// Returns the state machine's refusal, in which case nothing has changed. A clustered node
-    /// also fails if no majority is reachable; a command that was already sent may then still be
-    /// applied.
+    /// Returns the state machine's refusal, in which case nothing has changed. Also fails if no
+    /// majority is reachable; a command that was already sent may then still be applied.
     pub async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
         let (outcome, lsn) = self.submit_unsynced(command).await?;
         if let Some(lsn) = lsn {
@@ -253,25 +234,30 @@ impl MetadataStore {
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
         let command = self.assign_placement(command);
         let encoded = command.encode_checked()?;
-        self.state().check_capacity(&command, self.local_node.capacity)?;
-        let Some(proposer) = &self.local_node.proposer else {
-            return self.apply_standalone(command, encoded);
+        let was_durable = {
+            let state = self.state();
+            state.check_capacity(&command, self.local_node.capacity)?;
+            needs_sync(&state, &command)
         };
-        let outcome = proposer.submit(encoded, must_apply(&command)).await?;
-        Ok((outcome, None))
+        let outcome = self.local_node.proposer.submit(encoded, must_apply(&command)).await?;
+        // Another connection may have declared the affected object in the meantime.
+        let is_durable = was_durable
+            || needs_sync(&self.state(), &command)
+            || outcome.queues_deleted.iter().any(|queue| queue.durable)
+            || outcome.exchanges_deleted.iter().any(|exchange| exchange.durable);
+        let lsn = Lsn(self.early_lsn.load(Ordering::Acquire));
+        Ok((outcome, (is_durable && lsn > *self.durable.borrow()).then_some(lsn)))
+    }
+
+    /// Must be called before the results of entries that were committed early are reported.
+    pub(crate) fn set_early_lsn(&self, lsn: Lsn) {
+        self.early_lsn.store(lsn.0, Ordering::Release);
     }
 
     /// Submits a command without waiting for its result.
+    #[expect(clippy::needless_pass_by_value, reason = "same signature as `submit`")]
     pub fn submit_detached(&self, command: Command) {
-        let encoded = command.encode();
-        match &self.local_node.proposer {
-            Some(proposer) => proposer.submit_detached(encoded),
-            None => {
-                if let Err(refusal) = self.apply_standalone(command, encoded) {
-                    tracing::error!(%refusal, "failed to apply background metadata command");
-                }
-            }
-        }
+        self.local_node.proposer.submit_detached(command.encode());
     }
 
     /// Fills in the home node and initial members of a queue declaration. Other commands are
@@ -279,10 +265,7 @@ impl MetadataStore {
     fn assign_placement(&self, mut command: Command) -> Command {
         let Command::DeclareQueue(declare) = &mut command else { return command };
         let (state, local_id) = (self.state(), self.local_id());
-        let proposer = self.local_node.proposer.as_ref();
-        let is_reachable = |node: NodeId| {
-            node == local_id || proposer.is_some_and(|proposer| proposer.is_connected(node))
-        };
+        let is_reachable = |node| node == local_id || self.local_node.proposer.is_connected(node);
         let kind = state.resolve_queue_kind(declare);
         if kind.capabilities().raft_group {
             declare.members = placement::choose_members(
@@ -297,52 +280,11 @@ impl MetadataStore {
             declare.offline_members =
                 declare.members.iter().copied().filter(|node| !is_reachable(*node)).collect();
         }
-        if proposer.is_some() {
-            declare.home = match kind {
-                QueueKind::Classic => {
-                    placement::choose_home(&state, local_id, declare, is_reachable)
-                }
-                QueueKind::Quorum => local_id,
-            };
-        }
-        command
-    }
-
-    fn apply_standalone(
-        &self,
-        command: Command,
-        encoded: Bytes,
-    ) -> Result<(Outcome, Option<Lsn>), Refusal> {
-        let mut inner = self.inner.lock();
-        let durable = needs_sync(&inner.state, &command);
-        // Apply to a copy: a panic ends only the calling connection and must not leave a partial
-        // update.
-        let mut new_state = inner.state.clone();
-        let outcome = new_state.apply(command)?;
-        inner.state = new_state;
-        inner.applied += 1;
-        let put = Op::Put {
-            stream: METADATA_STREAM,
-            seq: Seq(inner.applied),
-            class: PutClass::Reserved,
-            meta: RecordMeta::default(),
-            payload: Payload::Bytes(encoded),
+        declare.home = match kind {
+            QueueKind::Classic => placement::choose_home(&state, local_id, declare, is_reachable),
+            QueueKind::Quorum => local_id,
         };
-        let lsn = self.journal.submit(vec![put]);
-        if !inner.kv_stale
-            && let Err(error) = store::save(&*self.kv, &outcome, inner.applied)
-        {
-            // The command is in the journal and is replayed on the next boot.
-            inner.kv_stale = true;
-            tracing::error!(%error, "failed to write the metadata store; it will be rewritten at the next flush");
-        }
-        if inner.applied - inner.flushed >= COMMANDS_PER_FLUSH {
-            self.flush(&mut inner);
-        }
-        // Notify first: a connection may post to a new queue as soon as it is published.
-        self.observer.before_publish(&self.local_node, &inner.state, &outcome, true);
-        self.publish(&inner.state, outcome.access_changed);
-        Ok((outcome, durable.then_some(lsn)))
+        command
     }
 
     /// Applies committed Raft entries. Malformed entries and commands are rejected identically on
@@ -355,11 +297,11 @@ impl MetadataStore {
         &self,
         entries: &[CommittedEntry],
     ) -> Result<Vec<ApplyResult>, ApplyError> {
-        let mut results = Vec::new();
+        let (mut results, mut records) = (Vec::new(), Vec::new());
         let mut access_changed = false;
         let mut inner = self.inner.lock();
-        for entry in entries {
-            inner.applied = entry.index;
+        for entry in entries.iter().filter(|entry| Some(entry.index) > self.loaded_index) {
+            inner.applied.last = LogEnd { term: entry.term, index: entry.index };
             if entry.payload.is_empty() {
                 continue;
             }
@@ -381,7 +323,7 @@ impl MetadataStore {
                     }
                 };
             for (seq, bytes) in (first_seq..).zip(commands) {
-                match inner.dedup.check_and_record(sender, seq) {
+                match inner.applied.dedup.check_and_record(sender, seq) {
                     SeqCheck::Duplicate => continue,
                     SeqCheck::Gap { expected } => {
                         results.push(ApplyResult::Gap { sender, seq: expected });
@@ -389,42 +331,49 @@ impl MetadataStore {
                     }
                     SeqCheck::New => {}
                 }
-                let result = if bytes.is_empty() {
+                let mut result = if bytes.is_empty() {
                     Ok(Outcome::default())
                 } else {
                     match Command::decode(&bytes) {
-                        Ok(command) => self.apply_replicated(&mut inner, command),
+                        Ok(command) => self.apply_command(&mut inner, command),
                         Err(CommandDecodeError::Malformed(reason)) => Err(reject(&reason)),
                         Err(error @ CommandDecodeError::UnknownVersion(_)) => {
                             return Err(unreadable(&error));
                         }
                     }
                 };
-                access_changed |= result.as_ref().is_ok_and(|outcome| outcome.access_changed);
+                if let Ok(outcome) = &mut result {
+                    access_changed |= outcome.access_changed;
+                    records.append(&mut outcome.records);
+                }
                 let result = Box::new(result);
                 results.push(ApplyResult::Applied { sender, seq, index: entry.index, result });
             }
         }
-        let Inner { state, leases, .. } = &mut *inner;
-        leases.on_applied(state, lease_clock::now());
+        let Inner { applied, leases, writer, .. } = &mut *inner;
+        writer.append(applied, records);
+        leases.on_applied(&applied.state, lease_clock::now());
         // Publish once per batch, before any caller receives its result.
-        self.publish(&inner.state, access_changed);
+        self.publish(&inner.applied.state, access_changed);
         Ok(results)
     }
 
-    fn apply_replicated(&self, inner: &mut Inner, command: Command) -> CommandResult {
+    fn apply_command(&self, inner: &mut Inner, command: Command) -> CommandResult {
         if let Command::PutNode(put) = &command {
-            inner.dedup.remove_earlier_boots(NodeBoot { node: NodeId(put.id), boot: put.boot });
+            inner
+                .applied
+                .dedup
+                .remove_earlier_boots(NodeBoot { node: NodeId(put.id), boot: put.boot });
         }
-        let mut new_state = inner.state.clone();
+        let mut new_state = inner.applied.state.clone();
         // A deterministic panic would otherwise stop every node in the cluster.
         let result = std::panic::catch_unwind(AssertUnwindSafe(|| new_state.apply(command)));
         let outcome = result.unwrap_or_else(|_| {
             Err(Refusal::unavailable("metadata: internal error while applying the command"))
         })?;
-        inner.state = new_state;
+        inner.applied.state = new_state;
         if !inner.starting {
-            self.observer.before_publish(&self.local_node, &inner.state, &outcome, true);
+            self.observer.before_publish(&self.local_node, &inner.applied.state, &outcome, true);
         }
         Ok(outcome)
     }
@@ -444,83 +393,45 @@ impl MetadataStore {
         self.access_changed.notified().await;
     }
 
-    /// Returns the number of applied commands (standalone) or the last applied log index
-    /// (clustered).
+    /// Returns the last applied log index.
     pub fn applied(&self) -> u64 {
-        self.inner.lock().applied
+        self.inner.lock().applied.last.index
     }
 
     /// Serialises the applied state and the deduplication table as a Raft snapshot.
     pub fn snapshot(&self) -> Bytes {
-        let inner = self.inner.lock();
-        let (state, dedup) = (inner.state.clone(), inner.dedup.clone());
-        drop(inner);
-        let mut out = BytesMut::new();
-        out.put_u8(SNAPSHOT_VERSION);
-        let entries = dedup.entries();
-        out.put_u32_le(u32::try_from(entries.len()).expect("proposer count fits in u32"));
-        for (sender, last) in entries {
-            for value in [sender.node.0, sender.boot, last] {
-                out.put_u64_le(value);
-            }
-        }
-        dump::write(&state, &mut out);
-        out.freeze()
+        let applied = self.inner.lock().applied.clone();
+        applied.to_snapshot()
     }
 
     /// Replaces the state with a local or received snapshot and returns its deduplication table.
-    pub fn install_snapshot(
-        &self,
-        index: u64,
-        mut snapshot: Bytes,
-    ) -> Result<DedupTable, ApplyError> {
-        let version = snapshot.try_get_u8()?;
-        if version != SNAPSHOT_VERSION {
-            return Err(ApplyError::SnapshotVersion(version));
+    pub fn install_snapshot(&self, index: u64, snapshot: Bytes) -> Result<DedupTable, ApplyError> {
+        if Some(index) <= self.loaded_index {
+            return Ok(self.inner.lock().applied.dedup.clone());
         }
-        let mut entries = Vec::new();
-        for _ in 0..snapshot.try_get_u32_le()? {
-            let mut get_u64 = || snapshot.try_get_u64_le();
-            let sender = NodeBoot { node: NodeId(get_u64()?), boot: get_u64()? };
-            entries.push((sender, get_u64()?));
-        }
-        let dedup = DedupTable::restore(entries);
-        let state =
-            dump::read(&snapshot).map_err(|error| ApplyError::CorruptSnapshot(error.reason))?;
+        let applied = AppliedMetadata::from_snapshot(index, snapshot)?;
         let mut inner = self.inner.lock();
-        let outcome = diff_states(&inner.state, &state);
-        (inner.state, inner.dedup, inner.applied) = (state, dedup.clone(), index);
-        let Inner { state, leases, .. } = &mut *inner;
-        leases.on_applied(state, lease_clock::now());
+        let outcome = diff_states(&inner.applied.state, &applied.state);
+        inner.leases.on_applied(&applied.state, lease_clock::now());
+        (inner.applied, inner.writer.index) = (applied, None);
         if !inner.starting {
-            self.observer.before_publish(&self.local_node, &inner.state, &outcome, false);
+            inner.rewrite_store_if_stale();
+            self.observer.before_publish(&self.local_node, &inner.applied.state, &outcome, false);
         }
-        self.publish(&inner.state, true);
-        Ok(dedup)
+        self.publish(&inner.applied.state, true);
+        Ok(inner.applied.dedup.clone())
     }
 
-    /// Flushes the key-value store and releases the journal records that it covers.
-    fn flush(&self, inner: &mut Inner) {
-        let caught_up = if inner.kv_stale {
-            store::save_all(&*self.kv, &inner.state, inner.applied)
-        } else {
-            Ok(())
-        };
-        match caught_up.and_then(|()| self.kv.flush()) {
-            Ok(()) => {
-                inner.kv_stale = false;
-                let (first, last) = (Seq(1), Seq(inner.applied));
-                self.journal.submit(vec![Op::Release { stream: METADATA_STREAM, first, last }]);
-                inner.flushed = inner.applied;
-            }
-            Err(error) => tracing::error!(%error, "failed to flush the metadata store"),
-        }
-    }
-
-    /// Flushes the key-value store before shutdown. Does nothing on a clustered node.
-    pub fn flush_all(&self) {
-        if self.local_node.proposer.is_none() {
-            self.flush(&mut self.inner.lock());
+    /// Makes the current state durable in the key-value store.
+    pub fn flush(&self) -> impl Future<Output = Result<(), StoreError>> + use<> {
+        let mut inner = self.inner.lock();
+        let Inner { applied, writer, .. } = &mut *inner;
+        let (rewritten, kv) = (writer.rewrite_if_stale(applied), Arc::clone(&writer.kv));
+        drop(inner);
+        async move {
+            rewritten?;
+            let flushed = runtime::task::spawn_blocking(move || kv.flush()).await;
+            flushed.map_err(|error| StoreError { reason: error.to_string() })?
         }
     }
 }
@@ -573,7 +484,7 @@ fn needs_sync(state: &State, command: &Command) -> bool {
                     Destination::Exchange(name) => is_durable_exchange(&binding.vhost, name),
                 }
         }
-        Command::DeleteExclusiveQueues { .. } | Command::Restarted => false,
+        Command::DeleteExclusiveQueues { .. } => false,
         _ => true,
     }
 }

@@ -53,7 +53,7 @@ impl Cluster {
     /// Runs the steps in the module docs, for as long as it takes. `highest` is the highest
     /// sequence number in the metadata group's stream.
     pub async fn resync(&self, highest: Seq) -> Result<(), ResyncError> {
-        let Some(group) = &self.metadata_group else { return Ok(()) };
+        let group = &self.metadata_group;
         let (metadata, stream) = (&*group.replica.metadata, METADATA_GROUP.stream());
         tracing::warn!("{STATUS_MESSAGE}");
         retry(|| self.send_to_leader(group, FormationRequest::Leave)).await;

@@ -14,7 +14,7 @@ use raft::api::{BoxedFuture, NotConnected, RequestError, Transport};
 use crate::channel;
 use crate::send_queues::MessageSink;
 
-/// Shared handle to the peer links. Empty during early startup and on a standalone node.
+/// Shared handle to the peer links. Empty during early startup and without a peer listener.
 #[derive(Debug, Clone, Default)]
 pub struct PeerTransport(Arc<OnceLock<Arc<Links>>>);
 

@@ -505,7 +505,7 @@ pub enum Command {
         /// Node name, such as `leveret@n1`. Defaults to the target node (`--url`).
         node: Option<String>,
     },
-    /// Removes a stopped node and its quorum queue members from the cluster.
+    /// Removes a stopped or drained node and its quorum queue members from the cluster.
     ForgetClusterNode {
         /// Node name, such as `leveret@n1`.
         node: String,

@@ -195,7 +195,7 @@ impl Gateway {
 
     /// Whether this is a classic queue on another node or in a journal pair.
     pub(super) fn is_remote_classic(&self, queue: &Queue) -> bool {
-        let is_local = queue.home == NodeId(0) || queue.home == self.cx.cluster.local.node;
+        let is_local = queue.home == self.cx.cluster.local.node;
         // A journal pair can be briefly unavailable even when this node is the active one.
         queue.kind.capabilities().home_node && (queue.journal.is_some() || !is_local)
     }

@@ -11,7 +11,7 @@ pub struct IdGenerator {
 }
 
 impl IdGenerator {
-    /// Sets the node and boot numbers of subsequent IDs. A standalone node has number 0.
+    /// Sets the node and boot numbers of subsequent IDs.
     pub(crate) fn set_node(&self, node: u16, boot: u64) {
         self.boot.store(boot, Ordering::Release);
         self.node.store(node, Ordering::Release);

@@ -7,11 +7,7 @@ use bytes::Bytes;
 use cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
 use cluster::observer::MetadataObserver;
 use cluster::proposer::Proposer;
-use journal::journal::Journal;
-use journal::listener::NoopListener;
 use journal::op::Lsn;
-use journal::options::Options;
-use journal::sim::SimDisk;
 use journal_activation::file::JournalUid;
 use metadata::outcome::Outcome;
 use metadata::state::State;
@@ -41,10 +37,6 @@ pub(super) fn isolated_pair_context(
     dirs: Arc<dyn JournalDirs>,
     transport: Arc<dyn PairTransport>,
 ) -> PairContext {
-    let disk = Arc::new(SimDisk::new(0));
-    let idle_journal = Journal::open(Options::new("/idle"), disk, Arc::new(NoopListener));
-    let (idle_journal, recovery) = idle_journal.expect("journal opens on an empty disk");
-    drop(recovery);
     let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<PairRegistry>::default());
     let router = Arc::new(Router::new(State::new()));
     let local_node = LocalNode {
@@ -52,11 +44,10 @@ pub(super) fn isolated_pair_context(
         default_group_size: 3,
         consumer_timeout: None,
         capacity: usize::MAX,
-        proposer: Some(Arc::new(Proposer::new(local))),
+        proposer: Arc::new(Proposer::new(local)),
     };
     let parts = MetadataStoreDeps {
         published: Arc::clone(&router.state),
-        journal: Arc::new(idle_journal),
         observer: Box::new(NoopObserver),
         kv: Arc::new(MemoryStore::new()),
         durable: watch::channel(Lsn(0)).1,
@@ -68,7 +59,7 @@ pub(super) fn isolated_pair_context(
         cluster: Arc::new(NoPeers(local)),
         dirs,
         observer: None,
-        metadata: Arc::new(MetadataStore::new(parts, State::new(), 0, 0)),
+        metadata: Arc::new(MetadataStore::new(parts, None)),
         router,
         shards,
         pairs,

@@ -137,8 +137,6 @@ pub enum Command {
     DeleteGlobalParameter {
         name: Name,
     },
-    /// Deletes non-durable objects and exclusive queues after a standalone node has restarted.
-    Restarted,
     /// Registers a boot of a cluster node, or updates the node's record.
     PutNode(PutNode),
     /// Deletes the transient queues of a node whose boot has ended. A no-op if a later boot is
@@ -296,7 +294,7 @@ pub struct DeclareQueue {
     pub arguments: FieldTable,
     /// The declaring user.
     pub user: Name,
-    /// The home node of a classic queue; 0 on a standalone node.
+    /// The home node of a classic queue, assigned by the metadata store.
     #[serde(default = "ids::no_node", with = "ids::Node", skip_serializing_if = "ids::is_no_node")]
     pub home: NodeId,
     /// The member nodes of a quorum queue, initial leader first. See [`crate::placement`].

@@ -6,8 +6,9 @@ use amq_protocol_types::{AMQPValue, FieldTable, LongString, ShortString};
 use model::id::{ConnectionId, NodeId};
 
 use crate::boot::{self, DefaultUser};
-use crate::command::{Command, DeclareExchange, DeclareQueue};
+use crate::command::{Command, DeclareExchange, DeclareQueue, PutNode};
 use crate::objects::binding::{Binding, Destination};
+use crate::objects::node::NodeRole;
 use crate::objects::permission::Permission;
 use crate::objects::policy::{ApplyTo, Policy};
 use crate::objects::queue::Queue;
@@ -200,4 +201,16 @@ pub(crate) fn records(state: &State) -> Vec<crate::store::WriteOp> {
     });
     out.sort_by_key(|write| format!("{write:?}"));
     out
+}
+
+pub(crate) fn put_node(id: u64, name: &str, boot: u64) -> Command {
+    Command::PutNode(PutNode {
+        id,
+        name: name.into(),
+        address: format!("{name}:25672"),
+        role: NodeRole::Full,
+        boot,
+        boot_nonces: Vec::new(),
+        zone: None,
+    })
 }

@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn declaring_node_leads_and_group_size_is_odd() {
         let no_arguments = FieldTable::default();
-        assert_eq!(place(&State::new(), "q", &no_arguments), [2], "standalone node");
+        assert_eq!(place(&State::new(), "q", &no_arguments), [2], "no registered nodes");
         for (full, expected) in [(1, 1), (2, 1), (3, 3), (4, 3), (5, 3)] {
             let placed = place(&cluster(full, 1), "q", &no_arguments);
             assert_eq!(placed.len(), expected, "{full} nodes");

@@ -309,7 +309,7 @@ impl State {
         self.nodes().find(|node| &*node.name == name && !node.lost)
     }
 
-    /// Returns all nodes, including lost incarnations. Empty on a standalone node.
+    /// Returns all nodes, including lost incarnations.
     pub fn nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
         self.nodes.values()
     }

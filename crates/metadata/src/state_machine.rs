@@ -86,7 +86,6 @@ impl State {
             }
             Command::PutGlobalParameter(parameter) => self.put_global_parameter(parameter, out),
             Command::DeleteGlobalParameter { name } => self.delete_global_parameter(&name, out)?,
-            Command::Restarted => self.on_restarted(out),
             Command::PutNode(put) => self.put_node(put, out)?,
             Command::BootEnded { id, boot } => self.on_boot_ended(NodeId(id), boot, out),
             Command::ForgetNode { id } => self.forget_node(NodeId(id), out)?,

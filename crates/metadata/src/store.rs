@@ -1,6 +1,6 @@
 //! Metadata persistence in an ordered key-value store.
 //!
-//! Writes are not synced: the journal holds the commands, and those after [`last_applied`] are
+//! Writes are not synced: the Raft log holds the commands, and those after [`last_applied`] are
 //! replayed after a crash. Batches are atomic, so the records always form a consistent state.
 
 use std::collections::BTreeMap;
@@ -11,6 +11,10 @@ use crate::state::State;
 pub mod dump;
 mod load;
 pub(crate) mod record;
+
+/// Longer keys that start with this byte are left to the caller: [`load()`] ignores them and
+/// [`save_all`] deletes them.
+pub const AUXILIARY_TAG: u8 = record::APPLIED;
 
 /// A failure to read, write or decode stored metadata.
 #[derive(Debug, thiserror::Error)]
@@ -55,11 +59,11 @@ pub trait KvStore: std::fmt::Debug + Send + Sync {
     }
 }
 
-/// Writes a command's changes together with `applied`, its position in the journal. Pass an empty
+/// Writes a command's changes together with `applied`, its index in the Raft log. Pass an empty
 /// outcome to advance the position past a refused command.
 ///
 /// Non-durable objects are written too, so that a replay starts from the same state and produces
-/// the same results. `Command::Restarted` deletes them after the replay.
+/// the same results.
 ///
 /// # Errors
 /// If the store cannot be written. The next write must then be [`save_all`], because another `save`

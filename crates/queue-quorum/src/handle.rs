@@ -78,12 +78,11 @@ impl ClusterStatus for NodeClusterHandle {
     }
 
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {
-        self.cluster.metadata_group.as_ref().is_none_or(|group| {
-            let access = group.replica.metadata.state().access(user, &queue.vhost);
-            access.is_ok_and(|access| {
-                access.user.incarnation == incarnation
-                    && access.check_queue(Right::Read, &queue.name).is_ok()
-            })
+        let access =
+            self.cluster.metadata_group.replica.metadata.state().access(user, &queue.vhost);
+        access.is_ok_and(|access| {
+            access.user.incarnation == incarnation
+                && access.check_queue(Right::Read, &queue.name).is_ok()
         })
     }
 }

@@ -97,6 +97,10 @@ struct State {
     bytes_since_request: u64,
     /// The stream has been dropped and must not be written again.
     deleted: bool,
+    /// See [`GroupRecords::set_early_commit`](crate::records::GroupRecords::set_early_commit).
+    commits_early: bool,
+    /// LSN of the last entry that was reported as flushed before its sync.
+    early_lsn: Lsn,
     /// Bootstrap records, submitted together with the next operation.
     bootstrap_ops: Vec<Op>,
     /// Recovered body records, kept until the state machine installs the snapshot.
@@ -418,7 +422,13 @@ impl GroupLog {
         None
     }
 
-    /// Appends entries; `flushed` is called once they are durable.
+    pub(crate) fn set_early_commit(&self, enabled: bool) -> Lsn {
+        let mut state = self.state.lock();
+        state.commits_early = enabled;
+        state.early_lsn
+    }
+
+    /// Appends entries; `flushed` is called once they are durable, or at once with early commit.
     fn append(&self, entries: impl IntoIterator<Item = Entry>, flushed: FlushCallback) {
         let mut state = self.state.lock();
         let mut ops = Vec::new();
@@ -451,6 +461,11 @@ impl GroupLog {
         state.slots.range_mut(old_len..).for_each(|slot| slot.lsn = lsn);
         state.cached_bytes += added;
         self.storage.budget.add(added);
+        if state.commits_early {
+            state.early_lsn = lsn;
+            drop(state);
+            return flushed.io_completed(Ok(()));
+        }
         drop(state);
         let watermark = &self.storage.watermark;
         watermark.on_reached(self.durability(), lsn, move |result| flushed.io_completed(result));

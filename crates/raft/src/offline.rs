@@ -25,7 +25,7 @@ use crate::codec::WriteExt;
 use crate::record::{EntryKind, RecordHeader};
 use crate::recovered::{RecoveredEntry, RecoveredLog};
 use crate::snapshot;
-use crate::types::{LogId, Membership, log_id, vote};
+use crate::types::{LogId, Membership, SnapshotMeta, StoredMembership, log_id, vote};
 
 const READ_BATCH_ENTRIES: usize = 256;
 
@@ -37,10 +37,10 @@ pub struct OfflineLog {
 }
 
 /// The index and term of the last log entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LogEnd {
-    pub index: u64,
     pub term: u64,
+    pub index: u64,
 }
 
 /// An item produced by [`OfflineLog::replay`].
@@ -140,11 +140,8 @@ impl OfflineLog {
         let vote_term = self.recovered.vote.map_or(0, |(vote, _)| vote.leader_id.term);
         // Exceed every term this member has seen, so that no earlier leader has written in it.
         let term = term.max(vote_term) + 1;
-        let members =
-            Membership::new(vec![BTreeSet::from([local_id.0])], BTreeMap::from([(local_id.0, ())]))
-                .expect("the voter is a member");
         let mut encoded = BytesMut::new();
-        encoded.put_membership(&members);
+        encoded.put_membership(&sole_membership(local_id));
         let kind = EntryKind::Membership;
         let mut records = vec![
             (RecordHeader::Vote(vote(term, local_id.0, false)), Bytes::new()),
@@ -167,5 +164,63 @@ impl OfflineLog {
         // Release the superseded vote.
         ops.extend(self.recovered.vote.map(|(_, at)| Op::Release { stream, first: at, last: at }));
         ops
+    }
+}
+
+fn sole_membership(local_id: NodeId) -> Membership {
+    Membership::new(vec![BTreeSet::from([local_id.0])], BTreeMap::from([(local_id.0, ())]))
+        .expect("the voter is a member")
+}
+
+/// Support for a state machine that keeps its own copy of the applied state.
+impl RecoveredLog {
+    /// Returns whether the log continues a state that has applied the entries up to `applied`. If
+    /// so, those entries are marked as committed, because the saved commit index may lag.
+    pub fn resume_at(&mut self, applied: LogEnd) -> bool {
+        let id = log_id(applied.term, applied.index);
+        if let Some((snapshot, _)) = self.snapshot
+            && snapshot.index >= id.index
+        {
+            return snapshot == id;
+        }
+        match &mut self.committed {
+            Some((committed, _)) if self.entries.iter().any(|entry| entry.id == id) => {
+                *committed = id.max(*committed);
+                true
+            }
+            Some(_) | None => false,
+        }
+    }
+
+    /// Replaces the log up to `applied` with a snapshot of `state`. `local_id` must be the only
+    /// member of the group. The returned operations must be durable before the group starts.
+    ///
+    /// # Errors
+    /// Fails if entries after `applied` are missing from the middle of the log.
+    pub fn replace_prefix(
+        &mut self,
+        stream: StreamId,
+        local_id: NodeId,
+        applied: LogEnd,
+        state: &Bytes,
+    ) -> Result<Vec<Op>, OfflineError> {
+        let id = log_id(applied.term, applied.index);
+        if let Some((purged, _)) = self.purged.filter(|(purged, _)| purged.index > id.index) {
+            return Err(OfflineError::Corrupt(format!("entries are purged up to {purged}")));
+        }
+        let last_membership = StoredMembership::new(Some(id), sole_membership(local_id));
+        let meta = SnapshotMeta { last_log_id: Some(id), last_membership };
+        let mut ops = Vec::new();
+        for (header, payload) in [
+            (RecordHeader::Snapshot(id), snapshot::encode(&meta, state)),
+            (RecordHeader::Purged(id), Bytes::new()),
+        ] {
+            let (seq, meta) = (Seq(self.highest + 1), header.encode());
+            self.add_record(seq, meta.as_slice(), 0);
+            let (class, payload) = (PutClass::Reserved, Payload::Bytes(payload));
+            ops.push(Op::Put { stream, seq, class, meta, payload });
+        }
+        self.validate();
+        self.corruption().map_or(Ok(ops), |reason| Err(OfflineError::Corrupt(reason.to_owned())))
     }
 }

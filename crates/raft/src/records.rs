@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use journal::op::{Payload, PutClass};
+use journal::op::{Lsn, Payload, PutClass};
 use model::id::Seq;
 
 use crate::group_log::GroupLog;
@@ -34,6 +34,15 @@ impl GroupRecords {
                 on_stored(positions);
             }
         });
+    }
+
+    /// Makes later entries commit when they are submitted to the journal, without waiting for the
+    /// sync. Returns the LSN of the last such entry, which a crash can undo until it is durable.
+    ///
+    /// Only for a group with one member. Before adding a learner, disable this and wait until the
+    /// returned LSN is durable; otherwise the learner could apply an entry that the leader loses.
+    pub fn set_early_commit(&self, enabled: bool) -> Lsn {
+        self.log.set_early_commit(enabled)
     }
 
     /// Releases entry or body records. Entries must have been purged first

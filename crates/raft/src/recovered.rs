@@ -11,7 +11,7 @@ use crate::record::{EntryKind, RecordHeader};
 use crate::types::{LogId, Vote, vote};
 
 /// The recovered records of one group.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct RecoveredLog {
     /// The log, in order and without gaps.
     pub(crate) entries: Vec<RecoveredEntry>,

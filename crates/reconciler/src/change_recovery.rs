@@ -12,7 +12,7 @@
 //! ```
 //!
 //! The Raft membership is authoritative and the records follow it, except that the record of a
-//! member that has not started requests an add. Each clustered node runs one task, which scans
+//! member that has not started requests an add. Each node runs one task, which scans
 //! after gaining leadership of a queue, after a peer connects, and periodically.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -89,7 +89,7 @@ impl RecoveryQueue {
 
 /// Runs the recovery loop until shutdown.
 pub async fn run(members: Arc<MembershipService>) {
-    let Some(group) = &members.cluster.metadata_group else { return };
+    let group = &members.cluster.metadata_group;
     let mut backlog = RecoveryQueue::default();
     let mut tasks: JoinSet<QueueId> = JoinSet::new();
     let (mut next_full_scan, mut next_scan) = (Instant::now(), Instant::now() + SCAN_INTERVAL);

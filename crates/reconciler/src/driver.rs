@@ -113,11 +113,8 @@ impl Reconciler {
         *self.settings.lock()
     }
 
-    /// Runs until shutdown. Returns immediately on a standalone node.
+    /// Runs until shutdown.
     pub async fn run(self: Arc<Self>) {
-        if self.cluster.metadata_group.is_none() {
-            return;
-        }
         tokio::join!(run_loop(&self), self.poll_lost_replicas());
     }
 

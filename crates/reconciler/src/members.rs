@@ -233,21 +233,20 @@ impl MembershipService {
     /// leader.
     ///
     /// # Errors
-    /// Fails if the node is running or unknown, or if no majority is reachable.
+    /// Fails if the node is unknown or running without being drained, or if no majority is reachable.
     pub async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {
         let state = self.metadata.state();
         let Some(record) = state.node(node) else {
             return Err(Refusal::not_found(format!("no node '{node}'")));
         };
-        if self.is_up(node) {
+        // One of two nodes can be removed only with its own vote, so it must still be running.
+        if node == self.cluster.local.node || (self.is_up(node) && !record.maintenance) {
             return Err(Refusal::precondition(format!(
-                "node '{}' is running; it must be stopped before it can be forgotten",
+                "node '{}' is running; stop or drain it, then forget it from another node",
                 record.name
             )));
         }
-        let Some(group) = &self.cluster.metadata_group else {
-            return Err(Refusal::not_allowed("this node is not clustered"));
-        };
+        let group = &self.cluster.metadata_group;
         if group.proposer.leader() != Some(self.cluster.local.node) {
             return Err(no_majority());
         }
@@ -265,7 +264,7 @@ impl MembershipService {
     /// See [`check_forget`](Self::check_forget).
     pub async fn forget_node(&self, node: NodeId) -> Result<(), Refusal> {
         self.check_forget(node).await?;
-        let Some(group) = &self.cluster.metadata_group else { return Err(no_majority()) };
+        let group = &self.cluster.metadata_group;
         let (voters, learners) = group.proposer.members();
         if voters.contains(&node) || learners.contains(&node) {
             self.cluster
@@ -283,12 +282,7 @@ impl MembershipService {
     pub fn eligible_nodes(&self) -> Vec<NodeId> {
         let state = self.metadata.state();
         let eligible = state.nodes().filter(|node| node.accepts_new_queues());
-        let mut running: Vec<NodeId> =
-            eligible.map(|node| node.id).filter(|node| self.is_up(*node)).collect();
-        if state.nodes().next().is_none() {
-            running.push(self.cluster.local.node);
-        }
-        running
+        eligible.map(|node| node.id).filter(|node| self.is_up(*node)).collect()
     }
 
     /// Returns whether `node` is the local node or a connected peer.

@@ -27,11 +27,6 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 pub trait MembershipBackend: Send + Sync + 'static {
     fn local_id(&self) -> NodeId;
 
-    /// Returns the node's name if it is standalone, in which case the metadata has no node records.
-    fn standalone_name(&self) -> Option<Arc<str>> {
-        None
-    }
-
     /// Returns the locally applied metadata.
     fn state(&self) -> Arc<State>;
 
@@ -85,10 +80,6 @@ pub(crate) struct NodeBackend {
 impl MembershipBackend for NodeBackend {
     fn local_id(&self) -> NodeId {
         self.cluster.local.node
-    }
-
-    fn standalone_name(&self) -> Option<Arc<str>> {
-        self.cluster.metadata_group.is_none().then(|| Arc::from(&*self.cluster.name))
     }
 
     fn state(&self) -> Arc<State> {

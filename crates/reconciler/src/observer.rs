@@ -136,10 +136,7 @@ impl Observer {
             declared: placement::declared_size(&queue.arguments, cx.settings.initial_group_size),
         });
         self.refresh_load(cx.now, &state);
-        let nodes = match backend.standalone_name() {
-            Some(name) => vec![standalone_node(backend.local_id(), name)],
-            None => self.nodes(&state, |node| backend.is_up(node)),
-        };
+        let nodes = self.nodes(&state, |node| backend.is_up(node));
         let members = status.members.iter().map(|member| self.member(&state, id, member));
         let members: Vec<Member> = members.collect();
         let unstarted = queue.members.iter().filter(|member| {
@@ -163,10 +160,6 @@ impl Observer {
         };
         Some((desired, observed))
     }
-}
-
-fn standalone_node(id: NodeId, name: Arc<str>) -> Node {
-    Node { id, name, is_up: true, is_drained: false, hosts_queues: true, zone: None, load: 0 }
 }
 
 #[cfg(test)]

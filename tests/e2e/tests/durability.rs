@@ -1,4 +1,4 @@
-//! Recovery from restarts and crashes, disk usage and resource alarms on a standalone node.
+//! Recovery from restarts and crashes, disk usage and resource alarms on a single node.
 
 use std::fs::{self, File};
 use std::time::{Duration, Instant};

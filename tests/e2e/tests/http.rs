@@ -1,4 +1,4 @@
-//! The HTTP management API on a standalone node.
+//! The HTTP management API on a single node.
 
 use std::time::{Duration, Instant};
 

@@ -14,7 +14,7 @@ use e2e::table;
 use e2e::wait::{until, until_some_within};
 
 /// Runs an offline `leveret` subcommand.
-fn run_leveret(arguments: &[&str]) -> Output {
+pub(crate) fn run_leveret(arguments: &[&str]) -> Output {
     Command::new(node::binary()).args(arguments).output().expect("failed to run leveret")
 }
 
@@ -23,7 +23,7 @@ fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&combined).into_owned()
 }
 
-fn copy_dir(from: &Path, to: &Path) {
+pub(crate) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir_all(to).expect("failed to create directory");
     for entry in fs::read_dir(from).expect("failed to read directory") {
         let entry = entry.expect("failed to read directory entry");
@@ -48,7 +48,7 @@ pub(crate) fn fill(cluster: &Cluster, node: usize, queue: &str, messages: u64) {
 }
 
 /// Asserts that the node exits with an error and logs `expected_log`.
-fn assert_startup_fails(node: &mut Node, expected_log: &str) {
+pub(crate) fn assert_startup_fails(node: &mut Node, expected_log: &str) {
     let status = node.await_exit();
     assert!(!status.success(), "{status}");
     assert!(node.log().contains(expected_log), "{expected_log}:\n{}", node.log());
@@ -137,20 +137,20 @@ fn reincarnate_validates_the_data_directory() {
         output_text(&on_empty_dir)
     );
 
-    let mut standalone = node::NodeBuilder::new().start();
-    let path = standalone.directory.display().to_string();
+    let mut single = node::NodeBuilder::new().start();
+    let path = single.directory.display().to_string();
     let running = run_leveret(&["reincarnate", &path]);
     assert_eq!(running.status.code(), Some(65));
     assert!(output_text(&running).contains("is in use by process"), "{}", output_text(&running));
-    standalone.stop();
-    let on_standalone = run_leveret(&["reincarnate", &path]);
-    assert!(on_standalone.status.success());
+    single.stop();
+    let on_single = run_leveret(&["reincarnate", &path]);
+    assert!(on_single.status.success());
     assert!(
-        output_text(&on_standalone).contains("belongs to a standalone node"),
+        output_text(&on_single).contains("belongs to a single node"),
         "{}",
-        output_text(&on_standalone)
+        output_text(&on_single)
     );
-    standalone.start();
+    single.start();
 }
 
 #[test]
@@ -290,12 +290,12 @@ fn a_node_of_an_earlier_cluster_is_refused_under_the_name_of_a_member() {
 #[test]
 fn a_lost_identity_is_refused_on_every_start() {
     let mut cluster = ClusterBuilder::new().start();
-    let mut standalone = node::NodeBuilder::new().start();
-    e2e::cluster::channel(standalone.amqp)
+    let mut single = node::NodeBuilder::new().start();
+    e2e::cluster::channel(single.amqp)
         .unwrap()
         .declare_queue(1, "q", DURABLE, &quorum_arguments())
         .unwrap();
-    for node in [cluster.node(2), &mut standalone] {
+    for node in [cluster.node(2), &mut single] {
         node.kill();
         let (identity, saved) = (node.directory.join("identity"), node.temp_dir().join("saved"));
         fs::rename(&identity, &saved).unwrap();

@@ -40,7 +40,7 @@ fn named_journal_dir(cluster: &Cluster, node: usize) -> PathBuf {
     entries.next().unwrap().unwrap().path().join("data")
 }
 
-fn await_three_voters(cluster: &Cluster, queue: &str) {
+pub(crate) fn await_three_voters(cluster: &Cluster, queue: &str) {
     until_some_within(SYNC_TIMEOUT, "the lost member is replaced", || {
         let rows = cluster.api(0).get_json(&format!("queues/quorum/%2F/{queue}/status"));
         let voters = rows.as_array()?.iter().filter(|row| {
@@ -111,7 +111,7 @@ fn a_node_without_its_journal_directory_gets_new_members() {
 }
 
 #[test]
-fn a_standalone_node_serves_the_rest_and_reports_the_loss_until_it_is_acknowledged() {
+fn a_single_node_serves_the_rest_and_reports_the_loss_until_it_is_acknowledged() {
     for arguments in [table! {}, quorum_arguments()] {
         let mut node = node::NodeBuilder::new().start();
         for body in ["kept", MARKER] {

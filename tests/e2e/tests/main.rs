@@ -43,6 +43,7 @@ mod reconciliation;
 mod reconciliation_table;
 mod requeue;
 mod routing;
+mod single_node;
 mod statistics;
 mod tls;
 mod tour;

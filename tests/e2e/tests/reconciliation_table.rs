@@ -169,7 +169,7 @@ fn run_passes(cluster: &Cluster, times: u64) {
 fn outcomes_with_one_node() {
     let cluster = start_cluster(1, false);
     declare(&cluster, "one-of-three", 1, 3);
-    // A standalone node runs no passes, so only the plan is checked.
+    run_passes(&cluster, 1);
     await_converged(&cluster, "one-of-three", 1, &["no_candidate"]);
 }
 

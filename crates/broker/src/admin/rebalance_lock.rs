@@ -21,11 +21,8 @@ async fn submit(
     Ok(node.metadata_store.submit(Command::Coordinate(change)).await?.coordination)
 }
 
-/// Acquires the lock and returns its fencing token. A standalone node needs no lock and returns 0.
+/// Acquires the lock and returns its fencing token.
 pub(super) async fn acquire(node: &Node) -> Result<u64, Refusal> {
-    if node.cluster.metadata_group.is_none() {
-        return Ok(0);
-    }
     let local = node.cluster.local;
     let request = CoordinationCommand::Acquire {
         id: Name::from(LOCK_ID),
@@ -54,9 +51,6 @@ pub(super) async fn acquire(node: &Node) -> Result<u64, Refusal> {
 /// # Errors
 /// Fails if the lease has expired, in which case another node may hold the lock.
 pub(super) async fn renew(node: &Node, token: u64) -> Result<(), Refusal> {
-    if token == 0 {
-        return Ok(());
-    }
     match submit(node, CoordinationCommand::Renew { id: Name::from(LOCK_ID), token }).await? {
         Some(CoordinationResult::Done) => Ok(()),
         _ => Err(Refusal::unavailable(
@@ -67,9 +61,8 @@ pub(super) async fn renew(node: &Node, token: u64) -> Result<(), Refusal> {
 
 /// Releases the lock. If that fails, the lease is left to expire.
 pub(super) async fn release(node: &Node, token: u64) {
-    if token != 0
-        && let Err(refusal) =
-            submit(node, CoordinationCommand::Release { id: Name::from(LOCK_ID), token }).await
+    if let Err(refusal) =
+        submit(node, CoordinationCommand::Release { id: Name::from(LOCK_ID), token }).await
     {
         tracing::info!(%refusal, "failed to release the rebalance lock; its lease will expire");
     }

@@ -85,7 +85,7 @@ async fn local_queue_view(node: &Node, queue: QueueId) -> Option<QueueView> {
     let view = node.gateway.call_shard(queue, command).await??;
     let is_local = match record.kind {
         QueueKind::Quorum => view.term.is_some() || view.is_leaderless,
-        QueueKind::Classic => record.home == NodeId(0) || record.home == node.cluster.local.node,
+        QueueKind::Classic => record.home == node.cluster.local.node,
     };
     is_local.then_some(view)
 }

@@ -126,7 +126,7 @@ pub const KEYS: &[Key] = &[
         "listeners.peer",
         Kind::Address,
         "\"127.0.0.1:25672\"",
-        "Listen address for connections from other nodes. Not opened on a standalone node.\n\
+        "Listen address for connections from other nodes. Opened only if cluster.secret is set.\n\
          Traffic between nodes is encrypted only if cluster.tls.* is set; otherwise use a\n\
          private network.",
     ),
@@ -143,9 +143,9 @@ pub const KEYS: &[Key] = &[
         Kind::List { choices: &[] },
         "[]",
         "Nodes of the cluster, each as \"NAME@ADDRESS:PORT\" with the address of its peer\n\
-         listener. All nodes can use the same list. If the list names no other node, the node\n\
-         runs standalone. A node that joins later needs to list only itself and one existing\n\
-         node, and discovers the rest.",
+         listener. All nodes can use the same list. If the list names no other node, an empty\n\
+         node starts a cluster of one. A node that joins later needs to list only itself and one\n\
+         existing node, and discovers the rest.",
     ),
     Key {
         secret: true,

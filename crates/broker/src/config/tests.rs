@@ -226,8 +226,8 @@ fn inconsistent_keys_are_rejected() {
         &["node.toml:1: log.level: invalid filter \"inf\": \"inf\" is not one of off, error, \
              warn, info, debug, trace"],
     );
-    let (standalone, _) = from_file("cluster.peers = [\"leveret@10.0.0.1:25672\"]").unwrap();
-    assert_eq!(standalone.cluster.peers, []);
+    let (single, _) = from_file("cluster.peers = [\"leveret@10.0.0.1:25672\"]").unwrap();
+    assert_eq!(single.cluster.peers, []);
     let (clustered, effective) = from_file(
         "node.name = \"a\"\ncluster.name = \"c\"\ncluster.secret = \"0123456789abcdef\"\n\
          cluster.peers = [\"a@10.0.0.1:25672\", \"b@10.0.0.2:25672\"]",

@@ -1,48 +1,50 @@
-//! Startup of a clustered node.
+//! Starts the local member of the metadata group and the peer links.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use cluster::admission::HandshakeInfo;
 use cluster::controller::ClusterController;
 use cluster::discovered_peers::is_dialable;
 use cluster::metadata_replica::MetadataReplica;
-use cluster::proposer::Proposer;
 use cluster::transport::PeerTransport;
 use cluster::{METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
-use metadata::state::State;
-use metadata::store;
+use metadata::access::password;
+use metadata::boot::{Bootstrap, DefaultUser};
+use metadata::command::Command;
+use metadata::objects::user::HashingAlgorithm;
 use model::address::Address;
 use peer::identity::Identity;
 use peer::links::Links;
 use peer::options::{DEFAULT_MAX_QUEUE_BYTES, Options};
 use peer::secret::Secret;
-use raft::recovered::RecoveredLog;
 use runtime::critical_task::spawn_critical;
 use tokio::sync::{Notify, watch};
 
-use crate::start::{ClusterComponents, OpenedStorage, StartError, highest_seq, standalone};
+use crate::config::Config;
+use crate::start::local_metadata::LocalMetadata;
+use crate::start::{ClusterComponents, OpenedStorage, StartError, highest_seq};
+
+/// How long the only voter waits for its own election and registration. If the disk is too full for
+/// them, the node starts anyway so that consumers can free space.
+const SOLE_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Replays the metadata that this node knows to be committed and starts connecting to its peers.
 ///
 /// # Errors
-/// Fails if the data directory belongs to a standalone node, the local metadata replica is corrupt,
-/// or the peer listener cannot be bound.
-pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, StartError> {
+/// Fails if the local metadata replica is corrupt, or the peer listener cannot be bound or is needed
+/// but not configured.
+pub(super) async fn join(
+    opened: &OpenedStorage,
+    local: LocalMetadata,
+) -> Result<ClusterComponents, StartError> {
     let config = &opened.config;
     let formed = opened.cluster_id.is_some();
-    let standalone_applied = store::last_applied(&*opened.kv).map_err(StartError::new)?;
-    if standalone_applied.is_some() && !formed {
-        return Err(StartError(format!(
-            "data_dir {} belongs to a standalone node; to migrate to a cluster, export its \
-             definitions and move its messages to a new node",
-            config.data_dir.display()
-        )));
-    }
-    let proposer = Arc::new(Proposer::new(opened.local));
-    let (metadata_store, router) =
-        opened.metadata_store(State::new(), 0, Some(Arc::clone(&proposer)));
+    let LocalMetadata { kv, stored, log } = local;
+    let (metadata_store, router) = opened.metadata_store(Arc::clone(&kv), stored);
+    let proposer = Arc::clone(&metadata_store.local_node.proposer);
     let transport = PeerTransport::default();
     let changed = Arc::new(Notify::new());
     let replica = Arc::new(MetadataReplica {
@@ -64,10 +66,9 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
         formed: AtomicBool::new(formed),
         membership_change: tokio::sync::Mutex::default(),
     };
-    let subsystems = opened.subsystems(Some(group));
+    let subsystems = opened.subsystems(group);
     let cluster = Arc::clone(&subsystems.cluster);
-    if formed && !opened.identity.resync {
-        let log = recover_metadata_log(opened)?;
+    if let Some(log) = log {
         cluster.start_metadata_group(log).await.map_err(StartError::new)?;
     }
     let state = router.state();
@@ -75,9 +76,20 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
     let initial_number = local_record.map(|node| node.number);
     let (number_sender, number) = watch::channel(initial_number);
 
-    let links = bind_peer_listener(opened, cluster.handshake_info()).await?;
-    let address = links.local_identity().address.clone();
-    transport.set_links(Arc::clone(&links));
+    let is_only_voter = cluster.is_only_voter();
+    if let Some(listener) = &config.listeners.peer
+        && !config.cluster.secret.is_empty()
+    {
+        transport.set_links(bind_peer_listener(opened, listener, cluster.handshake_info()).await?);
+    } else if !is_only_voter {
+        return Err(StartError(format!(
+            "data_dir {} belongs to a cluster with other nodes; set cluster.secret, listeners.peer \
+             and cluster.peers, or run `leveret recover-metadata` if those nodes are lost",
+            config.data_dir.display()
+        )));
+    }
+    let links = transport.links();
+    let address = links.map(|links| links.local_identity().address.clone()).unwrap_or_default();
     let dispatcher = Arc::new(PeerDispatcher(Arc::downgrade(&cluster)));
     let proposer_loop = Arc::clone(&proposer).run(Arc::clone(&dispatcher));
     let controller = ClusterController {
@@ -87,7 +99,7 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
         address,
         role: config.node.role,
         zone: config.node.zone.as_deref().map(Into::into),
-        bootstrap: standalone::bootstrap_command(config),
+        bootstrap: bootstrap_command(config),
         node_number: number_sender,
         data_dir: config.data_dir.clone(),
         registration_persisted: parking_lot::Mutex::new(false),
@@ -99,7 +111,17 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
         metadata_store.submit_detached(controller.registration());
     }
     let mut tasks = vec![spawn_critical("metadata proposer", &opened.failed_sender, proposer_loop)];
-    links.serve(dispatcher);
+    if is_only_voter {
+        let elected = tokio::time::timeout(SOLE_ELECTION_TIMEOUT, controller.lead_alone()).await;
+        if let Ok(result) = elected {
+            result.map_err(StartError::new)?;
+        } else {
+            tracing::warn!("the journal is slow or full; metadata changes are delayed");
+        }
+    }
+    if let Some(links) = links {
+        links.serve(dispatcher);
+    }
     if opened.identity.resync {
         let limits = &opened.resource_limits;
         let memory = memory_budget::MemoryBudget::new(limits.memory_limit);
@@ -117,27 +139,15 @@ pub(super) async fn join(opened: &OpenedStorage) -> Result<ClusterComponents, St
         }
     }
     tasks.push(spawn_critical("cluster controller", &opened.failed_sender, controller.run()));
-    Ok(ClusterComponents { router, metadata_store, subsystems, number, tasks })
-}
-
-/// Collects the records of the metadata Raft group from the journal.
-pub(super) fn recover_metadata_log(opened: &OpenedStorage) -> Result<RecoveredLog, StartError> {
-    let (recovery, stream) = (&opened.recovery, METADATA_GROUP.stream());
-    let mut recovered = RecoveredLog::new(highest_seq(recovery, stream));
-    recovery
-        .for_each_in_stream(stream, |seq, meta, bytes| recovered.add_record(seq, meta, bytes))
-        .map_err(|error| StartError(format!("journal: {error}")))?;
-    Ok(recovered)
+    Ok(ClusterComponents { kv, router, metadata_store, subsystems, number, tasks })
 }
 
 async fn bind_peer_listener(
     opened: &OpenedStorage,
+    listener: &Address,
     info: HandshakeInfo,
 ) -> Result<Arc<Links>, StartError> {
     let config = &opened.config;
-    let Some(listener) = &config.listeners.peer else {
-        return Err(StartError("listeners.peer: required when cluster.peers is set".into()));
-    };
     let advertised = &config.cluster.advertised;
     let peers = config.cluster.peers.iter();
     let options = Options {
@@ -185,4 +195,18 @@ async fn resolve(address: &Address) -> Result<SocketAddr, StartError> {
         .await
         .map_err(|error| resolve_error(error.to_string()))?;
     addresses.next().ok_or_else(|| resolve_error("the host name resolved to no address".into()))
+}
+
+/// Returns the command that creates the default virtual host and user on the first boot.
+fn bootstrap_command(config: &Config) -> Command {
+    let defaults = &config.first_boot;
+    let password = defaults.password.as_bytes();
+    let user = defaults.user.as_deref().map(|name| DefaultUser {
+        name: name.into(),
+        password_hash: password::hash(HashingAlgorithm::Sha256, rand::random(), password),
+        tags: vec!["administrator".to_owned()],
+    });
+    let internal_cluster_id = Some(format!("leveret-cluster-id-{:032x}", rand::random::<u128>()));
+    let vhost = defaults.vhost.as_str().into();
+    Command::Bootstrap(Bootstrap { vhost, user, internal_cluster_id })
 }

@@ -2,7 +2,7 @@
 //!
 //! The file holds one entry in the format of `cluster.peers` and is treated as part of that list,
 //! so the configuration need not name any peer. Resetting the node deletes the file, which makes
-//! the node standalone again.
+//! the node start a cluster of one.
 
 use std::path::Path;
 

@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cluster::identity::NodeIdentity;
 use cluster::proposal::Proposal;
 use cluster::{METADATA_GROUP, identity};
 use journal::handle::JournalHandle;
@@ -25,14 +26,14 @@ use metadata::coordination::CoordinationCommand;
 use metadata::objects::node::Node;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
+use metadata::store::MemoryStore;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use raft::offline::{OfflineError, OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
 
 use crate::config::Config;
 use crate::node::cluster_name;
-use crate::platform::System;
-use crate::start::{OpenedStorage, StartError, clustered, has_stream};
+use crate::start::{OpenedStorage, StartError, has_stream, local_metadata};
 
 /// Maximum number of lost queues that the summary lists by name.
 const MAX_LISTED_QUEUES: usize = 20;
@@ -77,7 +78,7 @@ pub(crate) fn recover(
     if identity::read(&directory)?.is_none() {
         return Err(StartError(format!("{} is not a Leveret data directory", directory.display())));
     }
-    let offline = OfflineMetadata::read(OpenedStorage::open(config, None, &System)?)?;
+    let offline = OfflineMetadata::read(OpenedStorage::open_offline(config)?)?;
     let OfflineMetadata { state, offline_log, opened } = offline;
     let local = opened.local;
     let local_record = state.node(local.node).map(Arc::clone).ok_or_else(|| {
@@ -125,6 +126,8 @@ pub(crate) fn recover(
         return Ok(RecoverOutcome::NotConfirmed(cluster));
     }
 
+    // The commands of the plan are numbered as those of a new boot.
+    let NodeIdentity { local, boot_nonces, .. } = identity::begin_boot(&directory, |_| ())?;
     let cluster_id = loop {
         let candidate: u64 = rand::random();
         if candidate != 0 && candidate != state.cluster_id() {
@@ -137,7 +140,7 @@ pub(crate) fn recover(
         address: local_record.address.clone(),
         role: local_record.role,
         boot: local.boot,
-        boot_nonces: opened.identity.boot_nonces,
+        boot_nonces,
         zone: local_record.zone.clone(),
     };
     let commands = plan.commands(put, cluster_id);
@@ -176,7 +179,7 @@ pub(super) fn close_journal(journal: Arc<journal::journal::Journal>) -> Result<(
 }
 
 impl OfflineMetadata {
-    /// Rebuilds the metadata of a clustered node from its entire Raft log, including uncommitted
+    /// Rebuilds the metadata from the entire Raft log, including uncommitted
     /// entries.
     pub(super) fn read(opened: OpenedStorage) -> Result<Self, StartError> {
         let directory = opened.config.data_dir.display();
@@ -187,9 +190,9 @@ impl OfflineMetadata {
             StartError(format!("failed to load metadata from data_dir {directory}: {error}"))
         };
         let offline_log =
-            OfflineLog::new(METADATA_GROUP.stream(), clustered::recover_metadata_log(&opened)?)
+            OfflineLog::new(METADATA_GROUP.stream(), local_metadata::recover_log(&opened)?)
                 .map_err(load_error)?;
-        let (metadata_store, router) = opened.metadata_store(State::new(), 0, None);
+        let (metadata_store, router) = opened.metadata_store(Arc::new(MemoryStore::new()), None);
         let log: &dyn JournalHandle = &*opened.journal;
         offline_log
             .replay(log, |item| match item {

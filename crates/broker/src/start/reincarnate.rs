@@ -12,15 +12,14 @@ use cluster::identity;
 use journal_pair::abandoned;
 
 use crate::config::{Config, sources};
-use crate::platform::System;
 use crate::start::recover::{OfflineMetadata, close_journal};
 use crate::start::{OpenedStorage, StartError};
 
 /// The outcome of [`reincarnate`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ReincarnateOutcome {
-    /// Nothing was changed: a standalone node has no peers and can keep its identity.
-    Standalone,
+    /// Nothing was changed: a single node has no peers and can keep its identity.
+    SingleNode,
     /// Nothing was changed: the directory may hold messages, and deleting them requires `--force`.
     ForceRequired,
     /// The directory has a new identity.
@@ -42,14 +41,14 @@ pub(crate) fn reincarnate(
     let Some(previous) = identity::read(directory)? else {
         return Err(StartError(format!("{dir_name} is not a Leveret data directory")));
     };
-    let opened = OpenedStorage::open(config_for(directory)?, None, &System)?;
-    if opened.cluster_id.is_none() {
+    let opened = OpenedStorage::open_offline(config_for(directory)?)?;
+    if opened.cluster_id.is_none() || (previous.sole_member && !previous.superseded) {
         close_journal(opened.journal)?;
         print(&format!(
-            "{dir_name} belongs to a standalone node, which needs no new identity and can be \
+            "{dir_name} belongs to a single node, which needs no new identity and can be \
              started as it is."
         ));
-        return Ok(ReincarnateOutcome::Standalone);
+        return Ok(ReincarnateOutcome::SingleNode);
     }
     print(
         "This deletes the node's messages and its copy of the metadata (vhosts, users, policies, \

@@ -26,7 +26,7 @@ use crate::config::{Config, MemoryLimit};
 use crate::node::Node;
 use crate::start::{self, RunningNode};
 
-/// A standalone node in a temporary directory.
+/// A single node in a temporary directory.
 pub(super) struct Fixture {
     pub(super) running: RunningNode,
     pub(super) dir: TempDir,
@@ -40,30 +40,32 @@ fn config(dir: &Path) -> Config {
 }
 
 impl Fixture {
-    pub(super) fn start() -> Self {
-        Self::start_with(|_| ())
+    pub(super) async fn start() -> Self {
+        Self::start_with(|_| ()).await
     }
 
-    pub(super) fn start_with(configure: impl FnOnce(&mut Config)) -> Self {
+    pub(super) async fn start_with(configure: impl FnOnce(&mut Config)) -> Self {
         let dir = tempfile::tempdir().expect("create temporary directory");
         let mut config = config(dir.path());
         configure(&mut config);
-        let running = start::start_standalone(config, None, &crate::platform::System)
+        let running = start::start_node(config, None, &crate::platform::System)
+            .await
             .expect("the node starts");
         Self { running, dir }
     }
 
     /// Starts a node with a memory limit of 0, which spills transient messages as soon as one is in
     /// memory.
-    pub(super) fn start_without_memory() -> Self {
-        Self::start_with(|config| config.memory.limit = MemoryLimit::Bytes(0))
+    pub(super) async fn start_without_memory() -> Self {
+        Self::start_with(|config| config.memory.limit = MemoryLimit::Bytes(0)).await
     }
 
     pub(super) async fn restart(self) -> Self {
         let Self { running, dir } = self;
         let config = running.node.config.clone();
         running.stop(Duration::from_secs(10)).await;
-        let running = start::start_standalone(config, None, &crate::platform::System)
+        let running = start::start_node(config, None, &crate::platform::System)
+            .await
             .expect("the node starts again");
         Self { running, dir }
     }

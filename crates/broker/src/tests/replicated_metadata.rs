@@ -43,7 +43,7 @@ fn apply(fixture: &Fixture, entry: CommittedEntry) -> Vec<String> {
 
 #[tokio::test]
 async fn commands_apply_exactly_once_and_in_order() {
-    let fixture = Fixture::start();
+    let fixture = Fixture::start().await;
     assert_eq!(
         apply(&fixture, entry(1, SENDER, 1, &[vhost("a"), vhost("b")])),
         ["1 created", "2 created"]
@@ -80,7 +80,7 @@ async fn commands_apply_exactly_once_and_in_order() {
 
 #[tokio::test]
 async fn snapshot_restores_state_and_dedup_table() {
-    let (source, target) = (Fixture::start(), Fixture::start());
+    let (source, target) = (Fixture::start().await, Fixture::start().await);
     apply(&source, entry(1, SENDER, 1, &[vhost("a"), vhost("b")]));
     let snapshot = source.running.node.metadata_store.snapshot();
     let dedup = target
@@ -104,7 +104,7 @@ async fn snapshot_restores_state_and_dedup_table() {
 
 #[tokio::test]
 async fn entry_with_unknown_version_is_an_error() {
-    let fixture = Fixture::start();
+    let fixture = Fixture::start().await;
     let newer = CommittedEntry { payload: Bytes::from_static(&[9, 9]), ..entry(1, SENDER, 1, &[]) };
     let error =
         fixture.running.node.metadata_store.apply_committed(&[newer]).expect_err("unknown version");
@@ -113,7 +113,7 @@ async fn entry_with_unknown_version_is_an_error() {
 
 #[tokio::test]
 async fn malformed_commands_and_entries_of_a_known_version_are_rejected() {
-    let fixture = Fixture::start();
+    let fixture = Fixture::start().await;
     let commands = vec![vec![Command::VERSION, b'{'].into(), vhost("a").encode()];
     let payload = Proposal { sender: SENDER, first_seq: 1, commands }.encode();
     let truncated = CommittedEntry { payload: payload.slice(..27), ..entry(1, SENDER, 1, &[]) };

@@ -12,7 +12,7 @@ use super::fixture::{Fixture, queue};
 
 /// Connects `guest` to one node, changes another, and installs its snapshot on the first.
 async fn check_closed_by_snapshot(delete: Command, recreate: bool, reason: &str) {
-    let (leader, follower) = (Fixture::start(), Fixture::start());
+    let (leader, follower) = (Fixture::start().await, Fixture::start().await);
     let mut client = follower.client().await;
     let metadata_store = &leader.running.node.metadata_store;
     let before = metadata_store.state();

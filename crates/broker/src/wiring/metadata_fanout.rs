@@ -10,6 +10,7 @@ use metadata::objects::member::initial_members;
 use metadata::outcome::Outcome;
 use metadata::state::State;
 use model::id::QueueId;
+use model::sequencing::NodeBoot;
 use queue_shard::command::{Batch, Command, DeleteConditions, QueueOp};
 use queue_shard::shards::Shards;
 use queue_shard::spec::{Placement, QueueSpec, journal_owner, uses_queue_rpc};
@@ -33,17 +34,18 @@ impl MetadataFanout {
 impl MetadataObserver for MetadataFanout {
     fn before_publish(&self, node: &LocalNode, state: &State, outcome: &Outcome, is_live: bool) {
         // Every node applies the change, but the sum over nodes must count it once.
-        let proposer = node.proposer.as_ref();
-        let is_leader = proposer.is_none_or(|proposer| proposer.leader() == Some(node.local.node));
+        let is_leader = node.proposer.leader() == Some(node.local.node);
         let mut counters = Counters::default();
         for queue in &outcome.queues_created {
             counters.queues_created += u64::from(is_leader);
             let mut spec = Box::new(QueueSpec::new(state, queue, node.consumer_timeout));
             if let Placement::Quorum { members, initial_leader } = &mut spec.placement {
+                // If the recorded boot is still running, it is not replaying this declaration.
                 *initial_leader = initial_members(members)
                     .first()
                     .filter(|_| is_live)
-                    .and_then(|first| node.recorded_boot(state, *first));
+                    .and_then(|first| state.node(*first))
+                    .map(|record| NodeBoot { node: record.id, boot: record.boot });
             }
             if let Some(owner) = spec.placement.journal() {
                 self.pairs.post(owner.journal, || Command::Open(spec.clone()));

@@ -80,11 +80,13 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let (local_name, others) = (cx.node.stats().name, cx.node.other_nodes());
     let is_running = |node: &NodeId| {
         let name = names.name_of(*node);
-        name == local_name || others.iter().any(|other| other.running && other.name == name)
+        let is_drained = cx.state.node(*node).is_some_and(|record| record.maintenance);
+        name == local_name
+            || (!is_drained && others.iter().any(|other| other.running && other.name == name))
     };
     if nodes.iter().any(is_running) {
         let reason =
-            format!("node {name} is running; it must be stopped before it can be forgotten");
+            format!("node {name} is running; stop or drain it, then forget it from another node");
         return Err(ApiError::bad_request(reason));
     }
     let queues = cx.state.all_queues().map(|queue| &**queue);

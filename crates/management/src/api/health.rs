@@ -323,9 +323,7 @@ async fn check_ghost_members<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse 
     let is_node_gone = |node| cx.state.node(node).is_none_or(|node| node.lost);
     let mut queues = Vec::new();
     for queue in cx.state.all_queues().filter(|queue| is_quorum(queue)) {
-        // A standalone node has no node record.
-        let has_dangling_member =
-            cx.state.nodes().next().is_some() && queue.nodes().any(is_node_gone);
+        let has_dangling_member = queue.nodes().any(is_node_gone);
         let is_lost = queue.members.iter().any(|member| member.stage == MemberStage::Lost);
         if has_dangling_member || is_lost || lost.contains(&queue.id) {
             queues.push(queue_to_json(queue));

@@ -31,7 +31,7 @@ pub struct Queue {
     pub arguments: FieldTable,
     /// The declaring user.
     pub user_who_performed_action: Name,
-    /// The home node of a classic queue; 0 on a standalone node.
+    /// The home node of a classic queue.
     #[serde(default = "ids::no_node", with = "ids::Node", skip_serializing_if = "ids::is_no_node")]
     pub home: NodeId,
     /// The named journal that stores a classic queue. The journal's active node is the home node.

@@ -41,6 +41,9 @@ impl State {
                 if existing.boot < boot {
                     self.drop_transient_queues(&existing, out);
                     self.release_locks_of_earlier_boots(id.0, boot, out);
+                    if self.is_only_node(id) {
+                        self.drop_transient_exchanges(out);
+                    }
                 }
                 existing.number
             }
@@ -139,6 +142,22 @@ impl State {
         self.drop_queues(|queue| is_transient_on(queue, node), out);
     }
 
+    fn drop_transient_exchanges(&mut self, out: &mut Outcome) {
+        let exchanges = self.vhosts.values().flat_map(|vhost| vhost.exchanges.values());
+        let transient: Vec<_> = exchanges.filter(|exchange| !exchange.durable).cloned().collect();
+        for exchange in transient {
+            // The exchange may have been auto-deleted in an earlier iteration.
+            if self.exchange(&exchange.vhost, &exchange.name).is_some() {
+                self.drop_exchange(&exchange, out);
+            }
+        }
+    }
+
+    /// Whether no node other than `id` is registered, apart from previous incarnations.
+    pub fn is_only_node(&self, id: NodeId) -> bool {
+        self.nodes().all(|node| node.id == id || node.lost)
+    }
+
     /// Whether any queue would be deleted by a restart of the node.
     pub fn has_transient_queues(&self, node: &Node) -> bool {
         self.all_queues().any(|queue| is_transient_on(queue, node))
@@ -158,20 +177,7 @@ mod tests {
 
     use super::*;
     use crate::command::{Command, DeclareQueue};
-    use crate::fixture::{StateExt, exclusive, queue, state};
-    use crate::objects::node::NodeRole;
-
-    fn put(id: u64, name: &str, boot: u64) -> Command {
-        Command::PutNode(PutNode {
-            id,
-            name: name.into(),
-            address: format!("{name}:25672"),
-            role: NodeRole::Full,
-            boot,
-            boot_nonces: Vec::new(),
-            zone: None,
-        })
-    }
+    use crate::fixture::{StateExt, exclusive, put_node as put, queue, state};
 
     #[test]
     fn boot_from_copied_data_directory_is_refused() {

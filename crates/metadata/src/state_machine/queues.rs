@@ -89,17 +89,4 @@ impl State {
             out.deleted = true;
         }
     }
-
-    /// Deletes exclusive queues and non-durable queues and exchanges, along with their bindings.
-    pub(super) fn on_restarted(&mut self, out: &mut Outcome) {
-        self.drop_queues(|queue| !queue.durable || queue.exclusive_owner.is_some(), out);
-        let exchanges = self.vhosts.values().flat_map(|vhost| vhost.exchanges.values());
-        let transient: Vec<_> = exchanges.filter(|exchange| !exchange.durable).cloned().collect();
-        for exchange in transient {
-            // The exchange may have been auto-deleted in an earlier iteration.
-            if self.exchange(&exchange.vhost, &exchange.name).is_some() {
-                self.drop_exchange(&exchange, out);
-            }
-        }
-    }
 }

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::command::{Command, DeclareExchange, DeclareQueue, SerdeQueueId};
 use crate::effective::QueueSettings;
 use crate::fixture::{
-    StateExt, exchange, exclusive, integer, policy, queue, records, state, table, text,
+    StateExt, exchange, exclusive, integer, policy, put_node, queue, records, state, table, text,
     to_exchange, to_queue,
 };
 use crate::objects::binding::{Binding, Destination};
@@ -429,14 +429,14 @@ fn exclusive_queues_are_deleted_with_connection() {
 }
 
 #[test]
-fn restart_deletes_transient_objects() {
+fn restart_of_the_only_node_deletes_transient_objects() {
     let mut state = state();
+    state.apply(put_node(7, "a", 1)).unwrap();
     state.add_queue("durable");
-    let transient = DeclareQueue { durable: false, ..queue("transient") };
+    let transient = DeclareQueue { durable: false, home: NodeId(7), ..queue("transient") };
     state.apply(Command::DeclareQueue(transient)).unwrap();
-    state
-        .apply(Command::DeclareQueue(DeclareQueue { durable: true, ..exclusive("exclusive", 1) }))
-        .unwrap();
+    let exclusive = exclusive("exclusive", ConnectionId::new(1, 1, 1).0);
+    state.apply(Command::DeclareQueue(DeclareQueue { durable: true, ..exclusive })).unwrap();
     state.add_exchange("e", "fanout");
     let transient = DeclareExchange { durable: false, ..exchange("t", "fanout") };
     state.apply(Command::DeclareExchange(transient)).unwrap();
@@ -446,12 +446,14 @@ fn restart_deletes_transient_objects() {
         state.add_binding(to_queue(source, "", queue));
     }
     state.add_binding(to_exchange("e", "", "t"));
-    let outcome = state.apply(Command::Restarted).unwrap();
+    let mut with_peer = state.clone();
+    with_peer.apply(put_node(8, "b", 1)).unwrap();
+    assert!(with_peer.apply(put_node(7, "a", 2)).unwrap().exchanges_deleted.is_empty());
+    let outcome = state.apply(put_node(7, "a", 2)).unwrap();
     assert_eq!((outcome.queues_deleted.len(), outcome.exchanges_deleted.len()), (2, 1));
     let remaining: Vec<_> = state.bindings("/").map(|binding| binding.destination.name()).collect();
     assert_eq!(remaining, [&Arc::from("durable")]);
     assert_eq!(state.route_to_names("e", "", &NoContent), ["durable"]);
-    assert_eq!(state.apply(Command::Restarted), Ok(Outcome::default()));
 }
 
 #[test]

@@ -8,8 +8,8 @@ use serde_json::json;
 use crate::command::{Command, DeclareQueue};
 use crate::coordination::CoordinationCommand;
 use crate::fixture::{
-    StateExt, exchange, exclusive, integer, policy, queue, records, state, table, to_exchange,
-    to_queue,
+    StateExt, exchange, exclusive, integer, policy, put_node, queue, records, state, table,
+    to_exchange, to_queue,
 };
 use crate::objects::binding::Binding;
 use crate::objects::limit::{UserLimit, VhostLimit};
@@ -145,9 +145,6 @@ fn objects_round_trip_through_store() {
     assert_eq!(loaded.route_to_names("qx", "none", &NoContent), ["q2"], "alternate by policy");
     assert!(loaded.access("u", "/").unwrap().has_topic_permissions());
     // The queue ID counter survives the deletion of the newest queue.
-    for state in [&mut loaded, &mut state] {
-        state.apply(Command::Restarted).unwrap();
-    }
     assert_eq!(loaded.add_queue("new").id, state.add_queue("new").id);
     // `save_all` removes stale records.
     state.apply(Command::DeleteVhost { name: "/".into() }).unwrap();
@@ -264,7 +261,7 @@ proptest! {
                 }
                 (0, Command::PutUser(user)) => Command::DeleteUser { name: user.name },
                 (0, Command::PutVhost(object)) => Command::DeleteVhost { name: object.name },
-                (0, Command::PutGlobalParameter(_)) => Command::Restarted,
+                (0, Command::PutGlobalParameter(_)) => put_node(7, "a", applied),
                 (_, sample) => sample,
             };
             let decoded = Command::decode(&command.encode()).unwrap();

@@ -87,7 +87,7 @@ impl fmt::Debug for Node {
 
 /// Creates an empty metadata store and its router.
 pub(super) fn new_metadata_store(
-    idle_journal: &Arc<Journal>,
+    _idle_journal: &Arc<Journal>,
     local: NodeBoot,
     shards: &Arc<Shards>,
     pairs: &Arc<PairRegistry>,
@@ -99,17 +99,16 @@ pub(super) fn new_metadata_store(
         default_group_size: 3,
         consumer_timeout: None,
         capacity: usize::MAX,
-        proposer: Some(Arc::clone(proposer)),
+        proposer: Arc::clone(proposer),
     };
     let parts = MetadataStoreDeps {
         published: Arc::clone(&router.state),
-        journal: Arc::clone(idle_journal),
         observer: Box::new(SimFanout { shards: Arc::clone(shards), pairs: Arc::clone(pairs) }),
         kv: Arc::new(MemoryStore::new()),
         durable: watch::channel(Lsn(0)).1,
         local_node,
     };
-    (Arc::new(MetadataStore::new(parts, State::new(), 0, 0)), router)
+    (Arc::new(MetadataStore::new(parts, None)), router)
 }
 
 impl Node {
