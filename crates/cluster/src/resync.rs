@@ -61,8 +61,11 @@ impl Cluster {
         // Kept until now, because `recover-metadata` may need it if there is no majority.
         self.journal.submit(vec![Op::Release { stream, first: Seq(0), last: highest }]);
         self.start_metadata_group(RecoveredLog::new(highest)).await?;
+        // The start of the log may name this node as the only voter.
+        self.host.set_election_timer(METADATA_GROUP, false).await;
         retry(|| self.send_to_leader(group, FormationRequest::Join { name: self.name.clone() }))
             .await;
+        self.host.set_election_timer(METADATA_GROUP, true).await;
         retry(|| mark_members_lost(metadata)).await;
 
         // The next boot must see those commands as committed before it starts any replica.

@@ -74,7 +74,7 @@ impl QueueSpec {
 /// Where a queue's messages are stored.
 #[derive(Debug, Clone)]
 pub enum Placement {
-    /// In the journal of the home node, which is 0 on a standalone node.
+    /// In the journal of the home node. ID 0 means the local node.
     Home(NodeId),
     /// In a journal pair.
     Paired(JournalOwner),

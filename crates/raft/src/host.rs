@@ -365,6 +365,16 @@ impl Host {
         self.group(id)?.campaign(0).await
     }
 
+    /// Pauses or resumes the election timer of a group with heartbeats. Does nothing if the group
+    /// has stopped.
+    pub async fn set_election_timer(&self, id: GroupId, enabled: bool) {
+        if let Ok(group) = self.group(id)
+            && let Ok(instance) = group.wake().await
+        {
+            instance.raft.runtime_config().elect(enabled);
+        }
+    }
+
     /// Wakes a hibernating group. A leader replicates to lagging members and stays awake for a
     /// while to let them catch up.
     pub async fn wake(&self, id: GroupId) -> Result<(), GroupError> {
@@ -787,12 +797,24 @@ impl Group {
 
     /// Starts an election in a term greater than `above_term`.
     pub(crate) async fn campaign(self: &Arc<Self>, above_term: u64) -> Result<(), GroupError> {
+        if self.has_outdated_sole_membership() {
+            return Err(GroupError::refused("the replica has not caught up with its leader"));
+        }
         if self.log.term() < above_term {
             self.advance_term(above_term).await?;
         }
         self.state_machine.ballot.start_campaign(self.voter_sets());
         let result = self.wake().await?.raft.trigger().elect(false).await;
         result.map_err(GroupError::refused)
+    }
+
+    /// Returns whether the log names one voter although another node has campaigned since its last
+    /// entry. A member that was removed and added again passes through this state while it receives
+    /// the entries from before the group grew, and would win an election on its own.
+    fn has_outdated_sole_membership(&self) -> bool {
+        let (Some(vote), [voter]) = (self.log.vote(), &self.voters()[..]) else { return false };
+        ![voter.0, u64::MAX].contains(&vote.leader_id.voted_for)
+            && self.log.last().is_some_and(|last| last.leader_id.term < vote.leader_id.term)
     }
 
     /// Advances to `term` by voting for a nonexistent node, which ends any earlier leadership or

@@ -193,7 +193,7 @@ fn a_recovery_preview_leaves_the_identity_unchanged() {
     node.stop();
     let identity = || fs::read_to_string(node.directory.join("identity")).unwrap();
     let (before, data_dir) = (identity(), format!("data_dir={}", node.directory.display()));
-    let preview = run_leveret(&["recover-metadata", "--set", &data_dir]);
+    let preview = run_leveret(&["recover-metadata", "--from-this-node", "--set", &data_dir]);
     assert!(String::from_utf8_lossy(&preview.stdout).contains("Recovery plan"), "{preview:?}");
     assert_eq!(identity(), before);
 }

@@ -3,11 +3,14 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use journal::op::{Op, Payload, PutClass};
 use model::id::Seq;
 
 use crate::offline::{OfflineLog, ReplayItem};
+use crate::record::RecordHeader;
 use crate::recovered::RecoveredLog;
 use crate::tests::support::{Cluster, GROUP, node};
+use crate::types::vote;
 
 fn groups() -> BTreeSet<crate::group::GroupId> {
     BTreeSet::from([GROUP])
@@ -90,4 +93,22 @@ async fn force_shrink_can_be_repeated() {
 fn empty_log_is_rejected() {
     let empty = OfflineLog::new(GROUP.stream(), RecoveredLog::new(Seq(0)));
     assert_eq!(empty.unwrap_err().to_string(), "the Raft log has no entries");
+}
+
+#[tokio::test]
+async fn former_sole_voter_does_not_campaign_on_a_prefix_of_the_log() {
+    let mut cluster = Cluster::new(1);
+    let id = cluster.create_group().await;
+    cluster.kill(id).await;
+    // The state of a re-added member that has received only the first entries from node 2.
+    let (log, stream) = (cluster.crashed_journal(id), GROUP.stream());
+    let (seq, meta) = (Seq(1000), RecordHeader::Vote(vote(9, 2, true)).encode());
+    let (class, payload) = (PutClass::Reserved, Payload::Bytes(Bytes::new()));
+    journal::handle::JournalHandle::submit(
+        &*log,
+        vec![Op::Put { stream, seq, class, meta, payload }],
+    );
+    log.sync();
+    cluster.restart(id, &groups()).await;
+    assert!(cluster.host(id).campaign(GROUP).await.is_err());
 }
