@@ -9,7 +9,7 @@ use std::task::{Context, Poll, ready};
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
-use crate::frame::{Frame, FrameKind, FrameStatus, Reassembler, peek_frame};
+use crate::frame::{Frame, FrameKind, FrameStatus, Reassembler, lane_of, peek_frame};
 use crate::outbox::Outbox;
 
 #[cfg(test)]
@@ -38,8 +38,8 @@ fn reserve_for_read(input: &mut BytesMut, missing: usize) {
 /// slice.
 const MAX_INLINE_PAYLOAD_BYTES: usize = 2048;
 /// Staging (encoding frames for the next write) stops once a batch reaches this size, which bounds
-/// the delay of a ping.
-const WRITE_BATCH_BYTES: usize = 256 * 1024;
+/// the delay of pings and priority frames.
+const WRITE_BATCH_BYTES: usize = 128 * 1024;
 const MAX_IO_SLICES: usize = 64;
 const READ_BUFFER_BYTES: usize = 128 * 1024;
 /// The buffer grows if less than this is free, to avoid tiny reads.
@@ -53,14 +53,15 @@ pub(crate) struct Connection {
     pub(crate) input: BytesMut,
     /// Set while the first frame in `input` cannot be dispatched yet.
     pub(crate) read_paused: bool,
-    pub(crate) reassembler: Reassembler,
+    /// One per lane.
+    pub(crate) reassemblers: [Reassembler; 2],
     /// Pings and pongs, which bypass the queue.
     urgent: Vec<Frame>,
     /// Frames taken from the outbox but not yet staged.
-    queue: VecDeque<Frame>,
+    lanes: [VecDeque<Frame>; 2],
     staged: VecDeque<Bytes>,
     /// The size of the staged frames, which counts against the outbox limit until they are written.
-    staged_bytes: usize,
+    staged_bytes: [usize; 2],
     scratch: BytesMut,
     needs_flush: bool,
 }
@@ -83,11 +84,11 @@ impl Connection {
             outbox,
             input,
             read_paused: false,
-            reassembler: Reassembler::default(),
+            reassemblers: Default::default(),
             urgent: Vec::new(),
-            queue: VecDeque::new(),
+            lanes: Default::default(),
             staged,
-            staged_bytes: 0,
+            staged_bytes: [0; 2],
             scratch: BytesMut::new(),
             needs_flush: false,
         }
@@ -106,17 +107,15 @@ impl Connection {
         if !self.staged.is_empty() {
             return;
         }
-        if self.queue.is_empty() {
-            self.outbox.drain_into(&mut self.queue);
-        }
-        let mut bytes = 0;
+        self.outbox.drain_into(&mut self.lanes);
+        let mut bytes = [0; 2];
         for frame in self.urgent.drain(..) {
             frame.put_header(&mut self.scratch);
         }
-        while bytes < WRITE_BATCH_BYTES
-            && let Some(frame) = self.queue.pop_front()
+        while bytes.iter().sum::<usize>() < WRITE_BATCH_BYTES
+            && let Some(frame) = self.lanes.iter_mut().find_map(VecDeque::pop_front)
         {
-            bytes += frame.len();
+            bytes[lane_of(frame.channel)] += frame.len();
             frame.put_header(&mut self.scratch);
             if frame.payload.len() <= MAX_INLINE_PAYLOAD_BYTES {
                 self.scratch.extend_from_slice(&frame.payload);
@@ -135,9 +134,12 @@ impl Connection {
     /// the next call stages any frames queued in the meantime. EOF is an error.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<PollProgress>> {
         self.stage();
+        let has_data = self.staged_bytes != [0; 2];
         let wrote = self.poll_write(context)?.is_ready();
         let read = !self.read_paused && self.poll_read(context)?.is_ready();
-        if read || wrote { Poll::Ready(Ok(PollProgress { read })) } else { Poll::Pending }
+        // Pongs stay unread while reads are paused, but a peer that takes the responses is alive.
+        let is_peer_alive = read || (self.read_paused && has_data);
+        if read || wrote { Poll::Ready(Ok(PollProgress { is_peer_alive })) } else { Poll::Pending }
     }
 
     /// Ready only on the call that finishes writing the staged batch.
@@ -160,7 +162,7 @@ impl Connection {
             self.advance(written);
             self.needs_flush = true;
         }
-        if self.staged_bytes > 0 {
+        if self.staged_bytes != [0; 2] {
             self.outbox.on_written(std::mem::take(&mut self.staged_bytes));
         }
         // TLS may have buffered the last bytes.
@@ -205,5 +207,6 @@ impl Drop for Connection {
 /// The result of a successful [`Connection::poll`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct PollProgress {
-    pub(crate) read: bool,
+    /// Whether the peer showed a sign of life, normally by sending bytes.
+    pub(crate) is_peer_alive: bool,
 }

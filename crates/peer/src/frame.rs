@@ -8,8 +8,12 @@
 //! Integers are big-endian. Messages, pings and pongs have correlation ID 0. Pings and pongs use
 //! channel 0 and have no payload.
 //!
-//! A payload above 8 MiB is sent as `Fragment` frames followed by a message, request or response
-//! frame with the remainder. Only pings and pongs are interleaved with them.
+//! A response has the channel of its request. Channels with the [`PRIORITY`] bit form one *lane*,
+//! and all others a second one. Frames are ordered within their lane.
+//!
+//! A large payload is sent as `Fragment` frames followed by a message, request or response frame
+//! with the remainder. In place of a correlation ID, a fragment has the number of payload bytes
+//! that follow it. Only pings, pongs and the other lane are interleaved with these frames.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
@@ -17,12 +21,21 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 mod tests;
 
 /// The largest message, request or response, chosen to fit a journal record. A large payload blocks
-/// all later frames except pings, so callers should split data where they can.
+/// later frames of its lane, so callers should split data where they can.
 pub const MAX_PAYLOAD_BYTES: usize = (1 << 30) - (1 << 20);
 
-/// The largest payload of a single frame. It bounds the delay of a ping. Payloads up to this size
-/// are received without copying.
-pub(crate) const MAX_FRAGMENT_BYTES: usize = 8 << 20;
+/// The largest payload of a single frame. It bounds the delay of pings and priority frames.
+/// Payloads up to this size are received without copying.
+pub(crate) const MAX_FRAGMENT_BYTES: usize = 128 << 10;
+
+/// Set in the number of a channel whose traffic overtakes that of other channels and has a separate
+/// queue limit. Such channels must carry little data, or they starve the others.
+pub const PRIORITY: u8 = 0x80;
+
+/// Returns the index of a channel's lane. Lane 0 is written first.
+pub(crate) fn lane_of(channel: u8) -> usize {
+    usize::from(channel & PRIORITY == 0)
+}
 
 pub(crate) const HEADER_LEN: usize = 14;
 /// The header bytes that follow the length field and are included in its value.
@@ -133,6 +146,11 @@ pub(crate) fn peek_frame(input: &[u8]) -> Result<FrameStatus, FrameError> {
     }
 }
 
+/// Returns the channel of the first frame in `input`, which must be complete.
+pub(crate) fn peek_channel(input: &[u8]) -> u8 {
+    input[5]
+}
+
 /// Splits the first frame off `input` without copying its payload.
 ///
 /// # Panics
@@ -152,8 +170,17 @@ pub(crate) fn split_frame(input: &mut BytesMut, kind: FrameKind) -> Frame {
 pub(crate) struct Reassembler(BytesMut);
 
 impl Reassembler {
+    /// Appends a `Fragment` frame. The first fragment allocates the whole payload.
+    pub(crate) fn push_frame(&mut self, frame: &Frame) -> Result<(), FrameError> {
+        if self.0.is_empty() {
+            let following = usize::try_from(frame.correlation_id).unwrap_or(usize::MAX);
+            self.0.reserve(frame.payload.len() + following.min(MAX_PAYLOAD_BYTES));
+        }
+        self.push(&frame.payload)
+    }
+
     /// Appends a fragment, unless the total would exceed [`MAX_PAYLOAD_BYTES`].
-    pub(crate) fn push(&mut self, fragment: &[u8]) -> Result<(), FrameError> {
+    fn push(&mut self, fragment: &[u8]) -> Result<(), FrameError> {
         let bytes = self.0.len() + fragment.len();
         if bytes > MAX_PAYLOAD_BYTES {
             return Err(FrameError::PayloadTooLarge(bytes));
@@ -168,7 +195,6 @@ impl Reassembler {
             return Ok(last);
         }
         self.push(&last)?;
-        // Large payloads are rare, so do not keep the buffer.
         Ok(std::mem::take(&mut self.0).freeze())
     }
 }

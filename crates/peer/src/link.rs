@@ -27,8 +27,8 @@
 //! - At most one dial is in progress, and only while there is no outbound connection.
 //!
 //! Each end pings at a rate derived from its own *silence timeout* (how long it waits for data
-//! before it considers the peer down), so nodes may use different settings. Pings are skipped while
-//! data is arriving, so with equal settings one end pings and the other responds.
+//! before it considers the peer down), so nodes may use different settings. An end also pings while
+//! data is arriving: the sender's own pings wait behind that data, so it would receive nothing.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -327,9 +327,6 @@ impl Link {
 
     fn on_tick(&mut self, now: Instant, effects: &mut Vec<Effect>) {
         let ping_interval = self.silence_timeout / PINGS_PER_TIMEOUT;
-        // The last pong arrived about one interval ago, so anything more recent is other traffic.
-        let is_quiet = |half: &HalfLink| half.last_received + ping_interval / 2 <= now;
-        let quiet = Side::BOTH.map(|side| self.half(side).is_some_and(is_quiet));
         if now > self.wake_at + ping_interval && self.late_ticks < MAX_LATE_TICKS {
             // This process stalled, so data from the peer may be waiting unread in the socket.
             self.late_ticks += 1;
@@ -366,11 +363,8 @@ impl Link {
         }
         if self.ping_at <= now {
             self.ping_at = now + ping_interval;
-            let to_ping = Side::BOTH.into_iter().zip(quiet).filter(|(side, quiet)| {
-                // The connection may have been closed above.
-                *quiet && self.is_connected(*side)
-            });
-            effects.extend(to_ping.map(|(side, _)| Effect::Ping(side)));
+            let to_ping = Side::BOTH.into_iter().filter(|side| self.is_connected(*side));
+            effects.extend(to_ping.map(Effect::Ping));
         }
     }
 

@@ -152,14 +152,19 @@ impl Links {
         self.shared.route(to).ok_or(SendError::NotConnected)?.force_push_message(channel, payload)
     }
 
-    /// Waits until the peer's send queue has capacity or the peer is not up.
+    /// Waits until the peer's send queue for channels without priority has capacity, or the peer is
+    /// not up.
     pub async fn wait_for_capacity(&self, to: NodeId) {
+        self.wait_for_lane(to, 0).await;
+    }
+
+    async fn wait_for_lane(&self, to: NodeId, channel: u8) {
         if let Some(outbox) = self.shared.route(to) {
-            outbox.wait_for_capacity().await;
+            outbox.wait_for_capacity(channel).await;
         }
     }
 
-    /// Queues a request without blocking, in order with other traffic. Dropping the returned future
+    /// Queues a request without blocking, in order with its channel. Dropping the returned future
     /// discards the response.
     pub fn send_request(
         &self,
@@ -188,7 +193,7 @@ impl Links {
             loop {
                 match self.send_request(to, channel, payload.clone()) {
                     Ok(pending) => return pending.await,
-                    Err(SendError::Full) => self.wait_for_capacity(to).await,
+                    Err(SendError::Full) => self.wait_for_lane(to, channel).await,
                     Err(error) => return Err(error.into()),
                 }
             }

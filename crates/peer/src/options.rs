@@ -33,8 +33,8 @@ pub struct Options {
     /// A peer is down if nothing is received for this long. Also the dial timeout. At least
     /// [`MIN_SILENCE_TIMEOUT`]; values below about 500 ms cause false positives on busy hosts.
     pub silence_timeout: Duration,
-    /// Per-peer limit on unwritten messages and requests, at least 1. Responses have a separate
-    /// limit of the same size.
+    /// Per-peer limit on unwritten messages and requests, at least 1. Responses and priority
+    /// channels have separate limits of the same size.
     pub max_queue_bytes: usize,
     /// `None` for plaintext. Either all nodes of a cluster use TLS or none.
     pub tls: Option<TlsFiles>,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
-use crate::frame::{Frame, FrameKind, MAX_FRAGMENT_BYTES, MAX_PAYLOAD_BYTES};
+use crate::frame::{Frame, FrameKind, MAX_FRAGMENT_BYTES, MAX_PAYLOAD_BYTES, lane_of};
 use crate::links::RequestError;
 
 #[cfg(test)]
@@ -44,9 +44,10 @@ pub(crate) struct Outbox {
 #[derive(Debug, Default)]
 struct State {
     open: bool,
-    frames: VecDeque<Frame>,
-    /// Unwritten bytes, including frames that the writer has already drained.
-    bytes: usize,
+    /// Indexed by [`lane_of`].
+    frames: [VecDeque<Frame>; 2],
+    /// Unwritten bytes per lane, including frames that the writer has already drained.
+    bytes: [usize; 2],
     /// The writer has been notified and has not drained the queue since.
     writer_notified: bool,
     pending: BTreeMap<u64, oneshot::Sender<ResponseResult>>,
@@ -55,7 +56,7 @@ struct State {
 
 impl Outbox {
     /// Creates an outbox that accepts messages and requests while fewer than `max_bytes` are
-    /// unwritten.
+    /// unwritten in their lane.
     pub(crate) fn new(writer_wakeup: Arc<Notify>, max_bytes: usize) -> Self {
         let state = Mutex::new(State { open: true, ..State::default() });
         Self { state, writer_wakeup, capacity_available: Notify::new(), max_bytes }
@@ -63,7 +64,7 @@ impl Outbox {
 
     pub(crate) fn push_message(&self, channel: u8, payload: Bytes) -> Result<(), SendError> {
         let mut state = self.state.lock();
-        self.check_can_push(&state, &payload)?;
+        self.check_can_push(&state, channel, &payload)?;
         let frame = Frame { kind: FrameKind::Message, channel, correlation_id: 0, payload };
         self.push(&mut state, frame);
         Ok(())
@@ -72,7 +73,7 @@ impl Outbox {
     /// Queues a message even if the outbox is full. The caller must bound such messages.
     pub(crate) fn force_push_message(&self, channel: u8, payload: Bytes) -> Result<(), SendError> {
         let mut state = self.state.lock();
-        match self.check_can_push(&state, &payload) {
+        match self.check_can_push(&state, channel, &payload) {
             Ok(()) | Err(SendError::Full) => {}
             Err(other) => return Err(other),
         }
@@ -89,7 +90,7 @@ impl Outbox {
         payload: Bytes,
     ) -> Result<(u64, oneshot::Receiver<ResponseResult>), SendError> {
         let mut state = self.state.lock();
-        self.check_can_push(&state, &payload)?;
+        self.check_can_push(&state, channel, &payload)?;
         state.last_correlation_id += 1;
         let correlation_id = state.last_correlation_id;
         let (sender, receiver) = oneshot::channel();
@@ -113,7 +114,7 @@ impl Outbox {
 
     /// Queues a response (`Dropped` for `None`) even if the outbox is full. For backpressure, the
     /// task stops reading requests while [`is_full`](Self::is_full) holds.
-    pub(crate) fn push_response(&self, correlation_id: u64, response: Option<Bytes>) {
+    pub(crate) fn push_response(&self, channel: u8, correlation_id: u64, response: Option<Bytes>) {
         let (kind, payload) = match response {
             Some(payload) if payload.len() <= MAX_PAYLOAD_BYTES => (FrameKind::Response, payload),
             Some(payload) => {
@@ -127,38 +128,42 @@ impl Outbox {
         };
         let mut state = self.state.lock();
         if state.open {
-            self.push(&mut state, Frame { kind, channel: 0, correlation_id, payload });
+            self.push(&mut state, Frame { kind, channel, correlation_id, payload });
         }
     }
 
-    pub(crate) fn is_full(&self) -> bool {
-        self.state.lock().bytes >= self.max_bytes
+    pub(crate) fn is_full(&self, channel: u8) -> bool {
+        self.state.lock().bytes[lane_of(channel)] >= self.max_bytes
     }
 
-    /// Moves all queued frames to the end of `queue`.
-    pub(crate) fn drain_into(&self, queue: &mut VecDeque<Frame>) {
+    /// Moves all queued frames to the end of their lane in `lanes`.
+    pub(crate) fn drain_into(&self, lanes: &mut [VecDeque<Frame>; 2]) {
         let mut state = self.state.lock();
         state.writer_notified = false;
-        if queue.is_empty() {
-            std::mem::swap(queue, &mut state.frames);
-        } else {
-            queue.append(&mut state.frames);
+        for (lane, frames) in lanes.iter_mut().zip(&mut state.frames) {
+            if lane.is_empty() {
+                std::mem::swap(lane, frames);
+            } else {
+                lane.append(frames);
+            }
         }
     }
 
-    /// Releases the capacity of written frames.
-    pub(crate) fn on_written(&self, bytes: usize) {
-        let mut state = self.state.lock();
-        let was_full = state.bytes >= self.max_bytes;
-        state.bytes = state.bytes.saturating_sub(bytes);
-        if was_full && state.bytes < self.max_bytes {
-            drop(state);
+    /// Releases the capacity of written frames, in bytes per lane.
+    pub(crate) fn on_written(&self, written: [usize; 2]) {
+        let mut has_new_capacity = false;
+        for (bytes, written) in self.state.lock().bytes.iter_mut().zip(written) {
+            let was_full = *bytes >= self.max_bytes;
+            *bytes = bytes.saturating_sub(written);
+            has_new_capacity |= was_full && *bytes < self.max_bytes;
+        }
+        if has_new_capacity {
             self.capacity_available.notify_waiters();
         }
     }
 
-    /// Waits until the outbox has capacity or is closed.
-    pub(crate) async fn wait_for_capacity(&self) {
+    /// Waits until the lane of `channel` has capacity or the outbox is closed.
+    pub(crate) async fn wait_for_capacity(&self, channel: u8) {
         loop {
             let notified = self.capacity_available.notified();
             tokio::pin!(notified);
@@ -166,7 +171,7 @@ impl Outbox {
             notified.as_mut().enable();
             {
                 let state = self.state.lock();
-                if !state.open || state.bytes < self.max_bytes {
+                if !state.open || state.bytes[lane_of(channel)] < self.max_bytes {
                     return;
                 }
             }
@@ -178,19 +183,19 @@ impl Outbox {
     pub(crate) fn close(&self) {
         let mut state = self.state.lock();
         state.open = false;
-        state.bytes = 0;
+        state.bytes = [0; 2];
         let discarded = (std::mem::take(&mut state.frames), std::mem::take(&mut state.pending));
         drop(state);
         drop(discarded);
         self.capacity_available.notify_waiters();
     }
 
-    fn check_can_push(&self, state: &State, payload: &Bytes) -> Result<(), SendError> {
+    fn check_can_push(&self, state: &State, channel: u8, payload: &Bytes) -> Result<(), SendError> {
         if !state.open {
             Err(SendError::NotConnected)
         } else if payload.len() > MAX_PAYLOAD_BYTES {
             Err(SendError::TooLarge(payload.len()))
-        } else if state.bytes >= self.max_bytes {
+        } else if state.bytes[lane_of(channel)] >= self.max_bytes {
             Err(SendError::Full)
         } else {
             Ok(())
@@ -199,14 +204,16 @@ impl Outbox {
 
     /// Appends a frame, fragmenting a large payload.
     fn push(&self, state: &mut State, mut frame: Frame) {
+        let (channel, lane) = (frame.channel, lane_of(frame.channel));
         while frame.payload.len() > MAX_FRAGMENT_BYTES {
             let payload = frame.payload.split_to(MAX_FRAGMENT_BYTES);
-            let fragment = Frame { kind: FrameKind::Fragment, payload, ..frame.clone() };
-            state.bytes += fragment.len();
-            state.frames.push_back(fragment);
+            let correlation_id = frame.payload.len() as u64;
+            let fragment = Frame { kind: FrameKind::Fragment, channel, correlation_id, payload };
+            state.bytes[lane] += fragment.len();
+            state.frames[lane].push_back(fragment);
         }
-        state.bytes += frame.len();
-        state.frames.push_back(frame);
+        state.bytes[lane] += frame.len();
+        state.frames[lane].push_back(frame);
         if !state.writer_notified {
             state.writer_notified = true;
             self.writer_wakeup.notify_one();

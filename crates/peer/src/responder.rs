@@ -11,27 +11,28 @@ use crate::outbox::Outbox;
 #[derive(Debug)]
 pub struct Responder {
     outbox: Arc<Outbox>,
+    channel: u8,
     correlation_id: u64,
     sent: bool,
 }
 
 impl Responder {
-    pub(crate) fn new(outbox: Arc<Outbox>, correlation_id: u64) -> Self {
-        Self { outbox, correlation_id, sent: false }
+    pub(crate) fn new(outbox: Arc<Outbox>, channel: u8, correlation_id: u64) -> Self {
+        Self { outbox, channel, correlation_id, sent: false }
     }
 
     /// Queues the response without blocking. It is lost if the connection breaks. A payload above
     /// [`MAX_PAYLOAD_BYTES`](crate::frame::MAX_PAYLOAD_BYTES) is treated as a dropped request.
     pub fn send(mut self, payload: Bytes) {
         self.sent = true;
-        self.outbox.push_response(self.correlation_id, Some(payload));
+        self.outbox.push_response(self.channel, self.correlation_id, Some(payload));
     }
 }
 
 impl Drop for Responder {
     fn drop(&mut self) {
         if !self.sent {
-            self.outbox.push_response(self.correlation_id, None);
+            self.outbox.push_response(self.channel, self.correlation_id, None);
         }
     }
 }

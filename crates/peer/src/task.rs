@@ -14,7 +14,9 @@ use tokio::time::{Sleep, sleep_until};
 
 use crate::connection::{Connection, PollProgress};
 use crate::connector::{Authenticated, DialError, IncomingConnection, dial};
-use crate::frame::{FrameError, FrameKind, FrameStatus, peek_frame, split_frame};
+use crate::frame::{
+    FrameError, FrameKind, FrameStatus, lane_of, peek_channel, peek_frame, split_frame,
+};
 use crate::handler::Handler;
 use crate::handshake::Acceptor;
 use crate::link::{DialFailure, Effect, Event, Link, Side};
@@ -127,7 +129,7 @@ impl PeerTask {
                     self.on_dial_finished(outcome);
                 }
                 Wakeup::Io(side, Ok(progress)) => {
-                    if progress.read {
+                    if progress.is_peer_alive {
                         self.link.on_received(side, now());
                         self.dispatch_frames(side);
                     }
@@ -375,9 +377,12 @@ impl PeerTask {
         while let FrameStatus::Complete(kind) = peek_frame(&connection.input)? {
             let frame = split_frame(&mut connection.input, kind);
             match kind {
-                FrameKind::Fragment => connection.reassembler.push(&frame.payload)?,
+                FrameKind::Fragment => {
+                    connection.reassemblers[lane_of(frame.channel)].push_frame(&frame)?;
+                }
                 FrameKind::Response => {
-                    let response = connection.reassembler.finish(frame.payload)?;
+                    let response =
+                        connection.reassemblers[lane_of(frame.channel)].finish(frame.payload)?;
                     connection.outbox.complete_request(frame.correlation_id, Ok(response));
                 }
                 FrameKind::Dropped => {
@@ -403,24 +408,29 @@ impl PeerTask {
             match kind {
                 FrameKind::Fragment => {
                     let fragment = split_frame(&mut connection.input, kind);
-                    connection.reassembler.push(&fragment.payload)?;
+                    connection.reassemblers[lane_of(fragment.channel)].push_frame(&fragment)?;
                 }
                 FrameKind::Message | FrameKind::Request => {
-                    let can_accept = kind == FrameKind::Message || !connection.outbox.is_full();
+                    let can_accept = kind == FrameKind::Message
+                        || !connection.outbox.is_full(peek_channel(&connection.input));
                     // The peer may see the link as up before this node does.
                     let Some(from) = from.filter(|_| can_accept) else {
                         connection.read_paused = true;
                         break;
                     };
                     let frame = split_frame(&mut connection.input, kind);
-                    let payload = connection.reassembler.finish(frame.payload)?;
+                    let payload =
+                        connection.reassemblers[lane_of(frame.channel)].finish(frame.payload)?;
                     if kind == FrameKind::Message {
                         self.batches.push(frame.channel, payload);
                     } else {
                         let handler = &**self.shared.handler();
                         self.batches.flush(Some(frame.channel), from, handler);
-                        let responder =
-                            Responder::new(Arc::clone(&connection.outbox), frame.correlation_id);
+                        let responder = Responder::new(
+                            Arc::clone(&connection.outbox),
+                            frame.channel,
+                            frame.correlation_id,
+                        );
                         handler.on_request(from, frame.channel, payload, responder);
                     }
                 }

@@ -4,7 +4,7 @@ use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 use tokio::sync::Notify;
 
 use super::*;
-use crate::frame::{HEADER_LEN, split_frame};
+use crate::frame::{HEADER_LEN, PRIORITY, split_frame};
 
 /// Creates a connection over a pipe of `capacity` bytes and returns it with the remote end.
 fn connection(capacity: usize) -> (Connection, DuplexStream) {
@@ -27,7 +27,7 @@ async fn read_frames(
             continue;
         }
         tokio::select! {
-            progress = poll_fn(|context| connection.poll(context)) => assert!(!progress.unwrap().read),
+            progress = poll_fn(|context| connection.poll(context)) => assert!(!progress.unwrap().is_peer_alive),
             read = remote.read_buf(&mut input) => assert!(read.unwrap() > 0),
         }
     }
@@ -71,7 +71,7 @@ async fn pings_bypass_queued_frames() {
 #[tokio::test]
 async fn small_and_large_payloads_arrive_intact() {
     let (mut connection, mut remote) = connection(100_000);
-    let payloads: Vec<_> = (0..200u8)
+    let payloads: Vec<_> = (0..PRIORITY)
         .map(|n| Bytes::from(vec![n; usize::from(n) * 37 * usize::from(n % 3)]))
         .collect();
     for (channel, payload) in payloads.iter().enumerate() {
@@ -81,7 +81,7 @@ async fn small_and_large_payloads_arrive_intact() {
     for (channel, (frame, payload)) in frames.iter().zip(&payloads).enumerate() {
         assert_eq!((usize::from(frame.channel), &frame.payload), (channel, payload));
     }
-    assert!(!connection.outbox.is_full());
+    assert!(!connection.outbox.is_full(1));
 }
 
 #[tokio::test]
@@ -97,7 +97,7 @@ async fn paused_connection_does_not_read() {
     connection.read_paused = false;
     assert_eq!(
         poll_fn(|context| connection.poll(context)).await.unwrap(),
-        PollProgress { read: true }
+        PollProgress { is_peer_alive: true }
     );
     assert!(peek_frame(&connection.input).is_err());
     drop(remote);
@@ -111,4 +111,25 @@ fn small_frames_do_not_reuse_the_buffer_of_a_large_frame() {
     reserve_for_read(&mut input, 10);
     assert_eq!(input.len(), 2);
     assert!(input.capacity() < 1 << 20);
+}
+
+#[tokio::test]
+async fn priority_frame_overtakes_large_payload_in_full_outbox() {
+    let (mut connection, mut remote) = connection(1000);
+    connection.outbox.push_message(1, Bytes::from(vec![1; 4 << 20])).unwrap();
+    connection.stage();
+    assert!(connection.outbox.is_full(1));
+    connection.outbox.push_message(PRIORITY, Bytes::new()).unwrap();
+    let frames = read_frames(&mut connection, &mut remote, 3).await;
+    assert_eq!(frames.iter().map(|frame| frame.channel).collect::<Vec<_>>(), [1, PRIORITY, 1]);
+}
+
+#[tokio::test]
+async fn written_response_is_sign_of_life_while_reads_are_paused() {
+    let (mut connection, _remote) = connection(1000);
+    connection.read_paused = true;
+    connection.send_urgent(FrameKind::Ping);
+    assert!(!poll_fn(|context| connection.poll(context)).await.unwrap().is_peer_alive);
+    connection.outbox.push_response(1, 1, Some(Bytes::new()));
+    assert!(poll_fn(|context| connection.poll(context)).await.unwrap().is_peer_alive);
 }

@@ -206,14 +206,14 @@ fn either_side_times_out_after_three_pings() {
 }
 
 #[test]
-fn incoming_traffic_suppresses_pings() {
+fn receiver_of_a_long_transfer_keeps_pinging() {
     let mut fixture = Fixture::up(&process(1, 1, 1));
     for _ in 0..20 {
-        // The peer's ping arrives just before the local ping is due.
+        // Data arrives just before the local ping is due.
         fixture.now = fixture.link.wake_at().checked_sub(SILENCE_TIMEOUT / 20).unwrap();
         fixture.link.on_received(Side::Inbound, fixture.now);
         fixture.now = fixture.link.wake_at();
-        assert_eq!(fixture.step(Event::Tick), [Effect::Ping(Side::Outbound)]);
+        assert_eq!(fixture.step(Event::Tick), Side::BOTH.map(Effect::Ping));
         fixture.link.on_received(Side::Outbound, fixture.now);
     }
 }

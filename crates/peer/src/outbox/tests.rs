@@ -10,23 +10,23 @@ async fn full_outbox_rejects_until_frames_are_written() {
     let outbox = Arc::new(outbox(200));
     let payload = Bytes::from(vec![0; 100 - HEADER_LEN]);
     assert_eq!(outbox.push_message(1, payload.clone()), Ok(()));
-    outbox.wait_for_capacity().await;
+    outbox.wait_for_capacity(1).await;
     assert_eq!(outbox.push_message(1, payload.clone()), Ok(()));
     assert_eq!(outbox.push_message(1, payload.clone()), Err(SendError::Full));
     assert_eq!(outbox.push_request(1, payload.clone()).unwrap_err(), SendError::Full);
     // Responses and `force_push_message` ignore the limit.
-    outbox.push_response(7, Some(payload.clone()));
+    outbox.push_response(1, 7, Some(payload.clone()));
     assert_eq!(outbox.force_push_message(1, payload.clone()), Ok(()));
     let waiter = tokio::spawn({
         let outbox = Arc::clone(&outbox);
-        async move { outbox.wait_for_capacity().await }
+        async move { outbox.wait_for_capacity(1).await }
     });
-    let mut drained = VecDeque::new();
+    let mut drained = [VecDeque::new(), VecDeque::new()];
     outbox.drain_into(&mut drained);
-    assert_eq!(drained.iter().map(|frame| frame.kind as u8).collect::<Vec<_>>(), [1, 1, 3, 1]);
+    assert_eq!(drained[1].iter().map(|frame| frame.kind as u8).collect::<Vec<_>>(), [1, 1, 3, 1]);
     // Drained frames count until they are written.
     assert_eq!(outbox.push_message(1, payload.clone()), Err(SendError::Full));
-    outbox.on_written(201);
+    outbox.on_written([0, 201]);
     waiter.await.unwrap();
     assert_eq!(outbox.push_message(1, payload), Ok(()));
 }
@@ -36,19 +36,19 @@ async fn pending_requests_resolve_on_response_or_close() {
     let outbox = Arc::new(outbox(10));
     let send_request = || outbox.push_request(1, Bytes::new());
     let (first, response) = send_request().unwrap();
-    outbox.on_written(HEADER_LEN);
+    outbox.on_written([0, HEADER_LEN]);
     outbox.complete_request(first, Ok(Bytes::from_static(b"yes")));
     assert_eq!(response.await, Ok(Ok(Bytes::from_static(b"yes"))));
 
     let (second, response) = send_request().unwrap();
-    outbox.on_written(HEADER_LEN);
+    outbox.on_written([0, HEADER_LEN]);
     outbox.complete_request(second, Err(RequestError::Dropped));
     assert_eq!(response.await, Ok(Err(RequestError::Dropped)));
 
     let (third, response) = send_request().unwrap();
     let waiter = tokio::spawn({
         let outbox = Arc::clone(&outbox);
-        async move { outbox.wait_for_capacity().await }
+        async move { outbox.wait_for_capacity(1).await }
     });
     tokio::task::yield_now().await;
     outbox.close();
@@ -57,10 +57,10 @@ async fn pending_requests_resolve_on_response_or_close() {
     outbox.complete_request(third, Ok(Bytes::new()));
     assert_eq!(send_request().unwrap_err(), SendError::NotConnected);
     assert_eq!(outbox.force_push_message(1, Bytes::new()), Err(SendError::NotConnected));
-    outbox.push_response(1, None);
-    let mut drained = VecDeque::new();
+    outbox.push_response(1, 1, None);
+    let mut drained = [VecDeque::new(), VecDeque::new()];
     outbox.drain_into(&mut drained);
-    assert!(drained.is_empty());
+    assert!(drained[1].is_empty());
 }
 
 #[test]
@@ -71,8 +71,8 @@ fn oversized_payload_is_rejected() {
         outbox.push_message(1, payload.clone()),
         Err(SendError::TooLarge(MAX_PAYLOAD_BYTES + 1))
     );
-    outbox.push_response(1, Some(payload));
-    let mut drained = VecDeque::new();
+    outbox.push_response(1, 1, Some(payload));
+    let mut drained = [VecDeque::new(), VecDeque::new()];
     outbox.drain_into(&mut drained);
-    assert_eq!(drained.iter().map(|frame| frame.kind).collect::<Vec<_>>(), [FrameKind::Dropped]);
+    assert_eq!(drained[1].iter().map(|frame| frame.kind).collect::<Vec<_>>(), [FrameKind::Dropped]);
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::id::NodeId;
-use peer::frame::MAX_PAYLOAD_BYTES;
+use peer::frame::{MAX_PAYLOAD_BYTES, PRIORITY};
 use peer::links::RequestError;
 use peer::outbox::SendError;
 
@@ -204,4 +204,19 @@ async fn large_payloads_keep_order_and_oversized_are_rejected() {
     assert!(request.await.unwrap() == large);
     let payload = Bytes::from(vec![0; MAX_PAYLOAD_BYTES + 1]);
     assert_eq!(a.send(B, 1, payload), Err(SendError::TooLarge(MAX_PAYLOAD_BYTES + 1)));
+}
+
+#[tokio::test]
+async fn fragmented_priority_request_interleaves_with_large_message() {
+    let (a, b) = connected_nodes(|options| options).await;
+    let (large, urgent) = (numbered_payload(1, 100 << 20), numbered_payload(2, 300_000));
+    a.send(B, 1, Bytes::new()).unwrap();
+    a.send(B, 1, large.clone()).unwrap();
+    // The first fragment was written together with this message.
+    b.handler.next().await;
+    let request = a.send_request(B, PRIORITY, urgent.clone()).unwrap();
+    let (payload, responder) = b.handler.expect_request().await;
+    responder.send(payload);
+    assert!(request.await == Ok(urgent));
+    assert!(b.handler.next().await == PeerEvent::Messages(A, 1, vec![large]));
 }
