@@ -113,8 +113,9 @@ fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), 
             return Err(Refusal::new(Reason::NotAdmitted, detail));
         }
         let detail = format!(
-            "recorded boot {} of node {} did not run on that data directory",
-            record.boot, peer.id
+            "node '{}' uses an outdated or copied data directory: its recorded boot {} ran on \
+             another directory",
+            peer.name, record.boot
         );
         return Err(Refusal::new(Reason::StaleBoot, detail));
     }

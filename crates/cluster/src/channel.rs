@@ -4,18 +4,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use model::id::NodeId;
+use peer::frame::PRIORITY;
 use peer::responder::Responder;
 
 /// Request/response traffic between Raft hosts.
 pub(crate) const RAFT_REQUESTS: u8 = 1;
 /// One-way messages between Raft hosts.
 pub(crate) const RAFT_MESSAGES: u8 = 2;
+/// Leader probes and vote requests of all Raft groups.
+pub(crate) const RAFT_ELECTIONS: u8 = PRIORITY | RAFT_REQUESTS;
+/// Heartbeats and log replication of the metadata group.
+pub(crate) const METADATA_RAFT_MESSAGES: u8 = PRIORITY | RAFT_MESSAGES;
 /// Commands sent to a queue's leader.
 pub const QUEUE_COMMANDS: u8 = 3;
 /// Responses from a queue's leader to the nodes of its publishers and consumers.
 pub const QUEUE_RESPONSES: u8 = 4;
 /// Proposals sent to the metadata leader, and applied indexes reported to the proposing node.
-pub(crate) const METADATA: u8 = 5;
+pub(crate) const METADATA: u8 = PRIORITY | 5;
 /// Announcements of queue leadership.
 pub const LEADER_ANNOUNCEMENTS: u8 = 6;
 /// Status, bootstrap, join and leave requests.
@@ -32,7 +37,7 @@ pub const BODY_FETCH: u8 = 11;
 pub const DIRECT_REPLIES: u8 = 12;
 /// Requests for the number of connections or channels of a user or vhost.
 pub const CLIENT_COUNTS: u8 = 13;
-/// One more than the highest channel number.
+/// One more than the highest channel that can have a [`ChannelHandler`].
 pub(super) const COUNT: usize = CLIENT_COUNTS as usize + 1;
 
 /// Receives the traffic of one or more channels, in the order sent. The methods run on the link's

@@ -84,10 +84,6 @@ pub const METADATA_GROUP: GroupId = GroupId(2);
 /// Response sent by the leader when it accepts a forwarded proposal.
 const PROPOSAL_ACCEPTED: &[u8] = b"accepted";
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Delay between losing the metadata leader and the first voter's campaign.
-const CAMPAIGN_DELAY: Duration = Duration::from_millis(20);
-/// Additional campaign delay for each further voter, to avoid split votes.
-const CAMPAIGN_STAGGER: Duration = Duration::from_millis(200);
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Node-wide cluster state: the Raft host, the metadata group and peer connectivity.
@@ -424,40 +420,8 @@ impl Cluster {
                 Arc::clone(&self).start_grace_period(NodeBoot { node, boot: peer.boot });
             }
         }
-        let was_leader = self.metadata_group.proposer.leader() == Some(node);
         self.metadata_group.proposer.on_down(peer.id);
         self.metadata_group.changed.notify_one();
-        if was_leader {
-            Arc::clone(&self).schedule_campaign();
-        }
-    }
-
-    /// Campaigns after the metadata leader disconnects, without waiting for the election timeout.
-    /// Voters are staggered by node ID.
-    fn schedule_campaign(self: Arc<Self>) {
-        let group = &self.metadata_group;
-        let (voters, _) = group.proposer.members();
-        if !voters.contains(&self.local.node) {
-            return;
-        }
-        let peers = self.peers.lock();
-        let lower_ids =
-            voters.iter().filter(|voter| **voter < self.local.node && peers.contains_key(voter));
-        let rank = u32::try_from(lower_ids.count()).unwrap_or(u32::MAX);
-        drop(peers);
-        let cluster = Arc::downgrade(&self);
-        tokio::spawn(async move {
-            // Give the other voters time to detect the disconnect.
-            tokio::time::sleep(CAMPAIGN_DELAY + CAMPAIGN_STAGGER.saturating_mul(rank)).await;
-            let Some(cluster) = cluster.upgrade() else { return };
-            let group = &cluster.metadata_group;
-            if group.proposer.has_leader() {
-                return;
-            }
-            if let Err(error) = cluster.host.campaign(METADATA_GROUP).await {
-                tracing::warn!(%error, "failed to campaign for metadata leadership");
-            }
-        });
     }
 
     /// Marks a boot of a disconnected node as terminated. `since` is the start of the grace period
@@ -573,7 +537,9 @@ impl Handler for PeerDispatcher {
     fn on_messages(&self, from: NodeId, channel: u8, messages: &mut Vec<Bytes>) {
         let Some(cluster) = self.0.upgrade() else { return };
         match channel {
-            channel::RAFT_MESSAGES => cluster.host.on_messages(from, messages),
+            channel::RAFT_MESSAGES | channel::METADATA_RAFT_MESSAGES => {
+                cluster.host.on_messages(from, messages);
+            }
             channel::METADATA => {
                 messages.drain(..).for_each(|message| cluster.on_applied_index(from, &message));
             }
@@ -593,7 +559,7 @@ impl Handler for PeerDispatcher {
     fn on_request(&self, from: NodeId, channel: u8, payload: Bytes, responder: Responder) {
         let Some(cluster) = self.0.upgrade() else { return };
         match channel {
-            channel::RAFT_REQUESTS => {
+            channel::RAFT_REQUESTS | channel::RAFT_ELECTIONS => {
                 let respond = Box::new(move |bytes| responder.send(bytes));
                 cluster.host.on_request(from, payload, respond);
             }

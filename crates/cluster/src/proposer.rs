@@ -278,11 +278,6 @@ impl Proposer {
         self.state.lock().peer_applied.contains_key(&node)
     }
 
-    /// Returns whether a leader is known and reachable.
-    pub(crate) fn has_leader(&self) -> bool {
-        self.state.lock().leaderless_since.is_none()
-    }
-
     /// Returns whether both the leader and a majority are reachable.
     pub fn is_available(&self) -> bool {
         self.state.lock().is_available()

@@ -9,10 +9,13 @@ use bytes::Bytes;
 use model::id::NodeId;
 use peer::links::Links;
 use peer::outbox::SendError;
-use raft::api::{BoxedFuture, NotConnected, RequestError, Transport};
+use raft::api::{
+    BoxedFuture, NotConnected, RequestError, Transport, is_election_request, message_group,
+};
+use raft::group::GroupId;
 
-use crate::channel;
 use crate::send_queues::MessageSink;
+use crate::{METADATA_GROUP, channel};
 
 /// Shared handle to the peer links. Empty during early startup and without a peer listener.
 #[derive(Debug, Clone, Default)]
@@ -60,9 +63,18 @@ impl MessageSink for PeerTransport {
 impl Transport for PeerTransport {
     fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected> {
         let links = self.links().ok_or(NotConnected)?;
+        let channel = if message_group(&payload).is_some_and(|group| self.has_priority(group)) {
+            channel::METADATA_RAFT_MESSAGES
+        } else {
+            channel::RAFT_MESSAGES
+        };
         // Bypass the outbox limit: a per-group window already bounds appends and their responses,
         // and they would not be resent if unrelated traffic caused them to be dropped.
-        links.force_send(to, channel::RAFT_MESSAGES, payload).map_err(|_| NotConnected)
+        links.force_send(to, channel, payload).map_err(|_| NotConnected)
+    }
+
+    fn has_priority(&self, group: GroupId) -> bool {
+        group == METADATA_GROUP
     }
 
     fn has_capacity(&self, to: NodeId) -> bool {
@@ -85,7 +97,12 @@ impl Transport for PeerTransport {
         let links = self.links().map(Arc::clone);
         Box::pin(async move {
             let links = links.ok_or(RequestError::NotConnected)?;
-            let response = links.request(to, channel::RAFT_REQUESTS, payload, timeout).await;
+            let channel = if is_election_request(&payload) {
+                channel::RAFT_ELECTIONS
+            } else {
+                channel::RAFT_REQUESTS
+            };
+            let response = links.request(to, channel, payload, timeout).await;
             response.map_err(|error| match error {
                 peer::links::RequestError::TimedOut => RequestError::TimedOut,
                 peer::links::RequestError::Lost

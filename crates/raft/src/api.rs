@@ -8,7 +8,9 @@ use bytes::Bytes;
 use model::id::{NodeId, Seq};
 use tokio::sync::oneshot;
 
+use crate::group::GroupId;
 use crate::records::GroupRecords;
+pub use crate::rpc::{is_election_request, message_group};
 
 /// A node's role in a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -147,9 +149,15 @@ pub type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Delivers Raft traffic to other nodes.
 pub trait Transport: Send + Sync + 'static {
-    /// Sends a message without blocking. Messages to one node are delivered in order. A disconnect
+    /// Sends a message without blocking. Messages of one group are delivered in order. A disconnect
     /// loses the messages in flight and is reported to both hosts through `on_down`.
     fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected>;
+
+    /// Returns whether the messages of `group` overtake the send queue, and so need not wait for
+    /// capacity.
+    fn has_priority(&self, _group: GroupId) -> bool {
+        false
+    }
 
     /// Returns whether the send queue to `to` is short enough to accept more appends.
     fn has_capacity(&self, to: NodeId) -> bool;

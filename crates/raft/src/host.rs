@@ -87,7 +87,8 @@ impl Options {
 pub enum FailureDetection {
     /// The host's supervisor watches node links. Scales to many groups.
     Supervised,
-    /// The group sends Raft heartbeats. Intended for the few groups that must be self-sufficient;
+    /// In addition, the group sends Raft heartbeats, which detect a stuck leader on a connected
+    /// node. Intended for the few groups that the node depends on: they are elected first, and
     /// their entries are small and infrequent, and may use the reserve of a full disk.
     Heartbeats,
 }
@@ -360,18 +361,21 @@ impl Host {
     }
 
     /// Starts an election even if there is a leader. Other members grant their vote only if they
-    /// have lost the leader.
+    /// have lost the leader, but the higher term deposes it. The supervisor holds the elections
+    /// that are needed after a failure.
     pub async fn campaign(&self, id: GroupId) -> Result<(), GroupError> {
         self.group(id)?.campaign(0).await
     }
 
-    /// Pauses or resumes the election timer of a group with heartbeats. Does nothing if the group
-    /// has stopped.
+    /// Pauses or resumes the election timer of a group with heartbeats, and the supervisor's
+    /// elections. Does nothing if the group has stopped.
     pub async fn set_election_timer(&self, id: GroupId, enabled: bool) {
         if let Ok(group) = self.group(id)
             && let Ok(instance) = group.wake().await
         {
             instance.raft.runtime_config().elect(enabled);
+            group.election.lock().is_paused = !enabled;
+            self.shared.wakeup.check_group(id);
         }
     }
 
@@ -451,9 +455,7 @@ impl Host {
         for group in self.shared.all_groups() {
             group.inbox.on_down(node);
             IncomingTransfer::on_down(&mut group.incoming_snapshot.lock(), &group.log, node);
-            if group.detection == FailureDetection::Supervised {
-                self.shared.on_node_lost(&group, node);
-            }
+            self.shared.on_node_lost(&group, node);
         }
         self.shared.wakeup.check_all();
     }
@@ -649,6 +651,8 @@ impl HostShared {
     /// append.
     pub(crate) fn on_leader_contact(&self, group: &Group, leader: NodeId, term: u64, session: u64) {
         let Some(link) = self.links.generation(leader) else { return };
+        // Each heartbeat has its own session, so the contact must outlive the session.
+        let session = if group.detection == FailureDetection::Heartbeats { 0 } else { session };
         let mut contact = group.contact.lock();
         // A probe reply must not overwrite an open session, whose end is reported separately.
         let is_known = |contact: LeaderContact| {
@@ -676,6 +680,9 @@ impl HostShared {
     /// Clears the leader contact when its session closes. The leader may open another session, be
     /// transferring leadership or have stopped, so the supervisor probes.
     fn on_session_closed(&self, group: &Group, leader: NodeId, session: u64) {
+        if group.detection == FailureDetection::Heartbeats {
+            return;
+        }
         group.election.lock().session_closed = true;
         let mut contact = group.contact.lock();
         let is_same_session = |contact: LeaderContact| {
@@ -725,23 +732,18 @@ impl HostShared {
         from: NodeId,
         mut request: VoteRequest,
     ) -> Option<VoteResponse> {
-        if group.detection == FailureDetection::Heartbeats {
-            // Bypass the leader lease if the leader's node is known to be down.
-            let leader = group.log.vote().filter(|vote| vote.committed);
-            let leader = leader.map(|vote| NodeId(vote.leader_id.voted_for));
-            if leader.is_some_and(|leader| !self.is_up(leader)) {
-                request.leadership_transfer = true;
-            }
-            return group.wake().await.ok()?.raft.vote(request).await.ok();
-        }
         let voters = group.voters();
         let guard = self.vote_guard(group, &voters);
         match guard.check_request(from, &request, |node| self.links.generation(node)) {
             Ok(()) => {
                 // The supervisor must follow up in case the candidate loses.
                 self.wakeup.check_group(group.id);
-                // Bypass openraft's lease, which never expires; the vote guard replaces it.
+                // Bypass openraft's lease; the vote guard replaces it.
                 request.leadership_transfer = true;
+                group.wake().await.ok()?.raft.vote(request).await.ok()
+            }
+            // A connected leader may have stopped sending heartbeats, so openraft's lease decides.
+            Err(_) if group.detection == FailureDetection::Heartbeats => {
                 group.wake().await.ok()?.raft.vote(request).await.ok()
             }
             Err(rejection) => {

@@ -122,6 +122,17 @@ impl Message {
     }
 }
 
+/// Returns the address of the group that a message passed to the transport belongs to.
+pub fn message_group(message: &[u8]) -> Option<GroupId> {
+    Some(GroupId(u64::from_le_bytes(*message.get(1..)?.first_chunk()?)))
+}
+
+/// Returns whether a request passed to the transport is a leader probe or a vote request. These are
+/// small, and may overtake other traffic.
+pub fn is_election_request(request: &[u8]) -> bool {
+    matches!(request.first(), Some(&(VOTE | PRE_VOTE | LEADER_PROBE)))
+}
+
 fn put_session_header(bytes: &mut BytesMut, kind: u8, group: GroupId, session: u64) {
     bytes.put_u8(kind);
     bytes.put_u64_le(group.0);

@@ -280,7 +280,9 @@ impl<S: Stream<Item = AppendRequest> + Unpin> AppendSession<S> {
             if let Some(capacity) = &mut self.capacity {
                 ready!(capacity.as_mut().poll(context));
                 self.capacity = None;
-            } else if !self.route.transport.has_capacity(self.route.to) {
+            } else if !self.route.transport.has_capacity(self.route.to)
+                && !self.route.transport.has_priority(self.route.address.get())
+            {
                 self.capacity = Some(self.route.transport.wait_for_capacity(self.route.to));
                 continue;
             }

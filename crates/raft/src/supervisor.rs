@@ -1,5 +1,5 @@
-//! Ensures that every *supervised group*, a group without heartbeats or election timers, has a
-//! leader. A node sends *leader probes* instead: batched requests for a peer's view of the leaders.
+//! Ensures that every group has a leader, without relying on election timers. A node sends *leader
+//! probes*: batched requests for a peer's view of the leaders, which also serve as a pre-vote.
 //! A *suspect* is a group that may have no leader.
 //!
 //! One task runs per host and idles while all groups have a leader. It wakes when a node connects
@@ -100,6 +100,8 @@ pub(crate) struct ElectionState {
     pub(crate) quorum_lost_term: Option<u64>,
     /// Whether a leader has closed an append session since the last probe was sent.
     pub(crate) session_closed: bool,
+    /// Whether this node must not campaign.
+    pub(crate) is_paused: bool,
 }
 
 /// The inputs of an election decision. While they are unchanged, a peer's probe need not trigger
@@ -191,7 +193,10 @@ async fn run_round(shared: &Arc<HostShared>, suspects: Option<BTreeSet<GroupId>>
     let mut probed: BTreeSet<GroupId> = leaderless.iter().map(|group| group.id).collect();
     // Let elections in progress finish.
     leaderless.retain(|group| !group.state_machine.ballot.is_busy(|node| shared.is_up(node)));
-    leaderless.sort_by_key(|group| std::cmp::Reverse(group.state_machine.last_used()));
+    leaderless.sort_by_cached_key(|group| {
+        let is_critical = group.detection == FailureDetection::Heartbeats;
+        std::cmp::Reverse((is_critical, group.state_machine.last_used()))
+    });
     let (first, others) = leaderless.split_at(FIRST_PROBE_GROUPS.min(leaderless.len()));
     let (others, rest) = others.split_at(MAX_PROBE_GROUPS.min(others.len()));
     for batch in [first, others] {
@@ -376,9 +381,6 @@ impl HostShared {
 
     /// Returns whether this node lost its majority as leader and has not stepped down yet.
     fn has_lost_quorum(&self, group: &Group) -> bool {
-        if group.detection != FailureDetection::Supervised {
-            return false;
-        }
         let elected_term = group.state_machine.elected_term();
         elected_term.is_some()
             && (group.election.lock().quorum_lost_term == elected_term || !self.has_majority(group))
@@ -391,8 +393,8 @@ impl HostShared {
 
     /// Returns whether this node should look for a leader of the group.
     fn is_leaderless(&self, group: &Group) -> bool {
-        group.detection == FailureDetection::Supervised
-            && !group.state_machine.has_failed()
+        !group.state_machine.has_failed()
+            && !group.election.lock().is_paused
             && !self.is_leader(group)
             && self.live_leader(group).is_none()
             && group.is_voter(self.options.local_id)

@@ -300,3 +300,61 @@ async fn follower_status_omits_lost_leader() {
     cluster.kill(leader).await;
     assert_eq!(cluster.host(node(2)).status(GROUP).unwrap().leader, None);
 }
+
+/// Cuts every subset of the links of a follower and of the leader, for longer than any timer.
+#[tokio::test(start_paused = true)]
+async fn returning_node_does_not_depose_leader() {
+    const ALL_TIMERS: Duration = Duration::from_secs(15);
+    let partitions: [(u64, &[u64]); 4] = [(2, &[1]), (2, &[3]), (2, &[1, 3]), (1, &[2, 3])];
+    for detection in [FailureDetection::Supervised, FailureDetection::Heartbeats] {
+        for (absent, peers) in partitions {
+            let mut cluster = Cluster::new(3);
+            cluster.detection = detection;
+            let first_leader = cluster.create_group().await;
+            cluster.propose(first_leader, "one");
+            cluster.wait_for_entries(&cluster.ids(), 1).await;
+            for peer in peers {
+                cluster.net.disconnect(node(absent), node(*peer));
+            }
+            tokio::time::sleep(ALL_TIMERS).await;
+            let leader = cluster.wait_for_any_leader(GROUP, &cluster.ids()).await;
+            for peer in peers.iter().rev() {
+                cluster.net.connect(node(absent), node(*peer));
+                tokio::time::sleep(ALL_TIMERS).await;
+            }
+            let term = if node(absent) == first_leader { 2 } else { 1 };
+            let role = cluster.host(leader).role(GROUP);
+            assert_eq!(role, Some(Role::Leader { term }), "{detection:?}: {absent}, {peers:?}");
+            cluster.propose(leader, "two");
+            cluster.wait_for_entries(&cluster.ids(), 2).await;
+        }
+    }
+}
+
+/// The followers notice a silent leader at different times.
+#[tokio::test(start_paused = true)]
+async fn heartbeat_group_elects_as_soon_as_majority_has_lost_leader() {
+    let mut cluster = Cluster::new(3);
+    cluster.detection = FailureDetection::Heartbeats;
+    let leader = cluster.create_group().await;
+    cluster.propose(leader, "one");
+    cluster.wait_for_entries(&cluster.ids(), 1).await;
+    cluster.net.disconnect(leader, node(2));
+    tokio::time::sleep(Duration::from_millis(500)).await;
+    cluster.net.disconnect(leader, node(3));
+    let started_at = Instant::now();
+    let leader = cluster.wait_for_any_leader(GROUP, &[node(2), node(3)]).await;
+    assert!(started_at.elapsed() < Duration::from_millis(100), "{:?}", started_at.elapsed());
+    assert_eq!(cluster.wait_for_leader(leader).await, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn heartbeat_group_replaces_stuck_leader_on_connected_node() {
+    let mut cluster = Cluster::new(3);
+    cluster.detection = FailureDetection::Heartbeats;
+    let leader = cluster.create_group().await;
+    cluster.propose(leader, "one");
+    cluster.wait_for_entries(&cluster.ids(), 1).await;
+    cluster.net.mute(leader);
+    cluster.wait_for_any_leader(GROUP, &[node(2), node(3)]).await;
+}
