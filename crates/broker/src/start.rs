@@ -147,6 +147,14 @@ impl Listener for NodeJournalListener {
         self.resource_alarms.set_journal_full(full);
     }
 
+    fn on_stalled(&self, duration: Duration) {
+        tracing::warn!(
+            seconds = duration.as_secs(),
+            "the local disk is not completing writes; check the disk of this node. Confirms \
+             that depend on it are delayed"
+        );
+    }
+
     fn on_failed(&self, error: &io::Error) {
         tracing::error!(%error, "the journal has failed; stopping the node because durability can no longer be \
              guaranteed");

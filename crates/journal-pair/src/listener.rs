@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
 
 use cluster::resource_alarms::ResourceAlarms;
 use journal::listener::Listener;
@@ -97,6 +98,15 @@ impl Listener for JournalListener {
             ),
             (false, _) => tracing::info!(journal, "journal has disk space again"),
         }
+    }
+
+    fn on_stalled(&self, duration: Duration) {
+        tracing::warn!(
+            journal = self.name,
+            seconds = duration.as_secs(),
+            "the local disk is not completing writes; check the disk of this node. A pair \
+             continues without this copy if the other copy is in sync"
+        );
     }
 
     fn on_failed(&self, error: &io::Error) {

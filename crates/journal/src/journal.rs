@@ -1,5 +1,6 @@
 //! The journal handle and its two background threads.
 
+mod stall;
 mod task;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -104,6 +105,10 @@ impl Journal {
                 writer: spawn("journal-writer", move || writer.run()),
             }
         };
+        // Offline tools have no runtime.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(stall::watch(Arc::downgrade(&shared)));
+        }
         let journal = Self { shared, executor: Some(executor), _lock: lock };
         Ok((journal, recovery))
     }

@@ -1,6 +1,7 @@
 //! Callbacks for journal events.
 
 use std::io;
+use std::time::Duration;
 
 use model::id::{Seq, StreamId};
 
@@ -29,6 +30,10 @@ pub trait Listener: Send + Sync {
     /// An empty slice means damage of unknown extent: a segment in use was deleted or truncated.
     /// The journal then relocates the records that it can still read and reports the others.
     fn on_damage(&self, _records: &[(StreamId, Seq)]) {}
+
+    /// No pending operation has become durable for `duration`, although the disk is not full.
+    /// Repeated while the stall lasts. Called from the Tokio runtime that opened the journal.
+    fn on_stalled(&self, _duration: Duration) {}
 
     /// A write or sync failed permanently, and the node must stop.
     ///
