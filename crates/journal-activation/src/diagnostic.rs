@@ -31,7 +31,7 @@ pub enum Diagnostic {
     ReplicaLost(ActivationSequence),
     /// This node is in sync with the active node.
     InSync(ActivationSequence),
-    /// The active node was lost or has stepped down.
+    /// The active node was lost, has stepped down or has detached this backup.
     TakingOver(ActivationSequence),
     /// The primary is in sync, and `allow_failback` is off.
     FailbackNotAllowed,
@@ -62,12 +62,14 @@ impl fmt::Display for Diagnostic {
             Self::NotCandidate(class, value) => {
                 write!(f, "this copy is {class} ({}), so it is not served", describe(*value))
             }
-            Self::Blocked(reason, value) => write!(
-                f,
-                "this copy is held: {reason} ({}); it is neither served nor \
-                 overwritten until the cause clears or an operator intervenes",
-                describe(*value)
-            ),
+            Self::Blocked(reason, register) => {
+                write!(f, "this copy is held: {reason}")?;
+                // `None` may also mean that the register was not read.
+                if register.is_some() {
+                    write!(f, " ({})", describe(*register))?;
+                }
+                write!(f, "; it is neither served nor overwritten. {}", remedy(*reason))
+            }
             Self::Incremented(sequence, cause) => {
                 let cause = match cause {
                     IncrementCause::Activation => "this node became active",
@@ -107,8 +109,8 @@ impl fmt::Display for Diagnostic {
             }
             Self::TakingOver(sequence) => write!(
                 f,
-                "the active node was lost or stepped down; attempting takeover at sequence \
-                 {sequence}"
+                "replication from the active node has ended; this copy takes over only if the lock \
+                 becomes free and sequence {sequence} is still current"
             ),
             Self::FailbackNotAllowed => {
                 f.write_str("the primary is in sync, but failback is disabled")
@@ -118,6 +120,26 @@ impl fmt::Display for Diagnostic {
             }
             Self::CannotStepDown => f.write_str("cannot switch over: no backup is in sync"),
             Self::LoadFailed => f.write_str("failed to load the queues; released the lock"),
+        }
+    }
+}
+
+/// Tells the operator how to release a blocked copy.
+fn remedy(reason: BlockReason) -> &'static str {
+    match reason {
+        BlockReason::DiskFull => "Free disk space; the node retries automatically",
+        BlockReason::Unloadable | BlockReason::ProtocolViolation => {
+            "If `leveretctl activation list` shows that the other copy is in sync, replace this one \
+             with `leveretctl journal discard_copy JOURNAL --node NODE`"
+        }
+        BlockReason::LocalAhead
+        | BlockReason::QuorumDataLost
+        | BlockReason::NeedsAdoption
+        | BlockReason::Marked(_)
+        | BlockReason::Unreadable => {
+            "Compare the copies with `leveretctl activation list`, then continue from this one with \
+             `leveretctl journal adopt JOURNAL --node NODE`, or replace it with \
+             `leveretctl journal discard_copy JOURNAL --node NODE`"
         }
     }
 }
@@ -137,5 +159,16 @@ fn describe_update(to: Register) -> String {
     match to {
         Register::Committed(sequence) => format!("commit sequence {sequence}"),
         Register::Claimed(sequence) => format!("claim sequence {sequence}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn held_copy_names_command_and_omits_unread_register() {
+        let text = Diagnostic::Blocked(BlockReason::Unloadable, None).to_string();
+        assert!(text.contains("discard_copy") && !text.contains("coordinated"), "{text}");
     }
 }

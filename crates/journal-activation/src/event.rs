@@ -43,13 +43,11 @@ pub enum Event {
     RegisterCreated(Incarnation),
     /// A register request got no response. It may have been applied, or may be applied later.
     Unavailable,
-    /// The lease expired on the local clock, or the lock service reported the lock as lost.
+    /// The driver gave up renewing the lease, or the lock service reported the lock as lost.
     LeaseExpired,
     /// The local disk has not completed writes that the in-sync replica completed long ago. The
     /// driver stops renewing the lease.
     DiskStalled,
-    /// This node is an in-sync replica and can no longer reach the metadata quorum.
-    QuorumLost,
 
     /// Response to [`crate::output::Output::Write`]: the file and its directory are synced.
     Written(StateRecord),

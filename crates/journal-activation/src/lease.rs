@@ -4,6 +4,10 @@
 //! holder measures from *before it sent* that renewal, on a clock that advances during suspend
 //! (`CLOCK_BOOTTIME`), and stops 10% early. It therefore stops before another node can start,
 //! regardless of latency, provided that the clock rates differ by less than 10%.
+//!
+//! A lease that has run out locally is *lapsed*. The holder must not serve, but may still own the
+//! lock, for example while the lock service elects a leader. The service accepts a renewal only if
+//! it has never released the lock, so the holder may continue after a successful renewal.
 
 use model::time::Millis;
 
@@ -18,6 +22,10 @@ impl Lease {
     /// The shortest duration that leaves time for several renewals.
     pub const MIN_DURATION: Millis = Millis(200);
 
+    /// How long the holder of a lapsed lease waits for a renewal before it gives up the lock.
+    /// Covers the detection of a silent metadata leader and the election of its successor.
+    pub const GRACE: Millis = Millis(5000);
+
     /// Creates a lease that was requested at `sent_at`.
     ///
     /// # Panics
@@ -28,17 +36,14 @@ impl Lease {
         Self { duration, sent_at }
     }
 
-    /// Records a successful renewal sent at `sent_at`, and returns whether the lease is still
-    /// usable.
-    ///
-    /// Out-of-order responses have no effect. An expired lease is never extended, because other
-    /// components may already have observed the expiry and stopped.
-    pub fn on_renewed(&mut self, sent_at: Millis, now: Millis) -> bool {
-        let usable = self.is_usable(now);
-        if usable {
-            self.sent_at = self.sent_at.max(sent_at);
-        }
-        usable
+    /// Records a successful renewal sent at `sent_at`. Out-of-order responses have no effect.
+    pub fn on_renewed(&mut self, sent_at: Millis) {
+        self.sent_at = self.sent_at.max(sent_at);
+    }
+
+    /// Whether the holder should still wait for a renewal at `now`.
+    pub fn is_renewable(&self, now: Millis) -> bool {
+        now.0 < self.expires_at().0.saturating_add(Self::GRACE.0)
     }
 
     /// The time from which no confirm may be sent.
@@ -72,21 +77,22 @@ mod tests {
         let mut lease = Lease::new(Millis(2000), Millis(100));
         assert!(lease.is_usable(Millis(1899)) && !lease.is_usable(Millis(1900)));
         assert_eq!(lease.remaining(Millis(900)), Millis(1000));
-        assert!(lease.on_renewed(Millis(600), Millis(700)));
+        lease.on_renewed(Millis(600));
         assert_eq!(lease.expires_at(), Millis(2400));
-        assert!(lease.on_renewed(Millis(500), Millis(800)));
+        lease.on_renewed(Millis(500));
         assert_eq!(lease.expires_at(), Millis(2400), "responses may arrive out of order");
         assert_eq!(lease.renew_at(), Millis(1100));
         assert_eq!(lease.remaining(Millis(3000)), Millis(0));
     }
 
-    /// The response arrives after the lease expired but before the driver noticed.
     #[test]
-    fn late_renewal_does_not_revive_lease() {
+    fn lapsed_lease_is_usable_only_after_recent_renewal() {
         let mut lease = Lease::new(Millis(2000), Millis(100));
-        assert!(!lease.on_renewed(Millis(1800), Millis(1900)));
-        assert!(!lease.is_usable(Millis(1900)));
-        assert_eq!(lease.expires_at(), Millis(1900));
+        assert!(lease.is_renewable(Millis(6899)) && !lease.is_renewable(Millis(6900)));
+        lease.on_renewed(Millis(600));
+        assert!(!lease.is_usable(Millis(3000)), "the response was delayed for too long");
+        lease.on_renewed(Millis(2600));
+        assert!(lease.is_usable(Millis(3000)));
     }
 
     proptest! {

@@ -253,7 +253,6 @@ impl ActivationMachine {
             Event::Unavailable => self.on_unavailable(out),
             Event::LeaseExpired => self.on_lease_expired(out),
             Event::DiskStalled => self.on_disk_stalled(out),
-            Event::QuorumLost => self.on_quorum_lost(out),
             Event::Written(record) => self.on_written(record, out),
             Event::WriteFailed => self.on_write_failed(out),
             Event::Unreadable => self.on_unreadable(out),

@@ -226,6 +226,7 @@ impl ActiveJournal {
             deadline: Arc::clone(deadline),
             term,
             observer: cx.observer.clone(),
+            held: parking_lot::Mutex::default(),
         });
         let mut shard_cx = ShardContext::new(ShardConfig {
             totals: Arc::clone(&cx.totals),
@@ -244,9 +245,9 @@ impl ActiveJournal {
         for queue in &mut queues {
             queue.advance_seq_past(Seq(term << TERM_BITS));
         }
-        let queues = ClassicQueues::new(&mut shard_cx, cluster, queues).paired();
-        let shard = Shard::new(shard_cx, queues);
-        self.task = Some(critical_task::spawn_critical("journal shard", &cx.failed, shard.run()));
+        let queues = ClassicQueues::new(&mut shard_cx, Arc::clone(&cluster) as _, queues).paired();
+        let shard = cluster.run_under_lease(Shard::new(shard_cx, queues).run());
+        self.task = Some(critical_task::spawn_critical("journal shard", &cx.failed, shard));
     }
 
     /// Stops the shard, waits for the remaining short-lived references to the journal, and closes

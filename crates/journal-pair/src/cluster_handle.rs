@@ -1,11 +1,16 @@
 //! The cluster handle used by the shard of a named journal.
 
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::ready;
 
 use bytes::Bytes;
 use journal_activation::file::JournalUid;
 use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
+use parking_lot::Mutex;
 use queue_rpc::response::QueueResponse;
 use queue_rpc::transport::QueueTransport;
 use queue_shard::cluster_status::ClusterStatus;
@@ -18,7 +23,7 @@ use crate::lease_deadline::LeaseDeadline;
 use crate::observer::PairObserver;
 
 /// Wraps the node's cluster handle so that the shard acts as the leader of the journal's queues in
-/// the term assigned by the metadata group. Drops all responses once the lease has expired.
+/// the term assigned by the metadata group. Sends responses only while the lease is valid.
 #[derive(Debug)]
 pub(crate) struct PairClusterHandle {
     pub(crate) inner: Arc<dyn QueueTransport>,
@@ -27,6 +32,28 @@ pub(crate) struct PairClusterHandle {
     /// Sent in responses in place of the node's boot number.
     pub(crate) term: u64,
     pub(crate) observer: Option<Arc<dyn PairObserver>>,
+    /// Responses that the shard produced between the lapse of the lease and its next yield.
+    /// Delivery credit bounds their size.
+    pub(crate) held: Mutex<VecDeque<(NodeId, QueueResponse)>>,
+}
+
+impl PairClusterHandle {
+    /// Runs `shard`, and pauses it while the lease is lapsed. Once the lease has ended, the shard
+    /// runs again so that it can stop, and its responses are dropped.
+    pub(crate) async fn run_under_lease(self: Arc<Self>, shard: impl Future<Output = ()>) {
+        let mut shard = pin!(shard);
+        poll_fn(|context| {
+            let is_valid = ready!(self.deadline.poll_valid(context, lease_clock::now()));
+            let held = std::mem::take(&mut *self.held.lock());
+            if is_valid {
+                for (to, response) in held {
+                    self.send_response(to, &response);
+                }
+            }
+            shard.as_mut().poll(context)
+        })
+        .await;
+    }
 }
 
 impl ClusterStatus for PairClusterHandle {
@@ -62,9 +89,11 @@ impl QueueTransport for PairClusterHandle {
 
     /// Confirms and deliveries leave through this method, so the lease is checked here.
     fn send_response(&self, to: NodeId, response: &QueueResponse) {
-        if !self.deadline.is_valid(lease_clock::now()) {
-            return;
+        let mut held = self.held.lock();
+        if !held.is_empty() || !self.deadline.is_valid(lease_clock::now()) {
+            return held.push_back((to, response.clone()));
         }
+        drop(held);
         if let Some(observer) = &self.observer {
             observer.on_client_output();
         }

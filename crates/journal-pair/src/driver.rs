@@ -183,7 +183,8 @@ pub(crate) struct Driver {
     timers: BTreeMap<Timer, u64>,
     last_timer_id: u64,
     release_task: Option<JoinHandle<()>>,
-    no_quorum_since: Option<Millis>,
+    /// Whether the lease was lapsed at the last tick.
+    is_lease_lapsed: bool,
     /// The retry time and description of the last read error during initial sync.
     read_failure: Option<(Millis, String)>,
     /// No initial sync is requested before this time, because the disk was full.
@@ -255,7 +256,7 @@ impl Driver {
             timers: BTreeMap::new(),
             last_timer_id: 0,
             release_task: None,
-            no_quorum_since: None,
+            is_lease_lapsed: false,
             read_failure: None,
             disk_full_until: None,
             backup_listener: None,
@@ -448,11 +449,9 @@ impl Driver {
         };
         match result {
             Some(true) => {
-                let now = lease_clock::now();
-                // If the lease has already expired, the next tick reports that.
-                if lease.on_renewed(sent_at, now) {
-                    self.deadline.extend(lease.expires_at(), now);
-                }
+                lease.on_renewed(sent_at);
+                self.deadline.extend(lease.expires_at());
+                self.with_replicated(|replicated| replicated.recheck_lease());
             }
             Some(false) => {
                 self.deadline.expire();
@@ -472,26 +471,14 @@ impl Driver {
             let record = *record;
             self.spawn_state_write(record);
         }
-        if let Some((token, lease)) = &self.lease {
-            let token = *token;
-            if !lease.is_usable(now) {
-                self.lease = None;
-                self.deadline.expire();
-                self.step(Event::LeaseExpired);
-            } else if self.renewal_sent_at.0 + self.lease_duration.0 / 4 <= now.0
-                && !self.watchdog.is_hung
-            {
-                self.renewal_sent_at = now;
-                self.renew_lease(token);
-            }
-        }
+        self.check_lease(now);
         self.with_replicated(ReplicatedJournal::tick);
         self.check_disk_stall(now);
         if self.registration_deadline.is_some_and(|until| until <= now) && self.is_discovering() {
             self.end_backup_session();
             self.step(Event::NotAccepted);
         }
-        self.check_quorum(now);
+        self.check_active_holds_lock();
         self.check_failback(now);
         self.check_declarations(now);
         self.publish_report();
@@ -516,17 +503,41 @@ impl Driver {
         }
     }
 
-    /// Makes an in-sync backup leave the pair after one lease duration without a metadata quorum.
-    fn check_quorum(&mut self, now: Millis) {
-        if self.cx.transport.has_quorum() {
-            self.no_quorum_since = None;
-            return;
+    /// Renews the lease, or gives it up if it has lapsed and no renewal is expected.
+    fn check_lease(&mut self, now: Millis) {
+        let was_lapsed = std::mem::take(&mut self.is_lease_lapsed);
+        let Some((token, lease)) = self.lease else { return };
+        if !lease.is_usable(now) {
+            // Closing waits for the shard, which is paused until the lease ends.
+            let is_closing = matches!(self.machine.phase(), Phase::Closing { .. });
+            if is_closing || self.watchdog.is_hung || !lease.is_renewable(now) {
+                self.lease = None;
+                self.deadline.expire();
+                return self.step(Event::LeaseExpired);
+            }
+            self.is_lease_lapsed = true;
         }
-        let since = *self.no_quorum_since.get_or_insert(now);
-        if since.0 + self.lease_duration.0 <= now.0
-            && *self.machine.phase() == Phase::Passive(PassivePhase::InSync)
+        let journal = &self.name;
+        if self.is_lease_lapsed && !was_lapsed {
+            tracing::warn!(%journal, "the lease was not renewed in time; pausing the queues");
+        } else if was_lapsed && !self.is_lease_lapsed {
+            tracing::info!(%journal, "the lease was renewed; resuming the queues");
+        }
+        if self.renewal_sent_at.0 + self.lease_duration.0 / 4 <= now.0 && !self.watchdog.is_hung {
+            self.renewal_sent_at = now;
+            self.renew_lease(token);
+        }
+    }
+
+    /// Makes an in-sync backup take over once the lock has expired. An active node that cannot
+    /// reach the metadata leader does not learn of the expiry, and keeps the session open.
+    fn check_active_holds_lock(&mut self) {
+        // In a switchover, the active node ends the session after its last batch.
+        if *self.machine.phase() == Phase::Passive(PassivePhase::InSync)
+            && !self.timers.contains_key(&Timer::Takeover)
+            && self.lock_client.is_released()
         {
-            self.step(Event::QuorumLost);
+            self.step(Event::ActiveLost);
         }
     }
 

@@ -57,6 +57,11 @@ impl LockClient {
         register_view(&self.metadata.state(), &self.id).map_or(Event::Unavailable, Event::Read)
     }
 
+    /// Returns whether the local metadata shows that the lock was held and is now free.
+    pub(crate) fn is_released(&self) -> bool {
+        self.metadata.state().lock(&self.id).is_some_and(|lock| lock.holder.is_none())
+    }
+
     /// Tries once to acquire the lock. Also returns the time from which a granted lease is
     /// measured.
     pub(crate) async fn acquire(&self) -> (Event, Millis) {

@@ -821,10 +821,6 @@ mod tests {
         fn is_up(&self, _: NodeId) -> bool {
             false
         }
-
-        fn has_quorum(&self) -> bool {
-            true
-        }
     }
 
     /// A batch that writes nothing triggers no sync, so no callback reports it as durable.

@@ -183,10 +183,6 @@ impl PairTransport for Cluster {
     fn is_up(&self, node: NodeId) -> bool {
         self.peers.lock().contains_key(&node)
     }
-
-    fn has_quorum(&self) -> bool {
-        self.metadata_leader().is_some()
-    }
 }
 
 #[cfg(test)]
@@ -208,10 +204,6 @@ mod tests {
         }
 
         fn is_up(&self, _: NodeId) -> bool {
-            false
-        }
-
-        fn has_quorum(&self) -> bool {
             false
         }
     }

@@ -23,9 +23,6 @@ pub trait PairTransport: fmt::Debug + Send + Sync + 'static {
 
     /// Whether a node is connected.
     fn is_up(&self, node: NodeId) -> bool;
-
-    /// Whether the metadata group can commit changes, as far as this node knows.
-    fn has_quorum(&self) -> bool;
 }
 
 /// Identifies a replication session on both nodes.

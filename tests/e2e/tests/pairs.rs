@@ -370,3 +370,28 @@ fn operator_can_force_activation_of_stale_copy() {
         assert_eq!(refused.code, code, "{refused:?}");
     }
 }
+
+/// The witness is the first node, so it bootstraps and leads the metadata group. Its failure is
+/// detected only after the lease has lapsed.
+#[test]
+fn silent_metadata_leader_does_not_close_healthy_pair() {
+    let setup = ClusterBuilder::new().set("cluster.silence_timeout", "3s");
+    let mut cluster = setup.set_on(0, "node.role", "witness").start();
+    let created = cluster.api(1).put("journals/j", &json!({ "node": "n1", "backup": "n2" }));
+    assert_eq!(created.status, 201, "{}", created.text());
+    await_in_sync(&cluster, 1);
+    declare_pair_queue(&mut cluster, 1);
+    let load = workload_spec(&cluster, &[1, 2], &[2, 1]).start();
+    load.await_more_confirms(200);
+    let sequences = activation_sequences(&cluster, 1);
+    cluster.pause(0);
+    until("the queues resume", || cluster.node(1).log().contains("resuming the queues"));
+    load.await_more_confirms(200);
+    cluster.resume(0);
+    cluster.await_formed();
+    load.await_more_confirms(200);
+    let report = load.finish(DRAIN_TIMEOUT);
+    verify(&report);
+    assert_eq!((report.nacked, report.unknown, report.duplicates), (0, 0, 0), "{report}");
+    assert_eq!(activation_sequences(&cluster, 1), sequences);
+}

@@ -134,13 +134,4 @@ impl ActivationMachine {
             }
         }
     }
-
-    /// Disconnects but keeps the sequence, so that the copy may be a candidate once the metadata
-    /// quorum is back.
-    pub(super) fn on_quorum_lost(&mut self, out: &mut Vec<Output>) {
-        if self.phase == Phase::Passive(PassivePhase::InSync) {
-            out.push(Output::Disconnect);
-            self.wait_for_quorum(out);
-        }
-    }
 }

@@ -215,16 +215,6 @@ fn syncing_replica_does_not_take_over() {
 }
 
 #[test]
-fn replica_keeps_sequence_on_quorum_loss() {
-    let mut machine = machine_in(Phase::Passive(PassivePhase::InSync));
-    let outputs = step(&mut machine, Event::QuorumLost);
-    assert_eq!(outputs, [Output::Disconnect, Output::SetTimer(Timer::Retry)]);
-    assert_eq!(machine.local.record.state, CopyState::Valid(sequence(5)));
-    step(&mut machine, Event::Timer(Timer::Retry));
-    assert_eq!(step(&mut machine, Event::Read(view(5))), [Output::Acquire]);
-}
-
-#[test]
 fn sync_done_at_sequence_zero_is_rejected() {
     let mut machine = machine_in(Phase::Passive(PassivePhase::Copying));
     assert_eq!(
@@ -441,7 +431,7 @@ fn diagnostics_include_coordinated_sequence() {
         "this copy is stale (sequence 6 committed), so it is not served"
     );
     let diagnostic = Diagnostic::Blocked(BlockReason::QuorumDataLost, None);
-    assert!(diagnostic.to_string().contains("(no coordinated sequence)"), "{diagnostic}");
+    assert!(diagnostic.to_string().contains("coordinated sequence was lost"), "{diagnostic}");
 }
 
 #[test]

@@ -81,6 +81,9 @@ impl Driver {
         if self.is_discovering() && self.disk_full_until.is_some() {
             reason = Some("not enough disk space for a copy".to_owned());
         }
+        if self.is_lease_lapsed {
+            reason = Some("paused until the cluster renews the lease".to_owned());
+        }
         let report = CopyReport {
             state,
             reason,

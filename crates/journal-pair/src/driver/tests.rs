@@ -37,10 +37,6 @@ impl PairTransport for Stub {
     fn is_up(&self, _: NodeId) -> bool {
         true
     }
-
-    fn has_quorum(&self) -> bool {
-        true
-    }
 }
 
 impl JournalDirs for Stub {
@@ -458,4 +454,26 @@ async fn declarations_write_is_retried_on_full_disk() {
         .await;
     let failed = fixture.driver.cx.failed.borrow().clone().unwrap();
     assert!(failed.contains("permission denied"), "{failed}");
+}
+
+#[tokio::test]
+async fn lapsed_lease_pauses_shard_until_renewed_or_given_up() {
+    use std::task::{Context, Poll, Waker};
+
+    let mut driver = Fixture::new(stale_state()).driver;
+    let (token, duration) = (FencingToken(1), driver.lease_duration);
+    let lease = Lease::new(duration, Millis(0));
+    driver.lease = Some((token, lease));
+    driver.deadline.grant(lease.expires_at());
+    let check = |driver: &mut Driver, now| {
+        driver.check_lease(Millis(now));
+        driver.deadline.poll_valid(&Context::from_waker(Waker::noop()), Millis(now))
+    };
+    assert_eq!(check(&mut driver, 2000), Poll::Pending);
+    driver.on_renew_response(token, Millis(2000), Some(true));
+    assert_eq!(check(&mut driver, 2100), Poll::Ready(true));
+    let too_late = 2000 + duration.0 + Lease::GRACE.0;
+    assert_eq!(check(&mut driver, too_late), Poll::Ready(false));
+    driver.on_renew_response(token, Millis(too_late), Some(true));
+    assert_eq!(check(&mut driver, too_late), Poll::Ready(false));
 }

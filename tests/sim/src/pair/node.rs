@@ -403,10 +403,6 @@ impl PairTransport for SimCluster {
     fn is_up(&self, node: NodeId) -> bool {
         self.0.upgrade().is_some_and(|this| this.peers.lock().contains_key(&node))
     }
-
-    fn has_quorum(&self) -> bool {
-        self.0.upgrade().is_some_and(|this| this.proposer.is_available())
-    }
 }
 
 impl ClusterStatus for SimCluster {
