@@ -315,7 +315,7 @@ pub enum Command {
         /// Policy definition as JSON, such as `{"max-length": 100}`.
         definition: String,
         /// The matching policy with the highest priority applies.
-        #[arg(long, default_value_t = 0)]
+        #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
         priority: i64,
         /// `all`, `queues`, `exchanges`, `classic_queues` or `quorum_queues`.
         #[arg(long = "apply-to", default_value = "all")]
@@ -335,7 +335,7 @@ pub enum Command {
         /// Policy definition as JSON, such as `{"max-length": 100}`.
         definition: String,
         /// The matching policy with the highest priority applies.
-        #[arg(long, default_value_t = 0)]
+        #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
         priority: i64,
         /// `queues`, `classic_queues` or `quorum_queues`.
         #[arg(long = "apply-to", default_value = "queues")]
@@ -532,8 +532,8 @@ pub enum Command {
     Reset {
         /// The node's data directory.
         directory: PathBuf,
-        /// Proceed even if the cluster is unreachable or queues that exist only on this node are
-        /// lost.
+        /// Proceed even if the cluster is unreachable or does not know the node, or if queues that
+        /// exist only on this node are lost.
         #[arg(long)]
         force: bool,
     },
@@ -807,6 +807,14 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
+
+    #[test]
+    fn policy_priority_may_be_negative() {
+        for command in ["set_policy", "set_operator_policy"] {
+            let words = ["leveretctl", command, "p", ".*", "{}", "--priority", "-1"];
+            Arguments::try_parse_from(words).unwrap();
+        }
+    }
 
     #[test]
     fn clap_definition_is_valid() {

@@ -163,12 +163,16 @@ fn reset(cx: &mut CommandContext<'_>, directory: &Path, force: bool) -> Result<(
     cx.print_info(&format!("Resetting node {node} in {} ...", directory.display()))?;
     match forget(cx, &node, force, false) {
         Ok(()) => {}
-        // The node never joined a cluster or was already forgotten.
-        Err(error) if error.exit == Exit::Data && error.reason.contains("not a member") => {}
         Err(CommandError { reason, .. }) if force => {
             cx.print_info(&format!("Failed to remove the node from the cluster: {reason}"))?;
         }
-        Err(error) => return Err(error),
+        Err(CommandError { exit, reason }) => {
+            let reason = format!(
+                "{reason}\nThe data directory is unchanged. Check that --url names another node of \
+                 this node's cluster, or use --force to delete the data regardless"
+            );
+            return Err(CommandError::new(exit, reason));
+        }
     }
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();

@@ -116,6 +116,8 @@ fn reset_forgets_node_before_deleting_data() {
     let refused = (503, r#"{"reason":"metadata: no majority of the cluster is reachable"}"#);
     let (exit, ..) = run_ctl(&args(false), &[refused]);
     assert_eq!(exit, Exit::Unavailable);
+    let (exit, _, err, _) = run_ctl(&args(false), &[(404, "")]);
+    assert!(exit == Exit::Data && err.contains("--url"), "{err}");
     assert!(identity.exists(), "nothing is deleted");
     let (exit, _, _, requests) = run_ctl(&args(false), &[(200, r#"{"queues":[]}"#)]);
     assert_eq!(exit, Exit::Success);

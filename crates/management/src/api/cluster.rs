@@ -89,6 +89,15 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             format!("node {name} is running; stop or drain it, then forget it from another node");
         return Err(ApiError::bad_request(reason));
     }
+    // `leveretctl reset` deletes the node's data on success, so a node of another cluster must fail.
+    let is_known = |node: &NodeId| {
+        cx.state.node(*node).is_some()
+            || cx.state.was_forgotten(*node)
+            || cx.state.all_queues().any(|queue| queue.member(*node).is_some())
+    };
+    if !nodes.iter().any(is_known) {
+        return Err(ApiError::not_found());
+    }
     let queues = cx.state.all_queues().map(|queue| &**queue);
     let lost_queues: Vec<&Queue> = queues.filter(|queue| is_only_on(queue, &nodes)).collect();
     if !lost_queues.is_empty() && !force {
@@ -138,7 +147,7 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     }
     // These quorum queues have no member left to lead them. Classic queues are deleted together
     // with the node record.
-    for queue in lost_queues.into_iter().filter(|queue| is_quorum(queue)) {
+    for queue in lost_queues.into_iter().filter(|queue| is_quorum(queue) && !keep_members) {
         cx.node.delete_lost_queue(queue.id).await?;
         let (vhost, name) = (&*queue.vhost, &*queue.name);
         rows.push(json!({"vhost": vhost, "name": name, "size": 0, "result": "lost"}));

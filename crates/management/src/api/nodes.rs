@@ -202,7 +202,9 @@ async fn find_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult
 /// Returns the statistics of the nodes that respond, by node name.
 async fn fetch_node_stats<N: AdminApi>(cx: &RequestContext<N>) -> BTreeMap<String, NodeStats> {
     let nodes = cx.node.cluster_stats(StatsQuery::NODES).await.nodes;
-    nodes.into_iter().filter_map(|(name, info)| Some((name, info.stats?))).collect()
+    // Use the name that the node reports: the metadata has none for a node that has yet to register.
+    let stats = nodes.into_values().filter_map(|info| info.stats);
+    stats.map(|stats| (stats.name.clone(), stats)).collect()
 }
 
 pub(super) fn listeners_to_json(nodes: &[&NodeStats]) -> Value {

@@ -186,6 +186,23 @@ async fn a_node_is_forgotten_with_its_members() {
 }
 
 #[tokio::test]
+async fn forced_forget_keeps_sole_members_on_request() {
+    let api = setup_cluster();
+    api.node.declare_quorum_queue("sole", &[SECOND]);
+    api.node.mark_stopped(SECOND);
+    let body = json!({"force": true, "keep_members": true});
+    let forgotten = api.delete_with_body("nodes/leveret%40second", body).await;
+    assert_eq!(forgotten.status, 200, "{}", forgotten.text);
+    assert_eq!(member_nodes(&api, "sole"), [SECOND]);
+}
+
+#[tokio::test]
+async fn node_of_another_cluster_cannot_be_forgotten() {
+    let api = setup_cluster();
+    assert_eq!(api.delete_with_body("nodes/00000000deadbeef", json!({})).await.status, 404);
+}
+
+#[tokio::test]
 async fn a_node_is_drained_and_revived() {
     let api = setup_cluster();
     let local = LOCAL_NAME.replace('@', "%40");
