@@ -11,6 +11,11 @@ use tokio::sync::{Mutex, mpsc};
 
 use crate::env;
 
+/// Limit on the bytes that a dialed socket buffers before sending them. The kernel's default is
+/// several megabytes, which delays an urgent write by seconds on a slow link. Bytes in flight are
+/// not limited.
+const MAX_UNSENT_BYTES: u32 = 128 << 10;
+
 /// A reliable byte stream.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin + fmt::Debug {}
 
@@ -32,10 +37,15 @@ impl TcpStream {
     /// Connects to `HOST:PORT`.
     pub async fn connect(address: &str) -> io::Result<Self> {
         let simulated = env::current().map(|env| env.connect(address));
-        match simulated {
-            Some(connecting) => connecting.await,
-            None => Self::from_tokio(tokio::net::TcpStream::connect(address).await?),
+        if let Some(connecting) = simulated {
+            return connecting.await;
         }
+        let socket = tokio::net::TcpStream::connect(address).await?;
+        if let Err(error) = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(MAX_UNSENT_BYTES)
+        {
+            tracing::debug!(address, %error, "failed to limit the socket's unsent bytes");
+        }
+        Self::from_tokio(socket)
     }
 
     fn from_tokio(socket: tokio::net::TcpStream) -> io::Result<Self> {
