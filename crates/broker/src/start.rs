@@ -361,6 +361,7 @@ impl OpenedStorage {
             journal: Arc::clone(&self.journal),
             watermark: Arc::clone(&self.watermark),
             node_grace_period: self.config.quorum_queues.consumer_disconnected_timeout,
+            segment_bytes: self.config.journal.segment_size,
             hibernation: HibernationPolicy {
                 idle_timeout: self.config.quorum_queues.hibernate_after,
                 max_awake: usize::try_from(self.config.quorum_queues.awake_max)

@@ -129,6 +129,8 @@ pub struct ClusterDeps {
     /// How long the consumers of an unreachable node keep their unacknowledged messages.
     pub node_grace_period: Duration,
     pub hibernation: HibernationPolicy,
+    /// The journal's segment size, which determines how much Raft log a group keeps.
+    pub segment_bytes: u64,
     /// Provides the local alarms and receives those of peers.
     pub alarms: Arc<ResourceAlarms>,
     /// Nonces of earlier boots and of the current one, oldest first.
@@ -174,7 +176,8 @@ impl Cluster {
         let transport = metadata_group.replica.transport.clone();
         let log = Arc::clone(&deps.journal) as Arc<dyn JournalHandle>;
         let raft_transport = Arc::new(transport.clone());
-        let options = Options { hibernation: deps.hibernation, ..Options::new(local.node) };
+        let options = Options { hibernation: deps.hibernation, ..Options::new(local.node) }
+            .with_segment_bytes(deps.segment_bytes);
         let host = Host::new(options, log, deps.watermark, raft_transport);
         Self {
             local,

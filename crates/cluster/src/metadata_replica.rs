@@ -8,7 +8,7 @@ use bytes::Bytes;
 use journal::op::Lsn;
 use model::id::{NodeId, Seq};
 use parking_lot::Mutex;
-use raft::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};
+use raft::api::{BodyRecord, CommittedEntry, Role, StateMachine};
 use raft::records::GroupRecords;
 use tokio::sync::{Notify, oneshot, watch};
 
@@ -140,7 +140,7 @@ impl StateMachine for MetadataReplica {
             retained.entries.retain(|(entry, _)| *entry > index);
             for body in bodies {
                 match body {
-                    BodyRecord::Entry { index, position } => {
+                    BodyRecord::Entry { index, position, .. } => {
                         retained.entries.push_back((index, position));
                     }
                     BodyRecord::Standalone { position, .. } => relocated.push(position),
@@ -160,11 +160,6 @@ impl StateMachine for MetadataReplica {
             }
             Err(error) => self.fail(error.to_string()),
         }
-    }
-
-    fn export_bodies(&self, _state: &Bytes) -> Vec<(u64, BodySource)> {
-        // Metadata snapshots are self-contained and reference no bodies.
-        Vec::new()
     }
 
     fn on_purged(&self, up_to: u64) {

@@ -18,6 +18,7 @@ pub mod error;
 pub mod meta;
 pub mod queue;
 pub mod settings;
+pub mod varint;
 
 mod arrivals;
 mod consumers;
@@ -28,4 +29,3 @@ mod message;
 mod ready;
 mod run_length;
 mod unsettled;
-mod varint;

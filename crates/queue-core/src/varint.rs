@@ -4,7 +4,7 @@ use model::time::{Millis, Timestamp};
 
 use crate::error::DecodeError;
 
-pub(crate) fn put(out: &mut Vec<u8>, mut value: u64) {
+pub fn put(out: &mut Vec<u8>, mut value: u64) {
     while value >= 0x80 {
         out.push(value.to_le_bytes()[0] | 0x80);
         value >>= 7;
@@ -28,12 +28,12 @@ pub(crate) fn put_len(out: &mut Vec<u8>, len: usize) {
 }
 
 /// A cursor that decodes varints and raw bytes from a slice.
-pub(crate) struct Reader<'a> {
+pub struct Reader<'a> {
     remaining: &'a [u8],
 }
 
 impl<'a> Reader<'a> {
-    pub(crate) fn new(bytes: &'a [u8]) -> Self {
+    pub fn new(bytes: &'a [u8]) -> Self {
         Self { remaining: bytes }
     }
 
@@ -56,7 +56,7 @@ impl<'a> Reader<'a> {
         Ok(bytes)
     }
 
-    pub(crate) fn take(&mut self) -> Result<u64, DecodeError> {
+    pub fn take(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.byte()?;

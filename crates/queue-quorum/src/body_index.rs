@@ -4,36 +4,51 @@
 //! the log, the record remains as a *container* for as long as it has live messages. When few are
 //! left, compaction moves each into its own record, so that disk usage stays proportional to the
 //! queue's contents.
+//!
+//! Members purge and compact independently. A snapshot therefore lists every entry with live
+//! messages, however they are stored, and each member matches its own records against that list.
 
-use std::collections::{BTreeMap, VecDeque};
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 
 use model::id::Seq;
+use raft::api::{BodyRecord, EntryBodies};
+
+use crate::entry_span::EntrySpan;
 
 /// A container is compacted once at least `1 / COMPACTION_DIVISOR` of its messages are released.
 const COMPACTION_DIVISOR: u64 = 2;
 
-/// A journal record that holds consecutive messages.
+/// The messages of one log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Container {
-    position: Seq,
-    count: u32,
+    span: EntrySpan,
     live: u32,
-    /// Log index of the entry; 0 if the record came with a snapshot transfer.
-    index: u64,
-    /// The entry has been purged from the log.
-    purged: bool,
+    /// The record with the entry's payload. `None` after compaction, here or on the member that
+    /// sent a snapshot, or if the record was released by an entry that is not applied yet.
+    position: Option<Seq>,
+    /// The record still belongs to the Raft log.
+    in_log: bool,
     /// A read failed, so the container is excluded from compaction.
     unreadable: bool,
 }
 
-/// The description of a container that is used to write and install snapshots.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ContainerRecord {
-    pub(crate) position: Seq,
-    /// Log index of the entry; 0 if the record came with a snapshot transfer.
-    pub(crate) index: u64,
-    /// Number of messages in the record, including released ones.
-    pub(crate) count: u32,
+impl Container {
+    /// The record's position, if the index may release the record.
+    fn owned_position(&self) -> Option<Seq> {
+        self.position.filter(|_| !self.in_log)
+    }
+
+    fn needs_compaction(&self) -> bool {
+        let (count, live) = (u64::from(self.span.count), u64::from(self.live));
+        self.owned_position().is_some()
+            && !self.unreadable
+            && live > 0
+            && (count - live) * COMPACTION_DIVISOR >= count
+    }
 }
 
 /// The location of a message body in the journal.
@@ -54,6 +69,9 @@ pub(crate) struct BodyIndex {
     singles: BTreeMap<u64, Seq>,
     /// Entries not yet purged: log index, position and first sequence number, if any.
     log: VecDeque<(u64, Seq, Option<u64>)>,
+    /// Keys of the containers that need compaction.
+    candidates: BTreeSet<u64>,
+    live_messages: u64,
     /// Positions of records that can be released.
     free: Vec<Seq>,
     /// Total size of the live bodies, as last reported by the replica.
@@ -69,53 +87,51 @@ impl BodyIndex {
         self.body_bytes
     }
 
-    /// Adds a committed entry with `count` messages, starting at `first`.
-    pub(crate) fn add_entry(&mut self, index: u64, position: Seq, first: Seq, count: u32) {
-        let first_seq = (count > 0).then_some(first.0);
-        self.log.push_back((index, position, first_seq));
-        if count > 0 {
-            let (purged, unreadable) = (false, false);
-            let container = Container { position, count, live: count, index, purged, unreadable };
-            self.by_first.insert(first.0, container);
+    pub(crate) fn live_messages(&self) -> u64 {
+        self.live_messages
+    }
+
+    /// Adds a committed entry.
+    pub(crate) fn add_entry(&mut self, span: EntrySpan, position: Seq) {
+        self.log.push_back((span.index, position, (span.count > 0).then_some(span.first.0)));
+        self.add_container(span, span.count, Some(position));
+    }
+
+    fn add_container(&mut self, span: EntrySpan, live: u32, log_position: Option<Seq>) {
+        if live > 0 {
+            let (position, in_log) = (log_position, log_position.is_some());
+            let container = Container { span, live, position, in_log, unreadable: false };
+            self.by_first.insert(span.first.0, container);
+            self.live_messages += u64::from(live);
         }
     }
 
     /// Adds a single-message record, and frees any earlier one for the same message.
     pub(crate) fn add_single(&mut self, seq: Seq, position: Seq) {
-        if let Some(old) = self.singles.insert(seq.0, position) {
-            self.free.push(old);
-        }
+        self.free.extend(self.singles.insert(seq.0, position));
     }
 
-    /// Adds a record with `live` live messages while installing a snapshot. A log entry (non-zero
-    /// index) is kept until it is purged, even without live messages.
-    pub(crate) fn restore_record(
-        &mut self,
-        first: Option<Seq>,
-        record: ContainerRecord,
-        live: u32,
-    ) {
-        let ContainerRecord { position, index, count } = record;
-        let first_seq = first.filter(|_| live > 0).map(|first| first.0);
-        if index > 0 {
-            self.log.push_back((index, position, first_seq));
-        } else if first_seq.is_none() {
-            self.free.push(position);
+    /// Replaces the record of a container, and frees the record that is no longer needed.
+    fn set_record(&mut self, first: u64, position: Option<Seq>, in_log: bool) {
+        let Some(container) = self.by_first.get_mut(&first) else {
+            return self.free.extend(position.filter(|_| !in_log));
+        };
+        self.free.extend(container.owned_position());
+        (container.position, container.in_log) = (position, in_log);
+        self.on_container_changed(first);
+    }
+
+    /// Updates the compaction candidates, and removes the container once it is unused.
+    fn on_container_changed(&mut self, first: u64) {
+        let Some(container) = self.by_first.get(&first) else { return };
+        if container.needs_compaction() {
+            self.candidates.insert(first);
+        } else {
+            self.candidates.remove(&first);
         }
-        if let Some(first) = first_seq {
-            let purged = index == 0;
-            // A crash during a snapshot transfer can leave the same messages in two records. A
-            // duplicate that is still part of the log is kept until it is purged.
-            if let Some(duplicate) = self.by_first.remove(&first) {
-                let needed = self.log.iter_mut().find(|(_, at, _)| *at == duplicate.position);
-                match needed.filter(|_| !duplicate.purged) {
-                    Some((.., first_seq)) => *first_seq = None,
-                    None => self.free.push(duplicate.position),
-                }
-            }
-            let unreadable = false;
-            let container = Container { position, count, live, index, purged, unreadable };
-            self.by_first.insert(first, container);
+        if container.live == 0 && !container.in_log {
+            self.free.extend(container.position);
+            self.by_first.remove(&first);
         }
     }
 
@@ -123,38 +139,34 @@ impl BodyIndex {
     pub(crate) fn release(&mut self, first: Seq, last: Seq) {
         let singles = self.singles.extract_if(first.0..=last.0, |_, _| true);
         self.free.extend(singles.map(|(_, position)| position));
-        let from = self.by_first.range(..=first.0).next_back().map_or(first.0, |(from, _)| *from);
-        let mut emptied = Vec::new();
-        for (&start, container) in self.by_first.range_mut(from..=last.0) {
-            let end = start + u64::from(container.count) - 1;
+        let mut changed = Vec::new();
+        for (&start, container) in self.by_first.range_mut(..=last.0).rev() {
+            let end = container.span.end() - 1;
             if end < first.0 {
-                continue;
+                break;
             }
-            let overlap = first.0.max(start)..=last.0.min(end);
-            let dead = overlap.end() + 1 - overlap.start();
-            container.live -= u32::try_from(dead).unwrap_or(u32::MAX).min(container.live);
-            if container.live == 0 && container.purged {
-                emptied.push(start);
+            let overlap = last.0.min(end) + 1 - first.0.max(start);
+            let released = u32::try_from(overlap).unwrap_or(u32::MAX).min(container.live);
+            container.live -= released;
+            self.live_messages -= u64::from(released);
+            if !container.in_log {
+                changed.push(start);
             }
         }
-        for start in emptied {
-            self.free.extend(self.by_first.remove(&start).map(|container| container.position));
+        for start in changed {
+            self.on_container_changed(start);
         }
     }
 
     /// Records that the log has been purged up to and including `index`.
     pub(crate) fn on_purged(&mut self, index: u64) {
         while self.log.front().is_some_and(|(entry_index, ..)| *entry_index <= index) {
-            let Some((_, position, first_seq)) = self.log.pop_front() else { return };
-            match first_seq
-                .and_then(|first| self.by_first.get_mut(&first).map(|container| (first, container)))
-            {
-                Some((_, container)) if container.live > 0 => container.purged = true,
-                Some((first, _)) => {
-                    self.by_first.remove(&first);
-                    self.free.push(position);
+            let Some((_, position, first)) = self.log.pop_front() else { return };
+            match first.and_then(|first| self.by_first.get(&first)) {
+                Some(container) if container.position == Some(position) => {
+                    self.set_record(container.span.first.0, Some(position), false);
                 }
-                None => self.free.push(position),
+                Some(_) | None => self.free.push(position),
             }
         }
     }
@@ -165,52 +177,46 @@ impl BodyIndex {
             return Some(BodyLocation { position, ordinal: None });
         }
         let (&first, container) = self.by_first.range(..=seq.0).next_back()?;
-        let ordinal = u32::try_from(seq.0 - first).ok()?;
-        (ordinal < container.count)
-            .then_some(BodyLocation { position: container.position, ordinal: Some(ordinal) })
+        let (position, ordinal) = (container.position?, u32::try_from(seq.0 - first).ok()?);
+        (ordinal < container.span.count)
+            .then_some(BodyLocation { position, ordinal: Some(ordinal) })
     }
 
-    /// Returns up to `limit` containers to compact, as first sequence number and message count. The
-    /// caller relocates the live messages and then calls [`Self::on_compacted`].
-    pub(crate) fn compaction_candidates(&self, limit: usize) -> Vec<(Seq, u32)> {
-        self.by_first
-            .iter()
-            .filter(|(_, container)| {
-                container.purged
-                    && !container.unreadable
-                    && container.count > 1
-                    && u64::from(container.count - container.live) * COMPACTION_DIVISOR
-                        >= u64::from(container.count)
-            })
-            .take(limit)
-            .map(|(&first, container)| (Seq(first), container.count))
-            .collect()
+    /// Returns a container to compact, as first sequence number and message count. The caller
+    /// relocates the live messages and then calls [`Self::on_compacted`].
+    pub(crate) fn compaction_candidate(&self) -> Option<(Seq, u32)> {
+        let first = Seq(*self.candidates.first()?);
+        Some((first, self.count(first)?))
     }
 
     /// Number of messages, including released ones, in the container that starts at `first`.
     pub(crate) fn count(&self, first: Seq) -> Option<u32> {
-        self.by_first.get(&first.0).map(|container| container.count)
+        self.by_first.get(&first.0).map(|container| container.span.count)
     }
 
     /// Excludes a container from compaction, so that it does not block the others.
     pub(crate) fn mark_unreadable(&mut self, first: Seq) {
         if let Some(container) = self.by_first.get_mut(&first.0) {
             container.unreadable = true;
+            self.on_container_changed(first.0);
         }
     }
 
-    /// Frees records that were never added to the index.
-    pub(crate) fn free_records(&mut self, positions: &[Seq]) {
-        self.free.extend_from_slice(positions);
-    }
-
-    /// Replaces a container with single-message records, given as sequence number and position.
-    pub(crate) fn on_compacted(&mut self, first: Seq, survivors: &[(Seq, Seq)]) {
-        if let Some(container) = self.by_first.remove(&first.0) {
-            self.free.push(container.position);
-        }
-        for &(seq, position) in survivors {
-            self.add_single(seq, position);
+    /// Replaces the record of a container with single-message records, given as sequence number and
+    /// position. Frees those whose message has been released in the meantime.
+    pub(crate) fn on_compacted(
+        &mut self,
+        first: Seq,
+        relocated: impl IntoIterator<Item = (Seq, Seq)>,
+        is_live: impl Fn(Seq) -> bool,
+    ) {
+        self.set_record(first.0, None, false);
+        for (seq, position) in relocated {
+            if is_live(seq) {
+                self.add_single(seq, position);
+            } else {
+                self.free.push(position);
+            }
         }
     }
 
@@ -221,180 +227,97 @@ impl BodyIndex {
         free
     }
 
-    /// Containers with live messages, each with its first sequence number.
-    pub(crate) fn records(&self) -> impl Iterator<Item = (Seq, ContainerRecord)> + '_ {
-        let live = self.by_first.iter().filter(|(_, container)| container.live > 0);
-        live.map(|(&first, &Container { position, index, count, .. })| {
-            (Seq(first), ContainerRecord { position, index, count })
-        })
+    /// The entries with live messages, in log order.
+    pub(crate) fn spans(&self) -> impl Iterator<Item = EntrySpan> {
+        self.by_first
+            .values()
+            .filter(|container| container.live > 0)
+            .map(|container| container.span)
     }
 
-    /// Single-message records, as sequence number and position.
-    pub(crate) fn singles(&self) -> impl Iterator<Item = (Seq, Seq)> + '_ {
-        self.singles.iter().map(|(&seq, &position)| (Seq(seq), position))
+    /// Returns the records of the first entry in `indexes` that has live messages.
+    pub(crate) fn export(&self, indexes: Range<u64>) -> Option<EntryBodies> {
+        // Log indexes ascend with the keys, so bisect the keys.
+        let (mut low, mut high) = (0, *self.by_first.last_key_value()?.0 + 1);
+        while low < high {
+            let middle = u64::midpoint(low, high);
+            match self.by_first.range(middle..).next() {
+                Some((first, container)) if container.span.index < indexes.start => low = first + 1,
+                Some(_) | None => high = middle,
+            }
+        }
+        let containers = self.by_first.range(low..).map(|(_, container)| container);
+        let Container { span, live, position, .. } = *containers
+            .take_while(|container| container.span.index < indexes.end)
+            .find(|container| container.live > 0)?;
+        let singles = self.singles.range(span.first.0..span.end());
+        let mut records: Vec<(u64, Seq)> =
+            singles.map(|(&seq, &position)| (encode_body_key(Seq(seq), false), position)).collect();
+        if let Some(position) = position.filter(|_| records.len() < live as usize) {
+            records = vec![(encode_body_key(span.first, true), position)];
+        }
+        Some(EntryBodies { index: span.index, records })
     }
 
-    /// Clears the index before a snapshot is installed. Records still in the log are not freed,
-    /// because the installation adds those it needs again.
-    pub(crate) fn clear(&mut self) {
-        let Self { by_first, singles, log, free, body_bytes } = self;
-        *body_bytes = 0;
-        let purged = by_first.values().filter(|container| container.purged);
-        free.extend(purged.map(|container| container.position));
-        free.extend(singles.values().copied());
-        by_first.clear();
-        singles.clear();
-        log.clear();
+    /// Rebuilds the index for a snapshot with the entries `spans` and the messages `live_seqs`.
+    /// Of `records` and the records that the index owns, those without live messages are freed.
+    pub(crate) fn install(
+        &mut self,
+        spans: &[EntrySpan],
+        mut records: Vec<BodyRecord>,
+        live_seqs: impl Iterator<Item = Seq>,
+        is_live: impl Fn(Seq) -> bool,
+    ) {
+        let Self { by_first, singles, free, .. } = std::mem::take(self);
+        self.free = free;
+        // The last of several copies is used. Keep the owned copy, which may be being read.
+        let containers = by_first.into_values().filter_map(|container| {
+            Some((encode_body_key(container.span.first, true), container.owned_position()?))
+        });
+        let singles =
+            singles.into_iter().map(|(seq, position)| (encode_body_key(Seq(seq), false), position));
+        let owned = containers.chain(singles);
+        records.extend(owned.map(|(key, position)| BodyRecord::Standalone { key, position }));
+
+        let mut live_counts = vec![0; spans.len()];
+        for seq in live_seqs {
+            let offset = spans.partition_point(|span| span.end() <= seq.0);
+            if spans.get(offset).is_some_and(|span| span.first <= seq) {
+                live_counts[offset] += 1;
+            }
+        }
+        for (span, live) in spans.iter().zip(live_counts) {
+            self.add_container(*span, live, None);
+        }
+        for record in records {
+            match record {
+                BodyRecord::Entry { index, term, position } => {
+                    // Entries with the same index and term have the same payload. An entry of
+                    // another term was never committed.
+                    let id = |span: &EntrySpan| (span.index, span.term);
+                    let offset = spans.binary_search_by_key(&(index, term), id).ok();
+                    let first = offset.map(|offset| spans[offset].first.0);
+                    self.log.push_back((index, position, first));
+                    if let Some(first) = first {
+                        self.set_record(first, Some(position), true);
+                    }
+                }
+                BodyRecord::Standalone { key, position } => match decode_body_key(key) {
+                    (first, true) => self.set_record(first.0, Some(position), false),
+                    (seq, false) if is_live(seq) => self.add_single(seq, position),
+                    (_, false) => self.free.push(position),
+                },
+            }
+        }
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use std::collections::BTreeSet;
+/// Encodes the key that identifies a body record in compaction and snapshot transfer. The lowest
+/// bit distinguishes a container from a single message.
+pub(crate) fn encode_body_key(first: Seq, is_container: bool) -> u64 {
+    (first.0 << 1) | u64::from(is_container)
+}
 
-    use proptest::prelude::*;
-
-    use super::*;
-
-    #[test]
-    fn record_is_freed_after_purge_and_release() {
-        let mut body_index = BodyIndex::default();
-        body_index.add_entry(1, Seq(10), Seq(1), 2);
-        body_index.add_entry(2, Seq(11), Seq(3), 0);
-        body_index.release(Seq(1), Seq(1));
-        assert_eq!(body_index.take_free(), []);
-        body_index.on_purged(2);
-        assert_eq!(body_index.take_free(), [Seq(11)], "record 10 still has a live message");
-        assert_eq!(body_index.compaction_candidates(9), [(Seq(1), 2)]);
-        assert_eq!(
-            body_index.locate(Seq(2)),
-            Some(BodyLocation { position: Seq(10), ordinal: Some(1) })
-        );
-        body_index.on_compacted(Seq(1), &[(Seq(2), Seq(12))]);
-        assert_eq!(
-            body_index.locate(Seq(2)),
-            Some(BodyLocation { position: Seq(12), ordinal: None })
-        );
-        body_index.release(Seq(2), Seq(2));
-        assert_eq!(body_index.take_free(), [Seq(10), Seq(12)]);
-    }
-
-    #[test]
-    fn duplicate_records_are_both_freed() {
-        let mut body_index = BodyIndex::default();
-        let first = Some(Seq(1));
-        body_index.restore_record(
-            first,
-            ContainerRecord { position: Seq(3), index: 7, count: 2 },
-            2,
-        );
-        body_index.restore_record(
-            first,
-            ContainerRecord { position: Seq(9), index: 0, count: 2 },
-            2,
-        );
-        assert_eq!(
-            body_index.locate(Seq(1)),
-            Some(BodyLocation { position: Seq(9), ordinal: Some(0) })
-        );
-        body_index.on_purged(7);
-        assert_eq!(body_index.take_free(), [Seq(3)], "the purged duplicate is freed");
-        body_index.release(Seq(1), Seq(2));
-        assert_eq!(body_index.take_free(), [Seq(9)]);
-        body_index.restore_record(
-            first,
-            ContainerRecord { position: Seq(11), index: 0, count: 2 },
-            1,
-        );
-        body_index.restore_record(
-            first,
-            ContainerRecord { position: Seq(12), index: 0, count: 2 },
-            1,
-        );
-        assert_eq!(body_index.take_free(), [Seq(11)]);
-    }
-
-    #[test]
-    fn unreadable_container_does_not_block_compaction() {
-        let mut body_index = BodyIndex::default();
-        for (index, first) in [(1, 1), (2, 3)] {
-            body_index.add_entry(index, Seq(10 + index), Seq(first), 2);
-            body_index.release(Seq(first), Seq(first));
-        }
-        body_index.on_purged(2);
-        assert_eq!(body_index.compaction_candidates(1), [(Seq(1), 2)]);
-        body_index.mark_unreadable(Seq(1));
-        assert_eq!(body_index.compaction_candidates(9), [(Seq(3), 2)]);
-        body_index.release(Seq(2), Seq(2));
-        assert_eq!(
-            body_index.take_free(),
-            [Seq(11)],
-            "an unreadable record is freed once it is empty"
-        );
-    }
-
-    proptest! {
-        /// Every record is freed exactly once, and never while it holds a live message.
-        #[test]
-        fn matches_reference_model(
-            counts in prop::collection::vec(0u32..5, 1..30),
-            steps in prop::collection::vec((0u8..3, any::<prop::sample::Index>(), 0u64..4), 0..100),
-        ) {
-            let mut body_index = BodyIndex::default();
-            let (mut live, mut next) = (BTreeSet::new(), 1u64);
-            for (index, &count) in (1u64..).zip(&counts) {
-                body_index.add_entry(index, Seq(index), Seq(next), count);
-                live.extend(next..next + u64::from(count));
-                next += u64::from(count);
-            }
-            let (mut next_position, mut freed) = (counts.len() as u64 + 1, BTreeSet::new());
-            let mut purged = 0;
-            for (kind, index, width) in steps {
-                match kind {
-                    0 => {
-                        let Some(&first) = live.iter().nth(index.index(live.len().max(1))) else {
-                            continue;
-                        };
-                        let mut last = first;
-                        while last < first + width && live.contains(&(last + 1)) {
-                            last += 1;
-                        }
-                        body_index.release(Seq(first), Seq(last));
-                        live.retain(|seq| !(first..=last).contains(seq));
-                    }
-                    1 => {
-                        purged = purged.max(index.index(counts.len() + 1) as u64);
-                        body_index.on_purged(purged);
-                    }
-                    _ => {
-                        for (first, count) in body_index.compaction_candidates(1) {
-                            let survivors: Vec<_> = (first.0..first.0 + u64::from(count))
-                                .filter(|seq| live.contains(seq))
-                                .map(|seq| {
-                                    next_position += 1;
-                                    (Seq(seq), Seq(next_position))
-                                })
-                                .collect();
-                            body_index.on_compacted(first, &survivors);
-                        }
-                    }
-                }
-                for position in body_index.take_free() {
-                    prop_assert!(freed.insert(position.0), "freed twice");
-                }
-                for &seq in &live {
-                    let location = body_index.locate(Seq(seq)).expect("a live message has a location");
-                    prop_assert!(!freed.contains(&location.position.0));
-                }
-            }
-            for seq in live {
-                body_index.release(Seq(seq), Seq(seq));
-            }
-            body_index.on_purged(counts.len() as u64);
-            freed.extend(body_index.take_free().into_iter().map(|position| position.0));
-            for index in 1..=counts.len() as u64 {
-                prop_assert!(freed.contains(&index), "record {} is never freed", index);
-            }
-        }
-    }
+fn decode_body_key(key: u64) -> (Seq, bool) {
+    (Seq(key >> 1), key & 1 == 1)
 }

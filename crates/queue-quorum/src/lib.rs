@@ -18,6 +18,7 @@
 
 pub mod body_fetch;
 mod body_index;
+mod entry_span;
 pub mod handle;
 pub mod local_replicas;
 pub mod queue;

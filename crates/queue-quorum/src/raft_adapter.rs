@@ -1,5 +1,6 @@
 //! Adapter between the Raft host and the shard that owns a quorum queue.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -7,14 +8,16 @@ use metadata::objects::Name;
 use model::id::{NodeId, QueueId, StreamId};
 use parking_lot::Mutex;
 use queue_shard::shards::Shards;
-use raft::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};
+use raft::api::{BodyRecord, CommittedEntry, EntryBodies, Role, StateMachine};
 use raft::records::GroupRecords;
 use tokio::sync::oneshot;
 
 use crate::body_index::BodyIndex;
 use crate::queue::{QuorumEvent, RaftEvent};
-use crate::replica::encode_body_key;
-use crate::replica::snapshot::referenced_containers;
+
+/// Bytes by which the log must grow between snapshots for each queued message. Encoding visits
+/// every message, even if a run of similar messages takes only a few bytes.
+const SNAPSHOT_COST_PER_MESSAGE: u64 = 16;
 
 /// Implements the Raft state machine callbacks by posting them to the queue's shard.
 #[derive(Debug)]
@@ -70,18 +73,12 @@ impl StateMachine for RaftAdapter {
         self.body_index.lock().body_bytes()
     }
 
-    fn export_bodies(&self, state: &Bytes) -> Vec<(u64, BodySource)> {
-        // Export only bodies that are still live. The entries after the snapshot settle the
-        // messages released since, and contain those published since.
-        let referenced = referenced_containers(state);
-        let body_index = self.body_index.lock();
-        let records = body_index.records().filter(|(first, _)| referenced.contains(first));
-        let containers =
-            records.map(|(first, record)| (encode_body_key(first, true), record.position));
-        let singles =
-            body_index.singles().map(|(seq, position)| (encode_body_key(seq, false), position));
-        let whole_record = |position| BodySource::Record { position, offset: 0, length: u32::MAX };
-        containers.chain(singles).map(|(key, position)| (key, whole_record(position))).collect()
+    fn export_bodies(&self, indexes: Range<u64>) -> Option<EntryBodies> {
+        self.body_index.lock().export(indexes)
+    }
+
+    fn snapshot_cost(&self) -> u64 {
+        self.body_index.lock().live_messages() * SNAPSHOT_COST_PER_MESSAGE
     }
 
     fn on_purged(&self, up_to: u64) {

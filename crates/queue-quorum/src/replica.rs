@@ -16,7 +16,7 @@ mod dead_letter;
 mod fetch;
 pub mod peek;
 mod read;
-pub(crate) mod snapshot;
+mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -50,6 +50,7 @@ use raft::api::CommittedEntry;
 use tokio::time::Instant;
 
 use crate::body_index::{BodyIndex, BodyLocation};
+use crate::entry_span::EntrySpan;
 use crate::replica_host::ReplicaHost;
 use crate::state_machine::{GetDelivery, Output, QueueStateMachine};
 
@@ -140,8 +141,6 @@ pub(crate) struct Replica {
     fetch: fetch::FetchState,
     /// First sequence number of the container being compacted.
     compacting: Option<Seq>,
-    /// Number of snapshots installed, used to detect stale compactions.
-    snapshot_epoch: u64,
     /// The error that stopped the replica, if any.
     stop_reason: Option<String>,
     reported_memory: MemoryUsage,
@@ -166,7 +165,6 @@ impl Replica {
             read_retry_at: None,
             fetch: fetch::FetchState::default(),
             compacting: None,
-            snapshot_epoch: 0,
             stop_reason: None,
             reported_memory: MemoryUsage::default(),
             counters: Counters::default(),
@@ -403,7 +401,9 @@ impl Replica {
         for CommittedEntry { index, term, position, payload } in entries {
             let first = self.machine.last_seq().next();
             if payload.is_empty() {
-                self.body_index.lock().add_entry(index, position, first, 0);
+                self.body_index
+                    .lock()
+                    .add_entry(EntrySpan { index, term, first, count: 0 }, position);
                 continue;
             }
             if let Some(leader) = &mut self.leader
@@ -418,7 +418,7 @@ impl Replica {
             let count = self.machine.apply(payload, &mut outputs).inspect_err(|error| {
                 self.stop_reason = Some(error.to_string());
             })?;
-            self.body_index.lock().add_entry(index, position, first, count);
+            self.body_index.lock().add_entry(EntrySpan { index, term, first, count }, position);
             // Only the node that proposed an entry counts it: not followers, and not a replay.
             if let Some(removals) = self.machine.take_removals()
                 && self.last_leader_term == Some(term)
@@ -908,14 +908,4 @@ impl Replica {
             self.submit_internal_last(&QueueCommand::NodeRestarted { current });
         }
     }
-}
-
-/// Encodes the key that identifies a body record in compaction and snapshot transfer. The lowest
-/// bit distinguishes a container from a single message.
-pub(crate) fn encode_body_key(first: Seq, is_container: bool) -> u64 {
-    (first.0 << 1) | u64::from(is_container)
-}
-
-fn decode_body_key(key: u64) -> (Seq, bool) {
-    (Seq(key >> 1), key & 1 == 1)
 }

@@ -14,8 +14,8 @@ use journal::journal::Journal;
 use model::id::{NodeId, Seq};
 use parking_lot::Mutex;
 use raft::api::{
-    BodyRecord, BodySource, BoxedFuture, CommittedEntry, NotConnected, RequestError, Role,
-    StateMachine, Transport,
+    BodyRecord, BoxedFuture, CommittedEntry, NotConnected, RequestError, Role, StateMachine,
+    Transport,
 };
 use raft::group::GroupId;
 use raft::host::{FailureDetection, Host, Options};
@@ -67,10 +67,6 @@ impl StateMachine for CountingStateMachine {
 
     fn install_snapshot(&self, _: u64, _: Bytes, _: Vec<BodyRecord>, done: oneshot::Sender<()>) {
         done.send(()).ok();
-    }
-
-    fn export_bodies(&self, _: &Bytes) -> Vec<(u64, BodySource)> {
-        Vec::new()
     }
 
     fn on_purged(&self, _: u64) {}

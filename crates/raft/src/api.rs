@@ -1,6 +1,7 @@
 //! The traits that users of this crate implement: [`StateMachine`] and [`Transport`].
 
 use std::fmt;
+use std::ops::Range;
 use std::pin::Pin;
 use std::time::Duration;
 
@@ -42,9 +43,10 @@ pub struct CommittedEntry {
 /// A journal record that may hold message bodies referenced by a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BodyRecord {
-    /// A log entry with its entire payload.
-    Entry { index: u64, position: Seq },
-    /// A single body, relocated locally or received with a snapshot.
+    /// A log entry with its entire payload. The entry may never have been committed, so the state
+    /// machine must compare both index and term with those of the entry it needs.
+    Entry { index: u64, term: u64, position: Seq },
+    /// A single body, relocated locally or received in a snapshot transfer, finished or not.
     Standalone {
         /// The key passed to [`GroupRecords::relocate`] or returned by
         /// [`StateMachine::export_bodies`].
@@ -53,19 +55,12 @@ pub enum BodyRecord {
     },
 }
 
-/// The location of a body to send in a snapshot transfer.
+/// The records that hold the live bodies of one log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum BodySource {
-    /// The body is in memory.
-    Bytes(Bytes),
-    /// A byte range of a record in the group's stream.
-    Record {
-        position: Seq,
-        /// Byte offset in the record's payload.
-        offset: u32,
-        /// Length in bytes, clamped to the end of the record.
-        length: u32,
-    },
+pub struct EntryBodies {
+    pub index: u64,
+    /// Key and position of each record. A key must denote the same content on every member.
+    pub records: Vec<(u64, Seq)>,
 }
 
 /// A group's state machine on one node.
@@ -95,8 +90,10 @@ pub trait StateMachine: Send + Sync + 'static {
 
     /// Replaces the state with a snapshot taken at `index`, on this or another node.
     ///
-    /// `bodies` lists the records that the snapshot may reference, ordered by position. The state
-    /// machine releases those it does not need; entry records only after `on_purged` covers them.
+    /// The snapshot may reference the records that the state machine already owns and those in
+    /// `bodies`: the log entries through `index`, and recovered or received records, ordered by
+    /// position. The state machine releases those it does not need; entry records only after
+    /// `on_purged` covers them.
     /// Dropping `done` stops the group.
     fn install_snapshot(
         &self,
@@ -106,11 +103,19 @@ pub trait StateMachine: Send + Sync + 'static {
         done: oneshot::Sender<()>,
     );
 
-    /// Returns the live bodies referenced by the snapshot `state`, each with a unique key.
-    fn export_bodies(&self, state: &Bytes) -> Vec<(u64, BodySource)>;
+    /// Returns the first applied entry in `indexes` that still has live bodies, whether or not the
+    /// entry has been purged. The default suits snapshots that reference no bodies.
+    fn export_bodies(&self, _indexes: Range<u64>) -> Option<EntryBodies> {
+        None
+    }
 
-    /// Approximate total size of the bodies that [`export_bodies`](Self::export_bodies) would
-    /// return for a snapshot taken now.
+    /// The work of taking a snapshot now, as the log growth in bytes that justifies it. Needed only
+    /// if the size of the serialized state understates that work.
+    fn snapshot_cost(&self) -> u64 {
+        0
+    }
+
+    /// Approximate total size of the live bodies.
     fn body_bytes(&self) -> u64 {
         0
     }

@@ -26,7 +26,7 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::api::BodyRecord;
+use crate::api::{BodyRecord, StateMachine};
 use crate::bootstrap::Bootstrap;
 use crate::cache_budget::{EntryCacheBudget, GROUP_ALLOWANCE_BYTES};
 use crate::codec::{Reader, WriteExt};
@@ -82,8 +82,6 @@ struct State {
     snapshot: Option<(LogId, Seq)>,
     /// Size of the last snapshot stored since the group was started.
     snapshot_bytes: u64,
-    /// See [`GroupLog::received_snapshot_id`].
-    received_snapshot_id: Option<LogId>,
     /// Log index of the first slot.
     first_index: u64,
     slots: VecDeque<EntrySlot>,
@@ -103,7 +101,7 @@ struct State {
     early_lsn: Lsn,
     /// Bootstrap records, submitted together with the next operation.
     bootstrap_ops: Vec<Op>,
-    /// Recovered body records, kept until the state machine installs the snapshot.
+    /// Recovered or received records outside the log, kept until the snapshot is installed.
     bodies: Vec<BodyRecord>,
 }
 
@@ -198,11 +196,17 @@ impl GroupLog {
         mut recovered: RecoveredLog,
     ) -> Self {
         let snapshot = recovered.snapshot;
-        let bodies = snapshot_bodies(&recovered);
         let mut stale = std::mem::take(&mut recovered.stale);
-        // Bodies received after the last snapshot belong to an unfinished transfer.
-        let received = recovered.received_bodies.iter().map(|(_, position)| *position);
-        stale.extend(received.filter(|position| snapshot.is_none_or(|(_, at)| *position > at)));
+        if snapshot.is_none() {
+            // The bodies belong to an unfinished transfer.
+            stale.extend(recovered.bodies.drain(..).map(|(_, position)| position));
+        }
+        let purged_entries = recovered.purged_entries.iter().map(|entry| BodyRecord::Entry {
+            index: entry.id.index,
+            term: entry.id.leader_id.term,
+            position: entry.position,
+        });
+        let bodies = purged_entries.chain(standalone_records(&recovered.bodies)).collect();
         let first_index = recovered.purged.map_or(0, |(id, _)| id.index + 1);
         let slot = |entry: &RecoveredEntry| EntrySlot {
             term: entry.id.leader_id.term,
@@ -574,12 +578,20 @@ impl GroupLog {
     /// Evicts durable entries through the applied `index` and returns whether a snapshot is due.
     pub(crate) fn on_applied(self: &Arc<Self>, index: u64) -> bool {
         self.evict(index);
-        let mut state = self.state.lock();
         let limits = &self.storage.limits;
-        let is_due = index.saturating_sub(state.snapshot_request_index) >= limits.snapshot_entries
-            // Bound write amplification: the log must grow by at least the snapshot size.
-            || state.bytes_since_request >= limits.snapshot_bytes.max(state.snapshot_bytes);
+        let (entries, bytes, snapshot_bytes) = {
+            let state = self.state.lock();
+            let entries = index.saturating_sub(state.snapshot_request_index);
+            (entries, state.bytes_since_request, state.snapshot_bytes)
+        };
+        // The log must also grow by as much as a snapshot costs, so that the cost per entry does
+        // not depend on the size of the state.
+        let growth = bytes + entries * SLOT_BYTES as u64;
+        let is_due = (entries >= limits.snapshot_entries || bytes >= limits.snapshot_bytes)
+            && growth >= snapshot_bytes
+            && growth >= self.state_machine.call(StateMachine::snapshot_cost);
         if is_due {
+            let mut state = self.state.lock();
             (state.snapshot_request_index, state.bytes_since_request) = (index, 0);
         }
         is_due
@@ -662,16 +674,17 @@ impl GroupLog {
     pub(crate) fn store_bodies(
         &self,
         class: PutClass,
-        headers: Vec<(RecordHeader, op::Payload)>,
+        bodies: Vec<(u64, op::Payload)>,
     ) -> (Vec<Seq>, Lsn) {
         let mut state = self.state.lock();
-        let mut positions = Vec::with_capacity(headers.len());
-        let put = |(header, payload): (RecordHeader, op::Payload)| {
+        let mut positions = Vec::with_capacity(bodies.len());
+        let put = |(key, payload)| {
+            let header = RecordHeader::Body { key };
             let seq = state.allocate_position();
             positions.push(seq);
             Op::Put { stream: self.stream, seq, class, meta: header.encode(), payload }
         };
-        let ops = headers.into_iter().map(put).collect();
+        let ops = bodies.into_iter().map(put).collect();
         let lsn = self.submit(&mut state, ops);
         (positions, lsn)
     }
@@ -697,11 +710,6 @@ impl GroupLog {
     /// Waits until all operations through `lsn` are durable.
     pub(crate) async fn wait_durable(&self, lsn: Lsn) -> io::Result<()> {
         self.storage.watermark.wait_for(Durability::All, lsn).await
-    }
-
-    /// The log ID of the last snapshot received from another node since the group was started.
-    pub(crate) fn received_snapshot_id(&self) -> Option<LogId> {
-        self.state.lock().received_snapshot_id
     }
 
     /// Replaces the stored snapshot. Returns once the new snapshot is durable.
@@ -738,68 +746,22 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Durably stores a snapshot received from another node. Its bodies start at position `first`
-    /// and were written by `bodies_lsn`.
-    ///
-    /// Older records are released only afterwards, because on a full disk a release would overtake
-    /// the blocked snapshot.
+    /// Durably stores a snapshot received from another node, with the key and position of the
+    /// bodies that came with it. Entries and older bodies stay until the state machine releases them.
     pub(crate) async fn save_received_snapshot(
         &self,
         meta: &SnapshotMeta,
         data: &Bytes,
-        first: Option<Seq>,
-        bodies_lsn: Lsn,
+        bodies: &[(u64, Seq)],
     ) -> io::Result<()> {
         let Some(id) = meta.last_log_id else { return Ok(()) };
-        // The snapshot must not overtake bodies that are blocked on a full disk.
-        self.storage.watermark.wait_for(Durability::All, bodies_lsn).await?;
-        let payload = snapshot::encode(meta, data);
-        let (release_before, position, lsn) = {
-            let mut state = self.state.lock();
-            let state = &mut *state;
-            let mut ops = Vec::new();
-            let release_before = first.map_or(state.next_position, |first| first.0);
-            let position = state.allocate_position();
-            ops.push(self.put_op(position, &RecordHeader::Snapshot(id), payload));
-            // Rewrite the few live records after the snapshot so that one range releases the rest.
-            if let Some((vote, at)) = &mut state.vote {
-                *at = Seq(state.next_position);
-                ops.push(self.put_op(*at, &RecordHeader::Vote(*vote), Bytes::new()));
-                state.next_position += 1;
-            }
-            if let Some((committed, at)) = &mut state.committed {
-                *at = Seq(state.next_position);
-                ops.push(self.put_op(*at, &RecordHeader::Committed(*committed), Bytes::new()));
-                state.next_position += 1;
-            }
-            if let Some((purged, at)) = &mut state.purged {
-                *at = Seq(state.next_position);
-                ops.push(self.put_op(*at, &RecordHeader::Purged(*purged), Bytes::new()));
-                state.next_position += 1;
-            }
-            (release_before, position, self.submit(state, ops))
-        };
-        self.storage.watermark.wait_for(Durability::All, lsn).await?;
+        // The snapshot relies on the received bodies, the applied entries and the truncation of
+        // conflicting entries, so it must not survive a crash without them.
+        self.wait_synced().await?;
+        self.save_snapshot(meta, data).await?;
         let mut state = self.state.lock();
-        let state = &mut *state;
-        state.snapshot_bytes = data.len() as u64;
-        (state.snapshot_request_index, state.bytes_since_request, state.received_snapshot_id) =
-            (id.index, 0, Some(id));
-        let old = state.snapshot.replace((id, position)).map(|(_, at)| at);
-        let mut ops: Vec<Op> = Vec::new();
-        ops.extend(old.map(|at| Op::Release { stream: self.stream, first: at, last: at }));
-        // Keep any entries that follow the snapshot.
-        let older_count = state.slots.partition_point(|slot| slot.position.0 < release_before);
-        let older_slots = state.slots.iter().take(older_count);
-        let first_retained =
-            older_slots.zip(state.first_index..).find(|(_, index)| *index > id.index);
-        let end = first_retained.map_or(release_before, |(slot, _)| slot.position.0);
-        if end > 1 {
-            ops.push(Op::Release { stream: self.stream, first: Seq(1), last: Seq(end - 1) });
-        }
-        if !ops.is_empty() {
-            self.submit(state, ops);
-        }
+        (state.snapshot_request_index, state.bytes_since_request) = (id.index, 0);
+        state.bodies.extend(standalone_records(bodies));
         Ok(())
     }
 
@@ -816,9 +778,7 @@ impl GroupLog {
             }
             // Must match the watermark chosen by `durability`.
             RecordHeader::Entry { .. } => self.class,
-            RecordHeader::Snapshot(_)
-            | RecordHeader::RelocatedBody { .. }
-            | RecordHeader::ReceivedBody { .. } => PutClass::Bulk,
+            RecordHeader::Snapshot(_) | RecordHeader::Body { .. } => PutClass::Bulk,
         }
     }
 
@@ -841,9 +801,21 @@ impl GroupLog {
         }
     }
 
-    /// Takes the recovered body records. Later calls return an empty list.
-    pub(crate) fn take_bodies(&self) -> Vec<BodyRecord> {
-        std::mem::take(&mut self.state.lock().bodies)
+    /// Takes the recovered or received records and adds the log entries through `up_to`; see
+    /// [`StateMachine::install_snapshot`].
+    pub(crate) fn take_bodies(&self, up_to: u64) -> Vec<BodyRecord> {
+        let mut state = self.state.lock();
+        let mut bodies = std::mem::take(&mut state.bodies);
+        bodies.extend((state.first_index..=up_to).zip(&state.slots).map(|(index, slot)| {
+            BodyRecord::Entry { index, term: slot.term, position: slot.position }
+        }));
+        drop(state);
+        bodies.sort_by_key(|body| match body {
+            BodyRecord::Entry { position, .. } | BodyRecord::Standalone { position, .. } => {
+                *position
+            }
+        });
+        bodies
     }
 
     /// Drops the group's stream from the journal.
@@ -892,23 +864,8 @@ impl Drop for GroupLog {
     }
 }
 
-/// Returns the records that the snapshot may reference: the entries it covers and bodies in records
-/// of their own.
-fn snapshot_bodies(recovered: &RecoveredLog) -> Vec<BodyRecord> {
-    let Some((snapshot, snapshot_position)) = recovered.snapshot else { return Vec::new() };
-    let entries = recovered.purged_entries.iter().chain(&recovered.entries);
-    let entries = entries.filter(|entry| entry.id.index <= snapshot.index);
-    let entries =
-        entries.map(|entry| BodyRecord::Entry { index: entry.id.index, position: entry.position });
-    let received =
-        recovered.received_bodies.iter().filter(|(_, position)| *position < snapshot_position);
-    let standalone = recovered.relocated_bodies.iter().chain(received);
-    let standalone = standalone.map(|&(key, position)| BodyRecord::Standalone { key, position });
-    let mut bodies: Vec<BodyRecord> = entries.chain(standalone).collect();
-    bodies.sort_by_key(|body| match body {
-        BodyRecord::Entry { position, .. } | BodyRecord::Standalone { position, .. } => *position,
-    });
-    bodies
+fn standalone_records(bodies: &[(u64, Seq)]) -> impl Iterator<Item = BodyRecord> {
+    bodies.iter().map(|&(key, position)| BodyRecord::Standalone { key, position })
 }
 
 pub(crate) fn encode_payload(payload: &Payload) -> (EntryKind, Bytes) {

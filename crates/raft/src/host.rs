@@ -55,8 +55,9 @@ pub struct Options {
     /// Number of applied entries after which a group takes a snapshot. Together with
     /// `snapshot_bytes`, this bounds the log's disk usage beyond live data. Default: 16,384.
     pub snapshot_entries: u64,
-    /// Log growth after which a group takes a snapshot; raised to the size of the last snapshot if
-    /// that is larger. Default: 16 MiB.
+    /// Log growth after which a group takes a snapshot. Either threshold also waits until the log
+    /// has grown by the size of the last snapshot and by [`StateMachine::snapshot_cost`].
+    /// Default: 16 MiB.
     pub snapshot_bytes: u64,
     /// Maximum number of entries retained before the last snapshot, so that briefly disconnected
     /// members can catch up from the log. Default: 1,024.
@@ -79,6 +80,12 @@ impl Options {
             retain_bytes: 8 << 20,
             hibernation: HibernationPolicy { idle_timeout: None, max_awake: usize::MAX },
         }
+    }
+
+    /// Scales the log limits to the journal's segment size. Segments of 32 MiB give the defaults.
+    #[must_use]
+    pub fn with_segment_bytes(self, segment_bytes: u64) -> Self {
+        Self { snapshot_bytes: segment_bytes / 2, retain_bytes: segment_bytes / 4, ..self }
     }
 }
 
@@ -865,7 +872,7 @@ impl Group {
             TransferProgress::InProgress { last_lsn } => {
                 // Apply backpressure if the disk is full or slower than the network.
                 self.log.wait_durable(last_lsn).await.ok()?;
-                return Some(Bytes::new());
+                return Some(snapshot_transfer::encode_ack(self.applied()));
             }
             TransferProgress::Complete(complete) => {
                 snapshot_transfer::install(&instance.raft, &self.log, *complete).await?

@@ -9,9 +9,8 @@
 //! Purged(index)       The log starts after this index. Purged Entry records remain as message
 //!                     bodies until the state machine releases them.
 //! Committed           The commit index, updated lazily in place. Ignored if beyond the log.
-//! Snapshot            The state and membership at an index.
-//! RelocatedBody(key)  A message body that the state machine moved out of an entry.
-//! ReceivedBody(key)   A body from a snapshot transfer; valid once a later Snapshot exists.
+//! Snapshot            The state and membership at an index. The highest index takes precedence.
+//! Body(key)           A body that the state machine relocated or that a snapshot transfer brought.
 //! ```
 
 use bytes::{BufMut, Bytes};
@@ -40,8 +39,7 @@ pub(crate) enum RecordHeader {
     Purged(LogId),
     Committed(LogId),
     Snapshot(LogId),
-    RelocatedBody { key: u64 },
-    ReceivedBody { key: u64 },
+    Body { key: u64 },
 }
 
 const BLANK: u8 = 1;
@@ -51,8 +49,7 @@ const VOTE: u8 = 4;
 const PURGED: u8 = 5;
 const COMMITTED: u8 = 6;
 const SNAPSHOT: u8 = 7;
-const RELOCATED_BODY: u8 = 8;
-const RECEIVED_BODY: u8 = 9;
+const BODY: u8 = 8;
 
 impl EntryKind {
     pub(crate) fn code(self) -> u8 {
@@ -89,12 +86,8 @@ impl RecordHeader {
             Self::Purged(id) => put_id(&mut bytes, PURGED, id),
             Self::Committed(id) => put_id(&mut bytes, COMMITTED, id),
             Self::Snapshot(id) => put_id(&mut bytes, SNAPSHOT, id),
-            Self::RelocatedBody { key } => {
-                bytes.put_u8(RELOCATED_BODY);
-                bytes.put_u64_le(*key);
-            }
-            Self::ReceivedBody { key } => {
-                bytes.put_u8(RECEIVED_BODY);
+            Self::Body { key } => {
+                bytes.put_u8(BODY);
                 bytes.put_u64_le(*key);
             }
         }
@@ -111,8 +104,7 @@ impl RecordHeader {
             PURGED => Self::Purged(reader.log_id()?),
             COMMITTED => Self::Committed(reader.log_id()?),
             SNAPSHOT => Self::Snapshot(reader.log_id()?),
-            RELOCATED_BODY => Self::RelocatedBody { key: reader.u64()? },
-            RECEIVED_BODY => Self::ReceivedBody { key: reader.u64()? },
+            BODY => Self::Body { key: reader.u64()? },
             _ => return Err(DecodeError("unknown record type")),
         };
         reader.finish()?;
@@ -137,8 +129,7 @@ mod tests {
             RecordHeader::Purged(id),
             RecordHeader::Committed(id),
             RecordHeader::Snapshot(id),
-            RecordHeader::RelocatedBody { key: 3 },
-            RecordHeader::ReceivedBody { key: u64::MAX },
+            RecordHeader::Body { key: u64::MAX },
         ];
         for header in headers {
             assert_eq!(RecordHeader::decode(header.encode().as_slice()), Ok(header));

@@ -6,7 +6,6 @@ use journal::op::{Lsn, Payload, PutClass};
 use model::id::Seq;
 
 use crate::group_log::GroupLog;
-use crate::record::RecordHeader;
 
 /// Lets a state machine relocate bodies and release records.
 #[derive(Debug, Clone)]
@@ -26,9 +25,7 @@ impl GroupRecords {
         bodies: Vec<(u64, Payload)>,
         on_stored: impl FnOnce(Vec<Seq>) + Send + 'static,
     ) {
-        let to_record = |(key, payload)| (RecordHeader::RelocatedBody { key }, payload);
-        let (positions, lsn) =
-            self.log.store_bodies(PutClass::Reserved, bodies.into_iter().map(to_record).collect());
+        let (positions, lsn) = self.log.store_bodies(PutClass::Reserved, bodies);
         self.log.on_reserved_durable(lsn, move |result| {
             if result.is_ok() {
                 on_stored(positions);

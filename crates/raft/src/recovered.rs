@@ -17,10 +17,8 @@ pub struct RecoveredLog {
     pub(crate) entries: Vec<RecoveredEntry>,
     /// Purged entries that may still hold message bodies, in index order.
     pub(crate) purged_entries: Vec<RecoveredEntry>,
-    /// Bodies that were moved out of log entries into their own records, by body ID.
-    pub(crate) relocated_bodies: Vec<(u64, Seq)>,
-    /// Bodies from a snapshot transfer; valid only if a later snapshot record exists.
-    pub(crate) received_bodies: Vec<(u64, Seq)>,
+    /// Key and position of the bodies in records of their own.
+    pub(crate) bodies: Vec<(u64, Seq)>,
     pub(crate) vote: Option<(Vote, Seq)>,
     pub(crate) purged: Option<(LogId, Seq)>,
     pub(crate) committed: Option<(LogId, Seq)>,
@@ -139,9 +137,12 @@ impl RecoveredLog {
                 self.purged_entries.extend(self.entries.drain(..purged_count));
             }
             RecordHeader::Committed(id) => replace(&mut self.committed, &mut self.stale, id),
+            // A local snapshot is built concurrently and can be written after a newer, received one.
+            RecordHeader::Snapshot(id) if self.snapshot.is_some_and(|(newer, _)| newer > id) => {
+                self.stale.push(position);
+            }
             RecordHeader::Snapshot(id) => replace(&mut self.snapshot, &mut self.stale, id),
-            RecordHeader::RelocatedBody { key } => self.relocated_bodies.push((key, position)),
-            RecordHeader::ReceivedBody { key } => self.received_bodies.push((key, position)),
+            RecordHeader::Body { key } => self.bodies.push((key, position)),
         }
     }
 

@@ -1,9 +1,11 @@
 //! Snapshot encoding: the last log ID and the membership, followed by the serialized state.
 
+use std::sync::Arc;
+
 use bytes::{BufMut, Bytes, BytesMut};
-use journal::op::Lsn;
 use model::DecodeError;
 use model::id::Seq;
+use parking_lot::Mutex;
 
 use crate::codec::{Reader, WriteExt};
 use crate::types::SnapshotMeta;
@@ -20,9 +22,13 @@ pub(crate) struct StoredSnapshot {
 pub(crate) enum SnapshotPayload {
     /// Built on this node or read from its journal.
     Local { state: Bytes },
-    /// Received from another node. The referenced bodies are durable once `last_lsn` is.
-    Received { state: Bytes, bodies: Vec<(u64, Seq)>, last_lsn: Lsn },
+    /// Received from another node.
+    Received { state: Bytes, bodies: ReceivedBodies },
 }
+
+/// Key and position of the bodies of a transfer. Installing the snapshot takes them, so any that
+/// remain belong to a snapshot that openraft has discarded.
+pub(crate) type ReceivedBodies = Arc<Mutex<Vec<(u64, Seq)>>>;
 
 impl SnapshotPayload {
     pub(crate) fn state(&self) -> &Bytes {

@@ -1,12 +1,15 @@
 //! Snapshot transfer to a member that lags behind the purged log.
 //!
-//! The snapshot and the message bodies it references are sent in chunks. Each chunk is a request,
-//! and its response permits the next chunk. The receiver stores bodies on arrival, under the keys
-//! chosen by the sender's state machine. They become valid once the snapshot is stored, and are
-//! released if the transfer is aborted.
+//! The snapshot and message bodies are sent in chunks. Each chunk is a request, and its response
+//! permits the next chunk and reports the receiver's last applied entry. The receiver still has the
+//! live bodies of the entries it applied, so only those of later entries are sent.
+//!
+//! The receiver stores bodies on arrival, under the keys chosen by the sender's state machine. They
+//! pass to its state machine with the snapshot, and are released if the transfer is aborted.
 
 use std::collections::BTreeSet;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,17 +18,17 @@ use bytes::{BufMut, Bytes, BytesMut};
 use journal::op::{Lsn, Payload, PutClass};
 use model::DecodeError;
 use model::id::{NodeId, Seq};
+use parking_lot::Mutex;
 
-use crate::api::{BodySource, RequestError, Transport};
+use crate::api::{EntryBodies, RequestError, Transport};
 use crate::codec::{Reader, WriteExt};
 use crate::group::GroupAddress;
 use crate::group_log::GroupLog;
 use crate::inbox::Raft;
-use crate::record::RecordHeader;
 use crate::rpc::Request;
-use crate::snapshot::{self, SnapshotPayload};
+use crate::snapshot::{self, ReceivedBodies, SnapshotPayload};
 use crate::state_machine_handle::StateMachineHandle;
-use crate::types::{Snapshot, Vote};
+use crate::types::{LogId, Snapshot, Vote};
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// Response timeouts for a regular chunk and for the final chunk, which includes installing the
@@ -88,6 +91,13 @@ impl Chunk {
     }
 }
 
+/// Encodes the response to any chunk but the last. The sender ignores fields appended in future.
+pub(crate) fn encode_ack(applied: Option<LogId>) -> Bytes {
+    let mut bytes = BytesMut::new();
+    bytes.put_optional_log_id(applied.as_ref());
+    bytes.freeze()
+}
+
 /// Sends the snapshots of one group.
 #[derive(Clone)]
 pub(crate) struct SnapshotSender {
@@ -96,9 +106,6 @@ pub(crate) struct SnapshotSender {
     pub(crate) log: Arc<GroupLog>,
     pub(crate) state_machine: Arc<StateMachineHandle>,
 }
-
-/// Body keys with their locations.
-type BodyLocations = Vec<(u64, BodySource)>;
 
 /// The cause of a failed snapshot transfer.
 #[derive(Debug, thiserror::Error)]
@@ -109,6 +116,8 @@ pub(crate) enum SendError {
     Disk(#[from] io::Error),
     #[error(transparent)]
     Malformed(#[from] DecodeError),
+    #[error("the Raft group has stopped")]
+    Stopped,
 }
 
 /// The sender's state of one snapshot transfer.
@@ -135,12 +144,14 @@ impl SnapshotSender {
         let mut transfer = OutgoingTransfer { sender: self, to, session, seq: 0, bodies, bytes };
         let state = snapshot.snapshot.state().clone();
         // The first chunk opens the transfer, so send it even if the state is empty.
-        transfer.send_chunk(Chunk::State(state.slice(..state.len().min(CHUNK_BYTES)))).await?;
+        let first_chunk = Chunk::State(state.slice(..state.len().min(CHUNK_BYTES)));
+        let applied = Reader::new(transfer.send_chunk(first_chunk).await?).optional_log_id()?;
         for offset in (CHUNK_BYTES..state.len()).step_by(CHUNK_BYTES) {
             let end = state.len().min(offset + CHUNK_BYTES);
             transfer.send_chunk(Chunk::State(state.slice(offset..end))).await?;
         }
-        transfer.send_all_bodies(&state).await?;
+        let next_index = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
+        transfer.send_bodies(next_index(applied)..next_index(snapshot.meta.last_log_id)).await?;
         let mut meta = BytesMut::new();
         snapshot::encode_meta(&mut meta, &snapshot.meta);
         let response = transfer.send_chunk(Chunk::End(vote, meta.freeze())).await?;
@@ -161,86 +172,39 @@ impl OutgoingTransfer<'_> {
         Ok(self.sender.transport.request(self.to, request.encode(), timeout).await?)
     }
 
-    /// Sends the bodies referenced by `state`.
+    /// Sends the bodies of the entries in `indexes` that are still live. The entries after the
+    /// snapshot release the others on the receiver too.
     ///
     /// Bodies can be relocated or settled concurrently, so after a failed read the state machine is
     /// queried again. The read error is fatal only if the location has not changed.
-    async fn send_all_bodies(&mut self, state: &Bytes) -> Result<(), SendError> {
-        let (mut sent, mut unreadable) = (BTreeSet::new(), Vec::new());
-        loop {
-            let mut locations =
-                self.sender.state_machine.call(|machine| machine.export_bodies(state));
-            if unreadable.iter().any(|body| locations.contains(body)) {
-                let reason = "a message body referenced by the snapshot is unreadable";
-                return Err(io::Error::other(reason).into());
-            }
-            locations.retain(|(key, _)| !sent.contains(key));
-            unreadable = self.send_bodies(&locations).await?;
-            if unreadable.is_empty() {
-                return Ok(());
-            }
-            sent.extend(locations.into_iter().map(|(key, _)| key));
-            for (key, _) in &unreadable {
-                sent.remove(key);
-            }
-        }
-    }
-
-    /// Sends bodies and returns those that could not be read.
-    async fn send_bodies(
-        &mut self,
-        locations: &[(u64, BodySource)],
-    ) -> Result<BodyLocations, SendError> {
-        let mut unreadable = Vec::new();
-        let mut locations = locations.iter().cloned().peekable();
-        while locations.peek().is_some() {
-            // Read about one chunk's worth of records at a time.
-            let (mut batch, mut bytes) = (Vec::new(), 0);
-            while bytes < CHUNK_BYTES
-                && let Some(location) = locations.next()
-            {
-                bytes += match &location.1 {
-                    BodySource::Bytes(body) => body.len(),
-                    BodySource::Record { length, .. } => (*length as usize).min(CHUNK_BYTES),
-                };
-                batch.push(location);
-            }
-            self.send_batch(batch, &mut unreadable).await?;
-        }
-        self.flush().await?;
-        Ok(unreadable)
-    }
-
-    async fn send_batch(
-        &mut self,
-        bodies: BodyLocations,
-        unreadable: &mut BodyLocations,
-    ) -> Result<(), SendError> {
-        let position = |location: &(u64, BodySource)| match &location.1 {
-            BodySource::Record { position, .. } => Some(*position),
-            BodySource::Bytes(_) => None,
-        };
-        let mut positions: Vec<Seq> = bodies.iter().filter_map(position).collect();
-        positions.sort_unstable();
-        positions.dedup();
-        let records = self.sender.log.read_payloads(positions.clone()).await?;
-        for (key, location) in bodies {
-            let body = match location {
-                BodySource::Bytes(body) => body,
-                BodySource::Record { position, offset, length } => {
-                    let index = positions.binary_search(&position).expect("the position was read");
-                    let Ok(record) = &records[index] else {
-                        unreadable.push((key, BodySource::Record { position, offset, length }));
-                        continue;
-                    };
-                    let start = record.len().min(offset as usize);
-                    let end = record.len().min(start.saturating_add(length as usize));
-                    record.slice(start..end)
+    async fn send_bodies(&mut self, mut indexes: Range<u64>) -> Result<(), SendError> {
+        let (mut sent, mut unreadable) = (BTreeSet::new(), None);
+        'export: while let Some(EntryBodies { index, records }) = self.export(indexes.clone())? {
+            for (key, position) in records {
+                if sent.contains(&key) {
+                    continue;
                 }
-            };
-            self.send_body(key, body).await?;
+                let body = self.sender.log.read_payloads(vec![position]).await?.pop();
+                match body.ok_or(SendError::Stopped)? {
+                    Ok(body) => self.send_body(key, body).await?,
+                    Err(error) if unreadable == Some(position) => return Err(error.into()),
+                    Err(_) => {
+                        unreadable = Some(position);
+                        continue 'export;
+                    }
+                }
+                sent.insert(key);
+            }
+            sent.clear();
+            indexes.start = index + 1;
         }
-        Ok(())
+        self.flush().await
+    }
+
+    fn export(&self, indexes: Range<u64>) -> Result<Option<EntryBodies>, SendError> {
+        // A stopped state machine must not pass for one without bodies.
+        let bodies = self.sender.state_machine.call(|machine| Some(machine.export_bodies(indexes)));
+        bodies.ok_or(SendError::Stopped)
     }
 
     async fn send_body(&mut self, key: u64, mut data: Bytes) -> Result<(), SendError> {
@@ -298,8 +262,7 @@ pub(crate) struct ReceivedSnapshot {
     /// The sender's vote.
     vote: Vote,
     snapshot: Snapshot,
-    /// Journal positions of the received bodies.
-    positions: Vec<Seq>,
+    bodies: ReceivedBodies,
 }
 
 impl IncomingTransfer {
@@ -336,11 +299,11 @@ impl IncomingTransfer {
                     Self::abort(&mut Some(transfer), log);
                     return None;
                 };
-                let positions = transfer.bodies.iter().map(|(_, position)| *position).collect();
-                let Self { state, bodies, last_lsn, .. } = transfer;
-                let data = SnapshotPayload::Received { state: state.freeze(), bodies, last_lsn };
+                let (state, bodies) =
+                    (transfer.state.freeze(), Arc::new(Mutex::new(transfer.bodies)));
+                let data = SnapshotPayload::Received { state, bodies: Arc::clone(&bodies) };
                 let snapshot = Snapshot { meta, snapshot: data };
-                let received = ReceivedSnapshot { vote, snapshot, positions };
+                let received = ReceivedSnapshot { vote, snapshot, bodies };
                 return Some(TransferProgress::Complete(Box::new(received)));
             }
         }
@@ -360,7 +323,7 @@ impl IncomingTransfer {
             }
         }
         let keys: Vec<u64> = complete.iter().map(|(key, _)| *key).collect();
-        let to_record = |(key, body)| (RecordHeader::ReceivedBody { key }, Payload::Bytes(body));
+        let to_record = |(key, body)| (key, Payload::Bytes(body));
         let complete = complete.into_iter().map(to_record).collect();
         let (positions, lsn) = log.store_bodies(PutClass::Bulk, complete);
         self.last_lsn = lsn;
@@ -377,9 +340,7 @@ impl IncomingTransfer {
     /// Discards an unfinished transfer and releases the bodies stored so far.
     pub(crate) fn abort(slot: &mut Option<Self>, log: &GroupLog) {
         if let Some(transfer) = slot.take() {
-            let positions: Vec<Seq> =
-                transfer.bodies.iter().map(|(_, position)| *position).collect();
-            log.release(&positions);
+            release_bodies(log, &transfer.bodies);
         }
     }
 }
@@ -390,13 +351,13 @@ pub(crate) async fn install(
     log: &GroupLog,
     complete: ReceivedSnapshot,
 ) -> Option<Vote> {
-    let ReceivedSnapshot { vote, snapshot, positions } = complete;
-    let last = snapshot.meta.last_log_id;
+    let ReceivedSnapshot { vote, snapshot, bodies } = complete;
     let response = raft.install_full_snapshot(vote, snapshot).await.ok()?;
-    if log.received_snapshot_id() != last {
-        // The snapshot was rejected or not needed. Compare with the last received snapshot, because
-        // a newer local snapshot does not show whether this one was installed.
-        log.release(&positions);
-    }
+    release_bodies(log, &bodies.lock());
     Some(response.vote)
+}
+
+fn release_bodies(log: &GroupLog, bodies: &[(u64, Seq)]) {
+    let positions: Vec<Seq> = bodies.iter().map(|(_, position)| *position).collect();
+    log.release(&positions);
 }

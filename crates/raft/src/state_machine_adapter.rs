@@ -10,7 +10,7 @@ use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::api::{BodyRecord, CommittedEntry};
+use crate::api::CommittedEntry;
 use crate::group::GroupId;
 use crate::group_log::GroupLog;
 use crate::hibernation::MembershipSummary;
@@ -162,15 +162,11 @@ impl RaftStateMachine<Types> for StateMachineAdapter {
         payload: SnapshotPayload,
     ) -> io::Result<()> {
         let Some(last) = meta.last_log_id else { return Ok(()) };
-        let (state, bodies) = match payload {
-            SnapshotPayload::Local { state } => (state, self.log.take_bodies()),
-            SnapshotPayload::Received { state, bodies, last_lsn } => {
-                let first = bodies.first().map(|(_, position)| *position);
-                self.log.save_received_snapshot(meta, &state, first, last_lsn).await?;
-                let body = |(key, position)| BodyRecord::Standalone { key, position };
-                (state, bodies.into_iter().map(body).collect())
-            }
-        };
+        if let SnapshotPayload::Received { state, bodies } = &payload {
+            let bodies = std::mem::take(&mut *bodies.lock());
+            self.log.save_received_snapshot(meta, state, &bodies).await?;
+        }
+        let (state, bodies) = (payload.state().clone(), self.log.take_bodies(last.index));
         let (done, installed) = oneshot::channel();
         self.state_machine
             .call(|machine| machine.install_snapshot(last.index, state, bodies, done));
@@ -235,7 +231,9 @@ pub(crate) async fn restore_state_machine(
         adapter.apply_batch(&mut entries);
     }
     let SnapshotMeta { last_log_id: applied, last_membership: membership } = adapter.meta();
-    if let Some(applied) = applied.filter(|applied| adapter.log.last() < Some(*applied)) {
+    // Compare indexes: an uncommitted entry before the snapshot can have a higher term.
+    let last_index = adapter.log.last().map(|id| id.index);
+    if let Some(applied) = applied.filter(|applied| last_index < Some(applied.index)) {
         // The node stopped after storing a received snapshot but before purging the log.
         adapter.log.purge(applied);
         adapter.state_machine.call(|machine| machine.on_purged(applied.index));

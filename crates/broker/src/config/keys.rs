@@ -419,7 +419,8 @@ pub const KEYS: &[Key] = &[
         "\"32MiB\"",
         "Size of a journal segment file. Segments are preallocated and reused. Disk usage stays\n\
          below three times the live data plus six segments. Changing this value does not resize\n\
-         existing segments.",
+         existing segments. A Raft group takes a snapshot after half a segment of log, and keeps\n\
+         up to a quarter of a segment of older entries for lagging members.",
     ),
     key(
         "journal.reserve_segments",

@@ -189,6 +189,72 @@ fn large_body(number: u64) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn returning_member_receives_only_missed_bodies() {
+    async fn publish_large(node: &TestNode, range: std::ops::Range<u64>) {
+        let client = node.client();
+        range.clone().for_each(|number| client.publish(QUEUE, number, &large_body(number)));
+        client.wait_for_confirms(range.count()).await;
+    }
+
+    let (group, away, body_bytes) = (GroupId::from(QUEUE), NodeId(3), large_body(0).len());
+    for restarts_again in [false, true] {
+        let mut cluster = TestCluster::new(3);
+        cluster.declare(QUEUE).await;
+        let leader = cluster.leader(QUEUE).await;
+        let status = |node: &TestNode| node.host().status(group).expect("the group is running");
+        publish_large(leader, 0..40).await;
+        let last_seen = status(leader).last;
+        cluster.wait_caught_up(QUEUE, away).await;
+        wait_until(|| status(&cluster.nodes()[2]).applied >= last_seen).await;
+        cluster.kill(away).await;
+        // Consume two of every three messages, so that the leader compacts records that the absent
+        // member still has whole.
+        let (client, mut expected, mut held) = (leader.client(), BTreeSet::new(), Vec::new());
+        for number in 0..12 {
+            let GetResult::Message { seq, .. } = client.get(QUEUE).await else {
+                panic!("expected a message");
+            };
+            let message = Unsettled { queue: QUEUE, seq, consumer: None };
+            if number % 3 == 0 {
+                expected.insert(large_body(number));
+                held.push(message);
+            } else {
+                client.settle(QUEUE, vec![message], Settlement::Client(Outcome::Accept));
+            }
+        }
+        client.settle(QUEUE, held, Settlement::Client(Outcome::Return));
+        publish_large(leader, 40..52).await;
+        expected.extend((12..52).map(large_body));
+        leader.host().take_snapshot(group).await.expect("the group is running");
+        wait_until(|| status(leader).purged > last_seen).await;
+
+        cluster.take_received_bytes(away);
+        cluster.restart(2).await;
+        cluster.wait_caught_up(QUEUE, away).await;
+        let received = cluster.take_received_bytes(away);
+        assert!((12 * body_bytes..18 * body_bytes).contains(&received), "{received} bytes");
+
+        if restarts_again {
+            cluster.restart(2).await;
+            cluster.nodes()[2].wait_for_replica(QUEUE, true).await;
+        }
+        let leader = cluster.leader(QUEUE).await;
+        // A restarted member accepts a leadership transfer only after an append.
+        publish(leader, 0..1).await;
+        expected.insert(b"0".to_vec());
+        cluster.wait_caught_up(QUEUE, away).await;
+        leader.host().transfer_leadership(group, away).await.expect("the member has caught up");
+        cluster.nodes()[2].wait_for_leadership(QUEUE, &[1, 2, 3].map(NodeId)).await;
+        let client = cluster.nodes()[2].client();
+        while let GetResult::Message { message, .. } = client.get(QUEUE).await {
+            assert!(expected.remove(message.body()));
+        }
+        assert_eq!(expected.len(), 0);
+        assert!(cluster.take_received_bytes(away) < body_bytes, "all bodies were stored locally");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn corrupt_bodies_are_fetched_from_another_replica() {
     let cluster = TestCluster::new(3);
     cluster.declare(QUEUE).await;

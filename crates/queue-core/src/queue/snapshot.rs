@@ -148,6 +148,13 @@ impl Queue {
         Ok(queue)
     }
 
+    /// Every message for which [`Queue::message_meta`] returns a value, in no particular order.
+    pub fn live_seqs(&self) -> impl Iterator<Item = Seq> {
+        let not_ready = self.unsettled_messages().into_iter().chain(self.delayed.iter().copied());
+        let dead_letters = self.dead_letters().map(|(seq, _)| seq);
+        self.ready.seqs().chain(not_ready.map(|message| message.seq)).chain(dead_letters)
+    }
+
     /// All unsettled messages, including those that wait for credit.
     fn unsettled_messages(&self) -> Vec<Message> {
         let delivered = self.holders().flat_map(Unsettled::deliveries).map(|(message, _)| message);

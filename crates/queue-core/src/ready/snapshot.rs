@@ -126,6 +126,11 @@ impl ReadyMessages {
         self.check_duplicates()
     }
 
+    /// Sequence numbers in no particular order.
+    pub(crate) fn seqs(&self) -> impl Iterator<Item = Seq> {
+        self.requeued.seqs().chain(self.levels.iter().flat_map(PriorityLevel::seqs))
+    }
+
     /// Checks that no ready message occurs twice.
     fn check_duplicates(&self) -> Result<(), DecodeError> {
         let is_in_level = |seq| self.levels.iter().any(|level| level.find(seq).is_some());

@@ -374,6 +374,8 @@ impl Harness {
         for message in &model.dead_letters {
             assert_eq!(queue.message_meta(message.seq), Some(message.meta));
         }
+        assert_eq!(queue.live_seqs().count(), model.messages.len() + model.dead_letters.len());
+        assert!(queue.live_seqs().all(|seq| queue.message_meta(seq).is_some()));
         assert_eq!(queue.delayed_bytes(), model.delayed().map(bytes).sum::<u64>());
         assert_eq!(queue.unsettled_count(), model.unsettled().count() as u64);
         assert_eq!(queue.unsettled_bytes(), model.unsettled().map(bytes).sum::<u64>());

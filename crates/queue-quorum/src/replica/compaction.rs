@@ -7,6 +7,9 @@
 //!                     │                  │ keep the container    │ release the container
 //!                     └──────────────────┴───────────────────────┘
 //! ```
+//!
+//! A compaction continues across the installation of a snapshot, which can release messages of the
+//! container but never revives or moves any.
 
 use std::collections::BTreeMap;
 
@@ -18,16 +21,14 @@ use queue_shard::memory::PoolKind;
 use queue_shard::spec::QueueSpec;
 
 use super::read::MAX_READ_BYTES;
-use super::{LeaderState, Replica, encode_body_key};
-use crate::body_index::BodyLocation;
+use super::{LeaderState, Replica};
+use crate::body_index::{BodyLocation, encode_body_key};
 
 /// Messages being relocated from a container to single-message records.
 #[derive(Debug)]
 pub struct Compaction {
     /// First sequence number of the container.
     first: Seq,
-    /// How many snapshots the replica had installed when the messages were read.
-    snapshot_epoch: u64,
     messages: Vec<Seq>,
 }
 
@@ -38,7 +39,7 @@ impl Replica {
             return;
         }
         let body_index = self.body_index.lock();
-        let Some(&(first, count)) = body_index.compaction_candidates(1).first() else { return };
+        let Some((first, count)) = body_index.compaction_candidate() else { return };
         let locations = self.live_messages(first, count);
         let locations: Vec<(Seq, BodyLocation)> = locations
             .filter_map(|seq| body_index.locate(seq).map(|location| (seq, location)))
@@ -81,11 +82,7 @@ impl Replica {
             self.compacting = None;
             return None;
         }
-        let compaction = Compaction {
-            first,
-            snapshot_epoch: self.snapshot_epoch,
-            messages: messages.keys().copied().collect(),
-        };
+        let compaction = Compaction { first, messages: messages.keys().copied().collect() };
         let payload = |(seq, message)| (encode_body_key(seq, false), Payload::Message(message));
         Some((compaction, messages.into_iter().map(payload).collect()))
     }
@@ -98,19 +95,8 @@ impl Replica {
         compaction: &Compaction,
         positions: &[Seq],
     ) {
-        let mut body_index = self.body_index.lock();
-        if compaction.snapshot_epoch != self.snapshot_epoch {
-            // A snapshot was installed in the meantime, so the new records are unreferenced.
-            body_index.free_records(positions);
-            return;
-        }
-        let live_messages: Vec<(Seq, Seq)> =
-            compaction.messages.iter().copied().zip(positions.iter().copied()).collect();
-        body_index.on_compacted(compaction.first, &live_messages);
-        for seq in compaction.messages.iter().filter(|seq| !self.is_live(**seq)) {
-            body_index.release(*seq, *seq);
-        }
-        drop(body_index);
+        let relocated = compaction.messages.iter().copied().zip(positions.iter().copied());
+        self.body_index.lock().on_compacted(compaction.first, relocated, |seq| self.is_live(seq));
         self.compacting = None;
         self.start_compaction(cx, queue);
     }

@@ -149,12 +149,14 @@ fn decode_messages(record: Bytes, locations: &[(Seq, BodyLocation)]) -> Option<V
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::entry_span::EntrySpan;
 
     /// How many messages fit if every `step`th one is needed from records of two.
     fn count_selected(size: u64, step: usize) -> usize {
         let mut body_index = BodyIndex::default();
         for index in 1..=1_000 {
-            body_index.add_entry(index, Seq(index), Seq(2 * index - 1), 2);
+            let span = EntrySpan { index, term: 1, first: Seq(2 * index - 1), count: 2 };
+            body_index.add_entry(span, Seq(index));
         }
         let mut batch = ReadBatch::default();
         let seqs = (1..=2_000).step_by(step).map(Seq);

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
-use journal::op::{Lsn, PutClass};
+use journal::op::PutClass;
 use model::id::NodeId;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
 
@@ -25,7 +25,7 @@ fn open(log: &Arc<MemoryJournal>, budget: usize) -> LogStore {
 }
 
 fn open_recovered(log: &Arc<MemoryJournal>, budget: usize, recovered: RecoveredLog) -> LogStore {
-    open_with_limits(log, budget, recovered, LIMITS)
+    open_with_limits(log, budget, recovered, LIMITS, Recorder::new())
 }
 
 fn open_with_limits(
@@ -33,6 +33,7 @@ fn open_with_limits(
     budget: usize,
     mut recovered: RecoveredLog,
     limits: LogLimits,
+    recorder: Arc<Recorder>,
 ) -> LogStore {
     recovered.validate();
     assert_eq!(recovered.corruption(), None);
@@ -40,7 +41,7 @@ fn open_with_limits(
     let budget = Arc::new(EntryCacheBudget::new(budget));
     let storage = SharedStorage { log: Arc::clone(log) as _, watermark, budget, limits };
     let ballot = Ballot::new(GROUP, Arc::default());
-    let state_machine = Arc::new(StateMachineHandle::new(NodeId(1), Recorder::new(), 0, ballot));
+    let state_machine = Arc::new(StateMachineHandle::new(NodeId(1), recorder, 0, ballot));
     LogStore(Arc::new(GroupLog::new(
         GROUP.stream(),
         PutClass::Bulk,
@@ -69,30 +70,47 @@ async fn ids(store: &mut LogStore) -> Vec<(u64, u64)> {
 }
 
 #[tokio::test]
-async fn snapshot_interval_grows_with_snapshot_size() {
-    let log = MemoryJournal::new();
-    let limits = LogLimits { snapshot_bytes: 100, ..LIMITS };
-    let mut store = open_with_limits(&log, 1 << 20, log.recovered(GROUP.stream()), limits);
-    let mut next = 0;
-    let mut entries_until_due = async |store: &mut LogStore| {
-        let start = next;
-        loop {
-            append(store, 1, next..next + 1).await;
-            next += 1;
-            if store.0.on_applied(next - 1) {
-                return next - start;
+async fn snapshot_work_per_entry_is_independent_of_backlog() {
+    const ENTRIES: u64 = 20_000;
+    let by_entries = LogLimits { snapshot_entries: 20, ..LIMITS };
+    let by_bytes = LogLimits { snapshot_bytes: 100, ..LIMITS };
+    // Each entry adds to either the size or the reported cost of a snapshot.
+    for (limits, size, cost) in
+        [(by_entries, 16, 0), (by_entries, 0, 16), (by_bytes, 16, 0), (by_bytes, 0, 16)]
+    {
+        let (log, recorder) = (MemoryJournal::new(), Recorder::new());
+        let recovered = log.recovered(GROUP.stream());
+        let mut store = open_with_limits(&log, 1 << 20, recovered, limits, Arc::clone(&recorder));
+        let mut entries_encoded = 0;
+        for index in 0..ENTRIES {
+            append(&mut store, 1, index..index + 1).await;
+            recorder.recorded.send_modify(|recorded| recorded.snapshot_cost += cost);
+            if store.0.on_applied(index) {
+                let state = Bytes::from(vec![0; usize::try_from(index * size).unwrap()]);
+                store.0.save_snapshot(&meta_at(index), &state).await.unwrap();
+                entries_encoded += index;
             }
         }
-    };
-    let small_interval = entries_until_due(&mut store).await;
-    assert!(entries_until_due(&mut store).await <= small_interval);
-    let meta = SnapshotMeta { last_log_id: Some(log_id(1, 3)), ..SnapshotMeta::default() };
-    store.0.save_snapshot(&meta, &Bytes::from(vec![0; 1000])).await.unwrap();
-    let large_interval = entries_until_due(&mut store).await;
-    assert!(
-        large_interval > 5 * small_interval,
-        "{large_interval} entries, {small_interval} for a small state"
-    );
+        // At fixed intervals, each entry would be encoded 500 times on average.
+        assert!((ENTRIES..10 * ENTRIES).contains(&entries_encoded), "{entries_encoded}");
+    }
+}
+
+#[tokio::test]
+async fn recovery_prefers_newest_snapshot_to_last_written() {
+    let log = MemoryJournal::new();
+    let mut store = open(&log, 1 << 20);
+    append(&mut store, 1, 0..6).await;
+    store.0.save_received_snapshot(&meta_at(9), &Bytes::from("new"), &[]).await.unwrap();
+    store.purge(log_id(1, 9)).await.unwrap();
+    let before = log.positions(GROUP.stream());
+    // A local snapshot finishes late, and the node crashes before releasing it.
+    log.stop_after(1);
+    store.0.save_snapshot(&meta_at(5), &Bytes::from("old")).await.unwrap();
+    let log = log.crash();
+    let store = open(&log, 1 << 20);
+    assert_eq!(store.0.read_snapshot().await.unwrap().unwrap().state, "new");
+    assert_eq!(log.positions(GROUP.stream()), before);
 }
 
 #[tokio::test]
@@ -139,7 +157,7 @@ async fn snapshot_blocked_on_full_disk_keeps_previous_state() {
         log.set_full(true);
         let (meta, state) = (meta_at(5), Bytes::from("new"));
         let saved = if is_received {
-            store.0.save_received_snapshot(&meta, &state, None, Lsn(0)).now_or_never()
+            store.0.save_received_snapshot(&meta, &state, &[]).now_or_never()
         } else {
             store.0.save_snapshot(&meta, &state).now_or_never()
         };
@@ -149,15 +167,14 @@ async fn snapshot_blocked_on_full_disk_keeps_previous_state() {
         assert_eq!(store.0.read_snapshot().await.unwrap().unwrap().state, "old");
         assert_eq!(ids(&mut store).await.len(), 6);
         assert_eq!(log.positions(GROUP.stream()).len(), before);
-        // With free space the old snapshot is replaced. A received snapshot also replaces the
-        // entries.
+        // With free space the old snapshot is replaced.
         if is_received {
-            store.0.save_received_snapshot(&meta_at(9), &state, None, Lsn(0)).await.unwrap();
+            store.0.save_received_snapshot(&meta_at(9), &state, &[]).await.unwrap();
         } else {
             store.0.save_snapshot(&meta, &state).await.unwrap();
         }
         assert_eq!(store.0.read_snapshot().await.unwrap().unwrap().state, "new");
-        assert_eq!(log.positions(GROUP.stream()).len(), if is_received { 1 } else { before });
+        assert_eq!(log.positions(GROUP.stream()).len(), before);
     }
 }
 

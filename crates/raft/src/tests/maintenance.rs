@@ -79,7 +79,7 @@ async fn lagging_member_receives_snapshot_and_bodies() {
     assert_eq!(recorded.installs, 1);
     let standalone =
         recorded.bodies.iter().filter(|body| matches!(body, BodyRecord::Standalone { .. })).count();
-    assert_eq!(standalone, 100);
+    assert_eq!(standalone, 90, "only the missed bodies are sent");
     check_bodies(&cluster, &recorded).await;
     // The received snapshot and bodies survive a restart.
     cluster.kill(node(3)).await;
@@ -91,6 +91,45 @@ async fn lagging_member_receives_snapshot_and_bodies() {
     assert_eq!(restarted.entries, recorded.entries);
     assert_eq!(restarted.positions, recorded.positions);
     check_bodies(&cluster, &restarted).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn catch_up_survives_crash_after_any_write_and_leader_change() {
+    for writes in 0.. {
+        let mut cluster = Cluster::new(3);
+        cluster.minimize_retention();
+        let leader = cluster.create_group().await;
+        // Node 3 has a snapshot, purged entries and log entries when it stops.
+        for count in 1..=12 {
+            cluster.propose(leader, format!("body {count}"));
+            cluster.wait_for_entries(&cluster.ids(), count).await;
+            match count {
+                4 => cluster.host(node(3)).take_snapshot(GROUP).await.unwrap(),
+                7 => cluster.kill(node(3)).await,
+                _ => {}
+            }
+        }
+        for id in cluster.ids() {
+            cluster.host(id).take_snapshot(GROUP).await.unwrap();
+            cluster.recorder(id).wait_until("log purge", |recorded| recorded.purged > 10).await;
+        }
+        let journal = cluster.crashed_journal(node(3));
+        journal.stop_after(writes);
+        cluster.restart(node(3), &groups()).await;
+        // The paused clock advances only when every task is waiting.
+        tokio::time::sleep(Duration::from_secs(10)).await;
+        cluster.kill(node(3)).await;
+        cluster.kill(leader).await;
+        cluster.restart(node(3), &groups()).await;
+        let leader = cluster.wait_for_any_leader(GROUP, &cluster.ids()).await;
+        cluster.propose(leader, "more");
+        cluster.wait_for_entries(&cluster.ids(), 13).await;
+        check_bodies(&cluster, &cluster.recorded(node(3))).await;
+        if !journal.has_stopped() {
+            assert!(writes > 8, "five bodies, the snapshot and the purge were written");
+            break;
+        }
+    }
 }
 
 /// Asserts that every body on node 3 matches the proposed payload.

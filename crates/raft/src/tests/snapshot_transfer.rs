@@ -1,37 +1,36 @@
 //! Snapshot transfer while bodies are concurrently relocated or settled.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use journal::op::{Payload, PutClass};
 use model::id::{NodeId, Seq};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::api::{
-    BodyRecord, BodySource, BoxedFuture, CommittedEntry, NotConnected, RequestError, Role,
+    BodyRecord, BoxedFuture, CommittedEntry, EntryBodies, NotConnected, RequestError, Role,
     StateMachine, Transport,
 };
 use crate::cache_budget::EntryCacheBudget;
-use crate::codec::WriteExt;
 use crate::group::{GroupAddress, GroupId};
 use crate::group_log::{GroupLog, SharedStorage};
-use crate::record::RecordHeader;
 use crate::records::GroupRecords;
 use crate::recovered::RecoveredLog;
-use crate::rpc::Request;
+use crate::rpc::{Request, encode_vote};
 use crate::snapshot::SnapshotPayload;
-use crate::snapshot_transfer::{Chunk, SendError, SnapshotSender};
+use crate::snapshot_transfer::{Chunk, SendError, SnapshotSender, encode_ack};
 use crate::state_machine_handle::StateMachineHandle;
 use crate::supervisor::ballot::Ballot;
 use crate::tests::support::{LIMITS, MemoryJournal, node};
-use crate::types::{Snapshot, SnapshotMeta, vote};
+use crate::types::{Snapshot, SnapshotMeta, log_id, vote};
 
 const GROUP: GroupId = GroupId(40);
 
 /// Returns the next list of body locations on each export, repeating the last list.
-struct RelocatingStateMachine(Mutex<Vec<Vec<(u64, BodySource)>>>);
+struct RelocatingStateMachine(Mutex<Vec<Vec<(u64, Seq)>>>);
 
 impl StateMachine for RelocatingStateMachine {
     fn display_name(&self) -> String {
@@ -44,9 +43,10 @@ impl StateMachine for RelocatingStateMachine {
     fn snapshot(&self, _: oneshot::Sender<Bytes>) {}
     fn install_snapshot(&self, _: u64, _: Bytes, _: Vec<BodyRecord>, _: oneshot::Sender<()>) {}
 
-    fn export_bodies(&self, _: &Bytes) -> Vec<(u64, BodySource)> {
+    fn export_bodies(&self, indexes: Range<u64>) -> Option<EntryBodies> {
         let mut locations = self.0.lock();
-        if locations.len() > 1 { locations.remove(0) } else { locations[0].clone() }
+        let records = if locations.len() > 1 { locations.remove(0) } else { locations[0].clone() };
+        indexes.contains(&1).then_some(EntryBodies { index: 1, records })
     }
 
     fn on_purged(&self, _: u64) {}
@@ -77,24 +77,25 @@ impl Transport for RecordingTransport {
         payload: Bytes,
         _: Duration,
     ) -> BoxedFuture<Result<Bytes, RequestError>> {
-        if let Ok(Request::SnapshotChunk { chunk: Chunk::Bodies(bodies), .. }) =
-            Request::decode(payload)
-        {
-            self.0.lock().extend(bodies.into_iter().map(|(key, _, body)| (key, body)));
+        let Ok(Request::SnapshotChunk { chunk, .. }) = Request::decode(payload) else {
+            panic!("expected a snapshot chunk");
+        };
+        let mut response = encode_ack(None);
+        match chunk {
+            Chunk::State(_) => {}
+            Chunk::Bodies(bodies) => {
+                self.0.lock().extend(bodies.into_iter().map(|(key, _, body)| (key, body)));
+            }
+            Chunk::End(vote, _) => response = encode_vote(&vote),
         }
-        let mut response = BytesMut::new();
-        response.put_vote(&vote(1, 1, true));
-        Box::pin(std::future::ready(Ok(response.freeze())))
+        Box::pin(std::future::ready(Ok(response)))
     }
 }
 
-fn record_at(position: u64) -> BodySource {
-    BodySource::Record { position: Seq(position), offset: 0, length: u32::MAX }
-}
-
 /// Sends a snapshot and returns the result and the received bodies. Only records 1 and 2 exist.
+/// Without `locations`, the state machine has stopped.
 async fn send_snapshot(
-    locations: Vec<Vec<(u64, BodySource)>>,
+    locations: Vec<Vec<(u64, Seq)>>,
 ) -> (Result<(), SendError>, Vec<(u64, Bytes)>) {
     let log = MemoryJournal::new();
     let budget = Arc::new(EntryCacheBudget::new(0));
@@ -104,9 +105,13 @@ async fn send_snapshot(
         budget,
         limits: LIMITS,
     };
+    let is_stopped = locations.is_empty();
     let machine = Arc::new(RelocatingStateMachine(Mutex::new(locations)));
     let state_machine =
         Arc::new(StateMachineHandle::new(node(1), machine, 0, Ballot::new(GROUP, Arc::default())));
+    if is_stopped {
+        state_machine.close();
+    }
     let recovered = RecoveredLog::new(Seq(0));
     let log = Arc::new(GroupLog::new(
         GROUP.stream(),
@@ -115,9 +120,7 @@ async fn send_snapshot(
         Arc::clone(&state_machine),
         recovered,
     ));
-    let record = |key: u64| {
-        (RecordHeader::RelocatedBody { key }, Payload::Bytes(Bytes::from(format!("body {key}"))))
-    };
+    let record = |key: u64| (key, Payload::Bytes(Bytes::from(format!("body {key}"))));
     log.store_bodies(PutClass::Reserved, vec![record(1), record(2)]);
     let transport = Arc::new(RecordingTransport::default());
     let sender = SnapshotSender {
@@ -127,7 +130,8 @@ async fn send_snapshot(
         state_machine,
     };
     let payload = SnapshotPayload::Local { state: Bytes::from("state") };
-    let snapshot = Snapshot { meta: SnapshotMeta::default(), snapshot: payload };
+    let meta = SnapshotMeta { last_log_id: Some(log_id(1, 1)), ..SnapshotMeta::default() };
+    let snapshot = Snapshot { meta, snapshot: payload };
     let result = sender.send(node(2), vote(1, 1, true), snapshot).await.map(drop);
     let received = transport.0.lock().clone();
     (result, received)
@@ -137,8 +141,8 @@ async fn send_snapshot(
 async fn relocated_body_is_sent_from_new_location() {
     let (result, received) = send_snapshot(vec![
         // The second body's record was released after the body was relocated.
-        vec![(1, record_at(1)), (2, record_at(9))],
-        vec![(1, record_at(1)), (3, record_at(2))],
+        vec![(1, Seq(1)), (2, Seq(9))],
+        vec![(1, Seq(1)), (3, Seq(2))],
     ])
     .await;
     result.unwrap();
@@ -148,14 +152,19 @@ async fn relocated_body_is_sent_from_new_location() {
 #[tokio::test]
 async fn settled_body_is_skipped() {
     let (result, received) =
-        send_snapshot(vec![vec![(1, record_at(1)), (2, record_at(9))], vec![(1, record_at(1))]])
-            .await;
+        send_snapshot(vec![vec![(1, Seq(1)), (2, Seq(9))], vec![(1, Seq(1))]]).await;
     result.unwrap();
     assert_eq!(received.len(), 1);
 }
 
 #[tokio::test]
 async fn unreadable_body_fails_transfer() {
-    let (result, _) = send_snapshot(vec![vec![(1, record_at(1)), (2, record_at(9))]]).await;
+    let (result, _) = send_snapshot(vec![vec![(1, Seq(1)), (2, Seq(9))]]).await;
     assert!(matches!(result, Err(SendError::Disk(_))));
+}
+
+#[tokio::test]
+async fn stopped_state_machine_fails_transfer() {
+    let (result, _) = send_snapshot(Vec::new()).await;
+    assert!(matches!(result, Err(SendError::Stopped)));
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt};
-use journal::op::{Lsn, PutClass};
+use journal::op::PutClass;
 use model::id::{NodeId, Seq, StreamId};
 use openraft::StorageError;
 use openraft::storage::{EntryResponder, RaftLogStorage, RaftStateMachine};
@@ -67,11 +67,8 @@ impl RaftStateMachine<Types> for AppendingAdapter {
         meta: &SnapshotMeta,
         payload: SnapshotPayload,
     ) -> io::Result<()> {
-        let payload = SnapshotPayload::Received {
-            state: payload.state().clone(),
-            bodies: Vec::new(),
-            last_lsn: Lsn(0),
-        };
+        let payload =
+            SnapshotPayload::Received { state: payload.state().clone(), bodies: Arc::default() };
         self.adapter.install_snapshot(meta, payload).await
     }
 

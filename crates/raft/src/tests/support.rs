@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use crate::api::{
-    BodyRecord, BodySource, BoxedFuture, CommittedEntry, NotConnected, RequestError, Role,
+    BodyRecord, BoxedFuture, CommittedEntry, EntryBodies, NotConnected, RequestError, Role,
     StateMachine, Transport,
 };
 use crate::bootstrap::Bootstrap;
@@ -48,6 +49,8 @@ struct JournalState {
     /// The disk is full, so bulk puts go to `blocked`.
     full: bool,
     blocked: Vec<(Lsn, Op)>,
+    /// How many more operations reach the disk, if limited.
+    remaining_ops: Option<usize>,
     unreadable: bool,
     crashed: bool,
 }
@@ -67,6 +70,15 @@ impl MemoryJournal {
         if !stalled {
             self.sync();
         }
+    }
+
+    /// Stops writing after `count` more operations, even in the middle of a batch.
+    pub(crate) fn stop_after(&self, count: usize) {
+        self.state.lock().remaining_ops = Some(count);
+    }
+
+    pub(crate) fn has_stopped(&self) -> bool {
+        self.state.lock().remaining_ops == Some(0)
     }
 
     /// Simulates a full disk, on which bulk puts block and other operations overtake them.
@@ -103,6 +115,14 @@ impl MemoryJournal {
         let last = *last;
         for (lsn, ops) in std::mem::take(&mut state.unsynced) {
             for op in ops {
+                match &mut state.remaining_ops {
+                    Some(0) => {
+                        state.stalled = true;
+                        return;
+                    }
+                    Some(remaining) => *remaining -= 1,
+                    None => {}
+                }
                 if state.full && matches!(op, Op::Put { class: PutClass::Bulk, .. }) {
                     state.blocked.push((lsn, op));
                 } else {
@@ -237,6 +257,8 @@ pub(crate) struct Recorded {
     pub(crate) learners: Vec<NodeId>,
     pub(crate) purged: u64,
     pub(crate) installs: u32,
+    /// Set by the test.
+    pub(crate) snapshot_cost: u64,
     pub(crate) bodies: Vec<BodyRecord>,
     /// Journal position of each live entry, by index.
     pub(crate) positions: BTreeMap<u64, Seq>,
@@ -356,38 +378,23 @@ impl StateMachine for Recorder {
             }
             recorded.last = Some(index);
             recorded.installs += 1;
-            recorded.positions = bodies
-                .iter()
-                .map(|body| match *body {
-                    BodyRecord::Entry { index, position } => (index, position),
-                    BodyRecord::Standalone { key, position } => (key, position),
-                })
-                .collect();
+            recorded.positions.extend(bodies.iter().map(|body| match *body {
+                BodyRecord::Entry { index, position, .. } => (index, position),
+                BodyRecord::Standalone { key, position } => (key, position),
+            }));
             recorded.bodies = bodies;
         });
         done.send(()).ok();
     }
 
-    fn export_bodies(&self, state: &Bytes) -> Vec<(u64, BodySource)> {
-        // Export every entry in full, half of them from memory.
-        let mut state = state.clone();
+    fn export_bodies(&self, indexes: Range<u64>) -> Option<EntryBodies> {
         let recorded = self.recorded.borrow();
-        let mut out = Vec::new();
-        while state.has_remaining() {
-            let (index, length) = (state.get_u64_le(), state.get_u32_le());
-            let entry = state.split_to(length as usize);
-            if let Some(position) =
-                recorded.positions.get(&index).filter(|_| entry.len() == length as usize)
-            {
-                let source = if index % 2 == 0 && entry.len() <= 64 {
-                    BodySource::Bytes(entry)
-                } else {
-                    BodySource::Record { position: *position, offset: 0, length: u32::MAX }
-                };
-                out.push((index, source));
-            }
-        }
-        out
+        let (&index, &position) = recorded.positions.range(indexes.start..).next()?;
+        (index < indexes.end).then(|| EntryBodies { index, records: vec![(index, position)] })
+    }
+
+    fn snapshot_cost(&self) -> u64 {
+        self.recorded.borrow().snapshot_cost
     }
 
     fn on_purged(&self, up_to: u64) {

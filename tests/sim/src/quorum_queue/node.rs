@@ -33,7 +33,7 @@ use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::spec::{DeadLetterTarget, Placement, QueueSpec};
 use queue_shard::storage::ShardStorage;
-use raft::api::{BodyRecord, BodySource, CommittedEntry, Role, StateMachine};
+use raft::api::{BodyRecord, CommittedEntry, EntryBodies, Role, StateMachine};
 use raft::group::GroupId;
 use raft::hibernation::policy::HibernationPolicy;
 use raft::host::{FailureDetection, Host, Options};
@@ -459,8 +459,8 @@ impl StateMachine for ObservedStateMachine {
         }
     }
 
-    fn export_bodies(&self, state: &Bytes) -> Vec<(u64, BodySource)> {
-        self.state_machine.export_bodies(state)
+    fn export_bodies(&self, indexes: std::ops::Range<u64>) -> Option<EntryBodies> {
+        self.state_machine.export_bodies(indexes)
     }
 
     fn on_purged(&self, up_to: u64) {

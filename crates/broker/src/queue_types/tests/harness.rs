@@ -62,6 +62,7 @@ pub(super) async fn wait_until(condition: impl Fn() -> bool) {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(20);
+const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// A message between two nodes.
 enum Packet {
@@ -74,9 +75,15 @@ struct Network {
     /// The running nodes.
     hosts: Mutex<BTreeMap<NodeId, (Host, Arc<Shards>)>>,
     links: Mutex<BTreeMap<(NodeId, NodeId), mpsc::UnboundedSender<Packet>>>,
+    /// Bytes of Raft traffic and fetched bodies sent to each node.
+    received_bytes: Mutex<BTreeMap<NodeId, usize>>,
 }
 
 impl Network {
+    fn count(&self, to: NodeId, payload: &Bytes) {
+        *self.received_bytes.lock().entry(to).or_default() += payload.len();
+    }
+
     /// Sends a packet, preserving order per link. Returns `false` if either node is down.
     fn send(self: &Arc<Self>, from: NodeId, to: NodeId, packet: Packet) -> bool {
         if !self.hosts.lock().contains_key(&to) || !self.hosts.lock().contains_key(&from) {
@@ -111,6 +118,7 @@ struct SimTransport {
 
 impl Transport for SimTransport {
     fn send(&self, to: NodeId, payload: Bytes) -> Result<(), NotConnected> {
+        self.network.count(to, &payload);
         let sent = self.network.send(self.local, to, Packet::Raft(payload));
         sent.then_some(()).ok_or(NotConnected)
     }
@@ -129,6 +137,7 @@ impl Transport for SimTransport {
         payload: Bytes,
         timeout: Duration,
     ) -> BoxedFuture<Result<Bytes, RequestError>> {
+        self.network.count(to, &payload);
         let (from, host) =
             (self.local, self.network.hosts.lock().get(&to).map(|(host, _)| host.clone()));
         Box::pin(async move {
@@ -223,7 +232,9 @@ impl ReplicaHost for TestClusterHandle {
     }
 
     fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>) {
-        let decoded = BodyFetch::decode(BodyFetch::Response(queue, bodies).encode());
+        let encoded = BodyFetch::Response(queue, bodies).encode();
+        self.network.count(to, &encoded);
+        let decoded = BodyFetch::decode(encoded);
         let Ok(BodyFetch::Response(queue, bodies)) = decoded else {
             panic!("expected a body fetch response")
         };
@@ -331,6 +342,11 @@ impl TestCluster {
 
     pub(super) fn nodes(&self) -> &[TestNode] {
         &self.nodes
+    }
+
+    /// Returns the bytes of Raft traffic and fetched bodies sent to `node` since the last call.
+    pub(super) fn take_received_bytes(&self, node: NodeId) -> usize {
+        self.network.received_bytes.lock().remove(&node).unwrap_or(0)
     }
 
     /// Corrupts every occurrence of `bytes` in a node's journal, and returns their number.
@@ -525,7 +541,7 @@ impl TestNode {
         let listener =
             TestJournalListener { watermark: Arc::clone(&watermark), shards: Arc::clone(&shards) };
         let mut options = journal::options::Options::new(directory);
-        options.segment_bytes = 4 << 20;
+        options.segment_bytes = SEGMENT_BYTES;
         let (journal, recovery) = Journal::open(options, Arc::new(RealDisk), Arc::new(listener))
             .expect("open the journal");
         let journal = Arc::new(journal);
@@ -543,8 +559,8 @@ impl TestNode {
             .expect("replay the journal");
         let transport = SimTransport { local: local.node, network: Arc::clone(network) };
         let log = Arc::clone(&journal) as Arc<dyn journal::handle::JournalHandle>;
-        let host =
-            Host::new(Options::new(local.node), Arc::clone(&log), watermark, Arc::new(transport));
+        let options = Options::new(local.node).with_segment_bytes(SEGMENT_BYTES);
+        let host = Host::new(options, Arc::clone(&log), watermark, Arc::new(transport));
         let replicas = LocalReplicas::new(host.clone(), log);
         replicas.add_recovered(recovered);
         network.hosts.lock().insert(local.node, (host.clone(), Arc::clone(&shards)));
