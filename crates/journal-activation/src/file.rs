@@ -15,7 +15,7 @@
 //! ```
 //!
 //! Integers are big-endian. The file is replaced atomically, never modified in place. A file that
-//! fails to decode requires operator intervention and is never treated as missing.
+//! fails to decode is never treated as that of a new copy.
 
 use std::fmt;
 
@@ -73,8 +73,8 @@ pub fn encode(journal: JournalUid, record: &StateRecord) -> [u8; LENGTH] {
 /// Decodes the state file of `journal`.
 ///
 /// # Errors
-/// Returns an error if the file is invalid or belongs to another journal. The copy must then be
-/// blocked until an operator intervenes.
+/// Returns an error if the file is invalid or belongs to another journal. The copy must then not be
+/// served.
 pub fn decode(journal: JournalUid, bytes: &[u8]) -> Result<StateRecord, StateFileError> {
     let (found, record) = decode_any(bytes)?;
     if found == journal { Ok(record) } else { Err(StateFileError::WrongJournal(found)) }

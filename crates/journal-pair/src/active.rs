@@ -253,7 +253,7 @@ impl ActiveJournal {
     /// Stops the shard, waits for the remaining short-lived references to the journal, and closes
     /// it cleanly.
     pub(crate) async fn close(self, name: &str, pairs: &PairRegistry) {
-        let Self { uid, mut replicated, inbox, task, .. } = self;
+        let Self { uid, replicated, inbox, task, .. } = self;
         pairs.unregister_inbox(uid);
         if let Some(task) = task {
             let (reply_tx, reply_rx) = oneshot::channel();
@@ -262,16 +262,18 @@ impl ActiveJournal {
             drop(task.await);
         }
         inbox.close();
-        let journal = loop {
-            match Arc::try_unwrap(replicated) {
-                Ok(replicated) => break replicated.into_journal(),
-                Err(still_used) => {
-                    replicated = still_used;
-                    tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
-                }
-            }
-        };
-        close_journal(name, journal).await;
+        close_journal(name, into_unique(replicated).await.into_journal()).await;
+    }
+}
+
+/// Waits until the other references, which must be short-lived, have been dropped.
+pub(crate) async fn into_unique<T>(mut shared: Arc<T>) -> T {
+    loop {
+        match Arc::try_unwrap(shared) {
+            Ok(value) => return value,
+            Err(still_used) => shared = still_used,
+        }
+        tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
     }
 }
 

@@ -7,12 +7,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use journal::op::Lsn;
-use journal_replication::message::{Request, RequestNumber};
+use journal_replication::message::{ActiveMessage, BackupMessage, Lookup, Request, RequestNumber};
 use journal_replication::receiver::{Effect, Receiver};
 use journal_replication::wire;
+use runtime::task;
+use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
+use tokio::sync::watch;
 
+use crate::backup_copy::BackupCopy;
 use crate::ops;
-use crate::storage::JournalStore;
 use crate::transport::{PairSession, PairTransport};
 
 /// The backup's state for one replication session.
@@ -20,7 +23,11 @@ use crate::transport::{PairSession, PairTransport};
 pub(crate) struct BackupSession {
     session: PairSession,
     receiver: Receiver,
-    journal: Option<Box<dyn JournalStore>>,
+    copy: Option<Arc<BackupCopy>>,
+    /// The active node limits the number of unanswered lookups.
+    lookups_tx: UnboundedSender<(u64, Lookup)>,
+    /// Buffers lookups until the copy is open.
+    lookups_rx: Option<UnboundedReceiver<(u64, Lookup)>>,
     /// The LSN and number of each request that is submitted but not yet durable.
     unsynced: VecDeque<(Lsn, RequestNumber)>,
     durable: Lsn,
@@ -35,10 +42,13 @@ impl BackupSession {
         out: &mut Vec<Effect>,
     ) -> Self {
         let receiver = Receiver::new(session.journal, out);
+        let (lookups_tx, lookups_rx) = mpsc::unbounded_channel();
         Self {
             session,
             receiver,
-            journal: None,
+            copy: None,
+            lookups_tx,
+            lookups_rx: Some(lookups_rx),
             unsynced: VecDeque::new(),
             durable: Lsn(0),
             transport,
@@ -55,6 +65,11 @@ impl BackupSession {
             return self.receiver.on_closed(out);
         }
         match wire::decode_active_message(message) {
+            Ok(ActiveMessage::Lookup(id, lookup)) => {
+                if self.lookups_tx.send((id, lookup)).is_err() {
+                    self.receiver.on_closed(out);
+                }
+            }
             Ok(message) => self.receiver.on_message(message, out),
             Err(error) => {
                 tracing::error!(journal = %self.session.journal, %error, "failed to decode a message from the active node; closing the session");
@@ -68,10 +83,21 @@ impl BackupSession {
         self.receiver.on_closed(out);
     }
 
-    /// Starts storing requests in `journal`, which must be empty.
-    pub(crate) fn start_sync(&mut self, journal: Box<dyn JournalStore>, out: &mut Vec<Effect>) {
-        self.journal = Some(journal);
+    /// Starts storing requests in `copy`, which must be empty.
+    pub(crate) fn start_sync(&mut self, copy: BackupCopy, out: &mut Vec<Effect>) {
+        self.copy = Some(Arc::new(copy));
         self.receiver.start_sync(out);
+    }
+
+    /// Starts answering lookups. Call once the buffered requests have been submitted.
+    pub(crate) fn serve_lookups(&mut self, durable: watch::Receiver<Lsn>) {
+        let (Some(copy), Some(lookups)) = (&self.copy, self.lookups_rx.take()) else { return };
+        let (session, transport) = (self.session, Arc::clone(&self.transport));
+        let respond = move |id, result| {
+            let frame = session.encode_to_active(&BackupMessage::LookupResult(id, result));
+            transport.send(session.peer, frame);
+        };
+        task::spawn(BackupCopy::serve_lookups(Arc::downgrade(copy), durable, lookups, respond));
     }
 
     /// Reports that the activation sequence has been written to the state file.
@@ -128,8 +154,8 @@ impl BackupSession {
         let (Request::Chunk { bytes, .. } | Request::Batch { bytes, .. }) = request else {
             return true;
         };
-        let Some(journal) = &self.journal else { return false };
-        match ops::decode(bytes) {
+        let Some(BackupCopy { journal, compared, .. }) = self.copy.as_deref() else { return false };
+        match ops::decode(bytes, &mut compared.lock()) {
             Ok(ops) => {
                 let lsn = journal.submit(ops);
                 self.unsynced.push_back((lsn, number));
@@ -144,9 +170,9 @@ impl BackupSession {
         }
     }
 
-    /// Ends the session. The caller must close the returned journal.
-    pub(crate) fn end(self) -> Option<Box<dyn JournalStore>> {
+    /// Ends the session. The caller must close the returned copy.
+    pub(crate) fn end(self) -> Option<Arc<BackupCopy>> {
         self.transport.send(self.session.peer, self.session.encode_end());
-        self.journal
+        self.copy
     }
 }

@@ -16,6 +16,8 @@ use std::path::{Path, PathBuf};
 
 use admin_api::view::copy::SavedCopy;
 use journal::disk::{LockGuard, LockResult};
+use journal::error::OpenError;
+use journal::read_only::ReadOnlyJournal;
 use journal::{atomic_file, audit};
 use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::file::{self, JournalUid};
@@ -324,6 +326,18 @@ impl JournalDir for FsJournalDir {
         Ok(copies)
     }
 
+    fn open_previous(&self) -> Result<Option<ReadOnlyJournal>, OpenError> {
+        let saved = self.list_saved().map_err(|source| OpenError::Io {
+            dir: self.path.clone(),
+            operation: "listing the saved copies".to_owned(),
+            source,
+        })?;
+        let disk = disk::current();
+        let newest =
+            saved.iter().map(|(_, path)| path.join("data")).rfind(|data| disk.exists(data));
+        newest.map(|data| ReadOnlyJournal::open(&*disk, &data)).transpose()
+    }
+
     fn write_declarations(&self, text: &str) -> io::Result<()> {
         atomic_file::replace(&*disk::current(), &self.path, DECLARATIONS_FILE, text.as_bytes())
     }
@@ -339,7 +353,7 @@ impl JournalDir for FsJournalDir {
         if let Some(single) = state.journal(name).filter(|journal| !journal.paired) {
             // A nonzero term means that the journal has been served, so its data must exist.
             self.accept_loss(single.term > 0).map_err(to_failure)?;
-        } else if self.mark_if_incomplete().map_err(to_failure)? {
+        } else if !self.check_complete().map_err(to_failure)? {
             let failure = OpenFailure::other("the copy has lost data");
             return Err(OpenFailure { incomplete: true, ..failure });
         }

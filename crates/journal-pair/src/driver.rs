@@ -325,13 +325,14 @@ impl Driver {
         if let Some(state_file_error) = &self.state_file_error {
             tracing::error!(
                 journal = %self.name, %state_file_error,
-                "failed to decode the state file of the local copy; compare the copies with \
-                 `leveretctl activation list`"
+                "failed to decode the state file of the local copy; it will be replaced once \
+                 another copy is active; if there is none, use `leveretctl journal adopt`"
             );
-            self.step(Event::Unreadable);
-        } else {
-            self.step(Event::Start);
         }
+        // `supervisor::local_state` has marked the copy as damaged if it belongs to a pair.
+        let is_blocked =
+            self.state_file_error.is_some() && self.machine.local().record == StateRecord::NONE;
+        self.step(if is_blocked { Event::Unreadable } else { Event::Start });
     }
 
     fn is_stopped(&self) -> bool {
@@ -340,7 +341,12 @@ impl Driver {
 
     async fn handle_input(&mut self, input: Input) {
         match input {
-            Input::Event(event) => self.step(event),
+            Input::Event(event) => {
+                if matches!(event, Event::Written(_)) {
+                    self.state_file_error = None;
+                }
+                self.step(event);
+            }
             Input::LockResponse(request_id, event) if request_id == self.request_id => {
                 self.step(event);
             }
@@ -589,6 +595,21 @@ impl Driver {
         }
         match event {
             ReplicationEvent::Unreadable(queue, seq) => self.on_unreadable_message(queue, seq),
+            ReplicationEvent::Fetched(queue, seq) => {
+                let (vhost, queue) = self.cx.router.state().queue_label(queue);
+                tracing::warn!(
+                    journal = %self.name, %vhost, %queue, %seq,
+                    "repaired an unreadable message from the backup; check the disk for errors"
+                );
+            }
+            ReplicationEvent::Lost(queue, seq) => {
+                let (vhost, queue) = self.cx.router.state().queue_label(queue);
+                tracing::error!(
+                    journal = %self.name, %vhost, %queue, %seq,
+                    "a message is damaged and the backup has no intact copy, so the initial sync \
+                     skips it; check the disk for errors"
+                );
+            }
             ReplicationEvent::SyncSent => self.step(Event::CopySent),
             ReplicationEvent::InSync => {
                 self.read_failure = None;
@@ -624,6 +645,8 @@ impl Driver {
 
     fn on_metadata_changed(&mut self) {
         let Some(entry) = self.entry() else { return };
+        let is_only_copy = !entry.paired || self.peer().is_none();
+        self.with_replicated(|replicated| replicated.set_only_copy(is_only_copy));
         let is_unpaired = *self.machine.phase() == (Phase::Unpaired { serving: true });
         if is_unpaired && !entry.paired && entry.backup.0 != 0 {
             self.step(Event::Pair);

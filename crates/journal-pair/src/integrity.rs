@@ -37,6 +37,15 @@ impl FsJournalDir {
         Ok(true)
     }
 
+    /// Checks a copy of a pair that is about to be opened. Its state file may have been lost since
+    /// the driver read it. Blocks.
+    pub(super) fn check_complete(&self) -> io::Result<bool> {
+        if self.read_state()?.0.state == CopyState::Empty {
+            return Ok(self.find_loss(true)?.is_none());
+        }
+        Ok(!self.mark_if_incomplete()?)
+    }
+
     /// Records any loss, and makes the journal open with what remains. Blocks.
     pub(super) fn accept_loss(&self, must_exist: bool) -> io::Result<()> {
         if let Some(loss) = self.find_loss(must_exist)? {

@@ -21,6 +21,7 @@
 
 pub mod abandoned;
 pub mod active;
+mod backup_copy;
 mod backup_session;
 mod cluster_handle;
 pub mod config;

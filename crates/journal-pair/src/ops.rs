@@ -6,9 +6,12 @@
 //!    2 metadata update  stream u64 · seq u64 · metadata
 //!    3 release          stream u64 · first u64 · last u64
 //!    4 drop             stream u64
+//!    5 compared put     a put without its payload, which the backup found in its previous copy
 //!
 //!  metadata             length u8 · bytes
 //! ```
+
+use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use journal::op::{Op, Payload, PutClass, RecordMeta};
@@ -16,6 +19,9 @@ use model::DecodeError;
 use model::id::{Seq, StreamId};
 
 const MALFORMED: DecodeError = DecodeError("invalid or unsupported journal operations");
+
+/// The payloads that matched in the last comparison with the active node.
+pub(crate) type ComparedPayloads = BTreeMap<(StreamId, Seq), Bytes>;
 
 /// Returns the approximate encoded size in bytes.
 pub(crate) fn estimated_size(op: &Op) -> usize {
@@ -25,10 +31,11 @@ pub(crate) fn estimated_size(op: &Op) -> usize {
     }
 }
 
-pub(crate) fn encode(op: &Op, out: &mut BytesMut) {
+/// Encodes an operation. If `is_compared`, a put omits its payload.
+pub(crate) fn encode(op: &Op, is_compared: bool, out: &mut BytesMut) {
     match op {
         Op::Put { stream, seq, class, meta, payload } => {
-            out.put_u8(1);
+            out.put_u8(if is_compared { 5 } else { 1 });
             out.put_u64_le(stream.0);
             out.put_u64_le(seq.0);
             out.put_u8(match class {
@@ -36,6 +43,9 @@ pub(crate) fn encode(op: &Op, out: &mut BytesMut) {
                 PutClass::Reserved => 1,
             });
             put_meta(meta, out);
+            if is_compared {
+                return;
+            }
             out.put_u32_le(u32::try_from(payload.len()).expect("a payload is below 1 GiB"));
             match payload {
                 Payload::Message(message) => message.encode_into(out),
@@ -63,13 +73,16 @@ pub(crate) fn encode(op: &Op, out: &mut BytesMut) {
 }
 
 /// Decodes a sequence of operations. Payloads share the input buffer.
-pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Op>, DecodeError> {
+pub(crate) fn decode(
+    mut bytes: Bytes,
+    compared: &mut ComparedPayloads,
+) -> Result<Vec<Op>, DecodeError> {
     let mut ops = Vec::new();
     while bytes.has_remaining() {
         let kind = bytes.get_u8();
         let stream = StreamId(get_u64(&mut bytes)?);
         ops.push(match kind {
-            1 => {
+            1 | 5 => {
                 let seq = Seq(get_u64(&mut bytes)?);
                 let class = match bytes.try_get_u8() {
                     Ok(0) => PutClass::Bulk,
@@ -77,11 +90,11 @@ pub(crate) fn decode(mut bytes: Bytes) -> Result<Vec<Op>, DecodeError> {
                     _ => return Err(MALFORMED),
                 };
                 let meta = get_meta(&mut bytes)?;
-                let length = bytes.try_get_u32_le().map_err(|_| MALFORMED)? as usize;
-                if length > bytes.len() || length >= Op::MAX_PAYLOAD_BYTES {
-                    return Err(MALFORMED);
-                }
-                let payload = Payload::Bytes(bytes.split_to(length));
+                let payload = Payload::Bytes(if kind == 5 {
+                    compared.remove(&(stream, seq)).ok_or(MALFORMED)?
+                } else {
+                    get_payload(&mut bytes)?
+                });
                 Op::Put { stream, seq, class, meta, payload }
             }
             2 => {
@@ -116,6 +129,14 @@ fn get_meta(bytes: &mut Bytes) -> Result<RecordMeta, DecodeError> {
     Ok(RecordMeta::new(&bytes.split_to(length)))
 }
 
+fn get_payload(bytes: &mut Bytes) -> Result<Bytes, DecodeError> {
+    let length = bytes.try_get_u32_le().map_err(|_| MALFORMED)? as usize;
+    if length > bytes.len() || length >= Op::MAX_PAYLOAD_BYTES {
+        return Err(MALFORMED);
+    }
+    Ok(bytes.split_to(length))
+}
+
 fn get_u64(bytes: &mut Bytes) -> Result<u64, DecodeError> {
     bytes.try_get_u64_le().map_err(|_| MALFORMED)
 }
@@ -127,10 +148,14 @@ mod tests {
 
     use super::*;
 
+    fn decode(bytes: Bytes) -> Result<Vec<Op>, DecodeError> {
+        super::decode(bytes, &mut ComparedPayloads::new())
+    }
+
     fn encode_all(ops: &[Op]) -> Bytes {
         let mut out = BytesMut::new();
         for op in ops {
-            encode(op, &mut out);
+            encode(op, false, &mut out);
         }
         out.freeze()
     }

@@ -10,32 +10,34 @@
 //! position that the shard may confirm. A single mutex orders local appends, sends and initial sync
 //! progress.
 
-use std::collections::VecDeque;
+pub(crate) mod reader;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Bytes, BytesMut};
 use journal::error::ReadError;
 use journal::handle::{JournalHandle, ReadCallback};
-use journal::op::{Lsn, Op, RecordMeta};
+use journal::op::{Lsn, Op};
 use journal_activation::gate::ConfirmGate;
 use journal_activation::sequence::ActivationSequence;
 use journal_replication::confirms::ConfirmTracker;
-use journal_replication::message::BackupMessage;
+use journal_replication::message::{BackupMessage, LookupResult};
 use journal_replication::sender::{Effect, Limits, LossReason, Sender};
 use model::id::{QueueId, Seq, StreamId};
 use model::time::Millis;
 use parking_lot::Mutex;
 use queue_classic::local_queues::{ClassicEvent, ScanCallback};
 use queue_classic::persistence::MessageScan;
-use queue_core::meta::MessageMeta;
 use queue_shard::command::{Batch, Command};
 use queue_shard::inbox::Inbox;
 use queue_shard::storage::ShardStorage;
 use runtime::{lease_clock, task};
 use tokio::sync::mpsc::UnboundedSender;
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 
+use self::reader::Reader;
 use crate::driver::Input;
 use crate::initial_sync::InitialSync;
 use crate::lease_deadline::LeaseDeadline;
@@ -46,12 +48,8 @@ use crate::transport::{PairSession, PairTransport};
 
 /// A submission is split into requests of about this size. Operations are never split.
 const TARGET_REQUEST_BYTES: usize = 1 << 20;
-/// Approximate payload size of one initial sync chunk.
-const TARGET_CHUNK_BYTES: usize = 1 << 20;
 /// Maximum number of records per queue scan.
 const MAX_CHUNK_RECORDS: usize = 1024;
-/// Maximum number of records per journal read.
-const MAX_READ_RECORDS: usize = 64;
 
 /// The storage of an active journal's shard: the local journal and an optional stream to the
 /// backup.
@@ -75,6 +73,10 @@ struct ReplicationState {
     /// Local LSN, position and submission time of each batch that is not yet durable locally.
     unsynced: VecDeque<(Lsn, u64, Millis)>,
     last_lsn: Lsn,
+    /// The local LSN of the last repaired record.
+    last_repair: Lsn,
+    /// Whether the journal is known to have no backup, attached or not.
+    is_only_copy: bool,
     stream: Option<BackupStream>,
 }
 
@@ -95,6 +97,10 @@ struct BackupStream {
     /// Whether confirms are withheld until the backup's backlog shrinks. This is the only
     /// backpressure from a backup that is not yet in sync.
     is_throttled: bool,
+    /// The unanswered lookups, by ID.
+    lookups: BTreeMap<u64, oneshot::Sender<LookupResult>>,
+    /// The last stream compared, and its highest sequence number in the backup's previous copy.
+    previous_end: Option<(StreamId, Seq)>,
 }
 
 /// A change in the replication stream, reported to the driver.
@@ -106,6 +112,10 @@ pub enum ReplicationEvent {
     BackupLost(LossReason),
     /// Initial sync failed to read this message locally.
     Unreadable(QueueId, Seq),
+    /// This message was unreadable, and the backup supplied it.
+    Fetched(QueueId, Seq),
+    /// Initial sync skipped this message, because no copy of it is intact.
+    Lost(QueueId, Seq),
 }
 
 /// Replication lag, for status reports.
@@ -134,6 +144,8 @@ impl ReplicatedJournal {
             confirms: ConfirmTracker::new(0),
             unsynced: VecDeque::new(),
             last_lsn: Lsn::default(),
+            last_repair: Lsn::default(),
+            is_only_copy: false,
             stream: None,
         };
         let (state, confirmed) = (Mutex::new(state), AtomicU64::new(0));
@@ -153,6 +165,11 @@ impl ReplicatedJournal {
             state.unsynced.clear();
         }
         self.release_confirms(&mut state);
+    }
+
+    /// Sets whether an unreadable record is lost, instead of waiting for the backup.
+    pub(crate) fn set_only_copy(&self, is_only_copy: bool) {
+        self.state.lock().is_only_copy = is_only_copy;
     }
 
     /// Releases confirms that were waiting for a valid lease.
@@ -213,6 +230,8 @@ impl ReplicatedJournal {
             initial_sync,
             is_live: false,
             is_throttled: false,
+            lookups: BTreeMap::new(),
+            previous_end: None,
         });
         self.execute(&mut state, effects);
     }
@@ -236,6 +255,12 @@ impl ReplicatedJournal {
 
     /// Handles a message from the backup.
     pub(crate) fn on_message(self: &Arc<Self>, message: &BackupMessage) {
+        if let BackupMessage::LookupResult(id, result) = message
+            && let Some(stream) = &mut self.state.lock().stream
+            && let Some(reply_tx) = stream.lookups.remove(id)
+        {
+            drop(reply_tx.send(result.clone()));
+        }
         self.with_sender(|sender, effects| sender.on_message(message, effects));
     }
 
@@ -351,31 +376,8 @@ impl ReplicatedJournal {
         let Some(stream) = state.stream_of(session) else { return };
         let records = stream.initial_sync.on_scanned(stream_id, scan);
         drop(state);
-        let mut durable = self.durable.clone();
         self.journal.request_sync();
-        // The wait below lasts as long as the disk is full and must not delay closing the journal.
-        let replicated = Arc::downgrade(&self);
-        task::spawn(async move {
-            if durable.wait_for(|durable| *durable >= last_lsn).await.is_err() {
-                return;
-            }
-            let read = task::spawn_blocking(move || {
-                let Some(replicated) = replicated.upgrade() else { return };
-                match read_chunk(&*replicated.journal, stream_id, &records) {
-                    Ok((payloads, up_to)) => {
-                        replicated.send_chunk(session, stream_id, payloads, up_to);
-                    }
-                    Err((seq, error)) => {
-                        tracing::error!(
-                            stream = stream_id.0, %seq, %error,
-                            "failed to read a message for the initial sync"
-                        );
-                        replicated.on_read_failed(session, stream_id, seq);
-                    }
-                }
-            });
-            drop(read.await);
-        });
+        task::spawn(Reader::new(&self).sync_chunk(session, stream_id, records, last_lsn));
     }
 
     /// Aborts the initial sync, because a copy with a missing message is invalid.
@@ -394,13 +396,20 @@ impl ReplicatedJournal {
         stream_id: StreamId,
         payloads: Vec<(Seq, Bytes)>,
         up_to: Option<Seq>,
+        compared: &BTreeSet<Seq>,
     ) {
         let mut state = self.state.lock();
         let Some(stream) = state.stream_of(session) else { return };
         let offset = payloads.first().map_or(0, |(seq, _)| seq.0);
-        let bytes = encode_ops(&stream.initial_sync.on_read(payloads, up_to));
+        let mut bytes = BytesMut::new();
+        for op in stream.initial_sync.on_read(payloads, up_to) {
+            // A compared record that was released meanwhile may come back as the placeholder for
+            // the highest sequence number, whose payload is irrelevant.
+            let is_compared = matches!(&op, Op::Put { seq, .. } if compared.contains(seq));
+            ops::encode(&op, is_compared, &mut bytes);
+        }
         let mut effects = Vec::new();
-        let chunk = Some((stream_id.0, offset, bytes));
+        let chunk = Some((stream_id.0, offset, bytes.freeze()));
         stream.sender.send_chunk(lease_clock::now(), chunk, &mut effects);
         self.execute(&mut state, effects);
     }
@@ -460,62 +469,10 @@ impl ReplicatedJournal {
     }
 }
 
-/// The payloads read, and the last sequence number covered if the read stopped early.
-type ChunkPayloads = (Vec<(Seq, Bytes)>, Option<Seq>);
-
-/// Reads about [`TARGET_CHUNK_BYTES`] of payloads, or a single larger payload. Skips records that
-/// have been released or were never stored.
-///
-/// # Errors
-/// Returns the sequence number and error of the first unreadable record.
-fn read_chunk(
-    journal: &dyn JournalStore,
-    stream_id: StreamId,
-    records: &[(Seq, RecordMeta)],
-) -> Result<ChunkPayloads, (Seq, ReadError)> {
-    let (mut payloads, mut bytes, mut done) = (Vec::new(), 0, 0);
-    let (mut seqs, mut read) = (Vec::new(), Vec::new());
-    while done < records.len() && bytes < TARGET_CHUNK_BYTES {
-        let count = count_fitting(&records[done..], TARGET_CHUNK_BYTES - bytes);
-        seqs.clear();
-        seqs.extend(records[done..done + count].iter().map(|(seq, _)| *seq));
-        done += count;
-        read.clear();
-        journal.read(stream_id, &seqs, &mut read);
-        for (seq, result) in seqs.iter().zip(read.drain(..)) {
-            match result {
-                Ok(payload) => {
-                    bytes += payload.len();
-                    payloads.push((*seq, payload));
-                }
-                Err(ReadError::Missing) => {}
-                Err(error) => return Err((*seq, error)),
-            }
-        }
-    }
-    let up_to = if done < records.len() { seqs.last().copied() } else { None };
-    Ok((payloads, up_to))
-}
-
-/// Returns how many records fit into one read, judging by the body sizes in their metadata. The
-/// first record always fits.
-fn count_fitting(records: &[(Seq, RecordMeta)], max_bytes: usize) -> usize {
-    let mut bytes = 0;
-    let fits = |(_, meta): &&(Seq, RecordMeta)| {
-        let is_first = bytes == 0;
-        let header = meta.as_slice().get(..MessageMeta::LEN);
-        let header = header.and_then(|encoded| MessageMeta::decode(encoded).ok());
-        // Assume that a record of unknown size is large.
-        bytes += 1 + header.map_or(TARGET_CHUNK_BYTES, |header| header.bytes as usize);
-        is_first || bytes <= max_bytes
-    };
-    records.iter().take(MAX_READ_RECORDS).take_while(fits).count()
-}
-
 fn encode_ops(batch: &[Op]) -> Bytes {
     let mut out = BytesMut::with_capacity(batch.iter().map(ops::estimated_size).sum());
     for op in batch {
-        ops::encode(op, &mut out);
+        ops::encode(op, false, &mut out);
     }
     out.freeze()
 }
@@ -556,11 +513,10 @@ impl JournalHandle for ReplicatedJournal {
         seqs: Vec<Seq>,
         callback: ReadCallback,
     ) {
-        drop(task::spawn_blocking(move || {
-            let mut out = Vec::with_capacity(seqs.len());
-            self.read(stream, &seqs, &mut out);
-            callback(out);
-        }));
+        let reader = Reader::new(&self);
+        task::spawn(async move {
+            callback(reader.read(stream, &seqs, Some(reader::FETCH_TIMEOUT)).await);
+        });
     }
 }
 
@@ -572,11 +528,12 @@ impl ShardStorage for ReplicatedJournal {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::time::Duration;
 
+    use journal::op::RecordMeta;
     use journal_activation::file::JournalUid;
     use model::id::NodeId;
+    use queue_core::meta::MessageMeta;
     use queue_shard::command::QueueOp;
 
     use super::*;
@@ -599,15 +556,14 @@ mod tests {
         }
     }
 
-    /// A journal that records the size of each read and can fail to read one message.
+    /// A journal that can fail to read one message.
     #[derive(Debug, Default)]
-    struct RecordingStore {
+    struct StubStore {
         bodies: BTreeMap<Seq, usize>,
         damaged: Option<Seq>,
-        reads: Mutex<Vec<usize>>,
     }
 
-    impl JournalStore for RecordingStore {
+    impl JournalStore for StubStore {
         fn submit(&self, _: Vec<Op>) -> Lsn {
             Lsn(7)
         }
@@ -615,18 +571,13 @@ mod tests {
         fn request_sync(&self) {}
 
         fn read(&self, _: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
-            let mut bytes = 0;
             for seq in seqs {
                 out.push(match self.bodies.get(seq) {
                     _ if self.damaged == Some(*seq) => Err(ReadError::Corrupt),
                     None => Err(ReadError::Missing),
-                    Some(length) => {
-                        bytes += length;
-                        Ok(Bytes::from(vec![0; *length]))
-                    }
+                    Some(length) => Ok(Bytes::from(vec![0; *length])),
                 });
             }
-            self.reads.lock().push(bytes);
         }
 
         fn close(self: Box<Self>) -> std::io::Result<()> {
@@ -650,37 +601,10 @@ mod tests {
 
     #[test]
     fn chunk_reads_are_bounded_by_bytes() {
-        for (length, max_read_bytes) in [(16 << 20, 16 << 20), (600 << 10, 1200 << 10), (100, 6400)]
-        {
-            let seqs = (1..=200).map(Seq);
-            let bodies: BTreeMap<Seq, usize> = seqs.map(|seq| (seq, length)).collect();
-            let records: Vec<_> = bodies.keys().map(|seq| (*seq, record_meta(length))).collect();
-            let store = RecordingStore { bodies, ..RecordingStore::default() };
-            let (mut offset, mut read_seqs) = (0, Vec::new());
-            loop {
-                let (payloads, up_to) =
-                    read_chunk(&store, StreamId(1), &records[offset..]).unwrap();
-                read_seqs.extend(payloads.into_iter().map(|(seq, _)| seq));
-                let Some(up_to) = up_to else { break };
-                offset = usize::try_from(up_to.0).unwrap();
-            }
-            assert_eq!(read_seqs.len(), 200, "each record is read once");
-            let reads = store.reads.lock();
-            assert!(reads.iter().all(|bytes| *bytes <= max_read_bytes), "{length}: {reads:?}");
+        for (length, expected) in [(16 << 20, 1), (400 << 10, 2), (100, 200)] {
+            let records: Vec<_> = (1..=200).map(|seq| (Seq(seq), record_meta(length))).collect();
+            assert_eq!(reader::count_fitting(&records), expected);
         }
-    }
-
-    #[test]
-    fn chunk_skips_released_records() {
-        let store =
-            RecordingStore { bodies: BTreeMap::from([(Seq(2), 5)]), ..RecordingStore::default() };
-        let records =
-            [(Seq(1), record_meta(2 << 20)), (Seq(2), record_meta(5)), (Seq(3), record_meta(5))];
-        let (payloads, up_to) = read_chunk(&store, StreamId(1), &records).unwrap();
-        assert_eq!((payloads.len(), up_to), (1, None));
-        let store = RecordingStore { damaged: Some(Seq(3)), ..store };
-        let (seq, error) = read_chunk(&store, StreamId(1), &records).unwrap_err();
-        assert!(seq == Seq(3) && matches!(error, ReadError::Corrupt));
     }
 
     /// An active journal whose initial sync is waiting for a queue scan.
@@ -693,7 +617,7 @@ mod tests {
     }
 
     impl Fixture {
-        fn new(store: RecordingStore, limits: Limits) -> Self {
+        fn new(store: StubStore, limits: Limits) -> Self {
             let deadline = Arc::<LeaseDeadline>::default();
             deadline.set_unlimited();
             let inbox = Arc::<Inbox>::default();
@@ -717,6 +641,14 @@ mod tests {
             Self { replicated, inbox, inputs, durable }
         }
 
+        /// Waits for a lookup and answers it.
+        async fn answer(&self, result: LookupResult) {
+            while self.replicated.state.lock().stream.as_ref().unwrap().lookups.is_empty() {
+                tokio::task::yield_now().await;
+            }
+            self.replicated.on_message(&BackupMessage::LookupResult(0, result));
+        }
+
         /// Replies to the pending scan with `records`.
         fn complete_scan(&self, records: Vec<(Seq, RecordMeta)>) {
             let mut batches = VecDeque::new();
@@ -737,7 +669,7 @@ mod tests {
     #[tokio::test]
     async fn initial_sync_does_not_keep_journal_open() {
         let Fixture { replicated, inbox, durable, inputs } = {
-            let fixture = Fixture::new(RecordingStore::default(), Limits::DEFAULT);
+            let fixture = Fixture::new(StubStore::default(), Limits::DEFAULT);
             fixture.complete_scan(vec![(Seq(1), record_meta(5))]);
             fixture
         };
@@ -750,10 +682,11 @@ mod tests {
     #[tokio::test]
     async fn unreadable_message_fails_initial_sync() {
         let bodies = BTreeMap::from([(Seq(1), 5), (Seq(2), 5)]);
-        let store = RecordingStore { bodies, damaged: Some(Seq(2)), ..RecordingStore::default() };
+        let store = StubStore { bodies, damaged: Some(Seq(2)) };
         let mut fixture = Fixture::new(store, Limits::DEFAULT);
         fixture.complete_scan(vec![(Seq(1), record_meta(5)), (Seq(2), record_meta(5))]);
         fixture.durable.send_replace(Lsn(7));
+        fixture.answer(LookupResult::Failed).await;
         let mut events = Vec::new();
         while events.len() < 2 {
             let input = tokio::time::timeout(Duration::from_secs(20), fixture.inputs.recv());
@@ -771,11 +704,35 @@ mod tests {
         assert!(fixture.inputs.try_recv().is_err());
     }
 
+    #[tokio::test]
+    async fn damaged_record_is_lost_only_if_no_copy_can_have_it() {
+        let store = StubStore { damaged: Some(Seq(2)), ..StubStore::default() };
+        let fixture = Fixture::new(store, Limits::DEFAULT);
+        fixture.inbox.drain_into(&mut VecDeque::new());
+        let reader = Reader::new(&fixture.replicated);
+        let read = async |seq| reader.read(StreamId(1), &[Seq(seq)], None).await.remove(0);
+        let read_with = async |result| tokio::join!(read(2), fixture.answer(result)).0;
+        assert!(matches!(read_with(LookupResult::Failed).await, Err(ReadError::Unavailable)));
+        assert!(matches!(read_with(LookupResult::Absent).await, Err(ReadError::Corrupt)));
+        assert_eq!(read_with(LookupResult::Payload("body".into())).await.unwrap(), "body");
+
+        // While the record is being rewritten, the journal may report it as missing.
+        fixture.complete_scan(vec![(Seq(2), record_meta(4))]);
+        assert!(matches!(read(1).await, Err(ReadError::Unavailable)));
+        fixture.durable.send_replace(Lsn(7));
+        assert!(matches!(read(1).await, Err(ReadError::Missing)));
+
+        fixture.replicated.detach();
+        assert!(matches!(read(2).await, Err(ReadError::Unavailable)));
+        fixture.replicated.set_only_copy(true);
+        assert!(matches!(read(2).await, Err(ReadError::Corrupt)));
+    }
+
     /// A backup that is not yet in sync slows publishers only when it falls behind.
     #[tokio::test]
     async fn lagging_backup_throttles_writers() {
         let limits = Limits { max_backlog: 300, ..Limits::DEFAULT };
-        let fixture = Fixture::new(RecordingStore::default(), limits);
+        let fixture = Fixture::new(StubStore::default(), limits);
         let replicated = &fixture.replicated;
         fixture.durable.send_replace(Lsn(7));
         let submit = || {

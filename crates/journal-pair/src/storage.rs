@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use admin_api::view::copy::SavedCopy;
 use bytes::Bytes;
-use journal::error::ReadError;
+use journal::error::{OpenError, ReadError};
 use journal::journal::Journal;
 use journal::op::{Lsn, Op};
+use journal::read_only::ReadOnlyJournal;
 use journal::recovery::Recovery;
 use journal_activation::copy_state::StateRecord;
 use journal_activation::file::JournalUid;
@@ -72,6 +73,11 @@ pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
 
     /// Describes the saved copies, oldest first.
     fn saved_copies(&self) -> io::Result<Vec<SavedCopy>>;
+
+    /// Opens the newest saved copy, or returns `None` if there is none.
+    fn open_previous(&self) -> Result<Option<ReadOnlyJournal>, OpenError> {
+        Ok(None)
+    }
 
     /// Durably replaces the declarations file.
     fn write_declarations(&self, text: &str) -> io::Result<()>;

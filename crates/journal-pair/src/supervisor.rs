@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cluster::{Cluster, channel};
-use journal_activation::copy_state::LocalState;
+use journal_activation::copy_state::{CopyMark, CopyState, LocalState};
 use journal_activation::file::JournalUid;
 use metadata::objects::journal::Journal as JournalEntry;
 use metadata::state::State;
@@ -158,7 +158,14 @@ pub(crate) fn local_state(
         Some(register) => register.initial_node == local_id.0,
         None => entry.node == local_id,
     };
-    LocalState { record: contents.record, is_empty: contents.vacant, is_initial_member }
+    let mut record = contents.record;
+    let is_state_lost = contents.state_file_error.is_some()
+        || (record.state == CopyState::Empty && !contents.vacant);
+    if entry.paired && is_state_lost {
+        // A copy of unknown age is never served, and is saved and replaced once the other copy is.
+        record.state = CopyState::Marked(CopyMark::Damaged, None);
+    }
+    LocalState { record, is_empty: contents.vacant, is_initial_member }
 }
 
 /// Stops drivers, and waits until their journals are closed.

@@ -3,13 +3,14 @@
 use bytes::Bytes;
 use journal_activation::file::JournalUid;
 use journal_activation::sequence::ActivationSequence;
+use model::id::{Seq, StreamId};
 
 /// Numbers the requests of a connection consecutively, starting at 1.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestNumber(pub u64);
 
 /// A message from the backup to the active node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BackupMessage {
     /// Asks to become the backup. The first message on a connection.
     Register { journal: JournalUid },
@@ -18,6 +19,8 @@ pub enum BackupMessage {
     /// The copy is complete and its activation sequence is persisted. Follows the acknowledgement
     /// of [`Request::SyncDone`].
     InSync,
+    /// The response to the lookup with this ID.
+    LookupResult(u64, LookupResult),
 }
 
 /// A message from the active node to the backup.
@@ -34,6 +37,38 @@ pub enum ActiveMessage {
     Stopping,
     /// The active node has stopped and sends nothing more. Not acknowledged.
     SwitchedOver,
+    /// A lookup and its ID. Lookups change nothing, so the drivers handle them without the state
+    /// machines.
+    Lookup(u64, Lookup),
+}
+
+/// The first half of a payload's SHA-256 hash.
+pub type Digest = u128;
+
+/// A query about the records on the backup's disk.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Lookup {
+    /// Requests a payload that the active node cannot read.
+    Fetch(StreamId, Seq),
+    /// Asks which of these payloads are in the backup's previous copy. The next chunk omits them.
+    Compare(StreamId, Vec<(Seq, Digest)>),
+}
+
+/// The response to a [`Lookup`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum LookupResult {
+    Payload(Bytes),
+    /// The backup has no intact copy of the payload.
+    Absent,
+    /// An I/O error occurred, so the backup may still have the payload.
+    Failed,
+    /// The response to [`Lookup::Compare`].
+    Compared {
+        /// The previous copy has no later record in this stream.
+        highest: Seq,
+        /// Whether the backup has each payload, in the order of the lookup.
+        matches: Vec<bool>,
+    },
 }
 
 /// Data or a marker that the backup must acknowledge.

@@ -114,7 +114,7 @@ impl Receiver {
     /// Handles a message from the active node.
     pub fn on_message(&mut self, message: ActiveMessage, out: &mut Vec<Effect>) {
         match (message, self.phase) {
-            (_, Phase::Ended) => {}
+            (_, Phase::Ended) | (ActiveMessage::Lookup(..), _) => {}
             (ActiveMessage::Accepted, Phase::Waiting) => {
                 self.phase = Phase::Ready;
                 out.push(Effect::Accepted);

@@ -227,6 +227,7 @@ impl Sender {
     pub fn on_message(&mut self, message: &BackupMessage, out: &mut Vec<Effect>) {
         match message {
             _ if self.phase == Phase::Lost => {}
+            BackupMessage::LookupResult(..) => {}
             BackupMessage::Durable(number) => self.on_ack(*number, out),
             BackupMessage::InSync if self.phase == Phase::Persisting => {
                 self.phase = Phase::InSync;

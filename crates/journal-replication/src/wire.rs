@@ -7,6 +7,10 @@
 //!    1   register         journal u128
 //!    2   durable          number u64
 //!    3   in sync
+//!    4   payload          lookup u64 · payload
+//!    5   absent           lookup u64
+//!    6   failed           lookup u64
+//!    7   compared         lookup u64 · highest seq u64 · (match u8)*
 //!   16   accepted
 //!   17   refused
 //!   18   chunk            number u64 · stream u64 · offset u64 · payload
@@ -14,6 +18,8 @@
 //!   20   sync done        number u64 · activation sequence u64
 //!   21   stopping
 //!   22   switched over
+//!   23   fetch            lookup u64 · stream u64 · seq u64
+//!   24   compare          lookup u64 · stream u64 · (seq u64 · digest u128)*
 //! ```
 //!
 //! A node that receives a different version rejects the connection before storing anything.
@@ -23,8 +29,9 @@ use std::fmt;
 use bytes::{Buf, BufMut, Bytes, BytesMut, TryGetError};
 use journal_activation::file::JournalUid;
 use journal_activation::sequence::ActivationSequence;
+use model::id::{Seq, StreamId};
 
-use crate::message::{ActiveMessage, BackupMessage, Request, RequestNumber};
+use crate::message::{ActiveMessage, BackupMessage, Lookup, LookupResult, Request, RequestNumber};
 
 /// The only supported format version.
 pub const VERSION: u8 = 1;
@@ -71,6 +78,18 @@ pub fn encode_backup_message(message: &BackupMessage, out: &mut BytesMut) {
             out.put_u64(number.0);
         }
         BackupMessage::InSync => out.put_u8(3),
+        BackupMessage::LookupResult(id, result) => match result {
+            LookupResult::Payload(payload) => {
+                put_fields(4, &[*id], out);
+                out.put_slice(payload);
+            }
+            LookupResult::Absent => put_fields(5, &[*id], out),
+            LookupResult::Failed => put_fields(6, &[*id], out),
+            LookupResult::Compared { highest, matches } => {
+                put_fields(7, &[*id, highest.0], out);
+                out.extend(matches.iter().copied().map(u8::from));
+            }
+        },
     }
 }
 
@@ -81,25 +100,35 @@ pub fn encode_active_message(message: &ActiveMessage, out: &mut BytesMut) {
         ActiveMessage::Accepted => out.put_u8(16),
         ActiveMessage::Refused => out.put_u8(17),
         ActiveMessage::Request(number, Request::Chunk { stream, offset, bytes }) => {
-            out.put_u8(18);
-            for field in [number.0, *stream, *offset] {
-                out.put_u64(field);
-            }
+            put_fields(18, &[number.0, *stream, *offset], out);
             out.put_slice(bytes);
         }
         ActiveMessage::Request(number, Request::Batch { position, bytes }) => {
-            out.put_u8(19);
-            out.put_u64(number.0);
-            out.put_u64(*position);
+            put_fields(19, &[number.0, *position], out);
             out.put_slice(bytes);
         }
         ActiveMessage::Request(number, Request::SyncDone { sequence }) => {
-            out.put_u8(20);
-            out.put_u64(number.0);
-            out.put_u64(sequence.get());
+            put_fields(20, &[number.0, sequence.get()], out);
         }
         ActiveMessage::Stopping => out.put_u8(21),
         ActiveMessage::SwitchedOver => out.put_u8(22),
+        ActiveMessage::Lookup(id, Lookup::Fetch(stream, seq)) => {
+            put_fields(23, &[*id, stream.0, seq.0], out);
+        }
+        ActiveMessage::Lookup(id, Lookup::Compare(stream, digests)) => {
+            put_fields(24, &[*id, stream.0], out);
+            for (seq, digest) in digests {
+                out.put_u64(seq.0);
+                out.put_u128(*digest);
+            }
+        }
+    }
+}
+
+fn put_fields(kind: u8, fields: &[u64], out: &mut BytesMut) {
+    out.put_u8(kind);
+    for field in fields {
+        out.put_u64(*field);
     }
 }
 
@@ -109,6 +138,19 @@ pub fn decode_backup_message(mut bytes: Bytes) -> Result<BackupMessage, DecodeEr
         1 => BackupMessage::Register { journal: JournalUid(bytes.try_get_u128()?) },
         2 => BackupMessage::Durable(RequestNumber(bytes.try_get_u64()?)),
         3 => BackupMessage::InSync,
+        kind @ 4..=7 => {
+            let id = bytes.try_get_u64()?;
+            let result = match kind {
+                4 => LookupResult::Payload(std::mem::take(&mut bytes)),
+                5 => LookupResult::Absent,
+                6 => LookupResult::Failed,
+                _ => LookupResult::Compared {
+                    highest: Seq(bytes.try_get_u64()?),
+                    matches: std::mem::take(&mut bytes).iter().map(|byte| *byte == 1).collect(),
+                },
+            };
+            BackupMessage::LookupResult(id, result)
+        }
         kind => return Err(DecodeError::UnexpectedKind(kind)),
     };
     if bytes.is_empty() { Ok(message) } else { Err(DecodeError::InvalidFields) }
@@ -137,6 +179,18 @@ pub fn decode_active_message(mut bytes: Bytes) -> Result<ActiveMessage, DecodeEr
         }
         21 => ActiveMessage::Stopping,
         22 => ActiveMessage::SwitchedOver,
+        23 => {
+            let (id, stream) = (bytes.try_get_u64()?, StreamId(bytes.try_get_u64()?));
+            ActiveMessage::Lookup(id, Lookup::Fetch(stream, Seq(bytes.try_get_u64()?)))
+        }
+        24 => {
+            let (id, stream) = (bytes.try_get_u64()?, StreamId(bytes.try_get_u64()?));
+            let mut digests = Vec::new();
+            while bytes.has_remaining() {
+                digests.push((Seq(bytes.try_get_u64()?), bytes.try_get_u128()?));
+            }
+            ActiveMessage::Lookup(id, Lookup::Compare(stream, digests))
+        }
         kind => return Err(DecodeError::UnexpectedKind(kind)),
     };
     if bytes.is_empty() { Ok(message) } else { Err(DecodeError::InvalidFields) }
@@ -195,6 +249,24 @@ mod tests {
         assert_eq!(decode_backup_message(frame(&[1, 3, 0])), Err(DecodeError::InvalidFields));
         assert_eq!(decode_active_message(frame(&[1, 20, 0])), Err(DecodeError::InvalidFields));
         assert_eq!(decode_active_message(frame(&[1, 17, 2])), Err(DecodeError::InvalidFields));
+    }
+
+    #[test]
+    fn lookups_round_trip() {
+        let digests = vec![(Seq(3), 4), (Seq(5), u128::MAX)];
+        for lookup in [Lookup::Fetch(StreamId(2), Seq(3)), Lookup::Compare(StreamId(2), digests)] {
+            let message = ActiveMessage::Lookup(1, lookup);
+            assert_eq!(decode_active_message(active_bytes(&message)), Ok(message));
+        }
+        for result in [
+            LookupResult::Payload(Bytes::from_static(b"xyz")),
+            LookupResult::Absent,
+            LookupResult::Failed,
+            LookupResult::Compared { highest: Seq(9), matches: vec![true, false] },
+        ] {
+            let message = BackupMessage::LookupResult(1, result);
+            assert_eq!(decode_backup_message(backup_bytes(&message)), Ok(message));
+        }
     }
 
     fn requests() -> impl Strategy<Value = Request> {

@@ -63,6 +63,10 @@ pub enum ReadError {
     /// The file system failed.
     #[error("journal read failed: {0}")]
     Io(Arc<io::Error>),
+    /// A replicated journal cannot supply the record now, but a copy may hold it. The caller must
+    /// keep the record and retry.
+    #[error("the record is waiting for repair from the other copy")]
+    Unavailable,
 }
 
 impl ReadError {

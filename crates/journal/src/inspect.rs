@@ -194,7 +194,7 @@ pub fn verify(
     Ok(result)
 }
 
-fn replay_read_only(
+pub(crate) fn replay_read_only(
     disk: &dyn Disk,
     dir: &Path,
     even_if_locked: bool,

@@ -21,6 +21,7 @@ pub mod journal;
 pub mod listener;
 pub mod op;
 pub mod options;
+pub mod read_only;
 pub mod stats;
 
 // Write and read paths.

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
@@ -24,6 +25,10 @@ use crate::local_queues::ClassicEvent;
 /// Limits for a single journal read.
 const MAX_READ_MESSAGES: usize = 512;
 const MAX_READ_BYTES: u64 = 1024 * 1024;
+
+const READ_RETRY_DELAY: Duration = Duration::from_millis(250);
+/// After this many attempts, which take a minute, an I/O error counts as a bad sector.
+pub(super) const MAX_READ_ATTEMPTS: u32 = 240;
 
 impl ClassicQueue {
     pub(crate) fn deliver(
@@ -173,18 +178,29 @@ impl ClassicQueue {
         if seqs.is_empty() {
             return;
         }
+        if self.failed_read.is_some_and(|(seq, _)| seq == seqs[0]) {
+            // Adjacent records share one read, so the error may belong to another message.
+            seqs.truncate(1);
+        }
         let Some(memory) = cx.reserve(PoolKind::Reads, self.spec.id, bytes) else { return };
         self.reading = true;
         self.counters.disk_reads += seqs.len() as u64;
         start_read(cx, self.spec.id, seqs, memory);
     }
 
-    /// Handles a completed journal read. `None` marks an unreadable body.
-    pub fn on_read(&mut self, cx: &mut ShardContext, bodies: Vec<(Seq, Option<Bytes>)>) {
+    /// Handles a completed journal read.
+    pub fn on_read(&mut self, cx: &mut ShardContext, bodies: Vec<(Seq, Result<Bytes, ReadError>)>) {
         self.reading = false;
         let mut unreadable = BTreeSet::new();
-        for (seq, bytes) in bodies {
-            let Some(message) = bytes.and_then(|bytes| Message::decode(bytes).ok()) else {
+        for (index, (seq, result)) in bodies.into_iter().enumerate() {
+            // Only the most urgent message is retried now. The others are read again on demand.
+            if let Err(error @ (ReadError::Io(_) | ReadError::Unavailable)) = &result
+                && (index > 0 || self.retry_read(cx, seq, error))
+            {
+                continue;
+            }
+            self.failed_read.take_if(|(failed, _)| *failed == seq);
+            let Some(message) = result.ok().and_then(|bytes| Message::decode(bytes).ok()) else {
                 unreadable.insert(seq);
                 continue;
             };
@@ -198,6 +214,36 @@ impl ClassicQueue {
             self.drop_unreadable(cx, &unreadable);
         }
         self.resume(cx);
+    }
+
+    /// Arranges another attempt to read a message. Returns `false` if the message is lost.
+    fn retry_read(&mut self, cx: &ShardContext, seq: Seq, error: &ReadError) -> bool {
+        let previous = self.failed_read.filter(|(failed, _)| *failed == seq);
+        let attempts = previous.map_or(1, |(_, attempts)| attempts.saturating_add(1));
+        self.failed_read = Some((seq, attempts));
+        let advice = match error {
+            _ if attempts == 1 => return true,
+            ReadError::Unavailable => {
+                "start the other node of the journal pair, or run `leveretctl journal \
+                 remove_backup` to give the message up"
+            }
+            _ if attempts >= MAX_READ_ATTEMPTS => return false,
+            _ => "check the disk for errors",
+        };
+        if attempts % MAX_READ_ATTEMPTS == 2 {
+            tracing::error!(
+                queue = %self.spec.name, vhost = %self.spec.vhost, %seq, %error,
+                "deliveries are waiting for a message that cannot be read; {advice}"
+            );
+        }
+        self.reading = true;
+        let (inbox, queue) = (Arc::clone(&cx.inbox), self.spec.id);
+        runtime::task::spawn(async move {
+            tokio::time::sleep(READ_RETRY_DELAY).await;
+            let resume = ClassicEvent::BodiesRead { bodies: Vec::new() };
+            inbox.post(Batch::single(Command::internal(queue, resume)));
+        });
+        true
     }
 
     /// Continues deliveries and dead-lettering that waited for bodies or for memory.
@@ -228,6 +274,11 @@ impl ClassicQueue {
         for seq in waiting {
             self.release(seq, seq);
         }
+        for delivery in pending {
+            if let PendingDelivery::Get { connection, no_ack, max_bytes, reply_tx, .. } = delivery {
+                self.get(cx, connection, no_ack, max_bytes, reply_tx);
+            }
+        }
     }
 }
 
@@ -236,13 +287,7 @@ fn start_read(cx: &ShardContext, queue: QueueId, seqs: Vec<Seq>, memory: Reserva
     let inbox = Arc::clone(&cx.inbox);
     let requested = seqs.clone();
     let callback = Box::new(move |results: Vec<Result<Bytes, ReadError>>| {
-        let mut bodies = Vec::with_capacity(results.len());
-        for (seq, result) in requested.into_iter().zip(results) {
-            if let Err(error) = &result {
-                tracing::debug!(%queue, %seq, %error, "failed to read message from the journal");
-            }
-            bodies.push((seq, result.ok()));
-        }
+        let bodies = requested.into_iter().zip(results).collect();
         inbox.post(Batch::single(Command::internal(queue, ClassicEvent::BodiesRead { bodies })));
         drop(memory);
     });

@@ -98,8 +98,10 @@ pub struct ClassicQueue {
     unmarked_dead_letters: Vec<Seq>,
     /// Messages dropped as unreadable since the last report.
     unreadable: u64,
-    /// Whether a journal read is in progress.
+    /// Whether a journal read is in progress or waiting to be retried.
     reading: bool,
+    /// The message whose read is being retried, and the number of failed attempts.
+    failed_read: Option<(Seq, u32)>,
     /// Records to write at the end of the batch.
     puts: Vec<(Seq, RecordMeta, Payload)>,
     releases: Vec<(Seq, Seq)>,
@@ -143,6 +145,7 @@ impl ClassicQueue {
             unmarked_dead_letters: Vec::new(),
             unreadable: 0,
             reading: false,
+            failed_read: None,
             puts: Vec::new(),
             releases: Vec::new(),
             meta_updates: Vec::new(),
@@ -316,6 +319,7 @@ impl ClassicQueue {
                     remaining,
                     connection,
                     no_ack,
+                    max_bytes,
                     reply_tx,
                 };
                 self.outgoing.push(pending, no_ack);

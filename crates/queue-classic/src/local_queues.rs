@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use journal::error::ReadError;
 use journal::op::Lsn;
 use model::id::{ConnectionId, QueueId, Seq};
 use queue_core::command::Command as CoreCommand;
@@ -25,8 +26,8 @@ use crate::remote_clients::RemoteClients;
 /// The [`QueueOp::Internal`] events of a local classic queue.
 #[derive(Debug)]
 pub enum ClassicEvent {
-    /// A journal read has completed. `None` marks an unreadable body.
-    BodiesRead { bodies: Vec<(Seq, Option<Bytes>)> },
+    /// A journal read has completed.
+    BodiesRead { bodies: Vec<(Seq, Result<Bytes, ReadError>)> },
     /// Lists the stored messages starting at `from`. Runs at the end of the batch.
     Scan { from: Seq, max_records: usize, callback: ScanCallback },
 }

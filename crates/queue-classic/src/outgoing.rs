@@ -24,6 +24,7 @@ pub enum PendingDelivery {
         remaining: u64,
         connection: ConnectionId,
         no_ack: bool,
+        max_bytes: u64,
         reply_tx: oneshot::Sender<GetResult>,
     },
 }

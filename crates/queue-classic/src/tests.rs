@@ -12,7 +12,7 @@ use journal_activation::file::JournalUid;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use metadata::state::State;
-use model::id::{NodeId, QueueId, Seq, StreamId};
+use model::id::{ConnectionId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::settings::Overflow;
@@ -23,15 +23,17 @@ use queue_rpc::transport::QueueTransport;
 use queue_shard::Shard;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::cluster_status::ClusterStatus;
-use queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, QueueOp};
+use queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, GetResult, QueueOp};
 use queue_shard::context::{ShardConfig, ShardContext};
 use queue_shard::inbox::Inbox;
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::spec::{DeadLetterTarget, Placement, QueueSpec};
 use queue_shard::storage::ShardStorage;
+use tokio::sync::oneshot;
 
 use super::ClassicQueue;
+use crate::delivery::MAX_READ_ATTEMPTS;
 use crate::local_queues::ClassicQueues;
 
 /// The length limit of the test queue.
@@ -263,4 +265,32 @@ fn a_target_that_stores_a_refused_dead_letter_answers_after_the_sync() {
 
 fn no_limit() -> Settings {
     Settings { max_length: None, ..test_spec("").settings }
+}
+
+#[tokio::test]
+async fn get_skips_an_unreadable_message_only_if_it_is_lost() {
+    let io_error = ReadError::Io(Arc::new(std::io::Error::other("injected")));
+    for (error, failures, expected) in [
+        (ReadError::Corrupt, 1, Seq(2)),
+        (io_error.clone(), MAX_READ_ATTEMPTS - 1, Seq(1)),
+        (io_error, MAX_READ_ATTEMPTS, Seq(2)),
+        (ReadError::Unavailable, 2 * MAX_READ_ATTEMPTS, Seq(1)),
+    ] {
+        let (mut cx, _inbox) = test_context();
+        let mut queue = ClassicQueue::new(test_spec(""), cx.now);
+        publish(&mut queue, &mut cx, 2);
+        let mut stored = bytes::BytesMut::new();
+        queue.bodies.get(Seq(1)).unwrap().message.encode_into(&mut stored);
+        queue.bodies.remove_range(Seq(1), Seq(1));
+        let (reply_tx, mut reply_rx) = oneshot::channel();
+        queue.get(&mut cx, ConnectionId(1), false, u64::MAX, reply_tx);
+        for _ in 0..failures {
+            queue.on_read(&mut cx, vec![(Seq(1), Err(error.clone()))]);
+        }
+        queue.on_read(&mut cx, vec![(Seq(1), Ok(stored.freeze()))]);
+        let Ok(GetResult::Message { seq, .. }) = reply_rx.try_recv() else {
+            panic!("no message after {error}")
+        };
+        assert_eq!(seq, expected, "{error}");
+    }
 }

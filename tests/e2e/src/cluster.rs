@@ -257,6 +257,11 @@ impl Cluster {
         proxy((to, from)).cut(Direction::Downstream, cut);
     }
 
+    /// The bytes that all nodes have sent to each other. Requires [`ClusterBuilder::proxied`].
+    pub fn peer_bytes(&self) -> usize {
+        self.proxies.values().map(Proxy::forwarded_bytes).sum()
+    }
+
     /// Partitions a node from all others, in both directions.
     pub fn isolate(&mut self, node: usize) {
         self.set_isolated(node, true);

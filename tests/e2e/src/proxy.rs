@@ -37,6 +37,7 @@ struct State {
     cut: [bool; 2],
     listener: ListenerState,
     stopped: bool,
+    forwarded_bytes: usize,
     /// The client and server socket of each connection.
     streams: Vec<(TcpStream, TcpStream)>,
 }
@@ -60,6 +61,7 @@ impl Proxy {
             cut: [false; 2],
             listener: ListenerState::Closed,
             stopped: false,
+            forwarded_bytes: 0,
             streams: Vec::new(),
         };
         let shared = Arc::new(Shared {
@@ -77,6 +79,11 @@ impl Proxy {
     pub fn cut(&self, direction: Direction, cut: bool) {
         self.0.lock().cut[direction as usize] = cut;
         self.0.changed.notify_all();
+    }
+
+    /// The bytes forwarded so far, in both directions.
+    pub fn forwarded_bytes(&self) -> usize {
+        self.0.lock().forwarded_bytes
     }
 
     /// Closes all connections. Clients can reconnect immediately.
@@ -191,6 +198,7 @@ impl Shared {
         loop {
             let read = from.read(&mut buffer).unwrap_or_default();
             self.wait_while_cut(direction);
+            self.lock().forwarded_bytes += read;
             let written = to.write_all(buffer.get(..read).unwrap_or_default());
             if read > 0 && written.is_ok() {
                 continue;

@@ -225,7 +225,7 @@ fn saved_copy_can_be_restored_as_last_resort() {
     fs::write(journal_dir.join("activation"), b"nonsense").unwrap();
     cluster.spawn(1);
     cluster.await_formed();
-    await_state(&cluster, 1, &["held"]);
+    await_state(&cluster, 1, &["seeking"]);
     let inspected = leveretctl(
         &cluster.api(1),
         &["journal", "inspect", journal_dir.to_str().unwrap(), "--even-if-in-use"],

@@ -32,6 +32,7 @@ mod members;
 mod memory;
 mod nodes;
 mod operators;
+mod pair_repair;
 mod pairs;
 mod partitions;
 mod permissions;

@@ -6,10 +6,12 @@ use journal::op::Lsn;
 use journal_activation::event::Event;
 use journal_replication::receiver::Effect;
 use model::time::Millis;
+use parking_lot::Mutex;
 use runtime::{lease_clock, task};
 use tokio::sync::watch;
 
 use crate::active;
+use crate::backup_copy::BackupCopy;
 use crate::backup_session::BackupSession;
 use crate::driver::{Driver, Input, REGISTRATION_TIMEOUT, deadline_after, join};
 use crate::listener::JournalListener;
@@ -58,16 +60,18 @@ impl Driver {
             return;
         }
         self.generation += 1;
-        let journal = backup.and_then(BackupSession::end);
-        if journal.is_none() && reset_task.is_none() {
+        let copy = backup.and_then(BackupSession::end);
+        if copy.is_none() && reset_task.is_none() {
             return;
         }
         let previous = self.close_task.take();
         let name = Arc::clone(&self.name);
         self.close_task = Some(task::spawn(async move {
             join(previous).await;
-            let reset = join(reset_task).await.and_then(Result::ok);
-            for journal in journal.into_iter().chain(reset.map(|(journal, _)| journal)) {
+            if let Some(copy) = copy {
+                active::close_journal(&name, active::into_unique(copy).await.journal).await;
+            }
+            if let Some(Ok((journal, _))) = join(reset_task).await {
                 active::close_journal(&name, journal).await;
             }
         }));
@@ -136,9 +140,13 @@ impl Driver {
         match reset_task.await.unwrap_or_else(|error| Err(OpenFailure::other(error))) {
             Ok((journal, listener)) => {
                 self.disk_full_until = None;
-                self.watch_durable(listener.watch_durable());
+                let durable = listener.watch_durable();
+                self.watch_durable(durable.clone());
                 self.backup_listener = Some(listener);
-                self.with_backup(|backup, effects| backup.start_sync(journal, effects));
+                let copy =
+                    BackupCopy { journal, dir: Arc::clone(&self.dir), compared: Mutex::default() };
+                self.with_backup(|backup, effects| backup.start_sync(copy, effects));
+                self.with_backup(|backup, _| backup.serve_lookups(durable));
             }
             Err(OpenFailure { reason, disk_full: true, .. }) => {
                 tracing::error!(journal = %self.name, %reason, "not enough disk space to start the initial sync; will retry");

@@ -1,0 +1,166 @@
+//! The copy that a backup is writing, and the task that answers the active node's lookups.
+//!
+//! Every initial sync builds a new journal. The *previous copy*, which is the newest saved copy,
+//! supplies each payload whose digest matches the active node's. It can therefore be stale,
+//! divergent or damaged without affecting the result.
+
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Buf;
+use journal::error::{OpenError, ReadError};
+use journal::op::Lsn;
+use journal::read_only::ReadOnlyJournal;
+use journal_replication::message::{Digest, Lookup, LookupResult};
+use model::id::{Seq, StreamId};
+use parking_lot::Mutex;
+use runtime::task;
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::watch;
+
+use crate::ops::ComparedPayloads;
+use crate::storage::{JournalDir, JournalStore};
+
+/// The previous copy is closed after this long without a lookup, to free its index and files.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(crate) fn digest(payload: &[u8]) -> Digest {
+    ring::digest::digest(&ring::digest::SHA256, payload).as_ref().get_u128()
+}
+
+/// The state shared by a backup's session and its lookup task.
+#[derive(Debug)]
+pub(crate) struct BackupCopy {
+    pub(crate) journal: Box<dyn JournalStore>,
+    pub(crate) dir: Arc<dyn JournalDir>,
+    /// Holds the payloads of at most one chunk.
+    pub(crate) compared: Mutex<ComparedPayloads>,
+}
+
+/// The outcome of opening the previous copy.
+type Previous = Result<Option<ReadOnlyJournal>, OpenError>;
+
+impl BackupCopy {
+    /// Answers lookups in order until the session ends.
+    pub(crate) async fn serve_lookups(
+        copy: Weak<Self>,
+        mut durable: watch::Receiver<Lsn>,
+        mut lookups: UnboundedReceiver<(u64, Lookup)>,
+        respond: impl Fn(u64, LookupResult),
+    ) -> Option<()> {
+        let mut previous = None;
+        loop {
+            let Ok(next) = tokio::time::timeout(IDLE_TIMEOUT, lookups.recv()).await else {
+                previous = None;
+                continue;
+            };
+            let (id, lookup) = next?;
+            // An unwritten record would appear to be absent. Waiting also bounds the memory of
+            // compared payloads, which do not count towards the sender's window.
+            let submitted = copy.upgrade()?.journal.submit(Vec::new());
+            durable.wait_for(|durable| *durable >= submitted).await.ok()?;
+            let copy = copy.upgrade()?;
+            let answer = task::spawn_blocking(move || {
+                let result = match lookup {
+                    Lookup::Fetch(stream, seq) => copy.fetch(&mut previous, stream, seq),
+                    Lookup::Compare(stream, digests) => {
+                        copy.compare(&mut previous, stream, &digests)
+                    }
+                };
+                (result, previous)
+            });
+            let (result, opened) = answer.await.ok()?;
+            previous = opened.filter(|_| result != LookupResult::Failed);
+            respond(id, result);
+        }
+    }
+
+    /// Reads a payload from this copy or else from the previous copy. Blocks.
+    fn fetch(&self, previous: &mut Option<Previous>, stream: StreamId, seq: Seq) -> LookupResult {
+        let mut read = Vec::new();
+        self.journal.read(stream, &[seq], &mut read);
+        let otherwise = match read.pop() {
+            Some(Ok(payload)) => return LookupResult::Payload(payload),
+            Some(Err(ReadError::Missing | ReadError::Corrupt)) => LookupResult::Absent,
+            _ => LookupResult::Failed,
+        };
+        match previous.get_or_insert_with(|| self.dir.open_previous()) {
+            Ok(Some(previous)) => match previous.read(stream, seq) {
+                Ok(payload) => LookupResult::Payload(payload),
+                Err(ReadError::Missing | ReadError::Corrupt) => otherwise,
+                Err(_) => LookupResult::Failed,
+            },
+            Err(OpenError::Io { .. } | OpenError::ReadOnly { .. }) => LookupResult::Failed,
+            Ok(None) | Err(_) => otherwise,
+        }
+    }
+
+    /// Keeps the payloads of the previous copy that match `digests` for the next chunk. Blocks.
+    fn compare(
+        &self,
+        previous: &mut Option<Previous>,
+        stream: StreamId,
+        digests: &[(Seq, Digest)],
+    ) -> LookupResult {
+        let (mut found, mut highest) = (ComparedPayloads::new(), Seq(0));
+        if let Ok(Some(previous)) = previous.get_or_insert_with(|| self.dir.open_previous()) {
+            highest = previous.highest_seq(stream);
+            for &(seq, expected) in digests {
+                if let Ok(payload) = previous.read(stream, seq)
+                    && digest(&payload) == expected
+                {
+                    found.insert((stream, seq), payload);
+                }
+            }
+        }
+        let matches = digests.iter().map(|(seq, _)| found.contains_key(&(stream, *seq))).collect();
+        *self.compared.lock() = found;
+        LookupResult::Compared { highest, matches }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use journal::journal::Journal;
+    use journal::listener::NoopListener;
+    use journal::op::{Op, Payload, PutClass, RecordMeta};
+    use journal::options::Options;
+    use journal_activation::copy_state::StateRecord;
+    use journal_activation::file::JournalUid;
+
+    use super::*;
+    use crate::dir::FsJournalDir;
+
+    #[test]
+    fn only_identical_payloads_are_taken_from_the_previous_copy() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = FsJournalDir::open(tmp.path(), "orders", JournalUid(7)).unwrap();
+        let open = || {
+            let mut options = Options::new(dir.data_path());
+            options.segment_bytes = 1 << 20;
+            Journal::open(options, runtime::disk::current(), Arc::new(NoopListener)).unwrap().0
+        };
+        let (journal, stream) = (open(), StreamId(1));
+        for (seq, text) in [(Seq(1), "same"), (Seq(2), "lost tail")] {
+            let (meta, payload) = (RecordMeta::default(), Payload::Bytes(text.into()));
+            journal.submit(vec![Op::Put { stream, seq, class: PutClass::Bulk, meta, payload }]);
+        }
+        journal.close().unwrap();
+        dir.archive(&StateRecord::NONE).unwrap();
+        let copy = BackupCopy {
+            journal: Box::new(open()),
+            dir: Arc::new(dir),
+            compared: Mutex::default(),
+        };
+
+        let digests =
+            [(Seq(1), digest(b"same")), (Seq(2), digest(b"reused")), (Seq(3), digest(b"new"))];
+        let expected =
+            LookupResult::Compared { highest: Seq(2), matches: vec![true, false, false] };
+        assert_eq!(copy.compare(&mut None, stream, &digests), expected);
+        assert_eq!(*copy.compared.lock(), [((stream, Seq(1)), Bytes::from("same"))].into());
+        assert_eq!(copy.fetch(&mut None, stream, Seq(1)), LookupResult::Payload("same".into()));
+        assert_eq!(copy.fetch(&mut None, stream, Seq(3)), LookupResult::Absent);
+    }
+}

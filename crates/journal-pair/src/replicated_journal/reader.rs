@@ -1,0 +1,259 @@
+//! Reads on the active node. A record that cannot be read locally is fetched from the backup and
+//! rewritten.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use journal::error::ReadError;
+use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
+use journal_replication::message::{ActiveMessage, Lookup, LookupResult};
+use journal_replication::sender::LossReason;
+use model::id::{QueueId, Seq, StreamId};
+use queue_classic::local_queues::{ClassicEvent, ScanCallback};
+use queue_classic::persistence::MessageScan;
+use queue_core::meta::MessageMeta;
+use queue_shard::command::{Batch, Command};
+use runtime::task;
+use tokio::sync::{oneshot, watch};
+
+use super::{BackupStream, ReplicatedJournal, ReplicationEvent};
+use crate::backup_copy::digest;
+use crate::transport::PairSession;
+
+/// Approximate payload size of one initial sync chunk.
+const TARGET_CHUNK_BYTES: u64 = 1 << 20;
+/// How long a queue's read, which holds a memory reservation, waits for the backup.
+pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// No fetch is sent while this many lookups are unanswered.
+const MAX_LOOKUPS: usize = 256;
+
+type ReadResult = Result<Bytes, ReadError>;
+
+/// Reads from an active journal without delaying its close, because waits for the backup or for
+/// disk space are unbounded. Methods return `None` once the journal is closed or the session has
+/// ended.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    replicated: Weak<ReplicatedJournal>,
+    durable: watch::Receiver<Lsn>,
+}
+
+impl Reader {
+    pub(crate) fn new(replicated: &Arc<ReplicatedJournal>) -> Self {
+        Self { replicated: Arc::downgrade(replicated), durable: replicated.durable.clone() }
+    }
+
+    /// Reads payloads and repairs the unreadable records. `timeout` applies to each fetch.
+    pub(crate) async fn read(
+        &self,
+        stream: StreamId,
+        seqs: &[Seq],
+        timeout: Option<Duration>,
+    ) -> Vec<ReadResult> {
+        let Some(mut results) = self.read_local(stream, seqs.to_vec()).await else {
+            return vec![Err(ReadError::Unavailable); seqs.len()];
+        };
+        self.repair(stream, seqs, &mut results, timeout).await;
+        results
+    }
+
+    async fn read_local(&self, stream: StreamId, seqs: Vec<Seq>) -> Option<Vec<ReadResult>> {
+        let replicated = self.replicated.upgrade()?;
+        let read = task::spawn_blocking(move || {
+            let durable = *replicated.durable.borrow();
+            let mut results = Vec::with_capacity(seqs.len());
+            replicated.journal.read(stream, &seqs, &mut results);
+            if replicated.state.lock().last_repair > durable {
+                // A record reads as missing while it is being rewritten.
+                for result in &mut results {
+                    if matches!(result, Err(ReadError::Missing)) {
+                        *result = Err(ReadError::Unavailable);
+                    }
+                }
+            }
+            results
+        });
+        read.await.ok()
+    }
+
+    /// Replaces local errors with the backup's payloads. An error is kept only if no other copy has
+    /// the record.
+    async fn repair(
+        &self,
+        stream: StreamId,
+        seqs: &[Seq],
+        results: &mut [ReadResult],
+        timeout: Option<Duration>,
+    ) {
+        let mut is_reachable = true;
+        for (seq, result) in seqs.iter().zip(results) {
+            if !matches!(result, Err(ReadError::Corrupt | ReadError::Io(_))) {
+                continue;
+            }
+            let fetch = self.fetch(stream, *seq);
+            let fetched = match timeout {
+                _ if !is_reachable => None,
+                Some(timeout) => tokio::time::timeout(timeout, fetch).await.ok().flatten(),
+                None => fetch.await,
+            };
+            is_reachable = fetched.is_some();
+            match fetched {
+                Some(LookupResult::Payload(payload)) => {
+                    self.rewrite(stream, *seq, payload.clone());
+                    *result = Ok(payload);
+                }
+                Some(LookupResult::Absent) => {}
+                _ => *result = Err(ReadError::Unavailable),
+            }
+        }
+    }
+
+    async fn fetch(&self, stream: StreamId, seq: Seq) -> Option<LookupResult> {
+        let response = {
+            let replicated = self.replicated.upgrade()?;
+            let mut state = replicated.state.lock();
+            if state.is_only_copy && state.stream.is_none() {
+                return Some(LookupResult::Absent);
+            }
+            let backup =
+                state.stream.as_mut().filter(|backup| backup.lookups.len() < MAX_LOOKUPS)?;
+            replicated.send_lookup(backup, Lookup::Fetch(stream, seq))
+        };
+        response.await.ok()
+    }
+
+    /// Stores a payload again. The put is made between two batches of the shard, so that it has the
+    /// current metadata and cannot revive a released record.
+    fn rewrite(&self, stream: StreamId, seq: Seq, payload: Bytes) {
+        let replicated = Weak::clone(&self.replicated);
+        let put = move |scan: MessageScan| {
+            let record = scan.records.first().filter(|(found, _)| *found == seq);
+            let (Some(&(_, meta)), Some(replicated)) = (record, replicated.upgrade()) else {
+                return;
+            };
+            let (class, payload) = (PutClass::Bulk, Payload::Bytes(payload));
+            let mut state = replicated.state.lock();
+            if state.gate.is_open() {
+                state.last_repair =
+                    replicated.journal.submit(vec![Op::Put { stream, seq, class, meta, payload }]);
+            }
+        };
+        let Some(replicated) = self.replicated.upgrade() else { return };
+        if let Some(session) = replicated.session() {
+            replicated.notify_driver(ReplicationEvent::Fetched(QueueId(stream.0), seq), session);
+        }
+        let scan =
+            ClassicEvent::Scan { from: seq, max_records: 1, callback: ScanCallback(Box::new(put)) };
+        replicated.inbox.post(Batch::single(Command::internal(QueueId(stream.0), scan)));
+    }
+
+    /// Sends as many of the scanned `records` as fit into a chunk, once `last_lsn` is durable.
+    pub(super) async fn sync_chunk(
+        mut self,
+        session: PairSession,
+        stream: StreamId,
+        records: Vec<(Seq, RecordMeta)>,
+        mut last_lsn: Lsn,
+    ) -> Option<()> {
+        let seqs: Vec<Seq> =
+            records[..count_fitting(&records)].iter().map(|(seq, _)| *seq).collect();
+        let up_to = seqs.last().copied().filter(|_| seqs.len() < records.len());
+        let mut results = loop {
+            self.durable.wait_for(|durable| *durable >= last_lsn).await.ok()?;
+            let results = self.read_local(stream, seqs.clone()).await?;
+            if !results.iter().any(|result| matches!(result, Err(ReadError::Unavailable))) {
+                break results;
+            }
+            last_lsn = self.replicated.upgrade()?.state.lock().last_repair;
+        };
+        self.repair(stream, &seqs, &mut results, None).await;
+        let mut payloads = Vec::with_capacity(seqs.len());
+        for (seq, result) in seqs.into_iter().zip(results) {
+            match result {
+                Ok(payload) => payloads.push((seq, payload)),
+                // The message is transient or has been released.
+                Err(ReadError::Missing) => {}
+                // Failing the sync would leave all other messages with a single copy.
+                Err(ReadError::Corrupt) => {
+                    let lost = ReplicationEvent::Lost(QueueId(stream.0), seq);
+                    self.replicated.upgrade()?.notify_driver(lost, session);
+                }
+                Err(ReadError::Io(_) | ReadError::Unavailable) => {
+                    self.replicated.upgrade()?.on_read_failed(session, stream, seq);
+                    return None;
+                }
+            }
+        }
+        let compared = self.compare(session, stream, &payloads).await?;
+        self.replicated.upgrade()?.send_chunk(session, stream, payloads, up_to, &compared);
+        Some(())
+    }
+
+    /// Returns the records whose payloads the backup has found in its previous copy.
+    async fn compare(
+        &self,
+        session: PairSession,
+        stream: StreamId,
+        payloads: &[(Seq, Bytes)],
+    ) -> Option<BTreeSet<Seq>> {
+        let end = self.replicated.upgrade()?.state.lock().stream_of(session)?.previous_end;
+        let may_match = |(seq, _): &&(Seq, Bytes)| {
+            end.is_none_or(|(compared, highest)| compared != stream || *seq <= highest)
+        };
+        let candidates: Vec<_> = payloads.iter().take_while(may_match).cloned().collect();
+        if candidates.is_empty() {
+            return Some(BTreeSet::new());
+        }
+        let hash =
+            move || candidates.iter().map(|(seq, payload)| (*seq, digest(payload))).collect();
+        let lookup = Lookup::Compare(stream, task::spawn_blocking(hash).await.ok()?);
+        let response = {
+            let replicated = self.replicated.upgrade()?;
+            let mut state = replicated.state.lock();
+            replicated.send_lookup(state.stream_of(session)?, lookup)
+        };
+        let LookupResult::Compared { highest, matches } = response.await.ok()? else {
+            return Some(BTreeSet::new());
+        };
+        self.replicated.upgrade()?.state.lock().stream_of(session)?.previous_end =
+            Some((stream, highest));
+        let matching = payloads.iter().zip(matches).filter(|(_, is_match)| *is_match);
+        Some(matching.map(|((seq, _), _)| *seq).collect())
+    }
+}
+
+impl ReplicatedJournal {
+    /// The returned channel closes without a result if the session ends.
+    fn send_lookup(
+        &self,
+        backup: &mut BackupStream,
+        lookup: Lookup,
+    ) -> oneshot::Receiver<LookupResult> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let id = backup.lookups.last_key_value().map_or(0, |(id, _)| id + 1);
+        backup.lookups.insert(id, reply_tx);
+        let session = backup.session;
+        let frame = session.encode_to_backup(&ActiveMessage::Lookup(id, lookup));
+        if !self.transport.send(session.peer, frame) {
+            self.notify_driver(ReplicationEvent::BackupLost(LossReason::Closed), session);
+        }
+        reply_rx
+    }
+}
+
+/// Returns how many records fit into one chunk, judging by the sizes in their metadata. The first
+/// record always fits.
+pub(super) fn count_fitting(records: &[(Seq, RecordMeta)]) -> usize {
+    let mut bytes = 0;
+    let fits = |(_, meta): &&(Seq, RecordMeta)| {
+        let is_first = bytes == 0;
+        let header = meta.as_slice().get(..MessageMeta::LEN);
+        let header = header.and_then(|encoded| MessageMeta::decode(encoded).ok());
+        // Assume that a record of unknown size is large.
+        bytes += 1 + header.map_or(TARGET_CHUNK_BYTES, |header| header.size());
+        is_first || bytes <= TARGET_CHUNK_BYTES
+    };
+    records.iter().take_while(fits).count()
+}

@@ -1,0 +1,155 @@
+//! Repair and incremental resynchronisation of journal pairs.
+
+use std::fs;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use e2e::cluster::{Cluster, ClusterBuilder};
+use e2e::pair::{await_in_sync, await_state, journal_info, start_pair};
+use e2e::wait::until;
+
+const BODY_BYTES: usize = 16 << 10;
+
+fn label(number: usize) -> String {
+    format!("message {number:07};")
+}
+
+fn body(number: usize) -> String {
+    label(number).repeat(BODY_BYTES / 16)
+}
+
+fn publish(cluster: &Cluster, node: usize, numbers: Range<usize>) {
+    let mut client = cluster.channel(node);
+    client.confirm_select(1).unwrap();
+    let count = numbers.len();
+    for number in numbers {
+        client.publish_to_queue(1, "q", body(number)).unwrap();
+    }
+    assert_eq!(client.collect_confirms(1, count).unwrap().acked().len(), count);
+}
+
+fn consume(cluster: &Cluster, node: usize, numbers: impl IntoIterator<Item = usize>) {
+    let mut client = cluster.channel(node);
+    for number in numbers {
+        let is_expected = client.await_get(1, "q").text() == body(number);
+        assert!(is_expected, "expected message {number}");
+    }
+}
+
+fn journal_dir(cluster: &Cluster, node: usize) -> PathBuf {
+    let mut entries = fs::read_dir(cluster.nodes[node].directory.join("journals")).unwrap();
+    entries.next().unwrap().unwrap().path()
+}
+
+fn overwrite(path: &Path, offset: usize) {
+    let file = fs::File::options().write(true).open(path).unwrap();
+    file.write_all_at(b"????", offset as u64).unwrap();
+}
+
+fn damage_message(cluster: &Cluster, node: usize, number: usize) {
+    let (segment, label) = (journal_dir(cluster, node).join("data/00000001.seg"), label(number));
+    let bytes = fs::read(&segment).unwrap();
+    let offset = bytes.windows(label.len()).position(|window| window == label.as_bytes());
+    overwrite(&segment, offset.unwrap());
+}
+
+fn await_alone(cluster: &Cluster, node: usize) {
+    await_state(cluster, node, &["active, alone"]);
+    let name = format!("leveret@n{node}");
+    until("the queue has moved", || {
+        journal_info(cluster, node).is_some_and(|journal| journal["active"] == name)
+    });
+}
+
+/// Stops a node cleanly and waits until the other node serves alone.
+fn stop(cluster: &mut Cluster, node: usize) {
+    assert!(cluster.node(node).stop().success());
+    await_alone(cluster, 1 - node);
+}
+
+fn rejoin(cluster: &mut Cluster, node: usize) {
+    cluster.start(node);
+    await_in_sync(cluster, 1 - node);
+}
+
+fn await_log(cluster: &Cluster, node: usize, text: &str) {
+    until(text, || cluster.nodes[node].log().contains(text));
+}
+
+#[test]
+fn returning_node_receives_only_what_it_missed() {
+    let mut cluster = start_pair(ClusterBuilder::new().proxied());
+    publish(&cluster, 0, 0..300);
+    // The backup crashes, and then the active node.
+    for (node, consumed, missed) in [(1, 0..10, 300..360), (0, 10..20, 360..420)] {
+        cluster.kill(node);
+        await_alone(&cluster, 1 - node);
+        consume(&cluster, 1 - node, consumed);
+        let missed_bytes = missed.len() * BODY_BYTES;
+        publish(&cluster, 1 - node, missed);
+        let before = cluster.peer_bytes();
+        rejoin(&mut cluster, node);
+        let sent = cluster.peer_bytes() - before;
+        eprintln!("node {node} missed {missed_bytes} bytes; the cluster sent {sent}");
+        assert!((missed_bytes..missed_bytes * 3 / 2).contains(&sent));
+    }
+    stop(&mut cluster, 1);
+    cluster.await_depth(0, "q", 400);
+    consume(&cluster, 0, 20..420);
+}
+
+#[test]
+fn damaged_message_is_fetched_from_the_backup_and_rewritten() {
+    let mut cluster = start_pair(ClusterBuilder::new());
+    publish(&cluster, 0, 0..3);
+    // After a switchover, the bodies are only on disk.
+    stop(&mut cluster, 0);
+    rejoin(&mut cluster, 0);
+    damage_message(&cluster, 1, 0);
+    assert_eq!(cluster.channel(1).await_get_unacked(1, "q").text(), body(0));
+    await_log(&cluster, 1, "repaired an unreadable message");
+    // The rewritten record is now the only source for a new copy.
+    stop(&mut cluster, 0);
+    fs::remove_dir_all(journal_dir(&cluster, 0)).unwrap();
+    rejoin(&mut cluster, 0);
+    stop(&mut cluster, 1);
+    consume(&cluster, 0, 0..3);
+}
+
+#[test]
+fn resync_combines_the_intact_records_of_both_copies() {
+    let mut cluster = start_pair(ClusterBuilder::new().set("journal.max_saved_copies", "0"));
+    publish(&cluster, 0, 0..5);
+    stop(&mut cluster, 0);
+    for (node, number) in [(1, 0), (1, 1), (0, 2), (0, 3), (1, 3)] {
+        damage_message(&cluster, node, number);
+    }
+    let mut client = cluster.channel(1);
+    client.consume(1, "q", "waiting").unwrap();
+    await_log(&cluster, 1, "deliveries are waiting for a message");
+    rejoin(&mut cluster, 0);
+    assert_eq!(client.await_delivery(1).unwrap().text(), body(0));
+    stop(&mut cluster, 1);
+    consume(&cluster, 0, [0, 1, 2, 4]);
+}
+
+#[test]
+fn copy_with_a_damaged_file_is_replaced() {
+    let mut cluster = start_pair(ClusterBuilder::new());
+    let faults: [fn(&Path); 4] = [
+        |dir| overwrite(&dir.join("activation"), 30),
+        |dir| fs::remove_file(dir.join("activation")).unwrap(),
+        |dir| overwrite(&dir.join("data/JOURNAL"), 14),
+        |dir| fs::write(dir.join("data/00000001.seg"), []).unwrap(),
+    ];
+    for (round, fault) in faults.into_iter().enumerate() {
+        let active = round % 2;
+        publish(&cluster, active, round..round + 1);
+        stop(&mut cluster, active);
+        fault(&journal_dir(&cluster, active));
+        rejoin(&mut cluster, active);
+    }
+    stop(&mut cluster, 0);
+    consume(&cluster, 1, 0..4);
+}
