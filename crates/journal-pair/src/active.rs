@@ -44,6 +44,7 @@ use crate::listener::JournalListener;
 use crate::observer::PairObserver;
 use crate::registry::PairRegistry;
 use crate::replicated_journal::ReplicatedJournal;
+use crate::replicated_journal::reader::Reader;
 use crate::storage::{self, JournalDir, JournalDirs, JournalStore, OpenFailure};
 use crate::transport::{PairSession, PairTransport};
 
@@ -124,6 +125,8 @@ pub(crate) struct ActiveJournal {
     /// The recovered queues, until they move into the shard.
     queues: Vec<ClassicQueue>,
     task: Option<JoinHandle<()>>,
+    listener: Arc<JournalListener>,
+    repair_task: Option<JoinHandle<Option<()>>>,
 }
 
 impl ActiveJournal {
@@ -138,12 +141,6 @@ impl ActiveJournal {
         driver: UnboundedSender<Input>,
     ) -> Result<Self, OpenFailure> {
         let (journal, recovery, listener) = dir.open(cx, name, io_progress)?;
-        let report = recovery.report();
-        if !report.quarantined.is_empty() {
-            // A copy with missing data does not match its activation sequence.
-            let reason = format!("{} parts of the journal are damaged", report.quarantined.len());
-            return Err(OpenFailure::other(reason));
-        }
         let inbox = Arc::<Inbox>::default();
         // From here on, changes to the journal's queues are buffered in the inbox.
         let specs = cx.metadata.with_locked_state(|state| {
@@ -198,7 +195,7 @@ impl ActiveJournal {
         );
         let replicated = Arc::new(replicated);
         listener.attach(Arc::downgrade(&replicated));
-        Ok(Self { uid, replicated, inbox, queues, task: None })
+        Ok(Self { uid, replicated, inbox, queues, task: None, listener, repair_task: None })
     }
 
     /// Starts replication to an accepted backup.
@@ -216,6 +213,16 @@ impl ActiveJournal {
                 queues.map(|queue| StreamId::from(queue.id)).collect::<Vec<_>>()
             })
         });
+    }
+
+    /// Starts repairing the records that the journal has reported as damaged. After damage of
+    /// unknown extent, the journal identifies the affected records itself.
+    pub(crate) fn repair_damage(&mut self) {
+        if self.repair_task.as_ref().is_none_or(JoinHandle::is_finished)
+            && let Some(records) = self.listener.take_damage()
+        {
+            self.repair_task = Some(task::spawn(Reader::new(&self.replicated).repair_all(records)));
+        }
     }
 
     /// Starts the shard that serves the queues, in the term assigned by the metadata group.

@@ -26,7 +26,7 @@ use journal_activation::sequence::ActivationSequence;
 use runtime::disk;
 
 use crate::active::{self, PairContext};
-use crate::io_progress::IoProgress;
+use crate::io_progress::{IoProgress, MonitoredDisk};
 use crate::storage::{JournalDir, OpenFailure, OpenedJournal};
 
 pub const STATE_FILE: &str = "activation";
@@ -199,7 +199,7 @@ impl FsJournalDir {
 
 impl JournalDir for FsJournalDir {
     fn inspect(&self) -> io::Result<DirContents> {
-        self.mark_if_incomplete()?;
+        self.mark_if_incomplete(&*disk::current())?;
         self.read_contents()
     }
 
@@ -349,11 +349,12 @@ impl JournalDir for FsJournalDir {
         io_progress: &IoProgress,
     ) -> Result<OpenedJournal, OpenFailure> {
         let to_failure = |error: io::Error| OpenFailure::io(&error, error.to_string());
+        let monitored = MonitoredDisk { disk: disk::current(), io_progress: io_progress.clone() };
         let state = cx.router.state();
         if let Some(single) = state.journal(name).filter(|journal| !journal.paired) {
             // A nonzero term means that the journal has been served, so its data must exist.
             self.accept_loss(single.term > 0).map_err(to_failure)?;
-        } else if !self.check_complete().map_err(to_failure)? {
+        } else if !self.check_complete(&monitored).map_err(to_failure)? {
             let failure = OpenFailure::other("the copy has lost data");
             return Err(OpenFailure { incomplete: true, ..failure });
         }

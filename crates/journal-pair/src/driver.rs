@@ -485,6 +485,7 @@ impl Driver {
             self.step(Event::NotAccepted);
         }
         self.check_active_holds_lock();
+        self.check_damage();
         self.check_failback(now);
         self.check_declarations(now);
         self.publish_report();
@@ -544,6 +545,23 @@ impl Driver {
             && self.lock_client.is_released()
         {
             self.step(Event::ActiveLost);
+        }
+    }
+
+    /// Repairs the damage that the open copy has reported.
+    fn check_damage(&mut self) {
+        if let Some(active) = &mut self.active {
+            active.repair_damage();
+        }
+        if let Some(records) =
+            self.backup_listener.as_ref().and_then(|listener| listener.take_damage())
+        {
+            tracing::warn!(
+                journal = %self.name, records = records.len(),
+                "the backup copy is damaged; ending replication to rebuild it; check the disk for \
+                 errors"
+            );
+            self.with_backup(BackupSession::on_closed);
         }
     }
 

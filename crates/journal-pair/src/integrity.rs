@@ -9,7 +9,7 @@ use journal::error::OpenError;
 use journal::loss;
 use journal_activation::copy_state::{CopyMark, CopyState, StateRecord};
 use journal_activation::sequence::ActivationSequence;
-use runtime::disk;
+use runtime::disk::{self, Disk};
 
 use crate::dir::FsJournalDir;
 use crate::loss_log;
@@ -18,13 +18,13 @@ use crate::storage::JournalDir as _;
 impl FsJournalDir {
     /// Marks a copy as damaged if it lacks data that its state file vouches for. Returns whether
     /// it has that mark, from now or earlier. Blocks.
-    pub(super) fn mark_if_incomplete(&self) -> io::Result<bool> {
+    pub(super) fn mark_if_incomplete(&self, disk: &dyn Disk) -> io::Result<bool> {
         let (record, _) = self.read_state()?;
         let CopyState::Valid(sequence) = record.state else {
             return Ok(matches!(record.state, CopyState::Marked(CopyMark::Damaged, _)));
         };
         // Sequence 0 is written before the journal is created.
-        let Some(loss) = self.find_loss(sequence > ActivationSequence::ZERO)? else {
+        let Some(loss) = self.find_loss(disk, sequence > ActivationSequence::ZERO)? else {
             return Ok(false);
         };
         tracing::error!(
@@ -39,16 +39,16 @@ impl FsJournalDir {
 
     /// Checks a copy of a pair that is about to be opened. Its state file may have been lost since
     /// the driver read it. Blocks.
-    pub(super) fn check_complete(&self) -> io::Result<bool> {
+    pub(super) fn check_complete(&self, disk: &dyn Disk) -> io::Result<bool> {
         if self.read_state()?.0.state == CopyState::Empty {
-            return Ok(self.find_loss(true)?.is_none());
+            return Ok(self.find_loss(disk, true)?.is_none());
         }
-        Ok(!self.mark_if_incomplete()?)
+        Ok(!self.mark_if_incomplete(disk)?)
     }
 
     /// Records any loss, and makes the journal open with what remains. Blocks.
     pub(super) fn accept_loss(&self, must_exist: bool) -> io::Result<()> {
-        if let Some(loss) = self.find_loss(must_exist)? {
+        if let Some(loss) = self.find_loss(&*disk::current(), must_exist)? {
             loss_log::record(&self.data_dir, &self.data_path(), &loss)?;
             loss::accept(&*disk::current(), &self.data_path()).map_err(into_io)?;
         }
@@ -64,8 +64,8 @@ impl FsJournalDir {
         }
     }
 
-    fn find_loss(&self, must_exist: bool) -> io::Result<Option<String>> {
-        match loss::check(&*disk::current(), &self.data_path()) {
+    fn find_loss(&self, disk: &dyn Disk, must_exist: bool) -> io::Result<Option<String>> {
+        match loss::check(disk, &self.data_path()) {
             Ok(None) => Ok(must_exist.then(|| "the directory is missing or empty".to_owned())),
             Ok(Some(report)) if report.losses.is_empty() => Ok(None),
             Ok(Some(report)) => Ok(Some(loss::describe(&report.losses))),

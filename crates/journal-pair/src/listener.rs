@@ -1,5 +1,6 @@
 //! Receives the callbacks of a named journal.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -7,10 +8,14 @@ use std::time::Duration;
 use cluster::resource_alarms::ResourceAlarms;
 use journal::listener::Listener;
 use journal::op::Lsn;
+use model::id::{Seq, StreamId};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::replicated_journal::ReplicatedJournal;
+
+/// Further damaged records are left for the next scrub pass.
+const MAX_DAMAGED_RECORDS: usize = 1 << 19;
 
 /// Forwards a named journal's durable watermark, disk-full state and failures to the node.
 #[derive(Debug)]
@@ -21,6 +26,7 @@ pub struct JournalListener {
     failed: watch::Sender<Option<String>>,
     alarms: Arc<ResourceAlarms>,
     space: Mutex<SpaceState>,
+    damage: Mutex<Option<BTreeSet<(StreamId, Seq)>>>,
 }
 
 /// The disk-full state of a journal and its effect on the disk alarm.
@@ -42,7 +48,15 @@ impl JournalListener {
     ) -> Self {
         let (durable, _) = watch::channel(Lsn::default());
         let (replicated, space) = (OnceLock::new(), Mutex::default());
-        Self { name: name.to_owned(), durable, replicated, failed, alarms, space }
+        Self {
+            name: name.to_owned(),
+            durable,
+            replicated,
+            failed,
+            alarms,
+            space,
+            damage: Mutex::default(),
+        }
     }
 
     pub(crate) fn watch_durable(&self) -> watch::Receiver<Lsn> {
@@ -57,6 +71,11 @@ impl JournalListener {
 
     pub fn is_full(&self) -> bool {
         self.space.lock().full
+    }
+
+    /// Returns the damage reported since the last call. An empty set means an unknown extent.
+    pub(crate) fn take_damage(&self) -> Option<BTreeSet<(StreamId, Seq)>> {
+        self.damage.lock().take()
     }
 
     fn update_space(&self, update: impl FnOnce(&mut SpaceState)) {
@@ -107,6 +126,13 @@ impl Listener for JournalListener {
             "the local disk is not completing writes; check the disk of this node. A pair \
              continues without this copy if the other copy is in sync"
         );
+    }
+
+    fn on_damage(&self, records: &[(StreamId, Seq)]) {
+        let mut damage = self.damage.lock();
+        let damaged = damage.get_or_insert_default();
+        let capacity = MAX_DAMAGED_RECORDS - damaged.len();
+        damaged.extend(records.iter().take(capacity));
     }
 
     fn on_failed(&self, error: &io::Error) {

@@ -153,3 +153,19 @@ fn copy_with_a_damaged_file_is_replaced() {
     stop(&mut cluster, 0);
     consume(&cluster, 1, 0..4);
 }
+
+#[test]
+fn scrub_repairs_both_copies() {
+    let mut cluster = start_pair(ClusterBuilder::new().set("journal.scrub_interval", "1s"));
+    publish(&cluster, 0, 0..3);
+    damage_message(&cluster, 0, 0);
+    await_log(&cluster, 0, "repaired an unreadable message");
+    damage_message(&cluster, 1, 1);
+    until("the backup has a new copy", || {
+        journal_info(&cluster, 1)
+            .is_some_and(|journal| journal["here"]["counts"]["copies"].as_u64() > Some(1))
+    });
+    await_in_sync(&cluster, 0);
+    stop(&mut cluster, 0);
+    consume(&cluster, 1, 0..3);
+}

@@ -110,6 +110,20 @@ impl Reader {
         }
     }
 
+    /// Repairs records that are known to be damaged. Stops if no backup is attached, because the
+    /// next initial sync reads and repairs every record.
+    pub(crate) async fn repair_all(mut self, records: BTreeSet<(StreamId, Seq)>) -> Option<()> {
+        for (stream, seq) in records {
+            if let LookupResult::Payload(payload) = self.fetch(stream, seq).await? {
+                self.rewrite(stream, seq, payload);
+            }
+            // Do not fetch faster than the disk writes.
+            let last_repair = self.replicated.upgrade()?.state.lock().last_repair;
+            self.durable.wait_for(|durable| *durable >= last_repair).await.ok()?;
+        }
+        Some(())
+    }
+
     async fn fetch(&self, stream: StreamId, seq: Seq) -> Option<LookupResult> {
         let response = {
             let replicated = self.replicated.upgrade()?;
