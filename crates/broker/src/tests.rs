@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use amq_protocol_types::AMQPValue;
 use client_api::request::{Outcome, QueueDeclare, Reply, Request};
+use cluster::METADATA_GROUP;
 use fixture::{Fixture, queue, with_argument};
 use gateway::declare::delete_command;
 use model::id::ConnectionId;
@@ -307,5 +308,29 @@ async fn only_durable_declarations_wait_for_the_sync() {
         let transient =
             metadata::command::Command::DeleteExclusiveQueues { owner: ConnectionId(0) };
         assert_eq!(node.metadata_store.submit_unsynced(transient).await.expect("accepted").1, None);
+    }
+}
+
+#[tokio::test]
+async fn entries_committed_without_openraft_survive_snapshots_and_restarts() {
+    let mut fixture = Fixture::start().await;
+    let mut client = fixture.client().await;
+    let host = fixture.running.node.cluster.host.clone();
+    for name in ["before", "between", "after"] {
+        host.take_snapshot(METADATA_GROUP).await.expect("the group wakes");
+        while !host.status(METADATA_GROUP).expect("started").is_hibernating {
+            host.hibernate_sole_member(METADATA_GROUP).await;
+            tokio::task::yield_now().await;
+        }
+        client.declare(queue(name)).await;
+        assert!(host.status(METADATA_GROUP).expect("started").is_hibernating);
+    }
+    drop((client, host));
+    for loses_store in [false, true] {
+        if loses_store {
+            std::fs::remove_dir_all(fixture.dir.path().join("data/metadata")).expect("remove");
+        }
+        fixture = fixture.restart().await;
+        assert_eq!(fixture.running.node.router.state().all_queues().count(), 3);
     }
 }

@@ -63,6 +63,7 @@ impl ClusterController {
         let group = &self.cluster.metadata_group;
         loop {
             let done = self.step().await;
+            self.cluster.hibernate_if_sole_member().await;
             let interval = if done { IDLE_INTERVAL } else { RETRY_INTERVAL };
             drop(tokio::time::timeout(interval, group.changed.notified()).await);
             self.observer.on_wakeup();

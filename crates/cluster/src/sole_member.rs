@@ -37,6 +37,16 @@ impl Cluster {
         Ok(())
     }
 
+    /// Takes openraft out of the path of declarations again, after an election or a snapshot.
+    pub(crate) async fn hibernate_if_sole_member(&self) {
+        let group = &self.metadata_group;
+        if group.replica.is_sole_member()
+            && let Ok(_guard) = group.membership_change.try_lock()
+        {
+            self.host.hibernate_sole_member(METADATA_GROUP).await;
+        }
+    }
+
     /// Makes it safe to replicate the log to another node.
     pub(crate) async fn end_sole_membership(&self) -> Result<(), IdentityError> {
         let group = &self.metadata_group;

@@ -70,8 +70,13 @@ static RESUMED_LEADER: LazyLock<Arc<Config>> =
 
 /// Returns the configuration for a leader waking from hibernation. Resuming the term is safe
 /// because the process is the same and its log was fully synced.
-pub(crate) fn for_resumed_leader() -> Arc<Config> {
-    Arc::clone(&RESUMED_LEADER)
+pub(crate) fn for_resumed_leader(detection: FailureDetection) -> Arc<Config> {
+    match detection {
+        FailureDetection::Supervised => Arc::clone(&RESUMED_LEADER),
+        FailureDetection::Heartbeats => {
+            build(Config { enable_leader_restore: Some(true), ..(**HEARTBEATS).clone() })
+        }
+    }
 }
 
 pub(crate) fn for_detection(detection: FailureDetection) -> Arc<Config> {

@@ -23,7 +23,7 @@ use journal::op::{self, Lsn, Op, PutClass};
 use model::DecodeError;
 use model::id::{Seq, StreamId};
 use openraft::type_config::TypeConfigExt;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 use crate::api::{BodyRecord, StateMachine};
@@ -434,7 +434,29 @@ impl GroupLog {
 
     /// Appends entries; `flushed` is called once they are durable, or at once with early commit.
     fn append(&self, entries: impl IntoIterator<Item = Entry>, flushed: FlushCallback) {
-        let mut state = self.state.lock();
+        self.append_locked(self.state.lock(), entries, flushed);
+    }
+
+    pub(crate) fn commits_early(&self) -> bool {
+        self.state.lock().commits_early
+    }
+
+    /// Appends and commits a proposal if early commit is enabled. openraft must not be running.
+    pub(crate) fn commit_early(&self, term: u64, payload: &Bytes) -> Option<(LogId, Seq)> {
+        let state = Some(self.state.lock()).filter(|state| state.commits_early)?;
+        let (id, position) = (log_id(term, state.next_index()), Seq(state.next_position));
+        let entry = Entry { log_id: id, payload: Payload::Normal(ProposalData(payload.clone())) };
+        self.append_locked(state, [entry], FlushCallback::noop());
+        self.save_committed(id);
+        Some((id, position))
+    }
+
+    fn append_locked(
+        &self,
+        mut state: MutexGuard<'_, State>,
+        entries: impl IntoIterator<Item = Entry>,
+        flushed: FlushCallback,
+    ) {
         let mut ops = Vec::new();
         let mut added = 0;
         let old_len = state.slots.len();

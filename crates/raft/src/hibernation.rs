@@ -13,6 +13,8 @@
 //! A hibernating leader resumes its term without an election if its vote is unchanged. This is safe
 //! because it is the same process and its log was fully synced. Proposals are passed to openraft
 //! once a majority has acknowledged the resumed leader.
+//!
+//! A sole member that commits early needs no consensus, so it handles proposals without waking.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -26,9 +28,11 @@ use openraft::async_runtime::WatchReceiver;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::api::CommittedEntry;
 use crate::bootstrap;
 use crate::host::{Group, GroupError, NotLeader};
 use crate::inbox::Raft;
+use crate::maintenance::MaintenanceEvent;
 use crate::session::AppendSessions;
 use crate::status::MemberStatus;
 use crate::supervisor::plan::is_majority;
@@ -275,6 +279,7 @@ impl Group {
                 gate.proposals.push(payload);
                 Ok(())
             }
+            Phase::Hibernating(_) if self.commit_without_waking(&payload) => Ok(()),
             Phase::Hibernating(_) => {
                 let transition = Transition { proposals: vec![payload], ..Transition::default() };
                 self.start_waking(&mut phase, transition);
@@ -286,6 +291,22 @@ impl Group {
             }
             Phase::Stopped(..) => Err(NotLeader),
         }
+    }
+
+    /// Commits and applies a proposal if early commit is enabled. The caller must hold the phase
+    /// lock of the hibernating group.
+    fn commit_without_waking(&self, payload: &Bytes) -> bool {
+        let Some(term) = self.state_machine.leader_term() else { return false };
+        let Some((id, position)) = self.log.commit_early(term, payload) else { return false };
+        let entry = CommittedEntry { index: id.index, term, position, payload: payload.clone() };
+        self.state_machine.on_committed(vec![entry]);
+        self.applied_state.lock().applied = Some(id);
+        if self.log.on_applied(id.index)
+            && let Some(host) = self.host.upgrade()
+        {
+            host.events.send(MaintenanceEvent::SnapshotDue(self.id)).ok();
+        }
+        true
     }
 
     /// Runs the callback, which passes an append to the inbox, with the openraft instance if the

@@ -374,6 +374,15 @@ impl Host {
         self.group(id)?.campaign(0).await
     }
 
+    /// Tries to stop the openraft instance of a group that [commits
+    /// early](GroupRecords::set_early_commit), so that [`Host::propose`] applies entries directly.
+    /// No membership change may run concurrently. Not cancel safe.
+    pub async fn hibernate_sole_member(&self, id: GroupId) {
+        if let Some(group) = self.shared.group(id).filter(|group| group.log.commits_early()) {
+            group.try_hibernate(&self.shared, Duration::ZERO).await;
+        }
+    }
+
     /// Pauses or resumes the election timer of a group with heartbeats, and the supervisor's
     /// elections. Does nothing if the group has stopped.
     pub async fn set_election_timer(&self, id: GroupId, enabled: bool) {

@@ -168,7 +168,7 @@ impl Group {
             StateMachineAdapter::new(id, instance_id, log, state_machine, applied, events, alive);
         let store = LogStore(Arc::clone(&self.log));
         let config = if resume_leadership {
-            config::for_resumed_leader()
+            config::for_resumed_leader(self.detection)
         } else {
             config::for_detection(self.detection)
         };
@@ -232,7 +232,7 @@ impl Group {
                 last,
                 committed: metrics.local_committed,
                 applied,
-                is_durable: self.log.is_durable(),
+                is_durable: self.log.is_durable() || self.log.commits_early(),
                 has_failed: metrics.running_state.is_err(),
                 elected_term,
                 leader_term,
@@ -286,8 +286,13 @@ impl Group {
             drop(adapter_dropped.await);
         }
         let summary = instance.summary(self);
-        let synced = self.log.wait_synced().await;
-        self.log.trim_cache();
+        // A group with heartbeats hibernates only to commit early, and must not wait for a full disk.
+        let is_supervised = self.detection == FailureDetection::Supervised;
+        let mut synced = Ok(());
+        if is_supervised {
+            synced = self.log.wait_synced().await;
+            self.log.trim_cache();
+        }
         let mut phase = self.hibernation.phase.lock();
         let Phase::Suspending(transition, _) = &mut *phase else { return false };
         let mut transition = std::mem::take(transition);
@@ -299,8 +304,11 @@ impl Group {
         }
         *self.sessions.lock() = None;
         shared.awake_groups.lock().remove(&self.id);
-        shared.hibernation_count.fetch_add(1, Ordering::Relaxed);
+        shared.hibernation_count.fetch_add(is_supervised.into(), Ordering::Relaxed);
         *phase = Phase::Hibernating(summary);
+        let proposals = std::mem::take(&mut transition.proposals).into_iter();
+        transition.proposals =
+            proposals.skip_while(|payload| self.commit_without_waking(payload)).collect();
         if transition.wake_requested || !transition.proposals.is_empty() || self.inbox.has_pending()
         {
             let waiters = std::mem::take(&mut transition.waiters);
