@@ -10,6 +10,7 @@ mod clustered;
 mod integrity;
 pub(crate) mod join_file;
 mod local_metadata;
+mod move_queues;
 pub(crate) mod recover;
 pub(crate) mod reincarnate;
 
@@ -649,6 +650,10 @@ fn restore_queues(
         // as orphaned below.
         let Some(stream) = queue.stream(metadata_store.local_id()) else { continue };
         used.insert(stream);
+        if queue.journal.is_some() && highest.contains_key(&stream) {
+            // The queue has been moved into a named journal.
+            ops.push(Op::Drop { stream });
+        }
         if queue.kind.capabilities().raft_group {
             let highest = highest.get(&stream).copied().unwrap_or(Seq(0));
             groups.insert(stream, RecoveredLog::new(highest));

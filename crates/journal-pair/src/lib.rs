@@ -27,6 +27,7 @@ mod cluster_handle;
 pub mod config;
 pub mod dir;
 pub mod driver;
+pub mod import;
 mod initial_sync;
 mod integrity;
 pub mod io_progress;

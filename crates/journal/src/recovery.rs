@@ -160,7 +160,8 @@ impl Recovery {
         })
     }
 
-    fn visit(&self, mut visit: impl FnMut(StreamId, Seq, &[u8], u32)) -> io::Result<()> {
+    /// Like [`Recovery::for_each`], but can be repeated.
+    pub fn visit(&self, mut visit: impl FnMut(StreamId, Seq, &[u8], u32)) -> io::Result<()> {
         let mut walker = RecordWalker::new(&self.index, &self.sources);
         for source in &self.sources {
             let mut failure = None;

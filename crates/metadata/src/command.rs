@@ -198,6 +198,9 @@ pub enum JournalChange {
     },
     /// Adds a backup node to a single-node journal.
     SetBackup { name: Name, node: u64 },
+    /// Assigns queues to the journal after their records were copied into it. Proposed by the only
+    /// node of a cluster before its queues start; see [`crate::state::State::queues_to_move`].
+    MoveQueues { name: Name, queues: Vec<SerdeQueueId> },
     /// Removes the passive node from the pair.
     RemoveBackup { name: Name },
     /// Creates the journal's register. Proposed by the active node; idempotent.

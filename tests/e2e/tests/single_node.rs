@@ -8,8 +8,10 @@ use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, SECRET, quorum_arguments};
 use e2e::ctl::leveretctl;
 use e2e::node::NodeBuilder;
+use e2e::pair::{await_active, await_in_sync};
 use e2e::table;
 use e2e::wait::until;
+use serde_json::json;
 
 use crate::identity::{assert_startup_fails, copy_dir, fill, run_leveret};
 use crate::journal_loss::await_three_voters;
@@ -196,4 +198,38 @@ fn a_recovery_preview_leaves_the_identity_unchanged() {
     let preview = run_leveret(&["recover-metadata", "--from-this-node", "--set", &data_dir]);
     assert!(String::from_utf8_lossy(&preview.stdout).contains("Recovery plan"), "{preview:?}");
     assert_eq!(identity(), before);
+}
+
+#[test]
+fn an_existing_classic_queue_gets_a_backup_and_survives_the_first_node() {
+    let mut cluster = start_single();
+    let api = cluster.api(0);
+    assert_eq!(api.put("journals/j", &json!({ "node": "n0" })).status, 201);
+    let policy = json!({
+        "pattern": "^classic$", "apply-to": "classic_queues", "definition": { "x-journal": "j" }
+    });
+    assert_eq!(api.put("policies/%2F/paired", &policy).status, 201);
+
+    // Undoing the move in the node's journal leaves the state of a crash after the copy.
+    let journal = cluster.node(0).directory.join("journal");
+    let old = cluster.node(0).temp_dir().join("old");
+    cluster.node(0).stop();
+    copy_dir(&journal, &old);
+    cluster.node(0).start();
+    cluster.node(0).stop();
+    fs::remove_dir_all(&journal).unwrap();
+    copy_dir(&old, &journal);
+    cluster.node(0).start();
+    assert_eq!(cluster.node(0).log().matches("moving queues").count(), 2);
+
+    grow(&mut cluster);
+    assert_eq!(leveretctl(&api, &["journal", "set_backup", "j", "n1"]).code, 0);
+    await_in_sync(&cluster, 0);
+    cluster.kill(0);
+    await_active(&cluster, 1);
+    await_messages(&cluster, 2);
+    let mut client = cluster.channel(2);
+    for number in 0..10 {
+        assert_eq!(client.await_get(1, "classic").text(), number.to_string());
+    }
 }

@@ -25,7 +25,7 @@ use tokio::sync::{Notify, watch};
 
 use crate::config::Config;
 use crate::start::local_metadata::LocalMetadata;
-use crate::start::{ClusterComponents, OpenedStorage, StartError, highest_seq};
+use crate::start::{ClusterComponents, OpenedStorage, StartError, highest_seq, move_queues};
 
 /// How long the only voter waits for its own election and registration. If the disk is too full for
 /// them, the node starts anyway so that consumers can free space.
@@ -112,9 +112,13 @@ pub(super) async fn join(
     }
     let mut tasks = vec![spawn_critical("metadata proposer", &opened.failed_sender, proposer_loop)];
     if is_only_voter {
-        let elected = tokio::time::timeout(SOLE_ELECTION_TIMEOUT, controller.lead_alone()).await;
+        // The log may end with an uncommitted move, which must not be applied to a running queue.
+        let timeout =
+            if move_queues::is_pending(&state) { Duration::MAX } else { SOLE_ELECTION_TIMEOUT };
+        let elected = tokio::time::timeout(timeout, controller.lead_alone()).await;
         if let Ok(result) = elected {
             result.map_err(StartError::new)?;
+            move_queues::run(opened, &metadata_store).await?;
         } else {
             tracing::warn!("the journal is slow or full; metadata changes are delayed");
         }

@@ -1,11 +1,15 @@
 //! Selection of the named journal for a new queue.
 
+use std::collections::BTreeSet;
+
 use amq_protocol_types::FieldTable;
+use model::id::QueueId;
 
 use crate::checks::arguments::{JOURNAL_KEY, requested_kind};
 use crate::checks::invalid_property;
 use crate::command::DeclareQueue;
 use crate::objects::Name;
+use crate::objects::journal::Journal;
 use crate::objects::queue::QueueKind;
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
@@ -39,7 +43,7 @@ impl State {
             // Exclusive and non-durable queues gain nothing from a named journal, so ignore the
             // policy.
             None if !is_durable => None,
-            None => self.journal_from_policy(declare),
+            None => self.journal_from_policy(&declare.vhost, &declare.name),
         };
         match name {
             Some(name) if self.journal(&name).is_none() => Err(Refusal::precondition(format!(
@@ -49,13 +53,29 @@ impl State {
         }
     }
 
-    fn journal_from_policy(&self, declare: &DeclareQueue) -> Option<Name> {
-        let vhost = self.vhosts.get(&declare.vhost)?;
+    /// Returns the durable classic queues in the node's own journal whose policy selects `journal`.
+    /// Empty unless the cluster has one node and the journal has never had a backup.
+    pub fn queues_to_move(&self, journal: &Journal) -> BTreeSet<QueueId> {
+        if journal.paired || !self.is_only_node(journal.node) {
+            return BTreeSet::new();
+        }
+        self.all_queues()
+            .filter(|queue| queue.kind.capabilities().home_node && queue.home == journal.node)
+            .filter(|queue| queue.durable && queue.journal.is_none())
+            .filter(|queue| {
+                self.journal_from_policy(&queue.vhost, &queue.name).as_ref() == Some(&journal.name)
+            })
+            .map(|queue| queue.id)
+            .collect()
+    }
+
+    fn journal_from_policy(&self, vhost: &Name, queue: &Name) -> Option<Name> {
+        let vhost = self.vhosts.get(vhost)?;
         let mut definitions = vhost.policies.values().map(|compiled| &compiled.policy.definition);
         if !definitions.any(|definition| definition.contains_key(JOURNAL_KEY)) {
             return None;
         }
-        let policy = vhost.policy_for_new_queue(QueueKind::Classic, &declare.name)?;
+        let policy = vhost.policy_for_new_queue(QueueKind::Classic, queue)?;
         policy.definition.get(JOURNAL_KEY)?.as_str().map(Name::from)
     }
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use model::id::{NodeId, QueueId};
 
-use crate::command::JournalChange;
+use crate::command::{JournalChange, SerdeQueueId};
 use crate::objects::Name;
 use crate::objects::journal::{ActiveBoot, Journal};
 use crate::objects::queue::Queue;
@@ -25,6 +25,7 @@ impl State {
                 self.create_journal(name, uid, NodeId(node), NodeId(backup), incarnation, out)
             }
             JournalChange::SetBackup { name, node } => self.set_backup(&name, NodeId(node), out),
+            JournalChange::MoveQueues { name, queues } => self.move_queues(&name, &queues, out),
             JournalChange::RemoveBackup { name } => self.remove_backup(&name, out),
             JournalChange::Pair { uid, initial_node, incarnation } => {
                 self.pair_journal(&uid, NodeId(initial_node), incarnation, out)
@@ -217,6 +218,19 @@ impl State {
             // Node IDs are never reused, so the ID is also a unique register incarnation.
             self.put_new_register(&journal.uid, new.0, new.0, out);
         }
+    }
+
+    fn move_queues(&mut self, name: &Name, ids: &[SerdeQueueId], out: &mut Outcome) -> Result {
+        let journal = self.require_journal(name)?;
+        let movable = self.queues_to_move(&journal);
+        for id in ids.iter().filter(|id| movable.contains(&id.0)) {
+            let Some(queue) = self.queue_by_id(id.0) else { continue };
+            let queue = Arc::new(Queue { journal: Some(Name::clone(name)), ..Queue::clone(queue) });
+            out.put_record(Record::Queue(&queue));
+            self.replace_queue(queue);
+        }
+        self.put_journal(journal, out);
+        Ok(())
     }
 
     fn set_backup(&mut self, name: &Name, node: NodeId, out: &mut Outcome) -> Result {

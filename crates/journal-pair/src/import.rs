@@ -1,0 +1,109 @@
+//! Copies queues from the node's journal into a named journal, before either is in use.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use journal::journal::Journal;
+use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
+use journal::options::Options;
+use journal::recovery::Recovery;
+use metadata::objects::journal::Journal as JournalRecord;
+use model::id::{QueueId, Seq, StreamId};
+use queue_shard::spec::parse_uid;
+use runtime::disk;
+use tokio::sync::watch;
+
+use crate::active::close_journal;
+use crate::config::JournalConfig;
+use crate::dir::FsJournalDir;
+use crate::listener::JournalListener;
+
+/// Bytes that are submitted between two waits for the sync.
+const BATCH_BYTES: usize = 4 << 20;
+/// A sync that takes longer is assumed to be blocked by a full or failed disk.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Durably copies the records of `queues` into `target`, replacing those of an earlier attempt.
+///
+/// # Errors
+/// Fails if a record is unreadable or the disk is full. `source` is never modified.
+pub async fn copy_queues(
+    data_dir: &Path,
+    settings: JournalConfig,
+    source: &Journal,
+    recovery: &Recovery,
+    queues: &BTreeSet<QueueId>,
+    target: &JournalRecord,
+) -> io::Result<()> {
+    let mut streams: BTreeMap<StreamId, Vec<(Seq, RecordMeta)>> =
+        queues.iter().map(|queue| ((*queue).into(), Vec::new())).collect();
+    recovery.visit(|stream, seq, meta, _| {
+        if let Some(records) = streams.get_mut(&stream) {
+            records.push((seq, RecordMeta::new(meta)));
+        }
+    })?;
+
+    let uid = parse_uid(&target.uid).ok_or_else(|| io::Error::other("invalid journal UID"))?;
+    let dir = FsJournalDir::open(data_dir, &target.name, uid)?;
+    dir.accept_loss(target.term > 0)?;
+    let listener =
+        Arc::new(JournalListener::new(&target.name, watch::channel(None).0, Arc::default()));
+    let mut durable = listener.watch_durable();
+    let mut options = Options::new(dir.data_path());
+    options.segment_bytes = settings.segment_size;
+    options.reserve_segments = settings.reserve_segments;
+    let (journal, found) =
+        Journal::open(options, disk::current(), listener).map_err(io::Error::other)?;
+    let highest: BTreeMap<StreamId, Seq> =
+        found.streams().iter().map(|info| (info.stream, info.highest_seq)).collect();
+    drop(found);
+
+    // The highest sequence number of each stream, once its copy has begun.
+    let mut written = BTreeMap::new();
+    let copy = async {
+        let (mut ops, mut bytes, mut payloads) = (Vec::new(), 0, Vec::new());
+        for (stream, mut records) in streams {
+            let last = written.entry(stream).or_insert(Seq(0));
+            if let Some(highest) = highest.get(&stream) {
+                *last = *highest;
+                ops.push(Op::Release { stream, first: Seq(0), last: *last });
+            }
+            records.sort_unstable_by_key(|(seq, _)| *seq);
+            for (seq, meta) in records {
+                source.read(stream, &[seq], &mut payloads);
+                let payload = Payload::Bytes(payloads.remove(0).map_err(io::Error::other)?);
+                bytes += payload.len() + size_of::<Op>();
+                *last = last.next();
+                ops.push(Op::Put { stream, seq: *last, class: PutClass::Bulk, meta, payload });
+                if bytes >= BATCH_BYTES {
+                    write(&journal, &mut durable, std::mem::take(&mut ops)).await?;
+                    bytes = 0;
+                }
+            }
+        }
+        write(&journal, &mut durable, ops).await
+    };
+    let result = copy.await;
+    if result.is_err() {
+        let release = |(stream, last)| Op::Release { stream, first: Seq(0), last };
+        journal.submit(written.into_iter().map(release).collect());
+    }
+    close_journal(&target.name, Box::new(journal)).await;
+    result
+}
+
+async fn write(
+    journal: &Journal,
+    durable: &mut watch::Receiver<Lsn>,
+    ops: Vec<Op>,
+) -> io::Result<()> {
+    let lsn = journal.submit(ops);
+    journal.request_sync();
+    match tokio::time::timeout(SYNC_TIMEOUT, durable.wait_for(|durable| *durable >= lsn)).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(_)) | Err(_) => Err(io::Error::other("the disk is full or has failed")),
+    }
+}
