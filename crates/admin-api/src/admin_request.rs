@@ -5,6 +5,7 @@
 use model::id::{NodeId, QueueId};
 use serde::{Deserialize, Serialize};
 
+use crate::browse::BrowseQuery;
 use crate::members::{MemberChangeOutcome, MemberError};
 use crate::view::copy::CopyAmendment;
 use crate::view::report::{node_id, queue_id};
@@ -46,17 +47,11 @@ pub enum AdminRequest {
     /// Snapshots the node's members of these quorum queues. Response: the queue ID and error of
     /// each failure.
     Snapshot(Vec<u64>),
-    /// Peeks at a message in a quorum queue that the node leads. Response:
-    /// [`PeekedMessage`](crate::view::message::PeekedMessage) or
-    /// [`PeekError`](crate::view::message::PeekError).
-    Peek {
-        #[serde(with = "queue_id")]
-        queue: QueueId,
-        /// Zero-based position in delivery order.
-        offset: u64,
-        /// Maximum number of body bytes to return.
-        max_bytes: usize,
-    },
+    /// Reads messages of a queue that the node leads or hosts. Response: an encoded
+    /// [`Page`](crate::browse::Page), or a [`BrowseError`](crate::browse::BrowseError) as JSON.
+    Browse(BrowseQuery),
+    /// Waits until the node has applied all committed metadata. Response: [`AdminResult`].
+    SyncMetadata,
     /// Enters maintenance mode. Response: [`DrainReport`](crate::members::DrainReport) or an error.
     Drain,
     /// Leaves maintenance mode. Response: [`AdminResult`].

@@ -18,6 +18,7 @@ use metadata::state::State;
 use model::id::{NodeId, QueueId};
 
 use crate::admin_request::{AdminResult, MemberChangeResult, StatsQuery};
+use crate::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use crate::cluster_stats::{self, ClusterStats, NodeNames};
 use crate::members::DrainReport;
 use crate::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
@@ -26,7 +27,7 @@ use crate::view::declaration::{
     BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
 };
 use crate::view::message::{
-    FetchedMessage, GetRequest, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
+    FetchedMessage, GetRequest, PeekedMessage, PublishOutcome, PublishRequest,
 };
 use crate::view::node::{ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus};
 use crate::view::raft::{MemberReport, RaftMember};
@@ -214,7 +215,21 @@ pub trait AdminApi: Send + Sync + 'static {
         queue: QueueId,
         offset: u64,
         max_bytes: usize,
-    ) -> impl Future<Output = Result<PeekedMessage, PeekError>> + Send;
+    ) -> impl Future<Output = Result<Option<PeekedMessage>, BrowseError>> + Send;
+
+    /// Reads a page of messages from a queue of any type, on any node, without changing them.
+    fn browse(&self, query: BrowseQuery) -> impl Future<Output = Result<Page, BrowseError>> + Send;
+
+    /// Appends messages from a backup to a queue, restarts its `x-expires` period and waits for
+    /// the confirms. A refusal of kind `Unavailable` means that nothing was enqueued.
+    fn restore_messages(
+        &self,
+        queue: QueueId,
+        messages: Vec<BrowsedMessage>,
+    ) -> impl Future<Output = Result<(), Refusal>> + Send;
+
+    /// Runs [`Self::sync_metadata`] on every other connected node.
+    fn sync_peer_metadata(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// Whether members of quorum queues may be changed over HTTP.
     fn allows_replica_operations(&self) -> bool {

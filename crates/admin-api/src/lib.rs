@@ -5,6 +5,7 @@
 
 pub mod admin_request;
 mod api;
+pub mod browse;
 pub mod cluster_stats;
 pub mod members;
 pub mod view;

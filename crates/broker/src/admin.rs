@@ -3,8 +3,8 @@
 //! Declarations, publishes and gets go through a [`Gateway`] that acts as the requesting user, so
 //! they are subject to the same checks as AMQP clients.
 
+mod browse;
 mod journals;
-mod peek;
 mod rebalance_lock;
 mod reconciliation;
 mod report;
@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::admin_request::{AdminRequest, AdminResult, MemberChangeResult, StatsQuery};
+use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
 use admin_api::members::DrainReport;
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
@@ -25,7 +26,7 @@ use admin_api::view::declaration::{
     BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
 };
 use admin_api::view::message::{
-    FetchedMessage, GetMode, GetRequest, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
+    FetchedMessage, GetMode, GetRequest, PeekedMessage, PublishOutcome, PublishRequest,
 };
 use admin_api::view::node::{ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::{MemberReport, RaftMember};
@@ -82,6 +83,12 @@ impl AdminBackend {
             reply => Ok(reply),
         }
     }
+}
+
+async fn sync_metadata(node: &Node) -> Result<(), Refusal> {
+    // Commit a no-op as a read barrier. No lock is ever granted with token 0.
+    let noop = CoordinationCommand::Renew { id: "none".into(), token: 0 };
+    node.metadata_store.submit(Command::Coordinate(noop)).await.map(drop)
 }
 
 /// Converts an AMQP error to a [`Refusal`], from which the HTTP API derives the status code.
@@ -341,8 +348,28 @@ impl admin_api::AdminApi for AdminBackend {
         queue: QueueId,
         position: u64,
         max_bytes: usize,
-    ) -> Result<PeekedMessage, PeekError> {
-        peek::peek(&self.node, queue, position, max_bytes).await
+    ) -> Result<Option<PeekedMessage>, BrowseError> {
+        browse::peek(&self.node, queue, position, max_bytes).await
+    }
+
+    async fn browse(&self, query: BrowseQuery) -> Result<Page, BrowseError> {
+        browse::browse(&self.node, query).await
+    }
+
+    async fn restore_messages(
+        &self,
+        queue: QueueId,
+        messages: Vec<BrowsedMessage>,
+    ) -> Result<(), Refusal> {
+        browse::restore(&self.node, queue, messages).await
+    }
+
+    async fn sync_peer_metadata(&self) -> Result<(), Refusal> {
+        for peer in self.node.cluster.connected_peers() {
+            let synced = rpc::call::<()>(&self.node, peer.id, AdminRequest::SyncMetadata).await?;
+            synced.map_err(Refusal::unavailable)?;
+        }
+        Ok(())
     }
 
     async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
@@ -445,9 +472,7 @@ impl admin_api::AdminApi for AdminBackend {
     }
 
     async fn sync_metadata(&self) -> Result<(), Refusal> {
-        // Commit a no-op as a read barrier. No lock is ever granted with token 0.
-        let noop = CoordinationCommand::Renew { id: "none".into(), token: 0 };
-        self.node.metadata_store.submit(Command::Coordinate(noop)).await.map(drop)
+        sync_metadata(&self.node).await
     }
 
     fn local_reconciliation_report(&self) -> ReconciliationReport {

@@ -589,6 +589,24 @@ pub enum Command {
         /// Input file, or `-` for standard input.
         file: PathBuf,
     },
+    /// Writes the definitions and durable messages of a running node or cluster to a file.
+    ///
+    /// Fails if a queue stays unavailable for `--timeout` seconds.
+    Backup {
+        /// File to create. It contains password hashes and gets mode 0600.
+        path: PathBuf,
+    },
+    /// Verifies a backup and restores it into an empty node or cluster.
+    Restore {
+        /// File written by `backup`.
+        path: PathBuf,
+        /// Only verify the file, without contacting a node.
+        #[arg(long = "verify-only")]
+        verify_only: bool,
+        /// Delete the queues that an interrupted restore of this backup created, and start again.
+        #[arg(long, conflicts_with = "verify_only")]
+        restart: bool,
+    },
     /// Inspects and triggers quorum queue membership reconciliation.
     #[command(subcommand)]
     Reconcile(ReconcileCommand),

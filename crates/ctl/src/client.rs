@@ -27,6 +27,10 @@ pub struct Response {
 }
 
 impl Response {
+    pub(crate) fn parse(status: u16, body: &[u8]) -> Self {
+        Self { status, body: serde_json::from_slice(body).unwrap_or_default() }
+    }
+
     /// The `reason` field of an error response, falling back to the status code.
     pub fn reason(&self) -> String {
         match self.body.get("reason").and_then(Value::as_str) {
@@ -58,23 +62,34 @@ impl Client {
         body: Option<&Value>,
         headers: &[(&str, &str)],
     ) -> Result<Response> {
+        let body = body.map(Value::to_string).unwrap_or_default();
+        let headers = [&[("content-type", "application/json")], headers].concat();
+        let (status, bytes) = self.send_bytes(method, path, body.as_bytes(), &headers)?;
+        Ok(Response::parse(status, &bytes))
+    }
+
+    /// Like [`Client::send`], for binary bodies. Returns the status and the body.
+    pub(crate) fn send_bytes(
+        &self,
+        method: Method,
+        path: &str,
+        body: &[u8],
+        headers: &[(&str, &str)],
+    ) -> Result<(u16, Vec<u8>)> {
         let mut request = Request::builder()
             .method(method)
             .uri(format!("{}/api/{path}", self.base_url))
-            .header("authorization", &self.authorization)
-            .header("content-type", "application/json");
+            .header("authorization", &self.authorization);
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let body = body.map(Value::to_string).unwrap_or_default();
         let request = request
             .body(body)
             .map_err(|error| CommandError::new(Exit::Usage, error.to_string()))?;
         let mut response = self.agent.run(request).map_err(|error| self.transport_error(&error))?;
         let status = response.status().as_u16();
         let body = response.body_mut().with_config().limit(1 << 30);
-        let text = body.read_to_string().map_err(|error| self.transport_error(&error))?;
-        Ok(Response { status, body: serde_json::from_str(&text).unwrap_or_default() })
+        Ok((status, body.read_to_vec().map_err(|error| self.transport_error(&error))?))
     }
 
     /// Sends a `GET` request and returns the response regardless of its status.

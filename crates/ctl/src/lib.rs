@@ -12,6 +12,7 @@ pub mod run;
 
 mod activation_offline;
 mod activation_online;
+mod backup;
 mod copy_state;
 mod diagnostics;
 mod journals;

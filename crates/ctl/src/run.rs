@@ -10,8 +10,8 @@ use crate::client::Client;
 use crate::exit::{Exit, Result};
 use crate::output::Table;
 use crate::{
-    activation_offline, activation_online, diagnostics, journals, list, manage, members, nodes,
-    offline, parameters, reconcile,
+    activation_offline, activation_online, backup, diagnostics, journals, list, manage, members,
+    nodes, offline, parameters, reconcile,
 };
 
 /// The client, arguments and output stream of one invocation.
@@ -41,6 +41,7 @@ impl CommandContext<'_> {
         let is_handled = offline::execute(self)?
             || activation_offline::execute(self)?
             || manage::execute(self)?
+            || backup::execute(self)?
             || diagnostics::execute(self)?
             || members::execute(self)?
             || nodes::execute(self)?

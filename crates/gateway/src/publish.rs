@@ -278,6 +278,7 @@ impl Gateway {
             persistent: options.persistent,
             priority: options.priority,
             ttl: options.ttl,
+            restored: None,
             confirm_target,
         };
         if let ([target], ConfirmTarget::Confirm { .. } | ConfirmTarget::None) =

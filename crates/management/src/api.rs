@@ -14,6 +14,7 @@ pub(crate) mod router;
 mod access;
 mod activation;
 mod authentication;
+mod backup;
 mod bindings;
 mod cluster;
 mod confirmation;

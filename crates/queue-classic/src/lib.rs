@@ -15,6 +15,7 @@
 //!
 //! To preserve order, all deliveries go through `outgoing` while it is not empty.
 
+mod browse;
 mod dead_lettering;
 mod delivery;
 mod effects;
@@ -223,6 +224,7 @@ impl ClassicQueue {
             properties_bytes: message.properties().len(),
             priority: enqueue.priority,
             ttl: enqueue.ttl,
+            restored: enqueue.restored,
         };
         let reply = self.state_machine.apply(cx.now, CoreCommand::Enqueue(entry), &mut cx.effects);
         let accepted = reply != Reply::Rejected;

@@ -185,6 +185,7 @@ impl QueueType for ClassicQueues {
             op,
             QueueOp::Count { .. }
                 | QueueOp::View { .. }
+                | QueueOp::Browse(_)
                 | QueueOp::Unpin
                 | QueueOp::Remove
                 | QueueOp::RemoteCommands { .. }
@@ -240,6 +241,7 @@ impl QueueType for ClassicQueues {
                 send_reply(reply_tx, counts);
             }
             (QueueOp::View { reply_tx }, _) => send_reply(reply_tx, self.view(cx, id)),
+            (QueueOp::Browse(request), Some(queue)) => queue.browse(cx, *request),
             (QueueOp::RemoteCommands { batch }, _) => self.on_remote_commands(cx, id, batch),
             (QueueOp::DeadLettered { result }, _) => {
                 self.with_live_or_deleted(cx, id, |queue, cx| queue.on_dead_lettered(cx, result));

@@ -233,10 +233,11 @@ impl ClassicQueues {
         queue: QueueId,
         publish: PublishedMessage,
     ) -> (bool, bool) {
-        let PublishedMessage { persistent, priority, ttl, message } = publish;
+        let PublishedMessage { persistent, priority, ttl, restored, message } = publish;
         let content = Content::Owned(message);
         let confirm_target = ConfirmTarget::None;
-        let enqueue = Enqueue { queue, content, persistent, priority, ttl, confirm_target };
+        let enqueue =
+            Enqueue { queue, content, persistent, priority, ttl, restored, confirm_target };
         // If the queue was deleted after routing, confirm as if the publish had come first.
         let Some(classic) = self.mark_dirty(cx, queue) else {
             cx.discards.add(DiscardReason::QueueDeleted, 1);
@@ -486,6 +487,7 @@ mod tests {
                 persistent: true,
                 priority: None,
                 ttl: None,
+                restored: None,
                 message,
             })
         };

@@ -170,6 +170,7 @@ fn publish(queue: &mut ClassicQueue, cx: &mut ShardContext, count: u64) {
             persistent: true,
             priority: None,
             ttl: None,
+            restored: None,
             confirm_target: ConfirmTarget::None,
         };
         assert_eq!(queue.publish(cx, &enqueue), (true, true));

@@ -59,6 +59,7 @@ fn enqueue_command(seq: u64) -> Command {
         properties_bytes: 0,
         priority,
         ttl: None,
+        restored: None,
     })
 }
 

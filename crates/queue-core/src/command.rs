@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use model::id::{ConsumerId, Seq};
 use model::time::Millis;
 
+use crate::effect::DeadLetterReason;
 use crate::settings::Settings;
 
 /// An input to the state machine. The reply is [`Reply::Done`] unless stated otherwise.
@@ -117,6 +118,19 @@ pub struct NewMessage {
     pub priority: Option<u8>,
     /// The `expiration` property.
     pub ttl: Option<Millis>,
+    /// Set for a message from a backup. Like a requeued message, it is never refused, and `ttl` is
+    /// its remaining TTL regardless of the queue's TTL.
+    pub restored: Option<RestoredState>,
+}
+
+/// The state that a message had in its queue when it was backed up.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct RestoredState {
+    pub delivered: bool,
+    /// Number of failed deliveries.
+    pub delivery_count: u32,
+    /// Set for a pending dead letter.
+    pub dead_letter_reason: Option<DeadLetterReason>,
 }
 
 /// A consumer's ID and options.

@@ -61,6 +61,11 @@ impl PendingDeadLetters {
         })
     }
 
+    /// Iterates in sequence number order, starting at `first`.
+    pub(crate) fn iter_from(&self, first: Seq) -> impl Iterator<Item = (Seq, MessageMeta)> {
+        self.by_seq.range(first..).filter_map(|(seq, _)| Some((*seq, self.meta(*seq)?)))
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.by_seq.is_empty()
     }

@@ -68,6 +68,11 @@ impl DelayedMessages {
         self.waiting.get(&(due, seq)).copied()
     }
 
+    /// Iterates in sequence number order, starting at `first`.
+    pub(crate) fn iter_from(&self, first: Seq) -> impl Iterator<Item = Message> {
+        self.due_by_seq.range(first..).map(|(seq, due)| self.waiting[&(*due, *seq)])
+    }
+
     /// Sequence numbers in ascending order.
     pub(crate) fn seqs(&self) -> impl Iterator<Item = Seq> {
         self.due_by_seq.keys().copied()

@@ -8,6 +8,9 @@ use crate::meta::{MessageMeta, SizeClass};
 /// Sentinel for an absent deadline. Compares later than any real time.
 pub(crate) const NEVER: Timestamp = Timestamp(u64::MAX);
 
+/// Messages in ascending order of sequence number.
+pub(crate) type SortedRun<'a> = Box<dyn Iterator<Item = Message> + 'a>;
+
 /// A message's sequence number and metadata. Cheap to copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Message {

@@ -25,6 +25,7 @@
 //! - With `DropHead`, the queue is within its length limits or no message is ready.
 //! - Every unsettled message is held by a known consumer or was fetched by `basic.get`.
 
+pub mod browse;
 mod flow;
 mod lifecycle;
 mod settle;
@@ -35,7 +36,7 @@ use model::settings::Overflow;
 use model::time::Timestamp;
 
 use crate::arrivals::ArrivalIndex;
-use crate::command::{Command, Detach, NewMessage, Reply, Subscription};
+use crate::command::{Command, Detach, NewMessage, Reply, RestoredState, Subscription};
 use crate::consumers::{ConsumerSlot, Consumers, SingleActivePolicy};
 use crate::dead_letters::PendingDeadLetters;
 use crate::delayed::DelayedMessages;
@@ -189,7 +190,8 @@ impl Queue {
 
     /// Computes the metadata to store with a message enqueued at `now`, without a lookup.
     pub fn initial_meta(&self, now: Timestamp, incoming: &NewMessage) -> MessageMeta {
-        self.build_message(now, incoming).meta()
+        let dead_letter_reason = incoming.restored.and_then(|state| state.dead_letter_reason);
+        MessageMeta { dead_letter_reason, ..self.build_message(now, incoming).meta() }
     }
 
     /// Looks up a message in any state, including pending dead letters. May scan all consumers.
@@ -383,8 +385,16 @@ impl Queue {
         }
         let message = self.build_message(now, new);
         self.expire(now, effects);
+        if let Some(reason) = new.restored.and_then(|state| state.dead_letter_reason) {
+            self.last_seq = Some(new.seq);
+            self.discard(message, reason, effects);
+            return Reply::Enqueued;
+        }
         let burst_consumer = self.absorb_burst(now, &message, effects);
-        if self.settings.overflow != Overflow::DropHead && self.exceeds_limits(Some(&message)) {
+        if self.settings.overflow != Overflow::DropHead
+            && new.restored.is_none()
+            && self.exceeds_limits(Some(&message))
+        {
             if self.settings.dead_letters_refusals() {
                 self.last_seq = Some(new.seq);
                 self.discard(message, DeadLetterReason::MaxLen, effects);
@@ -702,15 +712,19 @@ impl Queue {
 
     #[inline]
     fn build_message(&self, now: Timestamp, incoming: &NewMessage) -> Message {
+        let (ttl, state) = match incoming.restored {
+            Some(state) => (incoming.ttl, state),
+            None => (self.settings.effective_ttl(incoming.ttl), RestoredState::default()),
+        };
         Message {
             seq: incoming.seq,
-            expires_at: self.settings.effective_ttl(incoming.ttl).map_or(NEVER, |ttl| now + ttl),
+            expires_at: ttl.map_or(NEVER, |ttl| now + ttl),
             bytes: incoming.bytes,
             properties: SizeClass::from_len(incoming.properties_bytes),
-            delivery_count: 0,
+            delivery_count: state.delivery_count,
             acquired_count: 0,
             priority: self.settings.priority_level(incoming.priority),
-            delivered: false,
+            delivered: state.delivered,
         }
     }
 

@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, VecDeque};
 use model::id::Seq;
 use model::time::Timestamp;
 
-use crate::message::{Message, NEVER};
+use crate::message::{Message, NEVER, SortedRun};
 use crate::meta::SizeClass;
 use crate::ready::indexed_fifo::IndexedFifo;
 use crate::settings::Semantics;
@@ -163,6 +163,16 @@ impl ReadyMessages {
 
     pub(crate) fn find(&self, seq: Seq) -> Option<Message> {
         self.requeued.find(seq).or_else(|| self.levels.iter().find_map(|level| level.find(seq)))
+    }
+
+    /// The messages from sequence number `first` on.
+    pub(crate) fn runs_from(&self, first: Seq) -> Vec<SortedRun<'_>> {
+        let mut runs: Vec<SortedRun<'_>> = vec![Box::new(self.requeued.iter_from(first))];
+        for level in &self.levels {
+            runs.push(Box::new(level.requeued.range(first..).map(|(_, message)| *message)));
+            runs.push(Box::new(level.backlog.iter_from(first, level.priority)));
+        }
+        runs
     }
 
     /// The message at the zero-based `position` in delivery order.
@@ -368,6 +378,14 @@ impl Backlog {
         self.chunks
             .iter()
             .flat_map(|chunk| (chunk.consumed..chunk.slots.len()).map(|index| chunk.seq(index)))
+    }
+
+    fn iter_from(&self, first: Seq, priority: u8) -> impl Iterator<Item = Message> {
+        let start = self.chunks.partition_point(|chunk| chunk.base <= first.0).saturating_sub(1);
+        let messages = self.chunks.range(start..).flat_map(move |chunk| {
+            (chunk.consumed..chunk.slots.len()).map(move |index| chunk.message(index, priority))
+        });
+        messages.skip_while(move |message| message.seq < first)
     }
 
     /// The message at index `remaining`. If the backlog is too short, subtracts its length from

@@ -15,7 +15,7 @@ use model::id::Seq;
 use model::time::Timestamp;
 
 use crate::error::DecodeError;
-use crate::message::{Message, NEVER};
+use crate::message::{Message, NEVER, SortedRun};
 use crate::run_length;
 use crate::varint::{self, Reader};
 
@@ -151,6 +151,16 @@ impl Unsettled {
                 if is_out_of_order { &out_of_order.next()?.delivery } else { in_order.next()? };
             Some((delivery.message, delivery.delivered_at))
         })
+    }
+
+    /// The messages from sequence number `first` on.
+    pub(crate) fn runs_from(&self, first: Seq) -> [SortedRun<'_>; 2] {
+        let start = self.in_order.partition_point(|delivery| delivery.message.seq < first);
+        let in_order = self.in_order.range(start..).filter(|delivery| !delivery.is_hole());
+        [
+            Box::new(in_order.map(|delivery| delivery.message)),
+            Box::new(self.out_of_order.range(first..).map(|(_, entry)| entry.delivery.message)),
+        ]
     }
 
     pub(crate) fn find(&self, seq: Seq) -> Option<Message> {

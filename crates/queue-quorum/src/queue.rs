@@ -28,7 +28,6 @@ use crate::body_fetch::FetchedBody;
 use crate::raft_adapter::RaftAdapter;
 use crate::replica::Replica;
 use crate::replica::compaction::Compaction;
-use crate::replica::peek::{PeekError, PeekRequest};
 use crate::replica_host::{ReplicaHost, ReplicaSpec};
 
 /// The [`QueueOp::Internal`] events of a quorum queue.
@@ -45,8 +44,6 @@ pub enum QuorumEvent {
     ServeBodies { to: NodeId, seqs: Vec<Seq> },
     /// Another replica's response to `ServeBodies`.
     BodiesFetched { from: NodeId, bodies: Vec<(Seq, FetchedBody)> },
-    /// Inspects one message of the queue, if this node leads it.
-    Peek { peek: PeekRequest },
 }
 
 impl InternalEvent for QuorumEvent {}
@@ -153,8 +150,6 @@ impl QuorumQueue {
             }
             // Do not report requested bodies as missing: a replica may still start.
             (QuorumEvent::ServeBodies { .. } | QuorumEvent::BodiesFetched { .. }, None) => {}
-            (QuorumEvent::Peek { peek }, Some(replica)) => replica.peek(cx, spec.id, peek),
-            (QuorumEvent::Peek { peek }, None) => peek.reply(Err(PeekError::NotLeader)),
         }
     }
 
@@ -466,6 +461,12 @@ impl RpcQueue for QuorumQueue {
             }
             (QueueOp::Configure(spec), _) => self.configure(cx, *spec),
             (QueueOp::RemoteCommands { batch }, _) => self.on_commands(batch),
+            (QueueOp::Browse(request), Some(replica)) => {
+                // The client can learn of a new leader before the local replica steps down.
+                if self.proxy.client.leader().map(|leader| leader.term) == replica.leader_term() {
+                    replica.browse(cx, self.proxy.spec.id, *request);
+                }
+            }
             (QueueOp::Tick, _) => self.tick(cx),
             (QueueOp::DeadLettered { result }, Some(replica)) => {
                 replica.on_forward_result(cx, &self.proxy.spec, result);

@@ -11,10 +11,10 @@
 //! At most `MAX_IN_FLIGHT_ENTRIES` proposals are uncommitted at a time. Commands that arrive
 //! meanwhile are batched into the next entry.
 
+mod browse;
 pub mod compaction;
 mod dead_letter;
 mod fetch;
-pub mod peek;
 mod read;
 mod snapshot;
 #[cfg(test)]

@@ -506,6 +506,7 @@ impl QueueStateMachine {
             properties_bytes: publish.message.properties().len(),
             priority: publish.priority,
             ttl: publish.ttl,
+            restored: publish.restored,
         };
         let reply = self.queue.apply(self.timestamp, Command::Enqueue(message), &mut self.effects);
         if reply == CoreReply::Rejected {

@@ -17,7 +17,8 @@ use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
-use queue_core::command::Detach;
+use queue_core::command::{Detach, RestoredState};
+use queue_core::effect::DeadLetterReason;
 use queue_shard::command::{DeleteConditions, Settlement};
 
 use crate::version::{self, FormatError};
@@ -138,6 +139,8 @@ pub struct PublishedMessage {
     pub persistent: bool,
     pub priority: Option<u8>,
     pub ttl: Option<Millis>,
+    /// Set for a message from a backup.
+    pub restored: Option<RestoredState>,
     pub message: Message,
 }
 
@@ -320,6 +323,15 @@ fn take_frame(bytes: &mut Bytes) -> Result<Bytes, DecodeError> {
     if frame.is_empty() { Err(DecodeError("empty command")) } else { Ok(frame) }
 }
 
+fn take_restored(bytes: &mut Bytes) -> Result<RestoredState, DecodeError> {
+    let (delivered, delivery_count) = (bytes.try_get_u8()? != 0, bytes.try_get_u32_le()?);
+    let reason = bytes.try_get_u8()?.checked_sub(1).map(|index| {
+        let reason = DeadLetterReason::ALL.get(usize::from(index));
+        reason.copied().ok_or(DecodeError("unknown dead-letter reason"))
+    });
+    Ok(RestoredState { delivered, delivery_count, dead_letter_reason: reason.transpose()? })
+}
+
 mod kind {
     pub(super) const PUBLISH: u8 = 1;
     pub(super) const SETTLE: u8 = 2;
@@ -375,18 +387,24 @@ impl QueueCommand {
 
     fn encode_body(&self, out: &mut BytesMut) {
         match self {
-            Self::Publish(PublishedMessage { persistent, priority, ttl, message }) => {
+            Self::Publish(PublishedMessage { persistent, priority, ttl, restored, message }) => {
                 out.put_u8(kind::PUBLISH);
                 out.put_u8(
                     u8::from(priority.is_some())
                         | (u8::from(ttl.is_some()) << 1)
-                        | (u8::from(*persistent) << 2),
+                        | (u8::from(*persistent) << 2)
+                        | (u8::from(restored.is_some()) << 3),
                 );
                 if let Some(priority) = priority {
                     out.put_u8(*priority);
                 }
                 if let Some(ttl) = ttl {
                     out.put_u64_le(ttl.0);
+                }
+                if let Some(state) = restored {
+                    out.put_u8(state.delivered.into());
+                    out.put_u32_le(state.delivery_count);
+                    out.put_u8(state.dead_letter_reason.map_or(0, |reason| reason as u8 + 1));
                 }
                 message.encode_into(out);
             }
@@ -482,9 +500,16 @@ impl QueueCommand {
                 let flags = bytes.try_get_u8()?;
                 let priority = (flags & 1 != 0).then(|| bytes.try_get_u8()).transpose()?;
                 let ttl = (flags & 2 != 0).then(|| bytes.try_get_u64_le()).transpose()?.map(Millis);
+                let restored = (flags & 8 != 0).then(|| take_restored(&mut bytes)).transpose()?;
                 let message = Message::decode(bytes)?;
                 let persistent = flags & 4 != 0;
-                return Ok(Self::Publish(PublishedMessage { persistent, priority, ttl, message }));
+                return Ok(Self::Publish(PublishedMessage {
+                    persistent,
+                    priority,
+                    ttl,
+                    restored,
+                    message,
+                }));
             }
             kind::SETTLE => {
                 let outcome = match bytes.try_get_u8()? {

@@ -97,6 +97,7 @@ impl QueueProxy {
             QueueOp::Configure(_)
             | QueueOp::Remove
             | QueueOp::View { .. }
+            | QueueOp::Browse(_)
             | QueueOp::RemoteCommands { .. }
             | QueueOp::DeadLettered { .. }
             | QueueOp::Tick

@@ -106,9 +106,16 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             queue.on_dead_letter_deferred(cx.now);
             return Enqueued::Deferred { bytes };
         }
-        let Enqueue { content, persistent, priority, ttl, confirm_target: confirm, .. } = enqueue;
-        let message =
-            PublishedMessage { persistent, priority, ttl, message: content.message().clone() };
+        let Enqueue {
+            content, persistent, priority, ttl, restored, confirm_target: confirm, ..
+        } = enqueue;
+        let message = PublishedMessage {
+            persistent,
+            priority,
+            ttl,
+            restored,
+            message: content.message().clone(),
+        };
         let waiter =
             Waiter::Publisher { connection: publisher.connection.cloned(), bytes, confirm };
         proxy.client.submit(cx.now, QueueCommand::Publish(message), waiter);

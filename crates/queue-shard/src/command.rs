@@ -9,9 +9,10 @@ use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
-use queue_core::command::Detach;
+use queue_core::command::{Detach, RestoredState};
 use tokio::sync::oneshot;
 
+use crate::browse::BrowseRequest;
 use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
 use crate::credit::StandingCredit;
 use crate::forwarder::{ForwardReceipt, ForwardResult};
@@ -114,6 +115,8 @@ pub enum QueueOp {
     Count { reply_tx: oneshot::Sender<Option<QueueCounts>> },
     /// Requests the statistics of one queue.
     View { reply_tx: oneshot::Sender<Option<QueueView>> },
+    /// Reads messages without changing them. Dropped unless this shard leads or hosts the queue.
+    Browse(Box<BrowseRequest>),
     /// Encoded commands from another node for a queue that this node leads or hosts.
     RemoteCommands { batch: Bytes },
     /// The result of forwarding a dead letter to one target.
@@ -156,6 +159,8 @@ pub struct Enqueue {
     pub priority: Option<u8>,
     /// From the `expiration` property.
     pub ttl: Option<Millis>,
+    /// Set for a message from a backup.
+    pub restored: Option<RestoredState>,
     pub confirm_target: ConfirmTarget,
 }
 

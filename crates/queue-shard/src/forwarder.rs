@@ -506,6 +506,7 @@ fn publish(
         persistent: routed.options.persistent,
         priority: routed.options.priority,
         ttl: None,
+        restored: None,
         confirm_target: ConfirmTarget::DeadLetter(Box::new(receipt)),
     };
     cx.shards.post(target, Batch::single(Command::Publish(enqueue)));

@@ -17,6 +17,7 @@
 //! the statistics in [`view`] and [`totals`].
 
 pub mod body_cache;
+pub mod browse;
 pub mod capacity;
 pub mod cc_bcc;
 pub mod cluster_status;

@@ -46,7 +46,7 @@ impl Router {
     }
 
     /// Reads the options of a message built by the broker, without validating its properties.
-    pub(crate) fn delivery_options(message: &Message) -> DeliveryOptions {
+    pub fn delivery_options(message: &Message) -> DeliveryOptions {
         let properties = Properties::parse(message.properties()).unwrap_or_default();
         DeliveryOptions {
             persistent: properties.is_persistent(),

@@ -11,6 +11,7 @@
 )]
 
 mod access_control;
+mod backup;
 mod bad_input;
 mod classic_queues;
 mod confirms;

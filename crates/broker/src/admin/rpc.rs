@@ -21,7 +21,7 @@ use raft::group::GroupId;
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
-use crate::admin::{journals, peek, reconciliation, report};
+use crate::admin::{browse, journals, reconciliation, report};
 use crate::maintenance;
 use crate::node::Node;
 
@@ -307,9 +307,11 @@ async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
             let queues = queues.into_iter().map(QueueId).collect();
             encode(&take_local_snapshots(node, queues).await)
         }
-        AdminRequest::Peek { queue, offset, max_bytes } => {
-            encode(&peek::peek_local(node, queue, offset, max_bytes).await)
-        }
+        AdminRequest::Browse(query) => match browse::browse_local(node, query).await {
+            Ok(page) => page.encode(),
+            Err(error) => encode(&error),
+        },
+        AdminRequest::SyncMetadata => encode(&super::sync_metadata(node).await.map_err(to_text)),
         AdminRequest::Drain => encode(&maintenance::drain(node).await.map_err(to_text)),
         AdminRequest::Revive => encode(&maintenance::revive(node).await.map_err(to_text)),
         AdminRequest::CheckForget(target) => {

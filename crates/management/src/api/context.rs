@@ -27,6 +27,8 @@ use crate::sampler::{Rates, SharedRates};
 
 /// Maximum size of a request body, except for definitions and published messages.
 const MAX_OBJECT_BYTES: usize = 1 << 20;
+/// Fits a page that ends with a message of the largest configurable size, 512 MiB.
+const MAX_BACKUP_BYTES: usize = 640 << 20;
 
 /// State shared by all API requests to a node.
 #[derive(Debug)]
@@ -61,6 +63,8 @@ pub struct RequestContext<N> {
     pub headers: HeaderMap,
     /// The body; an empty object if there is none.
     pub body: JsonBody,
+    /// The body of a route that decodes it itself.
+    pub(super) raw_body: bytes::Bytes,
     /// The path parameters by name, in path order.
     params: Vec<(String, Segment)>,
 }
@@ -119,6 +123,11 @@ impl<N: AdminApi> RequestContext<N> {
             BodyKind::Definitions => {
                 (MAX_BODY_BYTES, usize::try_from(pool.capacity()).unwrap_or(usize::MAX))
             }
+            BodyKind::Backup => {
+                let upload = Upload::read(body, MAX_BACKUP_BYTES, Some(pool)).await?;
+                self.raw_body = upload.bytes.into();
+                return Ok(upload.memory);
+            }
             BodyKind::Message => (MAX_BODY_BYTES, MAX_STRUCTURE_BYTES),
             BodyKind::Object => (MAX_OBJECT_BYTES, MAX_STRUCTURE_BYTES),
         };
@@ -165,6 +174,7 @@ pub(super) async fn guard<N: AdminApi>(
         query: Query::parse(uri.query().unwrap_or_default()),
         headers: parts.headers.clone(),
         body: JsonBody::default(),
+        raw_body: bytes::Bytes::new(),
     };
     let _memory = cx.read_body(options, &parts.method, body).await?;
     // The body can take minutes to arrive; the user may have lost rights meanwhile.

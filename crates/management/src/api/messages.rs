@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use admin_api::AdminApi;
 use admin_api::view::message::{
-    FetchedMessage, GetMode, GetRequest, PeekError, PublishOutcome, PublishRequest,
+    FetchedMessage, GetMode, GetRequest, PublishOutcome, PublishRequest,
 };
 use axum::http::StatusCode;
 use base64::Engine as _;
@@ -177,11 +177,10 @@ async fn peek<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             .map_err(|_| ApiError::bad_request("truncate must be a number of bytes"))?
             .min(MAX_PEEK_BYTES),
     };
-    let peeked =
-        cx.node.peek(queue.id, position - 1, max_bytes).await.map_err(|error| match error {
-            PeekError::NoMessage => ApiError::bad_request(error.to_string()),
-            error => ApiError::unavailable(error.to_string()),
-        })?;
+    let peeked = cx.node.peek(queue.id, position - 1, max_bytes).await;
+    let Some(peeked) = peeked.map_err(|error| ApiError::unavailable(error.to_string()))? else {
+        return Err(ApiError::bad_request("Target queue does not have a message at that position"));
+    };
     let body = peeked.message.body();
     let (payload, payload_encoding) = match std::str::from_utf8(body) {
         Ok(text) => (text.to_owned(), "string"),

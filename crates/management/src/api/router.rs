@@ -44,6 +44,8 @@ pub(super) enum BodyKind {
     Object,
     Message,
     Definitions,
+    /// Part of a backup, which the handler decodes.
+    Backup,
 }
 
 impl<N> Route<N> {
@@ -79,6 +81,7 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
     let modules = [
         ("activation", super::activation::routes()),
         ("authentication", super::authentication::routes()),
+        ("backup", super::backup::routes()),
         ("bindings", super::bindings::routes()),
         ("cluster", super::cluster::routes()),
         ("connections", super::connections::routes()),

@@ -15,6 +15,8 @@ pub enum ApiResponse {
     RawJson(Vec<u8>),
     /// 200 with JSON that is streamed.
     Stream(axum::body::Body),
+    /// 200 with `application/octet-stream`.
+    Binary(bytes::Bytes),
     /// 200 with JSON as an attachment with the given file name.
     Download(Value, String),
     /// Another status with JSON.
@@ -44,6 +46,7 @@ impl IntoResponse for ApiResponse {
             Self::Json(value) => json(StatusCode::OK, &value),
             Self::RawJson(text) => (JSON, text).into_response(),
             Self::Stream(body) => (JSON, body).into_response(),
+            Self::Binary(bytes) => bytes.into_response(),
             Self::Download(value, name) => {
                 let mut response = json(StatusCode::OK, &value);
                 let name: String = name.chars().filter(|c| !c.is_control() && *c != '"').collect();

@@ -29,7 +29,7 @@ const TIMEOUT: Duration = Duration::from_mins(2);
 #[derive(Debug)]
 pub(crate) struct Upload {
     pub(crate) bytes: Vec<u8>,
-    memory: Option<Reservation>,
+    pub(crate) memory: Option<Reservation>,
 }
 
 impl Upload {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use admin_api::AdminApi;
 use admin_api::admin_request::{MemberChangeResult, StatsQuery};
+use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
 use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
 use admin_api::view::connection::ConnectionInfo;
@@ -16,7 +17,7 @@ use admin_api::view::declaration::{
     BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
 };
 use admin_api::view::message::{
-    FetchedMessage, GetMode, GetRequest, PeekError, PeekedMessage, PublishOutcome, PublishRequest,
+    FetchedMessage, GetMode, GetRequest, PeekedMessage, PublishOutcome, PublishRequest,
 };
 use admin_api::view::node::{
     JournalStats, Listener, ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus,
@@ -618,10 +619,10 @@ impl AdminApi for FakeNode {
         _queue: QueueId,
         offset: u64,
         max_bytes: usize,
-    ) -> Result<PeekedMessage, PeekError> {
+    ) -> Result<Option<PeekedMessage>, BrowseError> {
         let texts = ["first, and rather long", "second"];
         match usize::try_from(offset).ok().and_then(|offset| texts.get(offset)) {
-            Some(text) => Ok(PeekedMessage {
+            Some(text) => Ok(Some(PeekedMessage {
                 message: Message::from_parts(
                     "x",
                     "k",
@@ -630,10 +631,22 @@ impl AdminApi for FakeNode {
                 ),
                 payload_bytes: text.len() as u64,
                 redelivered: offset == 0,
-            }),
-            None if offset < 9 => Err(PeekError::NoMessage),
-            None => Err(PeekError::NoLeader),
+            })),
+            None if offset < 9 => Ok(None),
+            None => Err(BrowseError::NoLeader),
         }
+    }
+
+    async fn browse(&self, _: BrowseQuery) -> Result<Page, BrowseError> {
+        Err(BrowseError::NoLeader)
+    }
+
+    async fn restore_messages(&self, _: QueueId, _: Vec<BrowsedMessage>) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    async fn sync_peer_metadata(&self) -> Result<(), Refusal> {
+        Ok(())
     }
 
     async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {

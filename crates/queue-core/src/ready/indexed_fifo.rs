@@ -57,6 +57,11 @@ impl IndexedFifo {
         self.messages.iter()
     }
 
+    /// Iterates in sequence number order, starting at `first`.
+    pub(crate) fn iter_from(&self, first: Seq) -> impl Iterator<Item = Message> {
+        self.positions.range(first..).filter_map(|(seq, _)| self.find(*seq))
+    }
+
     /// Sequence numbers in ascending order.
     pub(crate) fn seqs(&self) -> impl Iterator<Item = Seq> {
         self.positions.keys().copied()

@@ -89,8 +89,14 @@ fn consumer_timeout_covers_messages_awaiting_credit() {
 #[test]
 fn large_properties_need_credit_also_after_a_restart() {
     let mut fixture = Fixture::new(classic());
-    let incoming =
-        NewMessage { seq: Seq(1), bytes: 0, properties_bytes: 100_000, priority: None, ttl: None };
+    let incoming = NewMessage {
+        seq: Seq(1),
+        bytes: 0,
+        properties_bytes: 100_000,
+        priority: None,
+        ttl: None,
+        restored: None,
+    };
     fixture.apply(Command::Enqueue(incoming));
     reload(&mut fixture);
     let meta = fixture.queue.message_meta(Seq(1)).unwrap().encode();

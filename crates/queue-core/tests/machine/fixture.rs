@@ -119,6 +119,7 @@ impl Fixture {
             properties_bytes: 0,
             priority,
             ttl: ttl.map(Millis),
+            restored: None,
         }));
         assert!(matches!(self.reply, Reply::Enqueued | Reply::Rejected));
         effects

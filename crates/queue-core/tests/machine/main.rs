@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod ages;
+mod backup;
 mod credit;
 mod dead_letters;
 mod delays;

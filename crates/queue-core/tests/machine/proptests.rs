@@ -212,6 +212,7 @@ impl Harness {
                     properties_bytes: 0,
                     priority,
                     ttl: ttl.map(Millis),
+                    restored: None,
                 })
             }
             Step::Consume(subscription) => {
@@ -358,6 +359,10 @@ impl Harness {
             + queue.unsettled_count()
             + queue.dead_letter_count();
         assert_eq!(present, self.present.len() as u64);
+        if let Some(&first) = self.present.iter().nth(self.present.len() / 3) {
+            let expected = self.present.range(first..).map(|seq| (*seq, queue.message_meta(*seq)));
+            assert!(queue.browse(first).map(|(seq, meta, _)| (seq, Some(meta))).eq(expected));
+        }
     }
 
     fn check_state(&self) {
@@ -452,6 +457,7 @@ fn exercise(mut queue: Queue) {
             properties_bytes: 0,
             priority: Some(1),
             ttl: None,
+            restored: None,
         }),
     );
     let (first, last) = (Seq(0), Seq(u64::MAX));

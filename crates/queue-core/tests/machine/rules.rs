@@ -149,8 +149,14 @@ fn releases_are_merged_across_commands() {
     fixture.consume(Subscription { no_ack: true, ..subscription(1) });
     let mut effects = Vec::new();
     for seq in 1..=3 {
-        let incoming =
-            NewMessage { seq: Seq(seq), bytes: 0, properties_bytes: 0, priority: None, ttl: None };
+        let incoming = NewMessage {
+            seq: Seq(seq),
+            bytes: 0,
+            properties_bytes: 0,
+            priority: None,
+            ttl: None,
+            restored: None,
+        };
         fixture.queue.apply(Timestamp(1_000), Command::Enqueue(incoming), &mut effects);
     }
     assert_eq!(effects, [deliver(1, 1), deliver(1, 2), deliver(1, 3), release(1, 3)]);
@@ -858,8 +864,14 @@ fn restart_restores_messages_from_metadata() {
 #[test]
 fn restore_can_force_redelivered_flag() {
     let mut queue = Queue::new(classic(), Timestamp(0));
-    let incoming =
-        NewMessage { seq: Seq(7), bytes: 1, properties_bytes: 0, priority: None, ttl: None };
+    let incoming = NewMessage {
+        seq: Seq(7),
+        bytes: 1,
+        properties_bytes: 0,
+        priority: None,
+        ttl: None,
+        restored: None,
+    };
     let meta = queue.initial_meta(Timestamp(0), &incoming).encode();
     queue.restore_message(Seq(7), &meta, true).unwrap();
     assert!(queue.restore_message(Seq(8), &meta[..19], true).is_err());
@@ -873,8 +885,14 @@ fn restore_can_force_redelivered_flag() {
 fn duplicate_seq_is_ignored() {
     let mut fixture = Fixture::new(classic());
     fixture.publish_many(2);
-    let duplicate =
-        NewMessage { seq: Seq(1), bytes: 0, properties_bytes: 0, priority: None, ttl: None };
+    let duplicate = NewMessage {
+        seq: Seq(1),
+        bytes: 0,
+        properties_bytes: 0,
+        priority: None,
+        ttl: None,
+        restored: None,
+    };
     assert_eq!(fixture.apply(Command::Enqueue(duplicate)), []);
     assert_eq!((fixture.reply, fixture.counts()), (Reply::Duplicate, (2, 0)));
     let meta = fixture.queue.initial_meta(Timestamp(0), &duplicate).encode();

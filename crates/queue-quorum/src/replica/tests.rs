@@ -167,6 +167,7 @@ fn new_leader_takes_over_pending_dead_letters() {
             persistent: true,
             priority: None,
             ttl: None,
+            restored: None,
             message,
         }),
         QueueCommand::Settle {

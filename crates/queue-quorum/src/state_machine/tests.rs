@@ -51,7 +51,13 @@ impl Fixture {
 
 fn publish() -> QueueCommand {
     let message = Message::from_parts("", "key", &[0, 0], b"body");
-    QueueCommand::Publish(PublishedMessage { persistent: true, priority: None, ttl: None, message })
+    QueueCommand::Publish(PublishedMessage {
+        persistent: true,
+        priority: None,
+        ttl: None,
+        restored: None,
+        message,
+    })
 }
 
 fn consume(node_boot: NodeBoot, consumer: u64, prefetch: u16) -> QueueCommand {

@@ -115,6 +115,7 @@ impl Fixture {
             persistent: true,
             priority: None,
             ttl: None,
+            restored: None,
             message,
         });
         let confirm = ConfirmTarget::Confirm { channel: 1, number };

@@ -19,12 +19,14 @@ fn sample_commands() -> Vec<QueueCommand> {
             persistent: true,
             priority: Some(9),
             ttl: Some(Millis(5)),
+            restored: None,
             message: message.clone(),
         }),
         QueueCommand::Publish(PublishedMessage {
             persistent: false,
             priority: None,
             ttl: None,
+            restored: None,
             message,
         }),
         QueueCommand::Settle {

@@ -77,6 +77,7 @@ impl Connection {
                 persistent: true,
                 priority: None,
                 ttl: None,
+                restored: None,
                 confirm_target: ConfirmTarget::Confirm { channel: 1, number: id.1 },
             };
             size += enqueue.in_flight_bytes();

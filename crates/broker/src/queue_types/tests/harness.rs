@@ -695,6 +695,7 @@ impl TestClient {
             persistent: true,
             priority: None,
             ttl: None,
+            restored: None,
             confirm_target: ConfirmTarget::Confirm { channel: 1, number },
         };
         let size = enqueue.in_flight_bytes();

@@ -1,0 +1,221 @@
+//! Paged reading of a queue's messages. Nodes, HTTP responses and backup files share one encoding:
+//!
+//! ```text
+//! page    = version u8 · has next u8 · (first u64 · last u64)? · message*
+//! message = seq u64 · state u8 · flags u8 · delivery count u32 · TTL u64 · body size u32
+//!           · length u32 · storage encoding of the message
+//! flags   = bit 0: delivered · bit 1: durable · bit 2: the TTL is set
+//! ```
+//!
+//! Integers are little-endian.
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use model::DecodeError;
+use model::id::{QueueId, Seq};
+use model::message::Message;
+use model::time::Millis;
+use serde::{Deserialize, Serialize};
+
+use crate::view::report::queue_id;
+
+/// The global parameter that exists while a restore is unfinished. Its value identifies the run.
+pub const RESTORE_PARAMETER: &str = "restore_in_progress";
+
+/// A request for one page.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub struct BrowseQuery {
+    #[serde(with = "queue_id")]
+    pub queue: QueueId,
+    pub cursor: Cursor,
+    /// The page also ends when it reaches [`Page::TARGET_BYTES`].
+    pub max_messages: usize,
+    /// Truncates bodies to this size, keeping UTF-8 valid.
+    pub max_body_bytes: Option<usize>,
+}
+
+/// Selects messages. The broker keeps no state for a cursor.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Cursor {
+    /// Messages in all states, in order of arrival. The page reflects every confirmed publish.
+    Range(SeqRange),
+    /// The ready message at a zero-based position in delivery order. Does not wake a hibernating
+    /// queue, and may therefore be served by a deposed leader.
+    Position(u64),
+}
+
+/// An inclusive range of sequence numbers. It stays valid across restarts and failovers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SeqRange {
+    pub first: u64,
+    pub last: u64,
+}
+
+impl SeqRange {
+    pub const ALL: Self = Self { first: 0, last: u64::MAX };
+}
+
+/// The state of a message in its queue. The last four are pending dead letters, by reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MessageState {
+    Ready,
+    Unacknowledged,
+    Delayed,
+    Rejected,
+    Expired,
+    MaxLen,
+    DeliveryLimit,
+}
+
+impl MessageState {
+    /// In the order of the discriminants, on which the encoding depends.
+    const ALL: [Self; 7] = [
+        Self::Ready,
+        Self::Unacknowledged,
+        Self::Delayed,
+        Self::Rejected,
+        Self::Expired,
+        Self::MaxLen,
+        Self::DeliveryLimit,
+    ];
+
+    pub fn is_dead_letter(self) -> bool {
+        !matches!(self, Self::Ready | Self::Unacknowledged | Self::Delayed)
+    }
+}
+
+/// A message as its queue stores it.
+#[derive(Debug, Clone)]
+pub struct BrowsedMessage {
+    pub seq: Seq,
+    pub state: MessageState,
+    /// Whether the message was ever delivered.
+    pub delivered: bool,
+    /// Whether the message survives a restart.
+    pub durable: bool,
+    /// Number of failed deliveries.
+    pub delivery_count: u32,
+    /// The TTL that remained when the message was read.
+    pub ttl: Option<Millis>,
+    /// The body size before truncation.
+    pub body_bytes: u32,
+    pub message: Message,
+}
+
+impl BrowsedMessage {
+    /// The bytes that the message takes in an encoded page.
+    pub fn encoded_len(&self) -> usize {
+        30 + self.message.encoded_len()
+    }
+}
+
+/// The response to a [`BrowseQuery`].
+#[derive(Debug, Clone, Default)]
+pub struct Page {
+    pub messages: Vec<BrowsedMessage>,
+    /// The rest of the range, or `None` at its end. Excludes messages published after the first
+    /// page, so that a reader finishes however fast the queue grows.
+    pub next: Option<SeqRange>,
+}
+
+impl Page {
+    /// A page exceeds this encoded size by at most one message.
+    pub const TARGET_BYTES: usize = 1 << 20;
+    const VERSION: u8 = 1;
+
+    pub fn encode(&self) -> Vec<u8> {
+        let length: usize = self.messages.iter().map(BrowsedMessage::encoded_len).sum();
+        let mut out = Vec::with_capacity(18 + length);
+        out.put_slice(&[Self::VERSION, self.next.is_some().into()]);
+        if let Some(next) = self.next {
+            out.put_u64_le(next.first);
+            out.put_u64_le(next.last);
+        }
+        for entry in &self.messages {
+            out.put_u64_le(entry.seq.0);
+            out.put_u8(entry.state as u8);
+            out.put_u8(
+                u8::from(entry.delivered)
+                    | (u8::from(entry.durable) << 1)
+                    | (u8::from(entry.ttl.is_some()) << 2),
+            );
+            out.put_u32_le(entry.delivery_count);
+            out.put_u64_le(entry.ttl.unwrap_or_default().0);
+            out.put_u32_le(entry.body_bytes);
+            let length = u32::try_from(entry.message.encoded_len());
+            out.put_u32_le(length.expect("messages are smaller than 4 GiB"));
+            entry.message.encode_into(&mut out);
+        }
+        out
+    }
+
+    /// Decodes the output of [`Page::encode`] without copying the messages.
+    pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
+        if bytes.try_get_u8()? != Self::VERSION {
+            return Err(DecodeError("unsupported page version"));
+        }
+        let mut page = Self::default();
+        if bytes.try_get_u8()? != 0 {
+            page.next =
+                Some(SeqRange { first: bytes.try_get_u64_le()?, last: bytes.try_get_u64_le()? });
+        }
+        while bytes.has_remaining() {
+            let seq = Seq(bytes.try_get_u64_le()?);
+            let state = MessageState::ALL.get(usize::from(bytes.try_get_u8()?)).copied();
+            let (flags, delivery_count) = (bytes.try_get_u8()?, bytes.try_get_u32_le()?);
+            let (ttl, body_bytes) = (Millis(bytes.try_get_u64_le()?), bytes.try_get_u32_le()?);
+            let length = bytes.try_get_u32_le()? as usize;
+            if length > bytes.len() {
+                return Err(DecodeError("truncated message"));
+            }
+            page.messages.push(BrowsedMessage {
+                seq,
+                state: state.ok_or(DecodeError("unknown message state"))?,
+                delivered: flags & 1 != 0,
+                durable: flags & 2 != 0,
+                delivery_count,
+                ttl: (flags & 4 != 0).then_some(ttl),
+                body_bytes,
+                message: Message::decode(bytes.split_to(length))?,
+            });
+        }
+        Ok(page)
+    }
+}
+
+/// The reason a page could not be read. The same query may succeed later.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum BrowseError {
+    #[error("the queue has no leader")]
+    NoLeader,
+    /// The node has lost its leadership, majority or lease, or has not opened the queue yet.
+    #[error("node '{0}' is not serving the queue")]
+    NotServing(String),
+    #[error("node '{0}', which stores the queue, is down or did not respond")]
+    Unreachable(String),
+    #[error("node '{node}' cannot read message {seq} from disk; check that node's log and disk")]
+    Unreadable { node: String, seq: u64 },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Backup files contain these bytes, so changing them requires a new version.
+    #[test]
+    fn page_encoding_is_stable() {
+        let golden: &[u8] = &[
+            1, 0, 9, 0, 0, 0, 0, 0, 0, 0, 4, 6, 2, 0, 0, 0, 50, 0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0,
+            13, 0, 0, 0, 4, 0, 2, 0, 0, 0, 1, b'x', 1, b'k', 0, 0, b'!',
+        ];
+        let page = Page::decode(golden.into()).unwrap();
+        assert_eq!(page.encode(), golden);
+        let [entry] = &page.messages[..] else { panic!("{page:?}") };
+        assert_eq!((entry.seq, entry.state), (Seq(9), MessageState::Expired));
+        assert_eq!((entry.delivered, entry.durable, entry.delivery_count), (false, true, 2));
+        assert_eq!((entry.ttl, entry.message.body()), (Some(Millis(50)), &b"!"[..]));
+        assert_eq!(2 + entry.encoded_len(), golden.len());
+        for length in 3..golden.len() {
+            assert!(Page::decode(golden[..length].into()).is_err(), "cut at {length}");
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! Reads pages of messages from the node that serves a queue, and restores them from a backup.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::admin_request::{self, AdminRequest};
+use admin_api::browse::{
+    BrowseError, BrowseQuery, BrowsedMessage, Cursor, MessageState, Page, SeqRange,
+};
+use admin_api::view::message::PeekedMessage;
+use amq_protocol_types::AMQPValue;
+use metadata::objects::queue::{Queue, QueueKind};
+use metadata::refusal::Refusal;
+use model::id::{NodeId, QueueId};
+use model::message::Message;
+use model::time::{Millis, Timestamp};
+use queue_core::command::RestoredState;
+use queue_core::effect::DeadLetterReason;
+use queue_core::queue::browse::Stage;
+use queue_shard::browse::{BrowseBatch, BrowseEntry, BrowseRequest};
+use queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, QueueOp};
+use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
+use queue_shard::router::Router;
+use queue_shard::spec::journal_owner;
+use queue_shard::{cc_bcc, dead_letter};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use crate::admin::rpc;
+use crate::node::Node;
+
+/// How long a queue may take to respond to one operation.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long another node may take to return a page.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
+/// An estimate of the memory for a page and for the journal records that contain its messages.
+const READ_BYTES: u64 = 4 * Page::TARGET_BYTES as u64;
+/// A read also fails if the message is settled or relocated meanwhile. A message counts as
+/// unreadable only if the queue keeps listing it.
+const MAX_READ_ATTEMPTS: u32 = 3;
+
+/// Reads a page from the node that leads or hosts the queue.
+pub(super) async fn browse(node: &Node, query: BrowseQuery) -> Result<Page, BrowseError> {
+    let server = find_server(node, query).await.ok_or(BrowseError::NoLeader)?;
+    if server == node.cluster.local.node {
+        return browse_local(node, query).await;
+    }
+    let unreachable = || BrowseError::Unreachable(node.router.state().node_name(server));
+    let response = rpc::send(node, server, AdminRequest::Browse(query), PAGE_TIMEOUT).await;
+    let response = response.ok_or_else(unreachable)?;
+    Page::decode(response.clone())
+        .map_err(|_| admin_request::decode(&response).unwrap_or_else(|_| unreachable()))
+}
+
+async fn find_server(node: &Node, query: BrowseQuery) -> Option<NodeId> {
+    let state = node.router.state();
+    let queue = state.queue_by_id(query.queue)?;
+    match (queue.kind, &queue.journal) {
+        (QueueKind::Classic, None) => Some(queue.home),
+        (QueueKind::Classic, Some(journal)) => Some(state.journal(journal)?.home()),
+        (QueueKind::Quorum, _) => {
+            let leader = node.members.find_leader(queue.id).await;
+            if leader.is_some() || matches!(query.cursor, Cursor::Position(_)) {
+                return leader;
+            }
+            // A hibernating group elects a leader only for a pending command.
+            probe(node, queue.id).await?;
+            node.members.find_leader(queue.id).await
+        }
+    }
+}
+
+/// Sends a queue a command without effect, as a client would. A reply requires the majority of a
+/// quorum queue or the lease of a journal pair, so this also serves as a read barrier.
+async fn probe(node: &Node, queue: QueueId) -> Option<()> {
+    let count = |reply_tx| Command::Queue(queue, QueueOp::Count { reply_tx });
+    timeout(QUEUE_TIMEOUT, node.gateway.call_shard(queue, count)).await.ok()??.map(drop)
+}
+
+/// Like [`browse`], for a queue that this node leads or hosts.
+pub(super) async fn browse_local(node: &Node, mut query: BrowseQuery) -> Result<Page, BrowseError> {
+    let not_serving = || BrowseError::NotServing(node.config.node.name.clone());
+    let queue = node.router.state().queue_by_id(query.queue).cloned().ok_or_else(not_serving)?;
+    if let Cursor::Range(_) = query.cursor {
+        probe(node, queue.id).await.ok_or_else(not_serving)?;
+    }
+    let _memory = node.memory.reads.reserve(READ_BYTES).await;
+    let (mut messages, mut free_bytes) = (Vec::new(), Page::TARGET_BYTES);
+    let (mut failed_seq, mut attempts) = (None, 0);
+    loop {
+        let batch = read_batch(node, &queue, query, free_bytes).await.ok_or_else(not_serving)?;
+        if batch.entries.is_empty() {
+            return Ok(Page { messages, next: None });
+        }
+        for entry in batch.entries {
+            let seq = entry.seq.0;
+            let Some(message) = to_browsed(&queue, entry, batch.now, query.max_body_bytes) else {
+                attempts = if failed_seq.replace(seq) == Some(seq) { attempts + 1 } else { 1 };
+                if attempts == MAX_READ_ATTEMPTS {
+                    return Err(BrowseError::Unreadable {
+                        node: node.config.node.name.clone(),
+                        seq,
+                    });
+                }
+                break;
+            };
+            free_bytes = free_bytes.saturating_sub(message.encoded_len());
+            messages.push(message);
+            let Cursor::Range(range) = &mut query.cursor else {
+                return Ok(Page { messages, next: None });
+            };
+            *range = SeqRange { first: seq + 1, last: range.last.min(batch.last_seq.0) };
+            query.max_messages = query.max_messages.saturating_sub(1);
+            if free_bytes == 0 || query.max_messages == 0 {
+                return Ok(Page { messages, next: Some(*range) });
+            }
+        }
+    }
+}
+
+async fn read_batch(
+    node: &Node,
+    queue: &Queue,
+    BrowseQuery { cursor, max_messages, .. }: BrowseQuery,
+    max_bytes: usize,
+) -> Option<BrowseBatch> {
+    let (reply_tx, reply_rx) = oneshot::channel();
+    let request = BrowseRequest { cursor, max_messages, max_bytes: max_bytes as u64, reply_tx };
+    let command = Command::Queue(queue.id, QueueOp::Browse(Box::new(request)));
+    // The published state may be older than the state by which the probe was routed.
+    match node.metadata_store.with_locked_state(|state| journal_owner(state, queue)) {
+        None => node.shards.post(queue.id, Batch::single(command)),
+        Some(owner) if owner.active_node == Some(node.cluster.local) => {
+            node.subsystems.pairs.post(owner.journal, || command);
+        }
+        Some(_) => return None,
+    }
+    timeout(QUEUE_TIMEOUT, reply_rx).await.ok()?.ok()
+}
+
+/// Copies the message, so that the page does not keep whole journal records in memory.
+fn to_browsed(
+    queue: &Queue,
+    BrowseEntry { seq, meta, stage, message }: BrowseEntry,
+    now: Timestamp,
+    max_body_bytes: Option<usize>,
+) -> Option<BrowsedMessage> {
+    let message = message?;
+    Some(BrowsedMessage {
+        seq,
+        state: match (meta.dead_letter_reason, stage) {
+            (Some(reason), _) => dead_letter_state(reason),
+            (None, Stage::Unsettled) => MessageState::Unacknowledged,
+            (None, Stage::Delayed) => MessageState::Delayed,
+            (None, _) => MessageState::Ready,
+        },
+        delivered: meta.delivered,
+        durable: match queue.kind {
+            QueueKind::Classic => queue.durable && Router::delivery_options(&message).persistent,
+            QueueKind::Quorum => true,
+        },
+        delivery_count: meta.delivery_count,
+        ttl: meta.expires_at.map(|expires_at| Millis(expires_at.0.saturating_sub(now.0))),
+        body_bytes: meta.bytes,
+        message: match max_body_bytes {
+            None => message.detach(),
+            Some(max_bytes) => {
+                let body = &message.body()[..truncated_len(message.body(), max_bytes)];
+                let (exchange, routing_key) = (message.exchange(), message.routing_key());
+                Message::from_parts(exchange, routing_key, message.properties(), body)
+            }
+        },
+    })
+}
+
+fn dead_letter_state(reason: DeadLetterReason) -> MessageState {
+    match reason {
+        DeadLetterReason::Rejected => MessageState::Rejected,
+        DeadLetterReason::Expired => MessageState::Expired,
+        DeadLetterReason::MaxLen => MessageState::MaxLen,
+        DeadLetterReason::DeliveryLimit => MessageState::DeliveryLimit,
+    }
+}
+
+/// See [`admin_api::AdminApi::restore_messages`].
+pub(super) async fn restore(
+    node: &Node,
+    queue: QueueId,
+    messages: Vec<BrowsedMessage>,
+) -> Result<(), Refusal> {
+    node.shards.post(queue, Batch::single(Command::Queue(queue, QueueOp::Touch)));
+    if messages.is_empty() {
+        return Ok(());
+    }
+    if node.resource_alarms.is_blocked() {
+        return Err(Refusal::unavailable("a memory or disk alarm is in effect"));
+    }
+    probe(node, queue).await.ok_or_else(|| Refusal::unavailable("the queue is unavailable"))?;
+    let count = u32::try_from(messages.len()).map_err(|_| Refusal::invalid("too many messages"))?;
+    let (confirm_tx, confirm_rx) = oneshot::channel();
+    let confirm = FanoutConfirm::new(count, OnComplete::Wake(confirm_tx));
+    let to_command = move |entry: BrowsedMessage| {
+        let BrowsedMessage { state, delivered, delivery_count, ttl, message, .. } = entry;
+        let dead_letter_reason =
+            DeadLetterReason::ALL.into_iter().find(|reason| dead_letter_state(*reason) == state);
+        Command::Publish(Enqueue {
+            queue,
+            persistent: true,
+            priority: Router::delivery_options(&message).priority,
+            ttl,
+            restored: Some(RestoredState { delivered, delivery_count, dead_letter_reason }),
+            content: Content::Owned(message.detach()),
+            confirm_target: ConfirmTarget::Fanout(Arc::clone(&confirm)),
+        })
+    };
+    let commands = messages.into_iter().map(to_command).collect();
+    node.shards.post(queue, Batch { connection: None, bytes: 0, commands });
+    match confirm_rx.await {
+        Ok(true) => Ok(()),
+        _ => Err(Refusal::precondition("the queue did not confirm all messages")),
+    }
+}
+
+/// See [`admin_api::AdminApi::peek`].
+pub(super) async fn peek(
+    node: &Node,
+    queue: QueueId,
+    position: u64,
+    max_bytes: usize,
+) -> Result<Option<PeekedMessage>, BrowseError> {
+    let cursor = Cursor::Position(position);
+    let query = BrowseQuery { queue, cursor, max_messages: 1, max_body_bytes: Some(max_bytes) };
+    Ok(browse(node, query).await?.messages.pop().map(|entry| {
+        // Unlike a delivery, a peek includes `x-delivery-count` even when it is 0.
+        let count = AMQPValue::LongLongInt(entry.delivery_count.into());
+        let message = cc_bcc::strip_bcc(entry.message);
+        PeekedMessage {
+            message: dead_letter::with_header(&message, "x-delivery-count", count),
+            payload_bytes: entry.body_bytes.into(),
+            redelivered: entry.delivered,
+        }
+    }))
+}
+
+/// Returns the length to truncate `body` to, such that valid UTF-8 stays valid.
+fn truncated_len(body: &[u8], max_bytes: usize) -> usize {
+    match std::str::from_utf8(body) {
+        Ok(text) => text.floor_char_boundary(max_bytes),
+        Err(_) => body.len().min(max_bytes),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::truncated_len;
+
+    #[test]
+    fn truncation_respects_utf8_boundaries() {
+        assert_eq!(truncated_len("aü".as_bytes(), 2), 1);
+        assert_eq!(truncated_len("aü".as_bytes(), 3), 3);
+        assert_eq!(truncated_len("aü".as_bytes(), 64), 3);
+        assert_eq!(truncated_len(&[0xff, 0xfe, 0xfd], 2), 2);
+        assert_eq!(truncated_len(b"", 64), 0);
+    }
+}

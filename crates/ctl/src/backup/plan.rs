@@ -1,0 +1,244 @@
+//! Derives the metadata commands that recreate the definitions of a backup in another deployment.
+
+use std::collections::BTreeMap;
+
+use admin_api::browse::RESTORE_PARAMETER;
+use amq_protocol_types::AMQPValue;
+use metadata::boot::INTERNAL_CLUSTER_ID;
+use metadata::command::{Command, DeclareExchange, DeclareQueue, JournalChange};
+use metadata::objects::Name;
+use metadata::objects::binding::Destination;
+use metadata::objects::exchange::Exchange;
+use metadata::objects::policy::{ApplyTo, Policy};
+use metadata::objects::queue::Queue;
+use metadata::state::State;
+use model::id::NodeId;
+use serde_json::{Map, json};
+
+use super::describe;
+use crate::exit::{CommandError, Result};
+
+/// The commands of a restore, in order.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    /// Applied before the messages.
+    pub(super) objects: Vec<Command>,
+    /// Applied after the messages, so that applications cannot log in to a partial restore.
+    pub(super) access: Vec<Command>,
+    /// Sent as one request, because it may invalidate the credentials in use.
+    pub(super) finish: Vec<Command>,
+    pub(super) warnings: Vec<String>,
+}
+
+/// Names an object that makes `target` non-empty. Users, vhosts and named journals do not count.
+pub(super) fn find_existing_object(target: &State) -> Option<String> {
+    if let Some(queue) = target.all_queues().next() {
+        return Some(describe(queue));
+    }
+    target.vhosts().find_map(|vhost| {
+        let vhost = &vhost.name;
+        let exchanges = target.exchanges(vhost).filter(|exchange| !is_predeclared(exchange));
+        let policies = target.policies(vhost).chain(target.operator_policies(vhost));
+        let (kind, name) = exchanges
+            .map(|exchange| ("exchange", &exchange.name))
+            .chain(policies.map(|policy| ("policy", &policy.name)))
+            .chain(target.bindings(vhost).map(|binding| ("a binding from", &binding.source)))
+            .next()?;
+        Some(format!("{kind} '{name}' in vhost '{vhost}'"))
+    })
+}
+
+fn is_predeclared(exchange: &Exchange) -> bool {
+    exchange.name.is_empty() || exchange.name.starts_with("amq.")
+}
+
+impl Plan {
+    /// Plans a restore by `operator`, and checks that a copy of `target` accepts every command.
+    pub(super) fn new(source: &State, target: &State, operator: &str) -> Result<Self> {
+        let mut plan = Self::default();
+        plan.add_journals(source, target)?;
+        for vhost in source.vhosts() {
+            plan.objects.push(Command::PutVhost((**vhost).clone()));
+            plan.clear_vhost(source, target, &vhost.name);
+            plan.add_queues(source, &vhost.name);
+            plan.add_routing(source, &vhost.name);
+        }
+        let parameters =
+            source.global_parameters().filter(|parameter| &*parameter.name != INTERNAL_CLUSTER_ID);
+        plan.objects
+            .extend(parameters.map(|parameter| Command::PutGlobalParameter((**parameter).clone())));
+        plan.add_users(source, target, operator);
+
+        let mut trial = target.clone();
+        for command in plan.objects.iter().chain(&plan.access).chain(&plan.finish) {
+            command.encode_checked().and_then(|_| trial.apply(command.clone())).map_err(
+                |error| {
+                    CommandError::data(format!(
+                        "the definitions cannot be restored: {}",
+                        error.text
+                    ))
+                },
+            )?;
+        }
+        plan.finish.push(Command::DeleteGlobalParameter { name: RESTORE_PARAMETER.into() });
+        Ok(plan)
+    }
+
+    /// Spreads the named journals that the target lacks over its nodes.
+    fn add_journals(&mut self, source: &State, target: &State) -> Result<()> {
+        let nodes = target.nodes().filter(|node| node.accepts_new_queues());
+        let nodes: Vec<u64> = nodes.map(|node| node.id.0).collect();
+        let missing = source.journals().filter(|journal| target.journal(&journal.name).is_none());
+        for (index, journal) in missing.enumerate() {
+            let name = journal.name.clone();
+            let mut candidates = nodes.iter().copied().cycle().skip(index).take(nodes.len());
+            let node = candidates.next().ok_or_else(|| {
+                CommandError::data(format!("no node of the target can host journal '{name}'"))
+            })?;
+            let is_pair = journal.nodes().count() > 1;
+            let backup = candidates.next().filter(|_| is_pair);
+            if is_pair && backup.is_none() {
+                self.warnings.push(format!(
+                    "journal '{name}' will have no backup node, because only one node can host it"
+                ));
+            }
+            self.objects.push(Command::ChangeJournal(JournalChange::Create {
+                name,
+                uid: format!("{:032x}", rand::random::<u128>()).into(),
+                node,
+                backup: backup.unwrap_or(0),
+                incarnation: rand::random(),
+            }));
+        }
+        Ok(())
+    }
+
+    /// Removes the queues of an interrupted restore, and the settings that affect declarations.
+    fn clear_vhost(&mut self, source: &State, target: &State, vhost: &Name) {
+        for queue in target.queues(vhost) {
+            if source.queue(vhost, &queue.name).is_some_and(|queue| queue.durable) {
+                let (vhost, name) = (vhost.clone(), queue.name.clone());
+                self.objects.push(Command::DeleteQueue { vhost, name, id: None });
+            }
+        }
+        for policy in target.policies(vhost) {
+            let (vhost, name) = (vhost.clone(), policy.name.clone());
+            self.objects.push(Command::DeletePolicy { vhost, name });
+        }
+        self.objects.push(Command::DeleteVhostLimit { vhost: vhost.clone(), limit: None });
+    }
+
+    /// A queue's journal depends on the policies at the time of its declaration, which may have
+    /// changed since. A temporary policy selects the same journal without changing the queue's
+    /// arguments, and spreads the other queues over the nodes.
+    fn add_queues(&mut self, source: &State, vhost: &Name) {
+        let mut by_journal: BTreeMap<Option<&str>, Vec<Command>> = BTreeMap::new();
+        for queue in source.queues(vhost).filter(|queue| queue.durable) {
+            by_journal.entry(queue.journal.as_deref()).or_default().push(declare_queue(queue));
+        }
+        for (journal, declarations) in by_journal {
+            let (key, value) =
+                journal.map_or(("queue-leader-locator", "balanced"), |name| ("x-journal", name));
+            let name = Name::from(RESTORE_PARAMETER);
+            self.objects.push(Command::PutPolicy(Policy {
+                vhost: vhost.clone(),
+                name: name.clone(),
+                pattern: ".*".into(),
+                apply_to: ApplyTo::Queues,
+                definition: Map::from_iter([(key.to_owned(), json!(value))]),
+                priority: 0,
+            }));
+            self.objects.extend(declarations);
+            self.objects.push(Command::DeletePolicy { vhost: vhost.clone(), name });
+        }
+    }
+
+    /// Adds the exchanges, bindings, policies, parameters and limits of a vhost.
+    fn add_routing(&mut self, source: &State, vhost: &Name) {
+        let commands = &mut self.objects;
+        for exchange in source.exchanges(vhost).filter(|exchange| !is_predeclared(exchange)) {
+            commands.push(Command::DeclareExchange(DeclareExchange {
+                vhost: vhost.clone(),
+                name: exchange.name.clone(),
+                kind: exchange.kind.as_str().into(),
+                durable: exchange.durable,
+                auto_delete: exchange.auto_delete,
+                internal: exchange.internal,
+                arguments: exchange.arguments.clone(),
+                user: exchange.user_who_performed_action.clone(),
+            }));
+        }
+        let bindings = source.bindings(vhost).filter(|binding| match &binding.destination {
+            Destination::Queue(name) => {
+                source.queue(vhost, name).is_some_and(|queue| queue.durable)
+            }
+            Destination::Exchange(_) => true,
+        });
+        commands.extend(bindings.map(|binding| Command::Bind((**binding).clone())));
+        commands.extend(source.policies(vhost).cloned().map(Command::PutPolicy));
+        commands.extend(source.operator_policies(vhost).cloned().map(Command::PutOperatorPolicy));
+        for parameter in source.parameters(vhost) {
+            commands.push(Command::PutParameter((**parameter).clone()));
+        }
+        for (limit, value) in source.vhost_limits(vhost) {
+            commands.push(Command::PutVhostLimit { vhost: vhost.clone(), limit, value });
+        }
+    }
+
+    fn add_users(&mut self, source: &State, target: &State, operator: &str) {
+        for user in source.users() {
+            let stage = if &*user.name == operator { &mut self.finish } else { &mut self.access };
+            stage.push(Command::PutUser((**user).clone()));
+            for (limit, value) in source.user_limits(&user.name) {
+                stage.push(Command::PutUserLimit { user: user.name.clone(), limit, value });
+            }
+        }
+        for vhost in source.vhosts() {
+            self.access
+                .extend(source.permissions(&vhost.name).cloned().map(Command::PutPermission));
+            for permission in source.topic_permissions(&vhost.name) {
+                self.access.push(Command::PutTopicPermission((**permission).clone()));
+            }
+        }
+        for user in target.users() {
+            let name = &user.name;
+            self.warnings.push(if source.user(name).is_some() {
+                format!("user '{name}' will get the password and tags from the backup")
+            } else {
+                format!("user '{name}' is not in the backup and is kept; delete it if not needed")
+            });
+            for vhost in source.vhosts().map(|vhost| &vhost.name) {
+                // Otherwise the default user would regain access that was revoked in the source.
+                if source.user(name).is_some()
+                    && source.permission(vhost, name).is_none()
+                    && target.permission(vhost, name).is_some()
+                {
+                    let (vhost, user) = (vhost.clone(), name.clone());
+                    self.access.push(Command::DeletePermission { vhost, user });
+                }
+            }
+        }
+    }
+}
+
+fn declare_queue(queue: &Queue) -> Command {
+    let mut arguments = queue.arguments.clone();
+    if !arguments.contains_key("x-queue-type") {
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue.kind.as_str().into()));
+    }
+    Command::DeclareQueue(DeclareQueue {
+        vhost: queue.vhost.clone(),
+        name: queue.name.clone(),
+        // Permits the reserved prefix of server-named queues.
+        generated: true,
+        durable: true,
+        auto_delete: queue.auto_delete,
+        exclusive_owner: None,
+        arguments,
+        user: queue.user_who_performed_action.clone(),
+        // The node chooses the placement, with as many members as the target allows.
+        home: NodeId(0),
+        members: Vec::new(),
+        offline_members: Vec::new(),
+    })
+}

@@ -1,0 +1,248 @@
+//! Verifies a backup file and restores it.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use admin_api::browse::{Page, RESTORE_PARAMETER};
+use metadata::command::Command;
+use metadata::objects::parameter::GlobalParameter;
+use metadata::objects::queue::Queue;
+use metadata::state::State;
+use metadata::store::dump;
+use model::settings::Overflow;
+use ureq::http::Method;
+
+use super::file::{Kind, Position, Reader};
+use super::plan::{self, Plan};
+use super::{Progress, Totals, decode_page, describe, fetch_definitions, request};
+use crate::client::{Response, elements, encode_segment, error_for_status};
+use crate::exit::{CommandError, Result};
+use crate::output::to_text;
+use crate::run::CommandContext;
+
+/// Each command takes a disk sync, and a request must finish within `--timeout`.
+const COMMANDS_PER_REQUEST: usize = 64;
+
+/// A verified backup file.
+struct Backup {
+    reader: Reader<File>,
+    definitions: State,
+    /// The queues and the positions of their first pages, in file order.
+    queues: Vec<(Arc<Queue>, Position)>,
+    checksum: u32,
+}
+
+pub(super) fn run(
+    cx: &mut CommandContext<'_>,
+    path: &Path,
+    verify_only: bool,
+    restart: bool,
+) -> Result<()> {
+    let (mut backup, verified) = verify(cx, path)
+        .map_err(|error| CommandError::data(format!("{}: {}", path.display(), error.reason)))?;
+    if verify_only {
+        return verified.print_summary(cx, backup.checksum);
+    }
+    let (_, target) = fetch_definitions(cx)?;
+    let run_id = check_target(cx, &target, backup.checksum, restart)?;
+    let plan = Plan::new(&backup.definitions, &target, &cx.arguments.user)?;
+    for warning in &plan.warnings {
+        eprintln!("Warning: {warning}");
+    }
+    let expiring = backup.queues.iter().filter_map(|(queue, _)| {
+        let expires = backup.definitions.effective_queue(queue).expires?;
+        let interval = Duration::from_millis(expires.0 / 4);
+        Some(ExpiringQueue { queue: Arc::clone(queue), interval, touched_at: Instant::now() })
+    });
+    let mut restore = Restore { run_id, expiring: expiring.collect() };
+    let restored = restore.execute(cx, &mut backup, &plan).map_err(|error| {
+        let advice = "The restore is unfinished. Fix the cause, then repeat it with --restart";
+        CommandError::new(error.exit, format!("{}. {advice}", error.reason))
+    })?;
+    restored.print_summary(cx, backup.checksum)
+}
+
+/// Reads and decodes the whole file.
+fn verify(cx: &mut CommandContext<'_>, path: &Path) -> Result<(Backup, Progress)> {
+    let mut reader = Reader::new(File::open(path)?)?;
+    let (Kind::Definitions, snapshot) = reader.read()? else {
+        return Err(reader.damage_error().into());
+    };
+    let definitions = dump::read(&snapshot).map_err(|error| CommandError::data(error.reason))?;
+    let durable = definitions.all_queues().filter(|queue| queue.durable);
+    let mut unseen: BTreeMap<Vec<u8>, Arc<Queue>> =
+        durable.map(|queue| (queue.id.0.to_le_bytes().to_vec(), Arc::clone(queue))).collect();
+    let (mut queues, mut progress) = (Vec::new(), Progress::new("Verifying", unseen.len()));
+    let (mut kind, mut payload) = reader.read()?;
+    while kind == Kind::Queue
+        && let Some(queue) = unseen.remove(&payload)
+    {
+        progress.begin_queue();
+        let (position, mut ready) = (reader.position, Totals::default());
+        (kind, payload) = reader.read()?;
+        while kind == Kind::Page {
+            let page = decode_page(payload)?;
+            ready.add(page.messages.iter().filter(|entry| !entry.state.is_dead_letter()));
+            progress.add(cx, &queue, &page)?;
+            (kind, payload) = reader.read()?;
+        }
+        warn_if_over_limit(&definitions, &queue, ready);
+        queues.push((queue, position));
+    }
+    if kind != Kind::End || !unseen.is_empty() {
+        return Err(reader.damage_error().into());
+    }
+    let checksum = reader.position.checksum;
+    Ok((Backup { reader, definitions, queues, checksum }, progress))
+}
+
+fn warn_if_over_limit(definitions: &State, queue: &Queue, ready: Totals) {
+    let settings = definitions.effective_queue(queue);
+    let drops_head = match settings.overflow {
+        Overflow::DropHead => true,
+        Overflow::RejectPublish => false,
+        Overflow::RejectPublishDlx => queue.kind.capabilities().raft_group,
+    };
+    let is_over_limit = settings.max_length.is_some_and(|max| ready.messages > max)
+        || settings.max_bytes.is_some_and(|max| ready.bytes > max);
+    if drops_head && is_over_limit {
+        eprintln!(
+            "Warning: {} exceeds its length limit once its unacknowledged messages are requeued; \
+             a restore drops or dead-letters the oldest of its {} messages",
+            describe(queue),
+            ready.messages
+        );
+    }
+}
+
+/// Checks that the restore may begin. Returns the ID of the run to replace, or an empty string.
+fn check_target(
+    cx: &CommandContext<'_>,
+    target: &State,
+    checksum: u32,
+    restart: bool,
+) -> Result<String> {
+    let nodes = cx.client.get("nodes")?;
+    if let Some(node) = elements(&nodes).iter().find(|node| node["running"] == false) {
+        let name = to_text(&node["name"]);
+        return Err(CommandError::unavailable(format!("node {name} is down; start it first")));
+    }
+    let run_id = target.global_parameter(RESTORE_PARAMETER).map(|marker| to_text(&marker.value));
+    match (run_id, plan::find_existing_object(target)) {
+        (None, None) => Ok(String::new()),
+        (None, Some(object)) => Err(CommandError::data(format!(
+            "the target is not empty: it has {object}. Restore into a new node or cluster"
+        ))),
+        (Some(run_id), _) if !run_id.starts_with(&format!("{checksum:08x}-")) => {
+            Err(CommandError::data(
+                "the target has an unfinished restore of another backup. Restore into a new node \
+                 or cluster",
+            ))
+        }
+        (Some(run_id), _) if restart => Ok(run_id),
+        (Some(_), _) => Err(CommandError::data(
+            "a restore of this backup is running or was interrupted. Use --restart to delete its \
+             queues, with any messages published to them since, and start again",
+        )),
+    }
+}
+
+/// A queue with `x-expires`, which must be used regularly to outlive the restore.
+struct ExpiringQueue {
+    queue: Arc<Queue>,
+    interval: Duration,
+    touched_at: Instant,
+}
+
+/// One run of a restore.
+struct Restore {
+    /// The value of [`RESTORE_PARAMETER`], which the node compares for every request.
+    run_id: String,
+    expiring: Vec<ExpiringQueue>,
+}
+
+impl Restore {
+    fn execute(
+        &mut self,
+        cx: &mut CommandContext<'_>,
+        backup: &mut Backup,
+        plan: &Plan,
+    ) -> Result<Progress> {
+        cx.print_info("Restoring definitions ...")?;
+        let run_id = format!("{:08x}-{:016x}", backup.checksum, rand::random::<u64>());
+        let marker =
+            GlobalParameter { name: RESTORE_PARAMETER.into(), value: run_id.clone().into() };
+        self.send_commands(cx, &[Command::PutGlobalParameter(marker)])?;
+        self.run_id = run_id;
+        self.apply(cx, &plan.objects)?;
+
+        let mut progress = Progress::new("Restoring", backup.queues.len());
+        // Dead-letter targets are last in the file. Their backlog must precede new dead letters.
+        for (queue, position) in backup.queues.iter().rev() {
+            progress.begin_queue();
+            backup.reader.position = *position;
+            while let (Kind::Page, payload) = backup.reader.read()? {
+                self.touch_expiring(cx)?;
+                if !self.send_page(cx, queue, &payload)? {
+                    break;
+                }
+                progress.add(cx, queue, &decode_page(payload)?)?;
+            }
+        }
+        let (_, target) = fetch_definitions(cx)?;
+        for (queue, _) in &backup.queues {
+            if target.queue(&queue.vhost, &queue.name).is_some() {
+                continue;
+            }
+            if backup.definitions.effective_queue(queue).expires.is_none() {
+                return Err(CommandError::data(format!("{} was deleted", describe(queue))));
+            }
+            // Failing would make a backup with a very short `x-expires` impossible to restore.
+            eprintln!("Warning: {} has expired, along with its messages", describe(queue));
+        }
+        cx.print_info("Restoring users and permissions ...")?;
+        self.apply(cx, &plan.access)?;
+        self.send_commands(cx, &plan.finish)?;
+        Ok(progress)
+    }
+
+    fn apply(&mut self, cx: &CommandContext<'_>, commands: &[Command]) -> Result<()> {
+        for chunk in commands.chunks(COMMANDS_PER_REQUEST) {
+            self.send_commands(cx, chunk)?;
+            self.touch_expiring(cx)?;
+        }
+        Ok(())
+    }
+
+    /// Does not retry, because a failed request may have applied some of the commands.
+    fn send_commands(&self, cx: &CommandContext<'_>, commands: &[Command]) -> Result<()> {
+        let lines: Vec<Vec<u8>> = commands.iter().map(|command| command.encode().into()).collect();
+        let path = format!("restore/definitions?run={}", self.run_id);
+        let (status, body) = cx.client.send_bytes(Method::POST, &path, &lines.join(&b'\n'), &[])?;
+        error_for_status(Response::parse(status, &body)).map(drop)
+    }
+
+    /// Waits until the messages are confirmed. Returns `false` if the queue does not exist.
+    fn send_page(&self, cx: &CommandContext<'_>, queue: &Queue, page: &[u8]) -> Result<bool> {
+        let (vhost, name) = (encode_segment(&queue.vhost), encode_segment(&queue.name));
+        let path = format!("restore/queues/{vhost}/{name}?run={}", self.run_id);
+        let response = request(cx, &Method::POST, &path, page).map_err(|error| {
+            let reason = format!("failed to restore {}: {}", describe(queue), error.reason);
+            CommandError::new(error.exit, reason)
+        })?;
+        Ok(response.is_some())
+    }
+
+    fn touch_expiring(&mut self, cx: &CommandContext<'_>) -> Result<()> {
+        let (mut expiring, now) = (std::mem::take(&mut self.expiring), Instant::now());
+        for entry in expiring.iter_mut().filter(|entry| now - entry.touched_at >= entry.interval) {
+            self.send_page(cx, &entry.queue, &Page::default().encode())?;
+            entry.touched_at = now;
+        }
+        self.expiring = expiring;
+        Ok(())
+    }
+}

@@ -1,0 +1,161 @@
+//! `/backup` and `/restore`: the requests of `leveretctl backup` and `leveretctl restore`.
+
+use admin_api::AdminApi;
+use admin_api::browse::{BrowseQuery, Cursor, Page, RESTORE_PARAMETER, SeqRange};
+use amqp_codec::properties::Properties;
+use axum::http::StatusCode;
+use bytes::{Bytes, BytesMut};
+use memory_budget::Reservation;
+use metadata::command::{Command, JournalChange};
+use metadata::store::dump;
+use model::id::QueueId;
+use utoipa_axum::routes;
+
+use super::access::Access;
+use super::context::RequestContext;
+use super::router::{BodyKind, Route};
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
+
+/// Bounds the per-message overhead of a page of small messages.
+const MAX_PAGE_MESSAGES: usize = 4096;
+
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Administrator, routes!(read_definitions)),
+        Route::new(Access::Administrator, routes!(read_messages)),
+        Route::new(Access::Administrator, routes!(restore_definitions)).body(BodyKind::Backup),
+        Route::new(Access::Administrator, routes!(restore_messages)).body(BodyKind::Backup),
+    ]
+}
+
+/// A response body that counts against the memory budget until it has been sent.
+struct ReservedBody {
+    bytes: Vec<u8>,
+    _memory: Reservation,
+}
+
+impl AsRef<[u8]> for ReservedBody {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+fn respond(bytes: Vec<u8>, mut memory: Reservation) -> ApiResponse {
+    memory.resize(bytes.len() as u64);
+    ApiResponse::Binary(Bytes::from_owner(ReservedBody { bytes, _memory: memory }))
+}
+
+fn queue_not_found() -> ApiError {
+    ApiError::new(StatusCode::NOT_FOUND, "not_found", "queue_not_found")
+}
+
+/// Returns a binary snapshot of the metadata, including password hashes.
+#[utoipa::path(get, path = "/backup/definitions")]
+async fn read_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    cx.node.sync_metadata().await?;
+    tracing::info!(target: "audit", by = cx.username(), "read definitions for a backup or restore");
+    let memory = cx.node.memory().http.reserve(0).await;
+    let mut snapshot = BytesMut::new();
+    dump::write(&cx.node.state(), &mut snapshot);
+    Ok(respond(snapshot.into(), memory))
+}
+
+/// Returns a binary page of the messages with sequence numbers from `first` to `last`.
+#[utoipa::path(get, path = "/backup/queues/{id}",
+    params(("first" = u64, Query), ("last" = u64, Query)))]
+async fn read_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let parse = |text: Option<&str>| {
+        let number = text.and_then(|text| text.parse::<u64>().ok());
+        number.ok_or_else(|| ApiError::bad_request("the queue ID, first and last must be numbers"))
+    };
+    let queue = QueueId(parse(cx.param("id"))?);
+    let (first, last) = (parse(cx.query.get("first"))?, parse(cx.query.get("last"))?);
+    if cx.state.queue_by_id(queue).is_none() {
+        // The client takes 404 to mean that the queue was deleted, so the state must be current.
+        cx.node.sync_metadata().await?;
+        cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
+    }
+    let memory = cx.node.memory().http.reserve(2 * Page::TARGET_BYTES as u64).await;
+    let cursor = Cursor::Range(SeqRange { first, last });
+    let query =
+        BrowseQuery { queue, cursor, max_messages: MAX_PAGE_MESSAGES, max_body_bytes: None };
+    let page = cx.node.browse(query).await;
+    Ok(respond(page.map_err(|error| ApiError::unavailable(error.to_string()))?.encode(), memory))
+}
+
+/// Fences a restore that another run has replaced. Before the first run, `run` is empty.
+fn check_run<N>(cx: &RequestContext<N>) -> ApiResult<()> {
+    let marker = cx.state.global_parameter(RESTORE_PARAMETER);
+    let current = marker.and_then(|marker| marker.value.as_str()).unwrap_or_default();
+    if cx.query.get("run") == Some(current) {
+        return Ok(());
+    }
+    Err(ApiError::bad_request("this restore was cancelled or replaced by another restore"))
+}
+
+/// Applies encoded metadata commands, one per line, and waits until all nodes have applied them.
+#[utoipa::path(post, path = "/restore/definitions", params(("run" = String, Query)),
+    responses((status = 204)))]
+async fn restore_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    check_run(&cx)?;
+    for line in cx.raw_body.split(|byte| *byte == b'\n') {
+        let command =
+            Command::decode(line).map_err(|error| ApiError::bad_request(error.to_string()))?;
+        if !is_definition(&command) {
+            return Err(ApiError::bad_request("the command is not allowed in a restore"));
+        }
+        cx.submit(command).await?;
+    }
+    // A node that lacks a binding or policy would drop the dead letters that are restored next.
+    cx.node.sync_peer_metadata().await?;
+    Ok(ApiResponse::NoContent)
+}
+
+/// Excludes the commands on which the safety of replication depends.
+fn is_definition(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::PutVhost(_)
+            | Command::PutVhostLimit { .. }
+            | Command::DeleteVhostLimit { .. }
+            | Command::PutUser(_)
+            | Command::PutUserLimit { .. }
+            | Command::PutPermission(_)
+            | Command::DeletePermission { .. }
+            | Command::PutTopicPermission(_)
+            | Command::DeclareExchange(_)
+            | Command::DeclareQueue(_)
+            | Command::DeleteQueue { .. }
+            | Command::Bind(_)
+            | Command::PutPolicy(_)
+            | Command::DeletePolicy { .. }
+            | Command::PutOperatorPolicy(_)
+            | Command::PutParameter(_)
+            | Command::PutGlobalParameter(_)
+            | Command::DeleteGlobalParameter { .. }
+            | Command::ChangeJournal(JournalChange::Create { .. })
+    )
+}
+
+/// Appends a binary page of messages to a queue. After 503, none of them was enqueued.
+#[utoipa::path(post, path = "/restore/queues/{vhost}/{name}", params(("run" = String, Query)),
+    responses((status = 204)))]
+async fn restore_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    check_run(&cx)?;
+    if cx.state.global_parameter(RESTORE_PARAMETER).is_none() {
+        return Err(ApiError::bad_request("no restore is in progress"));
+    }
+    let [vhost, name] = cx.params();
+    let queue = cx.state.queue(vhost, name).ok_or_else(queue_not_found)?.id;
+    let page = Page::decode(cx.raw_body.clone())
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
+    if page.messages.iter().any(|entry| Properties::parse(entry.message.properties()).is_err()) {
+        return Err(ApiError::bad_request("a message has malformed properties"));
+    }
+    let result = cx.node.restore_messages(queue, page.messages).await;
+    // Publishes to a deleted queue are confirmed.
+    cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
+    result?;
+    Ok(ApiResponse::NoContent)
+}

@@ -1,0 +1,27 @@
+//! Reads the messages of a quorum queue without changing them.
+
+use model::id::QueueId;
+use queue_shard::browse::BrowseRequest;
+use queue_shard::context::ShardContext;
+
+use super::Replica;
+use super::read::{MAX_READ_BYTES, ReadBatch};
+
+impl Replica {
+    /// Serves the request on the leader, and drops it on a follower.
+    pub(crate) fn browse(&self, cx: &ShardContext, queue: QueueId, request: BrowseRequest) {
+        let Some(leader) = &self.leader else { return };
+        let now = cx.now + leader.clock_offset;
+        let mut batch = request.select(self.machine.queue(), &self.bodies, now);
+        let (mut reads, body_index) = (ReadBatch::default(), self.body_index.lock());
+        let fitting = batch.entries.iter().take_while(|entry| {
+            entry.message.is_some()
+                || reads.add(&body_index, entry.seq, entry.meta.size(), MAX_READ_BYTES)
+        });
+        let count = fitting.count();
+        drop(body_index);
+        batch.entries.truncate(count);
+        let (locations, _) = reads.finish();
+        self.read_in_background(cx, queue, locations, move |bodies| request.reply(batch, bodies));
+    }
+}

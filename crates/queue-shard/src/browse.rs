@@ -1,0 +1,93 @@
+//! The part of [`QueueOp::Browse`](crate::command::QueueOp::Browse) that all queue types share.
+//!
+//! A queue selects a batch and reads the uncached bodies in the background. The bodies go straight
+//! to the caller, which accounts for their memory, so browsing does not disturb the body cache.
+
+use admin_api::browse::Cursor;
+use model::id::Seq;
+use model::message::Message;
+use model::time::Timestamp;
+use queue_core::meta::MessageMeta;
+use queue_core::queue::Queue;
+use queue_core::queue::browse::Stage;
+use tokio::sync::oneshot;
+
+use crate::body_cache::BodyCache;
+use crate::command::send_reply;
+
+/// Bounds the time for which one request occupies the shard.
+const MAX_BATCH_MESSAGES: usize = 512;
+
+/// A request for the first messages at a cursor.
+#[derive(Debug)]
+pub struct BrowseRequest {
+    pub cursor: Cursor,
+    pub max_messages: usize,
+    /// The last message may exceed this limit.
+    pub max_bytes: u64,
+    pub reply_tx: oneshot::Sender<BrowseBatch>,
+}
+
+/// The reply to a [`BrowseRequest`].
+#[derive(Debug)]
+pub struct BrowseBatch {
+    /// In sequence number order. Empty only if the cursor selects no message.
+    pub entries: Vec<BrowseEntry>,
+    /// No message in the queue has a higher sequence number.
+    pub last_seq: Seq,
+    /// The queue's clock, to which expiry times refer.
+    pub now: Timestamp,
+}
+
+/// One message of a [`BrowseBatch`].
+#[derive(Debug)]
+pub struct BrowseEntry {
+    pub seq: Seq,
+    pub meta: MessageMeta,
+    pub stage: Stage,
+    /// `None` if the record is damaged, or was released or relocated before it was read.
+    pub message: Option<Message>,
+}
+
+impl BrowseRequest {
+    /// Selects the messages and fills in the cached bodies.
+    pub fn select(&self, queue: &Queue, bodies: &BodyCache, now: Timestamp) -> BrowseBatch {
+        let to_entry = |(seq, meta, stage)| {
+            let message = bodies.get(seq).map(|body| body.message.clone());
+            BrowseEntry { seq, meta, stage, message }
+        };
+        let entries = match self.cursor {
+            Cursor::Position(position) => {
+                let found = queue.peek(position).into_iter();
+                found.map(|(seq, meta)| to_entry((seq, meta, Stage::Ready))).collect()
+            }
+            Cursor::Range(range) => {
+                let mut bytes = 0;
+                let selected = queue.browse(Seq(range.first)).take_while(|(seq, meta, _)| {
+                    let fits = bytes <= self.max_bytes;
+                    bytes += meta.size();
+                    fits && seq.0 <= range.last
+                });
+                selected
+                    .take(self.max_messages.clamp(1, MAX_BATCH_MESSAGES))
+                    .map(to_entry)
+                    .collect()
+            }
+        };
+        BrowseBatch { entries, last_seq: queue.last_seq().unwrap_or(Seq(0)), now }
+    }
+
+    /// Adds the bodies read from the journal to `batch`, and sends it.
+    pub fn reply(
+        self,
+        mut batch: BrowseBatch,
+        bodies: impl IntoIterator<Item = (Seq, Option<Message>)>,
+    ) {
+        for (seq, message) in bodies {
+            if let Ok(index) = batch.entries.binary_search_by_key(&seq, |entry| entry.seq) {
+                batch.entries[index].message = message;
+            }
+        }
+        send_reply(self.reply_tx, batch);
+    }
+}

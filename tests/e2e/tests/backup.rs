@@ -1,0 +1,273 @@
+//! `leveretctl backup` and `leveretctl restore`, and the commands of their runbook.
+
+use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
+use std::path::Path;
+use std::process::Command;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{fs, thread};
+
+use e2e::client::Client;
+use e2e::client::topology::DURABLE;
+use e2e::cluster::{Cluster, ClusterBuilder, channel, quorum_arguments};
+use e2e::content::{Delivery, Properties};
+use e2e::ctl::leveretctl;
+use e2e::http::Api;
+use e2e::node::{self, NodeBuilder};
+use e2e::pair::await_in_sync;
+use e2e::table;
+use e2e::wait::{until, until_some};
+use serde_json::json;
+
+const QUEUES: [&str; 3] = ["classic", "paired", "quorum"];
+/// Fills more than one page.
+const BACKLOG: usize = 1200;
+
+/// Runs the `sh` blocks of a section of the runbook and returns their output.
+fn run_runbook(section: &str, api: &Api, backup: &Path) -> String {
+    let mut sections = include_str!("../../../docs/runbooks/backup-and-restore.md").split("\n## ");
+    let text = sections.find(|text| text.lines().next() == Some(section)).unwrap();
+    let script: String = text.split("```").filter_map(|block| block.strip_prefix("sh\n")).collect();
+    let binaries = node::binary().with_file_name("");
+    let output = Command::new("sh")
+        .args(["-ec", &script])
+        .env("PATH", format!("{}:{}", binaries.display(), std::env::var("PATH").unwrap()))
+        .env("LEVERET_URL", format!("http://{}", api.address))
+        .env("BACKUP", backup)
+        .output()
+        .unwrap();
+    assert!(output.status.success(), "{section}: {output:?}");
+    String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
+}
+
+#[track_caller]
+fn assert_fails(api: &Api, args: &[&str], path: &Path, reason: &str) {
+    let output = leveretctl(api, &[args, &[path.to_str().unwrap()]].concat());
+    assert!(output.code != 0 && output.error.contains(reason), "{output:?}");
+}
+
+fn properties() -> Properties {
+    Properties {
+        headers: Some(table! { "origin" => "test" }),
+        expiration: Some("86400000".into()),
+        user_id: Some("guest".into()),
+        ..Properties::persistent()
+    }
+}
+
+fn body(number: usize) -> String {
+    format!("<{number}>{:1000}", "")
+}
+
+/// Starts three nodes, with a backlog in a queue of each type on the first.
+fn start_source() -> Cluster {
+    let cluster = ClusterBuilder::new().start();
+    let api = cluster.api(0);
+    assert_eq!(api.put("journals/j", &json!({"node": "n0", "backup": "n1"})).status, 201);
+    await_in_sync(&cluster, 0);
+    api.put("policies/%2F/p", &json!({"pattern": "paired", "definition": {"x-journal": "j"}}));
+    let mut client = cluster.channel(0);
+    client.declare_exchange(1, "events", "fanout", DURABLE, &table! {}).unwrap();
+    for (queue, arguments) in QUEUES.into_iter().zip([table! {}, table! {}, quorum_arguments()]) {
+        client.declare_queue(1, queue, DURABLE, &arguments).unwrap();
+        client.bind(1, queue, "events", "", &table! {}).unwrap();
+    }
+    assert_eq!(api.delete("policies/%2F/p").status, 204);
+    client.confirm_select(1).unwrap();
+    for number in 0..BACKLOG {
+        client.publish(1, "events", "key", &properties(), body(number)).unwrap();
+    }
+    assert_eq!(client.collect_confirms(1, BACKLOG).unwrap().acked().len(), BACKLOG);
+    cluster
+}
+
+fn parse_number(text: &str) -> Option<usize> {
+    text.trim_start_matches('<').split_once('>')?.0.parse().ok()
+}
+
+fn drain_texts(client: &mut Client, queue: &str) -> Vec<String> {
+    client.drain_queue(1, queue).unwrap().iter().map(Delivery::text).collect()
+}
+
+#[test]
+fn cluster_under_load_is_restored_into_one_node() {
+    let cluster = start_source();
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("backup");
+    let mut holder = cluster.channel(1);
+    for queue in QUEUES {
+        holder.await_get_unacked(1, queue);
+    }
+    let (mut client, api, rounds) = (cluster.channel(1), cluster.api(2), AtomicUsize::new(0));
+    let rounds_before = thread::scope(|scope| {
+        let backup = scope.spawn(|| {
+            until("the load has started", || rounds.load(Ordering::SeqCst) > 0);
+            let rounds_before = rounds.load(Ordering::SeqCst);
+            run_runbook("Take a backup", &api, &path);
+            rounds_before
+        });
+        // Each round publishes one message and consumes one from every queue.
+        client.tx_select(1).unwrap();
+        for round in (0..BACKLOG / 3).take_while(|_| !backup.is_finished()) {
+            client.publish(1, "events", "key", &properties(), body(BACKLOG + round)).unwrap();
+            client.tx_commit(1).unwrap();
+            for queue in QUEUES {
+                assert_eq!(client.await_get(1, queue).text(), body(round + 1));
+            }
+            rounds.fetch_add(1, Ordering::SeqCst);
+        }
+        backup.join().unwrap()
+    });
+    let rounds = rounds.into_inner();
+    assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    for queue in QUEUES {
+        let remaining = cluster.channel(0).consume_ready(1, queue).unwrap();
+        assert!(remaining.iter().map(Delivery::text).eq((rounds + 1..BACKLOG + rounds).map(body)));
+        assert!(remaining.iter().all(|delivery| !delivery.redelivered), "{queue}");
+    }
+    drop(cluster);
+
+    let mut target = ClusterBuilder::new().size(1).start();
+    let output = run_runbook("Restore a backup", &target.api(0), &path);
+    assert!(output.contains("journal 'j' will have no backup node"), "{output}");
+    assert_eq!(target.api(0).delete("journals/j").status, 400, "the journal has its queue");
+    target.kill(0);
+    target.start(0);
+    for queue in QUEUES {
+        target.await_depth(0, queue, 1);
+        let restored = target.channel(0).consume_ready(1, queue).unwrap();
+        let numbers: Vec<usize> =
+            restored.iter().map(|delivery| parse_number(&delivery.text()).unwrap()).collect();
+        assert!(numbers[0] == 0 && restored[0].redelivered, "the unacknowledged message is first");
+        let (first, last) = (numbers[1], *numbers.last().unwrap());
+        assert!(first <= rounds + 1 && last + 1 >= BACKLOG + rounds_before, "{first}..={last}");
+        assert!(numbers[1..].iter().copied().eq(first..=last), "{queue}: {numbers:?}");
+        for delivery in &restored[restored.len() - BACKLOG / 4..] {
+            assert_eq!((&*delivery.exchange, &*delivery.routing_key), ("events", "key"));
+            assert_eq!(delivery.properties, properties());
+        }
+    }
+}
+
+#[test]
+fn cursor_survives_failover_and_unavailable_queue_fails_backup() {
+    let mut cluster = start_source();
+    let api = cluster.api(2);
+    let definitions = api.get("backup/definitions").text();
+    let read_page = |queue: &str, first: u64, last: u64| {
+        let (before, _) =
+            definitions.split_once(&format!(r#","vhost":"/","name":"{queue}""#)).unwrap();
+        let id = before.rsplit(':').next().unwrap();
+        until_some("the queue is readable", || {
+            let response = api.get(&format!("backup/queues/{id}?first={first}&last={last}"));
+            (response.status == 200).then_some(response)
+        })
+    };
+    let first_pages = ["paired", "quorum"].map(|queue| (queue, read_page(queue, 0, u64::MAX)));
+    cluster.kill(0);
+    for (queue, page) in first_pages {
+        let field = |at: usize| u64::from_le_bytes(page.body[at..at + 8].try_into().unwrap());
+        let text = page.text() + &read_page(queue, field(2), field(10)).text();
+        let bodies = text.split('<').filter(|part| part.contains(">        "));
+        assert!(bodies.filter_map(parse_number).eq(0..BACKLOG), "{queue}");
+    }
+    let directory = tempfile::tempdir().unwrap();
+    let reason = "failed to read queue 'classic' in vhost '/'";
+    assert_fails(&api, &["-t", "3", "backup"], &directory.path().join("backup"), reason);
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
+}
+
+#[test]
+fn restore_keeps_message_states_and_refuses_unsafe_input() {
+    let source = NodeBuilder::new().start();
+    let (api, mut client) = (Api::new(source.http), channel(source.amqp).unwrap());
+    let arguments = table! {
+        "x-queue-type" => "quorum",
+        "x-overflow" => "reject-publish",
+        "x-dead-letter-exchange" => "amq.fanout",
+        "x-dead-letter-strategy" => "at-least-once",
+        "x-delayed-retry-type" => "all",
+        "x-delayed-retry-min" => 3_600_000,
+    };
+    client.declare_queue(1, "work", DURABLE, &arguments).unwrap();
+    for (text, requeue) in [("dead", false), ("delayed", true)] {
+        client.publish_to_queue(1, "work", text).unwrap();
+        let tag = client.await_get_unacked(1, "work").tag;
+        client.reject(1, tag, requeue).unwrap();
+    }
+    for (queue, overflow) in [("rejecting", "reject-publish"), ("dropping", "drop-head")] {
+        let arguments = table! { "x-max-length" => 1, "x-overflow" => overflow };
+        client.declare_queue(1, queue, DURABLE, &arguments).unwrap();
+        client.publish(1, "", queue, &Properties::default(), "transient").unwrap();
+        for text in ["unacked", "ready"] {
+            client.await_get_unacked(1, queue);
+            client.publish_to_queue(1, queue, text).unwrap();
+        }
+        client.inspect_queue(1, queue).unwrap();
+    }
+    let (path, other) = (source.temp_dir().join("backup"), source.temp_dir().join("other"));
+    let output = run_runbook("Take a backup", &api, &path);
+    assert!(output.contains("queue 'dropping' in vhost '/' exceeds its length limit"), "{output}");
+    assert_fails(&api, &["backup"], &path, "exists");
+    assert_fails(&api, &["restore", "--restart"], &path, "the target is not empty");
+
+    let target = ClusterBuilder::new().start();
+    let (api, mut bytes) = (target.api(1), fs::read(&path).unwrap());
+    let near_end = bytes.len() - 20;
+    fs::write(&other, &bytes[..near_end]).unwrap();
+    assert_fails(&api, &["restore"], &other, "the backup is incomplete");
+    bytes[near_end] ^= 1;
+    fs::write(&other, &bytes).unwrap();
+    assert_fails(&api, &["restore"], &other, "the backup is damaged");
+    api.put("users/guest", &json!({"password": "temporary", "tags": "administrator"}));
+    let restored =
+        leveretctl(&api, &["--password", "temporary", "restore", path.to_str().unwrap()]);
+    assert_eq!(restored.code, 0, "{restored:?}");
+
+    // With the marker, the target looks as if the last request had failed.
+    let run_id = format!("{}-0", restored.stdout.split_whitespace().last().unwrap());
+    let marked = api.put("global-parameters/restore_in_progress", &json!({"value": run_id}));
+    assert_eq!(marked.status, 201, "the password from the backup applies");
+    assert!(api.post("restore/queues/%2F/work?run=old", &json!({})).reason().contains("replaced"));
+    assert_fails(&api, &["restore"], &path, "Use --restart");
+    run_runbook("Repeat an interrupted restore", &api, &path);
+
+    let mut client = target.channel(0);
+    assert_eq!(target.queue_info(0, "work")["members"].as_array().unwrap().len(), 3);
+    assert_eq!(drain_texts(&mut client, "rejecting"), ["unacked", "ready"]);
+    assert_eq!(drain_texts(&mut client, "dropping"), ["ready"]);
+    let delayed = api.get_json("queues/quorum/%2F/work/peek/1");
+    assert_eq!(delayed["properties"]["headers"]["x-delivery-count"], 1);
+    assert_eq!(drain_texts(&mut client, "work"), ["delayed"]);
+    client.bind(1, "dropping", "amq.fanout", "", &table! {}).unwrap();
+    let dead = client.await_get(1, "dropping");
+    assert_eq!(dead.text(), "dead");
+    assert_eq!(dead.properties.header("x-first-death-reason"), Some(&"rejected".into()));
+}
+
+#[test]
+fn unreadable_message_fails_backup() {
+    const BODY: &[u8] = b"a body that will be damaged";
+    for arguments in [table! {}, quorum_arguments()] {
+        let mut node = NodeBuilder::new().set("journal.segment_size", "1MiB").start();
+        let (api, mut client) = (Api::new(node.http), channel(node.amqp).unwrap());
+        client.declare_queue(1, "q", DURABLE, &arguments).unwrap();
+        client.confirm_select(1).unwrap();
+        client.publish_to_queue(1, "q", BODY).unwrap();
+        client.collect_confirms(1, 1).unwrap();
+        drop(client);
+        // Empties the body cache.
+        node.restart();
+        let output = run_runbook("Take a backup", &api, &node.temp_dir().join("intact"));
+        assert!(output.contains("messages\t1\n"), "{output}");
+        for entry in fs::read_dir(node.directory.join("journal")).unwrap() {
+            let path = entry.unwrap().path();
+            let bytes = fs::read(&path).unwrap_or_default();
+            if let Some(offset) = bytes.windows(BODY.len()).position(|window| window == BODY) {
+                let file = fs::File::options().write(true).open(path).unwrap();
+                file.write_all_at(b"!", offset as u64).unwrap();
+            }
+        }
+        let reason = "failed to read queue 'q' in vhost '/'";
+        assert_fails(&api, &["-t", "3", "backup"], &node.temp_dir().join("damaged"), reason);
+    }
+}
