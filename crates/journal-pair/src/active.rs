@@ -263,9 +263,9 @@ impl ActiveJournal {
         let Self { uid, replicated, inbox, task, .. } = self;
         pairs.unregister_inbox(uid);
         if let Some(task) = task {
-            let (reply_tx, reply_rx) = oneshot::channel();
+            // A shard that has lost its lease ends without replying.
+            let (reply_tx, _reply_rx) = oneshot::channel();
             inbox.post(Batch::single(Command::Stop { reply_tx }));
-            drop(reply_rx.await);
             drop(task.await);
         }
         inbox.close();

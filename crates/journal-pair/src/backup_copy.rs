@@ -37,8 +37,9 @@ pub(crate) struct BackupCopy {
     pub(crate) compared: Mutex<ComparedPayloads>,
 }
 
-/// The outcome of opening the previous copy.
-type Previous = Result<Option<ReadOnlyJournal>, OpenError>;
+/// The two newest saved copies, opened on demand. The newest can be partial if the state file was
+/// lost during an initial sync.
+type Previous = [Option<Result<Option<ReadOnlyJournal>, OpenError>>; 2];
 
 impl BackupCopy {
     /// Answers lookups in order until the session ends.
@@ -48,10 +49,10 @@ impl BackupCopy {
         mut lookups: UnboundedReceiver<(u64, Lookup)>,
         respond: impl Fn(u64, LookupResult),
     ) -> Option<()> {
-        let mut previous = None;
+        let mut previous = Previous::default();
         loop {
             let Ok(next) = tokio::time::timeout(IDLE_TIMEOUT, lookups.recv()).await else {
-                previous = None;
+                previous = Previous::default();
                 continue;
             };
             let (id, lookup) = next?;
@@ -70,40 +71,45 @@ impl BackupCopy {
                 (result, previous)
             });
             let (result, opened) = answer.await.ok()?;
-            previous = opened.filter(|_| result != LookupResult::Failed);
+            previous = if result == LookupResult::Failed { Previous::default() } else { opened };
             respond(id, result);
         }
     }
 
-    /// Reads a payload from this copy or else from the previous copy. Blocks.
-    fn fetch(&self, previous: &mut Option<Previous>, stream: StreamId, seq: Seq) -> LookupResult {
+    /// Reads a payload from this copy or else from a saved copy. Blocks.
+    fn fetch(&self, previous: &mut Previous, stream: StreamId, seq: Seq) -> LookupResult {
         let mut read = Vec::new();
         self.journal.read(stream, &[seq], &mut read);
-        let otherwise = match read.pop() {
+        let mut otherwise = match read.pop() {
             Some(Ok(payload)) => return LookupResult::Payload(payload),
             Some(Err(ReadError::Missing | ReadError::Corrupt)) => LookupResult::Absent,
             _ => LookupResult::Failed,
         };
-        match previous.get_or_insert_with(|| self.dir.open_previous()) {
-            Ok(Some(previous)) => match previous.read(stream, seq) {
-                Ok(payload) => LookupResult::Payload(payload),
-                Err(ReadError::Missing | ReadError::Corrupt) => otherwise,
-                Err(_) => LookupResult::Failed,
-            },
-            Err(OpenError::Io { .. } | OpenError::ReadOnly { .. }) => LookupResult::Failed,
-            Ok(None) | Err(_) => otherwise,
+        for (skip, slot) in previous.iter_mut().enumerate() {
+            match slot.get_or_insert_with(|| self.dir.open_previous(skip)) {
+                Ok(Some(saved)) => match saved.read(stream, seq) {
+                    Ok(payload) => return LookupResult::Payload(payload),
+                    Err(ReadError::Missing | ReadError::Corrupt) => {}
+                    Err(_) => otherwise = LookupResult::Failed,
+                },
+                Err(OpenError::Io { .. } | OpenError::ReadOnly { .. }) => {
+                    otherwise = LookupResult::Failed;
+                }
+                Ok(None) | Err(_) => {}
+            }
         }
+        otherwise
     }
 
     /// Keeps the payloads of the previous copy that match `digests` for the next chunk. Blocks.
     fn compare(
         &self,
-        previous: &mut Option<Previous>,
+        previous: &mut Previous,
         stream: StreamId,
         digests: &[(Seq, Digest)],
     ) -> LookupResult {
         let (mut found, mut highest) = (ComparedPayloads::new(), Seq(0));
-        if let Ok(Some(previous)) = previous.get_or_insert_with(|| self.dir.open_previous()) {
+        if let Ok(Some(previous)) = previous[0].get_or_insert_with(|| self.dir.open_previous(0)) {
             highest = previous.highest_seq(stream);
             for &(seq, expected) in digests {
                 if let Ok(payload) = previous.read(stream, seq)
@@ -158,9 +164,20 @@ mod tests {
             [(Seq(1), digest(b"same")), (Seq(2), digest(b"reused")), (Seq(3), digest(b"new"))];
         let expected =
             LookupResult::Compared { highest: Seq(2), matches: vec![true, false, false] };
-        assert_eq!(copy.compare(&mut None, stream, &digests), expected);
+        assert_eq!(copy.compare(&mut [None, None], stream, &digests), expected);
         assert_eq!(*copy.compared.lock(), [((stream, Seq(1)), Bytes::from("same"))].into());
-        assert_eq!(copy.fetch(&mut None, stream, Seq(1)), LookupResult::Payload("same".into()));
-        assert_eq!(copy.fetch(&mut None, stream, Seq(3)), LookupResult::Absent);
+        assert_eq!(
+            copy.fetch(&mut [None, None], stream, Seq(1)),
+            LookupResult::Payload("same".into())
+        );
+        assert_eq!(copy.fetch(&mut [None, None], stream, Seq(3)), LookupResult::Absent);
+
+        // A newer, unusable saved copy does not hide the older copy.
+        let newer = format!("journals/orders-{}/saved/none-2/data", JournalUid(7));
+        std::fs::create_dir_all(tmp.path().join(newer)).unwrap();
+        assert_eq!(
+            copy.fetch(&mut [None, None], stream, Seq(1)),
+            LookupResult::Payload("same".into())
+        );
     }
 }

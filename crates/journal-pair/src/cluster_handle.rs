@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
-use std::task::ready;
+use std::task::{Poll, ready};
 
 use bytes::Bytes;
 use journal_activation::file::JournalUid;
@@ -38,8 +38,9 @@ pub(crate) struct PairClusterHandle {
 }
 
 impl PairClusterHandle {
-    /// Runs `shard`, and pauses it while the lease is lapsed. Once the lease has ended, the shard
-    /// runs again so that it can stop, and its responses are dropped.
+    /// Runs `shard`, and pauses it while the lease is lapsed. If a lapsed lease ends, the shard is
+    /// dropped without executing its backlog, because the other node may be active. If the lease
+    /// ends earlier, as when an unpaired journal closes, only the responses are dropped.
     pub(crate) async fn run_under_lease(self: Arc<Self>, shard: impl Future<Output = ()>) {
         let mut shard = pin!(shard);
         poll_fn(|context| {
@@ -49,6 +50,8 @@ impl PairClusterHandle {
                 for (to, response) in held {
                     self.send_response(to, &response);
                 }
+            } else if self.deadline.has_lapsed(lease_clock::now()) {
+                return Poll::Ready(());
             }
             shard.as_mut().poll(context)
         })

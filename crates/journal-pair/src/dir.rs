@@ -20,7 +20,7 @@ use journal::error::OpenError;
 use journal::read_only::ReadOnlyJournal;
 use journal::{atomic_file, audit};
 use journal_activation::copy_state::{CopyState, StateRecord};
-use journal_activation::file::{self, JournalUid};
+use journal_activation::file::{self, JournalUid, StateFileError};
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
 use runtime::disk;
@@ -49,7 +49,7 @@ pub(crate) struct FsJournalDir {
 pub struct DirContents {
     pub record: StateRecord,
     /// The decoding error, if the state file is corrupt.
-    pub state_file_error: Option<String>,
+    pub state_file_error: Option<StateFileError>,
     /// Whether the copy contains no records.
     pub vacant: bool,
     pub saved: Vec<SavedCopy>,
@@ -90,12 +90,12 @@ impl FsJournalDir {
     }
 
     /// Returns the content of the state file, and the reason if it cannot be decoded.
-    pub(super) fn read_state(&self) -> io::Result<(StateRecord, Option<String>)> {
+    pub(super) fn read_state(&self) -> io::Result<(StateRecord, Option<StateFileError>)> {
         Ok(match atomic_file::open(&*disk::current(), &self.path, STATE_FILE)? {
             None => (StateRecord::NONE, None),
             Some(bytes) => match file::decode(self.journal, &bytes) {
                 Ok(record) => (record, None),
-                Err(error) => (StateRecord::NONE, Some(error.to_string())),
+                Err(error) => (StateRecord::NONE, Some(error)),
             },
         })
     }
@@ -326,16 +326,16 @@ impl JournalDir for FsJournalDir {
         Ok(copies)
     }
 
-    fn open_previous(&self) -> Result<Option<ReadOnlyJournal>, OpenError> {
+    fn open_previous(&self, skip: usize) -> Result<Option<ReadOnlyJournal>, OpenError> {
         let saved = self.list_saved().map_err(|source| OpenError::Io {
             dir: self.path.clone(),
             operation: "listing the saved copies".to_owned(),
             source,
         })?;
         let disk = disk::current();
-        let newest =
-            saved.iter().map(|(_, path)| path.join("data")).rfind(|data| disk.exists(data));
-        newest.map(|data| ReadOnlyJournal::open(&*disk, &data)).transpose()
+        let copies = saved.iter().rev().map(|(_, path)| path.join("data"));
+        let found = copies.filter(|data| disk.exists(data)).nth(skip);
+        found.map(|data| ReadOnlyJournal::open(&*disk, &data)).transpose()
     }
 
     fn write_declarations(&self, text: &str) -> io::Result<()> {

@@ -25,7 +25,7 @@ use journal_activation::class::CopyClass;
 use journal_activation::copy_state::{LocalState, StateRecord};
 use journal_activation::diagnostic::Diagnostic;
 use journal_activation::event::{Event, Timer};
-use journal_activation::file::JournalUid;
+use journal_activation::file::{JournalUid, StateFileError};
 use journal_activation::lease::Lease;
 use journal_activation::machine::{ActivationMachine, ActiveMode, PassivePhase, Phase, Settings};
 use journal_activation::register::FencingToken;
@@ -66,6 +66,9 @@ pub use switchover::SwitchoverResult;
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// How long to wait for the active node to accept this node as its backup.
 const REGISTRATION_TIMEOUT: Millis = Millis(2000);
+
+/// How long the active node must be silent before a free lock makes the backup take over.
+const TAKEOVER_SILENCE: Millis = Millis(500);
 
 /// How long registrations are refused after a read error during initial sync.
 const READ_RETRY_DELAY: Millis = Millis(10_000);
@@ -134,7 +137,7 @@ pub(crate) struct DriverParams {
     pub(crate) uid: JournalUid,
     pub(crate) local_state: LocalState,
     /// The decoding error, if the state file is corrupt.
-    pub(crate) state_file_error: Option<String>,
+    pub(crate) state_file_error: Option<StateFileError>,
     pub(crate) saved: Vec<SavedCopy>,
 }
 
@@ -145,7 +148,7 @@ pub(crate) struct Driver {
     uid: JournalUid,
     local_id: NodeId,
     dir: Arc<dyn JournalDir>,
-    state_file_error: Option<String>,
+    state_file_error: Option<StateFileError>,
     lock_client: Arc<LockClient>,
     machine: ActivationMachine,
     limits: Limits,
@@ -167,6 +170,8 @@ pub(crate) struct Driver {
     active: Option<ActiveJournal>,
     serve_task: Option<JoinHandle<()>>,
     backup: Option<BackupSession>,
+    /// When the last message of the `backup` session arrived.
+    last_received_at: Millis,
     registration_deadline: Option<Millis>,
     /// Forwards the durable watermark of the backup copy.
     durable_watcher: Option<JoinHandle<()>>,
@@ -246,6 +251,7 @@ impl Driver {
             active: None,
             serve_task: None,
             backup: None,
+            last_received_at: Millis(0),
             registration_deadline: None,
             durable_watcher: None,
             close_task: None,
@@ -322,7 +328,13 @@ impl Driver {
     }
 
     fn start(&mut self) {
-        if let Some(state_file_error) = &self.state_file_error {
+        if let Some(error @ StateFileError::WrongJournal(_)) = self.state_file_error {
+            tracing::error!(
+                journal = %self.name, %error,
+                "the local copy is neither served nor replaced; check that the correct volume is \
+                 mounted"
+            );
+        } else if let Some(state_file_error) = &self.state_file_error {
             tracing::error!(
                 journal = %self.name, %state_file_error,
                 "failed to decode the state file of the local copy; it will be replaced once \
@@ -484,7 +496,7 @@ impl Driver {
             self.end_backup_session();
             self.step(Event::NotAccepted);
         }
-        self.check_active_holds_lock();
+        self.check_active_holds_lock(now);
         self.check_damage();
         self.check_failback(now);
         self.check_declarations(now);
@@ -538,10 +550,12 @@ impl Driver {
 
     /// Makes an in-sync backup take over once the lock has expired. An active node that cannot
     /// reach the metadata leader does not learn of the expiry, and keeps the session open.
-    fn check_active_holds_lock(&mut self) {
-        // In a switchover, the active node ends the session after its last batch.
+    fn check_active_holds_lock(&mut self, now: Millis) {
+        // In a switchover, the active node ends the session after its last batch. The lock release
+        // travels in the priority lane and can overtake both the batches and `Stopping`.
         if *self.machine.phase() == Phase::Passive(PassivePhase::InSync)
             && !self.timers.contains_key(&Timer::Takeover)
+            && self.last_received_at.0 + TAKEOVER_SILENCE.0 <= now.0
             && self.lock_client.is_released()
         {
             self.step(Event::ActiveLost);
@@ -582,6 +596,7 @@ impl Driver {
             return;
         }
         if self.backup.as_ref().is_some_and(|backup| backup.session() == session) {
+            self.last_received_at = lease_clock::now();
             return self.with_backup(|backup, effects| backup.on_message(message, effects));
         }
         if let Ok(BackupMessage::Register { .. }) = wire::decode_backup_message(message) {

@@ -17,6 +17,8 @@ const NO_EXPIRY: u64 = u64::MAX;
 pub struct LeaseDeadline {
     /// The first instant at which confirms are no longer allowed. 0 means no lease.
     expires_at: AtomicU64,
+    /// The last nonzero value of `expires_at`.
+    last_expiry: AtomicU64,
     /// Woken when `expires_at` changes.
     shard: Mutex<Option<Waker>>,
 }
@@ -47,6 +49,9 @@ impl LeaseDeadline {
     }
 
     fn set(&self, expires_at: u64) {
+        if expires_at != 0 {
+            self.last_expiry.store(expires_at, Ordering::Release);
+        }
         if self.expires_at.swap(expires_at, Ordering::AcqRel) != expires_at
             && let Some(shard) = self.shard.lock().take()
         {
@@ -67,6 +72,11 @@ impl LeaseDeadline {
         }
     }
 
+    /// Returns whether the time of the latest lease, ended or not, has run out.
+    pub(crate) fn has_lapsed(&self, now: Millis) -> bool {
+        self.last_expiry.load(Ordering::Acquire) <= now.0
+    }
+
     /// Returns whether confirms are allowed at `now`.
     pub fn is_valid(&self, now: Millis) -> bool {
         now.0 < self.expires_at.load(Ordering::Acquire)
@@ -76,6 +86,17 @@ impl LeaseDeadline {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn ended_lease_lapses_at_its_expiry_time() {
+        let deadline = LeaseDeadline::default();
+        deadline.set_unlimited();
+        deadline.expire();
+        assert!(!deadline.has_lapsed(Millis(100)));
+        deadline.grant(Millis(100));
+        deadline.expire();
+        assert!(!deadline.has_lapsed(Millis(99)) && deadline.has_lapsed(Millis(100)));
+    }
 
     #[test]
     fn ended_lease_cannot_be_extended() {

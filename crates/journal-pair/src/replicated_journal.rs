@@ -75,6 +75,10 @@ struct ReplicationState {
     last_lsn: Lsn,
     /// The local LSN of the last repaired record.
     last_repair: Lsn,
+    /// The local LSNs of the repairs that may not be durable yet.
+    pending_repairs: BTreeMap<(StreamId, Seq), Lsn>,
+    /// Records whose last read for an initial sync failed with a media error.
+    media_errors: BTreeSet<(StreamId, Seq)>,
     /// Whether the journal is known to have no backup, attached or not.
     is_only_copy: bool,
     stream: Option<BackupStream>,
@@ -145,6 +149,8 @@ impl ReplicatedJournal {
             unsynced: VecDeque::new(),
             last_lsn: Lsn::default(),
             last_repair: Lsn::default(),
+            pending_repairs: BTreeMap::new(),
+            media_errors: BTreeSet::new(),
             is_only_copy: false,
             stream: None,
         };

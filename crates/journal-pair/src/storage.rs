@@ -74,8 +74,8 @@ pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
     /// Describes the saved copies, oldest first.
     fn saved_copies(&self) -> io::Result<Vec<SavedCopy>>;
 
-    /// Opens the newest saved copy, or returns `None` if there is none.
-    fn open_previous(&self) -> Result<Option<ReadOnlyJournal>, OpenError> {
+    /// Opens the newest saved copy after skipping `skip`, or returns `None` if there is none.
+    fn open_previous(&self, _skip: usize) -> Result<Option<ReadOnlyJournal>, OpenError> {
         Ok(None)
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use cluster::{Cluster, channel};
 use journal_activation::copy_state::{CopyMark, CopyState, LocalState};
-use journal_activation::file::JournalUid;
+use journal_activation::file::{JournalUid, StateFileError};
 use metadata::objects::journal::Journal as JournalEntry;
 use metadata::state::State;
 use model::id::NodeId;
@@ -159,8 +159,11 @@ pub(crate) fn local_state(
         None => entry.node == local_id,
     };
     let mut record = contents.record;
-    let is_state_lost = contents.state_file_error.is_some()
-        || (record.state == CopyState::Empty && !contents.vacant);
+    let is_state_lost = match contents.state_file_error {
+        // The data of another journal must not be replaced.
+        Some(error) => !matches!(error, StateFileError::WrongJournal(_)),
+        None => record.state == CopyState::Empty && !contents.vacant,
+    };
     if entry.paired && is_state_lost {
         // A copy of unknown age is never served, and is saved and replaced once the other copy is.
         record.state = CopyState::Marked(CopyMark::Damaged, None);

@@ -27,7 +27,7 @@ const MAX_READ_MESSAGES: usize = 512;
 const MAX_READ_BYTES: u64 = 1024 * 1024;
 
 const READ_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// After this many attempts, which take a minute, an I/O error counts as a bad sector.
+/// After this many attempts, which take a minute, a media error counts as a bad sector.
 pub(super) const MAX_READ_ATTEMPTS: u32 = 240;
 
 impl ClassicQueue {
@@ -178,7 +178,7 @@ impl ClassicQueue {
         if seqs.is_empty() {
             return;
         }
-        if self.failed_read.is_some_and(|(seq, _)| seq == seqs[0]) {
+        if self.failed_read.is_some_and(|(seq, ..)| seq == seqs[0]) {
             // Adjacent records share one read, so the error may belong to another message.
             seqs.truncate(1);
         }
@@ -199,7 +199,7 @@ impl ClassicQueue {
             {
                 continue;
             }
-            self.failed_read.take_if(|(failed, _)| *failed == seq);
+            self.failed_read.take_if(|(failed, ..)| *failed == seq);
             let Some(message) = result.ok().and_then(|bytes| Message::decode(bytes).ok()) else {
                 unreadable.insert(seq);
                 continue;
@@ -218,16 +218,18 @@ impl ClassicQueue {
 
     /// Arranges another attempt to read a message. Returns `false` if the message is lost.
     fn retry_read(&mut self, cx: &ShardContext, seq: Seq, error: &ReadError) -> bool {
-        let previous = self.failed_read.filter(|(failed, _)| *failed == seq);
-        let attempts = previous.map_or(1, |(_, attempts)| attempts.saturating_add(1));
-        self.failed_read = Some((seq, attempts));
+        let previous = self.failed_read.filter(|(failed, ..)| *failed == seq);
+        let (_, attempts, media_errors) = previous.unwrap_or((seq, 0, 0));
+        let attempts = attempts.saturating_add(1);
+        let media_errors = media_errors + u32::from(error.is_damage());
+        self.failed_read = Some((seq, attempts, media_errors));
         let advice = match error {
             _ if attempts == 1 => return true,
             ReadError::Unavailable => {
                 "start the other node of the journal pair, or run `leveretctl journal \
                  remove_backup` to give the message up"
             }
-            _ if attempts >= MAX_READ_ATTEMPTS => return false,
+            _ if media_errors >= MAX_READ_ATTEMPTS => return false,
             _ => "check the disk for errors",
         };
         if attempts % MAX_READ_ATTEMPTS == 2 {

@@ -101,8 +101,9 @@ pub struct ClassicQueue {
     unreadable: u64,
     /// Whether a journal read is in progress or waiting to be retried.
     reading: bool,
-    /// The message whose read is being retried, and the number of failed attempts.
-    failed_read: Option<(Seq, u32)>,
+    /// The message whose read is being retried, and the numbers of failed attempts and of media
+    /// errors among them.
+    failed_read: Option<(Seq, u32, u32)>,
     /// Records to write at the end of the batch.
     puts: Vec<(Seq, RecordMeta, Payload)>,
     releases: Vec<(Seq, Seq)>,

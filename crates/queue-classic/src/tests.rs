@@ -270,11 +270,14 @@ fn no_limit() -> Settings {
 
 #[tokio::test]
 async fn get_skips_an_unreadable_message_only_if_it_is_lost() {
-    let io_error = ReadError::Io(Arc::new(std::io::Error::other("injected")));
+    const EIO: i32 = 5;
+    let io_error = ReadError::Io(Arc::new(std::io::Error::from_raw_os_error(EIO)));
+    let transient = ReadError::Io(Arc::new(std::io::Error::other("injected")));
     for (error, failures, expected) in [
         (ReadError::Corrupt, 1, Seq(2)),
         (io_error.clone(), MAX_READ_ATTEMPTS - 1, Seq(1)),
         (io_error, MAX_READ_ATTEMPTS, Seq(2)),
+        (transient, MAX_READ_ATTEMPTS, Seq(1)),
         (ReadError::Unavailable, 2 * MAX_READ_ATTEMPTS, Seq(1)),
     ] {
         let (mut cx, _inbox) = test_context();
@@ -285,6 +288,8 @@ async fn get_skips_an_unreadable_message_only_if_it_is_lost() {
         queue.bodies.remove_range(Seq(1), Seq(1));
         let (reply_tx, mut reply_rx) = oneshot::channel();
         queue.get(&mut cx, ConnectionId(1), false, u64::MAX, reply_tx);
+        // Waiting for the other copy does not use up an attempt.
+        queue.on_read(&mut cx, vec![(Seq(1), Err(ReadError::Unavailable))]);
         for _ in 0..failures {
             queue.on_read(&mut cx, vec![(Seq(1), Err(error.clone()))]);
         }

@@ -65,6 +65,14 @@ impl Reader {
             let durable = *replicated.durable.borrow();
             let mut results = Vec::with_capacity(seqs.len());
             replicated.journal.read(stream, &seqs, &mut results);
+            // Adjacent records share one read, so an error may belong to another record.
+            for (seq, result) in seqs.iter().zip(&mut results) {
+                if seqs.len() > 1 && matches!(result, Err(ReadError::Io(_))) {
+                    let mut single = Vec::with_capacity(1);
+                    replicated.journal.read(stream, &[*seq], &mut single);
+                    *result = single.remove(0);
+                }
+            }
             if replicated.state.lock().last_repair > durable {
                 // A record reads as missing while it is being rewritten.
                 for result in &mut results {
@@ -101,7 +109,7 @@ impl Reader {
             is_reachable = fetched.is_some();
             match fetched {
                 Some(LookupResult::Payload(payload)) => {
-                    self.rewrite(stream, *seq, payload.clone());
+                    drop(self.rewrite(stream, *seq, payload.clone()));
                     *result = Ok(payload);
                 }
                 Some(LookupResult::Absent) => {}
@@ -115,7 +123,8 @@ impl Reader {
     pub(crate) async fn repair_all(mut self, records: BTreeSet<(StreamId, Seq)>) -> Option<()> {
         for (stream, seq) in records {
             if let LookupResult::Payload(payload) = self.fetch(stream, seq).await? {
-                self.rewrite(stream, seq, payload);
+                // Payloads must not accumulate in the inbox of a paused shard.
+                self.rewrite(stream, seq, payload)?.closed().await;
             }
             // Do not fetch faster than the disk writes.
             let last_repair = self.replicated.upgrade()?.state.lock().last_repair;
@@ -139,28 +148,37 @@ impl Reader {
     }
 
     /// Stores a payload again. The put is made between two batches of the shard, so that it has the
-    /// current metadata and cannot revive a released record.
-    fn rewrite(&self, stream: StreamId, seq: Seq, payload: Bytes) {
+    /// current metadata and cannot revive a released record. The returned channel closes once the
+    /// put has been submitted or discarded.
+    fn rewrite(&self, stream: StreamId, seq: Seq, payload: Bytes) -> Option<oneshot::Sender<()>> {
+        let (done, guard) = oneshot::channel::<()>();
         let replicated = Weak::clone(&self.replicated);
         let put = move |scan: MessageScan| {
+            let _guard = guard;
             let record = scan.records.first().filter(|(found, _)| *found == seq);
             let (Some(&(_, meta)), Some(replicated)) = (record, replicated.upgrade()) else {
                 return;
             };
             let (class, payload) = (PutClass::Bulk, Payload::Bytes(payload));
+            let durable = *replicated.durable.borrow();
             let mut state = replicated.state.lock();
-            if state.gate.is_open() {
-                state.last_repair =
+            state.pending_repairs.retain(|_, lsn| *lsn > durable);
+            // On a full disk, a release cancels only one blocked put of a key.
+            if state.gate.is_open() && !state.pending_repairs.contains_key(&(stream, seq)) {
+                let lsn =
                     replicated.journal.submit(vec![Op::Put { stream, seq, class, meta, payload }]);
+                state.last_repair = lsn;
+                state.pending_repairs.insert((stream, seq), lsn);
             }
         };
-        let Some(replicated) = self.replicated.upgrade() else { return };
+        let replicated = self.replicated.upgrade()?;
         if let Some(session) = replicated.session() {
             replicated.notify_driver(ReplicationEvent::Fetched(QueueId(stream.0), seq), session);
         }
         let scan =
             ClassicEvent::Scan { from: seq, max_records: 1, callback: ScanCallback(Box::new(put)) };
         replicated.inbox.post(Batch::single(Command::internal(QueueId(stream.0), scan)));
+        Some(done)
     }
 
     /// Sends as many of the scanned `records` as fit into a chunk, once `last_lsn` is durable.
@@ -183,6 +201,7 @@ impl Reader {
             last_lsn = self.replicated.upgrade()?.state.lock().last_repair;
         };
         self.repair(stream, &seqs, &mut results, None).await;
+        self.replicated.upgrade()?.track_media_errors(stream, &seqs, &mut results);
         let mut payloads = Vec::with_capacity(seqs.len());
         for (seq, result) in seqs.into_iter().zip(results) {
             match result {
@@ -239,6 +258,19 @@ impl Reader {
 }
 
 impl ReplicatedJournal {
+    /// Treats a record as corrupt if its media error also occurred in the previous initial sync. A
+    /// transient error must not leave an in-sync backup without the record.
+    fn track_media_errors(&self, stream: StreamId, seqs: &[Seq], results: &mut [ReadResult]) {
+        let mut state = self.state.lock();
+        for (seq, result) in seqs.iter().zip(results) {
+            if !matches!(&*result, Err(error @ ReadError::Io(_)) if error.is_damage()) {
+                state.media_errors.remove(&(stream, *seq));
+            } else if !state.media_errors.insert((stream, *seq)) {
+                *result = Err(ReadError::Corrupt);
+            }
+        }
+    }
+
     /// The returned channel closes without a result if the session ends.
     fn send_lookup(
         &self,

@@ -157,7 +157,7 @@ impl JournalDir for SimJournalDir {
             None => (StateRecord::NONE, None),
             Some(bytes) => match file::decode(self.journal, &bytes) {
                 Ok(record) => (record, None),
-                Err(error) => (StateRecord::NONE, Some(error.to_string())),
+                Err(error) => (StateRecord::NONE, Some(error)),
             },
         };
         let is_empty = self.is_empty()?;
