@@ -37,7 +37,7 @@ use crate::state_machine_adapter::{AppliedState, restore_state_machine};
 use crate::state_machine_handle::StateMachineHandle;
 use crate::supervisor::ballot::Ballot;
 use crate::supervisor::{self, ElectionState, Wakeup};
-use crate::types::{Types, VoteRequest, VoteResponse, log_id, vote};
+use crate::types::{AppendRequest, Types, VoteRequest, VoteResponse, log_id, vote};
 use crate::vote_guard::{LeaderContact, VoteGuard};
 use crate::watermark::Watermark;
 
@@ -729,6 +729,18 @@ impl HostShared {
                     return None;
                 }
                 let instance = group.wake().await.ok()?;
+                let last = request.last_log_id().copied();
+                if *request.to_node_id() == self.options.local_id.0 && last == group.log.last() {
+                    // A new openraft instance reports its log as flushed only after an append, and
+                    // an idle leader sends none. The request implies this heartbeat.
+                    let heartbeat = AppendRequest {
+                        vote: *request.from_leader(),
+                        prev_log_id: last,
+                        entries: Vec::new(),
+                        leader_commit: None,
+                    };
+                    instance.raft.append_entries(heartbeat).await.ok()?;
+                }
                 instance.raft.handle_transfer_leader(request).await.ok()?.ok()?;
                 Some(Bytes::new())
             }

@@ -81,6 +81,16 @@ impl OfflineLog {
     }
 
     fn last(&self) -> Option<LogId> {
+        self.snapshot_ahead().or(self.last_entry())
+    }
+
+    /// A crash between storing a received snapshot and purging leaves the snapshot ahead of the log.
+    fn snapshot_ahead(&self) -> Option<LogId> {
+        let (id, _) = self.recovered.snapshot?;
+        self.last_entry().is_none_or(|last| last != id && last.index <= id.index).then_some(id)
+    }
+
+    fn last_entry(&self) -> Option<LogId> {
         let purged = self.recovered.purged.map(|(id, _)| id);
         self.recovered.entries.last().map(|entry| entry.id).or(purged)
     }
@@ -147,6 +157,10 @@ impl OfflineLog {
             (RecordHeader::Vote(vote(term, local_id.0, false)), Bytes::new()),
             (RecordHeader::Entry { kind, id: log_id(term, index + 1) }, encoded.freeze()),
         ];
+        if let Some(id) = self.snapshot_ahead() {
+            // Otherwise the log would have a gap before the new entries.
+            records.insert(1, (RecordHeader::Purged(id), Bytes::new()));
+        }
         if let Some(first_entry) = first_entry {
             let (kind, id) = (EntryKind::Normal, log_id(term, index + 2));
             records.push((RecordHeader::Entry { kind, id }, first_entry));

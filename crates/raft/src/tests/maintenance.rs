@@ -344,6 +344,20 @@ async fn requests_for_unknown_groups_do_not_leak_waiters() {
     assert_eq!(shared.start_waiters.lock().len(), 0);
 }
 
+#[tokio::test(start_paused = true)]
+async fn idle_group_transfers_leadership_to_restarted_follower() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    cluster.propose(leader, "one");
+    cluster.wait_for_entries(&cluster.ids(), 1).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.kill(node(3)).await;
+    cluster.restart(node(3), &BTreeSet::from([GROUP])).await;
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    cluster.host(leader).transfer_leadership(GROUP, node(3)).await.unwrap();
+    cluster.wait_for_leader(node(3)).await;
+}
+
 /// The caller drops the transfer future, and the target never takes over.
 #[tokio::test(start_paused = true)]
 async fn group_recovers_from_cancelled_transfer_to_stalled_node() {

@@ -10,7 +10,7 @@ use crate::offline::{OfflineLog, ReplayItem};
 use crate::record::RecordHeader;
 use crate::recovered::RecoveredLog;
 use crate::tests::support::{Cluster, GROUP, node};
-use crate::types::vote;
+use crate::types::{log_id, vote};
 
 fn groups() -> BTreeSet<crate::group::GroupId> {
     BTreeSet::from([GROUP])
@@ -87,6 +87,20 @@ async fn force_shrink_keeps_all_entries() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn force_shrink_can_be_repeated() {
     check_force_shrink(7, 3).await;
+}
+
+#[test]
+fn force_shrink_continues_after_a_snapshot_that_is_ahead_of_the_log() {
+    let mut recovered = RecoveredLog::new(Seq(0));
+    recovered.add_record(Seq(1), RecordHeader::Snapshot(log_id(2, 9)).encode().as_slice(), 0);
+    let log = OfflineLog::new(GROUP.stream(), recovered.clone()).unwrap();
+    for op in log.force_shrink(node(1), None) {
+        if let Op::Put { seq, meta, .. } = op {
+            recovered.add_record(seq, meta.as_slice(), 0);
+        }
+    }
+    let end = OfflineLog::new(GROUP.stream(), recovered).unwrap().end();
+    assert_eq!((end.term, end.index), (3, 10));
 }
 
 #[test]
