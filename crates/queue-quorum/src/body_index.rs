@@ -14,6 +14,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
+use model::DecodeError;
 use model::id::Seq;
 use raft::api::{BodyRecord, EntryBodies};
 
@@ -261,13 +262,22 @@ impl BodyIndex {
 
     /// Rebuilds the index for a snapshot with the entries `spans` and the messages `live_seqs`.
     /// Of `records` and the records that the index owns, those without live messages are freed.
+    /// Fails, without changing the index, if a live message is in no span.
     pub(crate) fn install(
         &mut self,
         spans: &[EntrySpan],
         mut records: Vec<BodyRecord>,
         live_seqs: impl Iterator<Item = Seq>,
         is_live: impl Fn(Seq) -> bool,
-    ) {
+    ) -> Result<(), DecodeError> {
+        let mut live_counts = vec![0; spans.len()];
+        for seq in live_seqs {
+            let offset = spans.partition_point(|span| span.end() <= seq.0);
+            if spans.get(offset).is_none_or(|span| span.first > seq) {
+                return Err(DecodeError("a live message belongs to no log entry"));
+            }
+            live_counts[offset] += 1;
+        }
         let Self { by_first, singles, free, .. } = std::mem::take(self);
         self.free = free;
         // The last of several copies is used. Keep the owned copy, which may be being read.
@@ -279,13 +289,6 @@ impl BodyIndex {
         let owned = containers.chain(singles);
         records.extend(owned.map(|(key, position)| BodyRecord::Standalone { key, position }));
 
-        let mut live_counts = vec![0; spans.len()];
-        for seq in live_seqs {
-            let offset = spans.partition_point(|span| span.end() <= seq.0);
-            if spans.get(offset).is_some_and(|span| span.first <= seq) {
-                live_counts[offset] += 1;
-            }
-        }
         for (span, live) in spans.iter().zip(live_counts) {
             self.add_container(*span, live, None);
         }
@@ -309,6 +312,7 @@ impl BodyIndex {
                 },
             }
         }
+        Ok(())
     }
 }
 

@@ -40,6 +40,16 @@ fn unreadable_container_does_not_block_compaction() {
     assert_eq!(body_index.take_free(), [Seq(11)], "an unreadable record is freed once it is empty");
 }
 
+#[test]
+fn snapshot_that_omits_the_entry_of_a_live_message_is_rejected() {
+    let mut body_index = BodyIndex::default();
+    body_index.add_entry(span(1, 1, 1), Seq(10));
+    body_index.on_purged(1);
+    assert!(body_index.install(&[], Vec::new(), std::iter::once(Seq(1)), |_| true).is_err());
+    assert_eq!(body_index.take_free(), []);
+    assert!(body_index.locate(Seq(1)).is_some());
+}
+
 /// A committed entry, with the messages that are live after it.
 struct Committed {
     span: EntrySpan,
@@ -120,7 +130,7 @@ impl Member {
         let spans = entry_span::decode(&self.snapshot.1, Seq(u64::MAX)).unwrap();
         let live = &history[self.applied].live;
         let seqs = live.iter().copied().map(Seq);
-        self.index.install(&spans, records.collect(), seqs, |seq| live.contains(&seq.0));
+        self.index.install(&spans, records.collect(), seqs, |seq| live.contains(&seq.0)).unwrap();
         self.index.on_purged(self.purged as u64);
     }
 

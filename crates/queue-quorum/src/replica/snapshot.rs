@@ -41,7 +41,7 @@ impl Replica {
         let spans = entry_span::decode(&command::take_bytes(&mut state)?, machine.last_seq())
             .ok_or(DecodeError("invalid list of log entries"))?;
         let is_live = |seq| machine.queue().message_meta(seq).is_some();
-        self.body_index.lock().install(&spans, records, machine.queue().live_seqs(), is_live);
+        self.body_index.lock().install(&spans, records, machine.queue().live_seqs(), is_live)?;
         self.machine = machine;
         self.bodies = BodyCache::default();
         self.report_stats(cx);
