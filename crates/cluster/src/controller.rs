@@ -74,7 +74,10 @@ impl ClusterController {
 
     /// Elects this node, which must be the only voter, and waits until its boot is registered.
     pub async fn lead_alone(&self) -> Result<(), GroupError> {
-        self.cluster.host.campaign(METADATA_GROUP).await?;
+        // The supervisor may have held the election already.
+        if !self.cluster.is_metadata_leader() {
+            self.cluster.host.campaign(METADATA_GROUP).await?;
+        }
         while !self.step().await {
             let changed = self.cluster.metadata_group.changed.notified();
             drop(tokio::time::timeout(RETRY_INTERVAL, changed).await);
@@ -94,6 +97,7 @@ impl ClusterController {
         }
         self.cluster.sync_discovered_peers(&self.metadata.state());
         self.cluster.stop_if_superseded(&self.metadata.state());
+        self.resume_first_join().await;
         if !group.proposer.is_available() {
             // If the previous boot ended right after joining, the leader may be in neither the
             // configuration nor the local metadata. Discover it through the peers.
@@ -116,6 +120,22 @@ impl ClusterController {
             self.observer.on_caught_up(&self.metadata.state());
         }
         done
+    }
+
+    /// Repeats the join request of a node that has never registered. The leader removes such a
+    /// learner while it is disconnected, which the local log does not show.
+    async fn resume_first_join(&self) {
+        let (group, local_id) = (&self.cluster.metadata_group, self.cluster.local.node);
+        if group.proposer.members().0.contains(&local_id)
+            || self.metadata.state().node(local_id).is_some()
+            || !matches!(identity::read(&self.data_dir), Ok(Some(stored)) if !stored.formed)
+        {
+            return;
+        }
+        let request = FormationRequest::Join { name: self.cluster.name.clone() };
+        if let Err(reason) = self.cluster.send_to_leader(group, request).await {
+            self.log_once(reason, "waiting to become a metadata voter");
+        }
     }
 
     /// Logs `message` unless `reason` is the same as last time.
@@ -194,6 +214,7 @@ impl ClusterController {
             return;
         }
         self.remove_previous_incarnations().await;
+        self.remove_abandoned_learners().await;
         let state = self.metadata.state();
         let nodes = state.nodes().filter(|node| !node.lost);
         self.cluster
@@ -226,6 +247,24 @@ impl ClusterController {
                     node = %self.metadata.state().node_name(previous), id = %previous, %error,
                     "failed to remove previous incarnation from the metadata group"
                 );
+            }
+        }
+    }
+
+    /// On the leader: removes learners that disconnected before they registered. They cannot be
+    /// forgotten, and would keep the last node from becoming the sole member.
+    async fn remove_abandoned_learners(&self) {
+        let (_, learners) = self.cluster.metadata_group.proposer.members();
+        for id in learners {
+            if self.cluster.boot_of(id).is_some() || self.metadata.state().node(id).is_some() {
+                continue;
+            }
+            match self.cluster.change_metadata_members(MembershipChange::Remove(id)).await {
+                Ok(()) => tracing::info!(%id, "removed a node that did not finish joining"),
+                Err(error) => self.log_once(
+                    error.to_string(),
+                    "failed to remove a node that did not finish joining; retrying",
+                ),
             }
         }
     }

@@ -77,7 +77,7 @@ impl Cluster {
         Ok(())
     }
 
-    async fn send_to_leader(
+    pub(crate) async fn send_to_leader(
         &self,
         group: &MetadataGroup,
         request: FormationRequest,

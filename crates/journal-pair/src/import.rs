@@ -29,7 +29,8 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Durably copies the records of `queues` into `target`, replacing those of an earlier attempt.
 ///
 /// # Errors
-/// Fails if a record is unreadable or the disk is full. `source` is never modified.
+/// Fails if a record is unreadable, `target` is damaged or the disk is full. `source` is never
+/// modified.
 pub async fn copy_queues(
     data_dir: &Path,
     settings: JournalConfig,
@@ -59,7 +60,12 @@ pub async fn copy_queues(
         Journal::open(options, disk::current(), listener).map_err(io::Error::other)?;
     let highest: BTreeMap<StreamId, Seq> =
         found.streams().iter().map(|info| (info.stream, info.highest_seq)).collect();
+    let is_damaged = !found.report().quarantined.is_empty();
     drop(found);
+    if is_damaged {
+        close_journal(&target.name, Box::new(journal)).await;
+        return Err(io::Error::other("parts of the named journal are damaged"));
+    }
 
     // The highest sequence number of each stream, once its copy has begun.
     let mut written = BTreeMap::new();

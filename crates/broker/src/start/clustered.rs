@@ -68,6 +68,7 @@ pub(super) async fn join(
     };
     let subsystems = opened.subsystems(group);
     let cluster = Arc::clone(&subsystems.cluster);
+    let last_move = log.as_ref().and_then(|log| move_queues::find_last_move(opened, log));
     if let Some(log) = log {
         cluster.start_metadata_group(log).await.map_err(StartError::new)?;
     }
@@ -112,16 +113,7 @@ pub(super) async fn join(
     }
     let mut tasks = vec![spawn_critical("metadata proposer", &opened.failed_sender, proposer_loop)];
     if is_only_voter {
-        // The log may end with an uncommitted move, which must not be applied to a running queue.
-        let timeout =
-            if move_queues::is_pending(&state) { Duration::MAX } else { SOLE_ELECTION_TIMEOUT };
-        let elected = tokio::time::timeout(timeout, controller.lead_alone()).await;
-        if let Ok(result) = elected {
-            result.map_err(StartError::new)?;
-            move_queues::run(opened, &metadata_store).await?;
-        } else {
-            tracing::warn!("the journal is slow or full; metadata changes are delayed");
-        }
+        lead_alone(opened, &controller, last_move).await?;
     }
     if let Some(links) = links {
         links.serve(dispatcher);
@@ -144,6 +136,35 @@ pub(super) async fn join(
     }
     tasks.push(spawn_critical("cluster controller", &opened.failed_sender, controller.run()));
     Ok(ClusterComponents { kv, router, metadata_store, subsystems, number, tasks })
+}
+
+/// Elects the only voter, registers its boot and moves queues into named journals. The log
+/// entry `last_move` is awaited without a timeout, because a running queue must not be moved.
+async fn lead_alone(
+    opened: &OpenedStorage,
+    controller: &ClusterController,
+    last_move: Option<u64>,
+) -> Result<(), StartError> {
+    let timeout = async {
+        tokio::time::sleep(SOLE_ELECTION_TIMEOUT).await;
+        if last_move > Some(controller.metadata.applied()) {
+            tracing::warn!(
+                "the journal is slow or full, and no queue can start until an interrupted move into \
+                 a named journal is committed; free disk space"
+            );
+            std::future::pending::<()>().await;
+        }
+        tracing::warn!("the journal is slow or full; metadata changes are delayed");
+    };
+    let mut failed = opened.failed.clone();
+    tokio::select! {
+        result = controller.lead_alone() => result.map_err(StartError::new)?,
+        () = timeout => return Ok(()),
+        Ok(reason) = failed.wait_for(Option::is_some) => {
+            return Err(StartError(reason.clone().unwrap_or_default()));
+        }
+    }
+    move_queues::run(opened, &controller.metadata).await
 }
 
 async fn bind_peer_listener(

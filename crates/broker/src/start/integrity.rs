@@ -56,7 +56,13 @@ pub(super) fn report_loss(data_dir: &Path, state: &State, local_id: NodeId) {
     let mut queues: Vec<String> = state
         .all_queues()
         .filter(|queue| queue.durable && queue.stream(local_id).is_some())
-        .filter(|queue| !queue.kind.capabilities().raft_group || !has_other_copy(queue, local_id))
+        .filter(|queue| {
+            if queue.kind.capabilities().raft_group {
+                !has_other_copy(queue, local_id)
+            } else {
+                queue.home == local_id && queue.journal.is_none()
+            }
+        })
         .map(|queue| format!("'{}' in vhost '{}'", queue.name, queue.vhost))
         .collect();
     let unreplicated_queues = queues.len();

@@ -147,7 +147,9 @@ async fn recover_sole_log(
     let (mut durable, mut failed) = (opened.durable.clone(), opened.failed.clone());
     tokio::select! {
         _ = durable.wait_for(|durable| *durable >= lsn) => {}
-        _ = failed.wait_for(Option::is_some) => {}
+        Ok(reason) = failed.wait_for(Option::is_some) => {
+            return Err(StartError(reason.clone().unwrap_or_default()));
+        }
     }
     verify_log(opened, &log).map_err(|error| unrepairable(error.to_string()))?;
     Ok(log.with_vote_restored())

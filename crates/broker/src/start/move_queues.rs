@@ -4,15 +4,40 @@
 //! The records are copied, the metadata assigns the queues to the journal, and the old streams are
 //! dropped when the queues are restored. The next start repeats an interrupted move.
 
+use std::convert::Infallible;
+
+use cluster::METADATA_GROUP;
 use cluster::metadata_store::MetadataStore;
+use cluster::proposal::Proposal;
 use journal_pair::import::copy_queues;
 use metadata::command::{Command, JournalChange, SerdeQueueId};
-use metadata::state::State;
+use raft::api::CommittedEntry;
+use raft::offline::{OfflineLog, ReplayItem};
+use raft::recovered::RecoveredLog;
 
 use crate::start::{OpenedStorage, StartError};
 
-pub(super) fn is_pending(state: &State) -> bool {
-    state.journals().any(|journal| !state.queues_to_move(journal).is_empty())
+/// Returns the index of the last entry that moves queues, or the end of an unreadable log.
+pub(super) fn find_last_move(opened: &OpenedStorage, log: &RecoveredLog) -> Option<u64> {
+    let log = OfflineLog::new(METADATA_GROUP.stream(), log.clone()).ok()?;
+    let mut last = None;
+    let replayed = log.replay(&*opened.journal, |item| {
+        if let ReplayItem::Entries(entries) = item {
+            last = last.max(entries.into_iter().rfind(is_move).map(|entry| entry.index));
+        }
+        Ok::<_, Infallible>(())
+    });
+    if replayed.is_ok() { last } else { Some(log.end().index) }
+}
+
+fn is_move(entry: &CommittedEntry) -> bool {
+    let Ok(proposal) = Proposal::decode(entry.payload.clone()) else { return false };
+    proposal.commands.iter().any(|bytes| {
+        matches!(
+            Command::decode(bytes),
+            Ok(Command::ChangeJournal(JournalChange::MoveQueues { .. }))
+        )
+    })
 }
 
 /// Must run after the only voter has applied its whole log, and before any queue or link starts.

@@ -42,11 +42,12 @@ pub(crate) fn reincarnate(
         return Err(StartError(format!("{dir_name} is not a Leveret data directory")));
     };
     let opened = OpenedStorage::open_offline(config_for(directory)?)?;
-    if opened.cluster_id.is_none() || (previous.sole_member && !previous.superseded) {
+    if opened.cluster_id.is_none() || (previous.sole_member && !previous.superseded && !force) {
         close_journal(opened.journal)?;
         print(&format!(
             "{dir_name} belongs to a single node, which needs no new identity and can be \
-             started as it is."
+             started as it is. If it is a copy from before other nodes joined, and that cluster is \
+             still running, repeat with --force, which deletes its data."
         ));
         return Ok(ReincarnateOutcome::SingleNode);
     }
