@@ -60,7 +60,7 @@ fn run(bytes: &[u8], header: Option<SegmentHeader>) {
     if crate::loss::accept(&disk, dir).is_err() {
         return;
     }
-    let options = Options { segment_bytes: Options::MIN_SEGMENT_BYTES, ..Options::new(dir) };
+    let options = Options { segment_bytes: 1 << 20, ..Options::new(dir) };
     let Ok((journal, recovery)) = InlineJournal::open(options, Arc::new(disk.clone())) else {
         return;
     };
@@ -88,7 +88,7 @@ pub fn seed_image() -> Vec<u8> {
 
     use crate::op::{Op, Payload, PutClass, RecordMeta, SharedMessage};
     let disk = SimDisk::new(1);
-    let options = Options { segment_bytes: Options::MIN_SEGMENT_BYTES, ..Options::new("/journal") };
+    let options = Options { segment_bytes: 1 << 20, ..Options::new("/journal") };
     let identity = disk
         .create_dir(Path::new("/journal"))
         .and_then(|()| disk.create(Path::new("/journal/JOURNAL")))

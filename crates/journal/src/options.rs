@@ -11,7 +11,7 @@ pub struct Options {
     /// The directory that the journal owns. Created when missing; its parent must exist or be
     /// creatable.
     pub dir: PathBuf,
-    /// Size of a segment file, from 1 MiB to 1 GiB. Default: 32 MiB. May change between runs;
+    /// Size of a segment file, from 64 KiB to 1 GiB. Default: 32 MiB. May change between runs;
     /// existing segments keep their size until they are recycled.
     pub segment_bytes: u64,
     /// Number of free segments that bulk puts may not use, from 2 to 64. Default: 2. The reserve
@@ -34,7 +34,7 @@ pub struct Options {
 }
 
 impl Options {
-    pub const MIN_SEGMENT_BYTES: u64 = 1 << 20;
+    pub const MIN_SEGMENT_BYTES: u64 = 64 << 10;
     pub const MAX_SEGMENT_BYTES: u64 = 1 << 30;
     pub const DEFAULT_SEGMENT_BYTES: u64 = 32 << 20;
 
@@ -55,8 +55,7 @@ impl Options {
     /// Checks each option against its documented range.
     pub fn validate(&self) -> Result<(), OpenError> {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        // Tests use small segments to roll over quickly.
-        let min = if cfg!(test) { 64 << 10 } else { Self::MIN_SEGMENT_BYTES };
+        let min = Self::MIN_SEGMENT_BYTES;
         let max = Self::MAX_SEGMENT_BYTES;
         check_range("segment_bytes", self.segment_bytes, min, max)?;
         check_range("reserve_segments", self.reserve_segments.into(), 2, 64)?;

@@ -272,6 +272,17 @@ impl SimDisk {
         }
     }
 
+    /// Shortens a file, even while it is open.
+    pub fn truncate(&self, path: &Path, length: u64) {
+        let mut state = self.state.lock();
+        let Some(&inode) = state.names.get(path) else { return };
+        let inode = state.inodes.get_mut(&inode).expect("every path has an inode");
+        inode.cached.write(&vec![0; (inode.cached.length - length) as usize], length);
+        inode.cached.length = length;
+        inode.durable = inode.cached.clone();
+        inode.pending.clear();
+    }
+
     /// Makes the sector at an offset of a file unreadable until it is written again.
     pub fn add_bad_sector(&self, path: &Path, offset: u64) {
         let mut state = self.state.lock();

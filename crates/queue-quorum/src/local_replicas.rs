@@ -203,7 +203,7 @@ impl LocalReplicas {
     fn spawn_ordered(&self, queue: QueueId, work: impl Future<Output = ()> + Send + 'static) {
         let mut tasks = self.0.tasks.lock();
         let previous = tasks.last.remove(&queue);
-        let task = tokio::spawn(async move {
+        let task = runtime::task::spawn(async move {
             if let Some(previous) = previous {
                 // A join error means that the task was cancelled during shutdown.
                 drop(previous.await);

@@ -6,6 +6,7 @@
 
 #![no_main]
 
+use std::io::IoSlice;
 use std::sync::Arc;
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, confirm, connection, exchange, queue, tx};
@@ -15,7 +16,7 @@ use amqp::session::Session;
 use amqp_codec::frame;
 use amqp_codec::method::write_method;
 use arbitrary::Unstructured;
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use client_api::request::{Delivery, Error, Event, FetchedMessage, Reply, Request};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
@@ -85,7 +86,9 @@ fn run_session(mut choices: Choices<'_>, broker_choices: Choices<'_>) {
 
 /// Checks that the output consists of complete frames within `frame_max`.
 fn check_output(session: &mut Session, choices: &mut Choices<'_>, frame_max: u32) {
-    let bytes = session.output_bytes();
+    let mut slices = vec![IoSlice::new(&[]); 1024];
+    let count = session.output().chunks_vectored(&mut slices);
+    let bytes: Vec<u8> = slices[..count].iter().flat_map(|slice| slice.to_vec()).collect();
     let mut remaining = BytesMut::from(&bytes[..]);
     if remaining.starts_with(b"AMQP") {
         assert_eq!(remaining.len(), 8, "unexpected output after the protocol header");

@@ -13,7 +13,7 @@ use model::id::{Seq, StreamId};
 
 /// Creates a cleanly closed journal with `count` records in one stream.
 pub(crate) fn journal_with_records(directory: &Path, count: u64) {
-    let options = Options { segment_bytes: Options::MIN_SEGMENT_BYTES, ..Options::new(directory) };
+    let options = Options { segment_bytes: 1 << 20, ..Options::new(directory) };
     let (journal, recovery) = Journal::open(options, Arc::new(RealDisk), Arc::new(NoopListener))
         .expect("an empty directory");
     drop(recovery);

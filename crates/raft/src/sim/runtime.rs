@@ -34,7 +34,7 @@ impl AsyncRuntime for SimRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(with_stalls(future))
+        runtime::task::spawn(with_stalls(future))
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

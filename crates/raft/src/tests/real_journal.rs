@@ -28,7 +28,7 @@ struct SingleNode {
 async fn boot(disk: &SimDisk) -> SingleNode {
     let watermark = Arc::new(Watermark::default());
     let options = journal::options::Options {
-        segment_bytes: journal::options::Options::MIN_SEGMENT_BYTES,
+        segment_bytes: 1 << 20,
         ..journal::options::Options::new("/journal")
     };
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());

@@ -250,7 +250,7 @@ impl JournalDir for SimJournalDir {
         let listener =
             Arc::new(JournalListener::new(name, cx.failed.clone(), Arc::clone(&cx.alarms)));
         let mut options = Options::new(self.data_dir());
-        options.segment_bytes = Options::MIN_SEGMENT_BYTES;
+        options.segment_bytes = 1 << 20;
         let (disk, drive) = (self.dirs.drive.disk.clone(), Arc::clone(&self.dirs.drive));
         let (journal, recovery) = InlineJournal::open(options, Arc::new(disk))
             .map_err(|error| active::on_open_error(cx, name, &error))?;

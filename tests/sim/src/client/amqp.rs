@@ -1,0 +1,165 @@
+//! An AMQP connection with one channel. Callers apply their own timeouts.
+
+use amq_protocol::frame::{AMQPContentHeader, AMQPFrame, WriteContext, gen_frame, parse_frame};
+use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, channel, confirm, connection, tx};
+use anyhow::{Result, bail, ensure};
+use bytes::BytesMut;
+use runtime::net::TcpStream;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+use crate::network::address;
+
+/// Builds a method, with defaults for the fields that are not given.
+macro_rules! method {
+    ($class:ident, $module:ident::$name:ident $(, $field:ident: $value:expr)*) => {{
+        #[allow(clippy::needless_update, reason = "only some uses set every field")]
+        let method = $module::$name { $($field: $value,)* ..Default::default() };
+        AMQPClass::$class($module::AMQPMethod::$name(method))
+    }};
+}
+
+pub(crate) struct Client {
+    stream: TcpStream,
+    input: BytesMut,
+}
+
+pub(crate) struct Delivery {
+    pub(crate) tag: u64,
+    pub(crate) redelivered: bool,
+    pub(crate) body: Vec<u8>,
+}
+
+/// A `basic.ack` or `basic.nack` from the broker.
+pub(crate) struct Confirm {
+    pub(crate) tags: std::ops::RangeInclusive<u64>,
+    pub(crate) is_ack: bool,
+}
+
+impl Client {
+    /// Logs in with the user name as the password, and opens the channel.
+    pub(crate) async fn connect(node: usize, user: &str) -> Result<Self> {
+        let stream = TcpStream::connect(&address(node, super::AMQP_PORT).to_string()).await?;
+        let mut client = Self { stream, input: BytesMut::new() };
+        client.stream.write_all(b"AMQP\0\0\x09\x01").await?;
+        client.receive().await?;
+        let response = format!("\0{user}\0{user}").into();
+        client.call(method!(Connection, connection::StartOk, mechanism: "PLAIN".into(), response: response)).await?;
+        client
+            .send(method!(Connection, connection::TuneOk, channel_max: 1, frame_max: 128 << 10))
+            .await?;
+        client.call(method!(Connection, connection::Open, virtual_host: "/".into())).await?;
+        client.call(method!(Channel, channel::Open)).await?;
+        Ok(client)
+    }
+
+    pub(crate) async fn close_channel(&mut self) -> Result<()> {
+        self.send(method!(Channel, channel::Close, reply_code: 200)).await
+    }
+
+    pub(crate) async fn select_confirms(&mut self) -> Result<()> {
+        self.call(method!(Confirm, confirm::Select)).await
+    }
+
+    pub(crate) async fn select_transactions(&mut self) -> Result<()> {
+        self.call(method!(Tx, tx::Select)).await
+    }
+
+    pub(crate) async fn commit(&mut self) -> Result<()> {
+        self.call(method!(Tx, tx::Commit)).await
+    }
+
+    pub(crate) async fn roll_back(&mut self) -> Result<()> {
+        self.call(method!(Tx, tx::Rollback)).await
+    }
+
+    /// Publishes a persistent, mandatory message that fits in one frame.
+    pub(crate) async fn publish(&mut self, exchange: &str, key: &str, body: Vec<u8>) -> Result<()> {
+        let publish = method!(Basic, basic::Publish, exchange: exchange.into(), routing_key: key.into(), mandatory: true);
+        let properties = BasicProperties::default().with_delivery_mode(2);
+        let header = AMQPContentHeader { class_id: 60, body_size: body.len() as u64, properties };
+        self.write(&[
+            AMQPFrame::Method(1, publish),
+            AMQPFrame::Header(1, header),
+            AMQPFrame::Body(1, body),
+        ])
+        .await
+    }
+
+    pub(crate) async fn next_confirm(&mut self) -> Result<Confirm> {
+        let (tag, multiple, is_ack) = match self.receive().await? {
+            AMQPClass::Basic(basic::AMQPMethod::Ack(ack)) => (ack.delivery_tag, ack.multiple, true),
+            AMQPClass::Basic(basic::AMQPMethod::Nack(nack)) => {
+                (nack.delivery_tag, nack.multiple, false)
+            }
+            other => panic!("expected a confirm, got {other:?}"),
+        };
+        Ok(Confirm { tags: if multiple { 0..=tag } else { tag..=tag }, is_ack })
+    }
+
+    pub(crate) async fn consume(&mut self, queue: &str, prefetch: u16) -> Result<()> {
+        self.call(method!(Basic, basic::Qos, prefetch_count: prefetch)).await?;
+        self.call(method!(Basic, basic::Consume, queue: queue.into())).await
+    }
+
+    pub(crate) async fn next_delivery(&mut self) -> Result<Delivery> {
+        let deliver = match self.receive().await? {
+            AMQPClass::Basic(basic::AMQPMethod::Deliver(deliver)) => deliver,
+            other => panic!("expected a delivery, got {other:?}"),
+        };
+        let (AMQPFrame::Header(..), AMQPFrame::Body(_, body)) =
+            (self.read().await?, self.read().await?)
+        else {
+            panic!("a delivery has no content")
+        };
+        Ok(Delivery { tag: deliver.delivery_tag, redelivered: deliver.redelivered, body })
+    }
+
+    pub(crate) async fn ack(&mut self, tag: u64) -> Result<()> {
+        self.send(method!(Basic, basic::Ack, delivery_tag: tag)).await
+    }
+
+    pub(crate) async fn reject(&mut self, tag: u64, requeue: bool) -> Result<()> {
+        self.send(method!(Basic, basic::Reject, delivery_tag: tag, requeue: requeue)).await
+    }
+
+    async fn call(&mut self, method: AMQPClass) -> Result<()> {
+        self.send(method).await?;
+        self.receive().await.map(drop)
+    }
+
+    async fn send(&mut self, method: AMQPClass) -> Result<()> {
+        let channel = u16::from(!matches!(method, AMQPClass::Connection(_)));
+        self.write(&[AMQPFrame::Method(channel, method)]).await
+    }
+
+    /// Returns the next method. Fails on a close, a cancel or a returned message.
+    async fn receive(&mut self) -> Result<AMQPClass> {
+        let AMQPFrame::Method(_, method) = self.read().await? else { panic!("expected a method") };
+        match method {
+            AMQPClass::Connection(connection::AMQPMethod::Close(close)) => bail!(close.reply_text),
+            AMQPClass::Channel(channel::AMQPMethod::Close(close)) => bail!(close.reply_text),
+            AMQPClass::Basic(basic::AMQPMethod::Return(returned)) => bail!(returned.reply_text),
+            AMQPClass::Basic(basic::AMQPMethod::Cancel(_)) => bail!("the consumer was cancelled"),
+            method => Ok(method),
+        }
+    }
+
+    async fn write(&mut self, frames: &[AMQPFrame]) -> Result<()> {
+        let encode = |out, frame| gen_frame(frame)(out).expect("the frame is valid");
+        let out = frames.iter().fold(WriteContext::from(Vec::new()), encode);
+        Ok(self.stream.write_all(&out.write).await?)
+    }
+
+    async fn read(&mut self) -> Result<AMQPFrame> {
+        loop {
+            if let [_, _, _, a, b, c, d, ..] = *self.input
+                && let length = u32::from_be_bytes([a, b, c, d]) as usize + 8
+                && length <= self.input.len()
+            {
+                return Ok(parse_frame(&*self.input.split_to(length)).expect("a valid frame").1);
+            }
+            self.input.reserve(4096);
+            ensure!(self.stream.read_buf(&mut self.input).await? > 0, "the connection was closed");
+        }
+    }
+}

@@ -1,0 +1,421 @@
+//! Faults and administrative operations. Each ends by itself and leaves its nodes started.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use journal::sim::{Fault as DiskFault, SimDisk};
+use rand::seq::{IndexedRandom, SliceRandom};
+use runtime::disk::Disk;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use crate::client::http;
+use crate::entropy::{one_in, pick, sleep_up_to};
+use crate::host::State;
+use crate::operator::{JOURNAL, Operator, eventually, health_check, node_name};
+use crate::trace;
+use crate::world::{self, FOREIGN, MAX_NODES, host, network};
+
+macro_rules! faults {
+    ($($(#[$doc:meta])* $name:ident,)*) => {
+        #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+        pub(crate) enum Fault { $($(#[$doc])* $name,)* }
+
+        impl Fault {
+            pub(crate) const ALL: &[Self] = &[$(Self::$name,)*];
+        }
+    };
+}
+
+faults! {
+    // These affect one node, and overlap with faults on other nodes.
+    Crash,
+    PowerLoss,
+    /// Power is lost between two disk operations, such as a write and its sync.
+    TornWrite,
+    Restart,
+    Pause,
+    Isolation,
+    PartialPartition,
+    OneWayPartition,
+    ConnectionReset,
+    ClockJump,
+    FullDisk,
+    SlowDisk,
+    Drain,
+    /// Adds or removes a quorum queue member, moves a leader or takes a snapshot.
+    ReplicaOperation,
+    // These affect the cluster.
+    /// All nodes lose power at once.
+    Blackout,
+    Join,
+    /// A node of an earlier cluster with the same name and secret starts.
+    ForeignNode,
+    /// A node is cut off, which must not affect the leaders and pairs on the other nodes.
+    BystanderIsolation,
+    // These destroy data on the victim.
+    BitFlip,
+    TruncatedFile,
+    MissingFile,
+    Wipe,
+    /// The data directory is replaced with an earlier copy.
+    Restore,
+    Forget,
+}
+
+impl Fault {
+    fn is_local(self) -> bool {
+        self < Self::Blackout
+    }
+
+    pub(crate) fn applies_to(self, nodes: usize) -> bool {
+        match self {
+            Self::Isolation
+            | Self::PartialPartition
+            | Self::OneWayPartition
+            | Self::ForeignNode => nodes >= 2,
+            Self::Join => nodes < MAX_NODES,
+            _ => self < Self::BystanderIsolation || nodes >= 3,
+        }
+    }
+}
+
+/// Waits for the duration of a fault: shorter than, close to or longer than the broker's timeouts.
+async fn outage() {
+    sleep_up_to(pick(&[50, 1000, 4000, 8000])).await;
+}
+
+/// Injects `fault`, possibly with others. Returns whether it took effect.
+pub(crate) async fn inject(operator: &Operator, fault: Fault) -> bool {
+    operator.has_injected_faults.set(true);
+    let mut nodes = operator.nodes();
+    // Nodes that join later do not make it safe to destroy data that predates them.
+    if !fault.applies_to(nodes.len()) || !fault.applies_to(operator.plan.nodes) {
+        return false;
+    }
+    if !fault.is_local() {
+        return record(fault, Box::pin(inject_global(operator, fault)).await);
+    }
+    nodes.shuffle(&mut rand::rng());
+    let mut candidates = operator.plan.faults.clone();
+    candidates.retain(|fault| fault.is_local() && fault.applies_to(nodes.len()));
+    let others = nodes[1..].iter().take(pick(&[0, 1, 1, 2])).map(async |&node| {
+        // A node logs when it changes state, which is when a second fault is most dangerous.
+        for _ in 0..pick(&[1, 2, 4]) {
+            timeout(Duration::from_secs(2), host(node).logged.notified()).await.unwrap_or(());
+        }
+        sleep_up_to(pick(&[0, 30, 1000])).await;
+        let fault = pick(&candidates);
+        record(fault, inject_local(operator, fault, node).await);
+    });
+    record(fault, join(inject_local(operator, fault, nodes[0]), join_all(others)).await.0)
+}
+
+fn record(fault: Fault, took_effect: bool) -> bool {
+    tracing::info!(took_effect, "end of {fault:?}");
+    if took_effect {
+        trace::count(&format!("{fault:?}"));
+    }
+    took_effect
+}
+
+async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
+    let (host, disk) = (host(node), host(node).disk.borrow().clone());
+    if host.state.get() != State::Running {
+        return false;
+    }
+    tracing::info!("{fault:?} on node {}", host.name);
+    match fault {
+        Fault::Crash => host.kill().await,
+        Fault::PowerLoss => host.cut_power().await,
+        Fault::TornWrite => {
+            disk.fail_at(disk.steps() + pick(&[0, 1, 2, 3, 5, 8, 13]), DiskFault::Offline);
+            let deadline = world::now() + 3000;
+            while !disk.is_offline() && world::now() < deadline {
+                sleep(Duration::from_millis(1)).await;
+            }
+            if !disk.is_offline() {
+                disk.clear_faults();
+                return false;
+            }
+            host.cut_power().await;
+        }
+        Fault::Restart => host.terminate().await,
+        Fault::Pause => {
+            host.state.set(State::Paused);
+            outage().await;
+            host.state.set(State::Running);
+        }
+        Fault::Isolation | Fault::PartialPartition | Fault::OneWayPartition => {
+            partition(operator, fault, node).await
+        }
+        Fault::ConnectionReset => network().reset_connections(node),
+        Fault::ClockJump => {
+            // A running node ignores steps of the system clock, so they take effect at a restart.
+            host.kill().await;
+            host.clock_skew.set(rand::random_range(-20_000..20_000));
+        }
+        Fault::FullDisk => {
+            disk.set_capacity(disk.used_bytes());
+            sleep_up_to(10_000).await;
+            disk.set_capacity(u64::MAX);
+            // A node that was starting may have failed to write its identity file.
+            if host.state.get() == State::Failed {
+                trace::count("exits on a full disk");
+                operator.start(node);
+            }
+        }
+        Fault::SlowDisk => {
+            host.disk_hung_until.set(world::now() + pick(&[0, 1000, 5000]));
+            let latency = host.disk_latency.replace(300);
+            sleep(Duration::from_secs(5)).await;
+            host.disk_latency.set(latency);
+        }
+        Fault::Drain => {
+            let post = async |action| {
+                http::request(
+                    node,
+                    "POST",
+                    &format!("nodes/{}/{action}", node_name(node)),
+                    &json!({}),
+                )
+                .await
+            };
+            let is_drained = post("drain").await.is_ok();
+            outage().await;
+            if !is_drained || post("revive").await.is_err() {
+                // The drain may still be running.
+                host.terminate().await;
+                operator.start(node);
+            }
+            return is_drained;
+        }
+        _ => return operate_on_replicas(operator, node).await,
+    }
+    if host.state.get() == State::Stopped {
+        outage().await;
+        operator.start(node);
+    }
+    true
+}
+
+async fn partition(operator: &Operator, fault: Fault, node: usize) {
+    let mut others = operator.nodes_except(node);
+    if fault == Fault::PartialPartition || (fault == Fault::OneWayPartition && one_in(2)) {
+        others = vec![pick(&others)];
+    }
+    let mut directions: Vec<_> =
+        others.iter().flat_map(|&other| [(node, other), (other, node)]).collect();
+    if fault == Fault::OneWayPartition {
+        let is_outbound = one_in(2);
+        directions.retain(|(from, _)| (*from == node) == is_outbound);
+    }
+    tracing::info!("blocking {directions:?}");
+    network().block(&directions, outage()).await;
+}
+
+async fn operate_on_replicas(operator: &Operator, node: usize) -> bool {
+    let queues = operator.quorum_queues(node).await.unwrap_or_default();
+    let Some(queue) = queues.choose(&mut rand::rng()) else { return false };
+    let (method, action) = pick(&[
+        ("POST", "replicas/add"),
+        ("DELETE", "replicas/delete"),
+        ("PUT", "leader"),
+        ("POST", "checkpoint"),
+    ]);
+    let body = json!({"node": node_name(pick(&operator.nodes()))});
+    let result =
+        http::request(node, method, &format!("queues/quorum/%2F/{queue}/{action}"), &body).await;
+    tracing::info!("{action} {queue} {body}: {result:?}");
+    result.is_ok()
+}
+
+async fn inject_global(operator: &Operator, fault: Fault) -> bool {
+    if fault != Fault::Blackout {
+        operator.wait_until_healthy().await;
+    }
+    let victim = host(operator.plan.victim);
+    tracing::info!("{fault:?}");
+    match fault {
+        Fault::Blackout => {
+            join_all(operator.nodes().into_iter().map(async |node| {
+                host(node).cut_power().await;
+                outage().await;
+                operator.start(node);
+            }))
+            .await;
+        }
+        Fault::Join => {
+            let node = operator.size.replace(operator.size.get() + 1);
+            if node == 1 {
+                // A single node has no peer listener yet.
+                host(0).terminate().await;
+                operator.start(0);
+            }
+            operator.start(node);
+        }
+        Fault::ForeignNode => return start_foreign_node(operator).await,
+        Fault::BystanderIsolation => return isolate_bystander(operator).await,
+        Fault::Wipe | Fault::Forget => {
+            victim.cut_power().await;
+            victim.wipe();
+            outage().await;
+            if fault == Fault::Forget {
+                forget_and_rejoin(operator, victim.index).await;
+            } else {
+                operator.start(victim.index);
+            }
+        }
+        Fault::Restore => {
+            victim.terminate().await;
+            let (disk, copy) = (victim.disk.borrow().clone(), SimDisk::new(rand::random()));
+            for path in disk.paths() {
+                write_file(&copy, &path, &disk.bytes(&path).expect("the file exists"));
+            }
+            operator.start(victim.index);
+            sleep(Duration::from_secs(3)).await;
+            operator.wait_until_healthy().await;
+            victim.kill().await;
+            victim.disk.replace(copy);
+            operator.is_victim_damaged.set(true);
+            operator.start(victim.index);
+        }
+        _ => damage_victim(operator, fault).await,
+    }
+    true
+}
+
+async fn forget_and_rejoin(operator: &Operator, node: usize) {
+    operator
+        .apply("DELETE", &format!("nodes/{}", node_name(node)), json!({"keep_members": one_in(2)}))
+        .await;
+    operator.start(node);
+    if operator.plan.pair.is_some_and(|pair| pair.contains(&node)) {
+        operator
+            .apply("PUT", &format!("journals/{JOURNAL}/backup"), json!({"node": node_name(node)}))
+            .await;
+    }
+}
+
+/// Damages a file while the victim runs, while it is stopped, or in the worst case for Raft: the
+/// victim and a lagging node form a majority before the node with the intact log returns.
+async fn damage_victim(operator: &Operator, fault: Fault) {
+    let victim = operator.plan.victim;
+    // A pair whose other node is down has only the victim's copy.
+    let pair = operator.plan.pair.filter(|pair| pair.contains(&victim));
+    let mut others = operator.nodes_except(victim);
+    others.sort_by_key(|node| pair.is_some_and(|pair| pair.contains(node)));
+    let stopped = match rand::random_range(0..4) {
+        0 => vec![],
+        1 => {
+            host(victim).terminate().await;
+            vec![victim]
+        }
+        2 => {
+            host(victim).kill().await;
+            vec![victim]
+        }
+        _ => {
+            host(others[0]).kill().await;
+            sleep(Duration::from_secs(2)).await;
+            others.insert(0, victim);
+            join_all(others.iter().map(|node| host(*node).kill())).await;
+            others
+        }
+    };
+    damage_file(&host(victim).disk.borrow(), fault);
+    operator.is_victim_damaged.set(true);
+    for node in stopped {
+        outage().await;
+        operator.start(node);
+    }
+}
+
+fn damage_file(disk: &SimDisk, fault: Fault) {
+    // Segments are preallocated with zeros. Damage matters most where they hold data.
+    let used = |bytes: &[u8]| bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
+    let files: Vec<(PathBuf, Vec<u8>)> = disk
+        .paths()
+        .into_iter()
+        .filter_map(|path| disk.bytes(&path).map(|bytes| (path, bytes)))
+        .collect();
+    let (path, bytes) = files
+        .choose_weighted(&mut rand::rng(), |(_, bytes)| used(bytes).isqrt().isqrt())
+        .expect("a node has files");
+    let offset = rand::random_range(0..used(bytes));
+    tracing::info!("{fault:?} in {} at {offset} of {}", path.display(), used(bytes));
+    match fault {
+        Fault::BitFlip => disk.flip_bit(path, offset as u64, rand::random_range(0..8)),
+        Fault::TruncatedFile => disk.truncate(path, offset as u64),
+        _ => disk.remove(path).expect("the file exists"),
+    }
+}
+
+fn write_file(disk: &SimDisk, path: &Path, bytes: &[u8]) {
+    let write = || {
+        let directory = path.parent().expect("the path is absolute");
+        disk.create_dir(directory)?;
+        let file = disk.create(path)?;
+        file.write_at(bytes, 0)?;
+        file.sync()?;
+        disk.sync_dir(directory)
+    };
+    write().expect("the disk has no faults");
+}
+
+/// Leaves the foreign host with the data directory of a cluster that no longer exists.
+pub(crate) async fn prepare_foreign_node(operator: &Operator) {
+    let members = [0, FOREIGN];
+    for node in members {
+        host(node).start(operator.plan.config(node, &members));
+    }
+    eventually("form the earlier cluster", async || {
+        health_check(FOREIGN, "ready-to-serve-clients").await
+    })
+    .await;
+    join_all(members.map(|node| host(node).terminate())).await;
+    host(0).wipe();
+}
+
+async fn start_foreign_node(operator: &Operator) -> bool {
+    host(FOREIGN).start(operator.plan.config(FOREIGN, &[0, FOREIGN]));
+    sleep(Duration::from_secs(3)).await;
+    let is_ready = health_check(FOREIGN, "ready-to-serve-clients").await.is_ok();
+    assert!(!is_ready, "a node of an earlier cluster serves clients");
+    host(FOREIGN).kill().await;
+    true
+}
+
+async fn isolate_bystander(operator: &Operator) -> bool {
+    let mut candidates = operator.nodes();
+    candidates.retain(|node| !operator.plan.pair.is_some_and(|pair| pair.contains(node)));
+    let bystander = pick(&candidates);
+    let observer = operator.nodes_except(bystander)[0];
+    let terms = async || {
+        let status = http::get(observer, "queues/quorum/%2F/flow0.0.0/status").await.ok()?;
+        let leader = status.as_array()?.iter().find(|member| member["Raft State"] == "leader")?;
+        let journal = http::get(observer, &format!("journals/{JOURNAL}")).await.unwrap_or_default();
+        Some([&leader["Node Name"], &leader["Term"], &journal["term"]].map(Value::clone))
+    };
+    // Let a failback finish, and latent damage be found.
+    sleep(Duration::from_secs(5)).await;
+    let before = terms().await.filter(|[leader, ..]| *leader != node_name(bystander));
+    if before.is_none() || operator.is_victim_damaged.get() {
+        return false;
+    }
+    partition(
+        operator,
+        pick(&[Fault::Isolation, Fault::PartialPartition, Fault::OneWayPartition]),
+        bystander,
+    )
+    .await;
+    operator.wait_until_healthy().await;
+    assert_eq!(
+        terms().await,
+        before,
+        "cutting off node {} disturbed the others",
+        host(bystander).name
+    );
+    true
+}

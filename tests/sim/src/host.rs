@@ -1,0 +1,240 @@
+//! A simulated machine and the broker process on it.
+//!
+//! Each process has its own Tokio runtime with a paused clock. Not stepping the runtime pauses the
+//! process, and dropping it kills the process.
+
+mod store;
+
+use std::cell::{Cell, RefCell};
+use std::io;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::task::ready;
+use std::time::Duration;
+
+use broker::cli::ConfigSources;
+use broker::config::Config;
+use broker::run::{Signals, run_node};
+use futures_util::future::LocalBoxFuture;
+use journal::sim::SimDisk;
+use model::time::{Millis, Timestamp};
+use runtime::disk::Disk;
+use runtime::env::{Connecting, Env, Task};
+use runtime::net::TcpListener;
+use tokio::runtime::Runtime;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::entropy::sleep_up_to;
+use crate::world;
+
+/// The wall clock at the start of a run, in milliseconds since the Unix epoch.
+const START_TIME: u64 = 1_800_000_000_000;
+/// The longest time for which a runnable task is not scheduled, in milliseconds.
+const MAX_STALL: u64 = 30;
+
+/// A main future and the runtime of its tasks.
+pub(crate) struct Process<T> {
+    main: LocalBoxFuture<'static, T>,
+    runtime: Runtime,
+    /// The world time that the runtime's clock has reached.
+    time: u64,
+}
+
+impl<T> Process<T> {
+    pub(crate) fn new(main: impl Future<Output = T> + 'static) -> Self {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .build()
+            .expect("failed to build a runtime");
+        Self { main: Box::pin(main), runtime, time: world::now() }
+    }
+
+    /// Runs for `tick` milliseconds. Returns the result if the main future has completed.
+    pub(crate) fn step(&mut self, tick: u64) -> Option<T> {
+        let missed = world::now() - self.time;
+        self.time += missed + tick;
+        self.runtime.block_on(async {
+            world::current().clock.set((world::now() - missed, Instant::now()));
+            if missed > 0 {
+                tokio::time::advance(Duration::from_millis(missed)).await;
+            }
+            timeout(Duration::from_millis(tick), &mut self.main).await.ok()
+        })
+    }
+}
+
+/// What the scheduler does with a host's process.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum State {
+    Running,
+    Paused,
+    Stopped,
+    /// The process has exited with an error.
+    Failed,
+}
+
+pub(crate) struct Host {
+    pub(crate) index: usize,
+    pub(crate) name: char,
+    pub(crate) state: Cell<State>,
+    pub(crate) disk: RefCell<SimDisk>,
+    /// The longest duration of a blocking operation, in milliseconds.
+    pub(crate) disk_latency: Cell<u64>,
+    /// Blocking operations do not complete before this world time.
+    pub(crate) disk_hung_until: Cell<u64>,
+    /// The probability that a task is preempted before it is polled.
+    pub(crate) stall_rate: Cell<f64>,
+    /// How far the wall clock is ahead of world time, in milliseconds.
+    pub(crate) clock_skew: Cell<i64>,
+    /// Notified when the node logs a line.
+    pub(crate) logged: Notify,
+    /// A world time and the matching reading of the process's clock.
+    clock: Cell<(u64, Instant)>,
+    signals: RefCell<Signals>,
+    process: RefCell<Option<Process<ExitCode>>>,
+}
+
+impl Host {
+    pub(crate) fn new(index: usize, name: char) -> Self {
+        Self {
+            index,
+            name,
+            state: Cell::new(State::Stopped),
+            disk: RefCell::new(SimDisk::new(rand::random())),
+            disk_latency: Cell::new(0),
+            disk_hung_until: Cell::new(0),
+            stall_rate: Cell::new(0.0),
+            clock_skew: Cell::new(0),
+            logged: Notify::new(),
+            clock: Cell::new((0, Instant::now())),
+            signals: RefCell::default(),
+            process: RefCell::default(),
+        }
+    }
+
+    /// Starts the broker through its production entry point.
+    pub(crate) fn start(&self, config: Config) {
+        assert!(self.process.borrow().is_none(), "node {} is already running", self.name);
+        tracing::info!("starting node {}", self.name);
+        self.signals.take();
+        let signals = self.signals.borrow().clone();
+        let main = run_node(config, ConfigSources::default(), &store::SimPlatform, signals);
+        self.process.replace(Some(Process::new(main)));
+        self.state.set(State::Running);
+        world::network().set_powered(self.index, true);
+    }
+
+    /// Ends the process like SIGKILL.
+    pub(crate) async fn kill(&self) {
+        tracing::info!("killing node {}", self.name);
+        self.state.set(State::Stopped);
+        self.exited().await;
+    }
+
+    /// Like [`Self::kill`], but unsynced writes may be lost and no connection is closed.
+    pub(crate) async fn cut_power(&self) {
+        world::network().set_powered(self.index, false);
+        self.kill().await;
+        self.disk.borrow().crash();
+    }
+
+    /// Stops the process like a service manager: SIGTERM, and SIGKILL if that takes too long.
+    pub(crate) async fn terminate(&self) {
+        tracing::info!("stopping node {}", self.name);
+        self.signals.borrow().shutdown.notify_one();
+        if timeout(Duration::from_secs(30), self.exited()).await.is_err() {
+            self.kill().await;
+        }
+    }
+
+    /// Replaces the disk of a stopped host with an empty one.
+    pub(crate) fn wipe(&self) {
+        self.disk.replace(SimDisk::new(rand::random()));
+    }
+
+    async fn exited(&self) {
+        while self.process.borrow().is_some() {
+            sleep(Duration::from_millis(5)).await;
+        }
+    }
+
+    pub(crate) fn step(&self, tick: u64) {
+        let mut slot = self.process.borrow_mut();
+        let Some(process) = &mut *slot else { return };
+        match self.state.get() {
+            State::Paused => return,
+            State::Running => match process.step(tick) {
+                None => return,
+                Some(code) if code == ExitCode::SUCCESS => self.state.set(State::Stopped),
+                Some(_) => self.state.set(State::Failed),
+            },
+            State::Stopped | State::Failed => {}
+        }
+        // Close sockets and files first, so that destructors have no visible effect.
+        world::network().close_sockets(self.index);
+        self.disk.borrow().kill();
+        let Process { main, runtime, .. } = slot.take().expect("checked above");
+        let _context = runtime.enter();
+        drop(main);
+    }
+}
+
+impl Env for Host {
+    fn now(&self) -> Millis {
+        let (time, reading) = self.clock.get();
+        Millis(time + Millis::from(reading.elapsed()).0)
+    }
+
+    fn wall_clock(&self) -> Timestamp {
+        Timestamp((START_TIME + self.now().0).strict_add_signed(self.clock_skew.get()))
+    }
+
+    fn disk(&self) -> Arc<dyn Disk> {
+        Arc::new(self.disk.borrow().clone())
+    }
+
+    fn bind(&self, address: &str) -> io::Result<TcpListener> {
+        world::network().bind(address.parse().map_err(io::Error::other)?)
+    }
+
+    fn connect(&self, address: &str) -> Connecting {
+        Box::pin(crate::network::connect(
+            self.index,
+            address.parse().expect("an IP address and port"),
+        ))
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+
+    /// Models preemption. A single thread would otherwise poll tasks in the order of their wakeups.
+    fn wrap_task(&self, mut task: Task) -> Task {
+        let (rate, mut stall) = (self.stall_rate.get(), None);
+        if rate == 0.0 {
+            return task;
+        }
+        Box::pin(std::future::poll_fn(move |cx| {
+            if stall.is_none() && rand::random_bool(rate) {
+                stall = Some(Box::pin(sleep_up_to(MAX_STALL)));
+            }
+            if let Some(stall) = &mut stall {
+                ready!(stall.as_mut().poll(cx));
+            }
+            stall = None;
+            task.as_mut().poll(cx)
+        }))
+    }
+
+    fn wrap_blocking(&self, work: Task) -> Task {
+        let hang = self.disk_hung_until.get().saturating_sub(world::now());
+        let latency = self.disk_latency.get();
+        Box::pin(async move {
+            sleep(Duration::from_millis(hang)).await;
+            sleep_up_to(latency).await;
+            work.await
+        })
+    }
+}

@@ -1,0 +1,61 @@
+//! Deterministic simulation of a Leveret cluster.
+//!
+//! Up to five production nodes run on one thread, on simulated clocks, disks and sockets. AMQP
+//! clients and an operator use them while faults are injected. A seed determines the whole run.
+//!
+//! ```text
+//!  sweep ─► one process per seed ─► scenario ─┬─ workload ─► oracle
+//!                                             ├─ faults
+//!                                             └─ operator
+//!  world ─► steps each host (clock, disk, store) and the network
+//! ```
+
+mod client;
+mod entropy;
+mod faults;
+mod host;
+mod network;
+mod operator;
+mod oracle;
+mod plan;
+mod scenario;
+mod sweep;
+mod trace;
+mod workload;
+mod world;
+
+use std::process::ExitCode;
+
+use clap::Parser;
+
+/// Simulates Leveret clusters under faults.
+#[derive(Parser)]
+enum Command {
+    /// Run one seed.
+    Run {
+        seed: u64,
+        /// Print faults, client events and the logs of all nodes, with this log filter.
+        #[arg(long, value_name = "FILTER", num_args = 0..=1, default_missing_value = "info")]
+        trace: Option<String>,
+    },
+    /// Run consecutive seeds on all cores.
+    Sweep(sweep::Options),
+}
+
+fn main() -> ExitCode {
+    match Command::parse() {
+        Command::Run { seed, trace } => {
+            entropy::seed(seed);
+            // A new thread has not drawn its hash keys or seeded its generators yet.
+            let thread = std::thread::Builder::new().stack_size(64 << 20).spawn(move || {
+                trace::init(trace.as_deref());
+                world::run(scenario::run(plan::Plan::new(seed)));
+                trace::print_summary();
+                // The nodes are still running, and dropping them serves no purpose.
+                std::process::exit(0)
+            });
+            thread.expect("failed to spawn a thread").join().unwrap_or(ExitCode::FAILURE)
+        }
+        Command::Sweep(options) => sweep::run(&options),
+    }
+}

@@ -1,0 +1,190 @@
+//! Starts nodes and administers the cluster through its HTTP API.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use anyhow::{Context, Result, ensure};
+use serde_json::{Value, json};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::client::http;
+use crate::entropy::pick;
+use crate::host::State;
+use crate::plan::Plan;
+use crate::trace;
+use crate::world::{self, host};
+
+/// The name of the journal pair.
+pub(crate) const JOURNAL: &str = "pair";
+/// How long the cluster may take to make progress when no fault is active.
+const RECOVERY_TIMEOUT: Duration = Duration::from_mins(2);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(25);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum QueueKind {
+    Classic,
+    Paired,
+    Quorum,
+}
+
+impl QueueKind {
+    /// Returns the request body that declares a durable queue.
+    pub(crate) fn declaration(self, mut arguments: Value) -> Value {
+        match self {
+            Self::Classic => {}
+            Self::Paired => arguments["x-journal"] = JOURNAL.into(),
+            Self::Quorum => {
+                arguments["x-queue-type"] = "quorum".into();
+                arguments["x-delivery-limit"] = (-1).into();
+            }
+        }
+        json!({"durable": true, "arguments": arguments})
+    }
+}
+
+/// Retries `attempt` until it succeeds. Fails the run if that takes too long.
+pub(crate) async fn eventually<T>(goal: &str, attempt: impl AsyncFn() -> Result<T>) -> T {
+    let started_at = Instant::now();
+    loop {
+        match timeout(ATTEMPT_TIMEOUT, attempt()).await.context("timed out").flatten() {
+            Ok(value) => return value,
+            Err(error) => {
+                assert!(started_at.elapsed() < RECOVERY_TIMEOUT, "failed to {goal}: {error:#}")
+            }
+        }
+        sleep(Duration::from_millis(200) + started_at.elapsed() / 8).await;
+    }
+}
+
+pub(crate) async fn health_check(node: usize, name: &str) -> Result<()> {
+    http::get(node, &format!("health/checks/{name}")).await.map(drop)
+}
+
+/// Returns the name of a node in the HTTP API.
+pub(crate) fn node_name(node: usize) -> String {
+    format!("leveret@{}", host(node).name)
+}
+
+pub(crate) struct Operator {
+    pub(crate) plan: Plan,
+    /// The cluster consists of this many hosts.
+    pub(crate) size: Cell<usize>,
+    pub(crate) has_injected_faults: Cell<bool>,
+    /// Whether the victim's disk may be damaged, which entitles its node to exit.
+    pub(crate) is_victim_damaged: Cell<bool>,
+}
+
+impl Operator {
+    pub(crate) fn new(plan: Plan) -> Self {
+        Self {
+            size: Cell::new(plan.nodes),
+            plan,
+            has_injected_faults: Cell::new(false),
+            is_victim_damaged: Cell::new(false),
+        }
+    }
+
+    pub(crate) fn nodes(&self) -> Vec<usize> {
+        (0..self.size.get()).collect()
+    }
+
+    pub(crate) fn nodes_except(&self, node: usize) -> Vec<usize> {
+        (0..self.size.get()).filter(|other| *other != node).collect()
+    }
+
+    /// Returns a node that never loses data.
+    pub(crate) fn intact_node(&self) -> usize {
+        (self.plan.victim + 1) % self.plan.nodes
+    }
+
+    pub(crate) fn random_kind(&self) -> QueueKind {
+        let paired = self.plan.pair.map_or(QueueKind::Quorum, |_| QueueKind::Paired);
+        pick(&[QueueKind::Classic, QueueKind::Quorum, paired])
+    }
+
+    pub(crate) fn start(&self, node: usize) {
+        host(node).start(self.plan.config(node, &self.nodes()));
+    }
+
+    /// Repeats an idempotent request until it succeeds.
+    pub(crate) async fn apply(&self, method: &str, path: &str, body: Value) {
+        eventually("apply a change", async || {
+            http::request(self.intact_node(), method, path, &body).await
+        })
+        .await;
+    }
+
+    pub(crate) async fn declare_queue(&self, name: &str, kind: QueueKind, arguments: Value) {
+        tracing::info!("declaring {name}: {kind:?} {arguments}");
+        let node =
+            if kind == QueueKind::Classic { self.intact_node() } else { pick(&self.nodes()) };
+        let (path, body) = (format!("queues/%2F/{name}"), kind.declaration(arguments));
+        eventually("declare a queue", async || http::request(node, "PUT", &path, &body).await)
+            .await;
+    }
+
+    /// Waits until every node serves and all data has its full number of copies.
+    pub(crate) async fn wait_until_healthy(&self) {
+        let restarts = Cell::new(0);
+        eventually("become healthy", async || {
+            self.restart_failed_node(&restarts);
+            self.check_healthy().await
+        })
+        .await;
+    }
+
+    /// Restarts the victim if it has exited, and replaces its disk if that does not help.
+    fn restart_failed_node(&self, restarts: &Cell<u32>) {
+        for node in self.nodes().into_iter().filter(|node| host(*node).state.get() == State::Failed)
+        {
+            assert!(
+                node == self.plan.victim && self.is_victim_damaged.get(),
+                "node {} exited",
+                host(node).name
+            );
+            if restarts.replace(restarts.get() + 1) == 2 {
+                tracing::info!("node {} does not start; replacing its disk", host(node).name);
+                trace::count("disks replaced by the operator");
+                self.is_victim_damaged.set(false);
+                host(node).wipe();
+            }
+            self.start(node);
+        }
+    }
+
+    async fn check_healthy(&self) -> Result<()> {
+        for node in self.nodes() {
+            health_check(node, "ready-to-serve-clients").await?;
+            health_check(node, "reached-target-cluster-size").await?;
+            if self.size.get() >= 3 {
+                health_check(node, "node-is-quorum-critical").await?;
+            }
+        }
+        let node = pick(&self.nodes());
+        for check in ["journals-are-served", "journals-are-in-sync"] {
+            health_check(node, check).await?;
+        }
+        let target = self.plan.group_size.min(self.size.get());
+        for queue in self.quorum_queues(node).await? {
+            let status = http::get(node, &format!("queues/quorum/%2F/{queue}/status")).await?;
+            let members = status.as_array().context("no members")?;
+            let is_working = |member: &Value| {
+                member["Membership"] == "voter"
+                    && (member["Raft State"] == "leader" || member["Raft State"] == "follower")
+            };
+            ensure!(
+                members.len() >= target && members.iter().all(is_working),
+                "{queue} is degraded: {status}"
+            );
+        }
+        tracing::info!("the cluster is healthy at {} ms", world::now());
+        Ok(())
+    }
+
+    pub(crate) async fn quorum_queues(&self, node: usize) -> Result<Vec<String>> {
+        let list = http::get(node, "queues?disable_stats=true&columns=name,type").await?;
+        let queues =
+            list.as_array().into_iter().flatten().filter(|queue| queue["type"] == "quorum");
+        Ok(queues.filter_map(|queue| Some(queue["name"].as_str()?.to_owned())).collect())
+    }
+}

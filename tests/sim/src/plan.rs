@@ -1,0 +1,95 @@
+//! The parameters of a run. Each seed enables a different subset of faults and workloads, which
+//! reaches deeper states than enabling everything at once (swarm testing).
+
+use broker::config::{Config, sources};
+use rand::seq::IteratorRandom;
+
+use crate::client::{AMQP_PORT, HTTP_PORT};
+use crate::entropy::{one_in, pick};
+use crate::faults::Fault;
+use crate::network::address;
+use crate::world;
+
+const PEER_PORT: u16 = 25672;
+
+#[derive(Debug)]
+pub(crate) struct Plan {
+    /// The initial number of nodes.
+    pub(crate) nodes: usize,
+    /// The only node that loses data, so that an intact copy always remains.
+    pub(crate) victim: usize,
+    /// The nodes of the journal pair, if there is one.
+    pub(crate) pair: Option<[usize; 2]>,
+    /// A fault that this seed is certain to inject.
+    pub(crate) featured: Fault,
+    pub(crate) faults: Vec<Fault>,
+    pub(crate) group_size: usize,
+    segment_size: u64,
+    settings: Vec<String>,
+}
+
+impl Plan {
+    pub(crate) fn new(seed: u64) -> Self {
+        let index = usize::try_from(seed % Fault::ALL.len() as u64).expect("a small number");
+        let featured = Fault::ALL[index];
+        let mut sizes = vec![1, 2, 3, 3, 3, 3, 3, 4, 5];
+        sizes.retain(|nodes| featured.applies_to(*nodes));
+        let nodes = pick(&sizes);
+        let group_size = pick(&[3, 3, 5]);
+        let reconciliation = "quorum_queue.continuous_membership_reconciliation";
+        let settings = vec![
+            format!("node.shards={}", pick(&[1, 2])),
+            format!("quorum_queue.hibernate_after={}", pick(&["none", "1s", "10s"])),
+            format!("quorum_queue.consumer_disconnected_timeout={}s", pick(&[2, 10])),
+            format!("quorum_queue.publish_timeout={}s", pick(&[3, 30])),
+            format!("journal.allow_failback={}", one_in(3)),
+            format!("{reconciliation}.enabled=true"),
+            format!("{reconciliation}.auto_remove=true"),
+            format!("{reconciliation}.trigger_interval=500ms"),
+            format!("{reconciliation}.target_group_size={group_size}"),
+        ];
+        let pair = (0..nodes).choose_multiple(&mut rand::rng(), 2).try_into().ok();
+        Self {
+            nodes,
+            victim: rand::random_range(0..nodes),
+            pair: pair.filter(|_| nodes >= 3 && !one_in(3)),
+            featured,
+            faults: Fault::ALL
+                .iter()
+                .copied()
+                .filter(|fault| *fault == featured || one_in(3))
+                .collect(),
+            group_size,
+            // Below the configurable minimum, so that short runs reach compaction and snapshots.
+            segment_size: pick(&[128 << 10, 512 << 10]),
+            settings,
+        }
+    }
+
+    /// Returns the configuration of `node` in a cluster of `members`.
+    pub(crate) fn config(&self, node: usize, members: &[usize]) -> Config {
+        let mut settings = self.settings.clone();
+        settings.extend([
+            format!("node.name={}", world::host(node).name),
+            format!("listeners.amqp={}", address(node, AMQP_PORT)),
+            format!("listeners.http={}", address(node, HTTP_PORT)),
+        ]);
+        settings.extend(
+            ["data_dir=/data", "listeners.metrics=none", "loopback_users=[]", "disk.free_limit=0"]
+                .map(Into::into),
+        );
+        if members.len() > 1 {
+            let peer = |&node| format!("{}@{}", world::host(node).name, address(node, PEER_PORT));
+            settings.extend([
+                format!("listeners.peer={}", address(node, PEER_PORT)),
+                format!("cluster.peers={}", members.iter().map(peer).collect::<Vec<_>>().join(",")),
+                "cluster.secret=secret-of-the-simulation".into(),
+            ]);
+        }
+        let (entries, errors) = sources::parse_command_line(&settings);
+        let (mut config, _) = Config::from_entries(entries, errors).expect("a valid configuration");
+        config.journal.segment_size = self.segment_size;
+config.memory.message_cache = pick(&[16 << 10, 32 << 20]);
+        config
+    }
+}

@@ -1,0 +1,127 @@
+//! One run: form a cluster, inject faults under load, then check health, progress and delivery.
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use futures_util::future::{join_all, join3};
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::entropy::{one_in, pick, sleep_up_to};
+use crate::faults::{self, Fault};
+use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
+use crate::plan::Plan;
+use crate::workload::{self, Flow, repeat};
+use crate::world::{self, MAX_NODES, host};
+
+pub(crate) async fn run(plan: Plan) {
+    tracing::info!("{plan:?}");
+    let operator = &Operator::new(plan);
+    form_cluster(operator).await;
+    let mut flows = vec![Flow::declare(operator, "flow0".into(), QueueKind::Quorum).await];
+    let kind = operator.plan.pair.map_or(operator.random_kind(), |_| QueueKind::Paired);
+    flows.push(Flow::declare(operator, "flow1".into(), kind).await);
+    // Nothing but the reconciler wakes this queue.
+    operator
+        .declare_queue("unused", QueueKind::Quorum, json!({"x-quorum-initial-group-size": 2}))
+        .await;
+    operator.declare_queue("restricted", operator.random_kind(), json!({})).await;
+
+    let (has_churn, has_revocations) = (Cell::new(one_in(2)), Cell::new(one_in(3)));
+    let clients = join3(
+        join_all(flows.iter().map(|flow| flow.run(operator))),
+        repeat(operator, &has_churn, async |node| workload::churn(operator, node).await),
+        repeat(operator, &has_revocations, async |node| {
+            workload::revoke_access(operator, node, "restricted").await
+        }),
+    );
+    let script = async {
+        sleep(Duration::from_secs(2)).await;
+        inject_faults(operator).await;
+        has_churn.set(false);
+        has_revocations.set(false);
+        check_outcome(operator, &flows).await;
+    };
+    tokio::select! {
+        _ = Box::pin(clients) => unreachable!("clients run forever"),
+        () = Box::pin(script) => {}
+    }
+}
+
+async fn form_cluster(operator: &Operator) {
+    if operator.plan.faults.contains(&Fault::ForeignNode) {
+        faults::prepare_foreign_node(operator).await;
+    }
+    world::network().latency.set(pick(&[0, 2, 10]));
+    for host in (0..MAX_NODES).map(host) {
+        host.disk_latency.set(pick(&[0, 3, 20]));
+        host.stall_rate.set(pick(&[0.0, 0.01, 0.05]));
+    }
+    for node in operator.nodes() {
+        operator.start(node);
+        sleep_up_to(200).await;
+    }
+    operator.wait_until_healthy().await;
+    if let Some([primary, backup]) = operator.plan.pair {
+        let nodes = json!({"node": node_name(primary), "backup": node_name(backup)});
+        operator.apply("PUT", &format!("journals/{JOURNAL}"), nodes).await;
+    }
+}
+
+async fn inject_faults(operator: &Operator) {
+    let Plan { featured, faults, .. } = &operator.plan;
+    for _ in 0..10 {
+        if faults::inject(operator, *featured).await {
+            break;
+        }
+    }
+    for _ in 0..5 {
+        sleep_up_to(pick(&[100, 2000])).await;
+        faults::inject(operator, pick(faults)).await;
+    }
+}
+
+async fn check_outcome(operator: &Operator, flows: &[Flow]) {
+    for flow in flows {
+        flow.is_publishing.set(false);
+    }
+    operator.wait_until_healthy().await;
+    for (node, flow) in
+        operator.nodes().into_iter().flat_map(|node| flows.iter().map(move |flow| (node, flow)))
+    {
+        eventually("publish after the faults", async || flow.publish(node, 1).await).await;
+    }
+    if operator.size.get() >= 3 {
+        check_redundancy(operator, flows).await;
+    }
+    for flow in flows {
+        flow.is_consuming.set(true);
+    }
+    eventually("drain the queues", async || flows.iter().try_for_each(Flow::check_drained)).await;
+}
+
+/// The health checks have reported that any one node may fail. Checks that this is true, and that
+/// they then report the loss of redundancy.
+async fn check_redundancy(operator: &Operator, flows: &[Flow]) {
+    operator.wait_until_healthy().await;
+    let stopped = pick(&operator.nodes());
+    let node = pick(&operator.nodes_except(stopped));
+    host(stopped).cut_power().await;
+    sleep(Duration::from_secs(4)).await;
+    for flow in flows {
+        if stopped != operator.intact_node() || !flow.bound.contains(&QueueKind::Classic) {
+            eventually("publish with one node down", async || flow.publish(node, 1).await).await;
+        }
+    }
+    let is_paired = operator.plan.pair.is_some_and(|pair| pair.contains(&stopped));
+    for (check, must_fail) in
+        [("node-is-quorum-critical", operator.size.get() == 3), ("journals-are-in-sync", is_paired)]
+    {
+        assert!(
+            !must_fail || health_check(node, check).await.is_err(),
+            "{check} passes with a node down"
+        );
+    }
+    operator.start(stopped);
+    operator.wait_until_healthy().await;
+}

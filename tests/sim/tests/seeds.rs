@@ -1,0 +1,27 @@
+//! Runs the simulator. `SIM_FIRST` and `SIM_SEEDS` select other seeds than the default ones.
+
+use std::process::Command;
+
+fn simulate(arguments: &[&str]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_leveret-sim"))
+        .args(arguments)
+        .output()
+        .expect("the simulator starts");
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{text}");
+    text
+}
+
+/// The default is one seed for each kind of fault.
+#[test]
+fn invariants_hold_under_faults() {
+    let variable = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.into());
+    simulate(&["sweep", &variable("SIM_FIRST", "0"), &variable("SIM_SEEDS", "24")]);
+}
+
+#[test]
+fn same_seed_gives_same_trace() {
+    for seed in ["2", "21"] {
+        assert_eq!(simulate(&["run", seed]), simulate(&["run", seed]));
+    }
+}
