@@ -131,11 +131,12 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
         Fault::PowerLoss => host.cut_power().await,
         Fault::TornWrite => {
             disk.fail_at(disk.steps() + pick(&[0, 1, 2, 3, 5, 8, 13]), DiskFault::Offline);
-            let deadline = world::now() + 3000;
-            while !disk.is_offline() && world::now() < deadline {
+            let has_fired = || disk.is_offline() || host.state.get() == State::Failed;
+let deadline = world::now() + 3000;
+            while !has_fired() && world::now() < deadline {
                 sleep(Duration::from_millis(1)).await;
             }
-            if !disk.is_offline() {
+            if !has_fired() {
                 disk.clear_faults();
                 return false;
             }

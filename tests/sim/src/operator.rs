@@ -164,7 +164,8 @@ impl Operator {
         for check in ["journals-are-served", "journals-are-in-sync"] {
             health_check(node, check).await?;
         }
-        let target = self.plan.group_size.min(self.size.get());
+        // The reconciler does not use the last node to reach an even size.
+let target = self.plan.group_size.min((self.size.get() - 1) | 1);
         for queue in self.quorum_queues(node).await? {
             let status = http::get(node, &format!("queues/quorum/%2F/{queue}/status")).await?;
             let members = status.as_array().context("no members")?;
