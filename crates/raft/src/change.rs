@@ -14,7 +14,7 @@ use openraft::{ChangeMembers, ReadPolicy};
 use crate::api::Role;
 use crate::group::GroupId;
 use crate::host::{Group, GroupError, Host, HostShared};
-use crate::types::Types;
+use crate::types::{Types, is_joint};
 
 /// Time allowed for a new leader to emerge after a transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -93,6 +93,7 @@ impl Host {
             }
             MembershipChange::Remove(node) => ChangeMembers::RemoveNodes(BTreeSet::from([node.0])),
         };
+        let _in_progress = group.changes.read().await;
         let changed = instance.raft.change_membership(changes, false).await;
         changed.map(drop).map_err(|error| to_error(&error))
     }
@@ -152,6 +153,19 @@ impl Host {
 }
 
 impl Group {
+    /// Ends a voter change whose caller was cancelled or whose leader failed after the first entry.
+    /// openraft would keep the joint membership forever, in which one failure can stop the group.
+    pub(crate) async fn leave_joint_membership(self: Arc<Self>, leader: NodeId) {
+        let _exclusive = self.changes.write().await;
+        let is_unfinished = is_joint(&self.applied_state.lock().membership);
+        if is_unfinished && let Ok(instance) = self.wake().await {
+            // This completes the change, or reverts it if it would remove the leader.
+            let keep_leader = ChangeMembers::AddVoterIds(BTreeSet::from([leader.0]));
+            // After an error, the next applied entry causes another attempt.
+            drop(instance.raft.change_membership(keep_leader, false).await);
+        }
+    }
+
     /// Moves past `term`, in which openraft permanently rejects proposals after a failed transfer.
     async fn abandon_term(self: &Arc<Self>, term: u64) -> Result<(), GroupError> {
         let current = self.log.vote().map(|vote| (vote.leader_id.term, vote.committed));

@@ -36,7 +36,7 @@ use crate::maintenance::MaintenanceEvent;
 use crate::session::AppendSessions;
 use crate::status::MemberStatus;
 use crate::supervisor::plan::is_majority;
-use crate::types::{LogId, StoredMembership, Types};
+use crate::types::{LogId, StoredMembership, Types, is_joint};
 
 pub mod policy;
 pub(crate) mod task;
@@ -123,7 +123,8 @@ impl RaftInstance {
             let matched = replication
                 .map(|(node, matched)| (NodeId(*node), matched.map(|id| id.index)))
                 .collect();
-            let is_changing = metrics.membership_config != metrics.committed_membership_config;
+            let is_changing = metrics.membership_config != metrics.committed_membership_config
+                || is_joint(&metrics.membership_config);
             let is_leader = group.state_machine.leader_term().is_some();
             let matched = if is_leader { matched } else { Vec::new() };
             MembershipSummary { membership, is_changing, matched }

@@ -190,6 +190,8 @@ pub(crate) struct Group {
     /// The latest contact with a leader.
     pub(crate) contact: Mutex<Option<LeaderContact>>,
     pub(crate) election: Mutex<ElectionState>,
+    /// Held for reading by each [`Host::change`] that is in progress.
+    pub(crate) changes: tokio::sync::RwLock<()>,
     pub(crate) incoming_snapshot: Mutex<Option<IncomingTransfer>>,
 }
 
@@ -315,6 +317,7 @@ impl Host {
             inbox: Inbox::default(),
             contact: Mutex::default(),
             election: Mutex::default(),
+            changes: tokio::sync::RwLock::default(),
             incoming_snapshot: Mutex::default(),
         });
         if let Some(bootstrap) = bootstrap.as_ref().filter(|bootstrap| bootstrap.has_leader)

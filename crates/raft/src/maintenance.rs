@@ -18,6 +18,8 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(5);
 pub(crate) enum MaintenanceEvent {
     /// The log has reached a snapshot threshold.
     SnapshotDue(GroupId),
+    /// An entry was applied under a joint membership.
+    JointMembership(GroupId),
     /// The openraft instance with this ID dropped its state machine adapter.
     InstanceStopped(GroupId, u64),
 }
@@ -40,6 +42,13 @@ pub(crate) async fn run(
                             );
                         }
                     }));
+                }
+            }
+            MaintenanceEvent::JointMembership(id) => {
+                if let Some(group) =
+                    shared.group(id).filter(|group| group.state_machine.elected_term().is_some())
+                {
+                    drop(Types::spawn(group.leave_joint_membership(shared.options.local_id)));
                 }
             }
             MaintenanceEvent::InstanceStopped(id, instance_id) => {

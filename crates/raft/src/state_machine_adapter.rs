@@ -17,7 +17,9 @@ use crate::hibernation::MembershipSummary;
 use crate::maintenance::MaintenanceEvent;
 use crate::snapshot::SnapshotPayload;
 use crate::state_machine_handle::StateMachineHandle;
-use crate::types::{Entry, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership, Types};
+use crate::types::{
+    Entry, LogId, Payload, Snapshot, SnapshotMeta, StoredMembership, Types, is_joint,
+};
 
 /// Limits per `apply` call, so that replaying a long log does not load it into memory at once.
 const MAX_APPLY_ENTRIES: usize = 4096;
@@ -106,6 +108,9 @@ impl StateMachineAdapter {
         if let Some(membership) = membership {
             self.state_machine.on_membership(membership.membership());
             self.applied_state.lock().membership = membership;
+        }
+        if is_joint(&self.applied_state.lock().membership) {
+            self.send_event(MaintenanceEvent::JointMembership(self.group));
         }
     }
 }

@@ -34,7 +34,7 @@ pub struct GroupStatus {
     pub catch_up_bytes: u64,
     /// The latest membership, sorted by node ID.
     pub members: Vec<MemberStatus>,
-    /// Whether a membership change is uncommitted.
+    /// Whether a membership change is incomplete.
     pub is_changing: bool,
     /// A failed replica neither votes nor accepts entries until it is restarted.
     pub has_failed: bool,

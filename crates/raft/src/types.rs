@@ -61,3 +61,8 @@ pub(crate) fn log_id(term: u64, index: u64) -> LogId {
 pub(crate) fn vote(term: u64, node: u64, committed: bool) -> Vote {
     if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) }
 }
+
+/// Whether a voter change is between its two entries, so that it takes two majorities to commit.
+pub(crate) fn is_joint(membership: &StoredMembership) -> bool {
+    membership.membership().get_joint_config().len() > 1
+}

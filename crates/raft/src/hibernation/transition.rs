@@ -22,7 +22,7 @@ use crate::rpc::Message;
 use crate::session::{AppendSessions, HibernatingLeader};
 use crate::snapshot_transfer::SnapshotSender;
 use crate::state_machine_adapter::StateMachineAdapter;
-use crate::types::{LogId, ProposalData, Types, vote};
+use crate::types::{LogId, ProposalData, Types, is_joint, vote};
 use crate::{bootstrap, config};
 
 static NEXT_INSTANCE_ID: AtomicU64 = AtomicU64::new(1);
@@ -237,7 +237,7 @@ impl Group {
                 elected_term,
                 leader_term,
                 is_changing: metrics.membership_config != metrics.committed_membership_config
-                    || metrics.membership_config.membership().get_joint_config().len() > 1,
+                    || is_joint(&metrics.membership_config),
                 has_lagging_follower: followers.any(is_lagging),
                 is_receiving,
                 is_sending_snapshot: instance.sessions.is_sending_snapshot(),

@@ -374,3 +374,20 @@ async fn group_recovers_from_cancelled_transfer_to_stalled_node() {
     cluster.propose(successor, "two");
     cluster.wait_for_entries(&[leader, node(3)], 2).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interrupted_voter_change_is_completed() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    let mut voters = cluster.ids();
+    let removed = voters.remove(usize::from(voters[0] == leader));
+    let instance = cluster.host(leader).group(GROUP).unwrap().wake().await.unwrap();
+    let change = openraft::ChangeMembers::RemoveVoters([removed.0].into());
+    // One poll proposes only the joint membership.
+    let first_step = instance.raft.change_membership(change, false);
+    drop(futures_util::FutureExt::now_or_never(first_step));
+    cluster
+        .recorder(leader)
+        .wait_until("uniform membership", |recorded| recorded.voters == voters)
+        .await;
+}
