@@ -10,10 +10,11 @@ use runtime::disk::Disk;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
+use crate::client::amqp::Client;
 use crate::client::http;
 use crate::entropy::{one_in, pick, sleep_up_to};
 use crate::host::State;
-use crate::operator::{JOURNAL, Operator, eventually, health_check, node_name};
+use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
 use crate::trace;
 use crate::world::{self, FOREIGN, MAX_NODES, host, network};
 
@@ -49,6 +50,8 @@ faults! {
     // These affect the cluster.
     /// All nodes lose power at once.
     Blackout,
+    /// Two nodes fail one after the other, and the one with the older data returns first.
+    StaleNodeFirst,
     Join,
     /// A node of an earlier cluster with the same name and secret starts.
     ForeignNode,
@@ -74,7 +77,8 @@ impl Fault {
             Self::Isolation
             | Self::PartialPartition
             | Self::OneWayPartition
-            | Self::ForeignNode => nodes >= 2,
+            | Self::ForeignNode
+            | Self::StaleNodeFirst => nodes >= 2,
             Self::Join => nodes < MAX_NODES,
             _ => self < Self::BystanderIsolation || nodes >= 3,
         }
@@ -88,7 +92,6 @@ async fn outage() {
 
 /// Injects `fault`, possibly with others. Returns whether it took effect.
 pub(crate) async fn inject(operator: &Operator, fault: Fault) -> bool {
-    operator.has_injected_faults.set(true);
     let mut nodes = operator.nodes();
     // Nodes that join later do not make it safe to destroy data that predates them.
     if !fault.applies_to(nodes.len()) || !fault.applies_to(operator.plan.nodes) {
@@ -128,11 +131,11 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
     tracing::info!("{fault:?} on node {}", host.name);
     match fault {
         Fault::Crash => host.kill().await,
-        Fault::PowerLoss => host.cut_power().await,
+        Fault::PowerLoss => lose_power(operator, node).await,
         Fault::TornWrite => {
             disk.fail_at(disk.steps() + pick(&[0, 1, 2, 3, 5, 8, 13]), DiskFault::Offline);
             let has_fired = || disk.is_offline() || host.state.get() == State::Failed;
-let deadline = world::now() + 3000;
+            let deadline = world::now() + 3000;
             while !has_fired() && world::now() < deadline {
                 sleep(Duration::from_millis(1)).await;
             }
@@ -151,7 +154,7 @@ let deadline = world::now() + 3000;
         Fault::Isolation | Fault::PartialPartition | Fault::OneWayPartition => {
             partition(operator, fault, node).await
         }
-        Fault::ConnectionReset => network().reset_connections(node),
+        Fault::ConnectionReset => reset_peer_links(node),
         Fault::ClockJump => {
             // A running node ignores steps of the system clock, so they take effect at a restart.
             host.kill().await;
@@ -201,6 +204,29 @@ let deadline = world::now() + 3000;
     true
 }
 
+fn reset_peer_links(node: usize) {
+    network().reset_connections(node, |other| other < MAX_NODES);
+}
+
+/// Cuts the power, often after a period in which the node must not have confirmed anything by itself.
+async fn lose_power(operator: &Operator, node: usize) {
+    let period = pick(&[100, 1000]);
+    let mut blocked = Vec::new();
+    if one_in(3) {
+        host(node).disk_hung_until.set(world::now() + period);
+    } else if one_in(2) {
+        reset_peer_links(node);
+        sleep_up_to(20).await;
+        blocked.extend(operator.nodes().into_iter().map(|other| (node, other)));
+    }
+    network()
+        .block(&blocked, async {
+            sleep_up_to(period).await;
+            host(node).cut_power().await;
+        })
+        .await;
+}
+
 async fn partition(operator: &Operator, fault: Fault, node: usize) {
     let mut others = operator.nodes_except(node);
     if fault == Fault::PartialPartition || (fault == Fault::OneWayPartition && one_in(2)) {
@@ -241,11 +267,24 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
     match fault {
         Fault::Blackout => {
             join_all(operator.nodes().into_iter().map(async |node| {
+                host(node).disk_hung_until.set(world::now() + pick(&[0, 600]));
+                sleep(Duration::from_millis(500)).await;
                 host(node).cut_power().await;
                 outage().await;
                 operator.start(node);
             }))
             .await;
+        }
+        Fault::StaleNodeFirst => {
+            let mut nodes = operator.plan.pair.map_or_else(|| operator.nodes(), Vec::from);
+            nodes.shuffle(&mut rand::rng());
+            for &node in &nodes[..2] {
+                lose_power(operator, node).await;
+                outage().await;
+            }
+            operator.start(nodes[0]);
+            sleep_up_to(8000).await;
+            operator.start(nodes[1]);
         }
         Fault::Join => {
             let node = operator.size.replace(operator.size.get() + 1);
@@ -375,6 +414,9 @@ pub(crate) async fn prepare_foreign_node(operator: &Operator) {
         health_check(FOREIGN, "ready-to-serve-clients").await
     })
     .await;
+    let queue = QueueKind::Quorum.declaration(json!({}));
+    eventually("declare a queue", async || http::request(0, "PUT", "queues/%2F/old", &queue).await)
+        .await;
     join_all(members.map(|node| host(node).terminate())).await;
     host(0).wipe();
 }
@@ -384,6 +426,10 @@ async fn start_foreign_node(operator: &Operator) -> bool {
     sleep(Duration::from_secs(3)).await;
     let is_ready = health_check(FOREIGN, "ready-to-serve-clients").await.is_ok();
     assert!(!is_ready, "a node of an earlier cluster serves clients");
+    // Its queue has the same ID as one of this cluster.
+    let subscribe = async { Client::connect(FOREIGN, "guest").await?.consume("old", 1).await };
+    let result = timeout(Duration::from_secs(1), subscribe).await;
+    assert!(!matches!(result, Ok(Ok(()))), "a node of an earlier cluster reached a queue");
     host(FOREIGN).kill().await;
     true
 }

@@ -122,14 +122,16 @@ impl Network {
             self.powered_off.borrow_mut().remove(&host);
         } else {
             self.powered_off.borrow_mut().insert(host);
-            self.reset_connections(host);
+            self.reset_connections(host, |_| true);
         }
     }
 
-    /// Breaks the connections of `host`, and drops their data in flight.
-    pub(crate) fn reset_connections(&self, host: usize) {
+    /// Breaks the connections between `host` and the selected hosts, and drops their data in flight.
+    pub(crate) fn reset_connections(&self, host: usize, is_selected: impl Fn(usize) -> bool) {
         for mut pipe in self.pipes.borrow().iter().map(|pipe| pipe.lock()) {
-            if pipe.from == host || pipe.to == host {
+            if (pipe.from == host && is_selected(pipe.to))
+                || (pipe.to == host && is_selected(pipe.from))
+            {
                 pipe.reset();
             }
         }

@@ -69,19 +69,13 @@ pub(crate) struct Operator {
     pub(crate) plan: Plan,
     /// The cluster consists of this many hosts.
     pub(crate) size: Cell<usize>,
-    pub(crate) has_injected_faults: Cell<bool>,
     /// Whether the victim's disk may be damaged, which entitles its node to exit.
     pub(crate) is_victim_damaged: Cell<bool>,
 }
 
 impl Operator {
     pub(crate) fn new(plan: Plan) -> Self {
-        Self {
-            size: Cell::new(plan.nodes),
-            plan,
-            has_injected_faults: Cell::new(false),
-            is_victim_damaged: Cell::new(false),
-        }
+        Self { size: Cell::new(plan.nodes), plan, is_victim_damaged: Cell::new(false) }
     }
 
     pub(crate) fn nodes(&self) -> Vec<usize> {
@@ -165,7 +159,7 @@ impl Operator {
             health_check(node, check).await?;
         }
         // The reconciler does not use the last node to reach an even size.
-let target = self.plan.group_size.min((self.size.get() - 1) | 1);
+        let target = self.plan.group_size.min((self.size.get() - 1) | 1);
         for queue in self.quorum_queues(node).await? {
             let status = http::get(node, &format!("queues/quorum/%2F/{queue}/status")).await?;
             let members = status.as_array().context("no members")?;

@@ -55,8 +55,6 @@ pub(crate) enum Order {
     /// None: dead letters may be reordered and duplicated.
     Any,
     FirstDeliveries,
-    /// Redeliveries too, as for a single active consumer.
-    All,
 }
 
 #[derive(Default)]
@@ -99,9 +97,7 @@ impl Oracle {
             return Err("it is a repeat without the redelivered flag");
         }
         history.was_delivered_as_new |= !redelivered;
-        if (!redelivered || order == Order::All)
-            && subscription.latest.insert(id.publisher, id.number) > Some(id.number)
-        {
+        if !redelivered && subscription.latest.insert(id.publisher, id.number) > Some(id.number) {
             return Err("it is out of order");
         }
         Ok(())

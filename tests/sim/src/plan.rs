@@ -35,6 +35,10 @@ impl Plan {
         let mut sizes = vec![1, 2, 3, 3, 3, 3, 3, 4, 5];
         sizes.retain(|nodes| featured.applies_to(*nodes));
         let nodes = pick(&sizes);
+        let faults: Vec<_> =
+            Fault::ALL.iter().copied().filter(|fault| *fault == featured || one_in(3)).collect();
+        // Only the periodic pass replaces a member that the operator has removed.
+        let interval = if faults.contains(&Fault::ReplicaOperation) { "5s" } else { "1h" };
         let group_size = pick(&[3, 3, 5]);
         let reconciliation = "quorum_queue.continuous_membership_reconciliation";
         let settings = vec![
@@ -43,7 +47,9 @@ impl Plan {
             format!("quorum_queue.consumer_disconnected_timeout={}s", pick(&[2, 10])),
             format!("quorum_queue.publish_timeout={}s", pick(&[3, 30])),
             format!("journal.allow_failback={}", one_in(3)),
+            format!("journal.scrub_interval={}", pick(&["3s", "24h"])),
             format!("{reconciliation}.enabled=true"),
+            format!("{reconciliation}.interval={interval}"),
             format!("{reconciliation}.auto_remove=true"),
             format!("{reconciliation}.trigger_interval=500ms"),
             format!("{reconciliation}.target_group_size={group_size}"),
@@ -54,11 +60,7 @@ impl Plan {
             victim: rand::random_range(0..nodes),
             pair: pair.filter(|_| nodes >= 3 && !one_in(3)),
             featured,
-            faults: Fault::ALL
-                .iter()
-                .copied()
-                .filter(|fault| *fault == featured || one_in(3))
-                .collect(),
+            faults,
             group_size,
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
             segment_size: pick(&[128 << 10, 512 << 10]),
@@ -89,7 +91,7 @@ impl Plan {
         let (entries, errors) = sources::parse_command_line(&settings);
         let (mut config, _) = Config::from_entries(entries, errors).expect("a valid configuration");
         config.journal.segment_size = self.segment_size;
-config.memory.message_cache = pick(&[16 << 10, 32 << 20]);
+        config.memory.message_cache = pick(&[16 << 10, 32 << 20]);
         config
     }
 }

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, join3};
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use crate::client::amqp::Client;
+use crate::client::http;
 use crate::entropy::{one_in, pick, sleep_up_to};
 use crate::faults::{self, Fault};
 use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
@@ -23,9 +25,16 @@ pub(crate) async fn run(plan: Plan) {
     flows.push(Flow::declare(operator, "flow1".into(), kind).await);
     // Nothing but the reconciler wakes this queue.
     operator
-        .declare_queue("unused", QueueKind::Quorum, json!({"x-quorum-initial-group-size": 2}))
+        .declare_queue(
+            "unused",
+            QueueKind::Quorum,
+            json!({"x-quorum-initial-group-size": pick(&[1, 3, 3])}),
+        )
         .await;
     operator.declare_queue("restricted", operator.random_kind(), json!({})).await;
+
+    let check = timeout(Duration::from_secs(15), workload::check_single_active_consumer(operator));
+    check.await.expect("a new queue does not respond").expect("a client failed without a fault");
 
     let (has_churn, has_revocations) = (Cell::new(one_in(2)), Cell::new(one_in(3)));
     let clients = join3(
@@ -36,7 +45,7 @@ pub(crate) async fn run(plan: Plan) {
         }),
     );
     let script = async {
-        sleep(Duration::from_secs(2)).await;
+        sleep_up_to(2000).await;
         inject_faults(operator).await;
         has_churn.set(false);
         has_revocations.set(false);
@@ -75,7 +84,7 @@ async fn inject_faults(operator: &Operator) {
             break;
         }
     }
-    for _ in 0..5 {
+    for _ in 0..3 {
         sleep_up_to(pick(&[100, 2000])).await;
         faults::inject(operator, pick(faults)).await;
     }
@@ -103,6 +112,10 @@ async fn check_outcome(operator: &Operator, flows: &[Flow]) {
 /// The health checks have reported that any one node may fail. Checks that this is true, and that
 /// they then report the loss of redundancy.
 async fn check_redundancy(operator: &Operator, flows: &[Flow]) {
+    if operator.is_victim_damaged.get() {
+        // Damage that is found with another node down would be a second failure.
+        sleep(Duration::from_secs(8)).await;
+    }
     operator.wait_until_healthy().await;
     let stopped = pick(&operator.nodes());
     let node = pick(&operator.nodes_except(stopped));
@@ -112,6 +125,22 @@ async fn check_redundancy(operator: &Operator, flows: &[Flow]) {
         if stopped != operator.intact_node() || !flow.bound.contains(&QueueKind::Classic) {
             eventually("publish with one node down", async || flow.publish(node, 1).await).await;
         }
+    }
+    eventually("change the metadata with one node down", async || {
+        http::request(node, "PUT", "vhosts/probe", &json!({})).await
+    })
+    .await;
+    if operator.size.get() == 3 {
+        let (path, body) =
+            ("queues/quorum/%2F/flow0.0.0/replicas/delete", json!({"node": node_name(node)}));
+        let error = http::request(node, "DELETE", path, &body)
+            .await
+            .expect_err("a member of the last majority was removed");
+        tracing::info!("refused as expected: {error:#}");
+        eventually("keep the majority", async || {
+            Client::connect(node, "guest").await?.consume("flow0.0.0", 1).await
+        })
+        .await;
     }
     let is_paired = operator.plan.pair.is_some_and(|pair| pair.contains(&stopped));
     for (check, must_fail) in

@@ -68,14 +68,9 @@ impl Flow {
                 operator.declare_queue(&queue(hop), kind, arguments).await;
                 kind = operator.random_kind();
             }
-            let order =
-                if hops > 0 { Order::Any } else { pick(&[Order::FirstDeliveries, Order::All]) };
+            let order = if hops > 0 { Order::Any } else { Order::FirstDeliveries };
             operator
-                .declare_queue(
-                    &queue(hops),
-                    kind,
-                    json!({"x-single-active-consumer": order == Order::All}),
-                )
+                .declare_queue(&queue(hops), kind, json!({"x-single-active-consumer": one_in(3)}))
                 .await;
             operator
                 .apply("POST", &format!("bindings/%2F/e/{name}/q/{}", queue(0)), json!({}))
@@ -102,7 +97,7 @@ impl Flow {
             self.publish(node, pick(&[3, 50])).await
         });
         let consumers = self.sinks.iter().chain(&self.sinks).map(|sink| {
-            repeat(operator, &self.is_consuming, async |node| sink.consume(operator, node).await)
+            repeat(operator, &self.is_consuming, async |node| sink.consume(node).await)
         });
         let relays = self.relays.iter().map(|queue| {
             repeat(operator, &self.is_consuming, async |node| reject_all(node, queue).await)
@@ -175,7 +170,7 @@ impl Flow {
 
 impl Sink {
     /// Consumes some messages, then leaves without acknowledging the prefetched ones.
-    async fn consume(&self, operator: &Operator, node: usize) -> Result<()> {
+    async fn consume(&self, node: usize) -> Result<()> {
         let (queue, mut subscription) = (&self.queue, Subscription::new());
         let mut client = Client::connect(node, "guest").await?;
         client.consume(queue, pick(&[1, 3, 30])).await?;
@@ -183,18 +178,15 @@ impl Sink {
             let delivery = client.next_delivery().await?;
             let id = MessageId::from_body(&delivery.body);
             tracing::debug!(queue, node = %world::host(node).name, delivery.redelivered, "delivered {id:?}");
-            // The messages of an unreachable consumer return after its successor has started.
-            let is_relaxed = self.order == Order::All && operator.has_injected_faults.get();
-            let order = if is_relaxed { Order::FirstDeliveries } else { self.order };
             if let Err(rule) = self.oracle.borrow_mut().on_delivery(
                 id,
                 delivery.redelivered,
                 &mut subscription,
-                order,
+                self.order,
             ) {
                 panic!("{queue} delivered {id:?}, but {rule}");
             }
-            if self.order != Order::All && one_in(10) {
+            if one_in(10) {
                 client.reject(delivery.tag, true).await?;
             } else {
                 self.oracle.borrow_mut().on_ack(id);
@@ -230,6 +222,34 @@ pub(crate) async fn repeat(
         }
         sleep_up_to(400).await;
     }
+}
+
+/// Checks that the successor of a single active consumer gets the returned messages first. This
+/// holds only without faults, because an unreachable consumer keeps its messages for a while.
+pub(crate) async fn check_single_active_consumer(operator: &Operator) -> Result<()> {
+    operator.wait_until_healthy().await;
+    operator
+        .declare_queue("ordered", operator.random_kind(), json!({"x-single-active-consumer": true}))
+        .await;
+    let connect = async || Client::connect(pick(&operator.nodes()), "guest").await;
+    let (mut active, mut successor) = (connect().await?, connect().await?);
+    active.select_confirms().await?;
+    for number in 0..3 {
+        active.publish("", "ordered", vec![number]).await?;
+        ensure!(active.next_confirm().await?.is_ack);
+    }
+    active.consume("ordered", 1).await?;
+    active.next_delivery().await?;
+    successor.consume("ordered", 0).await?;
+    if one_in(2) {
+        active.close_channel().await?;
+    }
+    drop(active);
+    for number in 0..3 {
+        assert_eq!(successor.next_delivery().await?.body, [number], "the successor's order");
+    }
+    operator.apply("DELETE", "queues/%2F/ordered", Value::Null).await;
+    Ok(())
 }
 
 /// Declares a queue, uses it and deletes it.

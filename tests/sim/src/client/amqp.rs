@@ -156,7 +156,10 @@ impl Client {
                 && let length = u32::from_be_bytes([a, b, c, d]) as usize + 8
                 && length <= self.input.len()
             {
-                match parse_frame(&*self.input.split_to(length)).expect("a valid frame").1 { AMQPFrame::Heartbeat => continue, frame => return Ok(frame), }
+                match parse_frame(&*self.input.split_to(length)).expect("a valid frame").1 {
+                    AMQPFrame::Heartbeat => continue,
+                    frame => return Ok(frame),
+                }
             }
             self.input.reserve(4096);
             ensure!(self.stream.read_buf(&mut self.input).await? > 0, "the connection was closed");
