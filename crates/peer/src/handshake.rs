@@ -34,7 +34,7 @@ mod tests;
 
 const MAGIC: [u8; 8] = *b"LEVRPEER";
 /// The peer protocol version, covering everything sent on a connection.
-pub(crate) const VERSION: u16 = 3;
+pub(crate) const VERSION: u16 = 4;
 const PREAMBLE_LEN: usize = MAGIC.len() + 2;
 const NONCE_LEN: usize = 32;
 

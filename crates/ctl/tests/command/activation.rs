@@ -221,6 +221,6 @@ fn set_leaves_other_format_versions_unchanged() {
         assert!(err.contains(expected), "{err}");
         assert_eq!(data.files(), before);
     }
-    fs::write(&identity, "leveret identity 3\nchecksum 37763752\n").unwrap();
+    fs::write(&identity, "leveret identity 4\nchecksum 7837a195\n").unwrap();
     assert_eq!(data.run("set", &args).0, Exit::Success);
 }

@@ -270,7 +270,7 @@ fn version_mismatch_reports_both_versions() {
     let Err(HandshakeError::RefusedLocally(refusal)) = accepted else { panic!("{accepted:?}") };
     assert_eq!(
         refusal.to_string(),
-        "wrong version: this node uses protocol version 3, the peer uses 2"
+        "wrong version: this node uses protocol version 4, the peer uses 2"
     );
     assert_eq!(fixture.dial(1000), Err(HandshakeError::RefusedByPeer(refusal)));
 }
