@@ -134,6 +134,18 @@ impl Listener for NodeJournalListener {
         self.shards.wake_all();
     }
 
+    fn on_damage(&self, records: &[(StreamId, Seq)]) {
+        if records.is_empty() {
+            tracing::error!(
+                "a file of the node's journal was deleted or truncated; moving its readable \
+                 records to other files (check this node's disk)"
+            );
+        }
+        for (stream, _) in records {
+            self.watermark.damaged.insert(*stream);
+        }
+    }
+
     fn on_reserved_durable(&self, lsn: Lsn) {
         self.reserved_durable.send_replace(lsn);
         self.watermark.advance_reserved(lsn);

@@ -193,11 +193,10 @@ impl LocalReplicas {
     fn mark_lost(&self, queue: QueueId, spec: &ReplicaSpec, reason: String) {
         tracing::error!(
             queue = %spec.name, vhost = %spec.vhost, reason,
-            "local quorum queue member is lost and must be replaced; it neither votes nor \
-             serves. Run `leveretctl add_member` to replace it, or delete the queue if it has no \
-             other members"
+            "local quorum queue member is lost; it neither votes nor serves until it is replaced"
         );
         self.0.lost.lock().insert(queue, reason);
+        self.0.host.damaged_streams().insert(spec.stream);
     }
 
     fn spawn_ordered(&self, queue: QueueId, work: impl Future<Output = ()> + Send + 'static) {

@@ -47,6 +47,9 @@ fn base_config() -> Config {
         // that its followers hold. Resuming its term would reuse their log IDs for different
         // entries.
         enable_leader_restore: Some(false),
+        // A node that knows of a loss does not start its replicas. If a loss went unnoticed, send
+        // the entries again instead of counting the follower as up to date forever.
+        allow_log_reversion: Some(true),
         snapshot_policy: SnapshotPolicy::Never,
         // The host triggers purges itself so that it can limit the log by size.
         max_in_snapshot_log_to_keep: u64::MAX,

@@ -574,6 +574,26 @@ impl GroupLog {
         self.storage.watermark.wait_for(self.durability(), entries_lsn).await
     }
 
+    /// Requests the repair of this replica.
+    pub(crate) fn mark_damaged(&self) {
+        self.storage.watermark.damaged.insert(self.stream);
+    }
+
+    /// Stores the vote and the commit index in new records.
+    pub(crate) fn rewrite_vote_and_commit(&self) {
+        let mut state = self.state.lock();
+        if let Some((vote, old)) = state.vote {
+            let position = state.allocate_position();
+            state.vote = Some((vote, position));
+            self.replace_record(&mut state, &RecordHeader::Vote(vote), position, Some(old));
+        }
+        if let Some((id, old)) = state.committed {
+            let position = state.allocate_position();
+            state.committed = Some((id, position));
+            self.replace_record(&mut state, &RecordHeader::Committed(id), position, Some(old));
+        }
+    }
+
     /// Updates the saved commit index without waiting for a sync.
     fn save_committed(&self, id: LogId) {
         let mut state = self.state.lock();

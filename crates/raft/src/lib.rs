@@ -32,6 +32,7 @@
 // Public API.
 pub mod api;
 pub mod change;
+pub mod damage;
 pub mod group;
 pub mod host;
 pub mod records;

@@ -70,9 +70,10 @@ impl HostShared {
         tracing::error!(
             group = group.state_machine.display_name.as_str(),
             error,
-            "Raft group failed; the local replica is offline until the node restarts"
+            "Raft group failed; the local replica is offline until it is replaced or restarted"
         );
         group.state_machine.fail(error);
+        group.log.mark_damaged();
     }
 }
 
@@ -91,14 +92,18 @@ impl Group {
             let wait = instance.raft.wait(Some(SNAPSHOT_TIMEOUT));
             wait.metrics(is_newer, "snapshot built").await.map_err(GroupError::refused)?;
         }
-        if let Some(up_to) = self.log.purgeable_index() {
-            instance.raft.trigger().purge_log(up_to).await.map_err(GroupError::refused)?;
-            // After openraft has processed the trigger, end sessions to disconnected members if
-            // they block the purge.
-            instance.raft.with_raft_state(|_| ()).await.map_err(GroupError::refused)?;
-            if self.log.purged().is_none_or(|purged| purged.index < up_to) {
-                instance.sessions.interrupt_disconnected();
-            }
+        let Some(up_to) = self.log.purgeable_index() else { return Ok(()) };
+        self.purge(up_to).await
+    }
+
+    pub(crate) async fn purge(self: &Arc<Self>, up_to: u64) -> Result<(), GroupError> {
+        let instance = self.wake().await?;
+        instance.raft.trigger().purge_log(up_to).await.map_err(GroupError::refused)?;
+        // After openraft has processed the trigger, end sessions to disconnected members if
+        // they block the purge.
+        instance.raft.with_raft_state(|_| ()).await.map_err(GroupError::refused)?;
+        if self.log.purged().is_none_or(|purged| purged.index < up_to) {
+            instance.sessions.interrupt_disconnected();
         }
         Ok(())
     }

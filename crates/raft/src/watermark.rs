@@ -18,6 +18,8 @@ type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 /// puts, and is never lower.
 #[derive(Default)]
 pub struct Watermark {
+    /// The journal listener adds the streams in which it finds damage.
+    pub damaged: DamagedStreams,
     state: Mutex<State>,
 }
 

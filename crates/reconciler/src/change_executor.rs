@@ -341,6 +341,10 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             let member = status.members.iter().find(|peer| peer.node == node);
             // The learner may have been removed concurrently.
             let member = member.ok_or(MemberError::ChangeInProgress)?;
+            if self.queue(id)?.member(node).is_some_and(|record| record.stage == MemberStage::Lost)
+            {
+                return Err(MemberError::Failed("the new member has lost its data".into()));
+            }
             if member.matched.is_some() && member.matched >= target_index {
                 return Ok(());
             }

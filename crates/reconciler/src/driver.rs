@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::admin_request::{self, AdminRequest};
 use admin_api::members::MemberError;
 use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
@@ -26,21 +25,16 @@ use reconciler_planner::scheduler::{Event, Outcome, Scheduler, Task};
 use reconciler_planner::skip_reason::SkipReason;
 use reconciler_planner::step::{Action, Step};
 use runtime::clock;
-use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::config::ReconciliationConfig;
-use crate::event_loop::{ReconcileLoop, run_loop, sleep_until};
-use crate::lost_replicas::LostReplicaPoller;
+use crate::event_loop::{ReconcileLoop, run_loop};
 use crate::members::MembershipService;
-use crate::membership_backend::request_peer;
 use crate::observer::{ObserveContext, Observer};
 
 /// How long a majority may take to confirm that this node leads.
 const LEADERSHIP_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
-/// Timeout for fetching a peer's list of lost replicas.
-const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of scheduler tasks handled before yielding to the runtime.
 const TASKS_PER_YIELD: u32 = 32;
 
@@ -55,9 +49,6 @@ pub struct Reconciler {
     observer: Mutex<Observer>,
     /// The error of each queue whose last step failed.
     failures: Mutex<BTreeMap<QueueId, String>>,
-    poller: Mutex<LostReplicaPoller>,
-    /// Wakes the lost-replica polling task after its schedule has changed.
-    poll_wakeup: Notify,
     last_inputs: Mutex<ReconcileInputs>,
 }
 
@@ -93,8 +84,6 @@ impl Reconciler {
             scheduler: Mutex::new(scheduler),
             observer: Mutex::default(),
             failures: Mutex::default(),
-            poller: Mutex::default(),
-            poll_wakeup: Notify::new(),
             last_inputs: Mutex::default(),
         }
     }
@@ -115,7 +104,7 @@ impl Reconciler {
 
     /// Runs until shutdown.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(run_loop(&self), self.poll_lost_replicas());
+        tokio::join!(run_loop(&self), crate::repair::run(&self.members));
     }
 
     fn on_leadership_lost(&self, queue: QueueId) {
@@ -190,60 +179,6 @@ impl Reconciler {
         };
         Ok(result?.changed)
     }
-
-    /// Polls the connected peers for replicas that have lost their data although the node kept its
-    /// identity.
-    async fn poll_lost_replicas(&self) {
-        let mut requests = JoinSet::new();
-        loop {
-            let (due, deadline) = {
-                let mut poller = self.poller.lock();
-                (poller.take_due(clock::now()), poller.deadline())
-            };
-            for boot in due {
-                let cluster = Arc::clone(&self.cluster);
-                requests.spawn(async move {
-                    let request = AdminRequest::LostMembers;
-                    (boot, request_peer(&cluster, boot.0, request, POLL_TIMEOUT).await)
-                });
-            }
-            tokio::select! {
-                () = self.poll_wakeup.notified() => {}
-                () = sleep_until(deadline.map(to_instant)) => {}
-                Some(response) = requests.join_next(), if !requests.is_empty() => match response {
-                    Ok((boot, response)) => self.on_poll_response(boot, response.as_deref()),
-                    Err(error) => tracing::error!(%error, "lost-replica poll task panicked or was cancelled"),
-                },
-            }
-        }
-    }
-
-    fn on_poll_response(&self, boot: (NodeId, u64), response: Option<&[u8]>) {
-        let node = boot.0;
-        let lost = response.map(admin_request::decode::<Vec<u64>>);
-        self.poller.lock().on_poll_finished(clock::now(), boot, matches!(lost, Some(Ok(_))));
-        match lost {
-            Some(Ok(lost)) => self.on_lost_replicas(node, lost.into_iter().map(QueueId).collect()),
-            Some(Err(error)) => {
-                tracing::warn!(
-                    node = %self.metadata.state().node_name(node), %error,
-                    "failed to decode the peer's list of lost replicas"
-                );
-            }
-            None => {}
-        }
-    }
-
-    fn on_lost_replicas(&self, node: NodeId, lost: BTreeSet<QueueId>) {
-        let newly_lost = self.observer.lock().set_lost(node, lost);
-        for queue in &newly_lost {
-            self.dispatch(Event::QueueChanged(*queue));
-        }
-        if !newly_lost.is_empty() {
-            // Wake the loop, because the scheduler's deadline has moved forward.
-            self.members.triggers.on_metadata_changed();
-        }
-    }
 }
 
 impl ReconcileLoop for Arc<Reconciler> {
@@ -285,14 +220,10 @@ impl ReconcileLoop for Arc<Reconciler> {
             for boot in connected.iter().filter(|boot| !last_inputs.connected.contains(boot)) {
                 self.dispatch(Event::NodeUp(boot.0));
             }
-            self.poller.lock().set_peers(clock::now(), &connected);
-            self.poll_wakeup.notify_one();
             last_inputs.connected = connected.into_iter().collect();
         }
         if pending.pass_requested {
             self.dispatch(Event::RunNow);
-            self.poller.lock().poll_all_now(clock::now());
-            self.poll_wakeup.notify_one();
         }
     }
 
@@ -334,10 +265,6 @@ impl ReconcileLoop for Arc<Reconciler> {
         let outcome = match result {
             Ok(changed) => {
                 self.failures.lock().remove(&queue);
-                if let Some(node) = step.action.target_node() {
-                    // If the node's replica was lost, this step has replaced it.
-                    self.observer.lock().clear_lost(node, queue);
-                }
                 if changed {
                     tracing::info!(vhost, queue = name, step = %step.action, reason = %step.reason, "reconciliation step completed");
                 }

@@ -69,7 +69,7 @@ fn on_joined<W: ReconcileLoop>(driver: &W, result: Result<W::StepOutput, tokio::
 }
 
 /// Sleeps forever if there is no deadline.
-pub(crate) async fn sleep_until(deadline: Option<Instant>) {
+async fn sleep_until(deadline: Option<Instant>) {
     match deadline {
         None => std::future::pending().await,
         Some(deadline) => tokio::time::sleep_until(deadline).await,

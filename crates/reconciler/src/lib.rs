@@ -25,10 +25,10 @@ pub mod change_recovery;
 pub mod config;
 mod driver;
 mod event_loop;
-pub mod lost_replicas;
 pub mod members;
 pub mod membership_backend;
 pub mod observer;
+mod repair;
 pub mod triggers;
 
 pub use driver::{ReconcileInputs, Reconciler};

@@ -306,7 +306,9 @@ impl MembershipService {
             [last] if last == self.cluster.local.node => {
                 self.queues.replicas.lost_reason(queue.id).is_some()
             }
-            [last] => self.executor.backend.is_replica_lost(queue.id, last).await,
+            [last] => fetch_member(&self.cluster, queue.id, last)
+                .await
+                .is_some_and(|member| member.role == RaftRole::Lost),
             _ => false,
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! `NodeBackend` is the production implementation; tests and simulations provide their own.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,8 @@ use raft::status::GroupStatus;
 
 /// Timeout for fetching the status of a peer's replica.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for several peers. Short enough for use within an admin request.
+const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Access to the metadata, the local Raft replicas and the peers.
 pub trait MembershipBackend: Send + Sync + 'static {
@@ -58,11 +61,10 @@ pub trait MembershipBackend: Send + Sync + 'static {
     /// Submits a metadata command and waits until it is applied locally.
     fn submit(&self, command: Command) -> impl Future<Output = Result<Outcome, Refusal>> + Send;
 
-    /// Asks `node` whether its replica of `queue` has lost its data.
+    /// Asks `node` whether its replica of `queue` has lost data, and so must be replaced.
     fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> impl Future<Output = bool> + Send;
 
-    /// Asks `node` whether its replica of `queue` cannot vote, because it is lost or has failed
-    /// until the next boot.
+    /// Asks `node` whether its replica of `queue` cannot vote, because it is lost or has failed.
     fn is_replica_unhealthy(
         &self,
         queue: QueueId,
@@ -120,7 +122,7 @@ impl MembershipBackend for NodeBackend {
 
     async fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> bool {
         let member = fetch_member(&self.cluster, queue, node).await;
-        member.is_some_and(|member| member.role == RaftRole::Lost)
+        member.is_some_and(|member| member.damaged)
     }
 
     async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {
@@ -153,4 +155,17 @@ pub(crate) async fn fetch_member(
     let request = AdminRequest::MemberStatus(queue);
     let response = request_peer(cluster, node, request, STATUS_TIMEOUT).await?;
     admin_request::decode::<Option<RaftMember>>(&response).ok()?
+}
+
+/// Like [`fetch_member`] for each of `nodes`. Omits those that do not respond promptly.
+pub(crate) async fn fetch_members(
+    cluster: &Cluster,
+    queue: QueueId,
+    nodes: Vec<NodeId>,
+) -> BTreeMap<NodeId, RaftMember> {
+    let requests = nodes.into_iter().map(|node| async move {
+        let member = tokio::time::timeout(POLL_TIMEOUT, fetch_member(cluster, queue, node)).await;
+        Some((node, member.ok()??))
+    });
+    futures_util::future::join_all(requests).await.into_iter().flatten().collect()
 }

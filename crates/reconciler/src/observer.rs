@@ -1,6 +1,6 @@
 //! Builds the planner's input from the metadata and the local Raft status.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use metadata::objects::member::MemberStage;
@@ -37,31 +37,12 @@ pub struct Observer {
     /// Number of quorum queue members on each node.
     load: BTreeMap<NodeId, u64>,
     load_updated_at: Option<Timestamp>,
-    /// The queues whose replicas each node has reported as lost.
-    lost: BTreeMap<NodeId, BTreeSet<QueueId>>,
 }
 
 impl Observer {
     /// Counts a member that is about to be added to `node`, until the next refresh.
     pub(crate) fn add_expected_member(&mut self, node: NodeId) {
         *self.load.entry(node).or_insert(0) += 1;
-    }
-
-    /// Replaces the set of lost replicas of `node` and returns the newly reported queues.
-    pub fn set_lost(&mut self, node: NodeId, queues: BTreeSet<QueueId>) -> BTreeSet<QueueId> {
-        let before = self.lost.remove(&node).unwrap_or_default();
-        let newly_lost = queues.difference(&before).copied().collect();
-        if !queues.is_empty() {
-            self.lost.insert(node, queues);
-        }
-        newly_lost
-    }
-
-    /// Records that `node` has a working replica of `queue` again.
-    pub fn clear_lost(&mut self, node: NodeId, queue: QueueId) {
-        if let Some(lost) = self.lost.get_mut(&node) {
-            lost.remove(&queue);
-        }
     }
 
     fn refresh_load(&mut self, now: Timestamp, state: &State) {
@@ -90,7 +71,7 @@ impl Observer {
         nodes.map(node).collect()
     }
 
-    fn member(&self, state: &State, queue: QueueId, member: &MemberStatus) -> Member {
+    fn member(state: &State, queue: QueueId, member: &MemberStatus) -> Member {
         let node = state.node(member.node);
         // A previous incarnation has lost all its data; the current node of that name inherits its
         // members.
@@ -98,13 +79,7 @@ impl Observer {
             state.nodes().find(|other| !other.lost && other.name == node.name).map(|other| other.id)
         });
         let recorded = state.queue_by_id(queue).and_then(|queue| queue.member(member.node));
-        // An unstarted member has no data to lose, so a loss report refers to its predecessor.
-        let is_unstarted = recorded.is_some_and(|record| {
-            matches!(record.stage, MemberStage::Initial | MemberStage::Unstarted)
-        });
-        let is_lost = !is_unstarted
-            && self.lost.get(&member.node).is_some_and(|lost| lost.contains(&queue))
-            || recorded.is_some_and(|recorded| recorded.stage == MemberStage::Lost);
+        let is_lost = recorded.is_some_and(|recorded| recorded.stage == MemberStage::Lost);
         let replacement = replaced_by.or(is_lost.then_some(member.node));
         Member {
             node: member.node,
@@ -137,7 +112,7 @@ impl Observer {
         });
         self.refresh_load(cx.now, &state);
         let nodes = self.nodes(&state, |node| backend.is_up(node));
-        let members = status.members.iter().map(|member| self.member(&state, id, member));
+        let members = status.members.iter().map(|member| Self::member(&state, id, member));
         let members: Vec<Member> = members.collect();
         let unstarted = queue.members.iter().filter(|member| {
             let is_member = members.iter().any(|peer| peer.node == member.node);
@@ -195,9 +170,9 @@ mod tests {
         state
     }
 
-    fn data(observer: &Observer, state: &State, node: u64) -> (Option<String>, ReplicaData) {
+    fn data(state: &State, node: u64) -> (Option<String>, ReplicaData) {
         let status = MemberStatus { node: NodeId(node), is_voter: true, matched: Some(3) };
-        let member = observer.member(state, QUEUE, &status);
+        let member = Observer::member(state, QUEUE, &status);
         assert_eq!(
             (member.node, member.is_voter, member.match_index),
             (NodeId(node), true, Some(3))
@@ -227,28 +202,13 @@ mod tests {
 
     #[test]
     fn lost_member_points_to_current_incarnation() {
-        let (mut state, mut observer) = (state(), Observer::default());
+        let mut state = state();
         let c = || Some("c".to_owned());
-        assert_eq!(data(&observer, &state, 3), (c(), ReplicaData::Lost { replacement: NodeId(4) }));
-        assert_eq!(data(&observer, &state, 4), (c(), ReplicaData::Intact));
-        assert_eq!(data(&observer, &state, 9), (None, ReplicaData::Intact), "unknown node");
-        // A node that kept its identity reports a lost replica.
-        observer.set_lost(NodeId(1), [QUEUE].into());
-        assert_eq!(data(&observer, &state, 1).1, ReplicaData::Lost { replacement: NodeId(1) });
-        observer.set_lost(NodeId(1), BTreeSet::new());
-        assert_eq!(data(&observer, &state, 1).1, ReplicaData::Intact);
-        // The replica is replaced before the next poll.
-        let other = QueueId(8);
-        assert_eq!(observer.set_lost(NodeId(1), [QUEUE, other].into()), [QUEUE, other].into());
-        observer.clear_lost(NodeId(1), QUEUE);
-        assert_eq!(data(&observer, &state, 1).1, ReplicaData::Intact);
-        assert_eq!(
-            observer.set_lost(NodeId(1), [other].into()),
-            BTreeSet::new(),
-            "already reported"
-        );
+        assert_eq!(data(&state, 3), (c(), ReplicaData::Lost { replacement: NodeId(4) }));
+        assert_eq!(data(&state, 4), (c(), ReplicaData::Intact));
+        assert_eq!(data(&state, 9), (None, ReplicaData::Intact), "unknown node");
         // Forgetting the new incarnation leaves the member dangling.
         state.apply(Command::ForgetNode { id: 4 }).unwrap();
-        assert_eq!(data(&observer, &state, 3), (c(), ReplicaData::Intact));
+        assert_eq!(data(&state, 3), (c(), ReplicaData::Intact));
     }
 }

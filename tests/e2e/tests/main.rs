@@ -29,6 +29,7 @@ mod journal_loss;
 mod journal_operations;
 mod member_operations;
 mod member_refusals;
+mod member_repair;
 mod members;
 mod memory;
 mod nodes;

@@ -35,7 +35,6 @@ use raft::host::GroupError;
 use raft::status::{GroupStatus, MemberStatus};
 use reconciler::change_executor::{ChangeExecutor, MemberChange};
 use reconciler::config::ReconciliationConfig;
-use reconciler::lost_replicas::LostReplicaPoller;
 use reconciler::membership_backend::MembershipBackend;
 use reconciler::observer::{ObserveContext, Observer};
 use reconciler::{ReconcileInputs, change_recovery};

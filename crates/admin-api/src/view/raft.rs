@@ -21,8 +21,17 @@ pub struct RaftMember {
     pub log_bytes: u64,
     /// Whether the member is hibernating after a period without use.
     pub hibernated: bool,
+    /// Whether the member needs to be replaced. Only set in the status of a single queue.
+    pub damaged: bool,
     /// The effective state machine version. Only set in the status of a single queue.
     pub machine_version: Option<u8>,
+}
+
+impl RaftMember {
+    /// The value of the `Raft State` column. A damaged leader is still shown as the leader.
+    pub fn state(&self) -> &'static str {
+        if self.damaged && self.role == RaftRole::Follower { "damaged" } else { self.role.state() }
+    }
 }
 
 /// The role or failure state of a member.
@@ -34,11 +43,16 @@ pub enum RaftRole {
     Learner,
     /// Has lost its data and is inactive until it is replaced.
     Lost,
-    /// Stopped after an unrecoverable error and is inactive until its node restarts.
+    /// Stopped after an unrecoverable error and is inactive until it is replaced or restarted.
     Failed,
 }
 
 impl RaftRole {
+    /// Whether the member votes and acknowledges entries.
+    pub fn is_voting(self) -> bool {
+        matches!(self, Self::Leader | Self::Follower)
+    }
+
     /// The value of RabbitMQ's `Raft State` column.
     pub fn state(self) -> &'static str {
         match self {

@@ -67,7 +67,7 @@ pub(super) async fn plan(node: &Node, queue: QueueId) -> Result<PlanReport, Stri
     const NO_LEADER: &str = "the queue has no leader";
     let leader = node.members.find_leader(queue).await.ok_or(NO_LEADER)?;
     if leader == node.cluster.local.node {
-        return node.reconciler.plan_report(queue).ok_or_else(|| NO_LEADER.to_owned());
+        return node.reconciler.plan_report(queue).await.ok_or_else(|| NO_LEADER.to_owned());
     }
     let request = AdminRequest::ReconciliationPlan(queue);
     let response = send(node, leader, request, QUERY_TIMEOUT).await;

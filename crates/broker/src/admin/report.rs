@@ -174,6 +174,7 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
         snapshot_index: 0,
         log_bytes: 0,
         hibernated: false,
+        damaged: false,
         machine_version: None,
     })
 }
@@ -184,7 +185,10 @@ pub(super) async fn member_status(node: &Node, queue: QueueId) -> Option<RaftMem
     let view = node.gateway.call_shard(queue, command);
     let view = tokio::time::timeout(DETAILS_TIMEOUT, view).await.ok().flatten().flatten();
     let machine_version = view.and_then(|view| view.machine_version);
-    Some(RaftMember { machine_version, ..local_raft_member(node, queue)? })
+    let state = node.router.state();
+    let stream = state.queue_by_id(queue).and_then(|queue| queue.stream(node.cluster.local.node));
+    let damaged = stream.is_some_and(|stream| node.cluster.host.damaged_streams().contains(stream));
+    Some(RaftMember { damaged, machine_version, ..local_raft_member(node, queue)? })
 }
 
 fn raft_member(local_id: NodeId, queue: QueueId, status: &GroupStatus) -> RaftMember {
@@ -205,6 +209,7 @@ fn raft_member(local_id: NodeId, queue: QueueId, status: &GroupStatus) -> RaftMe
         snapshot_index: status.snapshot.unwrap_or(0),
         log_bytes: status.log_bytes,
         hibernated: status.is_hibernating,
+        damaged: false,
         machine_version: None,
     }
 }

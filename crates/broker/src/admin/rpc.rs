@@ -327,7 +327,9 @@ async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
         }
         AdminRequest::Reconciliation => encode(&node.reconciler.report()),
         AdminRequest::ReconcileNow => encode(&reconciliation::trigger_local(node)),
-        AdminRequest::ReconciliationPlan(queue) => encode(&node.reconciler.plan_report(queue)),
+        AdminRequest::ReconciliationPlan(queue) => {
+            encode(&node.reconciler.plan_report(queue).await)
+        }
         AdminRequest::JournalCopies => encode(&journals::local_copies(node)),
         AdminRequest::AbandonedJournals => encode(&journals::local_abandoned(node).await),
         AdminRequest::AbandonedDeclarations { uid } => {

@@ -54,6 +54,15 @@ impl MetadataObserver for MetadataFanout {
         }
         for queue in &outcome.queues_deleted {
             counters.queues_deleted += u64::from(is_leader);
+            if is_live
+                && state.node(queue.home).is_some_and(|home| home.lost)
+                && state.queue(&queue.vhost, &queue.name).is_some()
+            {
+                tracing::warn!(
+                    vhost = %queue.vhost, queue = %queue.name, node = %state.node_name(queue.home),
+                    "the home node of a classic queue rejoined without its data; the queue is empty"
+                );
+            }
             let delete = || {
                 let (reply_tx, _) = tokio::sync::oneshot::channel();
                 let conditions = DeleteConditions::default();

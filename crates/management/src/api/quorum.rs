@@ -92,7 +92,7 @@ fn to_json(report: &MemberReport) -> Value {
     match &report.member {
         Ok(member) => json!({
             "Node Name": report.node,
-            "Raft State": member.role.state(),
+            "Raft State": member.state(),
             "Membership": member.role.membership(),
             "Last Log Index": member.last_index,
             "Last Written": member.last_index,

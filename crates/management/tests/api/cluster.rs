@@ -26,6 +26,7 @@ fn member(queue: QueueId, role: RaftRole, term: u64) -> RaftMember {
         snapshot_index: 30,
         log_bytes: 1000,
         hibernated: role == RaftRole::Follower,
+        damaged: false,
         machine_version: Some(1),
     }
 }

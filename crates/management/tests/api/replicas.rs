@@ -53,6 +53,7 @@ fn add_local_queue(api: &TestApi, name: &str) -> QueueId {
         snapshot_index,
         log_bytes,
         hibernated: false,
+        damaged: false,
         machine_version: Some(1),
     });
     id

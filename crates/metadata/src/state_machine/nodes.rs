@@ -82,11 +82,13 @@ impl State {
         Ok(())
     }
 
-    /// Assigns the journal copies of a wiped node's previous incarnations to its new incarnation.
+    /// Assigns the journal copies and durable classic queues of a wiped node's previous
+    /// incarnations to its new incarnation.
     fn inherit_copies(&mut self, name: &str, id: NodeId, out: &mut Outcome) {
         let wiped = self.nodes().filter(|node| node.lost && *node.name == *name);
         for old in wiped.map(|node| node.id).collect::<Vec<_>>() {
             self.reassign_copies(old, id, out);
+            self.recreate_classic_queues(old, id, out);
         }
     }
 

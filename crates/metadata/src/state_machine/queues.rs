@@ -6,6 +6,7 @@ use model::id::{ConnectionId, NodeId, QueueId};
 
 use crate::checks::arguments as queue_arguments;
 use crate::command::DeclareQueue;
+use crate::objects::binding::Destination;
 use crate::objects::member::Member;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::outcome::Outcome;
@@ -64,6 +65,42 @@ impl State {
         out.queue = Some(Arc::clone(&queue));
         out.queues_created.push(queue);
         Ok(())
+    }
+
+    /// Replaces the queues that were stored only on node `lost` with empty queues on `home`. They
+    /// keep their bindings, and get new IDs because their sequence numbers start again.
+    pub(super) fn recreate_classic_queues(
+        &mut self,
+        lost: NodeId,
+        home: NodeId,
+        out: &mut Outcome,
+    ) {
+        let queues = self.all_queues().filter(|queue| {
+            queue.kind.capabilities().home_node && queue.home == lost && queue.journal.is_none()
+        });
+        for old in queues.cloned().collect::<Vec<_>>() {
+            let destination = Destination::Queue(Arc::clone(&old.name));
+            let bindings: Vec<_> = self.bindings_to(&old.vhost, &destination).cloned().collect();
+            let id = QueueId(self.last_queue_id + 1);
+            let queue = Arc::new(Queue { id, home, ..Queue::clone(&old) });
+            let routes = self.routes.vhost_mut(&old.vhost);
+            for binding in &bindings {
+                routes.unbind(binding);
+            }
+            routes.remove_queue(&old.name);
+            routes.add_queue(&queue);
+            for binding in &bindings {
+                routes.bind(binding);
+            }
+            self.last_queue_id = id.0;
+            self.queues_by_id.remove(&old.id.0);
+            self.replace_queue(Arc::clone(&queue));
+            out.routes_changed = true;
+            out.put_record(Record::LastQueue(id));
+            out.put_record(Record::Queue(&queue));
+            out.queues_deleted.push(old);
+            out.queues_created.push(queue);
+        }
     }
 
     pub(super) fn delete_queue(

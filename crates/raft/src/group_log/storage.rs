@@ -4,14 +4,17 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::storage::{LogState, RaftLogReader, RaftLogStorage};
+use openraft::type_config::TypeConfigExt;
 
 use crate::group_log::GroupLog;
 use crate::types::{Entry, FlushCallback, LogId, Types, Vote};
 
 /// Payload limit for one append request to a follower.
 const MAX_APPEND_BYTES: u64 = 1 << 20;
+const UNREADABLE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The log handle passed to openraft.
 #[derive(Debug, Clone)]
@@ -40,7 +43,16 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        self.0.read(start..end, MAX_APPEND_BYTES).await
+        match self.0.read(start..end, MAX_APPEND_BYTES).await {
+            // An error would stop this replica, whose vote the group may need to elect an intact
+            // leader. Given no entries, openraft sends a heartbeat and reads again.
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => {
+                self.0.mark_damaged();
+                Types::sleep(UNREADABLE_RETRY_DELAY).await;
+                Ok(Vec::new())
+            }
+            result => result,
+        }
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {

@@ -123,11 +123,12 @@ impl Group {
                     tracing::error!(
                         group = self.state_machine.display_name.as_str(),
                         error,
-                        "failed to wake Raft group; the local replica is offline until the node \
-                         restarts"
+                        "failed to wake Raft group; the local replica is offline until it is \
+                         replaced or restarted"
                     );
                     self.notify_followers_of_stop(&summary);
                     self.state_machine.fail(error);
+                    self.log.mark_damaged();
                 }
                 return transition.finish();
             }

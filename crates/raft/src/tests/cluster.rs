@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use journal::handle::JournalHandle as _;
+use journal::op::Op;
+use model::id::Seq;
 
 use crate::api::Role;
 use crate::tests::support::{Cluster, GROUP, Recorded, node};
@@ -169,4 +172,25 @@ async fn entries_committed_by_followers_survive_leader_crash() {
     let new_leader = cluster.wait_for_any_leader(GROUP, &[node(2), node(3)]).await;
     cluster.propose(new_leader, "more");
     cluster.wait_for_entries(&cluster.ids(), 21).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn follower_whose_log_went_backwards_catches_up() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    cluster.propose(leader, "one");
+    cluster.wait_for_entries(&cluster.ids(), 1).await;
+    let stream = GROUP.stream();
+    let first = cluster.nodes[&node(3)].log.positions(stream).pop().unwrap().next();
+    cluster.propose(leader, "two");
+    cluster.wait_for_entries(&cluster.ids(), 2).await;
+    cluster.kill(node(3)).await;
+    cluster.crashed_journal(node(3)).submit(vec![Op::Release {
+        stream,
+        first,
+        last: Seq(u64::MAX),
+    }]);
+    cluster.restart(node(3), &groups()).await;
+    cluster.propose(leader, "three");
+    cluster.wait_for_entries(&cluster.ids(), 3).await;
 }

@@ -12,6 +12,7 @@ use reconciler_planner::step::Step;
 use runtime::clock;
 
 use crate::Reconciler;
+use crate::membership_backend::fetch_members;
 
 /// Higher than any queue needs to converge.
 const MAX_DRY_RUN_STEPS: usize = 64;
@@ -43,10 +44,18 @@ impl Reconciler {
     }
 
     /// Returns a dry run of the steps for `queue`, or `None` if this node does not lead it.
-    pub fn plan_report(&self, queue: QueueId) -> Option<PlanReport> {
-        let (desired, observed) = self.observe(queue)?;
+    pub async fn plan_report(&self, queue: QueueId) -> Option<PlanReport> {
+        let (desired, mut observed) = self.observe(queue)?;
         if observed.leadership != Leadership::Local {
             return None;
+        }
+        // The metadata does not record a damaged member until it can be replaced.
+        let nodes = observed.members.iter().map(|member| member.node).collect();
+        let statuses = fetch_members(&self.cluster, queue, nodes).await;
+        for member in &mut observed.members {
+            if statuses.get(&member.node).is_some_and(|status| status.damaged) {
+                member.data = ReplicaData::Lost { replacement: member.node };
+            }
         }
         let members = observed.members.iter().map(|member| member_report(&observed, member));
         let unstarted = observed.unstarted.iter().map(|node| PlannedMember {

@@ -84,8 +84,7 @@ pub(super) async fn reconcile(executor: Arc<ChangeExecutor<SimBackend>>) {
     drop(world);
     let mut scheduler = Scheduler::new(Timestamp(0), settings.timing(), 0);
     let (mut observer, mut previously_led) = (Observer::default(), BTreeSet::new());
-    let (mut last_state, mut poller, mut up) =
-        (ReconcileInputs::default(), LostReplicaPoller::default(), BTreeSet::new());
+    let (mut last_state, mut up) = (ReconcileInputs::default(), BTreeSet::new());
     let mut steps: tokio::task::JoinSet<(QueueId, Step, bool)> = tokio::task::JoinSet::new();
     loop {
         let Some(led) = led_queues(&executor.backend) else { return };
@@ -117,15 +116,6 @@ pub(super) async fn reconcile(executor: Arc<ChangeExecutor<SimBackend>>) {
                 scheduler.on_event(now(started_at), Event::NodeUp(peer.0), 0);
             }
             up = peers;
-            let boots: Vec<(NodeId, u64)> = up.iter().copied().collect();
-            poller.set_peers(now(started_at), &boots);
-        }
-        for peer in poller.take_due(now(started_at)) {
-            let lost = query_lost_replicas(&executor, peer.0);
-            poller.on_poll_finished(now(started_at), peer, lost.is_some());
-            for queue in lost.map(|lost| observer.set_lost(peer.0, lost)).unwrap_or_default() {
-                scheduler.on_event(now(started_at), Event::QueueChanged(queue), 0);
-            }
         }
         while let Some(task) = scheduler.next_task(now(started_at)) {
             match task {
@@ -154,9 +144,6 @@ pub(super) async fn reconcile(executor: Arc<ChangeExecutor<SimBackend>>) {
             () = tokio::time::sleep(Duration::from_millis(500)) => {}
             Some(result) = steps.join_next(), if !steps.is_empty() => {
                 let Ok((queue, step, succeeded)) = result else { return };
-                if let Some(node) = step.action.target_node().filter(|_| succeeded) {
-                    observer.clear_lost(node, queue);
-                }
                 let outcome = if succeeded { Ended::Done } else { Ended::Failed };
                 scheduler.on_event(now(started_at), Event::Finished { queue, step, outcome }, 0);
             }
@@ -175,17 +162,6 @@ fn connected_peers(executor: &ChangeExecutor<SimBackend>) -> Option<BTreeSet<(No
             .filter(|peer| peer.0 != local)
             .collect(),
     )
-}
-
-/// Asks `node` for its lost replicas. Returns `None` if the request fails.
-fn query_lost_replicas(
-    executor: &ChangeExecutor<SimBackend>,
-    node: NodeId,
-) -> Option<BTreeSet<QueueId>> {
-    let world = executor.backend.world()?;
-    let mut world = world.lock();
-    let replied = world.can_reach(executor.backend.local_id(), node) && !world.rng.one_in(3);
-    replied.then(|| world.nodes.get(&node).map(|sim_node| sim_node.lost.clone()))?
 }
 
 pub(super) fn examine(

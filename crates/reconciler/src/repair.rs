@@ -1,0 +1,294 @@
+//! Repairs the local replicas that are damaged, have failed or cannot start, and reports the queues
+//! that need an operator. Runs even if reconciliation is disabled.
+//!
+//! A quorum queue member asks its leader to replace it. The leader runs one change at a time and
+//! checks the majority again, so members that are damaged together cannot all give up their data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use admin_api::view::raft::{RaftMember, RaftRole};
+use cluster::METADATA_GROUP;
+use futures_util::future::join_all;
+use metadata::command::{Command, MemberRef};
+use metadata::objects::member::{Member, MemberStage};
+use metadata::objects::queue::Queue;
+use metadata::state::State;
+use model::id::{NodeId, QueueId};
+use raft::api::Role;
+use raft::group::GroupId;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::members::MembershipService;
+use crate::membership_backend::fetch_members;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Minimum time between scans of the metadata for queues without a majority.
+const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// A member that fails again right after its replacement must not be copied continuously.
+const REPLACEMENT_BACKOFF: Duration = Duration::from_secs(10);
+/// How long one repair may delay the others. A replacement continues on the leader.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
+const MAX_CONCURRENT_REPAIRS: usize = 8;
+
+/// The next step for a damaged member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RepairStep {
+    TransferLeadership(NodeId),
+    Replace,
+    /// The member still votes, and is kept because it may have records that the others lack.
+    Keep,
+    /// The member has stopped, and the others cannot commit its removal.
+    NoMajority,
+}
+
+/// `role` is `None` if the local member has stopped. `others` are the members that responded.
+fn plan_repair(
+    role: Option<Role>,
+    voters: usize,
+    others: &BTreeMap<NodeId, RaftMember>,
+) -> RepairStep {
+    let voting = || others.iter().filter(|(_, member)| member.role.is_voting());
+    let mut intact = voting().filter(|(_, member)| !member.damaged);
+    let has_majority = voting().count() * 2 > voters;
+    match role {
+        None if has_majority => RepairStep::Replace,
+        None => RepairStep::NoMajority,
+        Some(Role::Leader { .. }) => intact
+            .filter(|(_, member)| member.has_leader)
+            .max_by_key(|(_, member)| member.last_index)
+            .map_or(RepairStep::Keep, |(node, _)| RepairStep::TransferLeadership(*node)),
+        Some(Role::Follower { .. }) => {
+            let has_intact_leader = intact.any(|(_, member)| member.role == RaftRole::Leader);
+            if has_majority && has_intact_leader { RepairStep::Replace } else { RepairStep::Keep }
+        }
+    }
+}
+
+/// Runs until shutdown.
+pub(crate) async fn run(members: &MembershipService) {
+    tokio::join!(repair_replicas(members), report_lost_majorities(members));
+}
+
+async fn repair_replicas(members: &MembershipService) {
+    let (damaged, local_id) = (members.cluster.host.damaged_streams(), members.cluster.local.node);
+    let mut last_steps: BTreeMap<QueueId, RepairStep> = BTreeMap::new();
+    let mut replaced_at: BTreeMap<QueueId, Instant> = BTreeMap::new();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let previous = std::mem::take(&mut last_steps);
+        let mut streams = damaged.to_set();
+        if streams.is_empty() {
+            continue;
+        }
+        if streams.remove(&METADATA_GROUP.stream()) {
+            damaged.remove(METADATA_GROUP.stream());
+            if timeout(REPAIR_TIMEOUT, repair_metadata(members)).await != Ok(true) {
+                damaged.insert(METADATA_GROUP.stream());
+            }
+        }
+        replaced_at.retain(|_, at| at.elapsed() < REPLACEMENT_BACKOFF);
+        let mut pending = Vec::new();
+        for queue in members.metadata.state().all_queues() {
+            match queue.member(local_id) {
+                // Change recovery on the leader replaces a member that is recorded as lost.
+                Some(member)
+                    if streams.remove(&member.stream)
+                        && member.stage != MemberStage::Lost
+                        && !replaced_at.contains_key(&queue.id) =>
+                {
+                    pending.push((Arc::clone(queue), *member));
+                }
+                None if queue.stream(local_id).is_some_and(|stream| streams.contains(&stream)) => {
+                    tracing::error!(
+                        vhost = %queue.vhost, queue = %queue.name,
+                        "stored messages of a classic queue are damaged and have no other copy; \
+                         check this node's disk and publish them again"
+                    );
+                }
+                Some(_) | None => {}
+            }
+        }
+        // These belong to no member, or to a member that has been replaced.
+        for stream in streams {
+            damaged.remove(stream);
+        }
+        for chunk in pending.chunks(MAX_CONCURRENT_REPAIRS) {
+            let mut repairs = Vec::new();
+            for (queue, member) in chunk {
+                repairs.push(repair_member(
+                    members,
+                    queue,
+                    member,
+                    previous.get(&queue.id).copied(),
+                ));
+            }
+            let outcomes = join_all(repairs).await;
+            for ((queue, _), (step, is_replaced)) in chunk.iter().zip(outcomes) {
+                last_steps.insert(queue.id, step);
+                replaced_at.extend(is_replaced.then(|| (queue.id, Instant::now())));
+            }
+        }
+    }
+}
+
+/// Rewrites the metadata log from the state in memory. Returns whether that succeeded.
+async fn repair_metadata(members: &MembershipService) -> bool {
+    // A leader cannot purge entries that it is trying to send.
+    members.cluster.transfer_metadata_leadership().await;
+    // The empty command makes a new snapshot possible.
+    let is_repaired = members.metadata.submit(Command::MembersStarted(Vec::new())).await.is_ok()
+        && members.cluster.host.rewrite_log(METADATA_GROUP).await.is_ok();
+    if is_repaired {
+        tracing::warn!("replaced damaged records of the metadata log; check this node's disk");
+    }
+    is_repaired
+}
+
+/// Takes the next step, and logs it unless it equals `previous`. Returns the step and whether the
+/// member has been replaced.
+async fn repair_member(
+    members: &MembershipService,
+    queue: &Queue,
+    member: &Member,
+    previous: Option<RepairStep>,
+) -> (RepairStep, bool) {
+    let (host, group) = (&members.cluster.host, GroupId::from(queue.id));
+    let status = host.status(group).filter(|status| !status.has_failed);
+    let role = status.as_ref().map(|status| status.role);
+    let mut others = fetch_members(&members.cluster, queue.id, queue.nodes().collect()).await;
+    if let (Some(Role::Leader { .. }), Some(status)) = (role, &status) {
+        // A follower that is stuck behind the damage cannot win an election.
+        others.retain(|_, other| other.last_index >= status.committed.unwrap_or(0));
+    }
+    let is_voter = |record: &&Member| {
+        record.stage != MemberStage::Unstarted
+            || others.get(&record.node).is_some_and(|other| other.role.is_voting())
+    };
+    let step = plan_repair(role, queue.members.iter().filter(is_voter).count(), &others);
+    if previous != Some(step) {
+        log_step(queue, step);
+    }
+    let repair = async {
+        match step {
+            RepairStep::TransferLeadership(to) => drop(host.transfer_leadership(group, to).await),
+            RepairStep::Replace => {
+                // The leader does not ask a member that is not recorded as started.
+                if role.is_none() && member.stage != MemberStage::Started {
+                    let lost = Command::MemberLost(MemberRef::new(queue.id, member));
+                    return members.metadata.submit(lost).await.is_ok();
+                }
+                match members.add(queue.id, member.node).await {
+                    Ok(outcome) => return outcome.changed,
+                    Err(error) if previous != Some(step) => tracing::warn!(
+                        vhost = %queue.vhost, queue = %queue.name, %error,
+                        "failed to replace the local member; retrying"
+                    ),
+                    Err(_) => {}
+                }
+            }
+            RepairStep::Keep | RepairStep::NoMajority => {}
+        }
+        false
+    };
+    (step, timeout(REPAIR_TIMEOUT, repair).await == Ok(true))
+}
+
+fn log_step(queue: &Queue, step: RepairStep) {
+    let action = match step {
+        RepairStep::TransferLeadership(_) => "transferring leadership to an intact member",
+        RepairStep::Replace => "replacing it with a copy from the leader",
+        RepairStep::Keep => {
+            "it keeps voting until the other members are a majority with an intact leader; start \
+             their nodes, or run `leveretctl add_member` if the queue has fewer than three members"
+        }
+        RepairStep::NoMajority => return log_no_majority(queue),
+    };
+    tracing::warn!(
+        vhost = %queue.vhost, queue = %queue.name,
+        "the local quorum queue member is damaged (check this node's disk); {action}"
+    );
+}
+
+fn log_no_majority(queue: &Queue) {
+    let Queue { vhost, name, .. } = queue;
+    tracing::error!(
+        %vhost, queue = %name,
+        "quorum queue has no majority of intact members; start any stopped nodes. If that does not \
+         help, find the intact member with the longest log with `leveretctl quorum_status --vhost \
+         '{vhost}' '{name}'` and run `leveretctl force_shrink --vhost '{vhost}' '{name}' NODE`, or \
+         delete the queue if there is none"
+    );
+}
+
+/// Logs once for each queue with a local member when half of its voters are known to be gone.
+async fn report_lost_majorities(members: &MembershipService) {
+    let (mut scanned, mut reported) = (Weak::<State>::new(), BTreeSet::new());
+    loop {
+        sleep(SCAN_INTERVAL).await;
+        let state = members.metadata.state();
+        if std::mem::replace(&mut scanned, Arc::downgrade(&state)).ptr_eq(&scanned) {
+            continue;
+        }
+        let previous = std::mem::take(&mut reported);
+        for queue in state.all_queues() {
+            let is_gone = |id: NodeId| {
+                state.was_forgotten(id)
+                    || state.node(id).is_some_and(|node| node.lost)
+                    || queue.member(id).is_some_and(|member| member.stage == MemberStage::Lost)
+            };
+            if !queue.members.iter().any(|member| is_gone(member.node)) {
+                continue;
+            }
+            let Some(status) = members.cluster.host.status(queue.id.into()) else { continue };
+            let voters = || status.members.iter().filter(|member| member.is_voter);
+            let gone = voters().filter(|voter| is_gone(voter.node)).count();
+            if gone > 0 && gone * 2 >= voters().count() {
+                reported.insert(queue.id);
+                if !previous.contains(&queue.id) {
+                    log_no_majority(queue);
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn member_is_replaced_only_if_the_others_can_continue() {
+        use RaftRole::{Failed, Follower, Leader, Learner};
+        use RepairStep::{Keep, NoMajority, Replace, TransferLeadership};
+        let member = |(role, damaged)| RaftMember {
+            queue: QueueId(9),
+            role,
+            has_leader: true,
+            term: 1,
+            last_index: 5,
+            commit_index: 5,
+            applied_index: 5,
+            snapshot_index: 0,
+            log_bytes: 0,
+            hibernated: false,
+            damaged,
+            machine_version: None,
+        };
+        let leader = Some(Role::Leader { term: 1 });
+        let follower = Some(Role::Follower { term: 1, leader: None });
+        for (role, others, expected) in [
+            (None, [(Leader, false), (Follower, false)], Replace),
+            (None, [(Leader, false), (Failed, true)], NoMajority),
+            (follower, [(Leader, false), (Follower, true)], Replace),
+            (follower, [(Leader, true), (Follower, false)], Keep),
+            (follower, [(Leader, false), (Learner, false)], Keep),
+            (leader, [(Follower, false), (Follower, true)], TransferLeadership(NodeId(1))),
+            (leader, [(Follower, true), (Learner, false)], Keep),
+        ] {
+            let others = (1..).map(NodeId).zip(others.map(member)).collect();
+            assert_eq!(plan_repair(role, 3, &others), expected, "{role:?} {others:?}");
+        }
+    }
+}

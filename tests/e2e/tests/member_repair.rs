@@ -1,0 +1,96 @@
+//! Automatic repair of quorum queue members and of the metadata log after disk damage.
+
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+
+use e2e::client::topology::DURABLE;
+use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
+use e2e::pair::SYNC_TIMEOUT;
+use e2e::table;
+use e2e::wait::until_some_within;
+use serde_json::json;
+
+use crate::journal_loss::await_three_voters;
+
+const BODY: &str = "the damaged message";
+
+fn start_with_message(builder: ClusterBuilder) -> Cluster {
+    let cluster = builder.start();
+    let mut client = cluster.channel(0);
+    client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    client.confirm_select(1).unwrap();
+    client.publish_to_queue(1, "q", BODY).unwrap();
+    assert_eq!(client.collect_confirms(1, 1).unwrap().acked(), [1]);
+    cluster
+}
+
+/// Overwrites the first byte of `text` in the node's first segment.
+fn corrupt(cluster: &Cluster, node: usize, text: &str) {
+    let path = cluster.nodes[node].directory.join("journal/00000001.seg");
+    let offset = until_some_within(SYNC_TIMEOUT, "the record is written", || {
+        fs::read(&path).unwrap().windows(text.len()).position(|window| window == text.as_bytes())
+    });
+    File::options().write(true).open(path).unwrap().write_all_at(b"?", offset as u64).unwrap();
+}
+
+fn await_log(cluster: &Cluster, text: &str) {
+    until_some_within(SYNC_TIMEOUT, text, || {
+        cluster.nodes.iter().any(|node| node.log().contains(text)).then_some(())
+    });
+}
+
+#[test]
+fn scrub_finds_damage_on_two_members_and_both_are_replaced() {
+    let cluster = start_with_message(ClusterBuilder::new().set("journal.scrub_interval", "200ms"));
+    corrupt(&cluster, 0, BODY);
+    corrupt(&cluster, 1, BODY);
+    await_log(&cluster, "added quorum queue member");
+    await_three_voters(&cluster, "q");
+    assert_eq!(cluster.channel(0).await_get(1, "q").text(), BODY);
+}
+
+#[test]
+fn damaged_metadata_log_is_rewritten_while_the_node_runs() {
+    let mut cluster =
+        start_with_message(ClusterBuilder::new().set("journal.scrub_interval", "200ms"));
+    corrupt(&cluster, 2, "guest");
+    await_log(&cluster, "replaced damaged records of the metadata log");
+    cluster.node(2).restart();
+    cluster.await_depth(2, "q", 1);
+    assert!(!cluster.node(2).log().contains("resynchronised"));
+}
+
+#[test]
+fn member_that_cannot_start_is_replaced_without_reconciliation() {
+    let mut cluster = start_with_message(ClusterBuilder::new().set("journal.scrub_rate", "0"));
+    corrupt(&cluster, 0, BODY);
+    cluster.node(0).restart();
+    await_log(&cluster, "added quorum queue member");
+    await_three_voters(&cluster, "q");
+    cluster.kill(1);
+    cluster.await_depth(0, "q", 1);
+}
+
+#[test]
+fn node_with_an_unreadable_metadata_entry_resynchronises() {
+    let mut cluster = start_with_message(ClusterBuilder::new().set("journal.scrub_rate", "0"));
+    corrupt(&cluster, 2, "guest");
+    cluster.node(2).restart();
+    await_log(&cluster, "resynchronised the metadata");
+    cluster.await_depth(2, "q", 1);
+}
+
+#[test]
+fn classic_queue_of_a_wiped_node_returns_empty_with_its_bindings() {
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(2).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    assert_eq!(cluster.api(2).post("bindings/%2F/e/amq.fanout/q/q", &json!({})).status, 201);
+    cluster.kill(2);
+    cluster.node(2).wipe();
+    cluster.start(2);
+    cluster.await_depth(0, "q", 0);
+    let message =
+        json!({"properties": {}, "routing_key": "", "payload": BODY, "payload_encoding": "string"});
+    assert_eq!(cluster.api(0).post("exchanges/%2F/amq.fanout/publish", &message).status, 200);
+    assert_eq!(cluster.channel(2).await_get(1, "q").text(), BODY);
+}
