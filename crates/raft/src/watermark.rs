@@ -9,6 +9,8 @@ use journal::listener::Listener;
 use journal::op::Lsn;
 use parking_lot::Mutex;
 
+use crate::damage::DamagedStreams;
+
 type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// The journal's durable watermarks and their waiters.

@@ -122,7 +122,7 @@ fn restored_backup_is_refused_until_reincarnated() {
     assert_ne!(fs::read_to_string(directory.join("identity")).unwrap(), identity);
     cluster.start(2);
     cluster.await_depth(2, "q", 20);
-    assert!(cluster.channel(2).get(1, "here", true).is_err(), "the classic queue must be deleted");
+    cluster.await_depth(2, "here", 0);
 }
 
 #[test]

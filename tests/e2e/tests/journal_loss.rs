@@ -40,7 +40,7 @@ fn named_journal_dir(cluster: &Cluster, node: usize) -> PathBuf {
     entries.next().unwrap().unwrap().path().join("data")
 }
 
-pub(crate) pub(crate) fn await_three_voters(cluster: &Cluster, queue: &str) {
+pub(crate) fn await_three_voters(cluster: &Cluster, queue: &str) {
     until_some_within(SYNC_TIMEOUT, "the lost member is replaced", || {
         let rows = cluster.api(0).get_json(&format!("queues/quorum/%2F/{queue}/status"));
         let voters = rows.as_array()?.iter().filter(|row| {

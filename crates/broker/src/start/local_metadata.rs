@@ -47,7 +47,16 @@ pub(super) async fn load(opened: &mut OpenedStorage) -> Result<LocalMetadata, St
         opened.identity.resync = false;
         Some(log)
     } else if opened.cluster_id.is_some() && !opened.identity.resync {
-        Some(recover_log(opened)?)
+        let log = recover_log(opened)?;
+        match verify_log(opened, &log) {
+            Ok(_) | Err(OfflineError::Empty) => Some(log),
+            Err(error) => {
+                tracing::error!(%error, "the metadata log is damaged; check this node's disk");
+                identity::update(&opened.config.data_dir, |identity| identity.resync = true)?;
+                opened.identity.resync = true;
+                None
+            }
+        }
     } else {
         None
     };
