@@ -76,7 +76,7 @@ impl SegmentWorker {
                 Err(error) if is_disk_full(&error) || is_out_of_descriptors(&error) => {}
                 // The whole directory is gone.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    outcome.has_lost_file = true
+                    outcome.has_lost_file = true;
                 }
                 checked => checked?,
             }
