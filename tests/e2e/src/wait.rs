@@ -69,3 +69,18 @@ pub fn is_full_run() -> bool {
 pub fn scaled_count(reduced: usize, full_count: usize) -> usize {
     if is_full_run() { full_count } else { reduced }
 }
+
+/// Polls an expensive `probe` until it succeeds. On timeout, returns its last error.
+pub fn until_ok_within<T, E>(
+    timeout: Duration,
+    mut probe: impl FnMut() -> Result<T, E>,
+) -> Result<T, E> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let result = probe();
+        if result.is_ok() || Instant::now() >= deadline {
+            return result;
+        }
+        thread::sleep(Duration::from_millis(50));
+    }
+}

@@ -41,6 +41,8 @@ pub struct WorkloadSpec {
     pub consumer: Vec<SocketAddr>,
     /// Maximum messages per second.
     pub rate: u32,
+    /// Number of initial messages that are exempt from `rate`.
+    pub burst: usize,
     /// Body size in bytes.
     pub size: usize,
     /// How long a client waits for a response before it fails over.
@@ -55,6 +57,7 @@ impl WorkloadSpec {
             publisher: publisher.to_vec(),
             consumer: consumer.to_vec(),
             rate: 1_000_000,
+            burst: 0,
             size: 100,
             timeout: Duration::from_secs(30),
         }
@@ -449,7 +452,8 @@ fn publish_session(
         history.states.push(ConfirmState::Unknown);
         client.publish_to_queue(1, &spec.queue, body)?;
         let sent = number + 1 - base;
-        let due = started + Duration::from_secs(number as u64) / spec.rate;
+        let due =
+            started + Duration::from_secs(number.saturating_sub(spec.burst) as u64) / spec.rate;
         let delay = due.saturating_duration_since(Instant::now());
         if !delay.is_zero() {
             client.flush()?;

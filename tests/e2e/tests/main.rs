@@ -46,6 +46,7 @@ mod reconciliation;
 mod reconciliation_table;
 mod requeue;
 mod routing;
+mod runbooks;
 mod single_node;
 mod statistics;
 mod tls;

@@ -6,8 +6,10 @@
 mod backlog;
 mod chaos;
 mod crash_recovery;
+mod damage;
 mod disk_reclaim;
 mod full_disk;
+mod grow;
 mod idle_reconciliation;
 mod leader_failover;
 mod many_queues;
@@ -53,6 +55,11 @@ fn main() -> ExitCode {
             let seed = arguments.next().and_then(|text| text.parse().ok()).unwrap_or(1);
             vec![chaos::measure(argument.unwrap_or(30), seed)]
         }
+        "damage" => {
+            let seed = arguments.next().and_then(|text| text.parse().ok()).unwrap_or(1);
+            vec![damage::measure(argument.unwrap_or(100), seed)]
+        }
+        "grow" => vec![grow::measure(argument.unwrap_or(1_000_000))],
         "leader-failover" => leader_failover::measure(argument),
         "many-queues" => many_queues::measure(argument.unwrap_or(10_000)),
         "quorum-disk-reclaim" => vec![quorum_disk_reclaim::measure(argument.unwrap_or(5))],
@@ -69,7 +76,7 @@ fn main() -> ExitCode {
                  scenarios: crash-recovery, disk-reclaim, backlog, resource-limits, chaos, \
                  leader-failover, many-queues, quorum-disk-reclaim, rolling-restart, \
                  pair-failover, pair-throughput, wiped-node, forget-node, idle-reconciliation, \
-                 restarts (see tests/e2e/README.md)"
+                 restarts, damage, grow (see tests/e2e/README.md)"
             );
             return ExitCode::from(64);
         }

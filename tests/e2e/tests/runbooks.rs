@@ -1,0 +1,212 @@
+//! Executes the commands in `docs/runbooks` and checks that confirmed messages survive.
+
+use std::fs;
+
+use e2e::client::topology::DURABLE;
+use e2e::cluster::{Cluster, ClusterBuilder, SECRET, node_name, quorum_arguments};
+use e2e::ctl::leveretctl;
+use e2e::pair::SYNC_TIMEOUT;
+use e2e::replicated::{check_health, start_load, start_single};
+use e2e::runbook::{DIRECTORY, Runbook, rebuild_node};
+use e2e::table;
+use e2e::wait::{until, until_ok_within};
+use e2e::workload::Workload;
+
+use crate::identity::fill;
+use crate::journal_loss::await_three_voters;
+
+/// Runs `test` and fails if it leaves a step of the runbook unexecuted.
+fn follow(file: &str, test: impl FnOnce(&mut Runbook)) {
+    let mut runbook = Runbook::open(file);
+    test(&mut runbook);
+    assert!(runbook.pending().is_empty(), "untested steps in {file}: {:?}", runbook.pending());
+}
+
+fn await_healthy(cluster: &Cluster) {
+    until_ok_within(SYNC_TIMEOUT, || check_health(cluster)).unwrap();
+    follow("README.md", |runbook| {
+        for node in cluster.reachable() {
+            runbook.target(cluster, node);
+            runbook.run("Check the cluster");
+        }
+    });
+}
+
+/// Kills `node` before consuming, so that the backlog depends on the newly made copies.
+fn assert_survives_loss(cluster: &mut Cluster, node: usize, loads: Vec<Workload>) {
+    await_healthy(cluster);
+    cluster.kill(node);
+    for load in loads {
+        load.await_more_confirms(10);
+        load.finish(SYNC_TIMEOUT).assert_valid();
+    }
+}
+
+fn assert_ten_messages(cluster: &Cluster, node: usize) {
+    cluster.await_depth(node, "q", 10);
+    let mut client = cluster.channel(node);
+    for number in 0..10 {
+        assert_eq!(client.await_get(1, "q").text(), number.to_string());
+    }
+}
+
+#[test]
+fn every_runbook_has_a_test() {
+    for entry in fs::read_dir(DIRECTORY).unwrap() {
+        let file = entry.unwrap().file_name().into_string().unwrap();
+        if file == "backup-and-restore.md" {
+            for step in Runbook::open(&file).pending() {
+                let call = format!("run_runbook(\"{step}\"");
+                assert!(include_str!("backup.rs").contains(&call), "untested step: {step}");
+            }
+        } else {
+            let call = format!("follow(\"{file}\"");
+            assert!(include_str!("runbooks.rs").contains(&call), "untested runbook: {file}");
+        }
+    }
+}
+
+#[test]
+fn grown_cluster_survives_its_first_node() {
+    follow("grow.md", |runbook| {
+        let mut cluster = start_single(ClusterBuilder::new());
+        let loads = start_load(&cluster, 100);
+        runbook.target(&cluster, 0);
+        runbook.set("JOURNAL", "j");
+        runbook.set("NEW_NODE", "n1");
+        cluster.node(0).set("cluster.secret", SECRET);
+        cluster.node(0).restart();
+        runbook.run("Open the peer port");
+        cluster.spawn(1);
+        cluster.start(2);
+        assert!(runbook.run("Start the new nodes").contains("leveret@n2"));
+        runbook.run("Replicate the quorum queues");
+        runbook.run("Give each journal a backup");
+        assert_survives_loss(&mut cluster, 0, loads);
+    });
+}
+
+#[test]
+fn replacement_node_receives_all_messages() {
+    follow("replace-node.md", |runbook| {
+        let mut cluster = ClusterBuilder::new().size(4).joining_node(3, 1).prepare();
+        cluster.spawn(0);
+        cluster.spawn(1);
+        cluster.start(2);
+        let loads = start_load(&cluster, 100);
+        await_healthy(&cluster);
+        runbook.target(&cluster, 1);
+        runbook.set("JOURNAL", "j");
+        runbook.set("OLD_NODE", "n0");
+        runbook.set("NEW_NODE", "n3");
+        cluster.kill(0);
+        runbook.run("Forget the old node");
+        cluster.start(3);
+        assert!(runbook.run("Start the new node").contains("leveret@n3"));
+        runbook.run("Restore the quorum queues");
+        runbook.run("Restore the journal pairs");
+        assert_survives_loss(&mut cluster, 1, loads);
+    });
+}
+
+#[test]
+fn damaged_node_is_repaired_or_rebuilt() {
+    follow("damaged-disk.md", |runbook| {
+        let mut cluster = ClusterBuilder::new().start();
+        let loads = start_load(&cluster, 100);
+        let directory = cluster.node(0).directory.clone();
+        await_healthy(&cluster);
+        cluster.kill(0);
+        fs::remove_dir_all(directory.join("journal")).unwrap();
+        cluster.start(0);
+        await_healthy(&cluster);
+        runbook.set("DATA_DIR", &directory);
+        runbook.run("Acknowledge a repaired loss");
+        until("the loss is acknowledged", || {
+            cluster.api(0).get("health/checks/journal-integrity").status == 200
+        });
+
+        cluster.kill(0);
+        fs::write(directory.join("identity"), "damaged").unwrap();
+        rebuild_node(runbook, &mut cluster, 0);
+        assert_survives_loss(&mut cluster, 1, loads);
+    });
+}
+
+#[test]
+fn queue_and_cluster_are_recovered_from_one_survivor() {
+    follow("lost-majority.md", |runbook| {
+        let mut cluster = ClusterBuilder::new().set("cluster.name", "shop").start();
+        let arguments = table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 };
+        cluster.channel(0).declare_queue(1, "q", DURABLE, &arguments).unwrap();
+        fill(&cluster, 0, "q", 10);
+        // With two members, the queue loses its majority while the cluster keeps its own.
+        until("the queue has two members", || {
+            leveretctl(&cluster.api(0), &["add_member", "q", "leveret@n1"]).code == 0
+        });
+        cluster.kill(1);
+        cluster.await_formed();
+        runbook.target(&cluster, 0);
+        runbook.set("QUEUE", "q");
+        runbook.set("NODE", "n0");
+        assert!(runbook.run("Choose the survivor").contains("leveret@n0"));
+        runbook.run("Shrink the queue");
+        cluster.await_depth(0, "q", 10);
+        cluster.start(1);
+        runbook.run("Restore redundancy");
+        await_three_voters(&cluster, "q");
+
+        for node in [1, 2] {
+            cluster.kill(node);
+            cluster.node(node).wipe();
+        }
+        cluster.node(0).stop();
+        let config = cluster.node(0).temp_dir().join("recovery.toml");
+        let directory = cluster.node(0).directory.display();
+        let text = format!("data_dir = '{directory}'\nnode.name = 'n0'\ncluster.name = 'shop'\n");
+        fs::write(&config, text).unwrap();
+        runbook.set("CONFIG", config);
+        runbook.set("CLUSTER", "shop");
+        assert!(runbook.run("Preview the recovery").contains("Recovery plan"));
+        runbook.run("Confirm the recovery");
+        for node in 0..3 {
+            cluster.start(node);
+        }
+        runbook.run("Start the nodes");
+        runbook.run("Restore redundancy");
+        await_three_voters(&cluster, "q");
+        assert_ten_messages(&cluster, 1);
+    });
+}
+
+#[test]
+fn upgrades_keep_confirmed_messages() {
+    follow("upgrade.md", |runbook| {
+        let mut cluster = ClusterBuilder::new().start();
+        cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+        fill(&cluster, 0, "q", 10);
+        let loads = start_load(&cluster, 100);
+        for node in 0..3 {
+            runbook.target(&cluster, node);
+            runbook.set("NODE", node_name(node));
+            runbook.run("Check that the node can stop");
+            runbook.run("Drain the node");
+            cluster.node(node).restart();
+            runbook.run("Restart the node");
+        }
+        await_healthy(&cluster);
+        runbook.run("Rebalance the leaders");
+        for load in loads {
+            load.finish(SYNC_TIMEOUT).assert_valid();
+        }
+
+        let storage = tempfile::tempdir().unwrap();
+        runbook.set("BACKUP", storage.path().join("backup"));
+        runbook.run("Back up the old version");
+        drop(cluster);
+        let cluster = ClusterBuilder::new().start();
+        runbook.target(&cluster, 0);
+        runbook.run("Restore into the new version");
+        assert_ten_messages(&cluster, 0);
+    });
+}
