@@ -1,5 +1,6 @@
 //! `backup` and `restore`. The guarantees are listed in `docs/runbooks/backup-and-restore.md`.
 
+mod dead_letter;
 mod file;
 mod plan;
 mod restore;
@@ -28,8 +29,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     match &cx.arguments.command {
         Command::Backup { path } => back_up(cx, path)?,
-        Command::Restore { path, verify_only, restart } => {
-            restore::run(cx, path, *verify_only, *restart)?;
+        Command::Restore { path, verify_only, restart, accept_message_loss } => {
+            restore::run(cx, path, *verify_only, *restart, *accept_message_loss)?;
         }
         _ => return Ok(false),
     }
@@ -55,9 +56,8 @@ fn back_up(cx: &mut CommandContext<'_>, path: &Path) -> Result<()> {
     let mut writer = Writer::new(partial.as_file()).map_err(io_error)?;
     writer.write(Kind::Definitions, &snapshot).map_err(io_error)?;
 
-    let mut queues: Vec<_> = state.all_queues().filter(|queue| queue.durable).collect();
     // A message that is dead-lettered during the backup is found if its target is read later.
-    queues.sort_by_cached_key(|queue| state.effective_queue(queue).dead_letter_exchange.is_none());
+    let queues = dead_letter::sort_queues(&state);
     let mut progress = Progress::new("Backing up", queues.len());
     for queue in queues {
         progress.begin_queue();
@@ -86,7 +86,8 @@ fn back_up(cx: &mut CommandContext<'_>, path: &Path) -> Result<()> {
 
 /// Returns the current metadata, both encoded and decoded.
 fn fetch_definitions(cx: &CommandContext<'_>) -> Result<(Vec<u8>, State)> {
-    let snapshot = request(cx, &Method::GET, "backup/definitions", &[])?.unwrap_or_default();
+    let snapshot =
+        request(cx, &Method::GET, "backup/definitions", &[], &|| Ok(()))?.unwrap_or_default();
     let state = dump::read(&snapshot).map_err(|error| CommandError::data(error.reason))?;
     if !state.is_bootstrapped() {
         return Err(CommandError::data("the node returned no definitions"));
@@ -96,7 +97,7 @@ fn fetch_definitions(cx: &CommandContext<'_>) -> Result<(Vec<u8>, State)> {
 
 fn fetch_page(cx: &CommandContext<'_>, queue: &Queue, range: SeqRange) -> Result<Page> {
     let path = format!("backup/queues/{}?first={}&last={}", queue.id.0, range.first, range.last);
-    let Some(bytes) = request(cx, &Method::GET, &path, &[])? else {
+    let Some(bytes) = request(cx, &Method::GET, &path, &[], &|| Ok(()))? else {
         eprintln!("Warning: {} was deleted during the backup", describe(queue));
         return Ok(Page::default());
     };
@@ -114,6 +115,7 @@ fn request(
     method: &Method,
     path: &str,
     body: &[u8],
+    before_retry: &dyn Fn() -> Result<()>,
 ) -> Result<Option<Vec<u8>>> {
     let started_at = Instant::now();
     loop {
@@ -130,6 +132,7 @@ fn request(
             response.and_then(error_for_status)?;
         }
         std::thread::sleep(RETRY_DELAY);
+        before_retry()?;
     }
 }
 

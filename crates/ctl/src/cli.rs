@@ -606,6 +606,9 @@ pub enum Command {
         /// Delete the queues that an interrupted restore of this backup created, and start again.
         #[arg(long, conflicts_with = "verify_only")]
         restart: bool,
+        /// Succeed even if a length limit or `x-expires` removes messages of the backup.
+        #[arg(long = "accept-message-loss", conflicts_with = "verify_only")]
+        accept_message_loss: bool,
     },
     /// Inspects and triggers quorum queue membership reconciliation.
     #[command(subcommand)]

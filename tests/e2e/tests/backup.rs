@@ -129,6 +129,10 @@ fn cluster_under_load_is_restored_into_one_node() {
     let mut target = ClusterBuilder::new().size(1).start();
     let output = run_runbook("Restore a backup", &target.api(0), &path);
     assert!(output.contains("journal 'j' will have no backup node"), "{output}");
+    let checksum = output.lines().find_map(|line| line.strip_prefix("checksum\t")).unwrap();
+    let marker = json!({"value": format!("{checksum}-0")});
+    assert_eq!(target.api(0).put("global-parameters/restore_in_progress", &marker).status, 201);
+    run_runbook("Repeat an interrupted restore", &target.api(0), &path);
     assert_eq!(target.api(0).delete("journals/j").status, 400, "the journal has its queue");
     target.kill(0);
     target.start(0);
@@ -218,9 +222,12 @@ fn restore_keeps_message_states_and_refuses_unsafe_input() {
     bytes[near_end] ^= 1;
     fs::write(&other, &bytes).unwrap();
     assert_fails(&api, &["restore"], &other, "the backup is damaged");
+    assert_fails(&api, &["restore"], &path, "Use --accept-message-loss");
     api.put("users/guest", &json!({"password": "temporary", "tags": "administrator"}));
-    let restored =
-        leveretctl(&api, &["--password", "temporary", "restore", path.to_str().unwrap()]);
+    let restored = leveretctl(
+        &api,
+        &["--password", "temporary", "restore", "--accept-message-loss", path.to_str().unwrap()],
+    );
     assert_eq!(restored.code, 0, "{restored:?}");
 
     // With the marker, the target looks as if the last request had failed.
@@ -229,7 +236,8 @@ fn restore_keeps_message_states_and_refuses_unsafe_input() {
     assert_eq!(marked.status, 201, "the password from the backup applies");
     assert!(api.post("restore/queues/%2F/work?run=old", &json!({})).reason().contains("replaced"));
     assert_fails(&api, &["restore"], &path, "Use --restart");
-    run_runbook("Repeat an interrupted restore", &api, &path);
+    assert_fails(&api, &["restore", "--restart"], &path, "Use --accept-message-loss");
+    run_runbook("Accept the loss of messages", &api, &path);
 
     let mut client = target.channel(0);
     assert_eq!(target.queue_info(0, "work")["members"].as_array().unwrap().len(), 3);

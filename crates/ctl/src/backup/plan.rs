@@ -194,8 +194,6 @@ impl Plan {
             }
         }
         for vhost in source.vhosts() {
-            self.access
-                .extend(source.permissions(&vhost.name).cloned().map(Command::PutPermission));
             for permission in source.topic_permissions(&vhost.name) {
                 self.access.push(Command::PutTopicPermission((**permission).clone()));
             }
@@ -217,6 +215,11 @@ impl Plan {
                     self.access.push(Command::DeletePermission { vhost, user });
                 }
             }
+        }
+        // Commands commit separately, so access is granted only after its restrictions.
+        for vhost in source.vhosts() {
+            self.access
+                .extend(source.permissions(&vhost.name).cloned().map(Command::PutPermission));
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Verifies a backup file and restores it.
 
-use std::collections::BTreeMap;
+use std::cell::Cell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::path::Path;
 use std::sync::Arc;
@@ -15,6 +16,7 @@ use metadata::store::dump;
 use model::settings::Overflow;
 use ureq::http::Method;
 
+use super::dead_letter::find_targets;
 use super::file::{Kind, Position, Reader};
 use super::plan::{self, Plan};
 use super::{Progress, Totals, decode_page, describe, fetch_definitions, request};
@@ -32,6 +34,10 @@ struct Backup {
     definitions: State,
     /// The queues and the positions of their first pages, in file order.
     queues: Vec<(Arc<Queue>, Position)>,
+    /// The IDs of the queues that have messages or may receive pending dead letters.
+    non_empty: BTreeSet<u64>,
+    /// The number of queues that may drop messages when they are restored.
+    lossy_queues: usize,
     checksum: u32,
 }
 
@@ -40,6 +46,7 @@ pub(super) fn run(
     path: &Path,
     verify_only: bool,
     restart: bool,
+    accept_message_loss: bool,
 ) -> Result<()> {
     let (mut backup, verified) = verify(cx, path)
         .map_err(|error| CommandError::data(format!("{}: {}", path.display(), error.reason)))?;
@@ -48,6 +55,12 @@ pub(super) fn run(
     }
     let (_, target) = fetch_definitions(cx)?;
     let run_id = check_target(cx, &target, backup.checksum, restart)?;
+    if backup.lossy_queues > 0 && !accept_message_loss {
+        return Err(CommandError::data(
+            "a restore would drop messages from the queues named above; nothing was \
+             changed. Use --accept-message-loss, or fix their settings and take a new backup",
+        ));
+    }
     let plan = Plan::new(&backup.definitions, &target, &cx.arguments.user)?;
     for warning in &plan.warnings {
         eprintln!("Warning: {warning}");
@@ -55,9 +68,13 @@ pub(super) fn run(
     let expiring = backup.queues.iter().filter_map(|(queue, _)| {
         let expires = backup.definitions.effective_queue(queue).expires?;
         let interval = Duration::from_millis(expires.0 / 4);
-        Some(ExpiringQueue { queue: Arc::clone(queue), interval, touched_at: Instant::now() })
+        Some(ExpiringQueue {
+            queue: Arc::clone(queue),
+            interval,
+            touched_at: Cell::new(Instant::now()),
+        })
     });
-    let mut restore = Restore { run_id, expiring: expiring.collect() };
+    let mut restore = Restore { run_id, expiring: expiring.collect(), accept_message_loss };
     let restored = restore.execute(cx, &mut backup, &plan).map_err(|error| {
         let advice = "The restore is unfinished. Fix the cause, then repeat it with --restart";
         CommandError::new(error.exit, format!("{}. {advice}", error.reason))
@@ -76,30 +93,51 @@ fn verify(cx: &mut CommandContext<'_>, path: &Path) -> Result<(Backup, Progress)
     let mut unseen: BTreeMap<Vec<u8>, Arc<Queue>> =
         durable.map(|queue| (queue.id.0.to_le_bytes().to_vec(), Arc::clone(queue))).collect();
     let (mut queues, mut progress) = (Vec::new(), Progress::new("Verifying", unseen.len()));
+    let mut incoming: BTreeMap<u64, Totals> = BTreeMap::new();
+    let mut non_empty = BTreeSet::new();
+    let mut lossy_queues = 0;
     let (mut kind, mut payload) = reader.read()?;
     while kind == Kind::Queue
         && let Some(queue) = unseen.remove(&payload)
     {
         progress.begin_queue();
-        let (position, mut ready) = (reader.position, Totals::default());
+        let (position, mut dead) = (reader.position, Totals::default());
+        let ready = incoming.entry(queue.id.0).or_default();
         (kind, payload) = reader.read()?;
         while kind == Kind::Page {
             let page = decode_page(payload)?;
             ready.add(page.messages.iter().filter(|entry| !entry.state.is_dead_letter()));
+            dead.add(page.messages.iter().filter(|entry| entry.state.is_dead_letter()));
+            non_empty.insert(queue.id.0);
             progress.add(cx, &queue, &page)?;
             (kind, payload) = reader.read()?;
         }
-        warn_if_over_limit(&definitions, &queue, ready);
+        if dead.messages > 0 {
+            if definitions.effective_queue(&queue).dead_letter_exchange.is_none() {
+                eprintln!("Warning: {} has no exchange for its dead letters", describe(&queue));
+                lossy_queues += 1;
+            }
+            for target in find_targets(&definitions, &queue) {
+                let totals = incoming.entry(target.id.0).or_default();
+                totals.messages += dead.messages;
+                totals.bytes += dead.bytes;
+                non_empty.insert(target.id.0);
+            }
+        }
         queues.push((queue, position));
     }
     if kind != Kind::End || !unseen.is_empty() {
         return Err(reader.damage_error().into());
     }
+    for (queue, _) in &queues {
+        lossy_queues += usize::from(warn_if_over_limit(&definitions, queue, incoming[&queue.id.0]));
+    }
     let checksum = reader.position.checksum;
-    Ok((Backup { reader, definitions, queues, checksum }, progress))
+    Ok((Backup { reader, definitions, queues, non_empty, lossy_queues, checksum }, progress))
 }
 
-fn warn_if_over_limit(definitions: &State, queue: &Queue, ready: Totals) {
+/// Returns `true` if the queue would drop some of `ready`.
+fn warn_if_over_limit(definitions: &State, queue: &Queue, ready: Totals) -> bool {
     let settings = definitions.effective_queue(queue);
     let drops_head = match settings.overflow {
         Overflow::DropHead => true,
@@ -110,12 +148,13 @@ fn warn_if_over_limit(definitions: &State, queue: &Queue, ready: Totals) {
         || settings.max_bytes.is_some_and(|max| ready.bytes > max);
     if drops_head && is_over_limit {
         eprintln!(
-            "Warning: {} exceeds its length limit once its unacknowledged messages are requeued; \
+            "Warning: {} exceeds its length limit with unacknowledged messages and dead letters; \
              a restore drops or dead-letters the oldest of its {} messages",
             describe(queue),
             ready.messages
         );
     }
+    drops_head && is_over_limit
 }
 
 /// Checks that the restore may begin. Returns the ID of the run to replace, or an empty string.
@@ -154,7 +193,7 @@ fn check_target(
 struct ExpiringQueue {
     queue: Arc<Queue>,
     interval: Duration,
-    touched_at: Instant,
+    touched_at: Cell<Instant>,
 }
 
 /// One run of a restore.
@@ -162,6 +201,7 @@ struct Restore {
     /// The value of [`RESTORE_PARAMETER`], which the node compares for every request.
     run_id: String,
     expiring: Vec<ExpiringQueue>,
+    accept_message_loss: bool,
 }
 
 impl Restore {
@@ -186,12 +226,26 @@ impl Restore {
             backup.reader.position = *position;
             while let (Kind::Page, payload) = backup.reader.read()? {
                 self.touch_expiring(cx)?;
-                if !self.send_page(cx, queue, &payload)? {
+                if !self.send_page(cx, queue, &payload, &|| self.touch_expiring(cx))? {
                     break;
                 }
                 progress.add(cx, queue, &decode_page(payload)?)?;
             }
         }
+        self.check_queues(cx, backup)?;
+        cx.print_info("Restoring users and permissions ...")?;
+        self.apply(cx, &plan.access)?;
+        // A queue can also expire while the users are restored.
+        for queue in self.check_queues(cx, backup)? {
+            eprintln!("Warning: {queue} has expired, along with any messages");
+        }
+        self.send_commands(cx, &plan.finish)?;
+        Ok(progress)
+    }
+
+    /// Fails if a queue is missing, except for the tolerated expired queues, which are returned.
+    fn check_queues(&self, cx: &CommandContext<'_>, backup: &Backup) -> Result<Vec<String>> {
+        let mut expired = Vec::new();
         let (_, target) = fetch_definitions(cx)?;
         for (queue, _) in &backup.queues {
             if target.queue(&queue.vhost, &queue.name).is_some() {
@@ -200,16 +254,18 @@ impl Restore {
             if backup.definitions.effective_queue(queue).expires.is_none() {
                 return Err(CommandError::data(format!("{} was deleted", describe(queue))));
             }
-            // Failing would make a backup with a very short `x-expires` impossible to restore.
-            eprintln!("Warning: {} has expired, along with its messages", describe(queue));
+            if backup.non_empty.contains(&queue.id.0) && !self.accept_message_loss {
+                return Err(CommandError::data(format!(
+                    "{} has expired, along with its messages (--accept-message-loss allows this)",
+                    describe(queue)
+                )));
+            }
+            expired.push(describe(queue));
         }
-        cx.print_info("Restoring users and permissions ...")?;
-        self.apply(cx, &plan.access)?;
-        self.send_commands(cx, &plan.finish)?;
-        Ok(progress)
+        Ok(expired)
     }
 
-    fn apply(&mut self, cx: &CommandContext<'_>, commands: &[Command]) -> Result<()> {
+    fn apply(&self, cx: &CommandContext<'_>, commands: &[Command]) -> Result<()> {
         for chunk in commands.chunks(COMMANDS_PER_REQUEST) {
             self.send_commands(cx, chunk)?;
             self.touch_expiring(cx)?;
@@ -226,23 +282,30 @@ impl Restore {
     }
 
     /// Waits until the messages are confirmed. Returns `false` if the queue does not exist.
-    fn send_page(&self, cx: &CommandContext<'_>, queue: &Queue, page: &[u8]) -> Result<bool> {
+    fn send_page(
+        &self,
+        cx: &CommandContext<'_>,
+        queue: &Queue,
+        page: &[u8],
+        before_retry: &dyn Fn() -> Result<()>,
+    ) -> Result<bool> {
         let (vhost, name) = (encode_segment(&queue.vhost), encode_segment(&queue.name));
         let path = format!("restore/queues/{vhost}/{name}?run={}", self.run_id);
-        let response = request(cx, &Method::POST, &path, page).map_err(|error| {
+        let response = request(cx, &Method::POST, &path, page, before_retry).map_err(|error| {
             let reason = format!("failed to restore {}: {}", describe(queue), error.reason);
             CommandError::new(error.exit, reason)
         })?;
         Ok(response.is_some())
     }
 
-    fn touch_expiring(&mut self, cx: &CommandContext<'_>) -> Result<()> {
-        let (mut expiring, now) = (std::mem::take(&mut self.expiring), Instant::now());
-        for entry in expiring.iter_mut().filter(|entry| now - entry.touched_at >= entry.interval) {
-            self.send_page(cx, &entry.queue, &Page::default().encode())?;
-            entry.touched_at = now;
+    fn touch_expiring(&self, cx: &CommandContext<'_>) -> Result<()> {
+        let now = Instant::now();
+        for entry in &self.expiring {
+            if now - entry.touched_at.get() >= entry.interval {
+                self.send_page(cx, &entry.queue, &Page::default().encode(), &|| Ok(()))?;
+                entry.touched_at.set(now);
+            }
         }
-        self.expiring = expiring;
         Ok(())
     }
 }

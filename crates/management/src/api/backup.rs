@@ -76,6 +76,8 @@ async fn read_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         cx.node.sync_metadata().await?;
         cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
     }
+    // The client chooses the range, so auditing only the first page could be evaded.
+    tracing::info!(target: "audit", by = cx.username(), queue_id = queue.0, first, "read messages");
     let memory = cx.node.memory().http.reserve(2 * Page::TARGET_BYTES as u64).await;
     let cursor = Cursor::Range(SeqRange { first, last });
     let query =
@@ -99,16 +101,29 @@ fn check_run<N>(cx: &RequestContext<N>) -> ApiResult<()> {
     responses((status = 204)))]
 async fn restore_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     check_run(&cx)?;
+    let mut in_progress = cx.state.global_parameter(RESTORE_PARAMETER).is_some();
     for line in cx.raw_body.split(|byte| *byte == b'\n') {
         let command =
             Command::decode(line).map_err(|error| ApiError::bad_request(error.to_string()))?;
         if !is_definition(&command) {
             return Err(ApiError::bad_request("the command is not allowed in a restore"));
         }
+        match &command {
+            Command::PutGlobalParameter(marker) if &*marker.name == RESTORE_PARAMETER => {
+                in_progress = true;
+            }
+            _ if !in_progress => return Err(ApiError::bad_request("no restore is in progress")),
+            Command::DeleteGlobalParameter { name } if &**name == RESTORE_PARAMETER => {
+                in_progress = false;
+            }
+            _ => {}
+        }
         cx.submit(command).await?;
     }
     // A node that lacks a binding or policy would drop the dead letters that are restored next.
-    cx.node.sync_peer_metadata().await?;
+    if in_progress {
+        cx.node.sync_peer_metadata().await?;
+    }
     Ok(ApiResponse::NoContent)
 }
 
