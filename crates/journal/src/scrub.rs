@@ -74,9 +74,10 @@ impl SegmentWorker {
             self.scrubber.check_files_at = now + self.scrubber.interval.min(FILE_CHECK_INTERVAL);
             match self.check_files(&mut outcome) {
                 Err(error) if is_disk_full(&error) || is_out_of_descriptors(&error) => {}
-                // The whole directory is gone.
+                // The whole directory is gone, so no further write may be reported as durable.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    outcome.has_lost_file = true;
+                    let dir = self.dir.display();
+                    return Err(io::Error::other(format!("directory {dir} was deleted: {error}")));
                 }
                 checked => checked?,
             }

@@ -45,6 +45,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for asking a node whether its replica is lost or failed. A running node responds
 /// quickly; without a response the replica is assumed to be healthy.
 const HEALTH_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long healthy voters may take to reach the commit index.
+const MATCH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs membership changes for locally led queues, one at a time per queue.
 #[derive(Debug)]
@@ -197,6 +199,17 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         if view.status.is_changing {
             return Err(MemberError::ChangeInProgress);
         }
+        if lost.is_some_and(|member| member.stage != MemberStage::Lost)
+            && !self.backend.is_replica_unhealthy(id, node).await
+        {
+            // A damaged member that still runs may have the only intact copy of other records.
+            self.wait_for_other_voters(id, node).await?;
+            self.backend.verify_replica(id).await.map_err(|error| {
+                MemberError::Failed(format!("failed to read the leader's replica: {error}"))
+            })?;
+            // Reading a long queue takes time.
+            self.wait_for_other_voters(id, node).await?;
+        }
         let previous = self.previous_incarnations(&view, node);
         for replaced in previous.iter().copied().chain(lost.map(|_| node)) {
             self.check_removal(&view, replaced, false).await?;
@@ -231,6 +244,36 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
                 }
                 Err(error)
             }
+        }
+    }
+
+    /// Waits until a majority of the voters, not counting `node`, has every committed entry. Fails
+    /// while another member is being added or replaced.
+    async fn wait_for_other_voters(&self, id: QueueId, node: NodeId) -> Result<(), MemberError> {
+        let (local_id, committed) = (self.backend.local_id(), self.leader_status(id)?.committed);
+        let deadline = Instant::now() + MATCH_TIMEOUT;
+        loop {
+            let view = self.leader_view(id)?;
+            let is_pending = |member: &Member| {
+                matches!(member.stage, MemberStage::Lost | MemberStage::Unstarted)
+            };
+            if view.queue.members.iter().any(is_pending) || Instant::now() > deadline {
+                return Err(MemberError::NotStable);
+            }
+            let current: BTreeSet<NodeId> = view
+                .status
+                .members
+                .iter()
+                .filter(|peer| peer.is_voter && peer.node != node)
+                .filter(|peer| peer.node == local_id || peer.matched >= committed)
+                .map(|peer| peer.node)
+                .collect();
+            let running = self.count_healthy(&view, &current).await;
+            if running * 2 > view.voters().count() {
+                return Ok(());
+            }
+            self.backend.wake(id).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -3,6 +3,7 @@
 //! `NodeBackend` is the production implementation; tests and simulations provide their own.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +62,11 @@ pub trait MembershipBackend: Send + Sync + 'static {
     /// Submits a metadata command and waits until it is applied locally.
     fn submit(&self, command: Command) -> impl Future<Output = Result<Outcome, Refusal>> + Send;
 
+    /// Reads the whole local replica of a queue. The default suits storage that cannot be damaged.
+    fn verify_replica(&self, _queue: QueueId) -> impl Future<Output = io::Result<()>> + Send {
+        std::future::ready(Ok(()))
+    }
+
     /// Asks `node` whether its replica of `queue` has lost data, and so must be replaced.
     fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> impl Future<Output = bool> + Send;
 
@@ -118,6 +124,16 @@ impl MembershipBackend for NodeBackend {
 
     async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
         self.metadata.submit(command).await
+    }
+
+    async fn verify_replica(&self, queue: QueueId) -> io::Result<()> {
+        let (host, local_id) = (&self.cluster.host, self.local_id());
+        let member =
+            self.state().queue_by_id(queue).and_then(|record| record.member(local_id).copied());
+        if member.is_some_and(|member| host.damaged_streams().contains(member.stream)) {
+            return Err(io::Error::other("the replica has damaged records"));
+        }
+        host.verify_replica(GroupId::from(queue)).await
     }
 
     async fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> bool {

@@ -201,7 +201,8 @@ fn log_step(queue: &Queue, step: RepairStep) {
         RepairStep::Replace => "replacing it with a copy from the leader",
         RepairStep::Keep => {
             "it keeps voting until the other members are a majority with an intact leader; start \
-             their nodes, or run `leveretctl add_member` if the queue has fewer than three members"
+             their nodes, or run `leveretctl add_member` if the queue has fewer than three members. \
+             If every member is damaged, consume the queue, then delete and declare it again"
         }
         RepairStep::NoMajority => return log_no_majority(queue),
     };

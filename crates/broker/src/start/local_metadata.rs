@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use cluster::stored_metadata::AppliedMetadata;
 use cluster::{METADATA_GROUP, identity};
+use journal::error::ReadError;
 use metadata::store::{KvStore, StoreError};
 use raft::bootstrap::Bootstrap;
 use raft::offline::{LogEnd, OfflineError, OfflineLog};
@@ -50,6 +51,11 @@ pub(super) async fn load(opened: &mut OpenedStorage) -> Result<LocalMetadata, St
         let log = recover_log(opened)?;
         match verify_log(opened, &log) {
             Ok(_) | Err(OfflineError::Empty) => Some(log),
+            Err(OfflineError::Read(_, error @ ReadError::Io(_))) if !error.is_damage() => {
+                return Err(StartError(format!(
+                    "failed to read the metadata log: {error}; start the node again"
+                )));
+            }
             Err(error) => {
                 tracing::error!(%error, "the metadata log is damaged; check this node's disk");
                 identity::update(&opened.config.data_dir, |identity| identity.resync = true)?;

@@ -37,6 +37,8 @@ struct Fixture {
     hibernating: bool,
     /// The membership as seen by a deposed leader, and whether it knows that it was deposed.
     stale_view: Option<(BTreeMap<NodeId, bool>, bool)>,
+    /// Nodes whose replica runs but has unreadable records.
+    damaged: BTreeSet<NodeId>,
     /// A node that does not catch up.
     lagging: Option<NodeId>,
     /// When a learner is added, a new leader takes over unnoticed and promotes it.
@@ -233,14 +235,26 @@ impl MembershipBackend for FakeBackend {
         .await
     }
 
+    async fn verify_replica(&self, _: QueueId) -> std::io::Result<()> {
+        let fixture = self.fixture.lock();
+        if fixture.damaged.contains(&fixture.leader) {
+            Err(std::io::Error::other("damaged"))
+        } else {
+            Ok(())
+        }
+    }
+
     async fn is_replica_lost(&self, _: QueueId, node: NodeId) -> bool {
         let fixture = self.fixture.lock();
         let member = fixture.queue().member(node);
-        member.is_some_and(|member| fixture.lost_streams.contains(&member.stream.0))
+        fixture.damaged.contains(&node)
+            || member.is_some_and(|member| fixture.lost_streams.contains(&member.stream.0))
     }
 
     async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {
-        self.fixture.lock().failed.contains(&node) || self.is_replica_lost(queue, node).await
+        let is_lost = self.is_replica_lost(queue, node).await;
+        let fixture = self.fixture.lock();
+        fixture.failed.contains(&node) || (is_lost && !fixture.damaged.contains(&node))
     }
 }
 
@@ -304,6 +318,7 @@ fn fixture() -> Fixture {
         interrupt_changes: false,
         hibernating: true,
         stale_view: None,
+        damaged: BTreeSet::new(),
         lagging: None,
         depose_on_add_learner: false,
     }
@@ -649,4 +664,23 @@ fn change_guard_is_exclusive_until_dropped() {
     }
     drop(guard);
     assert!(!executor.is_busy(queue) && executor.try_lock(queue).is_some());
+}
+
+#[tokio::test(start_paused = true)]
+async fn running_member_is_replaced_only_if_the_others_have_its_data() {
+    for case in ["healthy", "damaged leader", "lagging voter", "two voters"] {
+        let mut fixture = fixture();
+        fixture.damaged.insert(NodeId(2));
+        match case {
+            "damaged leader" => _ = fixture.damaged.insert(NodeId(1)),
+            "lagging voter" => fixture.lagging = Some(NodeId(3)),
+            "two voters" => _ = fixture.group.remove(&NodeId(3)),
+            _ => {}
+        }
+        let (queue, crashed) = (fixture.queue, watch::channel(false).0);
+        let executor = ChangeExecutor::new(FakeBackend { fixture: Mutex::new(fixture), crashed });
+        let result = executor.execute(queue, NodeId(2), MemberChange::Add).await;
+        assert_eq!(result.is_ok_and(|outcome| outcome.changed), case == "healthy", "{case}");
+        assert_eq!(executor.backend.fixture.lock().stage(2), Some(MemberStage::Started), "{case}");
+    }
 }
