@@ -152,7 +152,7 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
             host.state.set(State::Running);
         }
         Fault::Isolation | Fault::PartialPartition | Fault::OneWayPartition => {
-            partition(operator, fault, node).await
+            partition(operator, fault, node).await;
         }
         Fault::ConnectionReset => reset_peer_links(node),
         Fault::ClockJump => {

@@ -49,7 +49,7 @@ pub(crate) async fn eventually<T>(goal: &str, attempt: impl AsyncFn() -> Result<
         match timeout(ATTEMPT_TIMEOUT, attempt()).await.context("timed out").flatten() {
             Ok(value) => return value,
             Err(error) => {
-                assert!(started_at.elapsed() < RECOVERY_TIMEOUT, "failed to {goal}: {error:#}")
+                assert!(started_at.elapsed() < RECOVERY_TIMEOUT, "failed to {goal}: {error:#}");
             }
         }
         sleep(Duration::from_millis(200) + started_at.elapsed() / 8).await;

@@ -111,9 +111,9 @@ impl Flow {
         let mut client = Client::connect(node, "guest").await?;
         let is_transactional = one_in(4);
         if is_transactional {
-            client.select_transactions().await?
+            client.select_transactions().await?;
         } else {
-            client.select_confirms().await?
+            client.select_confirms().await?;
         }
         let publisher = rand::random();
         let mut ids = (1..).map(|number| MessageId { publisher, number });
