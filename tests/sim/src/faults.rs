@@ -1,22 +1,22 @@
 //! Faults and administrative operations. Each ends by itself and leaves its nodes started.
 
-use std::path::{Path, PathBuf};
+pub(crate) mod checked;
+mod damage;
+
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use journal::sim::{Fault as DiskFault, SimDisk};
 use rand::seq::{IndexedRandom, SliceRandom};
-use runtime::disk::Disk;
-use serde_json::{Value, json};
+use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use crate::client::amqp::Client;
 use crate::client::http;
 use crate::entropy::{one_in, pick, sleep_up_to};
 use crate::host::State;
-use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
+use crate::operator::{JOURNAL, Operator, node_name};
 use crate::trace;
-use crate::world::{self, FOREIGN, MAX_NODES, host, network};
+use crate::world::{self, MAX_NODES, host, network};
 
 macro_rules! faults {
     ($($(#[$doc:meta])* $name:ident,)*) => {
@@ -57,6 +57,8 @@ faults! {
     ForeignNode,
     /// A node is cut off, which must not affect the leaders and pairs on the other nodes.
     BystanderIsolation,
+    SplitPair,
+    InterruptedPromotion,
     // These destroy data on the victim.
     BitFlip,
     TruncatedFile,
@@ -251,6 +253,10 @@ async fn operate_on_replicas(operator: &Operator, node: usize) -> bool {
         ("PUT", "leader"),
         ("POST", "checkpoint"),
     ]);
+    if method == "DELETE" && operator.is_victim_damaged.get() {
+        // Together with latent damage, this would leave no majority of intact members.
+        return false;
+    }
     let body = json!({"node": node_name(pick(&operator.nodes()))});
     let result =
         http::request(node, method, &format!("queues/quorum/%2F/{queue}/{action}"), &body).await;
@@ -295,8 +301,10 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
             }
             operator.start(node);
         }
-        Fault::ForeignNode => return start_foreign_node(operator).await,
-        Fault::BystanderIsolation => return isolate_bystander(operator).await,
+        Fault::ForeignNode => return checked::start_foreign_node(operator).await,
+        Fault::BystanderIsolation => return checked::isolate_bystander(operator).await,
+        Fault::SplitPair => return checked::split_pair(operator).await,
+        Fault::InterruptedPromotion => return checked::interrupt_promotion(operator).await,
         Fault::Wipe | Fault::Forget => {
             victim.cut_power().await;
             victim.wipe();
@@ -311,7 +319,7 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
             victim.terminate().await;
             let (disk, copy) = (victim.disk.borrow().clone(), SimDisk::new(rand::random()));
             for path in disk.paths() {
-                write_file(&copy, &path, &disk.bytes(&path).expect("the file exists"));
+                damage::write_file(&copy, &path, &disk.bytes(&path).expect("the file exists"));
             }
             operator.start(victim.index);
             sleep(Duration::from_secs(3)).await;
@@ -321,7 +329,7 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
             operator.is_victim_damaged.set(true);
             operator.start(victim.index);
         }
-        _ => damage_victim(operator, fault).await,
+        _ => damage::damage_victim(operator, fault).await,
     }
     true
 }
@@ -336,133 +344,4 @@ async fn forget_and_rejoin(operator: &Operator, node: usize) {
             .apply("PUT", &format!("journals/{JOURNAL}/backup"), json!({"node": node_name(node)}))
             .await;
     }
-}
-
-/// Damages a file while the victim runs, while it is stopped, or in the worst case for Raft: the
-/// victim and a lagging node form a majority before the node with the intact log returns.
-async fn damage_victim(operator: &Operator, fault: Fault) {
-    let victim = operator.plan.victim;
-    // A pair whose other node is down has only the victim's copy.
-    let pair = operator.plan.pair.filter(|pair| pair.contains(&victim));
-    let mut others = operator.nodes_except(victim);
-    others.sort_by_key(|node| pair.is_some_and(|pair| pair.contains(node)));
-    let stopped = match rand::random_range(0..4) {
-        0 => vec![],
-        1 => {
-            host(victim).terminate().await;
-            vec![victim]
-        }
-        2 => {
-            host(victim).kill().await;
-            vec![victim]
-        }
-        _ => {
-            host(others[0]).kill().await;
-            sleep(Duration::from_secs(2)).await;
-            others.insert(0, victim);
-            join_all(others.iter().map(|node| host(*node).kill())).await;
-            others
-        }
-    };
-    damage_file(&host(victim).disk.borrow(), fault);
-    operator.is_victim_damaged.set(true);
-    for node in stopped {
-        outage().await;
-        operator.start(node);
-    }
-}
-
-fn damage_file(disk: &SimDisk, fault: Fault) {
-    // Segments are preallocated with zeros. Damage matters most where they hold data.
-    let used = |bytes: &[u8]| bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-    let files: Vec<(PathBuf, Vec<u8>)> = disk
-        .paths()
-        .into_iter()
-        .filter_map(|path| disk.bytes(&path).map(|bytes| (path, bytes)))
-        .collect();
-    let (path, bytes) = files
-        .choose_weighted(&mut rand::rng(), |(_, bytes)| used(bytes).isqrt().isqrt())
-        .expect("a node has files");
-    let offset = rand::random_range(0..used(bytes));
-    tracing::info!("{fault:?} in {} at {offset} of {}", path.display(), used(bytes));
-    match fault {
-        Fault::BitFlip => disk.flip_bit(path, offset as u64, rand::random_range(0..8)),
-        Fault::TruncatedFile => disk.truncate(path, offset as u64),
-        _ => disk.remove(path).expect("the file exists"),
-    }
-}
-
-fn write_file(disk: &SimDisk, path: &Path, bytes: &[u8]) {
-    let write = || {
-        let directory = path.parent().expect("the path is absolute");
-        disk.create_dir(directory)?;
-        let file = disk.create(path)?;
-        file.write_at(bytes, 0)?;
-        file.sync()?;
-        disk.sync_dir(directory)
-    };
-    write().expect("the disk has no faults");
-}
-
-/// Leaves the foreign host with the data directory of a cluster that no longer exists.
-pub(crate) async fn prepare_foreign_node(operator: &Operator) {
-    let members = [0, FOREIGN];
-    for node in members {
-        host(node).start(operator.plan.config(node, &members));
-    }
-    eventually("form the earlier cluster", async || {
-        health_check(FOREIGN, "ready-to-serve-clients").await
-    })
-    .await;
-    let queue = QueueKind::Quorum.declaration(json!({}));
-    eventually("declare a queue", async || http::request(0, "PUT", "queues/%2F/old", &queue).await)
-        .await;
-    join_all(members.map(|node| host(node).terminate())).await;
-    host(0).wipe();
-}
-
-async fn start_foreign_node(operator: &Operator) -> bool {
-    host(FOREIGN).start(operator.plan.config(FOREIGN, &[0, FOREIGN]));
-    sleep(Duration::from_secs(3)).await;
-    let is_ready = health_check(FOREIGN, "ready-to-serve-clients").await.is_ok();
-    assert!(!is_ready, "a node of an earlier cluster serves clients");
-    // Its queue has the same ID as one of this cluster.
-    let subscribe = async { Client::connect(FOREIGN, "guest").await?.consume("old", 1).await };
-    let result = timeout(Duration::from_secs(1), subscribe).await;
-    assert!(!matches!(result, Ok(Ok(()))), "a node of an earlier cluster reached a queue");
-    host(FOREIGN).kill().await;
-    true
-}
-
-async fn isolate_bystander(operator: &Operator) -> bool {
-    let mut candidates = operator.nodes();
-    candidates.retain(|node| !operator.plan.pair.is_some_and(|pair| pair.contains(node)));
-    let bystander = pick(&candidates);
-    let observer = operator.nodes_except(bystander)[0];
-    let terms = async || {
-        let status = http::get(observer, "queues/quorum/%2F/flow0.0.0/status").await.ok()?;
-        let leader = status.as_array()?.iter().find(|member| member["Raft State"] == "leader")?;
-        let journal = http::get(observer, &format!("journals/{JOURNAL}")).await.unwrap_or_default();
-        Some([&leader["Node Name"], &leader["Term"], &journal["term"]].map(Value::clone))
-    };
-    // Let a failback finish, and latent damage be found.
-    sleep(Duration::from_secs(5)).await;
-    let before = terms().await.filter(|[leader, ..]| *leader != node_name(bystander));
-    if before.is_none() || operator.is_victim_damaged.get() {
-        return false;
-    }
-    partition(
-        operator,
-        pick(&[Fault::Isolation, Fault::PartialPartition, Fault::OneWayPartition]),
-        bystander,
-    )
-    .await;
-    operator.wait_until_healthy().await;
-    assert_eq!(
-        terms().await,
-        before,
-        "cutting off node {} disturbed the others",
-        host(bystander).name
-    );
-    true
 }

@@ -212,12 +212,9 @@ impl Env for Host {
 
     /// Models preemption. A single thread would otherwise poll tasks in the order of their wakeups.
     fn wrap_task(&self, mut task: Task) -> Task {
-        let (rate, mut stall) = (self.stall_rate.get(), None);
-        if rate == 0.0 {
-            return task;
-        }
+        let mut stall = None;
         Box::pin(std::future::poll_fn(move |cx| {
-            if stall.is_none() && rand::random_bool(rate) {
+            if stall.is_none() && rand::random_bool(world::current().stall_rate.get()) {
                 stall = Some(Box::pin(sleep_up_to(MAX_STALL)));
             }
             if let Some(stall) = &mut stall {

@@ -38,7 +38,9 @@ impl Plan {
         let faults: Vec<_> =
             Fault::ALL.iter().copied().filter(|fault| *fault == featured || one_in(3)).collect();
         // Only the periodic pass replaces a member that the operator has removed.
-        let interval = if faults.contains(&Fault::ReplicaOperation) { "5s" } else { "1h" };
+        let removes_member =
+            |fault: &Fault| matches!(fault, Fault::ReplicaOperation | Fault::InterruptedPromotion);
+        let interval = if faults.iter().any(removes_member) { "5s" } else { "1h" };
         let group_size = pick(&[3, 3, 5]);
         let reconciliation = "quorum_queue.continuous_membership_reconciliation";
         let settings = vec![
@@ -58,7 +60,7 @@ impl Plan {
         Self {
             nodes,
             victim: rand::random_range(0..nodes),
-            pair: pair.filter(|_| nodes >= 3 && !one_in(3)),
+            pair: pair.filter(|_| nodes >= 3 && (featured == Fault::SplitPair || !one_in(3))),
             featured,
             faults,
             group_size,

@@ -33,6 +33,8 @@ pub(crate) async fn run(plan: Plan) {
         .await;
     operator.declare_queue("restricted", operator.random_kind(), json!({})).await;
 
+    check_new_queues(operator).await;
+    operator.wait_until_healthy().await;
     let check = timeout(Duration::from_secs(15), workload::check_single_active_consumer(operator));
     check.await.expect("a new queue does not respond").expect("a client failed without a fault");
 
@@ -59,7 +61,7 @@ pub(crate) async fn run(plan: Plan) {
 
 async fn form_cluster(operator: &Operator) {
     if operator.plan.faults.contains(&Fault::ForeignNode) {
-        faults::prepare_foreign_node(operator).await;
+        faults::checked::prepare_foreign_node(operator).await;
     }
     world::network().latency.set(pick(&[0, 2, 10]));
     for host in (0..MAX_NODES).map(host) {
@@ -75,6 +77,23 @@ async fn form_cluster(operator: &Operator) {
         let nodes = json!({"node": node_name(primary), "backup": node_name(backup)});
         operator.apply("PUT", &format!("journals/{JOURNAL}"), nodes).await;
     }
+}
+
+/// Checks that new quorum queues respond, with frequent preemption to expose races in their start.
+async fn check_new_queues(operator: &Operator) {
+    let node = pick(&operator.nodes());
+    let stall_rate = host(node).stall_rate.replace(0.3);
+    let body = QueueKind::Quorum.declaration(json!({}));
+    for name in ["new0", "new1", "new2"] {
+        let path = &format!("queues/%2F/{name}");
+        eventually("use a new queue", async || {
+            http::request(node, "PUT", path, &body).await?;
+            Client::connect(node, "guest").await?.consume(name, 1).await
+        })
+        .await;
+        operator.apply("DELETE", path, json!(null)).await;
+    }
+    host(node).stall_rate.set(stall_rate);
 }
 
 async fn inject_faults(operator: &Operator) {

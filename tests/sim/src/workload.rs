@@ -227,7 +227,6 @@ pub(crate) async fn repeat(
 /// Checks that the successor of a single active consumer gets the returned messages first. This
 /// holds only without faults, because an unreachable consumer keeps its messages for a while.
 pub(crate) async fn check_single_active_consumer(operator: &Operator) -> Result<()> {
-    operator.wait_until_healthy().await;
     operator
         .declare_queue("ordered", operator.random_kind(), json!({"x-single-active-consumer": true}))
         .await;
@@ -286,7 +285,10 @@ pub(crate) async fn revoke_access(operator: &Operator, node: usize, queue: &str)
     let mut client = Client::connect(admin, &user).await?;
     assert!(client.consume(queue, 0).await.is_err(), "{user} subscribed after its revocation");
     trace::count("revocations");
-    // Other nodes cancel their consumers asynchronously.
+    // A node that is cut off keeps the rights it last knew, and cancels consumers asynchronously.
+    while http::get(node, &permissions).await?["read"] != "" {
+        sleep(Duration::from_millis(500)).await;
+    }
     sleep(Duration::from_secs(1)).await;
     let mut publisher = Client::connect(admin, "guest").await?;
     publisher.publish("", queue, user.clone().into()).await?;

@@ -1,0 +1,144 @@
+//! Faults in a healthy cluster whose effect is known, and is checked while they last.
+
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tokio::time::{sleep, timeout};
+
+use super::{Fault, partition, reset_peer_links};
+use crate::client::amqp::Client;
+use crate::client::http;
+use crate::entropy::{pick, sleep_up_to};
+use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
+use crate::world::{self, FOREIGN, host, network};
+
+async fn succeeds_promptly<T>(action: impl Future<Output = Result<T>>) -> bool {
+    matches!(timeout(Duration::from_secs(1), action).await, Ok(Ok(_)))
+}
+
+/// Leaves the foreign host with the data directory of a cluster that no longer exists.
+pub(crate) async fn prepare_foreign_node(operator: &Operator) {
+    let members = [0, FOREIGN];
+    for node in members {
+        host(node).start(operator.plan.config(node, &members));
+    }
+    eventually("form the earlier cluster", async || {
+        health_check(FOREIGN, "ready-to-serve-clients").await
+    })
+    .await;
+    let queue = QueueKind::Quorum.declaration(json!({}));
+    eventually("declare a queue", async || http::request(0, "PUT", "queues/%2F/old", &queue).await)
+        .await;
+    join_all(members.map(|node| host(node).terminate())).await;
+    host(0).wipe();
+}
+
+pub(super) async fn start_foreign_node(operator: &Operator) -> bool {
+    host(FOREIGN).start(operator.plan.config(FOREIGN, &[0, FOREIGN]));
+    sleep(Duration::from_secs(3)).await;
+    let is_ready = health_check(FOREIGN, "ready-to-serve-clients").await.is_ok();
+    assert!(!is_ready, "a node of an earlier cluster serves clients");
+    // Its queue has the same ID as one of this cluster.
+    let subscribe = async { Client::connect(FOREIGN, "guest").await?.consume("old", 1).await };
+    assert!(!succeeds_promptly(subscribe).await, "a node of an earlier cluster reached a queue");
+    host(FOREIGN).kill().await;
+    true
+}
+
+pub(super) async fn isolate_bystander(operator: &Operator) -> bool {
+    let mut candidates = operator.nodes();
+    candidates.retain(|node| !operator.plan.pair.is_some_and(|pair| pair.contains(node)));
+    let bystander = pick(&candidates);
+    let observer = operator.nodes_except(bystander)[0];
+    let terms = async || {
+        let status = http::get(observer, "queues/quorum/%2F/flow0.0.0/status").await.ok()?;
+        let leader = status.as_array()?.iter().find(|member| member["Raft State"] == "leader")?;
+        let journal = http::get(observer, &format!("journals/{JOURNAL}")).await.unwrap_or_default();
+        Some([&leader["Node Name"], &leader["Term"], &journal["term"]].map(Value::clone))
+    };
+    // Let a failback finish, and latent damage be found.
+    sleep(Duration::from_secs(5)).await;
+    let before = terms().await.filter(|[leader, ..]| *leader != node_name(bystander));
+    if before.is_none() || operator.is_victim_damaged.get() {
+        return false;
+    }
+    partition(
+        operator,
+        pick(&[Fault::Isolation, Fault::PartialPartition, Fault::OneWayPartition]),
+        bystander,
+    )
+    .await;
+    operator.wait_until_healthy().await;
+    assert_eq!(
+        terms().await,
+        before,
+        "cutting off node {} disturbed the others",
+        host(bystander).name
+    );
+    true
+}
+
+/// A pair must not confirm while either disk hangs, and neither node may serve by itself.
+pub(super) async fn split_pair(operator: &Operator) -> bool {
+    let Some(pair) = operator.plan.pair.filter(|_| !operator.is_victim_damaged.get()) else {
+        return false;
+    };
+    operator.declare_queue("split", QueueKind::Paired, json!({})).await;
+    let publish = async |node| {
+        let mut client = Client::connect(node, "guest").await?;
+        client.select_confirms().await?;
+        client.publish("", "split", vec![0]).await?;
+        ensure!(client.next_confirm().await?.is_ack);
+        Ok(())
+    };
+    // Let a failback finish.
+    sleep(Duration::from_secs(5)).await;
+    for node in pair {
+        operator.wait_until_healthy().await;
+        host(node).disk_hung_until.set(world::now() + 1200);
+        sleep(Duration::from_millis(100)).await;
+        assert!(!succeeds_promptly(publish(node)).await, "the pair confirmed without both disks");
+    }
+    let node = pair[0];
+    let blocked: Vec<_> = operator.nodes().into_iter().map(|other| (node, other)).collect();
+    reset_peer_links(node);
+    network()
+        .block(&blocked, async {
+            for _ in 0..3 {
+                assert!(!succeeds_promptly(publish(node)).await, "an isolated node confirmed");
+            }
+            sleep(Duration::from_secs(3)).await;
+            let subscribe =
+                async { Client::connect(node, "guest").await?.consume("split", 1).await };
+            assert!(!succeeds_promptly(subscribe).await, "a node serves without a lease");
+        })
+        .await;
+    true
+}
+
+/// A member must not be promoted before it has the log, and the next leader must finish the change.
+pub(super) async fn interrupt_promotion(operator: &Operator) -> bool {
+    if operator.is_victim_damaged.get() {
+        return false;
+    }
+    let target = pick(&operator.nodes());
+    let others = operator.nodes_except(target);
+    let change = async |method, action| {
+        let path = format!("queues/quorum/%2F/flow0.0.0/replicas/{action}");
+        http::request(others[0], method, &path, &json!({"node": node_name(target)})).await
+    };
+    host(target).disk_hung_until.set(world::now() + 4000);
+    if !succeeds_promptly(change("DELETE", "delete")).await {
+        return false;
+    }
+    let added = timeout(Duration::from_secs(2), change("POST", "add")).await;
+    assert!(!matches!(added, Ok(Ok(_))), "a member was promoted without a log");
+    sleep_up_to(2500).await;
+    join_all(others.iter().map(|node| host(*node).kill())).await;
+    for node in others {
+        operator.start(node);
+    }
+    true
+}
