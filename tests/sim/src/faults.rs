@@ -50,6 +50,7 @@ faults! {
     // These affect the cluster.
     /// All nodes lose power at once.
     Blackout,
+    RestartAfterExpiry,
     /// Two nodes fail one after the other, and the one with the older data returns first.
     StaleNodeFirst,
     Join,
@@ -303,6 +304,7 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
         }
         Fault::ForeignNode => return checked::start_foreign_node(operator).await,
         Fault::BystanderIsolation => return checked::isolate_bystander(operator).await,
+        Fault::RestartAfterExpiry => return checked::restart_after_expiry(operator).await,
         Fault::SplitPair => return checked::split_pair(operator).await,
         Fault::InterruptedPromotion => return checked::interrupt_promotion(operator).await,
         Fault::Wipe | Fault::Forget => {

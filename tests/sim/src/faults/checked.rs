@@ -14,6 +14,14 @@ use crate::entropy::{pick, sleep_up_to};
 use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
 use crate::world::{self, FOREIGN, host, network};
 
+async fn publish(node: usize, queue: &str) -> Result<()> {
+    let mut client = Client::connect(node, "guest").await?;
+    client.select_confirms().await?;
+    client.publish("", queue, vec![0]).await?;
+    ensure!(client.next_confirm().await?.is_ack);
+    Ok(())
+}
+
 async fn succeeds_promptly<T>(action: impl Future<Output = Result<T>>) -> bool {
     matches!(timeout(Duration::from_secs(1), action).await, Ok(Ok(_)))
 }
@@ -86,13 +94,7 @@ pub(super) async fn split_pair(operator: &Operator) -> bool {
         return false;
     };
     operator.declare_queue("split", QueueKind::Paired, json!({})).await;
-    let publish = async |node| {
-        let mut client = Client::connect(node, "guest").await?;
-        client.select_confirms().await?;
-        client.publish("", "split", vec![0]).await?;
-        ensure!(client.next_confirm().await?.is_ack);
-        Ok(())
-    };
+    let publish = |node| publish(node, "split");
     // Let a failback finish.
     sleep(Duration::from_secs(5)).await;
     for node in pair {
@@ -109,12 +111,19 @@ pub(super) async fn split_pair(operator: &Operator) -> bool {
             for _ in 0..3 {
                 assert!(!succeeds_promptly(publish(node)).await, "an isolated node confirmed");
             }
-            sleep(Duration::from_secs(3)).await;
-            let subscribe =
-                async { Client::connect(node, "guest").await?.consume("split", 1).await };
-            assert!(!succeeds_promptly(subscribe).await, "a node serves without a lease");
         })
         .await;
+    // Without a backup to wait for, only the lease stops an isolated node.
+    operator.wait_until_healthy().await;
+    host(pair[1]).kill().await;
+    eventually("serve without a backup", async || publish(node).await).await;
+    network()
+        .block(&blocked, async {
+            sleep(Duration::from_millis(2200)).await;
+            assert!(!succeeds_promptly(publish(node)).await, "a node confirmed without a lease");
+        })
+        .await;
+    operator.start(pair[1]);
     true
 }
 
@@ -140,5 +149,25 @@ pub(super) async fn interrupt_promotion(operator: &Operator) -> bool {
     for node in others {
         operator.start(node);
     }
+    true
+}
+
+/// Replaying the log must not revive a message that has expired.
+pub(super) async fn restart_after_expiry(operator: &Operator) -> bool {
+    let node = pick(&operator.nodes());
+    operator.declare_queue("expiring", QueueKind::Quorum, json!({"x-message-ttl": 3000})).await;
+    eventually("publish", async || publish(node, "expiring").await).await;
+    sleep(Duration::from_secs(5)).await;
+    join_all(operator.nodes().into_iter().map(|node| host(node).kill())).await;
+    for node in operator.nodes() {
+        operator.start(node);
+    }
+    operator.wait_until_healthy().await;
+    let receive = async {
+        let mut client = Client::connect(node, "guest").await?;
+        client.consume("expiring", 1).await?;
+        client.next_delivery().await
+    };
+    assert!(!succeeds_promptly(receive).await, "an expired message was delivered");
     true
 }

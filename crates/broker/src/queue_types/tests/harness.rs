@@ -542,6 +542,8 @@ impl TestNode {
             TestJournalListener { watermark: Arc::clone(&watermark), shards: Arc::clone(&shards) };
         let mut options = journal::options::Options::new(directory);
         options.segment_bytes = SEGMENT_BYTES;
+        // The scrub would move records while a test is corrupting them.
+        options.scrub_rate = 0;
         let (journal, recovery) = Journal::open(options, Arc::new(RealDisk), Arc::new(listener))
             .expect("open the journal");
         let journal = Arc::new(journal);
