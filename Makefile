@@ -39,21 +39,18 @@ fix: deps ## apply lint fixes, format the code and regenerate config/leveret.tom
 	cargo fmt --all
 	UPDATE=1 cargo test -p broker --lib config::tests
 
-# The simulations run in a second invocation, because they enable a deterministic Raft runtime that
-# must not end up in the broker under end-to-end test.
 test: deps ## run all tests, or those of one crate: make test CRATE=journal
 ifdef CRATE
 	cargo nextest run --locked -p $(CRATE) $(ARGS)
 else
-	LEVERET_BIN=$(target)/debug/leveret cargo nextest run --locked --tests $(ARGS)
-	cargo nextest run --locked --workspace --test sim $(if $(ARGS),--no-tests=warn $(ARGS))
+	LEVERET_BIN=$(target)/debug/leveret cargo nextest run --locked --workspace --tests $(ARGS)
 endif
 
 test-full: deps build ## run the end-to-end tests at full scale against the release build
 	CASES=full LEVERET_BIN=$(target)/release/leveret cargo nextest run --locked -p e2e --profile full --run-ignored all $(ARGS)
 
-sim: build-deps ## run simulations with more seeds: make sim SEEDS=1000 ONLY=quorum_queue (SIM_SEED=17 SIM_TRACE=1 replays one)
-	SIM_SEEDS=$(or $(SEEDS),200) cargo test --release --locked -p sim -- --nocapture $(ONLY)
+sim: build-deps ## simulate clusters under faults: make sim FIRST=0 SEEDS=200, or replay one with SEED=17
+	cargo run --profile sim --locked -p sim -- $(if $(SEED),run $(SEED) --trace $(TRACE),sweep $(or $(FIRST),0) $(or $(SEEDS),200))
 
 mutations: deps ## apply each patch in tests/mutations and check that a test fails: make mutations ONLY=pair
 	$(scripts)/mutations.sh $(ONLY)

@@ -530,7 +530,6 @@ impl OpenedStorage {
             memory: node.memory.clone(),
             publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
             settings: node.config.journal,
-            observer: None,
         };
         let (stop_pairs, stop_pairs_rx) = oneshot::channel();
         let queue_reaper = Arc::clone(&gateway).run_queue_reaper(delete_rx);

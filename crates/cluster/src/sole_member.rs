@@ -37,7 +37,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Takes openraft out of the path of declarations again, after an election or a snapshot.
+    /// Hibernates the group so that proposals bypass openraft. Elections and snapshots wake it.
     pub(crate) async fn hibernate_if_sole_member(&self) {
         let group = &self.metadata_group;
         if group.replica.is_sole_member()

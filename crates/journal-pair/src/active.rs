@@ -41,7 +41,6 @@ use crate::driver::Input;
 use crate::io_progress::{IoProgress, MonitoredDisk};
 use crate::lease_deadline::LeaseDeadline;
 use crate::listener::JournalListener;
-use crate::observer::PairObserver;
 use crate::registry::PairRegistry;
 use crate::replicated_journal::ReplicatedJournal;
 use crate::replicated_journal::reader::Reader;
@@ -61,7 +60,6 @@ const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 pub struct PairContext {
     pub local: NodeBoot,
     pub transport: Arc<dyn PairTransport>,
-    pub observer: Option<Arc<dyn PairObserver>>,
     pub cluster: Arc<dyn QueueTransport>,
     pub dirs: Arc<dyn JournalDirs>,
     pub metadata: Arc<MetadataStore>,
@@ -191,7 +189,6 @@ impl ActiveJournal {
             Arc::clone(&inbox),
             Arc::clone(&cx.transport),
             driver,
-            cx.observer.clone(),
         );
         let replicated = Arc::new(replicated);
         listener.attach(Arc::downgrade(&replicated));
@@ -232,7 +229,6 @@ impl ActiveJournal {
             shards: Arc::clone(&cx.shards),
             deadline: Arc::clone(deadline),
             term,
-            observer: cx.observer.clone(),
             held: parking_lot::Mutex::default(),
         });
         let mut shard_cx = ShardContext::new(ShardConfig {

@@ -20,7 +20,6 @@ use queue_shard::spec::QueueSpec;
 use runtime::lease_clock;
 
 use crate::lease_deadline::LeaseDeadline;
-use crate::observer::PairObserver;
 
 /// Wraps the node's cluster handle so that the shard acts as the leader of the journal's queues in
 /// the term assigned by the metadata group. Sends responses only while the lease is valid.
@@ -31,7 +30,6 @@ pub(crate) struct PairClusterHandle {
     pub(crate) deadline: Arc<LeaseDeadline>,
     /// Sent in responses in place of the node's boot number.
     pub(crate) term: u64,
-    pub(crate) observer: Option<Arc<dyn PairObserver>>,
     /// Responses that the shard produced between the lapse of the lease and its next yield.
     /// Delivery credit bounds their size.
     pub(crate) held: Mutex<VecDeque<(NodeId, QueueResponse)>>,
@@ -97,9 +95,6 @@ impl QueueTransport for PairClusterHandle {
             return held.push_back((to, response.clone()));
         }
         drop(held);
-        if let Some(observer) = &self.observer {
-            observer.on_client_output();
-        }
         if to == self.inner.local_boot().node {
             let command = Command::internal(response.queue, response.clone());
             self.shards.post(response.queue, Batch::single(command));

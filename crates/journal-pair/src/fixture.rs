@@ -58,7 +58,6 @@ pub(super) fn isolated_pair_context(
         transport,
         cluster: Arc::new(NoPeers(local)),
         dirs,
-        observer: None,
         metadata: Arc::new(MetadataStore::new(parts, None)),
         router,
         shards,

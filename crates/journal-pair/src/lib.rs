@@ -35,7 +35,6 @@ pub mod lease_deadline;
 pub mod listener;
 mod lock_client;
 pub mod loss_log;
-pub mod observer;
 mod ops;
 pub mod registry;
 pub mod replicated_journal;

@@ -41,7 +41,6 @@ use self::reader::Reader;
 use crate::driver::Input;
 use crate::initial_sync::InitialSync;
 use crate::lease_deadline::LeaseDeadline;
-use crate::observer::PairObserver;
 use crate::ops;
 use crate::storage::JournalStore;
 use crate::transport::{PairSession, PairTransport};
@@ -63,7 +62,6 @@ pub(crate) struct ReplicatedJournal {
     inbox: Arc<Inbox>,
     transport: Arc<dyn PairTransport>,
     driver: UnboundedSender<Input>,
-    observer: Option<Arc<dyn PairObserver>>,
 }
 
 #[derive(Debug)]
@@ -141,7 +139,6 @@ impl ReplicatedJournal {
         inbox: Arc<Inbox>,
         transport: Arc<dyn PairTransport>,
         driver: UnboundedSender<Input>,
-        observer: Option<Arc<dyn PairObserver>>,
     ) -> Self {
         let state = ReplicationState {
             gate: ConfirmGate::Closed,
@@ -155,7 +152,7 @@ impl ReplicatedJournal {
             stream: None,
         };
         let (state, confirmed) = (Mutex::new(state), AtomicU64::new(0));
-        Self { journal, durable, state, confirmed, deadline, inbox, transport, driver, observer }
+        Self { journal, durable, state, confirmed, deadline, inbox, transport, driver }
     }
 
     pub(crate) fn into_journal(self) -> Box<dyn JournalStore> {
@@ -207,9 +204,6 @@ impl ReplicatedJournal {
             return;
         }
         if let Some(released) = state.confirms.release(self.deadline.is_valid(lease_clock::now())) {
-            if let Some(observer) = &self.observer {
-                observer.on_released(&released, state.gate);
-            }
             self.confirmed.store(released.through, Ordering::Release);
             self.inbox.wake();
         }
@@ -427,9 +421,6 @@ impl ReplicatedJournal {
             Some(stream) => Some(encode_ops(&stream.initial_sync.filter_live(ops.clone()))),
         };
         let position = state.confirms.append();
-        if let Some(observer) = &self.observer {
-            observer.on_submitted(position, &ops);
-        }
         let lsn = self.journal.submit(ops);
         state.last_lsn = lsn;
         state.unsynced.push_back((lsn, position, lease_clock::now()));
@@ -637,7 +628,6 @@ mod tests {
                 shared,
                 transport,
                 driver,
-                None,
             );
             let replicated = Arc::new(replicated);
             replicated.set_gate(ConfirmGate::LocalOnly);
@@ -801,7 +791,6 @@ mod tests {
             Arc::default(),
             transport,
             driver,
-            None,
         );
         replicated.set_gate(ConfirmGate::LocalOnly);
         let lsn = replicated.submit(vec![Op::Drop { stream: StreamId(1) }]);

@@ -50,6 +50,7 @@ mod snapshot;
 pub mod watermark;
 
 // openraft integration.
+mod async_runtime;
 mod config;
 mod state_machine_adapter;
 mod state_machine_handle;
@@ -71,9 +72,6 @@ mod network;
 mod rpc;
 mod session;
 mod snapshot_transfer;
-
-#[cfg(feature = "sim")]
-pub mod sim;
 
 #[cfg(test)]
 mod tests;

@@ -7,11 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use model::id::NodeId;
 use parking_lot::RwLock;
-#[cfg(not(feature = "sim"))]
 use tokio::sync::watch;
-
-#[cfg(feature = "sim")]
-use crate::sim::watch;
 
 /// The connection state of one node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

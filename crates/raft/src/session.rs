@@ -30,11 +30,7 @@ use crate::group::GroupAddress;
 use crate::links::{Link, Links};
 use crate::rpc::Message;
 use crate::types::{AppendRequest, AppendResult, LogId, Payload, Types, Vote};
-#[cfg(not(feature = "sim"))]
 use tokio::sync::watch;
-
-#[cfg(feature = "sim")]
-use crate::sim::watch;
 
 /// Limits on unacknowledged appends per follower. The window only needs to cover one journal sync
 /// plus a round trip.

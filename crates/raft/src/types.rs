@@ -5,10 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use openraft::type_config::alias;
 
-#[cfg(feature = "sim")]
-type Runtime = crate::sim::runtime::SimRuntime;
-#[cfg(not(feature = "sim"))]
-type Runtime = openraft_rt_tokio::TokioRuntime;
+use crate::async_runtime::Runtime;
 
 openraft::declare_raft_types!(
     /// The type configuration of all groups. Tasks, timers and channels go through its runtime so

@@ -174,11 +174,12 @@ async fn repair_member(
         match step {
             RepairStep::TransferLeadership(to) => drop(host.transfer_leadership(group, to).await),
             RepairStep::Replace => {
-                // The leader does not ask a member that is not recorded as started.
+                // The leader checks only started members for damage, so record the loss here.
                 if role.is_none() && member.stage != MemberStage::Started {
                     let lost = Command::MemberLost(MemberRef::new(queue.id, member));
                     return members.metadata.submit(lost).await.is_ok();
                 }
+                // Adding a member on a node whose member is damaged replaces that member.
                 match members.add(queue.id, member.node).await {
                     Ok(outcome) => return outcome.changed,
                     Err(error) if previous != Some(step) => tracing::warn!(

@@ -41,7 +41,7 @@ if $check_only; then
 fi
 
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")/mutations
-export CARGO_TARGET_DIR SIM_FAIL_FAST=1
+export CARGO_TARGET_DIR SIM_FAIL_FAST=true
 copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
 # The copies get new timestamps, so Cargo never reuses a mutated build from an earlier run.

@@ -59,6 +59,7 @@ faults! {
     /// A node is cut off, which must not affect the leaders and pairs on the other nodes.
     BystanderIsolation,
     SplitPair,
+    HungPairDisk,
     InterruptedPromotion,
     // These destroy data on the victim.
     BitFlip,
@@ -305,6 +306,7 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
         Fault::ForeignNode => return checked::start_foreign_node(operator).await,
         Fault::BystanderIsolation => return checked::isolate_bystander(operator).await,
         Fault::RestartAfterExpiry => return checked::restart_after_expiry(operator).await,
+        Fault::HungPairDisk => return checked::hang_pair_disk(operator).await,
         Fault::SplitPair => return checked::split_pair(operator).await,
         Fault::InterruptedPromotion => return checked::interrupt_promotion(operator).await,
         Fault::Wipe | Fault::Forget => {

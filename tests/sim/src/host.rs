@@ -226,10 +226,11 @@ impl Env for Host {
     }
 
     fn wrap_blocking(&self, work: Task) -> Task {
-        let hang = self.disk_hung_until.get().saturating_sub(world::now());
         let latency = self.disk_latency.get();
         Box::pin(async move {
-            sleep(Duration::from_millis(hang)).await;
+            while world::now() < world::current().disk_hung_until.get() {
+                sleep(Duration::from_millis(50)).await;
+            }
             sleep_up_to(latency).await;
             work.await
         })

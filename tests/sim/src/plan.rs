@@ -60,7 +60,10 @@ impl Plan {
         Self {
             nodes,
             victim: rand::random_range(0..nodes),
-            pair: pair.filter(|_| nodes >= 3 && (featured == Fault::SplitPair || !one_in(3))),
+            pair: pair.filter(|_| {
+                nodes >= 3
+                    && (matches!(featured, Fault::SplitPair | Fault::HungPairDisk) || !one_in(3))
+            }),
             featured,
             faults,
             group_size,

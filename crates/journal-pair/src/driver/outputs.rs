@@ -327,9 +327,6 @@ impl Driver {
             }
         }
         self.check_watchdog(lease_clock::now());
-        if let Some(observer) = &self.cx.observer {
-            observer.on_step(&self.machine, &self.deadline);
-        }
         self.with_replicated(|replicated| replicated.recheck_lease());
         self.check_switchover();
         self.publish_report();

@@ -163,7 +163,8 @@ impl Reader {
             let durable = *replicated.durable.borrow();
             let mut state = replicated.state.lock();
             state.pending_repairs.retain(|_, lsn| *lsn > durable);
-            // On a full disk, a release cancels only one blocked put of a key.
+            // On a full disk, a release cancels only one blocked put of a key. A second put would
+            // revive the record.
             if state.gate.is_open() && !state.pending_repairs.contains_key(&(stream, seq)) {
                 let lsn =
                     replicated.journal.submit(vec![Op::Put { stream, seq, class, meta, payload }]);

@@ -127,7 +127,7 @@ async fn restore_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(ApiResponse::NoContent)
 }
 
-/// Excludes the commands on which the safety of replication depends.
+/// Whether a restore may submit `command`. Node, member and lock commands could break replication.
 fn is_definition(command: &Command) -> bool {
     matches!(
         command,

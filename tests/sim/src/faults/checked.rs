@@ -171,3 +171,20 @@ pub(super) async fn restart_after_expiry(operator: &Operator) -> bool {
     assert!(!succeeds_promptly(receive).await, "an expired message was delivered");
     true
 }
+
+/// A pair must continue on one node while the disk of the other hangs.
+pub(super) async fn hang_pair_disk(operator: &Operator) -> bool {
+    let Some(pair) = operator.plan.pair.filter(|_| !operator.is_victim_damaged.get()) else {
+        return false;
+    };
+    operator.declare_queue("split", QueueKind::Paired, json!({})).await;
+    // Let a failback finish.
+    sleep(Duration::from_secs(5)).await;
+    operator.wait_until_healthy().await;
+    let (hung, other) = pick(&[(pair[0], pair[1]), (pair[1], pair[0])]);
+    host(hung).disk_hung_until.set(u64::MAX);
+    sleep(Duration::from_millis(100)).await;
+    eventually("publish while one disk hangs", async || publish(other, "split").await).await;
+    host(hung).disk_hung_until.set(0);
+    true
+}

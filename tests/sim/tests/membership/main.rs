@@ -13,6 +13,8 @@
 //! A replica is destroyed only while a majority keeps its data, so a queue that is unavailable at
 //! the end indicates a bug.
 
+#![expect(clippy::cast_possible_truncation, reason = "the simulation uses small numbers")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -548,7 +550,7 @@ fn membership_converges_after_random_faults() {
                 "seed {seed}: {failure}; reproduce with: SIM_SEED={seed} make sim ONLY=membership"
             );
             failed.push(seed);
-            if env_u64("SIM_FAIL_FAST").is_some() {
+            if std::env::var_os("SIM_FAIL_FAST").is_some() {
                 break;
             }
         }

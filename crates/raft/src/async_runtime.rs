@@ -1,21 +1,16 @@
-//! The openraft runtime used in simulations.
+//! The runtime on which openraft runs.
 
 use std::time::Duration;
 
 use openraft::OptionalSend;
 use openraft::rt::AsyncRuntime;
 use openraft_rt_tokio::TokioRuntime;
-use rand::SeedableRng;
-use rand::rngs::SmallRng;
 
-use super::stall::with_stalls;
-use super::watch::Watch;
-
-/// Tokio with seeded randomness, deterministic watch channels and injected stalls.
+/// Tokio, with tasks spawned through [`runtime::task`] so that a simulation can preempt them.
 #[derive(Debug)]
-pub(crate) struct SimRuntime(TokioRuntime);
+pub(crate) struct Runtime(TokioRuntime);
 
-impl AsyncRuntime for SimRuntime {
+impl AsyncRuntime for Runtime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
@@ -23,9 +18,9 @@ impl AsyncRuntime for SimRuntime {
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
     type Timeout<R, T: Future<Output = R> + OptionalSend> =
         <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-    type ThreadLocalRng = SmallRng;
+    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-    type Watch = Watch;
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
     type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
     type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
 
@@ -34,7 +29,7 @@ impl AsyncRuntime for SimRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        runtime::task::spawn(with_stalls(future))
+        runtime::task::spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
@@ -64,7 +59,7 @@ impl AsyncRuntime for SimRuntime {
     }
 
     fn thread_rng() -> Self::ThreadLocalRng {
-        SmallRng::seed_from_u64(super::next_seed())
+        TokioRuntime::thread_rng()
     }
 
     fn new(threads: usize) -> Self {
