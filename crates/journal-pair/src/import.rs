@@ -20,6 +20,7 @@ use crate::active::close_journal;
 use crate::config::JournalConfig;
 use crate::dir::FsJournalDir;
 use crate::listener::JournalListener;
+use crate::loss_log;
 
 /// Bytes that are submitted between two waits for the sync.
 const BATCH_BYTES: usize = 4 << 20;
@@ -27,6 +28,8 @@ const BATCH_BYTES: usize = 4 << 20;
 const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Durably copies the records of `queues` into `target`, replacing those of an earlier attempt.
+/// After an unacknowledged data loss the earlier records are kept: they may be the only copy, left
+/// by a completed move that the metadata no longer records.
 ///
 /// # Errors
 /// Fails if a record is unreadable, `target` is damaged or the disk is full. `source` is never
@@ -47,6 +50,7 @@ pub async fn copy_queues(
         }
     })?;
 
+    let keep_existing = loss_log::unacknowledged(data_dir).is_some();
     let uid = parse_uid(&target.uid).ok_or_else(|| io::Error::other("invalid journal UID"))?;
     let dir = FsJournalDir::open(data_dir, &target.name, uid)?;
     dir.accept_loss(target.term > 0)?;
@@ -67,15 +71,19 @@ pub async fn copy_queues(
         return Err(io::Error::other("parts of the named journal are damaged"));
     }
 
-    // The highest sequence number of each stream, once its copy has begun.
-    let mut written = BTreeMap::new();
+    // The range to release in each stream if the copy fails.
+    let mut written: BTreeMap<StreamId, (Seq, Seq)> = BTreeMap::new();
     let copy = async {
         let (mut ops, mut bytes, mut payloads) = (Vec::new(), 0, Vec::new());
         for (stream, mut records) in streams {
-            let last = written.entry(stream).or_insert(Seq(0));
+            let (first, last) = written.entry(stream).or_insert((Seq(0), Seq(0)));
             if let Some(highest) = highest.get(&stream) {
                 *last = *highest;
-                ops.push(Op::Release { stream, first: Seq(0), last: *last });
+                if keep_existing {
+                    *first = last.next();
+                } else {
+                    ops.push(Op::Release { stream, first: Seq(0), last: *last });
+                }
             }
             records.sort_unstable_by_key(|(seq, _)| *seq);
             for (seq, meta) in records {
@@ -94,7 +102,8 @@ pub async fn copy_queues(
     };
     let result = copy.await;
     if result.is_err() {
-        let release = |(stream, last)| Op::Release { stream, first: Seq(0), last };
+        written.retain(|_, (first, last)| *first <= *last);
+        let release = |(stream, (first, last))| Op::Release { stream, first, last };
         journal.submit(written.into_iter().map(release).collect());
     }
     close_journal(&target.name, Box::new(journal)).await;
