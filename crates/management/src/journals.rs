@@ -120,9 +120,9 @@ impl<'s> JournalInfo<'s> {
                 self.required_sequence()
             )),
             Some(CopyClass::Blank) => Some("it has no copy yet".to_owned()),
-            Some(CopyClass::Syncing) if copy.file == StateFileStatus::Incomplete => {
-                Some("its copy has lost data: segments are missing or truncated".to_owned())
-            }
+            Some(CopyClass::Syncing) if copy.file == StateFileStatus::Incomplete => Some(
+                "its copy has lost data: segments are missing, truncated or corrupt".to_owned(),
+            ),
             Some(CopyClass::Syncing) => Some("its copy is not complete".to_owned()),
             Some(CopyClass::Blocked(reason)) => Some(reason.to_string()),
             Some(CopyClass::InSync | CopyClass::SelfRepair | CopyClass::MaybeInSync) => None,

@@ -242,7 +242,7 @@ impl MembershipService {
         // One of two nodes can be removed only with its own vote, so it must still be running.
         if node == self.cluster.local.node || (self.is_up(node) && !record.maintenance) {
             return Err(Refusal::precondition(format!(
-                "node '{}' is running; stop or drain it, then forget it from another node",
+                "node '{}' is running; drain it, then forget it from another node",
                 record.name
             )));
         }

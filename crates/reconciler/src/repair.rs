@@ -200,6 +200,10 @@ fn log_step(queue: &Queue, step: RepairStep) {
     let action = match step {
         RepairStep::TransferLeadership(_) => "transferring leadership to an intact member",
         RepairStep::Replace => "replacing it with a copy from the leader",
+        RepairStep::Keep if queue.members.len() == 1 => {
+            "it is the only member, so a restart can lose the whole queue. Before restarting this \
+             node, consume or back up the messages, then delete and declare the queue again"
+        }
         RepairStep::Keep => {
             "it keeps voting until the other members are a majority with an intact leader; start \
              their nodes, or run `leveretctl add_member` if the queue has fewer than three members. \
@@ -219,8 +223,8 @@ fn log_no_majority(queue: &Queue) {
         %vhost, queue = %name,
         "quorum queue has no majority of intact members; start any stopped nodes. If that does not \
          help, find the intact member with the longest log with `leveretctl quorum_status --vhost \
-         '{vhost}' '{name}'` and run `leveretctl force_shrink --vhost '{vhost}' '{name}' NODE`, or \
-         delete the queue if there is none"
+         '{vhost}' '{name}'` and run `leveretctl force_shrink --vhost '{vhost}' '{name}' NODE \
+         --force`, or delete the queue if there is none"
     );
 }
 

@@ -429,10 +429,10 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             "nodes/leveret%40n1",
             json!({}),
             400,
-            "node leveret@n1 is running; stop or drain it, then forget it from another node",
+            "node leveret@n1 is running; drain it, then forget it from another node",
             &["forget_cluster_node", "leveret@n1"],
             65,
-            "node leveret@n1 is running; stop or drain it, then forget it from another node",
+            "node leveret@n1 is running; drain it, then forget it from another node",
         ),
         // Invalid arguments.
         case(

@@ -85,8 +85,7 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             || (!is_drained && others.iter().any(|other| other.running && other.name == name))
     };
     if nodes.iter().any(is_running) {
-        let reason =
-            format!("node {name} is running; stop or drain it, then forget it from another node");
+        let reason = format!("node {name} is running; drain it, then forget it from another node");
         return Err(ApiError::bad_request(reason));
     }
     // `leveretctl reset` deletes the node's data on success, so a node of another cluster must fail.
