@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
+use e2e::http::Api;
 use e2e::pair::SYNC_TIMEOUT;
 use e2e::table;
 use e2e::wait::until_some_within;
@@ -55,6 +56,11 @@ fn damaged_metadata_log_is_rewritten_while_the_node_runs() {
         start_with_message(ClusterBuilder::new().set("journal.scrub_interval", "200ms"));
     corrupt(&cluster, 2, "guest");
     await_log(&cluster, "replaced damaged records of the metadata log");
+    let metrics =
+        Api::new(cluster.nodes[2].metrics).request("GET", "/metrics", None).unwrap().text();
+    let damaged =
+        metrics.lines().find(|line| line.starts_with("leveret_journal_damaged_files_total"));
+    assert!(!damaged.unwrap().ends_with(" 0"));
     cluster.node(2).restart();
     cluster.await_depth(2, "q", 1);
     assert!(!cluster.node(2).log().contains("resynchronised"));
