@@ -223,7 +223,7 @@ pub(crate) async fn start_node(
     let local = local_metadata::load(&mut opened).await?;
     let delivery_marks = read_delivery_marks(&*local.kv, &opened.identity);
     let components = clustered::join(&opened, local).await?;
-    opened.launch(components, delivery_marks.as_ref())
+    opened.launch(components, delivery_marks).await
 }
 
 impl OpenedStorage {
@@ -395,25 +395,34 @@ impl OpenedStorage {
     }
 
     /// Restores the queues and spawns the shards and background tasks.
-    fn launch(
+    async fn launch(
         self,
         components: ClusterComponents,
-        marks: Option<&HashMap<QueueId, Seq>>,
+        marks: Option<HashMap<QueueId, Seq>>,
     ) -> Result<RunningNode, StartError> {
         let Self { config, resource_limits, local, shards, resource_alarms, .. } = self;
         let (journal, totals, failed) = (self.journal, self.totals, &self.failed_sender);
         let ClusterComponents { router, metadata_store, subsystems, number, .. } = components;
         let cluster = Arc::clone(&subsystems.cluster);
-        let state = metadata_store.finish_startup();
+        let state = metadata_store.finish_startup(|state| {
+            for queue in state.all_queues().filter(|queue| uses_queue_rpc(queue, local.node)) {
+                let spec = QueueSpec::new(state, queue, metadata_store.local_node.consumer_timeout);
+                let open = ShardCommand::Open(Box::new(spec));
+                shards.post(queue.id, Batch::single(open));
+            }
+        });
         integrity::report_loss(&config.data_dir, &state, local.node);
+        let restore = {
+            let (metadata_store, state) = (Arc::clone(&metadata_store), state.clone());
+            let (journal, shards, recovery) =
+                (Arc::clone(&journal), Arc::clone(&shards), self.recovery);
+            move || {
+                restore_queues(&metadata_store, &state, &journal, recovery, marks.as_ref(), &shards)
+            }
+        };
         let RestoredQueues { shards: restored, groups, orphaned_streams } =
-            restore_queues(&metadata_store, &state, &journal, self.recovery, marks, &shards)?;
+            runtime::task::spawn_blocking(restore).await.map_err(StartError::new)??;
         subsystems.queues.replicas.add_recovered(groups);
-        for queue in state.all_queues().filter(|queue| uses_queue_rpc(queue, local.node)) {
-            let spec = QueueSpec::new(&state, queue, metadata_store.local_node.consumer_timeout);
-            let open = ShardCommand::Open(Box::new(spec));
-            shards.post(queue.id, Batch::single(open));
-        }
         subsystems.queues.replicas.set_orphaned_streams(orphaned_streams);
         if state.node(local.node).is_some_and(|record| record.boot == local.boot) {
             subsystems.queues.replicas.drop_orphaned_streams(&state, local.node);

@@ -192,8 +192,10 @@ impl MetadataStore {
     }
 
     /// Returns the initial state for the shards and enables notifications for later changes.
-    pub fn finish_startup(&self) -> State {
+    /// `initialize` runs first, so that no notification overtakes the commands that it posts.
+    pub fn finish_startup(&self, initialize: impl FnOnce(&State)) -> State {
         let mut inner = self.inner.lock();
+        initialize(&inner.applied.state);
         inner.starting = false;
         inner.rewrite_store_if_stale();
         inner.applied.state.clone()

@@ -56,11 +56,13 @@ fn damaged_metadata_log_is_rewritten_while_the_node_runs() {
         start_with_message(ClusterBuilder::new().set("journal.scrub_interval", "200ms"));
     corrupt(&cluster, 2, "guest");
     await_log(&cluster, "replaced damaged records of the metadata log");
-    let metrics =
-        Api::new(cluster.nodes[2].metrics).request("GET", "/metrics", None).unwrap().text();
-    let damaged =
-        metrics.lines().find(|line| line.starts_with("leveret_journal_damaged_files_total"));
-    assert!(!damaged.unwrap().ends_with(" 0"));
+    until_some_within(SYNC_TIMEOUT, "the damage is counted", || {
+        let metrics =
+            Api::new(cluster.nodes[2].metrics).request("GET", "/metrics", None).unwrap().text();
+        let damaged =
+            metrics.lines().find(|line| line.starts_with("leveret_journal_damaged_files_total"));
+        (!damaged?.ends_with(" 0")).then_some(())
+    });
     cluster.node(2).restart();
     cluster.await_depth(2, "q", 1);
     assert!(!cluster.node(2).log().contains("resynchronised"));
