@@ -194,11 +194,13 @@ impl Workload {
         }
         let deadline = Instant::now() + timeout;
         let missing = loop {
+            let scan_started = Instant::now();
             let missing = find_missing(&published, &self.lock_received());
             if missing.is_empty() || Instant::now() > deadline {
                 break missing;
             }
-            thread::sleep(Duration::from_millis(20));
+            // The scan blocks the consumer, and is slow with a million messages.
+            thread::sleep(Duration::from_millis(20) + 10 * scan_started.elapsed());
         };
         self.shared.drained.store(true, Ordering::Relaxed);
         if let Some(consumer) = self.consumer.take() {
