@@ -11,10 +11,7 @@ use crate::{Cluster, METADATA_GROUP};
 impl Cluster {
     /// Returns whether no other node votes in the latest membership of the metadata group.
     pub fn is_only_voter(&self) -> bool {
-        self.host.status(METADATA_GROUP).is_some_and(|status| {
-            let voters = status.members.iter().filter(|member| member.is_voter);
-            voters.map(|member| member.node).eq([self.local.node])
-        })
+        self.host.voters(METADATA_GROUP) == [self.local.node]
     }
 
     /// Records that this node is the sole member, if it has become that.

@@ -143,7 +143,7 @@ fn member_statuses(summary: &MembershipSummary) -> Vec<MemberStatus> {
     let matched = |node| summary.matched.iter().find(|(peer, _)| *peer == node)?.1;
     let member = |(node, ()): (&u64, &())| MemberStatus {
         node: NodeId(*node),
-        is_voter: membership.get_joint_config().iter().any(|set| set.contains(node)),
+        is_voter: membership.get_joint_config().iter().all(|set| set.contains(node)),
         matched: matched(NodeId(*node)),
     };
     membership.nodes().map(member).collect()
@@ -355,5 +355,20 @@ impl Group {
             Phase::Waking(transition, _) => transition.leader_hibernated = true,
             Phase::Hibernating(_) | Phase::Stopped(..) => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Membership;
+
+    #[test]
+    fn member_is_not_reported_as_voter_during_its_promotion() {
+        let joint = Membership::new_with_defaults(vec![[1, 2].into(), [1, 2, 3].into()], []);
+        let membership = Arc::new(StoredMembership::new(None, joint));
+        let members =
+            member_statuses(&MembershipSummary { membership, ..MembershipSummary::default() });
+        assert!(members.iter().map(|member| member.is_voter).eq([true, true, false]));
     }
 }

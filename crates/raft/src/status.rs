@@ -55,7 +55,8 @@ pub struct LeaderInfo {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MemberStatus {
     pub node: NodeId,
-    /// `false` for a learner.
+    /// `false` for a learner, and for a member whose promotion or removal is in progress: it adds
+    /// no fault tolerance, because the other members must form a majority by themselves.
     pub is_voter: bool,
     /// Highest index replicated to the member. Known only on the leader.
     pub matched: Option<u64>,
@@ -65,6 +66,11 @@ impl Host {
     /// Returns the status of a group started on this node, without waking the group.
     pub fn status(&self, id: GroupId) -> Option<GroupStatus> {
         self.shared.group(id).map(|group| self.shared.status(&group))
+    }
+
+    /// Returns every node that votes in the latest membership, including during a change.
+    pub fn voters(&self, id: GroupId) -> Vec<NodeId> {
+        self.shared.group(id).map(|group| group.voters()).unwrap_or_default()
     }
 
     /// Returns the status of every started group, sorted by ID.
