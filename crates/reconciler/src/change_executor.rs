@@ -350,7 +350,13 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
         self.wait_for_catch_up(id, node, target_index).await?;
         // The member may vote from here on, so it must never again start without its data.
-        let started = Command::MembersStarted(vec![MemberRef::new(id, member)]);
+        let mut started = vec![MemberRef::new(id, member)];
+        // A forced shrink needs a started survivor, so the leader must not wait for change recovery.
+        let leader = self.queue(id)?.member(self.backend.local_id()).copied();
+        let leader = leader
+            .filter(|leader| matches!(leader.stage, MemberStage::Initial | MemberStage::Unstarted));
+        started.extend(leader.map(|leader| MemberRef::new(id, &leader)));
+        let started = Command::MembersStarted(started);
         self.backend.submit(started).await.map_err(unavailable_error)?;
         let is_same_member = |current: &Member| {
             current.stream == member.stream && current.stage == MemberStage::Started
