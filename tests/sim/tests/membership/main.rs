@@ -532,7 +532,7 @@ fn env_u64(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok()
 }
 
-/// Runs the seed in `SIM_SEED`, or `SIM_SEEDS` seeds (default 8). See `make sim ONLY=membership`.
+/// Runs the seed in `SIM_SEED`, or `SIM_SEEDS` seeds (default 8). See `cargo test -p sim --test membership`.
 #[test]
 fn membership_converges_after_random_faults() {
     let seeds = match (env_u64("SIM_SEED"), env_u64("SIM_SEEDS")) {

@@ -36,6 +36,22 @@ pub(super) async fn run_change_recovery(executor: Arc<ChangeExecutor<SimBackend>
         for id in change_recovery::scan(&executor, &led, true).await {
             change_recovery::recover_queue(&executor, id).await;
         }
+        // Stands in for the repair loop, in which a lost member asks its leader for a replacement.
+        let state = executor.backend.state();
+        for queue in led.iter().filter_map(|id| state.queue_by_id(*id)) {
+            for member in &queue.members {
+                let is_lost = executor.backend.world().is_some_and(|world| {
+                    world
+                        .lock()
+                        .nodes
+                        .get(&member.node)
+                        .is_some_and(|node| node.lost.contains(&queue.id))
+                });
+                if is_lost {
+                    drop(executor.execute(queue.id, member.node, MemberChange::Add).await);
+                }
+            }
+        }
         let state = executor.backend.state();
         let is_drained = state.node(executor.backend.local_id).is_some_and(|node| node.maintenance);
         if !is_drained {
