@@ -66,6 +66,12 @@ pub(super) async fn isolate_bystander(operator: &Operator) -> bool {
         let journal = http::get(observer, &format!("journals/{JOURNAL}")).await.unwrap_or_default();
         Some([&leader["Node Name"], &leader["Term"], &journal["term"]].map(Value::clone))
     };
+    if terms().await.is_some_and(|[leader, ..]| leader == node_name(bystander)) {
+        let successor = json!({"node": node_name(observer)});
+        drop(
+            http::request(observer, "PUT", "queues/quorum/%2F/flow0.0.0/leader", &successor).await,
+        );
+    }
     // Let a failback finish, and latent damage be found.
     sleep(Duration::from_secs(5)).await;
     let before = terms().await.filter(|[leader, ..]| *leader != node_name(bystander));
