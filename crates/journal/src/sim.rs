@@ -135,6 +135,7 @@ struct DiskState {
     epoch: u64,
     read_only: bool,
     capacity: u64,
+    refused_writes: u64,
     dirs: BTreeSet<PathBuf>,
     names: BTreeMap<PathBuf, u64>,
     durable_names: BTreeMap<PathBuf, u64>,
@@ -156,6 +157,7 @@ impl SimDisk {
             epoch: 0,
             read_only: false,
             capacity: u64::MAX,
+            refused_writes: 0,
             dirs: BTreeSet::new(),
             names: BTreeMap::new(),
             durable_names: BTreeMap::new(),
@@ -192,6 +194,11 @@ impl SimDisk {
     /// Limits the total size of all files.
     pub fn set_capacity(&self, bytes: u64) {
         self.state.lock().capacity = bytes;
+    }
+
+    /// Returns the number of writes that have failed because of [`Self::set_capacity`].
+    pub fn refused_writes(&self) -> u64 {
+        self.state.lock().refused_writes
     }
 
     /// Creating a file or syncing a directory fails with EMFILE after `count` more such calls.
@@ -521,6 +528,7 @@ impl File for SimFile {
         let growth = end.saturating_sub(state.inodes[&self.inode].cached.length);
         state.step(Some(self.epoch), growth > 0)?;
         if growth > 0 && state.used_bytes() + growth > state.capacity {
+            state.refused_writes += 1;
             return Err(io::ErrorKind::StorageFull.into());
         }
         let inode = state.inodes.get_mut(&self.inode).expect("an open file has an inode");

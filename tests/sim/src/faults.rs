@@ -72,6 +72,10 @@ faults! {
 }
 
 impl Fault {
+    pub(crate) fn featured_by(seed: u64) -> Self {
+        Self::ALL[usize::try_from(seed % Self::ALL.len() as u64).expect("a small number")]
+    }
+
     fn is_local(self) -> bool {
         self < Self::Blackout
     }
@@ -81,6 +85,7 @@ impl Fault {
             Self::Isolation
             | Self::PartialPartition
             | Self::OneWayPartition
+            | Self::ConnectionReset
             | Self::ForeignNode
             | Self::StaleNodeFirst => nodes >= 2,
             Self::Join => nodes < MAX_NODES,
@@ -154,10 +159,12 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
             host.state.set(State::Paused);
             outage().await;
             host.state.set(State::Running);
+            return network().has_unread_data(node);
         }
         Fault::Isolation | Fault::PartialPartition | Fault::OneWayPartition => {
-            partition(operator, fault, node).await;
+            return partition(operator, fault, node).await;
         }
+        Fault::ConnectionReset if !network().has_peer_link(node) => return false,
         Fault::ConnectionReset => reset_peer_links(node),
         Fault::ClockJump => {
             // A running node ignores steps of the system clock, so they take effect at a restart.
@@ -165,20 +172,32 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
             host.clock_skew.set(rand::random_range(-20_000..20_000));
         }
         Fault::FullDisk => {
+            let refused_writes = disk.refused_writes();
             disk.set_capacity(disk.used_bytes());
             sleep_up_to(10_000).await;
+            if disk.refused_writes() == refused_writes {
+                // A light load fits in the preallocated segments, but the metadata store must grow.
+                let path = format!("exchanges/%2F/full{}", world::now());
+                let body = json!({"type": "fanout", "durable": true});
+                drop(
+                    timeout(Duration::from_secs(1), http::request(node, "PUT", &path, &body)).await,
+                );
+            }
             disk.set_capacity(u64::MAX);
             // A node that was starting may have failed to write its identity file.
             if host.state.get() == State::Failed {
                 trace::count("exits on a full disk");
                 operator.start(node);
             }
+            return disk.refused_writes() > refused_writes;
         }
         Fault::SlowDisk => {
+            let calls = host.blocking_calls.get();
             host.disk_hung_until.set(world::now() + pick(&[0, 1000, 5000]));
             let latency = host.disk_latency.replace(300);
             sleep(Duration::from_secs(5)).await;
             host.disk_latency.set(latency);
+            return host.blocking_calls.get() > calls;
         }
         Fault::Drain => {
             let post = async |action| {
@@ -231,7 +250,8 @@ async fn lose_power(operator: &Operator, node: usize) {
         .await;
 }
 
-async fn partition(operator: &Operator, fault: Fault, node: usize) {
+/// Returns whether the partition held back any data.
+async fn partition(operator: &Operator, fault: Fault, node: usize) -> bool {
     let mut others = operator.nodes_except(node);
     if fault == Fault::PartialPartition || (fault == Fault::OneWayPartition && one_in(2)) {
         others = vec![pick(&others)];
@@ -243,7 +263,7 @@ async fn partition(operator: &Operator, fault: Fault, node: usize) {
         directions.retain(|(from, _)| (*from == node) == is_outbound);
     }
     tracing::info!("blocking {directions:?}");
-    network().block(&directions, outage()).await;
+    network().block(&directions, outage()).await
 }
 
 async fn operate_on_replicas(operator: &Operator, node: usize) -> bool {

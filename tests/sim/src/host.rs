@@ -65,7 +65,7 @@ impl<T> Process<T> {
     }
 }
 
-/// What the scheduler does with a host's process.
+/// The scheduling state of a host's process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum State {
     Running,
@@ -84,6 +84,8 @@ pub(crate) struct Host {
     pub(crate) disk_latency: Cell<u64>,
     /// Blocking operations do not complete before this world time.
     pub(crate) disk_hung_until: Cell<u64>,
+    /// The number of blocking operations started so far.
+    pub(crate) blocking_calls: Cell<u64>,
     /// The probability that a task is preempted before it is polled.
     pub(crate) stall_rate: Cell<f64>,
     /// How far the wall clock is ahead of world time, in milliseconds.
@@ -105,6 +107,7 @@ impl Host {
             disk: RefCell::new(SimDisk::new(rand::random())),
             disk_latency: Cell::new(0),
             disk_hung_until: Cell::new(0),
+            blocking_calls: Cell::new(0),
             stall_rate: Cell::new(0.0),
             clock_skew: Cell::new(0),
             logged: Notify::new(),
@@ -226,6 +229,7 @@ impl Env for Host {
     }
 
     fn wrap_blocking(&self, work: Task) -> Task {
+        self.blocking_calls.update(|calls| calls + 1);
         let latency = self.disk_latency.get();
         Box::pin(async move {
             while world::now() < world::current().disk_hung_until.get() {

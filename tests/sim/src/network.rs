@@ -106,8 +106,9 @@ impl Network {
         !off.contains(&from) && !off.contains(&to) && !self.blocked.borrow().contains(&(from, to))
     }
 
-    /// Blocks traffic in the given directions until `duration` completes.
-    pub(crate) async fn block(&self, directions: &[(usize, usize)], duration: impl Future) {
+    /// Blocks traffic in the given directions until `duration` completes. Returns whether data was
+    /// held back.
+    pub(crate) async fn block(&self, directions: &[(usize, usize)], duration: impl Future) -> bool {
         self.blocked.borrow_mut().extend(directions);
         duration.await;
         let mut blocked = self.blocked.borrow_mut();
@@ -115,6 +116,24 @@ impl Network {
             let index = blocked.iter().position(|other| other == direction).expect("added above");
             blocked.remove(index);
         }
+        let is_overdue = |(at, bytes): &(u64, Bytes)| *at < world::now() && !bytes.is_empty();
+        self.any_pipe(|pipe| {
+            directions.contains(&(pipe.from, pipe.to)) && pipe.in_flight.iter().any(is_overdue)
+        })
+    }
+
+    /// Returns whether data has arrived at `host` that its process has not read.
+    pub(crate) fn has_unread_data(&self, host: usize) -> bool {
+        self.any_pipe(|pipe| pipe.to == host && !pipe.received.is_empty())
+    }
+
+    /// Returns whether `host` has an open connection to another node.
+    pub(crate) fn has_peer_link(&self, host: usize) -> bool {
+        self.any_pipe(|pipe| pipe.from == host && pipe.to < world::MAX_NODES && !pipe.is_closed)
+    }
+
+    fn any_pipe(&self, predicate: impl Fn(&Pipe) -> bool) -> bool {
+        self.pipes.borrow().iter().any(|pipe| predicate(&pipe.lock()))
     }
 
     pub(crate) fn set_powered(&self, host: usize, is_on: bool) {

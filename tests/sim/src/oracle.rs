@@ -36,7 +36,7 @@ struct History {
     is_acknowledged: bool,
 }
 
-/// What one consumer has seen since it subscribed.
+/// The deliveries to one consumer since it subscribed.
 pub(crate) struct Subscription {
     started_at: u64,
     /// The number of the latest message of each publisher.

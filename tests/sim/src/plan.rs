@@ -20,7 +20,7 @@ pub(crate) struct Plan {
     pub(crate) victim: usize,
     /// The nodes of the journal pair, if there is one.
     pub(crate) pair: Option<[usize; 2]>,
-    /// A fault that this seed is certain to inject.
+    /// The first fault of the run. It is repeated if it has no effect.
     pub(crate) featured: Fault,
     pub(crate) faults: Vec<Fault>,
     pub(crate) group_size: usize,
@@ -30,8 +30,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) fn new(seed: u64) -> Self {
-        let index = usize::try_from(seed % Fault::ALL.len() as u64).expect("a small number");
-        let featured = Fault::ALL[index];
+        let featured = Fault::featured_by(seed);
         let mut sizes = vec![1, 2, 3, 3, 3, 3, 3, 4, 5];
         sizes.retain(|nodes| featured.applies_to(*nodes));
         let nodes = pick(&sizes);

@@ -8,6 +8,9 @@ use parking_lot::Mutex;
 
 use crate::faults::Fault;
 
+/// The number of further seeds that may be run for each kind of fault that has had no effect.
+const EXTRA_SEEDS: u64 = 4;
+
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// The first seed.
@@ -21,15 +24,21 @@ pub(crate) struct Options {
 
 /// Fails if a seed fails, or if a sweep with a seed for each kind of fault missed one.
 pub(crate) fn run(options: &Options) -> ExitCode {
-    let seeds = Mutex::new(options.first..options.first + options.count);
+    let (end, kinds) = (options.first + options.count, Fault::ALL.len() as u64);
+    let seeds = Mutex::new(options.first..end);
     let counts = Mutex::new(BTreeMap::<String, u64>::new());
     let has_failed = || counts.lock().contains_key("seeds failed");
     let next_seed = || seeds.lock().next().filter(|_| !(options.fail_fast && has_failed()));
+    let is_missed =
+        |fault: Fault| options.count >= kinds && !counts.lock().contains_key(&format!("{fault:?}"));
+    let run_and_count = |seed| {
+        for (name, count) in run_seed(seed) {
+            *counts.lock().entry(name).or_default() += count;
+        }
+    };
     let worker = || {
         while let Some(seed) = next_seed() {
-            for (name, count) in run_seed(seed) {
-                *counts.lock().entry(name).or_default() += count;
-            }
+            run_and_count(seed);
         }
     };
     std::thread::scope(|scope| {
@@ -37,13 +46,18 @@ pub(crate) fn run(options: &Options) -> ExitCode {
             scope.spawn(worker);
         }
     });
+    // Any code change reshuffles the runs, so the result must not depend on the luck of one seed.
+    for seed in end..end + EXTRA_SEEDS * kinds {
+        if !has_failed() && is_missed(Fault::featured_by(seed)) {
+            run_and_count(seed);
+        }
+    }
     println!("{:?}", *counts.lock());
     if has_failed() {
         println!("replay a seed with: make sim SEED=N");
         return ExitCode::FAILURE;
     }
-    let missed = Fault::ALL.iter().find(|fault| !counts.lock().contains_key(&format!("{fault:?}")));
-    if let Some(fault) = missed.filter(|_| options.count >= Fault::ALL.len() as u64) {
+    if let Some(fault) = Fault::ALL.iter().find(|fault| is_missed(**fault)) {
         println!("the fault {fault:?} never took effect");
         return ExitCode::FAILURE;
     }
