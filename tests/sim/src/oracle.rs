@@ -14,9 +14,14 @@ pub(crate) struct MessageId {
 }
 
 impl MessageId {
-    /// The ID, repeated up to a size that varies between 12 bytes and 24 KB.
+    /// The ID, repeated up to a size that varies between 12 bytes and 24 KB. A few bodies are
+    /// large enough for a peer link to split them into two or three fragments of up to 128 KiB.
     pub(crate) fn body(self) -> Vec<u8> {
-        let repeats = 1 << ((u64::from(self.publisher) + self.number * 5) % 12);
+        let repeats = match (u64::from(self.publisher) + self.number * 5) % 600 {
+            0 => 23_000,
+            201 | 402 => 11_000,
+            other => 1 << (other % 12),
+        };
         [&self.publisher.to_be_bytes()[..], &self.number.to_be_bytes()].concat().repeat(repeats)
     }
 

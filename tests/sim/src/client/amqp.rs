@@ -9,6 +9,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::network::address;
 
+const FRAME_MAX: u32 = 128 << 10;
+/// The size of a frame without its payload.
+const FRAME_OVERHEAD: usize = 8;
+
 /// Builds a method, with defaults for the fields that are not given.
 macro_rules! method {
     ($class:ident, $module:ident::$name:ident $(, $field:ident: $value:expr)*) => {{
@@ -45,7 +49,7 @@ impl Client {
         let response = format!("\0{user}\0{user}").into();
         client.call(method!(Connection, connection::StartOk, mechanism: "PLAIN".into(), response: response)).await?;
         client
-            .send(method!(Connection, connection::TuneOk, channel_max: 1, frame_max: 128 << 10))
+            .send(method!(Connection, connection::TuneOk, channel_max: 1, frame_max: FRAME_MAX))
             .await?;
         client.call(method!(Connection, connection::Open, virtual_host: "/".into())).await?;
         client.call(method!(Channel, channel::Open)).await?;
@@ -72,17 +76,15 @@ impl Client {
         self.call(method!(Tx, tx::Rollback)).await
     }
 
-    /// Publishes a persistent, mandatory message that fits in one frame.
+    /// Publishes a persistent, mandatory message.
     pub(crate) async fn publish(&mut self, exchange: &str, key: &str, body: Vec<u8>) -> Result<()> {
         let publish = method!(Basic, basic::Publish, exchange: exchange.into(), routing_key: key.into(), mandatory: true);
         let properties = BasicProperties::default().with_delivery_mode(2);
         let header = AMQPContentHeader { class_id: 60, body_size: body.len() as u64, properties };
-        self.write(&[
-            AMQPFrame::Method(1, publish),
-            AMQPFrame::Header(1, header),
-            AMQPFrame::Body(1, body),
-        ])
-        .await
+        let mut frames = vec![AMQPFrame::Method(1, publish), AMQPFrame::Header(1, header)];
+        let chunks = body.chunks(FRAME_MAX as usize - FRAME_OVERHEAD);
+        frames.extend(chunks.map(|chunk| AMQPFrame::Body(1, chunk.to_vec())));
+        self.write(&frames).await
     }
 
     pub(crate) async fn next_confirm(&mut self) -> Result<Confirm> {
@@ -106,11 +108,16 @@ impl Client {
             AMQPClass::Basic(basic::AMQPMethod::Deliver(deliver)) => deliver,
             other => panic!("expected a delivery, got {other:?}"),
         };
-        let (AMQPFrame::Header(..), AMQPFrame::Body(_, body)) =
-            (self.read().await?, self.read().await?)
-        else {
-            panic!("a delivery has no content")
+        let AMQPFrame::Header(_, header) = self.read().await? else {
+            panic!("a delivery has no header")
         };
+        let mut body = Vec::<u8>::new();
+        while (body.len() as u64) < header.body_size {
+            let AMQPFrame::Body(_, chunk) = self.read().await? else {
+                panic!("a delivery has an incomplete body")
+            };
+            body.extend_from_slice(&chunk);
+        }
         Ok(Delivery { tag: deliver.delivery_tag, redelivered: deliver.redelivered, body })
     }
 
@@ -153,7 +160,7 @@ impl Client {
     async fn read(&mut self) -> Result<AMQPFrame> {
         loop {
             if let [_, _, _, a, b, c, d, ..] = *self.input
-                && let length = u32::from_be_bytes([a, b, c, d]) as usize + 8
+                && let length = u32::from_be_bytes([a, b, c, d]) as usize + FRAME_OVERHEAD
                 && length <= self.input.len()
             {
                 match parse_frame(&*self.input.split_to(length)).expect("a valid frame").1 {
