@@ -60,6 +60,8 @@ faults! {
     BystanderIsolation,
     SplitPair,
     HungPairDisk,
+    /// A node learns of the failover of its pair while it is still restoring its queues.
+    SlowStart,
     InterruptedPromotion,
     // These destroy data on the victim.
     BitFlip,
@@ -327,6 +329,7 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
         Fault::BystanderIsolation => return checked::isolate_bystander(operator).await,
         Fault::RestartAfterExpiry => return checked::restart_after_expiry(operator).await,
         Fault::HungPairDisk => return checked::hang_pair_disk(operator).await,
+        Fault::SlowStart => return checked::start_slowly(operator).await,
         Fault::SplitPair => return checked::split_pair(operator).await,
         Fault::InterruptedPromotion => return checked::interrupt_promotion(operator).await,
         Fault::Wipe | Fault::Forget => {

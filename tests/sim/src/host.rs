@@ -84,6 +84,8 @@ pub(crate) struct Host {
     pub(crate) disk_latency: Cell<u64>,
     /// Blocking operations do not complete before this world time.
     pub(crate) disk_hung_until: Cell<u64>,
+    /// Delays the next blocking operation that start-up awaits while peers can already connect.
+    pub(crate) startup_delay: Cell<Option<Duration>>,
     /// The number of blocking operations started so far.
     pub(crate) blocking_calls: Cell<u64>,
     /// The probability that a task is preempted before it is polled.
@@ -107,6 +109,7 @@ impl Host {
             disk: RefCell::new(SimDisk::new(rand::random())),
             disk_latency: Cell::new(0),
             disk_hung_until: Cell::new(0),
+            startup_delay: Cell::new(None),
             blocking_calls: Cell::new(0),
             stall_rate: Cell::new(0.0),
             clock_skew: Cell::new(0),
@@ -231,7 +234,14 @@ impl Env for Host {
     fn wrap_blocking(&self, work: Task) -> Task {
         self.blocking_calls.update(|calls| calls + 1);
         let latency = self.disk_latency.get();
+        // Start-up runs in the main future, which is not a task.
+        let is_startup =
+            tokio::task::try_id().is_none() && world::network().is_listening(self.index);
+        let delay = if is_startup { self.startup_delay.take() } else { None };
         Box::pin(async move {
+            if let Some(delay) = delay {
+                sleep(delay).await;
+            }
             while world::now() < world::current().disk_hung_until.get() {
                 sleep(Duration::from_millis(50)).await;
             }

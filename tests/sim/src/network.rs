@@ -87,6 +87,10 @@ impl Network {
         Ok(TcpListener::Simulated { local, backlog: backlog.into() })
     }
 
+    pub(crate) fn is_listening(&self, host: usize) -> bool {
+        self.listeners.borrow().keys().any(|address| host_of(*address) == host)
+    }
+
     fn open(&self, from: usize, target: SocketAddr) -> io::Result<TcpStream> {
         let listeners = self.listeners.borrow();
         let slot = listeners.get(&target).and_then(|listener| listener.try_reserve().ok());

@@ -61,7 +61,10 @@ impl Plan {
             victim: rand::random_range(0..nodes),
             pair: pair.filter(|_| {
                 nodes >= 3
-                    && (matches!(featured, Fault::SplitPair | Fault::HungPairDisk) || !one_in(3))
+                    && (matches!(
+                        featured,
+                        Fault::SplitPair | Fault::HungPairDisk | Fault::SlowStart
+                    ) || !one_in(3))
             }),
             featured,
             faults,

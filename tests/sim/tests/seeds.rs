@@ -16,7 +16,7 @@ fn simulate(arguments: &[&str]) -> String {
 #[test]
 fn invariants_hold_under_faults() {
     let variable = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.into());
-    simulate(&["sweep", &variable("SIM_FIRST", "0"), &variable("SIM_SEEDS", "29")]);
+    simulate(&["sweep", &variable("SIM_FIRST", "0"), &variable("SIM_SEEDS", "30")]);
 }
 
 #[test]

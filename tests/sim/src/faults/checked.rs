@@ -194,3 +194,24 @@ pub(super) async fn hang_pair_disk(operator: &Operator) -> bool {
     host(hung).disk_hung_until.set(0);
     true
 }
+
+/// A starting node must not miss the changes to its queues that arrive before its shards run.
+pub(super) async fn start_slowly(operator: &Operator) -> bool {
+    let Some([node, other]) = operator.plan.pair.filter(|_| !operator.is_victim_damaged.get())
+    else {
+        return false;
+    };
+    operator.declare_queue("split", QueueKind::Paired, json!({})).await;
+    // Let the node store the declaration, so that the queue is in the state that it starts with.
+    sleep(Duration::from_secs(1)).await;
+    let path = format!("journals/{JOURNAL}");
+    let before = http::get(other, &path).await.unwrap_or_default();
+    host(node).kill().await;
+    sleep(Duration::from_secs(4)).await;
+    let after = http::get(other, &path).await.unwrap_or_default();
+    host(node).startup_delay.set(Some(Duration::from_secs(3)));
+    operator.start(node);
+    operator.wait_until_healthy().await;
+    eventually("publish after a slow start", async || publish(node, "split").await).await;
+    host(node).startup_delay.take().is_none() && before["term"] != after["term"]
+}
