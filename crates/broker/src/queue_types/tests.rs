@@ -431,6 +431,19 @@ async fn removed_member_rejoins_with_new_stream() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_recorded_as_lost_does_not_start() {
+    let mut cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    publish(&cluster.nodes()[0], 0..20).await;
+    cluster.wait_caught_up(QUEUE, NodeId(3)).await;
+    let mut members = started_members(&[(1, QUEUE.0), (2, QUEUE.0), (3, QUEUE.0)]);
+    members[2].stage = MemberStage::Lost;
+    cluster.set_stale_members(QUEUE, &members);
+    cluster.restart(2).await;
+    cluster.nodes()[2].wait_for_lost_replica(QUEUE).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_replica_does_not_start_and_is_replaced() {
     let mut cluster = TestCluster::new(3);
     cluster.declare(QUEUE).await;
