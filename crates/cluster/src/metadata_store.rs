@@ -169,15 +169,15 @@ impl MetadataStore {
     /// Proposes the release of locks whose leases have expired. Returns the time until the next
     /// possible expiry, or `None` if no lock is held or this node is not the leader.
     pub fn expire_leases(&self) -> Option<Duration> {
-        let (expired, next) = {
+        let (due, next) = {
             let inner = self.inner.lock();
             let now = lease_clock::now();
             let time_until = |end: Millis| Duration::from_millis(end.0.saturating_sub(now.0));
-            let next = inner.leases.deadline(&inner.applied.state).map(time_until);
-            (inner.leases.expired(&inner.applied.state, now), next)
+            let next = inner.leases.deadline().map(time_until);
+            (inner.leases.due_commands(now), next)
         };
-        for expire in expired {
-            self.submit_detached(Command::Coordinate(expire));
+        for command in due {
+            self.submit_detached(Command::Coordinate(command));
         }
         next
     }

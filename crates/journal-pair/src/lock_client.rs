@@ -48,8 +48,7 @@ impl LockClient {
     /// Reads the register. A `linearizable` read reflects all changes committed before the call.
     pub(crate) async fn read(&self, linearizable: bool) -> Event {
         if linearizable {
-            // No fencing token is 0, so this command changes nothing.
-            let noop = CoordinationCommand::Renew { id: Name::clone(&self.id), token: 0 };
+            let noop = CoordinationCommand::noop(&self.id);
             if self.coordinate(noop).await.is_none() {
                 return Event::Unavailable;
             }

@@ -90,6 +90,14 @@ pub enum CoordinationCommand {
     SetClusterId { cluster_id: u64 },
 }
 
+impl CoordinationCommand {
+    /// Returns a command that changes nothing, for use as a read barrier or as a probe.
+    pub fn noop(id: &Name) -> Self {
+        // Tokens start at 1.
+        Self::Renew { id: Name::clone(id), token: 0 }
+    }
+}
+
 /// The result of a [`CoordinationCommand`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CoordinationResult {
