@@ -102,6 +102,9 @@ impl ClusterController {
             // If the previous boot ended right after joining, the leader may be in neither the
             // configuration nor the local metadata. Discover it through the peers.
             self.cluster.poll_peers(&group.configured_peers).await;
+            if group.proposer.is_cut_off_from_leader() {
+                self.cluster.request_reachable_leader().await;
+            }
             return false;
         }
         if let Err(reason) = self.cluster.ensure_voter().await {

@@ -29,6 +29,10 @@ pub(crate) enum FormationRequest {
     Join { name: String },
     /// Asks the leader to remove the sender, whose log has lost data.
     Leave,
+    /// Reports that the sender cannot reach `leader`, and asks the peer to take over.
+    LeaderUnreachable { leader: NodeId },
+    /// Asks the leader to transfer leadership to the sender, which has the `connected` peers.
+    TransferLeadership { connected: Vec<NodeId> },
 }
 
 /// A node's view of its metadata group.
@@ -48,6 +52,8 @@ const TAG_STATUS: u8 = 1;
 const TAG_BOOTSTRAP: u8 = 2;
 const TAG_JOIN: u8 = 3;
 const TAG_LEAVE: u8 = 4;
+const TAG_LEADER_UNREACHABLE: u8 = 5;
+const TAG_TRANSFER_LEADERSHIP: u8 = 6;
 
 impl FormationRequest {
     pub(crate) fn encode(&self) -> Bytes {
@@ -55,6 +61,14 @@ impl FormationRequest {
         match self {
             Self::Status => out.put_u8(TAG_STATUS),
             Self::Leave => out.put_u8(TAG_LEAVE),
+            Self::LeaderUnreachable { leader } => {
+                out.put_u8(TAG_LEADER_UNREACHABLE);
+                out.put_u64_le(leader.0);
+            }
+            Self::TransferLeadership { connected } => {
+                out.put_u8(TAG_TRANSFER_LEADERSHIP);
+                put_nodes(&mut out, connected);
+            }
             Self::Bootstrap { names, members, cluster_id } => {
                 out.put_u8(TAG_BOOTSTRAP);
                 out.put_u64_le(*cluster_id);
@@ -76,6 +90,12 @@ impl FormationRequest {
         let request = match bytes.try_get_u8().map_err(truncated)? {
             TAG_STATUS => Self::Status,
             TAG_LEAVE => Self::Leave,
+            TAG_LEADER_UNREACHABLE => Self::LeaderUnreachable {
+                leader: NodeId(bytes.try_get_u64_le().map_err(truncated)?),
+            },
+            TAG_TRANSFER_LEADERSHIP => {
+                Self::TransferLeadership { connected: get_nodes(&mut bytes)? }
+            }
             TAG_BOOTSTRAP => {
                 let cluster_id = bytes.try_get_u64_le().map_err(truncated)?;
                 let count = bytes.try_get_u32_le().map_err(truncated)?;
@@ -348,6 +368,8 @@ mod tests {
             FormationRequest::Status,
             FormationRequest::Bootstrap { names: configured(), members: vec![A, B], cluster_id: 7 },
             FormationRequest::Leave,
+            FormationRequest::LeaderUnreachable { leader: NodeId(7) },
+            FormationRequest::TransferLeadership { connected: vec![NodeId(7), NodeId(8)] },
             FormationRequest::Join { name: "a".into() },
         ] {
             let bytes = request.encode();

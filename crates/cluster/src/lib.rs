@@ -17,7 +17,7 @@
 //! | Joining a cluster | [`identity`], [`admission`], `formation`, [`controller`], [`resync`] |
 //! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`], [`stored_metadata`] |
 //! | A cluster of one | `sole_member` |
-//! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`] |
+//! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`], `partial_partition` |
 //! | Blocking publishers | [`alarms`], [`resource_alarms`] |
 //!
 //! Nothing here depends on queue implementations or client connections. Those attach through
@@ -33,6 +33,7 @@ pub mod identity;
 pub mod metadata_replica;
 pub mod metadata_store;
 pub mod observer;
+mod partial_partition;
 pub mod proposal;
 pub mod proposer;
 pub mod resource_alarms;
@@ -308,33 +309,30 @@ impl Cluster {
         request: FormationRequest,
         responder: Responder,
     ) {
-        match request {
-            FormationRequest::Status => responder.send(self.formation_status().encode()),
-            FormationRequest::Bootstrap { names, members, cluster_id } => {
-                tokio::spawn(async move {
+        tokio::spawn(async move {
+            let result = match request {
+                FormationRequest::Status => {
+                    return responder.send(self.formation_status().encode());
+                }
+                FormationRequest::Bootstrap { names, members, cluster_id } => {
                     let result =
                         self.on_bootstrap_request(from, &names, &members, cluster_id).await;
-                    if let Err(reason) = &result {
-                        tracing::warn!(
-                            node = %self.peer_name(from), %reason,
-                            "rejected cluster bootstrap request"
-                        );
-                    }
-                    responder.send(formation::encode_result(result));
-                });
-            }
-            FormationRequest::Leave => {
-                tokio::spawn(async move {
-                    responder.send(formation::encode_result(self.remove_for_resync(from).await));
-                });
-            }
-            FormationRequest::Join { name } => {
-                tokio::spawn(async move {
-                    let result = self.on_join_request(from, &name).await;
-                    responder.send(formation::encode_result(result));
-                });
-            }
-        }
+                    result.inspect_err(|reason| {
+                        let node = self.peer_name(from);
+                        tracing::warn!(%node, %reason, "rejected cluster bootstrap request");
+                    })
+                }
+                FormationRequest::Join { name } => self.on_join_request(from, &name).await,
+                FormationRequest::Leave => self.remove_for_resync(from).await,
+                FormationRequest::LeaderUnreachable { leader } => {
+                    self.on_leader_unreachable(leader).await
+                }
+                FormationRequest::TransferLeadership { connected } => {
+                    self.on_transfer_request(from, &connected).await
+                }
+            };
+            responder.send(formation::encode_result(result));
+        });
     }
 
     /// Proposes metadata commands forwarded by a peer. Responds only on success.
@@ -497,8 +495,17 @@ impl proposer::ProposalTransport for PeerDispatcher {
     async fn forward(&self, leader: NodeId, proposal: Bytes) -> bool {
         let Some(cluster) = self.0.upgrade() else { return false };
         let response =
-            cluster.transport.request(leader, channel::METADATA, proposal, PROPOSAL_TIMEOUT).await;
-        response.is_some_and(|response| response == PROPOSAL_ACCEPTED)
+            cluster.transport.request(leader, channel::METADATA, proposal, PROPOSAL_TIMEOUT);
+        let leader_moved = async {
+            while cluster.metadata_group.proposer.leader() == Some(leader) {
+                tokio::time::sleep(partial_partition::SUSPICION_DELAY).await;
+                cluster.request_reachable_leader().await;
+            }
+        };
+        tokio::select! {
+            response = response => response.is_some_and(|response| response == PROPOSAL_ACCEPTED),
+            () = leader_moved => false,
+        }
     }
 }
 

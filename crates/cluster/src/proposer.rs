@@ -37,6 +37,8 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of `MAJORITY_TIMEOUT` periods after which a command is cancelled even if a leader appears
 /// to be available.
 const MAX_WAIT_ROUNDS: u32 = 10;
+/// How long a node that has reconnected to a majority may take to reconnect to the leader.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before resending a proposal that the leader did not accept.
 const RETRY_DELAY: Duration = Duration::from_millis(30);
 /// How long a result is held back for peers to apply the command.
@@ -97,6 +99,8 @@ struct State {
     no_majority_since: Option<Instant>,
     /// `None` while a leader is reachable.
     leaderless_since: Option<Instant>,
+    /// `None` unless a majority is reachable and no leader is.
+    cut_off_since: Option<Instant>,
     pending_replies: VecDeque<PendingReply>,
     /// Start of the resend timeout for the in-flight commands.
     sent_at: Instant,
@@ -113,6 +117,7 @@ impl State {
         let has_leader = self.leader.is_some_and(|(_, leader)| self.is_up(local_id, leader));
         track_since(&mut self.no_majority_since, !has_majority);
         track_since(&mut self.leaderless_since, !has_leader);
+        track_since(&mut self.cut_off_since, has_majority && !has_leader);
     }
 
     fn is_available(&self) -> bool {
@@ -174,6 +179,7 @@ impl Proposer {
             peer_applied: BTreeMap::new(),
             no_majority_since: Some(now),
             leaderless_since: Some(now),
+            cut_off_since: None,
             pending_replies: VecDeque::new(),
             sent_at: now,
         };
@@ -281,6 +287,11 @@ impl Proposer {
     /// Returns whether both the leader and a majority are reachable.
     pub fn is_available(&self) -> bool {
         self.state.lock().is_available()
+    }
+
+    /// Returns whether a majority, but no leader, has been reachable for some time.
+    pub(crate) fn is_cut_off_from_leader(&self) -> bool {
+        self.state.lock().cut_off_since.is_some_and(|since| since.elapsed() >= RECONNECT_TIMEOUT)
     }
 
     /// Returns `(voters, learners)`.

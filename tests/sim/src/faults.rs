@@ -58,6 +58,7 @@ faults! {
     ForeignNode,
     /// A node is cut off, which must not affect the leaders and pairs on the other nodes.
     BystanderIsolation,
+    LastingPartialPartition,
     SplitPair,
     HungPairDisk,
     /// A node learns of the failover of its pair while it is still restoring its queues.
@@ -328,6 +329,7 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
         Fault::ForeignNode => return checked::start_foreign_node(operator).await,
         Fault::BystanderIsolation => return checked::isolate_bystander(operator).await,
         Fault::RestartAfterExpiry => return checked::restart_after_expiry(operator).await,
+        Fault::LastingPartialPartition => return checked::cut_one_link(operator).await,
         Fault::HungPairDisk => return checked::hang_pair_disk(operator).await,
         Fault::SlowStart => return checked::start_slowly(operator).await,
         Fault::SplitPair => return checked::split_pair(operator).await,

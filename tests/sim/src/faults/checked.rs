@@ -94,6 +94,28 @@ pub(super) async fn isolate_bystander(operator: &Operator) -> bool {
     true
 }
 
+/// Both ends of a failed link must keep receiving metadata changes, such as revoked permissions.
+pub(super) async fn cut_one_link(operator: &Operator) -> bool {
+    if operator.is_victim_damaged.get() {
+        return false;
+    }
+    let first = pick(&operator.nodes());
+    let second = pick(&operator.nodes_except(first));
+    let directions = [(first, second), (second, first)];
+    let check = async {
+        sleep(Duration::from_secs(8)).await;
+        for (writer, reader) in directions {
+            let path = format!("exchanges/%2F/cut{}.{writer}", world::now());
+            let declared = http::request(writer, "PUT", &path, &json!({"type": "direct"})).await;
+            declared.expect("a node with one failed link cannot change the metadata");
+            sleep(Duration::from_secs(1)).await;
+            http::get(reader, &path).await.expect("a node with one failed link has stale metadata");
+        }
+    };
+    network().block(&directions, check).await;
+    true
+}
+
 /// A pair must not confirm while either disk hangs, and neither node may serve by itself.
 pub(super) async fn split_pair(operator: &Operator) -> bool {
     let Some(pair) = operator.plan.pair.filter(|_| !operator.is_victim_damaged.get()) else {
