@@ -61,8 +61,16 @@ impl ClusterController {
     /// Runs until shutdown.
     pub async fn run(self) {
         let group = &self.cluster.metadata_group;
+        let mut identity_checked_at = tokio::time::Instant::now();
         loop {
             let done = self.step().await;
+            if done && identity_checked_at.elapsed() >= IDLE_INTERVAL {
+                identity_checked_at = tokio::time::Instant::now();
+                // Repairs one identity file before the other can be damaged too.
+                if let Err(error) = identity::update(&self.data_dir, |_| ()) {
+                    self.log_once(error.to_string(), "failed to repair the identity file");
+                }
+            }
             self.cluster.hibernate_if_sole_member().await;
             let interval = if done { IDLE_INTERVAL } else { RETRY_INTERVAL };
             drop(tokio::time::timeout(interval, group.changed.notified()).await);

@@ -19,13 +19,16 @@
 //!
 //! The file is replaced atomically and synced, so a boot number is never reused and peers can tell
 //! messages from different boots apart.
+//!
+//! Every change is written to `identity` and then to `identity.copy`, and the node acts on it only
+//! after both writes. Either file alone therefore has every boot and flag that was ever in effect.
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use journal::data_dir::{
-    HEADER_PREFIX, IDENTITY_FILE, UnsupportedVersion, VERSION, check_version, parse_version,
-    verify_checksum,
+    HEADER_PREFIX, IDENTITY_COPY_FILE, IDENTITY_FILE, UnsupportedVersion, VERSION, check_version,
+    parse_version, verify_checksum,
 };
 use journal::{atomic_file, disk};
 use model::id::NodeId;
@@ -41,10 +44,15 @@ pub enum IdentityError {
     #[error(transparent)]
     UnsupportedVersion(#[from] UnsupportedVersion),
     #[error(
-        "{0} is damaged; restore it from a backup, or start with an empty data directory and let \
-         the node join again"
+        "{0} is damaged and has no intact copy; start with an empty data directory, then let the \
+         node join again or restore a backup"
     )]
     Corrupt(PathBuf),
+    #[error(
+        "{0} is from an earlier boot than its copy; delete the file if nothing else was restored, \
+         or start with an empty data directory and let the node join again"
+    )]
+    RolledBack(PathBuf),
     #[error("{0} is missing")]
     Missing(PathBuf),
     #[error("{0}: {1}")]
@@ -101,7 +109,11 @@ pub fn begin_boot(
     directory: &Path,
     change: impl FnOnce(&mut NodeIdentity),
 ) -> Result<NodeIdentity, IdentityError> {
-    let mut identity = read(directory)?.unwrap_or_else(NodeIdentity::generate);
+    let stored = read(directory)?;
+    if let Some(stored) = &stored {
+        repair(directory, stored)?;
+    }
+    let mut identity = stored.unwrap_or_else(NodeIdentity::generate);
     change(&mut identity);
     identity.local.boot += 1;
     identity.boot_nonces.push(random_nonzero());
@@ -115,10 +127,26 @@ pub fn begin_boot(
     Ok(identity)
 }
 
-/// Reads the identity file. Returns `None` if it does not exist.
+/// Reads the identity from the first intact file. Returns `None` if neither file exists.
 pub fn read(directory: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
-    let path = directory.join(IDENTITY_FILE);
-    let text = match atomic_file::peek(&*disk::current(), directory, IDENTITY_FILE) {
+    // The reverse of the write order, so that a concurrent boot does not look like a rollback.
+    let copy = read_file(directory, IDENTITY_COPY_FILE);
+    match (read_file(directory, IDENTITY_FILE), copy) {
+        // The journal may have been rolled back too, which using the copy would hide.
+        (Ok(Some(first)), Ok(Some(copy)))
+            if first.local.node == copy.local.node && first.local.boot < copy.local.boot =>
+        {
+            Err(IdentityError::RolledBack(directory.join(IDENTITY_FILE)))
+        }
+        (Err(IdentityError::Corrupt(_) | IdentityError::Io(..)), Ok(Some(copy))) => Ok(Some(copy)),
+        (Ok(None), copy) => copy,
+        (first, _) => first,
+    }
+}
+
+fn read_file(directory: &Path, name: &str) -> Result<Option<NodeIdentity>, IdentityError> {
+    let path = directory.join(name);
+    let text = match atomic_file::peek(&*disk::current(), directory, name) {
         Ok(Some(bytes)) => String::from_utf8_lossy(&bytes).into_owned(),
         Ok(None) => return Ok(None),
         Err(error) => return Err(IdentityError::Io(path, error)),
@@ -127,19 +155,34 @@ pub fn read(directory: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
     parse(&text).map(Some).ok_or(IdentityError::Corrupt(path))
 }
 
-/// Durably replaces the identity file.
+/// Durably replaces both files.
 fn write(directory: &Path, identity: &NodeIdentity) -> Result<(), IdentityError> {
-    let path = directory.join(IDENTITY_FILE);
-    atomic_file::replace(
-        &*disk::current(),
-        directory,
-        IDENTITY_FILE,
-        serialize(identity).as_bytes(),
-    )
-    .map_err(|error| IdentityError::Io(path, error))
+    write_file(directory, IDENTITY_FILE, identity)?;
+    write_file(directory, IDENTITY_COPY_FILE, identity)
 }
 
-/// Durably changes an existing identity.
+fn write_file(directory: &Path, name: &str, identity: &NodeIdentity) -> Result<(), IdentityError> {
+    atomic_file::replace(&*disk::current(), directory, name, serialize(identity).as_bytes())
+        .map_err(|error| IdentityError::Io(directory.join(name), error))
+}
+
+/// Writes `identity` again unless both files contain it.
+fn repair(directory: &Path, identity: &NodeIdentity) -> Result<(), IdentityError> {
+    for name in [IDENTITY_FILE, IDENTITY_COPY_FILE] {
+        if read_file(directory, name).ok().flatten().as_ref() != Some(identity) {
+            tracing::warn!(
+                file = %directory.join(name).display(),
+                "repairing a damaged, missing or outdated identity file from its other copy"
+            );
+            // The other file's rename may not be durable yet, and the copy must never be ahead.
+            return write(directory, identity);
+        }
+    }
+    Ok(())
+}
+
+/// Durably changes an existing identity. Both files are intact and equal afterwards, even if
+/// `change` does nothing.
 pub fn update(
     directory: &Path,
     change: impl FnOnce(&mut NodeIdentity),
@@ -149,6 +192,7 @@ pub fn update(
     let _guard = UPDATE_LOCK.lock();
     let missing = || IdentityError::Missing(directory.join(IDENTITY_FILE));
     let before = read(directory)?.ok_or_else(missing)?;
+    repair(directory, &before)?;
     let mut after = before.clone();
     change(&mut after);
     if after == before { Ok(()) } else { write(directory, &after) }
@@ -294,6 +338,45 @@ mod tests {
     }
 
     #[test]
+    fn either_file_is_repaired_from_the_other() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let mut last = begin_boot(dir.path()).expect("first boot");
+        for name in [IDENTITY_FILE, IDENTITY_COPY_FILE] {
+            let path = dir.path().join(name);
+            fs::write(&path, "damaged").expect("write file");
+            let next = begin_boot(dir.path()).expect("boot");
+            assert_eq!(next.local, NodeBoot { boot: last.local.boot + 1, ..last.local });
+            assert!(next.boot_nonces.starts_with(&last.boot_nonces));
+            last = next;
+
+            fs::remove_file(&path).expect("remove file");
+            update(dir.path(), |_| ()).expect("update identity");
+            assert_eq!(fs::read_to_string(&path).expect("read file"), serialize(&last));
+        }
+    }
+
+    #[test]
+    fn repeating_an_interrupted_update_completes_the_copy() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let changed = NodeIdentity { resync: true, ..begin_boot(dir.path()).expect("first boot") };
+        write_file(dir.path(), IDENTITY_FILE, &changed).expect("write file");
+        update(dir.path(), |identity| identity.resync = true).expect("update identity");
+        fs::remove_file(dir.path().join(IDENTITY_FILE)).expect("remove file");
+        assert_eq!(read(dir.path()).expect("read identity"), Some(changed));
+    }
+
+    #[test]
+    fn file_from_an_earlier_boot_than_its_copy_is_refused() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let first = begin_boot(dir.path()).expect("first boot");
+        begin_boot(dir.path()).expect("boot");
+        write_file(dir.path(), IDENTITY_FILE, &first).expect("write file");
+        assert!(matches!(begin_boot(dir.path()), Err(IdentityError::RolledBack(_))));
+        fs::remove_file(dir.path().join(IDENTITY_FILE)).expect("remove file");
+        assert_eq!(begin_boot(dir.path()).expect("boot").local.boot, 3);
+    }
+
+    #[test]
     fn other_versions_are_reported_and_left_unchanged() {
         let dir = tempfile::tempdir().expect("create temp dir");
         let path = dir.path().join(IDENTITY_FILE);
@@ -311,6 +394,7 @@ mod tests {
     fn corrupt_identity_is_rejected_and_left_unchanged() {
         let dir = tempfile::tempdir().expect("create temp dir");
         begin_boot(dir.path()).expect("first boot");
+        fs::remove_file(dir.path().join(IDENTITY_COPY_FILE)).expect("remove copy");
         let path = dir.path().join(IDENTITY_FILE);
         let original = fs::read_to_string(&path).expect("read file");
         let truncated =

@@ -87,8 +87,9 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
 /// Refuses a data directory whose format version is unsupported or unreadable. As at broker
 /// startup, a directory without an identity file passes this check.
 fn check_format_version(directory: &Path) -> Result<()> {
-    let path = directory.join(data_dir::IDENTITY_FILE);
-    let bytes = atomic_file::peek(&RealDisk, directory, data_dir::IDENTITY_FILE)
+    let name = data_dir::select_identity_file(&RealDisk, directory);
+    let path = directory.join(name);
+    let bytes = atomic_file::peek(&RealDisk, directory, name)
         .map_err(|error| CommandError::io(&path, &error))?;
     let Some(bytes) = bytes else { return Ok(()) };
     let text = String::from_utf8_lossy(&bytes);

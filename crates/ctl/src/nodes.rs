@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use journal::atomic_file;
+use journal::data_dir::select_identity_file;
 use journal::disk::real::RealDisk;
 use journal::error::OpenError;
 use journal::inspect::inspect;
@@ -142,7 +143,7 @@ fn join(cx: &mut CommandContext<'_>, directory: &Path, peer: &str) -> Result<()>
 /// Whether the node has never started, or has tried to join but was not admitted. The second case
 /// allows correcting a wrong seed address.
 fn can_join(directory: &Path) -> Result<bool> {
-    if !directory.join("identity").exists() {
+    if !directory.join(select_identity_file(&RealDisk, directory)).exists() {
         return Ok(true);
     }
     match inspect(&RealDisk, &directory.join("journal"), false) {
@@ -182,7 +183,7 @@ fn reset(cx: &mut CommandContext<'_>, directory: &Path, force: bool) -> Result<(
 }
 
 fn read_node_id(directory: &Path) -> Result<String> {
-    let path = directory.join("identity");
+    let path = directory.join(select_identity_file(&RealDisk, directory));
     let text = fs::read_to_string(&path).map_err(|error| CommandError::io(&path, &error))?;
     let node = text.lines().find_map(|line| line.strip_prefix("node "));
     let node = node.filter(|node| node.len() == 16);

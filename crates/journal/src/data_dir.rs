@@ -5,8 +5,13 @@
 
 use std::path::{Path, PathBuf};
 
+use crate::atomic_file;
+use crate::disk::Disk;
+
 /// Name of the identity file in the data directory.
 pub const IDENTITY_FILE: &str = "identity";
+/// Name of the second copy of the identity file, which is used if the first is damaged or missing.
+pub const IDENTITY_COPY_FILE: &str = "identity.copy";
 /// The text before the version in the first line of the identity file.
 pub const HEADER_PREFIX: &str = "leveret identity ";
 /// Format version of the data directory. Increment it when any stored format changes.
@@ -21,6 +26,16 @@ pub const VERSION: u32 = 4;
 pub struct UnsupportedVersion {
     directory: PathBuf,
     found: u32,
+}
+
+/// Returns the name of the first intact copy of the identity file in `directory`, or
+/// [`IDENTITY_FILE`] if neither is intact.
+pub fn select_identity_file(disk: &dyn Disk, directory: &Path) -> &'static str {
+    let is_intact = |name: &&str| {
+        let bytes = atomic_file::peek(disk, directory, name).ok().flatten();
+        bytes.is_some_and(|bytes| parse_version(&String::from_utf8_lossy(&bytes)).is_some())
+    };
+    [IDENTITY_FILE, IDENTITY_COPY_FILE].into_iter().find(is_intact).unwrap_or(IDENTITY_FILE)
 }
 
 /// Checks the version in `text`, the contents of the identity file of `directory`.

@@ -299,6 +299,7 @@ fn a_lost_identity_is_refused_on_every_start() {
         node.kill();
         let (identity, saved) = (node.directory.join("identity"), node.temp_dir().join("saved"));
         fs::rename(&identity, &saved).unwrap();
+        fs::remove_file(node.directory.join("identity.copy")).unwrap();
         for _ in 0..2 {
             node.spawn();
             assert_startup_fails(node, "has lost its identity file");
@@ -306,6 +307,18 @@ fn a_lost_identity_is_refused_on_every_start() {
         fs::rename(&saved, &identity).unwrap();
         node.start();
     }
+}
+
+#[test]
+fn a_damaged_identity_file_is_repaired_at_start_and_while_running() {
+    let mut node = node::NodeBuilder::new().start();
+    node.kill();
+    fs::write(node.directory.join("identity"), "damaged").unwrap();
+    node.start();
+    let copy = node.directory.join("identity.copy");
+    fs::remove_file(&copy).unwrap();
+    until("the copy is written again", || copy.exists());
+    assert!(fs::read_to_string(&copy).unwrap().contains("\nboot 2\n"));
 }
 
 fn read_tree(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {

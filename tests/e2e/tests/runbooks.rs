@@ -127,7 +127,9 @@ fn damaged_node_is_repaired_or_rebuilt() {
         });
 
         cluster.kill(0);
-        fs::write(directory.join("identity"), "damaged").unwrap();
+        for name in ["identity", "identity.copy"] {
+            fs::write(directory.join(name), "damaged").unwrap();
+        }
         rebuild_node(runbook, &mut cluster, 0);
         assert_survives_loss(&mut cluster, 1, loads);
     });

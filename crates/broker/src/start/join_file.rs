@@ -6,6 +6,7 @@
 
 use std::path::Path;
 
+use cluster::identity;
 use journal::{atomic_file, disk};
 use model::address::Peer;
 
@@ -18,8 +19,17 @@ const FILE_NAME: &str = "join";
 ///
 /// # Errors
 /// Fails if the file is unreadable or invalid, or if `cluster.secret` or `listeners.peer` is
-/// missing.
+/// missing. A node that has already joined ignores the file in these cases.
 pub(crate) fn add_seed(config: &mut Config) -> Result<(), StartError> {
+    let Err(error) = try_add_seed(config) else { return Ok(()) };
+    if !identity::read(&config.data_dir)?.is_some_and(|stored| stored.formed) {
+        return Err(error);
+    }
+    tracing::warn!(%error, "ignoring the join file, because this node has already joined; delete it");
+    Ok(())
+}
+
+fn try_add_seed(config: &mut Config) -> Result<(), StartError> {
     let path = config.data_dir.join(FILE_NAME);
     let Some(peer) = read_seed(&config.data_dir)? else { return Ok(()) };
     if peer.name == config.node.name {
@@ -58,6 +68,17 @@ fn read_seed(data_dir: &Path) -> Result<Option<Peer>, StartError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn damaged_file_is_ignored_only_after_joining() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut config = Config { data_dir: directory.path().to_owned(), ..Config::default() };
+        std::fs::write(directory.path().join(FILE_NAME), "damaged").unwrap();
+        for formed in [false, true] {
+            identity::begin_boot(directory.path(), |stored| stored.formed = formed).unwrap();
+            assert_eq!(add_seed(&mut config).is_ok(), formed);
+        }
+    }
 
     #[test]
     fn seed_is_validated_and_added_to_peers() {
