@@ -282,8 +282,9 @@ impl OpenedStorage {
         }
         let update = |identity: &mut NodeIdentity| {
             identity.journal = Some(journal_uid);
-            identity.resync |= identity.formed && !has_group;
-            if !has_group && !identity.resync {
+            // An interrupted resync may have discarded the damaged metadata log.
+            identity.resync |= identity.formed && !has_group && !identity.metadata_damaged;
+            if !has_group && !identity.needs_resync() {
                 // An attempt to join a cluster, if any, ended before the first Raft record.
                 identity.sole_member = is_boot && config.cluster.peers.is_empty();
                 identity.cluster_id =
@@ -303,7 +304,7 @@ impl OpenedStorage {
             platform,
             resource_limits,
             local: identity.local,
-            cluster_id: (has_group || identity.resync || identity.sole_member)
+            cluster_id: (has_group || identity.needs_resync() || identity.sole_member)
                 .then_some(identity.cluster_id),
             identity,
             shards,

@@ -13,6 +13,7 @@
 //!  recovering            metadata recovery has started but not finished
 //!  journal 1c07…         UID of the node's journal
 //!  resync                the journal has lost data, and its Raft logs must not be used
+//!  metadata-damaged      the metadata log must not be used
 //!  sole                  this node is the only member of the metadata group
 //!  checksum 9a33…
 //! ```
@@ -81,11 +82,18 @@ pub struct NodeIdentity {
     pub journal: Option<u64>,
     /// The journal has lost data; see [`crate::resync`].
     pub resync: bool,
+    /// The metadata log is unreadable. Unlike `resync`, this does not affect the other Raft logs.
+    pub metadata_damaged: bool,
     /// No other node has the metadata log. Cleared before a learner is added.
     pub sole_member: bool,
 }
 
 impl NodeIdentity {
+    /// Returns whether the node must replace its metadata log before it votes.
+    pub fn needs_resync(&self) -> bool {
+        self.resync || self.metadata_damaged
+    }
+
     /// Creates an identity with a random node ID and no boots.
     fn generate() -> Self {
         Self {
@@ -98,6 +106,7 @@ impl NodeIdentity {
             recovering: false,
             journal: None,
             resync: false,
+            metadata_damaged: false,
             sole_member: false,
         }
     }
@@ -225,6 +234,7 @@ fn serialize(identity: &NodeIdentity) -> String {
         identity.recovering.then(|| "recovering".to_owned()),
         identity.journal.map(|uid| format!("journal {uid:016x}")),
         identity.resync.then(|| "resync".to_owned()),
+        identity.metadata_damaged.then(|| "metadata-damaged".to_owned()),
         identity.sole_member.then(|| "sole".to_owned()),
     ];
     lines.extend(optional_lines.into_iter().flatten());
@@ -261,6 +271,7 @@ fn parse(text: &str) -> Option<NodeIdentity> {
         None => None,
     };
     let resync = lines.next_if_eq(&"resync").is_some();
+    let metadata_damaged = lines.next_if_eq(&"metadata-damaged").is_some();
     let sole_member = lines.next_if_eq(&"sole").is_some();
     let is_valid = lines.next().is_none() && node != 0;
     let local = NodeBoot { node: NodeId(node), boot };
@@ -274,6 +285,7 @@ fn parse(text: &str) -> Option<NodeIdentity> {
         recovering,
         journal,
         resync,
+        metadata_damaged,
         sole_member,
     })
 }

@@ -7,6 +7,9 @@
 //! 2. It discards its metadata log and joins again as a learner.
 //! 3. It records its quorum queue members as lost, and their leaders replace them.
 //!
+//! If the journal is complete and only records of the metadata log are unreadable, the quorum queue
+//! members have all their votes and entries, and step 3 is skipped.
+//!
 //! This happens before any queue starts. After a crash it is repeated from the first step.
 
 use std::time::Duration;
@@ -51,8 +54,9 @@ pub fn has_other_copy(queue: &Queue, local_id: NodeId) -> bool {
 
 impl Cluster {
     /// Runs the steps in the module docs, for as long as it takes. `highest` is the highest
-    /// sequence number in the metadata group's stream.
-    pub async fn resync(&self, highest: Seq) -> Result<(), ResyncError> {
+    /// sequence number in the metadata group's stream, and `has_lost_data` is false if the journal
+    /// is complete.
+    pub async fn resync(&self, highest: Seq, has_lost_data: bool) -> Result<(), ResyncError> {
         let group = &self.metadata_group;
         let (metadata, stream) = (&*group.replica.metadata, METADATA_GROUP.stream());
         tracing::warn!("{STATUS_MESSAGE}");
@@ -66,14 +70,19 @@ impl Cluster {
         retry(|| self.send_to_leader(group, FormationRequest::Join { name: self.name.clone() }))
             .await;
         self.host.set_election_timer(METADATA_GROUP, true).await;
-        retry(|| mark_members_lost(metadata)).await;
+        retry(|| catch_up(metadata)).await;
+        if has_lost_data {
+            retry(|| mark_members_lost(metadata)).await;
+        }
 
         // The next boot must see those commands as committed before it starts any replica.
         let written = self.journal.submit(Vec::new());
         self.journal.request_sync();
         metadata.wait_durable(written).await;
-        identity::update(&group.data_dir, |identity| identity.resync = false)?;
-        tracing::info!("resynchronised the metadata; quorum queue members are being replaced");
+        identity::update(&group.data_dir, |identity| {
+            (identity.resync, identity.metadata_damaged) = (false, false);
+        })?;
+        tracing::info!(replacing_queue_members = has_lost_data, "resynchronised the metadata");
         Ok(())
     }
 
@@ -113,9 +122,13 @@ impl Cluster {
     }
 }
 
-async fn mark_members_lost(metadata: &MetadataStore) -> Result<(), String> {
+async fn catch_up(metadata: &MetadataStore) -> Result<(), String> {
     // Once this empty command is applied, the local state includes all earlier commands.
-    metadata.submit(Command::MembersStarted(Vec::new())).await.map_err(|refusal| refusal.text)?;
+    let result = metadata.submit(Command::MembersStarted(Vec::new())).await;
+    result.map(drop).map_err(|refusal| refusal.text)
+}
+
+async fn mark_members_lost(metadata: &MetadataStore) -> Result<(), String> {
     let (state, local_id) = (metadata.state(), metadata.local_id());
     let mut pending = Vec::new();
     for queue in state.all_queues().filter(|queue| has_other_copy(queue, local_id)) {

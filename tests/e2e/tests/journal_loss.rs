@@ -14,6 +14,7 @@ use e2e::{node, table};
 use serde_json::json;
 
 use crate::identity::fill;
+use crate::single_node::flip;
 
 const INTEGRITY_CHECK: &str = "health/checks/journal-integrity";
 const MARKER: &str = "the journal is cut here";
@@ -93,6 +94,30 @@ fn a_node_with_a_truncated_journal_does_not_vote_until_it_has_resynchronised() {
     cluster.kill(0);
     cluster.await_formed();
     cluster.await_depth(2, "q", 11);
+}
+
+#[test]
+fn a_node_with_a_damaged_metadata_record_keeps_its_queues() {
+    let mut cluster = ClusterBuilder::new().start();
+    // The queue with two members has no majority without the member on the damaged node.
+    let queues = [
+        ("classic", table! {}),
+        ("one", table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 }),
+        ("two", table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 2 }),
+    ];
+    for (queue, arguments) in &queues {
+        cluster.channel(2).declare_queue(1, queue, DURABLE, arguments).unwrap();
+        fill(&cluster, 2, queue, 10);
+    }
+    cluster.node(2).stop();
+    let journal = cluster.node(2).directory.join("journal");
+    flip(&journal, "seg", |bytes| bytes.windows(9).position(|at| at == b"Bootstrap"));
+    cluster.start(2);
+    assert!(cluster.node(2).log().contains("the metadata log is damaged"));
+    for (queue, _) in &queues {
+        cluster.await_depth(2, queue, 10);
+    }
+    assert!(!cluster.node(2).log().contains("quorum queue member is lost"));
 }
 
 #[test]

@@ -51,7 +51,7 @@ fn await_messages(cluster: &Cluster, node: usize) {
 }
 
 /// Flips one bit in each file of `dir` for which `locate` returns an offset.
-fn flip(dir: &Path, extension: &str, locate: impl Fn(&[u8]) -> Option<usize>) {
+pub(crate) fn flip(dir: &Path, extension: &str, locate: impl Fn(&[u8]) -> Option<usize>) {
     let mut flipped = 0;
     for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
         if path.extension().is_some_and(|found| found == extension) {

@@ -118,14 +118,15 @@ pub(super) async fn join(
     if let Some(links) = links {
         links.serve(dispatcher);
     }
-    if opened.identity.resync {
+    if opened.identity.needs_resync() {
         let limits = &opened.resource_limits;
         let memory = memory_budget::MemoryBudget::new(limits.memory_limit);
         let sockets = sockets::SocketBudget::new(limits.open_files, memory.handshakes.clone());
         let mut failed = opened.failed.clone();
+        let has_lost_data = opened.identity.resync;
         let highest = highest_seq(&opened.recovery, METADATA_GROUP.stream());
         tokio::select! {
-            result = cluster.resync(highest) => result.map_err(StartError::new)?,
+            result = cluster.resync(highest, has_lost_data) => result.map_err(StartError::new)?,
             error = crate::run::serve_unavailable(config, sockets, resync::STATUS_MESSAGE) => {
                 return Err(StartError(error));
             }

@@ -47,7 +47,7 @@ pub(super) async fn load(opened: &mut OpenedStorage) -> Result<LocalMetadata, St
         identity::update(&opened.config.data_dir, |identity| identity.resync = false)?;
         opened.identity.resync = false;
         Some(log)
-    } else if opened.cluster_id.is_some() && !opened.identity.resync {
+    } else if opened.cluster_id.is_some() && !opened.identity.needs_resync() {
         let log = recover_log(opened)?;
         match verify_log(opened, &log) {
             Ok(_) | Err(OfflineError::Empty) => Some(log),
@@ -58,8 +58,10 @@ pub(super) async fn load(opened: &mut OpenedStorage) -> Result<LocalMetadata, St
             }
             Err(error) => {
                 tracing::error!(%error, "the metadata log is damaged; check this node's disk");
-                identity::update(&opened.config.data_dir, |identity| identity.resync = true)?;
-                opened.identity.resync = true;
+                identity::update(&opened.config.data_dir, |identity| {
+                    identity.metadata_damaged = true;
+                })?;
+                opened.identity.metadata_damaged = true;
                 None
             }
         }

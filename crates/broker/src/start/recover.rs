@@ -116,7 +116,7 @@ pub(crate) fn recover(
         Some(Ok(_)) => Ok(()),
     });
     plan.print_summary(&state, &local_record, &cluster, &offline_log, print);
-    if opened.identity.resync {
+    if opened.identity.needs_resync() {
         print(
             "This node's journal has lost data, so its metadata and queues may be incomplete. \
              Recover from an intact node if there is one.",
@@ -155,7 +155,7 @@ pub(crate) fn recover(
 
     identity::update(&directory, |identity| {
         identity.registered_index = identity.boot_nonces.len().saturating_sub(1);
-        (identity.superseded, identity.resync) = (false, false);
+        (identity.superseded, identity.resync, identity.metadata_damaged) = (false, false, false);
         (identity.formed, identity.cluster_id, identity.recovering) = (true, cluster_id, true);
     })?;
     let mut ops = Vec::new();
