@@ -57,6 +57,8 @@ use crate::{audit, maintenance};
 const GET_UNRESERVED_BYTES: u64 = 64 << 10;
 /// How long an HTTP get waits for memory for its first message.
 const GET_MEMORY_TIMEOUT: Duration = Duration::from_secs(15);
+/// How long forgetting a drained node waits for another node to become the metadata leader.
+const LEADER_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Executes management requests on this node, or forwards them to the node responsible.
 #[derive(Debug)]
@@ -72,6 +74,34 @@ impl AdminBackend {
 
     fn gateway(&self, user: &str, vhost: &str) -> Result<Gateway, Refusal> {
         Gateway::for_admin(Arc::clone(&self.node.gateway), user, vhost)
+    }
+
+    /// Returns the metadata leader that is to forget `node`. A leader cannot forget itself, so a
+    /// node that has won an election since it was drained is drained again.
+    async fn find_leader_to_forget(&self, node: NodeId) -> Result<NodeId, Refusal> {
+        let cluster = &self.node.cluster;
+        let leader = cluster.metadata_leader().ok_or_else(no_majority)?;
+        let is_drained =
+            self.node.router.state().node(node).is_some_and(|record| record.maintenance);
+        if leader != node || !is_drained {
+            return Ok(leader);
+        }
+        admin_api::AdminApi::drain(self, node).await?;
+        let successor = async {
+            loop {
+                if let Some(leader) = cluster.metadata_leader().filter(|leader| *leader != node) {
+                    return leader;
+                }
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        tokio::time::timeout(LEADER_CHANGE_TIMEOUT, successor).await.map_err(|_| {
+            let state = self.node.router.state();
+            let name = state.node_name(node);
+            Refusal::unavailable(format!(
+                "failed to transfer metadata leadership from node '{name}'; try again"
+            ))
+        })
     }
 
     async fn request(&self, user: &str, vhost: &str, request: Request) -> Result<Reply, Refusal> {
@@ -395,7 +425,7 @@ impl admin_api::AdminApi for AdminBackend {
     }
 
     async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {
-        let leader = self.node.cluster.metadata_leader().ok_or_else(no_majority)?;
+        let leader = self.find_leader_to_forget(node).await?;
         if leader == self.node.cluster.local.node {
             return self.node.members.check_forget(node).await;
         }
@@ -414,7 +444,7 @@ impl admin_api::AdminApi for AdminBackend {
     }
 
     async fn forget(&self, node: NodeId) -> Result<(), Refusal> {
-        let leader = self.node.cluster.metadata_leader().ok_or_else(no_majority)?;
+        let leader = self.find_leader_to_forget(node).await?;
         if leader == self.node.cluster.local.node {
             return self.node.members.forget_node(node).await;
         }

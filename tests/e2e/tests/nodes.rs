@@ -5,6 +5,7 @@ use std::thread;
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, channel, quorum_arguments};
+use e2e::ctl::leveretctl;
 use e2e::http::HttpResponse;
 use e2e::table;
 use e2e::wait::{until, until_equal};
@@ -18,6 +19,20 @@ fn leader(cluster: &Cluster, via: usize, queue: &str) -> Value {
 
 fn members(cluster: &Cluster, via: usize, queue: &str) -> Value {
     cluster.queue_info(via, queue)["members"].clone()
+}
+
+#[test]
+fn a_drained_node_that_became_metadata_leader_can_be_forgotten() {
+    let cluster = ClusterBuilder::new().size(2).start();
+    // Draining n0 transfers the leadership to n1, which is already drained.
+    for args in [
+        ["drain", NODE_NAMES[1]],
+        ["drain", NODE_NAMES[0]],
+        ["revive", NODE_NAMES[0]],
+        ["forget_cluster_node", NODE_NAMES[1]],
+    ] {
+        until("the command succeeds", || leveretctl(&cluster.api(0), &args).code == 0);
+    }
 }
 
 #[test]
