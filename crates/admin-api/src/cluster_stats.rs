@@ -102,22 +102,17 @@ pub struct QueuePlacement {
 /// Maps between node IDs and node names.
 #[derive(Debug, Clone)]
 pub struct NodeNames {
-    local_name: String,
     by_id: BTreeMap<NodeId, String>,
 }
 
 impl NodeNames {
-    pub fn new(local_name: String, by_id: BTreeMap<NodeId, String>) -> Self {
-        Self { local_name, by_id }
+    pub fn new(by_id: BTreeMap<NodeId, String>) -> Self {
+        Self { by_id }
     }
 
-    /// The name of `node`. ID 0, used by the queues of a standalone node, means the local node.
+    /// The name of `node`, or "unknown".
     pub fn name_of(&self, node: NodeId) -> &str {
-        match self.by_id.get(&node) {
-            Some(name) => name,
-            None if node == NodeId(0) => &self.local_name,
-            None => "unknown",
-        }
+        self.by_id.get(&node).map_or("unknown", String::as_str)
     }
 
     /// The IDs of all incarnations of a node: the current ID first, then the IDs from before it
@@ -161,7 +156,7 @@ impl PlacementIds {
             QueueKind::Quorum => queue.nodes().collect(),
         };
         Self {
-            node: members.first().copied().unwrap_or(NodeId(0)),
+            node: members.first().copied().unwrap_or(queue.home),
             leader: members.first().copied(),
             online: members.clone(),
             members,
@@ -349,9 +344,7 @@ fn merge_classic<'a>(
     queue: &Queue,
     entries: &QueueEntries<'a>,
 ) -> (Option<&'a QueueReport>, PlacementIds) {
-    // The queues of a standalone node have home node 0.
     let home = entries.iter().find(|entry| entry.node == queue.home);
-    let home = home.or_else(|| entries.first().filter(|_| queue.home == NodeId(0)));
     // A running node does not necessarily serve the named journal that it served last.
     let home = home.filter(|home| queue.journal.is_none() || home.hosted.is_some());
     let mut ids = PlacementIds::from_metadata(queue);
@@ -387,7 +380,7 @@ fn merge_quorum<'a>(
     let mut members = voters;
     members.extend_from_slice(learners);
     let ids = PlacementIds {
-        node: leader.or_else(|| queue.nodes().next()).unwrap_or(NodeId(0)),
+        node: leader.or_else(|| queue.nodes().next()).unwrap_or(queue.home),
         leader,
         online: members.iter().copied().filter(is_online).collect(),
         members,

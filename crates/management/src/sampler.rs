@@ -300,7 +300,7 @@ mod tests {
             }],
             ..NodeReport::empty(NodeId(node))
         };
-        let names = NodeNames::new("a".into(), BTreeMap::from([(NodeId(1), "a".into())]));
+        let names = NodeNames::new(BTreeMap::from([(NodeId(1), "a".into())]));
         let reports = vec![report(1, 2, 10), report(2, 4, 30), report(3, 3, 20)];
         let sample = Sample::from_reports(1, reports, &names);
         assert_eq!(sample.queues[&QueueId(7)].1.ready, 30);

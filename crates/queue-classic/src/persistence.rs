@@ -179,7 +179,7 @@ mod tests {
             durable: true,
             settings: Settings::new(Semantics::Classic),
             dead_letter: None,
-            placement: Placement::Home(NodeId(0)),
+            placement: Placement::Home(NodeId(1)),
         };
         let mut queue = ClassicQueue::new(spec, Timestamp(1));
         queue.in_journal = true;

@@ -116,7 +116,7 @@ pub(super) fn test_context() -> (ShardContext, Arc<Inbox>) {
         exclusive_owner: None,
         arguments: FieldTable::default(),
         user: "guest".into(),
-        home: NodeId(0),
+        home: NodeId(1),
         members: Vec::new(),
         offline_members: Vec::new(),
     };

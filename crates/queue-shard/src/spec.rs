@@ -74,7 +74,7 @@ impl QueueSpec {
 /// Where a queue's messages are stored.
 #[derive(Debug, Clone)]
 pub enum Placement {
-    /// In the journal of the home node. ID 0 means the local node.
+    /// In the journal of the home node.
     Home(NodeId),
     /// In a journal pair.
     Paired(JournalOwner),
@@ -90,7 +90,7 @@ pub enum Placement {
 impl Placement {
     /// Whether the queue is stored only in the journal of node `local_id`.
     pub fn is_local(&self, local_id: NodeId) -> bool {
-        matches!(*self, Self::Home(home) if home == NodeId(0) || home == local_id)
+        matches!(*self, Self::Home(home) if home == local_id)
     }
 
     /// The journal pair that stores the queue, if any.
@@ -124,9 +124,7 @@ pub struct DeadLetterTarget {
 
 /// Returns whether `queue` is replicated or has its home on another node.
 pub fn uses_queue_rpc(queue: &Queue, local_id: NodeId) -> bool {
-    queue.kind.capabilities().raft_group
-        || queue.journal.is_some()
-        || (queue.home != NodeId(0) && queue.home != local_id)
+    queue.kind.capabilities().raft_group || queue.journal.is_some() || queue.home != local_id
 }
 
 /// Returns the named journal that stores `queue` and the boot on which it is active.

@@ -224,6 +224,6 @@ pub(super) fn node_names(node: &Node) -> NodeNames {
         let name = qualified_node_name(&record.name);
         all.insert(record.id, if record.lost { format!("{name} (lost)") } else { name });
     }
-    all.insert(node.cluster.local.node, local_name.clone());
-    NodeNames::new(local_name, all)
+    all.insert(node.cluster.local.node, local_name);
+    NodeNames::new(all)
 }

@@ -200,7 +200,7 @@ impl FakeNode {
             durable: true,
             auto_delete: false,
             exclusive_owner: None,
-            home: NodeId(0),
+            home: LOCAL_ID,
             members: members.to_vec(),
             offline_members: Vec::new(),
             arguments,
@@ -343,7 +343,10 @@ impl AdminApi for FakeNode {
         &self.memory
     }
 
-    async fn submit(&self, command: Command, _user: &str) -> Result<bool, Refusal> {
+    async fn submit(&self, mut command: Command, _user: &str) -> Result<bool, Refusal> {
+        if let Command::DeclareQueue(declare) = &mut command {
+            declare.home = LOCAL_ID;
+        }
         let fail_after = self.inner.lock().fail_after.take();
         if fail_after == Some(0) {
             return Err(Refusal::unavailable("no majority of the cluster is reachable"));
@@ -372,7 +375,7 @@ impl AdminApi for FakeNode {
             durable: declaration.durable,
             auto_delete: declaration.auto_delete,
             exclusive_owner: None,
-            home: NodeId(0),
+            home: LOCAL_ID,
             members: Vec::new(),
             offline_members: Vec::new(),
             arguments: declaration.arguments,
@@ -510,7 +513,7 @@ impl AdminApi for FakeNode {
         let peers = inner.peers.iter().map(|(name, report)| (report.id, name.clone()));
         let unreachable = inner.unreachable.iter().map(|(id, name)| (*id, name.clone()));
         let local = (LOCAL_ID, LOCAL_NAME.to_owned());
-        NodeNames::new(LOCAL_NAME.into(), peers.chain(unreachable).chain([local]).collect())
+        NodeNames::new(peers.chain(unreachable).chain([local]).collect())
     }
 
     fn hibernations(&self) -> u64 {

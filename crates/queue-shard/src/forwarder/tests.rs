@@ -66,7 +66,7 @@ impl Fixture {
             exclusive_owner: None,
             arguments: FieldTable::default(),
             user: "guest".into(),
-            home: NodeId(0),
+            home: NodeId(1),
             members: Vec::new(),
             offline_members: Vec::new(),
         };
