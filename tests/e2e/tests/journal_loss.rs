@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, channel, quorum_arguments};
+use e2e::ctl::leveretctl;
 use e2e::http::Api;
 use e2e::pair::{
     SYNC_TIMEOUT, await_active, await_in_sync, await_state, declare_pair_queue, start_pair,
@@ -99,16 +100,19 @@ fn a_node_with_a_truncated_journal_does_not_vote_until_it_has_resynchronised() {
 #[test]
 fn a_node_with_a_damaged_metadata_record_keeps_its_queues() {
     let mut cluster = ClusterBuilder::new().start();
-    // The queue with two members has no majority without the member on the damaged node.
     let queues = [
         ("classic", table! {}),
         ("one", table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 }),
-        ("two", table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 2 }),
+        ("two", table! { "x-queue-type" => "quorum", "x-quorum-initial-group-size" => 1 }),
     ];
     for (queue, arguments) in &queues {
         cluster.channel(2).declare_queue(1, queue, DURABLE, arguments).unwrap();
         fill(&cluster, 2, queue, 10);
     }
+    // The queue with two members has no majority without the member on the damaged node.
+    until("the queue has two members", || {
+        leveretctl(&cluster.api(2), &["add_member", "two", "leveret@n1"]).code == 0
+    });
     cluster.node(2).stop();
     let journal = cluster.node(2).directory.join("journal");
     flip(&journal, "seg", |bytes| bytes.windows(9).position(|at| at == b"Bootstrap"));
