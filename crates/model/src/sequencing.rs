@@ -56,6 +56,12 @@ impl DedupTable {
         }
     }
 
+    /// Treats the sender's commands before `next` as applied.
+    pub fn skip_to(&mut self, sender: NodeBoot, next: u64) {
+        let last = self.last.entry(sender).or_default();
+        *last = next.saturating_sub(1).max(*last);
+    }
+
     /// The number of the sender's last applied command, or 0.
     pub fn last_applied(&self, sender: NodeBoot) -> u64 {
         self.last.get(&sender).copied().unwrap_or_default()

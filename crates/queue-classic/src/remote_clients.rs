@@ -163,7 +163,8 @@ impl ClassicQueues {
         // The sender can apply a declaration before this node does. Treating the queue as deleted
         // would confirm and drop its messages, so the commands stay unanswered and are sent again.
         let is_undeclared = queue > self.newest_queue && !self.queues.contains_key(&queue);
-        for mut batch in batches {
+        // Only quorum queues use empty batches.
+        for mut batch in batches.into_iter().filter(|batch| batch.count > 0) {
             let sink =
                 RemoteSink { transport: Arc::clone(&self.transport), queue, to: batch.sender };
             let mut response = PendingResponse { sink, up_to: 0, events: Vec::new() };

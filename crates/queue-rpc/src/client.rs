@@ -99,6 +99,8 @@ pub struct QueueClient {
     /// The leader comes from the hint and has not responded yet. Until it is ready, it drops
     /// commands.
     is_leader_unconfirmed: bool,
+    /// The leader has lost acknowledged commands, and must skip to this number.
+    skip_to: Option<u64>,
     /// Time of the last response, leader change, or submission to an empty buffer.
     last_progress: Timestamp,
     resend_buffer: ResendBuffer<PendingCommand>,
@@ -128,6 +130,7 @@ impl QueueClient {
             leader: None,
             leader_hint: None,
             is_leader_unconfirmed: false,
+            skip_to: None,
             last_progress: Timestamp(0),
             resend_buffer: ResendBuffer::default(),
             awaiting_reply: BTreeMap::new(),
@@ -379,6 +382,9 @@ impl QueueClient {
         let pending: Vec<&QueueCommand> = pending.map(|pending| &pending.command).collect();
         let size: usize = pending.iter().map(|command| command.size_hint()).sum();
         let mut out = BytesMut::with_capacity(command::BATCH_HEADER_LEN + size);
+        if let Some(next) = self.skip_to.take() {
+            command::write_batch(&mut out, self.local_boot, next, std::iter::empty());
+        }
         command::write_batch(&mut out, self.local_boot, first, pending.into_iter());
         Some((leader, out.freeze()))
     }
@@ -404,6 +410,8 @@ impl QueueClient {
         }
         if expected > 0 {
             self.resend_buffer.rewind_to(expected);
+            let first_pending = self.resend_buffer.first_number();
+            self.skip_to = (expected < first_pending).then_some(first_pending);
         }
         for event in events {
             self.on_event(now, outboxes, event);

@@ -9,6 +9,9 @@
 //! Integers are little-endian. A batch from node 0 holds *internal commands*, which the leader
 //! itself adds to the log and does not number. The timestamp is the leader's clock in milliseconds,
 //! so that every replica applies the entry at the same logical time.
+//!
+//! An empty batch states that the sender's earlier commands were acknowledged. It lets the sender
+//! continue with a quorum queue that has lost those commands in a salvage or a forced shrink.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use client_api::request::{ChannelId, Flow, Outcome, Unsettled};
