@@ -21,6 +21,11 @@ pub trait JournalHandle: Send + Sync + 'static {
     /// Reads payloads of durable records; see [`Journal::read`]. May block on the disk.
     fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>);
 
+    /// Returns whether a record that was durable is known to have been released.
+    fn is_released(&self, _stream: StreamId, _seq: Seq) -> bool {
+        false
+    }
+
     /// Reads payloads on a blocking thread. Must be called within a Tokio runtime.
     fn read_in_background(
         self: Arc<Self>,
@@ -37,6 +42,10 @@ pub trait JournalHandle: Send + Sync + 'static {
 }
 
 impl JournalHandle for Journal {
+    fn is_released(&self, stream: StreamId, seq: Seq) -> bool {
+        !self.has_record(stream, seq)
+    }
+
     fn submit(&self, ops: Vec<Op>) -> Lsn {
         Journal::submit(self, ops)
     }

@@ -160,6 +160,10 @@ impl Journal {
         }
     }
 
+    pub(crate) fn has_record(&self, stream: StreamId, seq: Seq) -> bool {
+        !self.shared.index.lock().location((stream, seq)).is_none()
+    }
+
     pub fn stats(&self) -> Stats {
         let (bytes, submitted) = self.shared.submit_queue.load();
         let index = self.shared.index.lock();

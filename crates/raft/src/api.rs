@@ -109,6 +109,10 @@ pub trait StateMachine: Send + Sync + 'static {
         None
     }
 
+    /// Requests the live bodies of the unreadable record `key` from other members, each with its
+    /// own key. Dropping `reply` fails the snapshot transfer.
+    fn fetch_bodies(&self, _key: u64, _reply: oneshot::Sender<Vec<(u64, Bytes)>>) {}
+
     /// The work of taking a snapshot now, as the log growth in bytes that justifies it. Needed only
     /// if the size of the serialized state understates that work.
     fn snapshot_cost(&self) -> u64 {

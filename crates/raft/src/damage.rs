@@ -3,10 +3,10 @@
 //! A running replica with unreadable records may still vote and acknowledge entries, because its
 //! vote and the IDs of its entries are in memory. It only cannot send those records to others.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
-use model::id::StreamId;
+use model::id::{Seq, StreamId};
 use parking_lot::Mutex;
 
 use crate::group::GroupId;
@@ -16,11 +16,37 @@ const VERIFY_BATCH_BYTES: u64 = 1 << 20;
 
 /// The journal streams that have damaged records, or whose replica has failed or cannot start.
 #[derive(Debug, Default)]
-pub struct DamagedStreams(Mutex<BTreeSet<StreamId>>);
+pub struct DamagedStreams(Mutex<BTreeMap<StreamId, Condition>>);
+
+#[derive(Debug, PartialEq, Eq)]
+enum Condition {
+    /// The positions of the damaged records.
+    Records(BTreeSet<Seq>),
+    Failed,
+    /// The replica has stopped because it needs a newer release, as a replacement would.
+    Outdated,
+}
 
 impl DamagedStreams {
+    /// Marks a stream until it is removed.
     pub fn insert(&self, stream: StreamId) {
-        self.0.lock().insert(stream);
+        let mut streams = self.0.lock();
+        if streams.get(&stream) != Some(&Condition::Outdated) {
+            streams.insert(stream, Condition::Failed);
+        }
+    }
+
+    /// Marks a stream until the record at `position` is released.
+    pub fn insert_record(&self, stream: StreamId, position: Seq) {
+        let mut streams = self.0.lock();
+        let condition = streams.entry(stream).or_insert(Condition::Records(BTreeSet::new()));
+        if let Condition::Records(positions) = condition {
+            positions.insert(position);
+        }
+    }
+
+    pub(crate) fn mark_outdated(&self, stream: StreamId) {
+        self.0.lock().insert(stream, Condition::Outdated);
     }
 
     pub fn remove(&self, stream: StreamId) {
@@ -28,15 +54,36 @@ impl DamagedStreams {
     }
 
     pub fn contains(&self, stream: StreamId) -> bool {
-        self.0.lock().contains(&stream)
+        self.0.lock().get(&stream).is_some_and(|condition| *condition != Condition::Outdated)
     }
 
     pub fn to_set(&self) -> BTreeSet<StreamId> {
-        self.0.lock().clone()
+        let streams = self.0.lock();
+        let damaged = streams.iter().filter(|(_, condition)| **condition != Condition::Outdated);
+        damaged.map(|(stream, _)| *stream).collect()
+    }
+
+    fn clear_released(&self, stream: StreamId, is_released: impl Fn(Seq) -> bool) {
+        let mut streams = self.0.lock();
+        let Some(Condition::Records(positions)) = streams.get_mut(&stream) else { return };
+        while positions.first().is_some_and(|position| is_released(*position)) {
+            positions.pop_first();
+        }
+        if positions.is_empty() {
+            streams.remove(&stream);
+        }
     }
 }
 
 impl Host {
+    /// Clears the mark of `stream` if its damaged records have been released. Returns whether the
+    /// stream still needs repair.
+    pub fn recheck_damage(&self, stream: StreamId) -> bool {
+        let (damaged, journal) = (self.damaged_streams(), &self.shared.storage.log);
+        damaged.clear_released(stream, |position| journal.is_released(stream, position));
+        damaged.contains(stream)
+    }
+
     pub fn damaged_streams(&self) -> &DamagedStreams {
         &self.shared.storage.watermark.damaged
     }
@@ -80,5 +127,33 @@ impl Host {
         group.take_snapshot().await?;
         let Some(snapshot) = group.log.snapshot_id() else { return Ok(()) };
         group.purge(snapshot.index).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mark_ends_with_the_last_damaged_record_unless_the_replica_has_failed() {
+        let (damaged, stream) = (DamagedStreams::default(), StreamId(9));
+        damaged.insert_record(stream, Seq(1));
+        damaged.insert_record(stream, Seq(2));
+        damaged.clear_released(stream, |position| position == Seq(1));
+        assert!(damaged.contains(stream));
+        damaged.clear_released(stream, |_| true);
+        assert!(!damaged.contains(stream));
+        damaged.insert(stream);
+        damaged.insert_record(stream, Seq(3));
+        damaged.clear_released(stream, |_| true);
+        assert!(damaged.contains(stream));
+    }
+
+    #[test]
+    fn outdated_replica_is_not_repaired() {
+        let (damaged, stream) = (DamagedStreams::default(), StreamId(9));
+        damaged.mark_outdated(stream);
+        damaged.insert(stream);
+        assert!(!damaged.contains(stream) && damaged.to_set().is_empty());
     }
 }

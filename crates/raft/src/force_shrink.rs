@@ -19,7 +19,7 @@ use crate::snapshot_transfer::IncomingTransfer;
 use crate::types::{AppendRequest, Entry, Membership, Payload, log_id, vote};
 
 /// Number of terms skipped to stay ahead of the former members.
-const TERM_GAP: u64 = 1_000_000;
+pub(crate) const TERM_GAP: u64 = 1_000_000;
 
 impl Host {
     /// Changes the ID under which the group sends and receives messages.

@@ -579,6 +579,18 @@ impl GroupLog {
         self.storage.watermark.damaged.insert(self.stream);
     }
 
+    /// Requests the repair of this replica for as long as it stores entry `index`.
+    fn mark_entry_damaged(&self, index: u64) {
+        let position = self.state.lock().slot(index).map(|slot| slot.position);
+        if let Some(position) = position {
+            self.storage.watermark.damaged.insert_record(self.stream, position);
+        }
+    }
+
+    pub(crate) fn mark_outdated(&self) {
+        self.storage.watermark.damaged.mark_outdated(self.stream);
+    }
+
     /// Stores the vote and the commit index in new records.
     pub(crate) fn rewrite_vote_and_commit(&self) {
         let mut state = self.state.lock();

@@ -42,6 +42,11 @@ impl GroupRecords {
         self.log.set_early_commit(enabled)
     }
 
+    /// Exempts the replica from repair, because it is stopping at data of a newer release.
+    pub fn mark_outdated(&self) {
+        self.log.mark_outdated();
+    }
+
     /// Releases entry or body records. Entries must have been purged first
     /// ([`on_purged`](crate::api::StateMachine::on_purged)). Ascending positions are cheapest.
     pub fn release(&self, positions: &[Seq]) {

@@ -27,7 +27,7 @@ pub struct RecoveredLog {
     pub(crate) stale: Vec<Seq>,
     /// The highest position seen.
     pub(crate) highest: u64,
-    corruption: Option<String>,
+    pub(crate) corruption: Option<String>,
     /// Overrides the stream derived from the group ID.
     pub(crate) stream: Option<StreamId>,
     /// Overrides the group ID as the address.

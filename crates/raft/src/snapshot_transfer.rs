@@ -18,7 +18,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use journal::op::{Lsn, Payload, PutClass};
 use model::DecodeError;
 use model::id::{NodeId, Seq};
+use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 
 use crate::api::{EntryBodies, RequestError, Transport};
 use crate::codec::{Reader, WriteExt};
@@ -28,7 +30,7 @@ use crate::inbox::Raft;
 use crate::rpc::Request;
 use crate::snapshot::{self, ReceivedBodies, SnapshotPayload};
 use crate::state_machine_handle::StateMachineHandle;
-use crate::types::{LogId, Snapshot, Vote};
+use crate::types::{LogId, Snapshot, Types, Vote};
 
 const CHUNK_BYTES: usize = 1 << 20;
 /// Response timeouts for a regular chunk and for the final chunk, which includes installing the
@@ -176,7 +178,7 @@ impl OutgoingTransfer<'_> {
     /// snapshot release the others on the receiver too.
     ///
     /// Bodies can be relocated or settled concurrently, so after a failed read the state machine is
-    /// queried again. The read error is fatal only if the location has not changed.
+    /// queried again. If the location has not changed, the bodies are fetched from another member.
     async fn send_bodies(&mut self, mut indexes: Range<u64>) -> Result<(), SendError> {
         let (mut sent, mut unreadable) = (BTreeSet::new(), None);
         'export: while let Some(EntryBodies { index, records }) = self.export(indexes.clone())? {
@@ -187,7 +189,12 @@ impl OutgoingTransfer<'_> {
                 let body = self.sender.log.read_payloads(vec![position]).await?.pop();
                 match body.ok_or(SendError::Stopped)? {
                     Ok(body) => self.send_body(key, body).await?,
-                    Err(error) if unreadable == Some(position) => return Err(error.into()),
+                    Err(error) if unreadable == Some(position) => {
+                        let fetched = self.fetch_bodies(key).await.ok_or(error)?;
+                        for (key, body) in fetched {
+                            self.send_body(key, body).await?;
+                        }
+                    }
                     Err(_) => {
                         unreadable = Some(position);
                         continue 'export;
@@ -199,6 +206,12 @@ impl OutgoingTransfer<'_> {
             indexes.start = index + 1;
         }
         self.flush().await
+    }
+
+    async fn fetch_bodies(&self, key: u64) -> Option<Vec<(u64, Bytes)>> {
+        let (reply, fetched) = oneshot::channel();
+        self.sender.state_machine.call(|machine| machine.fetch_bodies(key, reply));
+        Types::timeout(CHUNK_TIMEOUT, fetched).await.ok()?.ok()
     }
 
     fn export(&self, indexes: Range<u64>) -> Result<Option<EntryBodies>, SendError> {

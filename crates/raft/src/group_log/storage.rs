@@ -47,7 +47,7 @@ impl RaftLogReader<Types> for LogStore {
             // An error would stop this replica, whose vote the group may need to elect an intact
             // leader. Given no entries, openraft sends a heartbeat and reads again.
             Err(error) if error.kind() != io::ErrorKind::Interrupted => {
-                self.0.mark_damaged();
+                self.0.mark_entry_damaged(start);
                 Types::sleep(UNREADABLE_RETRY_DELAY).await;
                 Ok(Vec::new())
             }

@@ -1,0 +1,216 @@
+//! Replaces a damaged log with a snapshot that the state machine builds from the readable records.
+//!
+//! Nothing is released before that snapshot is durable, so an interrupted salvage can be repeated.
+//! The caller must ensure that no other member ever communicates with the salvaged group.
+
+use std::io;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use journal::error::ReadError;
+use journal::op::{Op, Payload as RecordPayload, PutClass};
+use model::id::{Seq, StreamId};
+use tokio::sync::oneshot;
+
+use crate::api::BodyRecord;
+use crate::force_shrink::TERM_GAP;
+use crate::group_log::decode_payload;
+use crate::host::Host;
+use crate::offline::LogEnd;
+use crate::record::{EntryKind, RecordHeader};
+use crate::recovered::{RecoveredEntry, RecoveredLog};
+use crate::snapshot::{self, StoredSnapshot};
+use crate::types::{Payload, vote};
+use crate::watermark::Durability;
+
+const BATCH_BYTES: usize = 4 << 20;
+
+/// The records of a group that has not been started.
+#[derive(Debug)]
+pub struct StoredLog {
+    host: Host,
+    stream: StreamId,
+    recovered: RecoveredLog,
+    unsynced_bytes: usize,
+}
+
+/// The record of a log entry, which may have been purged.
+#[derive(Debug, Clone, Copy)]
+pub struct StoredEntry {
+    pub index: u64,
+    pub term: u64,
+    pub position: Seq,
+    /// False for no-op and membership entries.
+    pub is_proposal: bool,
+}
+
+impl StoredLog {
+    pub fn new(host: Host, stream: StreamId, recovered: RecoveredLog) -> Self {
+        Self { host, stream, recovered, unsynced_bytes: 0 }
+    }
+
+    pub fn into_recovered(self) -> RecoveredLog {
+        self.recovered
+    }
+
+    /// Describes the damage that would stop the group during its start, which already releases
+    /// records. Other read errors are left for the start to report.
+    pub async fn find_damage(&mut self) -> Option<String> {
+        self.recovered.validate();
+        if let Some(corruption) = self.recovered.corruption() {
+            return Some(corruption.to_owned());
+        }
+        let snapshot = self.recovered.snapshot;
+        let first = snapshot.map_or(0, |(id, _)| id.index + 1);
+        let mut batches = vec![snapshot.iter().map(|(_, at)| *at).collect::<Vec<Seq>>()];
+        let mut bytes = 0;
+        for entry in self.recovered.entries.iter().filter(|entry| entry.id.index >= first) {
+            if bytes >= BATCH_BYTES {
+                batches.push(Vec::new());
+                bytes = 0;
+            }
+            batches.last_mut()?.push(entry.position);
+            bytes += entry.bytes as usize;
+        }
+        batches.retain(|batch| !batch.is_empty());
+        for batch in batches {
+            let results = self.read_batch(batch).await;
+            if results.iter().any(|result| result.as_ref().is_err_and(ReadError::is_damage)) {
+                return Some("a record is damaged on disk".to_owned());
+            }
+        }
+        None
+    }
+
+    /// Returns whether the snapshot, if the log needs one, is readable, and the last readable
+    /// membership includes no other node.
+    pub async fn is_self_contained(&self) -> io::Result<bool> {
+        let snapshot = self.read_stored_snapshot().await?;
+        if snapshot.is_none() && self.recovered.purged.is_some() {
+            return Ok(false);
+        }
+        let covered = snapshot.as_ref().and_then(|stored| stored.meta.last_log_id);
+        let mut members = snapshot.map(|stored| stored.meta.last_membership.membership().clone());
+        for entry in &self.recovered.entries {
+            if entry.kind == EntryKind::Membership
+                && Some(entry.id) > covered
+                && let Some(bytes) = self.read(entry.position).await?
+                && let Ok(Payload::Membership(newer)) = decode_payload(entry.kind, bytes)
+            {
+                members = Some(newer);
+            }
+        }
+        let local_id = self.host.shared.options.local_id.0;
+        Ok(members.is_none_or(|members| {
+            members.voter_ids().chain(members.learner_ids()).all(|id| id == local_id)
+        }))
+    }
+
+    /// Returns no results if the journal is closing.
+    async fn read_batch(&self, positions: Vec<Seq>) -> Vec<Result<Bytes, ReadError>> {
+        let (sender, receiver) = oneshot::channel();
+        let callback = Box::new(move |payloads| drop(sender.send(payloads)));
+        let journal = Arc::clone(&self.host.shared.storage.log);
+        journal.read_in_background(self.stream, positions, callback);
+        receiver.await.unwrap_or_default()
+    }
+
+    /// Returns the payload of a record, or `None` if it is damaged.
+    pub async fn read(&self, position: Seq) -> io::Result<Option<Bytes>> {
+        match self.read_batch(vec![position]).await.pop() {
+            Some(Ok(payload)) => Ok(Some(payload)),
+            Some(Err(error)) if error.is_damage() => Ok(None),
+            Some(Err(error)) => Err(io::Error::other(error)),
+            None => Err(io::ErrorKind::Interrupted.into()),
+        }
+    }
+
+    async fn read_stored_snapshot(&self) -> io::Result<Option<StoredSnapshot>> {
+        let Some((_, position)) = self.recovered.snapshot else { return Ok(None) };
+        self.read(position).await?.map(snapshot::decode).transpose().map_err(io::Error::other)
+    }
+
+    /// Returns the last entry and the state of the snapshot, unless it is missing or damaged.
+    pub async fn read_snapshot(&self) -> io::Result<Option<(LogEnd, Bytes)>> {
+        Ok(self.read_stored_snapshot().await?.and_then(|stored| {
+            let id = stored.meta.last_log_id?;
+            Some((LogEnd { term: id.leader_id.term, index: id.index }, stored.state))
+        }))
+    }
+
+    /// All entries in log order, possibly with gaps.
+    pub fn entries(&self) -> Vec<StoredEntry> {
+        let to_stored = |entry: &RecoveredEntry| StoredEntry {
+            index: entry.id.index,
+            term: entry.id.leader_id.term,
+            position: entry.position,
+            is_proposal: entry.kind == EntryKind::Normal,
+        };
+        self.recovered.purged_entries.iter().chain(&self.recovered.entries).map(to_stored).collect()
+    }
+
+    /// Key and position of the bodies in records of their own.
+    pub fn bodies(&self) -> &[(u64, Seq)] {
+        &self.recovered.bodies
+    }
+
+    /// The records that a snapshot may reference.
+    pub fn body_records(&self) -> Vec<BodyRecord> {
+        let entries =
+            self.entries().into_iter().map(|StoredEntry { index, term, position, .. }| {
+                BodyRecord::Entry { index, term, position }
+            });
+        let bodies =
+            self.bodies().iter().map(|&(key, position)| BodyRecord::Standalone { key, position });
+        entries.chain(bodies).collect()
+    }
+
+    /// An index after all stored entries, and a term that lost records cannot have reached.
+    pub fn unused_id(&self) -> LogEnd {
+        let log = &self.recovered;
+        let markers = [log.purged, log.committed, log.snapshot].into_iter().flatten();
+        let (mut term, mut index) = (log.vote.map_or(0, |(vote, _)| vote.leader_id.term), 0_u64);
+        for id in markers.map(|(id, _)| id).chain(log.entries.iter().map(|entry| entry.id)) {
+            (term, index) = (id.leader_id.term.max(term), id.index.max(index));
+        }
+        LogEnd { term: term + TERM_GAP, index: index + 1 }
+    }
+
+    /// Stores a body for the new snapshot. Waits while the disk is full.
+    pub async fn store_body(&mut self, key: u64, body: Bytes) -> io::Result<()> {
+        self.unsynced_bytes += body.len();
+        let ops = vec![self.put_op(&RecordHeader::Body { key }, body)];
+        if self.unsynced_bytes >= BATCH_BYTES {
+            return self.write_durably(ops).await;
+        }
+        self.host.shared.storage.log.submit(ops);
+        Ok(())
+    }
+
+    /// Replaces the log with a snapshot of `state` whose only member is this node. `end` must not
+    /// precede [`Self::unused_id`].
+    pub async fn replace(&mut self, end: LogEnd, state: &Bytes) -> io::Result<()> {
+        let local_id = self.host.shared.options.local_id;
+        let header = RecordHeader::Vote(vote(end.term, local_id.0, false));
+        let ops = vec![self.put_op(&header, Bytes::new())];
+        // The snapshot must not survive a crash without its bodies and the vote of its term.
+        self.write_durably(ops).await?;
+        self.recovered.corruption = None;
+        let ops = self.recovered.replace_prefix(self.stream, local_id, end, state);
+        let ops = ops.map_err(io::Error::other)?;
+        self.write_durably(ops).await
+    }
+
+    fn put_op(&mut self, header: &RecordHeader, payload: Bytes) -> Op {
+        let (seq, meta) = (Seq(self.recovered.highest + 1), header.encode());
+        self.recovered.add_record(seq, meta.as_slice(), 0);
+        let (class, payload) = (PutClass::Bulk, RecordPayload::Bytes(payload));
+        Op::Put { stream: self.stream, seq, class, meta, payload }
+    }
+
+    async fn write_durably(&mut self, ops: Vec<Op>) -> io::Result<()> {
+        self.unsynced_bytes = 0;
+        let storage = &self.host.shared.storage;
+        storage.watermark.wait_for(Durability::All, storage.log.submit(ops)).await
+    }
+}
