@@ -141,8 +141,8 @@ impl Listener for NodeJournalListener {
                  records to other files (check this node's disk)"
             );
         }
-        for (stream, _) in records {
-            self.watermark.damaged.insert(*stream);
+        for (stream, position) in records {
+            self.watermark.damaged.insert_record(*stream, *position);
         }
     }
 
@@ -386,12 +386,16 @@ impl OpenedStorage {
             cluster_id: self.cluster_id,
             machine_version: version::LATEST,
         };
+        let data_dir = self.config.data_dir.clone();
         Subsystems::connect(
             &Arc::new(Cluster::new(self.local, &self.config.node.name, deps, group)),
             Arc::clone(&self.journal),
             Arc::clone(&self.shards),
             Arc::clone(&self.pairs),
             Arc::clone(&self.totals.discards),
+            Arc::new(move |loss: &str| {
+                journal_pair::loss_log::record(&data_dir, &data_dir.join("journal"), loss)
+            }),
         )
     }
 

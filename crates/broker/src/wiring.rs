@@ -15,7 +15,7 @@ use journal::journal::Journal;
 use journal_pair::registry::PairRegistry;
 use metadata::state::State;
 use queue_quorum::handle::NodeClusterHandle;
-use queue_quorum::local_replicas::LocalReplicas;
+use queue_quorum::local_replicas::{LocalReplicas, RecordLoss};
 use queue_shard::command::{Batch, Command, ShardEvent};
 use queue_shard::discards::Discards;
 use queue_shard::shards::Shards;
@@ -41,13 +41,14 @@ impl Subsystems {
         shards: Arc<Shards>,
         pairs: Arc<PairRegistry>,
         discards: Arc<Discards>,
+        record_loss: RecordLoss,
     ) -> Arc<Self> {
         let triggers = Arc::<Triggers>::default();
         let registry = Arc::clone(&pairs);
         let queues = Arc::new(NodeClusterHandle::new(
             Arc::clone(cluster),
             Arc::clone(&shards),
-            LocalReplicas::new(cluster.host.clone(), journal),
+            LocalReplicas::new(cluster.host.clone(), journal, record_loss),
             Arc::clone(&triggers) as _,
             Box::new(move |journal, queue, batch| registry.post_commands(journal, queue, batch)),
         ));

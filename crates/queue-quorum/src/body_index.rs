@@ -322,6 +322,6 @@ pub(crate) fn encode_body_key(first: Seq, is_container: bool) -> u64 {
     (first.0 << 1) | u64::from(is_container)
 }
 
-fn decode_body_key(key: u64) -> (Seq, bool) {
+pub(crate) fn decode_body_key(key: u64) -> (Seq, bool) {
     (Seq(key >> 1), key & 1 == 1)
 }

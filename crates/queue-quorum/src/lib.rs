@@ -26,4 +26,5 @@ mod raft_adapter;
 mod refusals;
 pub mod replica;
 pub mod replica_host;
+mod salvage;
 pub mod state_machine;

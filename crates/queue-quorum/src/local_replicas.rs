@@ -4,10 +4,13 @@
 //! A replica that is recorded as started but whose data is missing or corrupt is *lost*. It is not
 //! started, because it could vote twice in a term or lack entries that it acknowledged. It is
 //! reported as lost until its member record is removed.
+//!
+//! The only member of a queue salvages its damaged log instead, as does the survivor of a forced
+//! shrink.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
+use std::{fmt, io};
 
 use journal::handle::JournalHandle;
 use journal::op::Op;
@@ -20,9 +23,20 @@ use raft::bootstrap::Bootstrap;
 use raft::group::GroupId;
 use raft::host::{FailureDetection, Host, StartError};
 use raft::recovered::RecoveredLog;
+use raft::salvage::StoredLog;
 use tokio::task::JoinHandle;
 
 use crate::replica_host::ReplicaSpec;
+use crate::salvage::salvage;
+
+/// Durably records the description of a data loss for the operator. May block.
+pub type RecordLoss = Arc<dyn Fn(&str) -> io::Result<()> + Send + Sync>;
+
+/// A replica that has not been started, so that its records are unchanged.
+struct StoredReplica {
+    state_machine: Arc<dyn StateMachine>,
+    log: StoredLog,
+}
 
 /// Shared handle to the quorum queue replicas on this node.
 #[derive(Clone)]
@@ -38,6 +52,9 @@ struct Inner {
     tasks: Mutex<TaskChains>,
     /// Lost replicas, each with the reason why it cannot start.
     lost: Mutex<BTreeMap<QueueId, String>>,
+    /// The lost replicas that still have records.
+    salvageable: Mutex<BTreeMap<QueueId, StoredReplica>>,
+    record_loss: RecordLoss,
 }
 
 /// The most recent task of each queue. Each task awaits its predecessor.
@@ -57,9 +74,18 @@ impl fmt::Debug for LocalReplicas {
 }
 
 impl LocalReplicas {
-    pub fn new(host: Host, journal: Arc<dyn JournalHandle>) -> Self {
-        let (recovered, orphaned, tasks, lost) = Default::default();
-        Self(Arc::new(Inner { host, journal, recovered, orphaned, tasks, lost }))
+    pub fn new(host: Host, journal: Arc<dyn JournalHandle>, record_loss: RecordLoss) -> Self {
+        let (recovered, orphaned, tasks, lost, salvageable) = Default::default();
+        Self(Arc::new(Inner {
+            host,
+            journal,
+            recovered,
+            orphaned,
+            tasks,
+            lost,
+            salvageable,
+            record_loss,
+        }))
     }
 
     /// Keeps Raft state read from the journal until the replicas start.
@@ -110,31 +136,81 @@ impl LocalReplicas {
         spec: ReplicaSpec,
         bootstrap: Bootstrap,
     ) {
-        let ReplicaSpec { stream, stage, group: address, .. } = spec;
+        let ReplicaSpec { stream, stage, .. } = spec;
         let this = self.clone();
         self.spawn_ordered(queue, async move {
-            let recovered = this
-                .take_recovered(stream)
-                .with_address(address)
-                .with_bootstrap(bootstrap)
-                .with_vote_restored();
+            let recovered =
+                this.take_recovered(stream).with_bootstrap(bootstrap).with_vote_restored();
             if matches!(stage, MemberStage::Started | MemberStage::SoleSurvivor)
                 && recovered.is_empty()
             {
                 return this.mark_lost(queue, &spec, "replica data is missing".into());
             }
-            if stage == MemberStage::Lost {
-                let reason = "recorded as lost; the leader replaces it automatically";
-                return this.mark_lost(queue, &spec, reason.into());
+            let has_records = !recovered.is_empty();
+            let mut log = StoredLog::new(this.0.host.clone(), stream, recovered);
+            let reason = if stage == MemberStage::Lost {
+                "recorded as lost; the leader replaces it automatically".to_owned()
+            } else if let Some(damage) = log.find_damage().await {
+                // The local metadata may be stale, so the log must agree that no other copy exists.
+                if spec.is_sole_survivor()
+                    || (spec.is_only_member && log.is_self_contained().await.unwrap_or(false))
+                {
+                    return this.salvage(queue, &spec, StoredReplica { state_machine, log }).await;
+                }
+                format!("the Raft log is damaged: {damage}")
+            } else {
+                return this.start_group(queue, &spec, StoredReplica { state_machine, log }).await;
+            };
+            if has_records {
+                this.0.salvageable.lock().insert(queue, StoredReplica { state_machine, log });
             }
-            let (host, group) = (&this.0.host, GroupId::from(queue));
-            match host.start(group, FailureDetection::Supervised, state_machine, recovered).await {
-                Ok(()) if spec.is_sole_survivor() => this.force_shrink(queue, &spec).await,
-                Ok(()) => {}
-                Err(error @ StartError::ShuttingDown(_)) => tracing::debug!(%queue, %error),
-                Err(error) => this.mark_lost(queue, &spec, error.to_string()),
-            }
+            this.mark_lost(queue, &spec, reason);
         });
+    }
+
+    async fn start_group(&self, queue: QueueId, spec: &ReplicaSpec, replica: StoredReplica) {
+        let StoredReplica { state_machine, log } = replica;
+        let recovered = log.into_recovered().with_address(spec.group);
+        let (host, group) = (&self.0.host, GroupId::from(queue));
+        match host.start(group, FailureDetection::Supervised, state_machine, recovered).await {
+            Ok(()) if spec.is_sole_survivor() => self.force_shrink(queue, spec).await,
+            Ok(()) => {}
+            Err(error @ StartError::ShuttingDown(_)) => tracing::debug!(%queue, %error),
+            Err(error) => self.mark_lost(queue, spec, error.to_string()),
+        }
+    }
+
+    /// Starts a damaged replica with its readable messages, as the only member.
+    async fn salvage(&self, queue: QueueId, spec: &ReplicaSpec, mut replica: StoredReplica) {
+        let loss = format!("the log of queue '{}' in vhost '{}' is damaged", spec.name, spec.vhost);
+        let record_loss = Arc::clone(&self.0.record_loss);
+        let result = match runtime::task::spawn_blocking(move || record_loss(&loss)).await {
+            Ok(Ok(())) => Box::pin(salvage(&mut replica.log)).await,
+            Ok(Err(error)) => Err(error),
+            Err(_) => return,
+        };
+        let messages = match result {
+            Ok(messages) => messages,
+            Err(error) => {
+                let reason = format!("failed to salvage the log ({error}); a restart retries");
+                return self.mark_lost(queue, spec, reason);
+            }
+        };
+        tracing::error!(
+            queue = %spec.name, vhost = %spec.vhost, messages,
+            "salvaged a damaged quorum queue; the messages in damaged records are lost, and \
+             settled messages may be delivered again"
+        );
+        self.0.lost.lock().remove(&queue);
+        self.0.host.damaged_streams().remove(spec.stream);
+        Box::pin(self.start_group(queue, spec, replica)).await;
+        // A forced shrink waits for a leader. If this fails, the supervisor holds the election.
+        drop(self.0.host.campaign(GroupId::from(queue)).await);
+    }
+
+    /// Returns whether the local replica of `queue` is lost, but a forced shrink can salvage it.
+    pub fn can_salvage(&self, queue: QueueId) -> bool {
+        self.0.salvageable.lock().contains_key(&queue)
     }
 
     /// Changes the group address of `queue`. The survivor of a forced shrink also becomes the only
@@ -143,7 +219,11 @@ impl LocalReplicas {
         let this = self.clone();
         self.spawn_ordered(queue, async move {
             if spec.is_sole_survivor() {
-                this.force_shrink(queue, &spec).await;
+                let stored = this.0.salvageable.lock().remove(&queue);
+                match stored {
+                    Some(replica) => this.salvage(queue, &spec, replica).await,
+                    None => this.force_shrink(queue, &spec).await,
+                }
             } else if let Err(error) = this.0.host.set_address(GroupId::from(queue), spec.group) {
                 tracing::info!(queue = %spec.name, vhost = %spec.vhost, %error,
                     "failed to change the Raft group address");
@@ -172,6 +252,7 @@ impl LocalReplicas {
             let group = GroupId::from(queue);
             let Inner { host, journal, recovered, lost, .. } = &*this.0;
             lost.lock().remove(&queue);
+            this.0.salvageable.lock().remove(&queue);
             if host.role(group).is_some() {
                 host.delete(group).await;
             } else {

@@ -14,6 +14,8 @@ use queue_rpc::client::{Leader, Waiter};
 use queue_rpc::command::{AckMode, QueueCommand};
 use queue_rpc::proxy::QueueProxy;
 use queue_rpc::queues::RpcQueue;
+use queue_rpc::version::FormatError;
+use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
@@ -40,6 +42,8 @@ pub enum QuorumEvent {
     /// A journal read for the queue has completed. With `compact`, the bodies are to be
     /// rewritten as separate records.
     BodiesRead { stream: StreamId, bodies: Vec<(Seq, Option<Message>)>, compact: bool },
+    /// Some bodies of a browsed batch could not be read locally.
+    BrowseIncomplete { request: BrowseRequest, batch: BrowseBatch },
     /// The leader of the queue requests bodies from the local replica.
     ServeBodies { to: NodeId, seqs: Vec<Seq> },
     /// Another replica's response to `ServeBodies`.
@@ -61,6 +65,8 @@ pub enum RaftEvent {
     Snapshot(oneshot::Sender<Bytes>),
     /// Replaces the state. `records` hold its message bodies.
     InstallSnapshot { state: Bytes, records: Vec<BodyRecord>, done: oneshot::Sender<()> },
+    /// A snapshot transfer needs the bodies of the unreadable record `key`.
+    FetchBodies { key: u64, reply_to: oneshot::Sender<Vec<(u64, Bytes)>> },
     /// The log has been purged up to and including this index.
     Purged(u64),
     /// The messages relocated by a compaction are durable at `positions`.
@@ -102,6 +108,7 @@ impl QuorumQueue {
             name: Arc::clone(&spec.name),
             stream: member.stream,
             stage: member.stage,
+            is_only_member: members.len() == 1,
             group: group_id(spec.id, member),
             initial_members: initial_members(members),
             initial_leader: *initial_leader,
@@ -147,6 +154,11 @@ impl QuorumQueue {
             }
             (QuorumEvent::BodiesFetched { from, bodies }, Some(replica)) => {
                 replica.on_bodies_fetched(cx, &*self.host, spec, from, bodies);
+            }
+            (QuorumEvent::BrowseIncomplete { request, batch }, replica) => {
+                if let Some(replica) = replica {
+                    replica.fetch_for_browse(request, batch);
+                }
             }
             // Do not report requested bodies as missing: a replica may still start.
             (QuorumEvent::ServeBodies { .. } | QuorumEvent::BodiesFetched { .. }, None) => {}
@@ -284,11 +296,7 @@ impl QuorumQueue {
                 if replica.stop_reason().is_none()
                     && let Err(error) = replica.on_committed(cx, &self.proxy.spec, entries)
                 {
-                    tracing::error!(
-                        queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, %error,
-                        "failed to apply a committed entry; the quorum queue replica is \
-                         read-only until this node is upgraded"
-                    );
+                    self.report_format_error(error);
                     // The state is now stale, so the replica must neither lead nor produce
                     // snapshots.
                     self.host.halt_replica(self.proxy.spec.id);
@@ -326,12 +334,10 @@ impl QuorumQueue {
                 match replica.install_snapshot(cx, state, records) {
                     Ok(()) => queue_shard::command::send_reply(done, ()),
                     // Dropping the reply channel stops the group.
-                    Err(error) => tracing::error!(
-                        queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, %error,
-                        "failed to decode snapshot; stopping the replica"
-                    ),
+                    Err(error) => self.report_format_error(error),
                 }
             }
+            RaftEvent::FetchBodies { key, reply_to } => replica.fetch_for_transfer(key, reply_to),
             RaftEvent::Purged(index) => replica.on_purged(cx, self.proxy.spec.id, index),
             RaftEvent::Compacted { compaction, positions } => {
                 replica.on_compaction_stored(cx, self.proxy.spec.id, &compaction, &positions);
@@ -348,6 +354,20 @@ impl QuorumQueue {
             }
         }
         None
+    }
+
+    /// Must precede the stop of the Raft group, which would otherwise request a replacement.
+    fn report_format_error(&self, error: FormatError) {
+        let spec = &self.proxy.spec;
+        if let (FormatError::UnsupportedVersion { .. }, Some(records)) = (error, &self.records) {
+            records.mark_outdated();
+            tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error,
+                "halting the local quorum queue member, which keeps its data and is not replaced; \
+                 upgrade this node");
+        } else {
+            tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error,
+                "failed to decode replicated state; stopping the replica");
+        }
     }
 
     fn on_bodies(

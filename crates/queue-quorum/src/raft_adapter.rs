@@ -77,6 +77,10 @@ impl StateMachine for RaftAdapter {
         self.body_index.lock().export(indexes)
     }
 
+    fn fetch_bodies(&self, key: u64, reply_to: oneshot::Sender<Vec<(u64, Bytes)>>) {
+        self.post(RaftEvent::FetchBodies { key, reply_to });
+    }
+
     fn snapshot_cost(&self) -> u64 {
         self.body_index.lock().live_messages() * SNAPSHOT_COST_PER_MESSAGE
     }

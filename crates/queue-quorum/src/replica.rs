@@ -16,7 +16,7 @@ pub mod compaction;
 mod dead_letter;
 mod fetch;
 mod read;
-mod snapshot;
+pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;
 
@@ -782,6 +782,11 @@ impl Replica {
         for (seq, read_ahead_limit) in needed.chain(ahead.map(|seq| (seq, Some(read_ahead_limit))))
         {
             if self.bodies.get(seq).is_some() || self.fetch.contains(seq) {
+                continue;
+            }
+            if body_index.locate(seq).is_none() && self.is_live(seq) {
+                // Journal recovery has dropped the record as corrupt.
+                self.fetch.require(seq, cx.now);
                 continue;
             }
             let size = self.machine.queue().message_meta(seq).map_or(0, |meta| meta.size());

@@ -24,7 +24,8 @@ pub trait ReplicaHost: QueueTransport {
     /// The newest queue state machine version that a connected node supports.
     fn max_machine_version(&self, node: NodeId) -> Option<u8>;
 
-    /// Stops the local replica of a queue after a fatal error, until the node restarts.
+    /// Stops the local replica of a queue at an entry that needs a newer release. The replica keeps
+    /// its data and resumes when the node is upgraded.
     fn halt_replica(&self, queue: QueueId);
 
     /// The grace period: how long the consumers of an unreachable node keep their unsettled
@@ -81,6 +82,8 @@ pub struct ReplicaSpec {
     /// Lifecycle stage of the member. A replica that has run before must not start without its
     /// data.
     pub stage: MemberStage,
+    /// Whether the local metadata lists no other member.
+    pub is_only_member: bool,
     /// The group address.
     pub group: GroupId,
     /// The members to bootstrap with if the journal has no data for the group.
@@ -122,6 +125,7 @@ mod tests {
             name: "q".into(),
             stream,
             stage,
+            is_only_member: false,
             group,
             initial_members,
             initial_leader,

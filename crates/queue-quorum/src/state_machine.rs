@@ -136,6 +136,14 @@ impl QueueStateMachine {
         }
     }
 
+    /// Replaces the queue with a salvaged one, which has no consumers or unsettled messages.
+    pub(crate) fn with_queue(mut self, queue: Queue, last_seq: Seq) -> Self {
+        self.subscriptions.clear();
+        self.cancelled.clear();
+        self.gets.clear();
+        Self { queue, last_seq, is_new: false, ..self }
+    }
+
     /// The effective state machine version of the group.
     pub(crate) fn version(&self) -> u8 {
         self.version
@@ -254,6 +262,9 @@ impl QueueStateMachine {
                 self.apply_command(sender, 0, command, outputs);
             }
             return;
+        }
+        if commands.is_empty() {
+            self.dedup.skip_to(sender, first);
         }
         let mut gap = None;
         let mut last_applied = None;

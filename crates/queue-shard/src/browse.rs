@@ -39,6 +39,17 @@ pub struct BrowseBatch {
     pub now: Timestamp,
 }
 
+impl BrowseBatch {
+    /// Adds bodies to their entries.
+    pub fn fill(&mut self, bodies: impl IntoIterator<Item = (Seq, Option<Message>)>) {
+        for (seq, message) in bodies {
+            if let Ok(index) = self.entries.binary_search_by_key(&seq, |entry| entry.seq) {
+                self.entries[index].message = message;
+            }
+        }
+    }
+}
+
 /// One message of a [`BrowseBatch`].
 #[derive(Debug)]
 pub struct BrowseEntry {
@@ -83,11 +94,7 @@ impl BrowseRequest {
         mut batch: BrowseBatch,
         bodies: impl IntoIterator<Item = (Seq, Option<Message>)>,
     ) {
-        for (seq, message) in bodies {
-            if let Ok(index) = batch.entries.binary_search_by_key(&seq, |entry| entry.seq) {
-                batch.entries[index].message = message;
-            }
-        }
+        batch.fill(bodies);
         send_reply(self.reply_tx, batch);
     }
 }

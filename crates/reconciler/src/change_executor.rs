@@ -141,6 +141,9 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         self.validate(id, local_id, MemberChange::Delete { force: true })?;
         let _guard = self.try_lock(id).ok_or(MemberError::ChangeInProgress)?;
         let queue = self.queue(id)?;
+        if self.backend.can_salvage(id) {
+            return self.shrink_to_lost_member(&queue).await;
+        }
         // Initial members qualify: an unused queue has only its bootstrap state, which they all
         // share.
         let is_eligible = |member: &&Member| {
@@ -172,7 +175,32 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             voters = voters.len(), running,
             "force-shrinking quorum queue to the local member"
         );
-        let command = Command::ForceShrink(MemberRef::new(id, &member));
+        self.commit_forced_shrink(id, &member).await
+    }
+
+    /// A lost replica has no Raft status, so the member records stand in for the voters.
+    async fn shrink_to_lost_member(&self, queue: &Queue) -> MemberChangeResult {
+        let local = queue.member(self.backend.local_id()).ok_or(MemberError::NoLocalMember)?;
+        let (mut running, mut voters) = (0, 0);
+        for member in &queue.members {
+            if member.stage == MemberStage::Unstarted {
+                continue;
+            }
+            let is_running = member.node != local.node
+                && member.stage != MemberStage::Lost
+                && self.backend.is_up(member.node)
+                && !self.backend.is_replica_unhealthy(queue.id, member.node).await;
+            running += usize::from(is_running);
+            voters += 1;
+        }
+        if running * 2 > voters {
+            return Err(MemberError::HasQuorum { running, voters });
+        }
+        self.commit_forced_shrink(queue.id, local).await
+    }
+
+    async fn commit_forced_shrink(&self, id: QueueId, member: &Member) -> MemberChangeResult {
+        let command = Command::ForceShrink(MemberRef::new(id, member));
         self.backend.submit(command).await.map_err(unavailable_error)?;
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         while !self.leader_status(id).is_ok_and(|status| status.members.len() == 1) {

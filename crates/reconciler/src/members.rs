@@ -75,8 +75,11 @@ impl MembershipService {
         queues: Arc<NodeClusterHandle>,
         triggers: Arc<Triggers>,
     ) -> Self {
-        let backend =
-            NodeBackend { cluster: Arc::clone(&cluster), metadata: Arc::clone(&metadata) };
+        let backend = NodeBackend {
+            cluster: Arc::clone(&cluster),
+            metadata: Arc::clone(&metadata),
+            replicas: queues.replicas.clone(),
+        };
         Self { cluster, metadata, queues, triggers, executor: ChangeExecutor::new(backend) }
     }
 

@@ -17,6 +17,7 @@ use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
+use queue_quorum::local_replicas::LocalReplicas;
 use raft::change::MembershipChange;
 use raft::group::GroupId;
 use raft::host::GroupError;
@@ -62,6 +63,11 @@ pub trait MembershipBackend: Send + Sync + 'static {
     /// Submits a metadata command and waits until it is applied locally.
     fn submit(&self, command: Command) -> impl Future<Output = Result<Outcome, Refusal>> + Send;
 
+    /// Returns whether the local replica of a queue is lost but has records to salvage.
+    fn can_salvage(&self, _queue: QueueId) -> bool {
+        false
+    }
+
     /// Reads the whole local replica of a queue. The default suits storage that cannot be damaged.
     fn verify_replica(&self, _queue: QueueId) -> impl Future<Output = io::Result<()>> + Send {
         std::future::ready(Ok(()))
@@ -83,6 +89,7 @@ pub trait MembershipBackend: Send + Sync + 'static {
 pub(crate) struct NodeBackend {
     pub(super) cluster: Arc<Cluster>,
     pub(super) metadata: Arc<MetadataStore>,
+    pub(super) replicas: LocalReplicas,
 }
 
 impl MembershipBackend for NodeBackend {
@@ -124,6 +131,10 @@ impl MembershipBackend for NodeBackend {
 
     async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
         self.metadata.submit(command).await
+    }
+
+    fn can_salvage(&self, queue: QueueId) -> bool {
+        self.replicas.can_salvage(queue)
     }
 
     async fn verify_replica(&self, queue: QueueId) -> io::Result<()> {

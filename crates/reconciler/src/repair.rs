@@ -95,6 +95,7 @@ async fn repair_replicas(members: &MembershipService) {
                 // Change recovery on the leader replaces a member that is recorded as lost.
                 Some(member)
                     if streams.remove(&member.stream)
+                        && members.cluster.host.recheck_damage(member.stream)
                         && member.stage != MemberStage::Lost
                         && !replaced_at.contains_key(&queue.id) =>
                 {
@@ -189,6 +190,12 @@ async fn repair_member(
                     Err(_) => {}
                 }
             }
+            // Once a snapshot covers a damaged entry, a restart needs at most its bodies.
+            RepairStep::Keep
+                if previous != Some(step) && others.values().all(|other| other.damaged) =>
+            {
+                drop(host.rewrite_log(group).await);
+            }
             RepairStep::Keep | RepairStep::NoMajority => {}
         }
         false
@@ -201,13 +208,12 @@ fn log_step(queue: &Queue, step: RepairStep) {
         RepairStep::TransferLeadership(_) => "transferring leadership to an intact member",
         RepairStep::Replace => "replacing it with a copy from the leader",
         RepairStep::Keep if queue.members.len() == 1 => {
-            "it is the only member, so a restart can lose the whole queue. Before restarting this \
-             node, consume or back up the messages, then delete and declare the queue again"
+            "it is the only member, so the messages in the damaged records may be lost"
         }
         RepairStep::Keep => {
             "it keeps voting until the other members are a majority with an intact leader; start \
              their nodes, or run `leveretctl add_member` if the queue has fewer than three members. \
-             If every member is damaged, consume the queue, then delete and declare it again"
+             If every member is damaged, each recovers once its damaged messages are consumed"
         }
         RepairStep::NoMajority => return log_no_majority(queue),
     };
@@ -224,7 +230,8 @@ fn log_no_majority(queue: &Queue) {
         "quorum queue has no majority of intact members; start any stopped nodes. If that does not \
          help, find the intact member with the longest log with `leveretctl quorum_status --vhost \
          '{vhost}' '{name}'` and run `leveretctl force_shrink --vhost '{vhost}' '{name}' NODE \
-         --force`, or delete the queue if there is none"
+         --force`. If no member is intact, that command salvages the readable messages of a lost \
+         member; restart the node of a failed member first"
     );
 }
 

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
+use e2e::ctl::leveretctl;
 use e2e::http::Api;
 use e2e::pair::SYNC_TIMEOUT;
 use e2e::table;
@@ -101,4 +102,82 @@ fn classic_queue_of_a_wiped_node_returns_empty_with_its_bindings() {
         json!({"properties": {}, "routing_key": "", "payload": BODY, "payload_encoding": "string"});
     assert_eq!(cluster.api(0).post("exchanges/%2F/amq.fanout/publish", &message).status, 200);
     assert_eq!(cluster.channel(2).await_get(1, "q").text(), BODY);
+}
+
+/// Publishes each body in a log entry of its own.
+fn publish_each(cluster: &Cluster, node: usize, bodies: &[&str]) {
+    let mut client = cluster.channel(node);
+    client.confirm_select(1).unwrap();
+    for body in bodies {
+        client.publish_to_queue(1, "q", *body).unwrap();
+        client.collect_confirms(1, 1).unwrap();
+    }
+}
+
+#[test]
+fn only_member_keeps_the_messages_around_a_damaged_entry() {
+    for crashes in [false, true] {
+        let mut cluster = ClusterBuilder::new().set("journal.scrub_rate", "0").start();
+        let arguments = json!({"x-queue-type": "quorum", "x-quorum-initial-group-size": 1});
+        let queue = json!({"durable": true, "arguments": arguments});
+        assert_eq!(cluster.api(0).put("queues/%2F/q", &queue).status, 201);
+        // Node 1 keeps running, so its command numbers are ahead of the salvaged queue.
+        cluster.await_available(1, "q");
+        publish_each(&cluster, 1, &["before", BODY, "after"]);
+        corrupt(&cluster, 0, BODY);
+        if crashes {
+            cluster.kill(0);
+            cluster.start(0);
+        } else {
+            cluster.node(0).restart();
+        }
+        cluster.await_depth(1, "q", 2);
+        assert_eq!(cluster.api(0).get("health/checks/journal-integrity").status, 503);
+        publish_each(&cluster, 1, &["new"]);
+        cluster.node(0).restart();
+        cluster.await_depth(0, "q", 3);
+        let mut client = cluster.channel(0);
+        for body in ["before", "after", "new"] {
+            assert_eq!(client.await_get(1, "q").text(), body);
+        }
+    }
+}
+
+#[test]
+fn force_shrink_salvages_a_queue_whose_members_are_all_damaged() {
+    let mut cluster = start_with_message(ClusterBuilder::new().set("journal.scrub_rate", "0"));
+    publish_each(&cluster, 0, &["after"]);
+    (0..3).for_each(|node| corrupt(&cluster, node, BODY));
+    for node in 0..3 {
+        cluster.node(node).stop();
+    }
+    (0..3).for_each(|node| cluster.spawn(node));
+    cluster.await_formed();
+    await_log(&cluster, "salvages the readable messages");
+    until_some_within(SYNC_TIMEOUT, "the health check fails", || {
+        (cluster.api(0).get("health/checks/journal-integrity").status == 503).then_some(())
+    });
+    until_some_within(SYNC_TIMEOUT, "the queue is salvaged", || {
+        let output = leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
+        (output.code == 0).then_some(())
+    });
+    assert_eq!(cluster.channel(1).await_get(1, "q").text(), "after");
+}
+
+#[test]
+fn backup_fetches_a_damaged_body_from_another_member() {
+    let mut cluster = start_with_message(ClusterBuilder::new().set("journal.scrub_rate", "0"));
+    publish_each(&cluster, 0, &["the second message"]);
+    // The next leader has no cached bodies, and cannot read one of the two.
+    corrupt(&cluster, 1, BODY);
+    corrupt(&cluster, 2, "the second message");
+    until_some_within(SYNC_TIMEOUT, "node 1 has both messages", || {
+        let bytes = fs::read(cluster.nodes[1].directory.join("journal/00000001.seg")).unwrap();
+        bytes.windows(18).any(|window| window == b"the second message").then_some(())
+    });
+    cluster.kill(0);
+    cluster.await_depth(1, "q", 2);
+    let path = cluster.node(1).temp_dir().join("backup");
+    let output = leveretctl(&cluster.api(1), &["backup", path.to_str().unwrap()]);
+    assert!(output.stdout.contains("messages\t2\n"), "{output:?}");
 }

@@ -246,6 +246,23 @@ pub(super) fn counters(node: &Node) -> GlobalCounters {
     }
 }
 
+/// Names a quorum queue whose local member needs repair.
+fn describe_damaged_member(node: &Node) -> Option<String> {
+    let streams = node.cluster.host.damaged_streams().to_set();
+    if streams.is_empty() {
+        return None;
+    }
+    let (state, local_id) = (node.router.state(), node.cluster.local.node);
+    let queue = state.all_queues().find(|queue| {
+        queue.member(local_id).is_some_and(|member| streams.contains(&member.stream))
+    })?;
+    Some(format!(
+        "this node's member of queue '{}' in vhost '{}' is damaged; the node's log names the next \
+         step",
+        queue.name, queue.vhost
+    ))
+}
+
 pub(super) fn node_stats(node: &Node) -> NodeStats {
     let config = &node.config;
     let usage = *node.usage.borrow();
@@ -290,7 +307,8 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         .map(str::to_owned)
         .to_vec(),
         default_queue_type: "classic".to_owned(),
-        journal_loss: journal_pair::loss_log::unacknowledged(&config.data_dir),
+        journal_loss: journal_pair::loss_log::unacknowledged(&config.data_dir)
+            .or_else(|| describe_damaged_member(node)),
         cluster_mismatch: node.cluster.is_foreign(),
         auth,
         http_auth,

@@ -566,3 +566,34 @@ async fn unsupported_version_halts_all_replicas() {
         );
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn snapshot_transfer_fetches_a_damaged_16_mib_body() {
+    let (group, away) = (GroupId::from(QUEUE), NodeId(3));
+    let mut cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    let leader = cluster.leader(QUEUE).await;
+    let status = || leader.host().status(group).expect("the group is running");
+    cluster.kill(away).await;
+    let mut body = b"a huge body".to_vec();
+    body.resize(16 << 20, 7);
+    let client = leader.client();
+    client.publish(QUEUE, 0, &body);
+    client.wait_for_confirms(1).await;
+    leader.host().take_snapshot(group).await.expect("the group is running");
+    wait_until(|| status().purged.is_some()).await;
+    assert!(cluster.corrupt(leader.local.node, b"a huge body") > 0);
+
+    cluster.restart(2).await;
+    let leader = cluster.leader(QUEUE).await;
+    publish(leader, 0..1).await;
+    cluster.wait_caught_up(QUEUE, away).await;
+    leader.host().transfer_leadership(group, away).await.expect("the member has caught up");
+    cluster.nodes()[2].wait_for_leadership(QUEUE, &[1, 2, 3].map(NodeId)).await;
+    cluster.take_received_bytes(away);
+    let GetResult::Message { message, .. } = cluster.nodes()[2].client().get(QUEUE).await else {
+        panic!("expected a message");
+    };
+    assert!(message.body() == body, "the body has changed");
+    assert!(cluster.take_received_bytes(away) < body.len(), "the body was stored locally");
+}

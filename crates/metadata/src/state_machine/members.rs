@@ -90,10 +90,8 @@ impl State {
                 quoted::queue(&queue.vhost, &queue.name)
             )));
         };
-        if !matches!(
-            member.stage,
-            MemberStage::Initial | MemberStage::Started | MemberStage::SoleSurvivor
-        ) {
+        // A lost member's node has checked that it has records to salvage.
+        if member.stage == MemberStage::Unstarted {
             return Err(Refusal::precondition(format!(
                 "the member of {} on node {} has no data to recover from",
                 quoted::queue(&queue.vhost, &queue.name),

@@ -1,11 +1,15 @@
 //! Reads the messages of a quorum queue without changing them.
 
+use std::sync::Arc;
+
 use model::id::QueueId;
 use queue_shard::browse::BrowseRequest;
+use queue_shard::command::{Batch, Command};
 use queue_shard::context::ShardContext;
 
 use super::Replica;
 use super::read::{MAX_READ_BYTES, ReadBatch};
+use crate::queue::QuorumEvent;
 
 impl Replica {
     /// Serves the request on the leader, and drops it on a follower.
@@ -22,6 +26,15 @@ impl Replica {
         drop(body_index);
         batch.entries.truncate(count);
         let (locations, _) = reads.finish();
-        self.read_in_background(cx, queue, locations, move |bodies| request.reply(batch, bodies));
+        let inbox = Arc::clone(&cx.inbox);
+        self.read_in_background(cx, queue, locations, move |bodies| {
+            batch.fill(bodies);
+            if batch.entries.iter().all(|entry| entry.message.is_some()) {
+                request.reply(batch, []);
+            } else {
+                let event = QuorumEvent::BrowseIncomplete { request, batch };
+                inbox.post(Batch::single(Command::internal(queue, event)));
+            }
+        });
     }
 }

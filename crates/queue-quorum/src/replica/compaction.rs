@@ -50,7 +50,7 @@ impl Replica {
         self.start_read(cx, queue, locations, true, memory);
     }
 
-    fn live_messages(&self, first: Seq, count: u32) -> impl Iterator<Item = Seq> + '_ {
+    pub(super) fn live_messages(&self, first: Seq, count: u32) -> impl Iterator<Item = Seq> + '_ {
         (first.0..first.0 + u64::from(count)).map(Seq).filter(|seq| self.is_live(*seq))
     }
 

@@ -7,34 +7,61 @@
 //! ```
 //!
 //! A message is discarded only after every other member has reported it missing. While a member is
-//! unreachable, the message and the deliveries behind it wait.
+//! unreachable, the message and the deliveries behind it wait. Browsing and snapshot transfers
+//! fetch bodies too, but never cause a discard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use bytes::{Bytes, BytesMut};
 use model::id::{NodeId, Seq};
 use model::message::Message;
 use model::time::Timestamp;
 use queue_rpc::command::{QueueCommand, SeqRange};
-use queue_shard::command::Settlement;
+use queue_rpc::response::{QueueEvent, Reply};
+use queue_shard::browse::{BrowseBatch, BrowseRequest};
+use queue_shard::command::{Settlement, send_reply};
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
 use queue_shard::spec::QueueSpec;
+use tokio::sync::oneshot;
 
 use super::read::{MAX_READ_BYTES, ReadBatch};
 use super::{CachedBody, MAX_READ_MESSAGES, Outgoing, Replica};
 use crate::body_fetch::{FetchedBody, build_response};
+use crate::body_index::{decode_body_key, encode_body_key};
 use crate::replica_host::ReplicaHost;
 
 /// Delay before the next request when no replica is reachable or a response brought no progress.
 const FETCH_RETRY_DELAY_MS: u64 = 1_000;
 const FETCH_TIMEOUT_MS: u64 = 10_000;
+/// The timeout grows with the largest requested message, at this rate.
+const MIN_BYTES_PER_MS: u64 = 1_000;
+
+/// An operation other than a delivery that waits for fetched bodies.
+#[derive(Debug)]
+enum Reader {
+    Browse(BrowseRequest, BrowseBatch),
+    Transfer(oneshot::Sender<Vec<(u64, Bytes)>>),
+}
+
+impl Reader {
+    fn is_cancelled(&self) -> bool {
+        match self {
+            Self::Browse(request, _) => request.reply_tx.is_closed(),
+            Self::Transfer(reply_to) => reply_to.is_closed(),
+        }
+    }
+}
 
 /// The leader's outstanding body fetches.
 #[derive(Debug, Default)]
 pub(super) struct FetchState {
     /// For each body, the nodes that have reported it missing.
     bodies: BTreeMap<Seq, BTreeSet<NodeId>>,
+    /// The subset of `bodies` that deliveries or dead letters need.
+    required: BTreeSet<Seq>,
+    readers: Vec<(Vec<Seq>, Reader)>,
     /// The node whose response is awaited.
     in_flight: Option<NodeId>,
     /// The node that was asked last, for round-robin selection.
@@ -45,7 +72,14 @@ pub(super) struct FetchState {
 
 impl FetchState {
     pub(super) fn contains(&self, seq: Seq) -> bool {
-        self.bodies.contains_key(&seq)
+        self.required.contains(&seq)
+    }
+
+    /// Schedules the fetch of a body, which is discarded if no member has it.
+    pub(super) fn require(&mut self, seq: Seq, now: Timestamp) {
+        self.bodies.entry(seq).or_default();
+        self.required.insert(seq);
+        self.deadline.get_or_insert(now);
     }
 
     pub(super) fn deadline(&self) -> Option<Timestamp> {
@@ -71,9 +105,69 @@ impl Replica {
              node's disk)"
         );
         for seq in unreadable {
-            self.fetch.bodies.entry(seq).or_default();
+            self.fetch.require(seq, cx.now);
         }
+        self.expire_fetch_timer(cx.now);
         self.poll_fetch(cx, host, spec);
+    }
+
+    /// Replies to `request` once the bodies that `batch` lacks are fetched or known to be missing.
+    pub(crate) fn fetch_for_browse(&mut self, request: BrowseRequest, batch: BrowseBatch) {
+        let missing = batch.entries.iter().filter(|entry| entry.message.is_none());
+        let seqs = missing.map(|entry| entry.seq).collect();
+        self.add_reader(seqs, Reader::Browse(request, batch));
+    }
+
+    /// See [`raft::api::StateMachine::fetch_bodies`].
+    pub(crate) fn fetch_for_transfer(
+        &mut self,
+        key: u64,
+        reply_to: oneshot::Sender<Vec<(u64, Bytes)>>,
+    ) {
+        let (first, is_container) = decode_body_key(key);
+        let count = if is_container { self.body_index.lock().count(first).unwrap_or(0) } else { 1 };
+        let seqs = self.live_messages(first, count).collect();
+        self.add_reader(seqs, Reader::Transfer(reply_to));
+    }
+
+    fn add_reader(&mut self, seqs: Vec<Seq>, reader: Reader) {
+        if self.leader.is_none() {
+            return;
+        }
+        for seq in &seqs {
+            if self.bodies.get(*seq).is_none() {
+                self.fetch.bodies.entry(*seq).or_default();
+            }
+        }
+        self.fetch.readers.push((seqs, reader));
+    }
+
+    /// Replies to the readers whose fetches have ended.
+    fn complete_readers(&mut self) {
+        for (mut seqs, reader) in std::mem::take(&mut self.fetch.readers) {
+            if seqs.iter().any(|seq| self.fetch.bodies.contains_key(seq)) {
+                if !reader.is_cancelled() {
+                    self.fetch.readers.push((seqs, reader));
+                }
+                continue;
+            }
+            seqs.retain(|seq| self.is_live(*seq));
+            let cached = |seq: Seq| (seq, self.bodies.get(seq).map(|body| body.message.clone()));
+            let bodies = seqs.into_iter().map(cached);
+            match reader {
+                Reader::Browse(request, batch) => request.reply(batch, bodies),
+                Reader::Transfer(reply_to) => {
+                    let records = bodies.map(|(seq, message)| {
+                        let mut out = BytesMut::new();
+                        message?.encode_into(&mut out);
+                        Some((encode_body_key(seq, false), out.freeze()))
+                    });
+                    if let Some(records) = records.collect::<Option<Vec<_>>>() {
+                        send_reply(reply_to, records);
+                    }
+                }
+            }
+        }
     }
 
     /// Allows a new request once the deadline has passed.
@@ -93,7 +187,7 @@ impl Replica {
     ) {
         let Some(leader) = &self.leader else { return };
         if self.fetch.bodies.is_empty() {
-            return;
+            return self.complete_readers();
         }
         // Stop fetching messages that were released in the meantime.
         let (machine, fetch) = (&self.machine, &mut self.fetch);
@@ -104,10 +198,13 @@ impl Replica {
         let members = spec.placement.members().iter().map(|member| member.node);
         let others: BTreeSet<NodeId> = members.filter(|node| *node != local).collect();
         let lost = fetch.bodies.extract_if(.., |_, missing_on| missing_on.is_superset(&others));
-        let lost: BTreeSet<Seq> = lost.map(|(seq, _)| seq).collect();
+        let mut lost: BTreeSet<Seq> = lost.map(|(seq, _)| seq).collect();
+        lost.retain(|seq| fetch.required.contains(seq));
+        fetch.required.retain(|seq| fetch.bodies.contains_key(seq));
         if !lost.is_empty() {
             self.discard_unreadable(cx, spec, &lost);
         }
+        self.complete_readers();
         let fetch = &mut self.fetch;
         if fetch.in_flight.is_some() || fetch.deadline.is_some() || fetch.bodies.is_empty() {
             return;
@@ -125,7 +222,10 @@ impl Replica {
         match candidates.min_by_key(|(node, _)| (Some(*node) <= last_peer, *node)) {
             Some((node, seqs)) => {
                 (fetch.in_flight, fetch.last_peer) = (Some(node), Some(node));
-                fetch.deadline = Some(Timestamp(cx.now.0 + FETCH_TIMEOUT_MS));
+                let queue = self.machine.queue();
+                let sizes = seqs.iter().filter_map(|seq| Some(queue.message_meta(*seq)?.size()));
+                let timeout = FETCH_TIMEOUT_MS + sizes.max().unwrap_or(0) / MIN_BYTES_PER_MS;
+                fetch.deadline = Some(Timestamp(cx.now.0 + timeout));
                 host.fetch_bodies(node, spec.id, seqs);
             }
             None => fetch.deadline = Some(Timestamp(cx.now.0 + FETCH_RETRY_DELAY_MS)),
@@ -156,6 +256,8 @@ impl Replica {
             match fetched {
                 FetchedBody::Body(message) => {
                     self.fetch.bodies.remove(&seq);
+                    self.fetch.required.remove(&seq);
+                    self.bodies.remove(seq);
                     // This is the only local copy, so it must not be evicted.
                     self.bodies.insert(seq, CachedBody { message, journalled: false });
                 }
@@ -212,11 +314,14 @@ impl Replica {
     /// Discards messages that no replica can read.
     fn discard_unreadable(&mut self, cx: &ShardContext, spec: &QueueSpec, lost: &BTreeSet<Seq>) {
         let Some(leader) = &mut self.leader else { return };
-        let mut ranges = Vec::new();
+        let (mut ranges, mut gets) = (Vec::new(), Vec::new());
         leader.outgoing.retain(|outgoing| match outgoing.seq() {
             Some(seq) if lost.contains(&seq) => {
                 if let Outgoing::Deliver { consumer, .. } = outgoing {
                     ranges.push(SeqRange { holder: Some(*consumer), first: seq, last: seq });
+                } else if let Outgoing::GetDelivery(get) = outgoing {
+                    ranges.push(SeqRange { holder: None, first: seq, last: seq });
+                    gets.push((get.sender, get.number));
                 }
                 false
             }
@@ -231,6 +336,10 @@ impl Replica {
         if !ranges.is_empty() {
             let outcome = Settlement::Client(client_api::request::Outcome::Accept);
             leader.internal_commands.push(QueueCommand::Settle { ranges, outcome });
+        }
+        // The client repeats the request, and receives the next message.
+        for (sender, number) in gets {
+            self.push_event(spec.id, sender, QueueEvent::Reply { number, reply: Reply::Lost });
         }
     }
 }

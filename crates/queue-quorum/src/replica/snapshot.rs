@@ -9,7 +9,8 @@ use queue_shard::context::ShardContext;
 use raft::api::BodyRecord;
 
 use super::Replica;
-use crate::entry_span;
+use crate::body_index::BodyIndex;
+use crate::entry_span::{self, EntrySpan};
 use crate::state_machine::QueueStateMachine;
 
 impl Replica {
@@ -19,33 +20,47 @@ impl Replica {
         if self.stop_reason.is_some() {
             return None;
         }
-        let mut out = BytesMut::new();
-        out.put_u8(self.machine.version());
-        let machine = self.machine.encode();
-        command::put_bytes(&mut out, &machine);
-        command::put_bytes(&mut out, &entry_span::encode(self.body_index.lock().spans()));
-        Some(out.freeze())
+        Some(encode(&self.machine, self.body_index.lock().spans()))
     }
 
     /// Replaces the state with a snapshot whose bodies are in `records` or already indexed.
     pub(crate) fn install_snapshot(
         &mut self,
         cx: &mut ShardContext,
-        mut state: Bytes,
+        state: Bytes,
         records: Vec<BodyRecord>,
     ) -> Result<(), FormatError> {
         self.step_down();
         let max_version = self.machine.max_version();
-        version::check(state.try_get_u8()?, max_version)?;
-        let machine = QueueStateMachine::decode(command::take_bytes(&mut state)?, max_version)?;
-        let spans = entry_span::decode(&command::take_bytes(&mut state)?, machine.last_seq())
-            .ok_or(DecodeError("invalid list of log entries"))?;
-        let is_live = |seq| machine.queue().message_meta(seq).is_some();
-        self.body_index.lock().install(&spans, records, machine.queue().live_seqs(), is_live)?;
-        self.machine = machine;
+        self.machine = decode(state, max_version, records, &mut self.body_index.lock())?;
         self.bodies = BodyCache::default();
         self.report_stats(cx);
         self.stop_reason = None;
         Ok(())
     }
+}
+
+pub(crate) fn encode(machine: &QueueStateMachine, spans: impl Iterator<Item = EntrySpan>) -> Bytes {
+    let mut out = BytesMut::new();
+    out.put_u8(machine.version());
+    let machine = machine.encode();
+    command::put_bytes(&mut out, &machine);
+    command::put_bytes(&mut out, &entry_span::encode(spans));
+    out.freeze()
+}
+
+/// Decodes a snapshot and rebuilds `body_index` for it.
+pub(crate) fn decode(
+    mut state: Bytes,
+    max_version: u8,
+    records: Vec<BodyRecord>,
+    body_index: &mut BodyIndex,
+) -> Result<QueueStateMachine, FormatError> {
+    version::check(state.try_get_u8()?, max_version)?;
+    let machine = QueueStateMachine::decode(command::take_bytes(&mut state)?, max_version)?;
+    let spans = entry_span::decode(&command::take_bytes(&mut state)?, machine.last_seq())
+        .ok_or(DecodeError("invalid list of log entries"))?;
+    let is_live = |seq| machine.queue().message_meta(seq).is_some();
+    body_index.install(&spans, records, machine.queue().live_seqs(), is_live)?;
+    Ok(machine)
 }

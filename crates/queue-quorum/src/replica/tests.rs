@@ -309,3 +309,18 @@ fn new_leader_proposes_missed_settings() {
     replica.become_leader(Timestamp(1), 5, &with_max_length(3));
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "the settings are up to date");
 }
+
+#[test]
+fn empty_batch_skips_lost_commands() {
+    let mut machine = QueueStateMachine::new(LATEST);
+    for skips in [false, true] {
+        let mut entry = BytesMut::new();
+        command::begin_entry(&mut entry, LATEST, Timestamp(1));
+        if skips {
+            command::write_batch(&mut entry, LOST_BOOT, 9, std::iter::empty());
+        }
+        command::write_batch(&mut entry, LOST_BOOT, 9, std::iter::once(&consume(LOST_BOOT, 1)));
+        machine.apply(entry.freeze(), &mut Vec::new()).expect("valid entry");
+        assert_eq!(machine.subscriptions().len(), usize::from(skips));
+    }
+}

@@ -563,7 +563,7 @@ impl TestNode {
         let log = Arc::clone(&journal) as Arc<dyn journal::handle::JournalHandle>;
         let options = Options::new(local.node).with_segment_bytes(SEGMENT_BYTES);
         let host = Host::new(options, Arc::clone(&log), watermark, Arc::new(transport));
-        let replicas = LocalReplicas::new(host.clone(), log);
+        let replicas = LocalReplicas::new(host.clone(), log, Arc::new(|_: &str| Ok(())));
         replicas.add_recovered(recovered);
         network.hosts.lock().insert(local.node, (host.clone(), Arc::clone(&shards)));
         let cluster = Arc::new(TestClusterHandle {

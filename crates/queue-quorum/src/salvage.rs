@@ -1,0 +1,181 @@
+//! Rebuilds a queue from the readable records of a damaged log.
+//!
+//! ```text
+//!  snapshot │ entries: replayed │ damaged entry │ entries: publishes copied under new numbers
+//! ```
+//!
+//! The damaged entry has used an unknown count of sequence numbers, so replaying later settlements
+//! could remove the wrong messages. Every later publish is therefore kept, and all messages are
+//! marked as delivered.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use bytes::Bytes;
+use client_api::request::Outcome;
+use model::id::Seq;
+use model::message::Message;
+use model::time::Timestamp;
+use queue_core::command::{Command, NewMessage};
+use queue_core::meta::MessageMeta;
+use queue_core::queue::Queue;
+use queue_core::settings::Settings;
+use queue_rpc::command::{self, PublishedMessage, QueueCommand};
+use queue_rpc::version::{self, FormatError};
+use queue_shard::command::Settlement;
+use queue_shard::router::Router;
+use raft::offline::LogEnd;
+use raft::salvage::StoredLog;
+
+use crate::body_index::{BodyIndex, decode_body_key, encode_body_key};
+use crate::entry_span::EntrySpan;
+use crate::replica::snapshot;
+use crate::state_machine::QueueStateMachine;
+
+/// Sequence numbers skipped, because clients may still settle those that lost entries assigned.
+const SEQ_GAP: u64 = 1 << 30;
+
+/// Rewrites `log` for a group with only the local member. Returns the number of messages.
+pub(crate) async fn salvage(log: &mut StoredLog) -> io::Result<usize> {
+    let mut machine = QueueStateMachine::new(version::LATEST);
+    let mut body_index = BodyIndex::default();
+    let mut next = LogEnd::default();
+    // Position of each record to copy, and whether it holds a whole entry.
+    let mut to_copy: Vec<(Seq, bool)> = Vec::new();
+    let bodies: BTreeMap<u64, Seq> = log.bodies().iter().copied().collect();
+    if let Some((end, state)) = log.read_snapshot().await? {
+        machine = snapshot::decode(state, version::LATEST, log.body_records(), &mut body_index)
+            .map_err(io::Error::other)?;
+        next = LogEnd { index: end.index + 1, ..end };
+    } else {
+        to_copy.extend(bodies.iter().map(|(key, position)| (*position, decode_body_key(*key).1)));
+    }
+    let mut entries = log.entries();
+    entries.retain(|entry| entry.index >= next.index);
+    for entry in entries {
+        if entry.index != next.index || entry.term < next.term {
+            to_copy.extend(entry.is_proposal.then_some((entry.position, true)));
+            continue;
+        }
+        if entry.is_proposal {
+            let Some(payload) = log.read(entry.position).await? else { continue };
+            let first = machine.last_seq().next();
+            let count = machine.apply(payload, &mut Vec::new()).map_err(io::Error::other)?;
+            let span = EntrySpan { index: entry.index, term: entry.term, first, count };
+            body_index.add_entry(span, entry.position);
+        }
+        next = LogEnd { term: entry.term, index: entry.index + 1 };
+    }
+
+    // An interrupted salvage leaves bodies behind, whose keys must not be used again.
+    let last_key = bodies.last_key_value().map_or(Seq(0), |(key, _)| decode_body_key(*key).0);
+    let mut found = FoundMessages::new(&machine, &body_index, last_key);
+    let mut spans: Vec<EntrySpan> = body_index.spans().collect();
+    let mut end = log.unused_id();
+    for (position, is_entry) in to_copy {
+        let Some(payload) = log.read(position).await? else { continue };
+        let first = found.last_seq.next();
+        match found.add_record(payload.clone(), is_entry) {
+            Ok(()) | Err(FormatError::Malformed(_)) => {}
+            Err(error) => return Err(io::Error::other(error)),
+        }
+        let count = u32::try_from(found.last_seq.0 + 1 - first.0).map_err(io::Error::other)?;
+        if count > 0 {
+            log.store_body(encode_body_key(first, is_entry), payload).await?;
+            spans.push(EntrySpan { index: end.index, term: end.term, first, count });
+            end.index += 1;
+        }
+    }
+    let FoundMessages { mut queue, messages, last_seq, .. } = found;
+    for (seq, meta) in &messages {
+        queue.restore_message(*seq, &meta.encode(), true).map_err(io::Error::other)?;
+    }
+    let state = snapshot::encode(&machine.with_queue(queue, last_seq), spans.into_iter());
+    log.replace(end, &state).await?;
+    Ok(messages.len())
+}
+
+/// The messages of the rebuilt queue.
+struct FoundMessages {
+    /// An empty queue with the latest known settings.
+    queue: Queue,
+    messages: BTreeMap<Seq, MessageMeta>,
+    /// The messages up to this number have their original numbers.
+    last_replayed: Seq,
+    last_seq: Seq,
+}
+
+impl FoundMessages {
+    fn new(machine: &QueueStateMachine, body_index: &BodyIndex, last_key: Seq) -> Self {
+        let stored =
+            machine.queue().browse(Seq(0)).filter(|(seq, ..)| body_index.locate(*seq).is_some());
+        Self {
+            queue: Queue::new(machine.queue().settings().clone(), machine.timestamp()),
+            messages: stored.map(|(seq, meta, _)| (seq, meta)).collect(),
+            last_replayed: machine.last_seq(),
+            last_seq: Seq(machine.last_seq().max(last_key).0 + SEQ_GAP),
+        }
+    }
+
+    fn add_record(&mut self, payload: Bytes, is_entry: bool) -> Result<(), FormatError> {
+        if !is_entry {
+            let message = Message::decode(payload)?;
+            let priority = Router::delivery_options(&message).priority;
+            let publish =
+                PublishedMessage { persistent: true, priority, ttl: None, restored: None, message };
+            // The time of the publish is unknown.
+            self.add_publish(Timestamp(0), &publish).expires_at = None;
+            return Ok(());
+        }
+        let (timestamp, batches) = command::read_entry(payload, version::LATEST)?;
+        for mut batch in batches {
+            while let Some(command) = batch.next_command() {
+                self.add_command(timestamp, command);
+            }
+        }
+        Ok(())
+    }
+
+    fn add_command(&mut self, timestamp: Timestamp, command: QueueCommand) {
+        match command {
+            QueueCommand::Publish(publish) => {
+                self.add_publish(timestamp, &publish);
+            }
+            QueueCommand::Invalid { is_publish: true, .. } => self.last_seq = self.last_seq.next(),
+            QueueCommand::Settle {
+                ranges,
+                outcome: Settlement::AutoAck | Settlement::Client(Outcome::Accept),
+            } => {
+                for range in ranges {
+                    let settled = range.first..=range.last.min(self.last_replayed);
+                    if !settled.is_empty() {
+                        self.messages.extract_if(settled, |_, _| true).for_each(drop);
+                    }
+                }
+            }
+            QueueCommand::Configure(settings) => {
+                if let Ok(settings) = Settings::decode(&settings) {
+                    self.queue.apply(timestamp, Command::Configure(settings), &mut Vec::new());
+                }
+            }
+            _ => {}
+        }
+    }
+
+    fn add_publish(
+        &mut self,
+        timestamp: Timestamp,
+        publish: &PublishedMessage,
+    ) -> &mut MessageMeta {
+        self.last_seq = self.last_seq.next();
+        let message = NewMessage {
+            seq: self.last_seq,
+            bytes: u32::try_from(publish.message.body().len()).unwrap_or(u32::MAX),
+            properties_bytes: publish.message.properties().len(),
+            priority: publish.priority,
+            ttl: publish.ttl,
+            restored: publish.restored,
+        };
+        self.messages.entry(message.seq).or_insert(self.queue.initial_meta(timestamp, &message))
+    }
+}
