@@ -15,6 +15,7 @@ pub mod codec;
 pub mod content;
 pub mod ctl;
 pub mod exposition;
+pub mod golden;
 pub mod hanging_disk;
 pub mod hibernation;
 pub mod http;

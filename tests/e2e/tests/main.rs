@@ -22,6 +22,7 @@ mod durability;
 mod extensions;
 mod failover;
 mod formation;
+mod golden;
 mod http;
 mod identity;
 mod input_limits;

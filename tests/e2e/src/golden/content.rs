@@ -1,0 +1,238 @@
+//! The definitions and messages in a golden archive.
+//!
+//! The checks run against every release. Put new content into new queues, and check those only if
+//! the archive's definitions list them.
+
+use std::time::UNIX_EPOCH;
+
+use serde_json::{Value, json};
+
+use crate::client::Client;
+use crate::client::connect::ConnectOptions;
+use crate::client::topology::DURABLE;
+use crate::cluster::{Cluster, quorum_arguments};
+use crate::codec::{self, Table};
+use crate::content::{Delivery, Properties};
+use crate::http::{Api, HttpResponse};
+use crate::table;
+use crate::wait::until;
+
+/// Prefixes of the queue names.
+const KINDS: [&str; 3] = ["classic", "quorum", "journal"];
+/// Suffixes of the queues with a message in each state. The quorum queues differ in whether these
+/// states are recovered from a Raft snapshot or from the log.
+const HISTORIES: [&str; 2] = ["snapshot", "log"];
+/// Ten years, the longest TTL that the broker accepts.
+const TTL_SECONDS: u64 = 315_360_000;
+
+fn arguments(kind: &str) -> Table {
+    match kind {
+        "quorum" => quorum_arguments(),
+        "journal" => table! { "x-max-priority" => 9, "x-journal" => "j" },
+        _ => table! { "x-max-priority" => 9 },
+    }
+}
+
+fn properties(id: &str) -> Properties {
+    Properties {
+        headers: Some(table! { "origin" => "golden" }),
+        content_type: Some("text/plain".into()),
+        message_id: Some(id.into()),
+        priority: Some(if id == "urgent" { 9 } else { 1 }),
+        expiration: (id == "expiring").then(|| (TTL_SECONDS * 1000).to_string()),
+        timestamp: Some(1_700_000_000),
+        ..Properties::persistent()
+    }
+}
+
+fn body(id: &str) -> String {
+    id.repeat(if id == "shared" { 20_000 } else { 1 })
+}
+
+fn now_seconds() -> u64 {
+    UNIX_EPOCH.elapsed().expect("the clock is past 1970").as_secs()
+}
+
+#[track_caller]
+fn assert_success(response: &HttpResponse) {
+    assert!(response.status < 300, "{}", response.text());
+}
+
+fn publish(client: &mut Client, exchange: &str, key: &str, id: &str) {
+    client.open_channel(2).expect("open channel");
+    client.confirm_select(2).expect("enable confirms");
+    client.publish(2, exchange, key, &properties(id), body(id)).expect("publish");
+    assert_eq!(client.collect_confirms(2, 1).expect("confirm").acked(), [1], "{id} to {key}");
+    client.close_channel(2).expect("close channel");
+}
+
+/// Writes the content, and returns the client that holds the unacknowledged messages.
+pub(super) fn write(cluster: &Cluster) -> Client {
+    let api = cluster.api(0);
+    assert_success(&api.call("POST", "definitions", Some(include_str!("definitions.json"))));
+    // Half a segment of log triggers a metadata snapshot. Later declarations form the log's tail.
+    for round in 0..20_u32 {
+        let filler = json!({ "value": (round % 10).to_string().repeat(30_000) });
+        assert_success(&api.put("global-parameters/filler", &filler));
+    }
+    assert_success(&api.delete("global-parameters/filler"));
+    assert_success(&api.put("global-parameters/written_at", &json!({ "value": now_seconds() })));
+
+    let mut client = cluster.channel(0);
+    for kind in KINDS {
+        let (dead, ttl) = (format!("{kind}-dead"), format!("{kind}-ttl"));
+        let mut arguments = arguments(kind);
+        for queue in [&dead, &ttl] {
+            client.declare_queue(1, queue, DURABLE, &arguments).expect("declare");
+        }
+        publish(&mut client, "", &ttl, "expiring");
+        arguments.insert("x-dead-letter-exchange", "");
+        arguments.insert("x-dead-letter-routing-key", dead.as_str());
+        for history in HISTORIES {
+            let queue = format!("{kind}-{history}");
+            client.declare_queue(1, &queue, DURABLE, &arguments).expect("declare");
+            client.bind(1, &queue, "all", "", &table! {}).expect("bind");
+            let [acked, rejected, _, requeued] =
+                ["acked", "rejected", "unacked", "requeued"].map(|id| {
+                    publish(&mut client, "", &queue, id);
+                    client.await_get_unacked(1, &queue).tag
+                });
+            client.ack(1, acked, false).expect("ack");
+            client.reject(1, rejected, false).expect("reject");
+            client.reject(1, requeued, true).expect("requeue");
+            publish(&mut client, "", &queue, "ready");
+            publish(&mut client, "", &queue, "urgent");
+        }
+        cluster.await_depth(0, &dead, 2);
+    }
+    take_queue_snapshot(&api);
+    // Passes through an alternate exchange and two exchange bindings to every bound queue.
+    publish(&mut client, "entry", "eu.order", "shared");
+    client
+}
+
+fn take_queue_snapshot(api: &Api) {
+    let path = "queues/quorum/%2F/quorum-snapshot";
+    assert_success(&api.post(&format!("{path}/checkpoint"), &json!({})));
+    until("every member has a snapshot", || {
+        let status = api.get_json(&format!("{path}/status"));
+        let members = status.as_array().expect("list of members");
+        members.iter().all(|member| member["Snapshot Index"].as_u64() > Some(0))
+    });
+}
+
+fn connect_as_alice(cluster: &Cluster) -> Client {
+    let options = ConnectOptions::new(cluster.amqp(0)).vhost("shop").login("alice", "secret");
+    let mut client = options.connect().expect("log in with the stored password");
+    client.open_channel(1).expect("open channel");
+    client
+}
+
+/// Adds queues and messages in the current format.
+pub(super) fn extend(cluster: &Cluster) {
+    let mut client = cluster.channel(0);
+    for kind in KINDS {
+        for history in HISTORIES {
+            cluster.await_depth(0, &format!("{kind}-{history}"), 5);
+        }
+        let queue = format!("{kind}-new");
+        client.declare_queue(1, &queue, DURABLE, &arguments(kind)).expect("declare");
+        client.bind(1, &queue, "all", "", &table! {}).expect("bind");
+    }
+    publish(&mut client, "entry", "eu.order", "new");
+    publish(&mut connect_as_alice(cluster), "amq.topic", "eu.order", "new");
+}
+
+/// Checks that every node has every object of the archived export.
+pub(super) fn verify_definitions(cluster: &Cluster, export: &Value) {
+    for node in cluster.reachable() {
+        let actual = cluster.api(node).get_json("definitions");
+        for (section, objects) in export.as_object().expect("definitions") {
+            // A restore keeps the cluster ID of its target.
+            let objects = objects.as_array().into_iter().flatten();
+            for object in objects.filter(|object| object["name"] != "internal_cluster_id") {
+                let found = actual[section].as_array().expect("list of objects");
+                let is_present = found.iter().any(|candidate| includes(candidate, object));
+                assert!(is_present, "n{node} lacks {object} in {section}: {found:?}");
+            }
+        }
+    }
+}
+
+/// Compares two values, ignoring fields that a later release has added.
+fn includes(actual: &Value, expected: &Value) -> bool {
+    match expected {
+        Value::Object(fields) => fields.iter().all(|(key, value)| includes(&actual[key], value)),
+        _ => actual == expected,
+    }
+}
+
+/// Consumes and checks the messages of `write` and `extend`.
+///
+/// With `check_marks`, a classic queue must also remember which messages it has never delivered,
+/// which requires that every shutdown was clean.
+pub(super) fn verify_messages(cluster: &Cluster, check_marks: bool) {
+    let written_at = cluster.api(0).get_json("global-parameters/written_at")["value"].as_u64();
+    let may_have_expired = now_seconds() + 3600 > written_at.expect("timestamp") + TTL_SECONDS;
+    for kind in KINDS {
+        for history in HISTORIES {
+            let queue = format!("{kind}-{history}");
+            let (mut returned, fresh): (Vec<_>, Vec<_>) = drain(cluster, &queue, 6)
+                .into_iter()
+                .partition(|message| matches!(message_id(message), "unacked" | "requeued"));
+            assert_eq!(message_ids(&fresh), ["urgent", "ready", "shared", "new"], "{queue}");
+            assert_eq!((&*fresh[2].exchange, &*fresh[2].routing_key), ("entry", "eu.order"));
+            // Their position depends on the queue type and on the way they were returned.
+            returned.sort_by_key(Delivery::text);
+            assert_eq!(message_ids(&returned), ["requeued", "unacked"], "{queue}");
+            assert!(returned.iter().all(|message| message.redelivered), "{queue}");
+            if kind == "quorum" || (kind == "classic" && check_marks) {
+                assert!(fresh.iter().all(|message| !message.redelivered), "{queue}");
+            }
+            if kind == "quorum" {
+                let count = returned[0].properties.header("x-delivery-count");
+                assert_eq!(count.and_then(codec::Value::as_i64), Some(1), "{queue}");
+            }
+        }
+        let dead = drain(cluster, &format!("{kind}-dead"), 2);
+        assert_eq!(message_ids(&dead), ["rejected", "rejected"], "{kind}");
+        for message in &dead {
+            let reason = message.properties.header("x-first-death-reason");
+            assert_eq!(reason.and_then(codec::Value::as_str), Some("rejected"), "{kind}");
+        }
+        assert_eq!(message_ids(&drain(cluster, &format!("{kind}-new"), 1)), ["new"], "{kind}");
+        if !may_have_expired {
+            let messages = drain(cluster, &format!("{kind}-ttl"), 1);
+            assert_eq!(message_ids(&messages), ["expiring"], "{kind}");
+        }
+    }
+    let mut alice = connect_as_alice(cluster);
+    alice.consume(1, "orders", "c").expect("consume");
+    assert_eq!(alice.await_delivery(1).expect("delivery").text(), "new");
+    let error = alice.delete_queue(1, "orders").expect_err("alice may not configure queues");
+    assert!(matches!(error.reply(), Some((403, _))), "{error:?}");
+}
+
+/// Waits for `count` messages, empties the queue, and checks each body and its properties.
+fn drain(cluster: &Cluster, queue: &str, count: u32) -> Vec<Delivery> {
+    cluster.await_depth(0, queue, count);
+    let messages = cluster.channel(0).drain_queue(1, queue).expect("drain");
+    for message in &messages {
+        let id = message_id(message);
+        let mut published = message.properties.clone();
+        if let Some(headers) = &mut published.headers {
+            headers.0.retain(|(name, _)| !name.starts_with("x-"));
+        }
+        assert_eq!(published, properties(id), "{queue}");
+        assert_eq!(message.text(), body(id), "{queue}");
+    }
+    messages
+}
+
+fn message_id(message: &Delivery) -> &str {
+    message.properties.message_id.as_deref().unwrap_or_default()
+}
+
+fn message_ids(messages: &[Delivery]) -> Vec<&str> {
+    messages.iter().map(message_id).collect()
+}
