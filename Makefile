@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help deps build-deps run cluster build check fix test test-full sim mutations activation-check acceptance chaos bench fuzz doc image image-base docker-test clean
+.PHONY: help deps build-deps run cluster build check fix test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench fuzz doc image image-base docker-test clean
 
 scripts := crates/xtask/scripts
 target := $(abspath $(or $(CARGO_TARGET_DIR),target))
@@ -63,6 +63,13 @@ acceptance: build ## run one acceptance scenario: make acceptance SCENARIO=disk-
 
 chaos: ## kill, pause and partition three nodes under load: make chaos MINUTES=30 SEED=1
 	$(MAKE) acceptance SCENARIO=chaos ARGS='$(or $(MINUTES),30) $(or $(SEED),1)'
+
+upgrade-test: ## upgrade three nodes under load from a release: make upgrade-test FROM=0.2.0, or OLD_BIN=path
+	old="$(or $(OLD_BIN),$$($(scripts)/build-release.sh $(or $(FROM),0.2.0)))"; $(MAKE) acceptance SCENARIO=upgrade OLD_BIN="$$old"
+
+golden: build-deps ## write the golden archives of a new release into tests/golden
+	cargo build --locked --bin leveret --bin leveretctl --bin write-golden
+	LEVERET_BIN=$(target)/debug/leveret unshare --map-root-user --uts sh -c 'hostname localhost && exec $(target)/debug/write-golden'
 
 bench: build ## compare with another broker: make bench PEER_URI=amqp://… PEER_PID=… (NODES=3 for quorum queues)
 	$(scripts)/bench.sh

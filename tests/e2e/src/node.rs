@@ -151,6 +151,7 @@ impl NodeBuilder {
         let log = temp_dir.path().join("log");
         Node {
             child: None,
+            binary: binary(),
             temp_dir,
             directory,
             log,
@@ -174,6 +175,8 @@ impl Default for NodeBuilder {
 #[derive(Debug)]
 pub struct Node {
     child: Option<Child>,
+    /// The executable for the next start.
+    pub binary: PathBuf,
     temp_dir: TempDir,
     /// The data directory.
     pub directory: PathBuf,
@@ -209,7 +212,7 @@ impl Node {
         assert!(self.child.is_none(), "the node is already running");
         let log = File::options().create(true).append(true).open(&self.log).expect("open log file");
         let stderr = log.try_clone().expect("clone log file handle");
-        let mut command = Command::new(binary());
+        let mut command = Command::new(&self.binary);
         for argument in &self.arguments {
             command.arg("--set").arg(argument);
         }

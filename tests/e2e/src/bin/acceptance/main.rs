@@ -19,6 +19,7 @@ mod quorum_disk_reclaim;
 mod restarts;
 mod rolling_restart;
 mod slow_consumer;
+mod upgrade;
 
 use std::process::ExitCode;
 
@@ -70,13 +71,14 @@ fn main() -> ExitCode {
         "forget-node" => membership::measure_forget_node(argument.unwrap_or(1000)),
         "idle-reconciliation" => idle_reconciliation::measure(argument.unwrap_or(10_000)),
         "restarts" => vec![restarts::measure(argument.unwrap_or(300))],
+        "upgrade" => vec![upgrade::measure(argument.unwrap_or(5000))],
         _ => {
             eprintln!(
                 "usage: acceptance SCENARIO [ARGUMENT]\n\
                  scenarios: crash-recovery, disk-reclaim, backlog, resource-limits, chaos, \
                  leader-failover, many-queues, quorum-disk-reclaim, rolling-restart, \
                  pair-failover, pair-throughput, wiped-node, forget-node, idle-reconciliation, \
-                 restarts, damage, grow (see tests/e2e/README.md)"
+                 restarts, damage, grow, upgrade (see tests/e2e/README.md)"
             );
             return ExitCode::from(64);
         }
