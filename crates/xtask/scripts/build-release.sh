@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Builds the broker of a release from Git history, once per machine, and prints its path.
 #
-# A release is the last commit that changed tests/golden/VERSION. Unlike a tag or a commit hash,
-# that survives forks and rewritten history.
+# A release is the last commit that changed the archives in tests/golden/VERSION. Unlike a tag or a
+# commit hash, that survives forks and rewritten history.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 version=${1:?usage: build-release.sh VERSION}
 fail() { echo "cannot find release $version: $1, or pass OLD_BIN" >&2; exit 1; }
 
-commit=$(git log -1 --format=%H -- "tests/golden/$version") || fail "use a Git clone"
+commit=$(git log -1 --format=%H -- "tests/golden/$version/*.tar.gz") || fail "use a Git clone"
 [ -n "$commit" ] || fail "commit tests/golden/$version"
 # The first commit of a shallow clone appears to add every file.
 if grep -qsx "$commit" "$(git rev-parse --git-path shallow)"; then fail "run 'git fetch --unshallow'"; fi

@@ -41,10 +41,10 @@ fn archive_name(deployment: Deployment, shutdown: Shutdown) -> String {
     format!("{deployment:?}-{shutdown:?}.tar.gz").to_lowercase()
 }
 
-/// Returns the directory of each release. Panics if the current version has none.
+/// Returns the directory of each release. Panics if the current version has no archives.
 pub fn releases() -> Vec<PathBuf> {
-    let current = Path::new(DIRECTORY).join(env!("CARGO_PKG_VERSION"));
-    assert!(current.is_dir(), "{} is missing; run `make golden`", current.display());
+    let current = Path::new(DIRECTORY).join(env!("CARGO_PKG_VERSION")).join(BACKUP_ARCHIVE);
+    assert!(current.exists(), "{} is missing; run `make golden`", current.display());
     let entries = fs::read_dir(DIRECTORY).expect("list releases");
     entries.map(|entry| entry.expect("read entry").path()).filter(|path| path.is_dir()).collect()
 }
