@@ -338,6 +338,25 @@ impl JournalDir for FsJournalDir {
         found.map(|data| ReadOnlyJournal::open(&*disk, &data)).transpose()
     }
 
+    fn open_read_only(&self) -> io::Result<Option<ReadOnlyJournal>> {
+        let (disk, data) = (disk::current(), self.data_path());
+        let is_segment =
+            |name: &String| Path::new(name).extension().is_some_and(|ext| ext == "seg");
+        match disk.list(&data) {
+            Ok(names) if names.iter().any(is_segment) => {
+                ReadOnlyJournal::open(&*disk, &data).map(Some).map_err(io::Error::other)
+            }
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(None),
+        }
+    }
+
+    fn prepare_merge(&self) -> io::Result<PathBuf> {
+        journal::loss::keep_tail(&*disk::current(), &self.data_path()).map_err(io::Error::other)?;
+        self.accept_loss(true)?;
+        Ok(self.data_path())
+    }
+
     fn write_declarations(&self, text: &str) -> io::Result<()> {
         atomic_file::replace(&*disk::current(), &self.path, DECLARATIONS_FILE, text.as_bytes())
     }

@@ -8,6 +8,7 @@
 pub mod amend;
 mod backup;
 mod declarations;
+mod merge;
 mod outputs;
 pub mod report;
 pub mod switchover;
@@ -49,6 +50,7 @@ use crate::config::JournalConfig;
 use crate::dir::DirContents;
 use crate::driver::backup::ResetResult;
 use crate::driver::declarations::DeclarationsState;
+use crate::driver::merge::MergeState;
 use crate::driver::watchdog::DiskWatchdog;
 use crate::io_progress::IoProgress;
 use crate::lease_deadline::LeaseDeadline;
@@ -214,6 +216,7 @@ pub(crate) struct Driver {
     /// Since when the primary has been eligible for failback.
     failback_since: Option<Millis>,
     declarations: DeclarationsState,
+    merge: MergeState,
 }
 
 impl Driver {
@@ -279,6 +282,7 @@ impl Driver {
             switchover_waiters: Vec::new(),
             failback_since: None,
             declarations: DeclarationsState::default(),
+            merge: MergeState::default(),
         };
         (driver, inputs)
     }
@@ -400,6 +404,7 @@ impl Driver {
             Input::StateWriteDeferred(record) => self.defer_state_write(record),
             Input::Stop(reply_tx) => {
                 self.stop_waiters.push(reply_tx);
+                self.merge.link = None;
                 self.step(Event::Stop);
             }
         }
@@ -498,6 +503,7 @@ impl Driver {
         }
         self.check_active_holds_lock(now);
         self.check_damage();
+        self.offer_merge();
         self.check_failback(now);
         self.check_declarations(now);
         self.publish_report();
@@ -599,8 +605,10 @@ impl Driver {
             self.last_received_at = lease_clock::now();
             return self.with_backup(|backup, effects| backup.on_message(message, effects));
         }
-        if let Ok(BackupMessage::Register { .. }) = wire::decode_backup_message(message) {
+        if let Ok(BackupMessage::Register { .. }) = wire::decode_backup_message(message.clone()) {
             self.on_registration(session);
+        } else {
+            self.on_merge_message(session, message);
         }
     }
 
@@ -668,6 +676,7 @@ impl Driver {
     }
 
     fn on_node_down(&mut self, node: NodeId) {
+        drop(self.merge.link.take_if(|(session, _)| session.peer == node));
         if self.attached_session().is_some_and(|session| session.peer == node) {
             self.with_replicated(ReplicatedJournal::on_closed);
         }

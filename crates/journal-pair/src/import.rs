@@ -110,7 +110,8 @@ pub async fn copy_queues(
     result
 }
 
-async fn write(
+/// Submits `ops` and waits until they are durable.
+pub(crate) async fn write(
     journal: &Journal,
     durable: &mut watch::Receiver<Lsn>,
     ops: Vec<Op>,

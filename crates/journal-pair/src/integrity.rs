@@ -28,7 +28,7 @@ impl FsJournalDir {
             return Ok(false);
         };
         tracing::error!(
-            "journal {} has lost data: {loss}; this copy is not served and will be replaced from \
+            "journal {} has lost data: {loss}; this copy is not served and will be repaired from \
              the other node; if that copy is gone too, use `leveretctl journal adopt`",
             self.data_path().display()
         );

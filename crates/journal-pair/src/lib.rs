@@ -35,6 +35,7 @@ pub mod lease_deadline;
 pub mod listener;
 mod lock_client;
 pub mod loss_log;
+mod merge;
 mod ops;
 pub mod registry;
 pub mod replicated_journal;

@@ -79,6 +79,17 @@ pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
         Ok(None)
     }
 
+    /// Opens what remains of the current copy, or returns `None` if no segment remains.
+    fn open_read_only(&self) -> io::Result<Option<ReadOnlyJournal>> {
+        Ok(None)
+    }
+
+    /// Records the losses of a damaged copy and makes it writable, without changing its state file.
+    /// Returns the path of its journal.
+    fn prepare_merge(&self) -> io::Result<PathBuf> {
+        Err(ErrorKind::Unsupported.into())
+    }
+
     /// Durably replaces the declarations file.
     fn write_declarations(&self, text: &str) -> io::Result<()>;
 

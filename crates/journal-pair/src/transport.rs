@@ -58,7 +58,7 @@ impl PairSession {
         self.encode_header(0).freeze()
     }
 
-    fn encode_header(self, body_capacity: usize) -> BytesMut {
+    pub(crate) fn encode_header(self, body_capacity: usize) -> BytesMut {
         let mut out = BytesMut::with_capacity(HEADER_LEN + body_capacity);
         out.put_u128_le(self.journal.0);
         out.put_u64_le(self.id);

@@ -20,6 +20,7 @@
 //!   22   switched over
 //!   23   fetch            lookup u64 · stream u64 · seq u64
 //!   24   compare          lookup u64 · stream u64 · (seq u64 · digest u128)*
+//!   32-36 merge messages, defined in the `journal-pair` crate
 //! ```
 //!
 //! A node that receives a different version rejects the connection before storing anything.

@@ -194,7 +194,7 @@ pub fn verify(
     Ok(result)
 }
 
-pub(crate) fn replay_read_only(
+fn replay_read_only(
     disk: &dyn Disk,
     dir: &Path,
     even_if_locked: bool,
@@ -216,5 +216,5 @@ pub(crate) fn replay_read_only(
     {
         return Err(OpenError::Locked { dir: dir.into(), pid });
     }
-    Ok((uid, holder, directory.replay(uid, None)?))
+    Ok((uid, holder, directory.replay(uid, None, true)?))
 }

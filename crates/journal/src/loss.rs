@@ -20,7 +20,7 @@ use crate::index::Slot;
 use crate::manifest::ManifestEntry;
 use crate::recovery::IDENTITY_FILE;
 use crate::recovery::replay::Directory;
-use crate::scan::{read_header, read_segment};
+use crate::scan::{read_header, read_segment, read_trailer};
 use crate::segment_worker::{file_name, fill_with_zeros, open_segment, parse_slot};
 
 /// A segment that was in use and has lost some or all of its records.
@@ -137,6 +137,29 @@ pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
             .map_err(directory.io_error("updating the manifest"))?;
     }
     Ok(uid)
+}
+
+/// Seals the last segment after its last intact record. Recovery would otherwise discard the intact
+/// records that follow damage in the last write. Must be followed by [`accept`].
+pub fn keep_tail(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
+    if check(disk, dir)?.is_none_or(|checked| checked.losses.is_empty()) {
+        return Ok(());
+    }
+    let directory = Directory { disk, dir };
+    let present = directory.check_files()?.present;
+    let Some((slot, header, _)) = present.iter().max_by_key(|(_, header, _)| header.generation)
+    else {
+        return Ok(());
+    };
+    let seal = || -> io::Result<()> {
+        let file = open_segment(disk, dir, *slot)?;
+        if read_trailer(&SalvageReader::new(&*file), header)?.is_none() {
+            file.sync()?;
+            seal_truncated(&*file)?;
+        }
+        Ok(())
+    };
+    seal().map_err(directory.io_error("sealing the last segment"))
 }
 
 /// Restores the length of a truncated segment and seals it after its last intact record.

@@ -129,8 +129,8 @@ pub enum Op {
     /// Stores a payload under a new key. `seq` must be higher than every earlier sequence number of
     /// the stream, and the payload must be smaller than [`Op::MAX_PAYLOAD_BYTES`].
     ///
-    /// As an exception, a live record may be put again to repair it. It reads as missing while
-    /// that put is being written.
+    /// As an exception, a live or lost record may be put again to repair it. It reads as missing
+    /// while that put is being written.
     Put {
         /// Must not have been dropped.
         stream: StreamId,

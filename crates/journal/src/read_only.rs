@@ -1,5 +1,6 @@
 //! Reads records from a closed journal without changing its files.
 
+use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
@@ -8,31 +9,94 @@ use parking_lot::Mutex;
 
 use crate::disk::Disk;
 use crate::error::{OpenError, ReadError};
+use crate::format::RecordFields;
 use crate::index::Index;
-use crate::inspect::replay_read_only;
+use crate::op::{Key, RecordMeta};
 use crate::read;
+use crate::recovery::replay::{Directory, SegmentSource};
+use crate::recovery::visit_live;
+use crate::scan::read_segment;
 
 /// The records that remain in a closed journal, which may be damaged or incomplete.
 #[derive(Debug)]
-pub struct ReadOnlyJournal(Mutex<Index>);
+pub struct ReadOnlyJournal {
+    index: Mutex<Index>,
+    sources: Vec<SegmentSource>,
+}
+
+/// The keys covered by a journal's releases and drops, as sorted, disjoint, inclusive ranges.
+#[derive(Debug, Default)]
+pub struct ReleasedKeys(Vec<(Key, Key)>);
+
+impl ReleasedKeys {
+    pub fn contains(&self, stream: StreamId, seq: Seq) -> bool {
+        let next = self.0.partition_point(|(_, last)| *last < (stream, seq));
+        self.0.get(next).is_some_and(|(first, _)| *first <= (stream, seq))
+    }
+}
 
 impl ReadOnlyJournal {
     /// Builds the index of the journal in `dir`. Blocks.
     pub fn open(disk: &dyn Disk, dir: &Path) -> Result<Self, OpenError> {
-        let (_, _, replayed) = replay_read_only(disk, dir, true)?;
-        Ok(Self(Mutex::new(replayed.index)))
+        let directory = Directory { disk, dir };
+        let uid = directory.read_identity()?;
+        let uid = uid.ok_or_else(|| directory.not_a_journal("it has no readable segment"))?;
+        // Damage in the last write looks like a torn tail.
+        let replayed = directory.replay(uid, None, false)?;
+        Ok(Self { index: Mutex::new(replayed.index), sources: replayed.sources })
+    }
+
+    /// Lists the live records. Sequence numbers ascend within a stream. Blocks.
+    pub fn records(&self) -> io::Result<Vec<(StreamId, Seq, RecordMeta)>> {
+        let mut records = Vec::new();
+        visit_live(&self.index, &self.sources, None, |stream, seq, meta, _| {
+            records.push((stream, seq, RecordMeta::new(meta)));
+        })?;
+        Ok(records)
+    }
+
+    /// Reads the releases and drops whose segments have not been reclaimed. Blocks.
+    pub fn released(&self) -> io::Result<ReleasedKeys> {
+        let mut keys: Vec<(Key, Key)> = Vec::new();
+        for source in &self.sources {
+            let file = source.salvage_reader();
+            read_segment(
+                &file,
+                &source.header,
+                source.seed,
+                false,
+                &mut |entry| match entry.fields {
+                    RecordFields::Release { stream, ranges } => {
+                        keys.extend(ranges.map(|(first, last)| ((stream, first), (stream, last))));
+                    }
+                    RecordFields::Drop { stream } => {
+                        keys.push(((stream, Seq(0)), (stream, Seq(u64::MAX))));
+                    }
+                    _ => {}
+                },
+            )?;
+        }
+        keys.sort_unstable();
+        keys.dedup_by(|next, kept| {
+            let overlaps = next.0 <= kept.1;
+            if overlaps {
+                kept.1 = kept.1.max(next.1);
+            }
+            overlaps
+        });
+        Ok(ReleasedKeys(keys))
     }
 
     /// Reads one payload. Blocks.
     pub fn read(&self, stream: StreamId, seq: Seq) -> Result<Bytes, ReadError> {
         let mut out = Vec::with_capacity(1);
-        read::read(&self.0, stream, &[seq], &mut out);
+        read::read(&self.index, stream, &[seq], &mut out);
         out.remove(0)
     }
 
     /// The highest sequence number found in `stream`, or 0.
     pub fn highest_seq(&self, stream: StreamId) -> Seq {
-        let mut index = self.0.lock();
+        let mut index = self.index.lock();
         Seq(index.find_stream(stream).map_or(0, |found| index.stream(found).highest_seq))
     }
 }

@@ -161,28 +161,38 @@ impl Recovery {
     }
 
     /// Like [`Recovery::for_each`], but can be repeated.
-    pub fn visit(&self, mut visit: impl FnMut(StreamId, Seq, &[u8], u32)) -> io::Result<()> {
-        let mut walker = RecordWalker::new(&self.index, &self.sources);
-        for source in &self.sources {
-            let mut failure = None;
-            // Skip records appended since the journal was opened.
-            let end = self.resumed.filter(|&(slot, _)| slot == source.slot).map(|(_, end)| end);
-            let mut on_entry = |entry: Entry<'_>| {
-                if failure.is_none()
-                    && end.is_none_or(|end| entry.offset < end)
-                    && let Err(error) = walker.on_entry(source, &entry, &mut visit)
-                {
-                    failure = Some(error);
-                }
-            };
-            let file = source.salvage_reader();
-            read_segment(&file, &source.header, source.seed, false, &mut on_entry)?;
-            if let Some(error) = failure {
-                return Err(error);
-            }
-        }
-        Ok(())
+    pub fn visit(&self, visit: impl FnMut(StreamId, Seq, &[u8], u32)) -> io::Result<()> {
+        visit_live(&self.index, &self.sources, self.resumed, visit)
     }
+}
+
+/// Visits the live records of `sources`; see [`Recovery::for_each`].
+pub(crate) fn visit_live(
+    index: &Mutex<Index>,
+    sources: &[SegmentSource],
+    resumed: Option<(Slot, u32)>,
+    mut visit: impl FnMut(StreamId, Seq, &[u8], u32),
+) -> io::Result<()> {
+    let mut walker = RecordWalker::new(index, sources);
+    for source in sources {
+        let mut failure = None;
+        // Skip records appended since the journal was opened.
+        let end = resumed.filter(|&(slot, _)| slot == source.slot).map(|(_, end)| end);
+        let mut on_entry = |entry: Entry<'_>| {
+            if failure.is_none()
+                && end.is_none_or(|end| entry.offset < end)
+                && let Err(error) = walker.on_entry(source, &entry, &mut visit)
+            {
+                failure = Some(error);
+            }
+        };
+        let file = source.salvage_reader();
+        read_segment(&file, &source.header, source.seed, false, &mut on_entry)?;
+        if let Some(error) = failure {
+            return Err(error);
+        }
+    }
+    Ok(())
 }
 
 /// The components created by [`open`].
@@ -210,7 +220,7 @@ pub(crate) fn open(
         if losses.is_empty() { Ok(()) } else { Err(OpenError::Incomplete { dir, losses }) }
     };
     refuse_if_any(directory.check_files()?.losses)?;
-    let mut replayed = directory.replay(uid, Some(options.segment_bytes))?;
+    let mut replayed = directory.replay(uid, Some(options.segment_bytes), true)?;
     let manifest = directory.open_manifest(Access::Write)?;
     let listed = manifest.entries();
     let in_use: BTreeMap<Slot, ManifestEntry> = std::iter::zip(&replayed.sources, &replayed.scans)

@@ -177,7 +177,7 @@ fn read_records(
 }
 
 /// Returns the trailer if it belongs to this generation and its offsets are plausible.
-fn read_trailer(file: &dyn File, header: &SegmentHeader) -> io::Result<Option<Trailer>> {
+pub(crate) fn read_trailer(file: &dyn File, header: &SegmentHeader) -> io::Result<Option<Trailer>> {
     let Some(pos) = header.bytes.checked_sub(TRAILER_SPACE) else { return Ok(None) };
     if header.bytes > Options::MAX_SEGMENT_BYTES {
         return Ok(None);

@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::pair::{await_in_sync, await_state, journal_info, start_pair};
 use e2e::wait::until;
+use serde_json::json;
 
 const BODY_BYTES: usize = 16 << 10;
 
@@ -48,10 +49,18 @@ fn overwrite(path: &Path, offset: usize) {
 }
 
 fn damage_message(cluster: &Cluster, node: usize, number: usize) {
-    let (segment, label) = (journal_dir(cluster, node).join("data/00000001.seg"), label(number));
-    let bytes = fs::read(&segment).unwrap();
-    let offset = bytes.windows(label.len()).position(|window| window == label.as_bytes());
-    overwrite(&segment, offset.unwrap());
+    let label = label(number);
+    let files = fs::read_dir(journal_dir(cluster, node).join("data")).unwrap();
+    let mut paths: Vec<PathBuf> = files.map(|entry| entry.unwrap().path()).collect();
+    paths.sort();
+    let found = paths.iter().find_map(|path| {
+        let bytes = fs::read(path).ok()?;
+        // Every message that a test damages starts near the beginning of a segment.
+        let mut windows = bytes.windows(label.len()).take(1 << 20);
+        Some((path, windows.position(|window| window == label.as_bytes())?))
+    });
+    let (segment, offset) = found.unwrap();
+    overwrite(segment, offset);
 }
 
 fn await_alone(cluster: &Cluster, node: usize) {
@@ -168,4 +177,64 @@ fn scrub_repairs_both_copies() {
     await_in_sync(&cluster, 0);
     stop(&mut cluster, 0);
     consume(&cluster, 1, 0..3);
+}
+
+#[test]
+fn copies_damaged_in_different_messages_after_a_crash_are_merged() {
+    let mut cluster = start_pair(ClusterBuilder::new());
+    publish(&cluster, 0, 0..8);
+    for node in [2, 0, 1] {
+        cluster.kill(node);
+    }
+    for (node, number) in [(0, 1), (0, 5), (1, 3), (1, 5)] {
+        damage_message(&cluster, node, number);
+    }
+    cluster.spawn(2);
+    cluster.spawn(0);
+    rejoin(&mut cluster, 1);
+    stop(&mut cluster, 0);
+    consume(&cluster, 1, [0, 1, 2, 3, 4, 6, 7]);
+}
+
+#[test]
+fn adoption_takes_lost_messages_from_a_stale_copy() {
+    let mut cluster = start_pair(ClusterBuilder::new());
+    publish(&cluster, 0, 0..4);
+    stop(&mut cluster, 1);
+    consume(&cluster, 0, [0]);
+    publish(&cluster, 0, 4..5);
+    cluster.kill(0);
+    damage_message(&cluster, 0, 2);
+    cluster.start(0);
+    cluster.start(1);
+    // A request through node 1 succeeds only once the two nodes are connected.
+    let forced = json!({"node": "n0", "force": true, "confirm": "j"});
+    until("the copy is adopted", || cluster.api(1).post("journals/j/adopt", &forced).status == 200);
+    await_state(&cluster, 0, &["active, alone", "active, replicated"]);
+    consume(&cluster, 0, 1..5);
+}
+
+#[test]
+fn messages_of_the_maximum_size_are_repaired_and_resynchronised() {
+    let setup = ClusterBuilder::new().set("journal.replica_timeout", "30s");
+    let mut cluster = start_pair(setup);
+    let large = |number| label(number).repeat(1 << 20);
+    let mut client = cluster.channel(0);
+    client.confirm_select(1).unwrap();
+    for number in 0..2 {
+        client.publish_to_queue(1, "q", large(number)).unwrap();
+    }
+    assert_eq!(client.collect_confirms(1, 2).unwrap().acked().len(), 2);
+    drop(client);
+    stop(&mut cluster, 0);
+    damage_message(&cluster, 1, 0);
+    damage_message(&cluster, 0, 1);
+    rejoin(&mut cluster, 0);
+    await_log(&cluster, 1, "repaired an unreadable message");
+    stop(&mut cluster, 1);
+    let mut client = cluster.channel(0);
+    for number in 0..2 {
+        let is_expected = client.await_get(1, "q").text() == large(number);
+        assert!(is_expected, "expected message {number}");
+    }
 }

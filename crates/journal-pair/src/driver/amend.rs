@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 
 use admin_api::view::copy::CopyAmendment;
+use bytes::Bytes;
 use journal_activation::event::Event;
 use journal_activation::machine::{ActivationMachine, PassivePhase, Phase};
 use journal_activation::register::Incarnation;
@@ -14,6 +15,7 @@ use journal_activation::sequence::ActivationSequence;
 use queue_shard::command;
 use runtime::task;
 use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 use crate::dir::DirContents;
 use crate::driver::{Driver, Input, join, settings};
@@ -34,6 +36,8 @@ pub enum AmendError {
     InUse(&'static str),
     #[error("the activation sequence is out of range")]
     InvalidSequence,
+    #[error("failed to merge the other copy: {0}; retry, or stop that node to give up its records")]
+    Merge(String),
     #[error("{0}")]
     Storage(String),
 }
@@ -66,17 +70,22 @@ impl Driver {
         request: Option<(CopyAmendment, oneshot::Sender<AmendResult>)>,
     ) {
         let (amendment, reply_tx) = request.unzip();
-        // Outstanding lock and register requests refer to the old copy.
-        self.request_id += 1;
-        self.timers.clear();
-        self.step(Event::Stop);
-        let close_task = self.close_task.take();
+        let close_task = self.stop_machine();
+        let is_adoption = matches!(amendment, Some(CopyAmendment::Adopt { .. }));
+        let target = if is_adoption { self.open_merge_for_adoption() } else { None };
+        let (cx, name) = (self.cx.clone(), Arc::clone(&self.name));
         let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
         // Stored as the close task so that shutdown waits for the amendment.
         self.close_task = Some(task::spawn(async move {
             join(close_task).await;
+            let merged = match target {
+                Some(target) => target.receive_copy(cx, name, Bytes::new()).await,
+                None => Ok(()),
+            };
+            let merged = merged.map_err(|error| AmendError::Merge(error.to_string()));
             let change = move || {
-                let amended = amendment.map(|amendment| apply_amendment(&*dir, &amendment));
+                let amended = amendment
+                    .map(|amendment| merged.and_then(|()| apply_amendment(&*dir, &amendment)));
                 (amended, dir.inspect())
             };
             let result = task::spawn_blocking(change).await;
@@ -88,6 +97,16 @@ impl Driver {
             }
             drop(sender.send(Input::Amended(contents)));
         }));
+    }
+
+    /// Stops the idle state machine. The returned task must finish before the files are changed.
+    pub(super) fn stop_machine(&mut self) -> Option<JoinHandle<()>> {
+        // Outstanding lock and register requests refer to the old copy.
+        self.request_id += 1;
+        self.timers.clear();
+        self.merge.link = None;
+        self.step(Event::Stop);
+        self.close_task.take()
     }
 
     /// Starts a new state machine from the directory contents.

@@ -257,10 +257,12 @@ impl Directory<'_> {
     ///
     /// With `segment_bytes`, free segments of other sizes are removed and files with corrupt
     /// headers are renamed. With `None`, files are opened read-only and nothing is changed.
+    /// Without `discard_torn`, the intact records in a torn tail are replayed too.
     pub(crate) fn replay(
         &self,
         uid: u64,
         segment_bytes: Option<u64>,
+        discard_torn: bool,
     ) -> Result<ReplayResult, OpenError> {
         let mut index = Index::new();
         index.write_seq = 0;
@@ -324,7 +326,7 @@ impl Directory<'_> {
         let mut replayed = ReplayResult { index, report, max_generation, ..Default::default() };
         replayed.report.clean = true;
         for (pos, source) in sources.iter().enumerate() {
-            let last = pos + 1 == sources.len();
+            let last = discard_torn && pos + 1 == sources.len();
             self.replay_segment(&mut replayed, source, last)?;
         }
         replayed.sources = sources;

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use model::id::{Seq, StreamId};
+
 use super::support::{
     SEGMENT_BYTES, apply, open, open_only, options, put, read, recovered_records, release,
 };
@@ -14,6 +16,7 @@ use crate::error::OpenError;
 use crate::inline::InlineJournal;
 use crate::inspect::{inspect, verify};
 use crate::loss::{self, LossKind};
+use crate::read_only::ReadOnlyJournal;
 use crate::sim::{Fault, SimDisk};
 
 const RECORDS: u64 = 100;
@@ -237,4 +240,27 @@ fn put_within_segment_costs_two_writes_and_one_sync() {
     let before = sim.steps();
     apply(&mut journal, &mut now, vec![put(1, 2, b"second")]);
     assert_eq!(sim.steps() - before, 3);
+}
+
+#[test]
+fn records_after_damage_in_the_last_write_can_be_salvaged() {
+    let sim = SimDisk::new(1);
+    let (mut journal, mut now) = (open_only(&as_disk(&sim), dir()), Duration::ZERO);
+    let puts = (1..=5).map(|seq| put(1, seq, &[7; 1500]));
+    apply(&mut journal, &mut now, puts.chain([release(1, 3, 4)]).collect());
+    drop(journal);
+    sim.flip_bit(&segments(&sim, false)[0], 5000, 0);
+
+    let copy = ReadOnlyJournal::open(&sim, dir()).unwrap();
+    assert!(copy.records().unwrap().iter().map(|record| record.1.0).eq([2, 5]));
+    let released = copy.released().unwrap();
+    assert!((1..=5).filter(|seq| released.contains(StreamId(1), Seq(*seq))).eq([3, 4]));
+
+    loss::keep_tail(&sim, dir()).unwrap();
+    loss::accept(&sim, dir()).unwrap();
+    let mut journal = open_only(&as_disk(&sim), dir());
+    apply(&mut journal, &mut now, vec![put(1, 1, &[7; 1500])]);
+    journal.close(now).unwrap();
+    let recovered = recovered_records(open(&as_disk(&sim), dir()).1);
+    assert!(recovered.iter().map(|record| record.1).eq([1, 2, 5]));
 }

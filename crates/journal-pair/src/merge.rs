@@ -1,0 +1,217 @@
+//! Merges the other node's copy into a damaged copy while neither is served.
+//!
+//! The *source* sends all its readable records, one page per request. The *target* stores each
+//! record that it cannot read and has not released. The target stays marked as damaged until all
+//! pages are durable and the source is not modified, so an interrupted merge can be repeated.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use journal::error::ReadError;
+use journal::journal::Journal;
+use journal::op::{Op, Payload, PutClass, RecordMeta};
+use journal::read_only::{ReadOnlyJournal, ReleasedKeys};
+use journal_replication::wire;
+use metadata::objects::Name;
+use model::id::{Seq, StreamId};
+use runtime::task;
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use crate::active::{self, PairContext};
+use crate::io_progress::IoProgress;
+use crate::ops::ComparedPayloads;
+use crate::storage::JournalDir;
+use crate::transport::{PairSession, PairTransport};
+use crate::{import, ops};
+
+/// A page ends with the record that reaches this size.
+const PAGE_BYTES: usize = 1 << 20;
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Includes the time that the other node needs to recover its journal.
+const PAGE_TIMEOUT: Duration = Duration::from_mins(30);
+
+/// The kind of a merge message. The numbers continue those of [`wire`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Kind {
+    /// The source's copy is damaged. The payload is its state file.
+    Offer = 32,
+    /// Starts a merge. The payload is the state file that the source must have, or empty for any.
+    Start = 33,
+    /// Requests a page.
+    Next = 34,
+    /// The payload holds puts. An empty page accepts [`Kind::Start`].
+    Page = 35,
+    /// All pages have been sent.
+    Done = 36,
+}
+
+impl Kind {
+    pub(crate) fn encode(self, session: PairSession, payload: &[u8]) -> Bytes {
+        let mut frame = session.encode_header(2 + payload.len());
+        frame.put_slice(&[wire::VERSION, self as u8]);
+        frame.put_slice(payload);
+        frame.freeze()
+    }
+
+    /// Returns `None` if `message` is not a merge message.
+    pub(crate) fn decode(mut message: Bytes) -> Option<(Self, Bytes)> {
+        let header = [message.try_get_u8().ok()?, message.try_get_u8().ok()?];
+        let kinds = [Self::Offer, Self::Start, Self::Next, Self::Page, Self::Done];
+        let kind = kinds.into_iter().find(|kind| header == [wire::VERSION, *kind as u8])?;
+        Some((kind, message))
+    }
+}
+
+/// One side of a merge. Dropping it ends the session.
+#[derive(Debug)]
+pub(crate) struct MergeSession {
+    pub(crate) session: PairSession,
+    pub(crate) transport: Arc<dyn PairTransport>,
+    pub(crate) dir: Arc<dyn JournalDir>,
+    pub(crate) messages: UnboundedReceiver<(Kind, Bytes)>,
+}
+
+impl Drop for MergeSession {
+    fn drop(&mut self) {
+        self.transport.send(self.session.peer, self.session.encode_end());
+    }
+}
+
+impl MergeSession {
+    /// Sends a message and waits for the next message of the other node.
+    async fn exchange(&mut self, kind: Kind, payload: &[u8]) -> io::Result<(Kind, Bytes)> {
+        let timeout = if kind == Kind::Start { ACCEPT_TIMEOUT } else { PAGE_TIMEOUT };
+        if self.transport.send(self.session.peer, kind.encode(self.session, payload))
+            && let Ok(Some(message)) = tokio::time::timeout(timeout, self.messages.recv()).await
+        {
+            return Ok(message);
+        }
+        Err(io::Error::other("the other node ended the merge or did not respond; see its log"))
+    }
+
+    /// Runs the source's side.
+    pub(crate) async fn send_copy(mut self) -> io::Result<()> {
+        self.exchange(Kind::Page, &[]).await?;
+        let dir = Arc::clone(&self.dir);
+        if let Some(copy) = blocking(move || dir.open_read_only()).await? {
+            let copy = Arc::new(copy);
+            let listed = Arc::clone(&copy);
+            let mut records = blocking(move || listed.records()).await?.into_iter();
+            while !records.as_slice().is_empty() {
+                let copy = Arc::clone(&copy);
+                let (page, rest) =
+                    blocking(move || Ok((read_page(&copy, &mut records)?, records))).await?;
+                records = rest;
+                self.exchange(Kind::Page, &page).await?;
+            }
+        }
+        self.transport.send(self.session.peer, Kind::Done.encode(self.session, &[]));
+        Ok(())
+    }
+
+    /// Runs the target's side. `expected` is the payload of [`Kind::Start`].
+    pub(crate) async fn receive_copy(
+        mut self,
+        cx: PairContext,
+        name: Name,
+        expected: Bytes,
+    ) -> io::Result<()> {
+        self.exchange(Kind::Start, &expected).await?;
+        // The local copy stays unchanged unless the source can be read.
+        let mut message = self.exchange(Kind::Next, &[]).await?;
+        let (dir, journal_name) = (Arc::clone(&self.dir), Name::clone(&name));
+        let (released, (journal, recovery, listener)) = blocking(move || {
+            let path = dir.prepare_merge()?;
+            let released = dir.open_read_only()?.map(|copy| copy.released()).transpose()?;
+            let opened = active::open_journal(&cx, &journal_name, path, &IoProgress::default())
+                .map_err(|failure| io::Error::other(failure.reason))?;
+            Ok((Arc::new(released.unwrap_or_default()), opened))
+        })
+        .await?;
+        drop(recovery);
+        let (journal, mut durable) = (Arc::new(journal), listener.watch_durable());
+        let receive = async {
+            let mut restored = 0;
+            while message.0 != Kind::Done {
+                let page = std::mem::take(&mut message.1);
+                let (local, released) = (Arc::clone(&journal), Arc::clone(&released));
+                let puts = blocking(move || select_missing(&local, &released, page)).await?;
+                restored += puts.len();
+                import::write(&journal, &mut durable, puts).await?;
+                message = self.exchange(Kind::Next, &[]).await?;
+            }
+            Ok::<usize, io::Error>(restored)
+        };
+        let result = receive.await;
+        let journal = active::into_unique(journal).await;
+        active::close_journal(&name, Box::new(journal)).await;
+        let restored = result?;
+        tracing::warn!(journal = %name, restored, "merged the other node's copy into the damaged copy");
+        Ok(())
+    }
+}
+
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    task::spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
+/// Encodes the next readable records as puts. Blocks.
+fn read_page(
+    copy: &ReadOnlyJournal,
+    records: &mut impl Iterator<Item = (StreamId, Seq, RecordMeta)>,
+) -> io::Result<Bytes> {
+    let mut page = BytesMut::new();
+    for (stream, seq, meta) in records {
+        let payload = match copy.read(stream, seq) {
+            Ok(payload) => Payload::Bytes(payload),
+            Err(error) if error.is_damage() => continue,
+            Err(ReadError::Missing) => continue,
+            Err(error) => return Err(io::Error::other(error)),
+        };
+        ops::encode(
+            &Op::Put { stream, seq, class: PutClass::Bulk, meta, payload },
+            false,
+            &mut page,
+        );
+        if page.len() >= PAGE_BYTES {
+            break;
+        }
+    }
+    Ok(page.freeze())
+}
+
+/// Returns the puts in `page` whose records `journal` has lost. Blocks.
+fn select_missing(journal: &Journal, released: &ReleasedKeys, page: Bytes) -> io::Result<Vec<Op>> {
+    let mut puts = ops::decode(page, &mut ComparedPayloads::new())
+        .map_err(|error| io::Error::other(error.to_string()))?;
+    puts.retain(|op| {
+        let Op::Put { stream, seq, .. } = op else { return false };
+        let mut read = Vec::with_capacity(1);
+        journal.read(*stream, &[*seq], &mut read);
+        read[0].is_err() && !released.contains(*stream, *seq)
+    });
+    Ok(puts)
+}
+
+#[cfg(test)]
+mod tests {
+    use journal_activation::file::JournalUid;
+    use model::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn merge_messages_keep_their_encoding() {
+        let session = PairSession { journal: JournalUid(7), peer: NodeId(2), id: 9 };
+        let kinds = [Kind::Offer, Kind::Start, Kind::Next, Kind::Page, Kind::Done];
+        for (number, kind) in (32_u8..).zip(kinds) {
+            let (_, message) = PairSession::decode(NodeId(2), kind.encode(session, b"x")).unwrap();
+            assert_eq!(message.to_vec(), [1, number, b'x']);
+            assert_eq!(Kind::decode(message), Some((kind, Bytes::from_static(b"x"))));
+        }
+    }
+}
