@@ -390,7 +390,7 @@ impl Cluster {
     }
 
     /// Updates the links to discovered peers to match the metadata.
-    fn sync_discovered_peers(&self, state: &State) {
+    pub fn sync_discovered_peers(&self, state: &State) {
         let group = &self.metadata_group;
         let Some(links) = self.transport.links() else {
             return;

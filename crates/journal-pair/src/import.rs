@@ -6,6 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use journal::error::ReadError;
 use journal::journal::Journal;
 use journal::op::{Lsn, Op, Payload, PutClass, RecordMeta};
 use journal::options::Options;
@@ -31,8 +32,10 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// After an unacknowledged data loss the earlier records are kept: they may be the only copy, left
 /// by a completed move that the metadata no longer records.
 ///
+/// Corrupt records are skipped. Returns their number for each affected queue.
+///
 /// # Errors
-/// Fails if a record is unreadable, `target` is damaged or the disk is full. `source` is never
+/// Fails if a read fails, `target` is damaged or the disk is full. `source` is never
 /// modified.
 pub async fn copy_queues(
     data_dir: &Path,
@@ -41,7 +44,7 @@ pub async fn copy_queues(
     recovery: &Recovery,
     queues: &BTreeSet<QueueId>,
     target: &JournalRecord,
-) -> io::Result<()> {
+) -> io::Result<BTreeMap<QueueId, u64>> {
     let mut streams: BTreeMap<StreamId, Vec<(Seq, RecordMeta)>> =
         queues.iter().map(|queue| ((*queue).into(), Vec::new())).collect();
     recovery.visit(|stream, seq, meta, _| {
@@ -73,6 +76,7 @@ pub async fn copy_queues(
 
     // The range to release in each stream if the copy fails.
     let mut written: BTreeMap<StreamId, (Seq, Seq)> = BTreeMap::new();
+    let mut skipped: BTreeMap<QueueId, u64> = BTreeMap::new();
     let copy = async {
         let (mut ops, mut bytes, mut payloads) = (Vec::new(), 0, Vec::new());
         for (stream, mut records) in streams {
@@ -88,7 +92,14 @@ pub async fn copy_queues(
             records.sort_unstable_by_key(|(seq, _)| *seq);
             for (seq, meta) in records {
                 source.read(stream, &[seq], &mut payloads);
-                let payload = Payload::Bytes(payloads.remove(0).map_err(io::Error::other)?);
+                let payload = match payloads.remove(0) {
+                    Ok(payload) => Payload::Bytes(payload),
+                    Err(ReadError::Corrupt) => {
+                        *skipped.entry(QueueId(stream.0)).or_default() += 1;
+                        continue;
+                    }
+                    Err(error) => return Err(io::Error::other(error)),
+                };
                 bytes += payload.len() + size_of::<Op>();
                 *last = last.next();
                 ops.push(Op::Put { stream, seq: *last, class: PutClass::Bulk, meta, payload });
@@ -107,7 +118,7 @@ pub async fn copy_queues(
         journal.submit(written.into_iter().map(release).collect());
     }
     close_journal(&target.name, Box::new(journal)).await;
-    result
+    result.map(|()| skipped)
 }
 
 /// Submits `ops` and waits until they are durable.

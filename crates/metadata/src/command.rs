@@ -198,8 +198,8 @@ pub enum JournalChange {
     },
     /// Adds a backup node to a single-node journal.
     SetBackup { name: Name, node: u64 },
-    /// Assigns queues to the journal after their records were copied into it. Proposed by the only
-    /// node of a cluster before its queues start; see [`crate::state::State::queues_to_move`].
+    /// Assigns queues to the journal after their records were copied into it. Proposed by their
+    /// home node before its queues start; see [`crate::state::State::queues_to_move`].
     MoveQueues { name: Name, queues: Vec<SerdeQueueId> },
     /// Removes the passive node from the pair.
     RemoveBackup { name: Name },

@@ -22,7 +22,7 @@ use queue_shard::view::QueueView;
 pub struct RemoteQueue {
     proxy: QueueProxy,
     transport: Arc<dyn QueueTransport>,
-    /// Local consumers of a queue in a journal pair, kept to resubscribe them after a failover.
+    /// Local consumers, kept to resubscribe them after a failover or a move into a named journal.
     subscriptions: BTreeMap<ConsumerId, ConsumerSpec>,
 }
 
@@ -64,7 +64,7 @@ impl RemoteQueue {
 
     fn track_subscriptions(&mut self, cx: &ShardContext, op: &QueueOp) {
         match op {
-            QueueOp::Consume(consume) if self.journal().is_some() => {
+            QueueOp::Consume(consume) => {
                 self.subscriptions.insert(consume.consumer, self.proxy.subscription(cx, consume));
             }
             QueueOp::Cancel { consumer, .. } => drop(self.subscriptions.remove(consumer)),
@@ -97,6 +97,7 @@ impl RemoteQueue {
             Placement::Home(home) if home == node => {
                 self.proxy.client.set_leader(cx.now, None);
                 self.proxy.client.fail_all(&mut cx.outboxes);
+                self.subscriptions.clear();
             }
             _ => {}
         }

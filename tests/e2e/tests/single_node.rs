@@ -233,3 +233,35 @@ fn an_existing_classic_queue_gets_a_backup_and_survives_the_first_node() {
         assert_eq!(client.await_get(1, "classic").text(), number.to_string());
     }
 }
+
+#[test]
+fn a_queue_with_a_damaged_message_gets_a_backup_after_the_cluster_has_grown() {
+    const DAMAGED: &str = "this body is damaged";
+    let mut cluster = start_single();
+    grow(&mut cluster);
+    let mut client = cluster.channel(0);
+    client.confirm_select(1).unwrap();
+    client.publish_to_queue(1, "classic", DAMAGED.to_owned()).unwrap();
+    assert_eq!(client.collect_confirms(1, 1).unwrap().acked().len(), 1);
+    drop(client);
+    let api = cluster.api(0);
+    assert_eq!(api.put("journals/j", &json!({ "node": "n0" })).status, 201);
+    let policy = json!({ "pattern": "^classic$", "definition": { "x-journal": "j" } });
+    assert_eq!(api.put("policies/%2F/paired", &policy).status, 201);
+    cluster.node(0).stop();
+    flip(&cluster.node(0).directory.join("journal"), "seg", |bytes| {
+        bytes.windows(DAMAGED.len()).take(1 << 20).position(|window| window == DAMAGED.as_bytes())
+    });
+    cluster.start(0);
+    assert!(cluster.node(0).log().contains("dropping damaged messages"));
+
+    assert_eq!(leveretctl(&api, &["journal", "set_backup", "j", "n1"]).code, 0);
+    await_in_sync(&cluster, 0);
+    cluster.kill(0);
+    await_active(&cluster, 1);
+    await_messages(&cluster, 2);
+    let mut client = cluster.channel(2);
+    for number in 0..10 {
+        assert_eq!(client.await_get(1, "classic").text(), number.to_string());
+    }
+}

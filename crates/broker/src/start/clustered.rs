@@ -135,6 +135,9 @@ pub(super) async fn join(
             }
         }
     }
+    if formed && !is_only_voter {
+        move_queues::run_with_peers(opened, &controller, last_move).await?;
+    }
     tasks.push(spawn_critical("cluster controller", &opened.failed_sender, controller.run()));
     Ok(ClusterComponents { kv, router, metadata_store, subsystems, number, tasks })
 }

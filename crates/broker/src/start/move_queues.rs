@@ -1,21 +1,34 @@
-//! Moves the classic queues of a single node into the named journals that their policies select,
+//! Moves the classic queues of this node into the named journals that their policies select,
 //! so that they can be given a backup.
 //!
 //! The records are copied, the metadata assigns the queues to the journal, and the old streams are
 //! dropped when the queues are restored. The next start repeats an interrupted move.
+//!
+//! A running queue must not be moved, so a node that may have proposed a move starts no queue until
+//! it knows the outcome. Registering a boot settles the proposals of earlier boots.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
 use cluster::METADATA_GROUP;
+use cluster::controller::ClusterController;
 use cluster::metadata_store::MetadataStore;
 use cluster::proposal::Proposal;
+use journal::atomic_file;
 use journal_pair::import::copy_queues;
 use metadata::command::{Command, JournalChange, SerdeQueueId};
 use raft::api::CommittedEntry;
 use raft::offline::{OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
+use runtime::disk;
 
 use crate::start::{OpenedStorage, StartError};
+
+/// Exists in the data directory while a proposed move may be missing from the local metadata log.
+const MARKER_FILE: &str = "moving-queues";
+/// How long a node with queues to move waits for a majority before it starts without moving them.
+const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Returns the index of the last entry that moves queues, or the end of an unreadable log.
 pub(super) fn find_last_move(opened: &OpenedStorage, log: &RecoveredLog) -> Option<u64> {
@@ -40,13 +53,57 @@ fn is_move(entry: &CommittedEntry) -> bool {
     })
 }
 
-/// Must run after the only voter has applied its whole log, and before any queue or link starts.
+/// Catches up with the other nodes and calls [`run`], if a move is due or may be unfinished.
+pub(super) async fn run_with_peers(
+    opened: &OpenedStorage,
+    controller: &ClusterController,
+    last_move: Option<u64>,
+) -> Result<(), StartError> {
+    let (metadata, state) = (&controller.metadata, controller.metadata.state());
+    let is_unsettled = disk::current().exists(&opened.config.data_dir.join(MARKER_FILE));
+    let is_unapplied = || last_move > Some(metadata.applied());
+    let is_due = state.journals().any(|journal| {
+        journal.node == opened.local.node && !state.queues_to_move(journal).is_empty()
+    });
+    if !(is_due || is_unsettled || is_unapplied()) {
+        return Ok(());
+    }
+    controller.cluster.sync_discovered_peers(&state);
+    let register = async {
+        while metadata.submit(controller.registration()).await.is_err() {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    };
+    let timeout = async {
+        tokio::time::sleep(MAJORITY_TIMEOUT).await;
+        if is_unsettled || is_unapplied() {
+            tracing::warn!(
+                "no queue can start until the outcome of an interrupted move into a named journal \
+                 is known; start a majority of the nodes"
+            );
+            std::future::pending::<()>().await;
+        }
+        tracing::warn!("no majority is reachable; queues are not moved until the next restart");
+    };
+    let mut failed = opened.failed.clone();
+    tokio::select! {
+        () = register => {}
+        () = timeout => return Ok(()),
+        Ok(reason) = failed.wait_for(Option::is_some) => {
+            return Err(StartError(reason.clone().unwrap_or_default()));
+        }
+    }
+    run(opened, metadata).await
+}
+
+/// Must run after this boot has been registered, and before any queue starts.
 pub(super) async fn run(
     opened: &OpenedStorage,
     metadata: &MetadataStore,
 ) -> Result<(), StartError> {
     let (state, config) = (metadata.state(), &opened.config);
-    let journals: Vec<_> = state.journals().cloned().collect();
+    let journals: Vec<_> =
+        state.journals().filter(|journal| journal.node == opened.local.node).cloned().collect();
     for journal in journals {
         let (queues, name) = (state.queues_to_move(&journal), &journal.name);
         if queues.is_empty() {
@@ -56,12 +113,32 @@ pub(super) async fn run(
         let (source, recovery) = (&opened.journal, &opened.recovery);
         let copy =
             copy_queues(&config.data_dir, config.journal, source, recovery, &queues, &journal);
-        if let Err(error) = copy.await {
+        let copied = copy.await.and_then(|skipped| {
+            atomic_file::replace(
+                &*disk::current(),
+                &config.data_dir,
+                MARKER_FILE,
+                name.as_bytes(),
+            )?;
+            Ok(skipped)
+        });
+        let skipped = match copied {
+            Ok(skipped) => skipped,
+            Err(error) => {
+                tracing::error!(
+                    journal = %name, %error,
+                    "failed to move queues; they stay in the node's journal until the next restart"
+                );
+                continue;
+            }
+        };
+        for (queue, messages) in skipped {
+            let (vhost, queue) = state.queue_label(queue);
             tracing::error!(
-                journal = %name, %error,
-                "failed to move queues; they stay in the node's journal until the next restart"
+                %vhost, %queue, messages,
+                "dropping damaged messages that have no other copy; check this node's disk and \
+                 publish them again"
             );
-            continue;
         }
         let queues = queues.into_iter().map(SerdeQueueId).collect();
         let change = JournalChange::MoveQueues { name: name.clone(), queues };
@@ -70,6 +147,16 @@ pub(super) async fn run(
             StartError(format!(
                 "failed to move queues into journal '{name}': {refusal}; restart the node"
             ))
+        })?;
+    }
+    let marker = config.data_dir.join(MARKER_FILE);
+    if disk::current().exists(&marker) {
+        // From here on, `find_last_move` finds the move.
+        let written = opened.journal.submit(Vec::new());
+        opened.journal.request_sync();
+        metadata.wait_durable(written).await;
+        disk::current().remove(&marker).map_err(|error| {
+            StartError(format!("failed to remove {}: {error}", marker.display()))
         })?;
     }
     Ok(())

@@ -54,9 +54,9 @@ impl State {
     }
 
     /// Returns the durable classic queues in the node's own journal whose policy selects `journal`.
-    /// Empty unless the cluster has one node and the journal has never had a backup.
+    /// Empty unless the journal has never had a backup.
     pub fn queues_to_move(&self, journal: &Journal) -> BTreeSet<QueueId> {
-        if journal.paired || !self.is_only_node(journal.node) {
+        if journal.paired {
             return BTreeSet::new();
         }
         self.all_queues()
