@@ -135,9 +135,7 @@ impl Manifest {
     /// Syncs pending updates, and writes the file again if it was damaged or deleted. Returns
     /// whether it was.
     pub(crate) fn scrub(&self, disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
-        if self.0.lock().is_dirty {
-            self.sync()?;
-        }
+        self.sync_if_dirty()?;
         let mut manifest = self.0.lock();
         if let Some(found) = Self::open(disk, dir, Access::Read)? {
             let found = found.0.lock();
@@ -167,6 +165,11 @@ impl Manifest {
         manifest.image[offset..end].copy_from_slice(bytes);
         manifest.is_dirty = true;
         Ok(())
+    }
+
+    pub(crate) fn sync_if_dirty(&self) -> io::Result<()> {
+        let is_dirty = self.0.lock().is_dirty;
+        if is_dirty { self.sync() } else { Ok(()) }
     }
 
     pub(crate) fn sync(&self) -> io::Result<()> {

@@ -52,9 +52,8 @@ impl Scrubber {
         Self { rate: options.scrub_rate, interval: options.scrub_interval, ..Self::default() }
     }
 
-    /// Returns `None` if the scrub is disabled.
-    pub(crate) fn first_run(options: &Options) -> Option<Duration> {
-        (options.scrub_rate > 0).then(|| options.scrub_interval.min(FILE_CHECK_INTERVAL))
+    pub(crate) fn first_run(options: &Options) -> Duration {
+        options.scrub_interval.min(FILE_CHECK_INTERVAL)
     }
 
     fn next_read(&self) -> Duration {
@@ -70,6 +69,14 @@ fn has_records(segment: &Segment) -> bool {
 impl SegmentWorker {
     pub(crate) fn scrub(&mut self, now: Duration) -> io::Result<ScrubOutcome> {
         let mut outcome = ScrubOutcome::default();
+        if self.scrubber.rate == 0 {
+            // Recovery needs the synced lengths to distinguish damage from a torn write.
+            outcome.next_run = now + FILE_CHECK_INTERVAL;
+            return match self.manifest.sync_if_dirty() {
+                Err(error) if !is_disk_full(&error) => Err(error),
+                _ => Ok(outcome),
+            };
+        }
         if self.scrubber.check_files_at <= now {
             self.scrubber.check_files_at = now + self.scrubber.interval.min(FILE_CHECK_INTERVAL);
             match self.check_files(&mut outcome) {

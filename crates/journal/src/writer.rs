@@ -142,7 +142,7 @@ pub(crate) struct Writer {
     reserved_durable: u64,
 
     reclaim: reclaim::ReclaimState,
-    /// When the next scrub job is due; `None` while one is in flight or the scrub is disabled.
+    /// When the next scrub job is due; `None` while one is in flight.
     scrub_at: Option<Duration>,
     /// Whether the last segment records a clean shutdown. Only used while `current` is `None`.
     clean: bool,
@@ -182,7 +182,7 @@ impl Writer {
             CurrentSegment::resume(resumed, &mut index, params.uid)
         });
         Self {
-            scrub_at: Scrubber::first_run(&params.options),
+            scrub_at: Some(Scrubber::first_run(&params.options)),
             options: params.options,
             uid: params.uid,
             manifest: params.manifest,

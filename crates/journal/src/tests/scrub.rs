@@ -86,3 +86,18 @@ fn exactly_the_unreadable_records_are_reported_and_the_rest_is_saved() {
     }
     assert!(reported > 0);
 }
+
+#[test]
+fn manifest_is_synced_while_the_scrub_is_disabled() {
+    for seed in 0..16 {
+        let (sim, dir, mut now) = (SimDisk::new(seed), Path::new("/journal"), Duration::ZERO);
+        let disk: Arc<dyn Disk> = Arc::new(sim.clone());
+        let mut journal = open_scrubbed(&disk, dir, 0);
+        apply(&mut journal, &mut now, vec![put(1, 1, b"confirmed")]);
+        run_for(&mut journal, &mut now, 6);
+        assert_eq!(journal.stats().scrubbed_bytes, 0);
+        let written = sim.bytes(&dir.join("JOURNAL")).unwrap();
+        sim.crash();
+        assert_eq!(sim.bytes(&dir.join("JOURNAL")).unwrap(), written, "seed {seed}");
+    }
+}
