@@ -12,6 +12,28 @@ use crate::client::{QueueClient, Waiter};
 use crate::command::{self, AckMode, ConsumerSpec, QueueCommand};
 use crate::response::QueueResponse;
 
+/// Minimum time between two warnings about the refused publishes of a queue.
+const WARNING_INTERVAL_MS: u64 = 10_000;
+
+/// Limits the rate of warnings about refused publishes.
+#[derive(Debug, Default)]
+struct RefusalWarnings {
+    warned_at: Option<Timestamp>,
+    unreported: u64,
+}
+
+impl RefusalWarnings {
+    /// Returns the number of refusals since the last warning, if another warning is due.
+    fn record(&mut self, now: Timestamp, refused: u64) -> Option<u64> {
+        self.unreported += refused;
+        if refused == 0 || self.warned_at.is_some_and(|at| now.0 < at.0 + WARNING_INTERVAL_MS) {
+            return None;
+        }
+        self.warned_at = Some(now);
+        Some(std::mem::take(&mut self.unreported))
+    }
+}
+
 /// Represents a queue on a node whose connections use it. The enclosing `RpcQueue` sets the queue
 /// client's leader and sends its batches.
 #[derive(Debug)]
@@ -24,13 +46,22 @@ pub struct QueueProxy {
     /// The deadline currently registered with the shard.
     pub(super) deadline: Option<Timestamp>,
     no_ack_mode: AckMode,
+    warnings: RefusalWarnings,
 }
 
 impl QueueProxy {
     /// Creates a proxy without a leader. `no_ack_mode` applies to `no_ack` consumers and gets.
     pub fn new(spec: QueueSpec, local: NodeBoot, no_ack_mode: AckMode, now: Timestamp) -> Self {
         let client = QueueClient::new(spec.id, local);
-        Self { spec, client, used_at: now, dirty: false, deadline: None, no_ack_mode }
+        Self {
+            spec,
+            client,
+            used_at: now,
+            dirty: false,
+            deadline: None,
+            no_ack_mode,
+            warnings: RefusalWarnings::default(),
+        }
     }
 
     /// Submits the command for a client operation, or handles a response from the leader.
@@ -152,7 +183,7 @@ impl QueueProxy {
         self.client.tick(cx.now);
         let cutoff = Timestamp(cx.now.0.saturating_sub(cx.publish_timeout.0));
         let refused = self.client.expire_publishes(cutoff);
-        if refused > 0 {
+        if let Some(refused) = self.warnings.record(cx.now, refused) {
             let reason = match self.client.leader() {
                 None => "timed out waiting for the queue to have a leader",
                 Some(_) => "timed out waiting for the queue leader to respond",
@@ -167,5 +198,19 @@ impl QueueProxy {
     /// The statistics known to a node that stores none of the queue's messages.
     pub fn view(&self) -> QueueView {
         QueueView { id: self.spec.id, last_used_at: self.used_at.0, ..QueueView::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_are_summed_between_warnings() {
+        let mut warnings = RefusalWarnings::default();
+        assert_eq!(warnings.record(Timestamp(0), 0), None);
+        assert_eq!(warnings.record(Timestamp(0), 1), Some(1));
+        assert_eq!(warnings.record(Timestamp(WARNING_INTERVAL_MS - 1), 2), None);
+        assert_eq!(warnings.record(Timestamp(WARNING_INTERVAL_MS), 3), Some(5));
     }
 }
