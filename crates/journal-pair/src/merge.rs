@@ -91,11 +91,18 @@ impl MergeSession {
         Err(io::Error::other("the other node ended the merge or did not respond; see its log"))
     }
 
-    /// Runs the source's side.
-    pub(crate) async fn send_copy(mut self) -> io::Result<()> {
+    /// Runs the source's side. If `is_partial`, the copy is an unfinished initial sync, and the saved
+    /// copy that it was to replace is sent too.
+    pub(crate) async fn send_copy(mut self, is_partial: bool) -> io::Result<()> {
         self.exchange(Kind::Page, &[]).await?;
         let dir = Arc::clone(&self.dir);
-        if let Some(copy) = blocking(move || dir.open_read_only()).await? {
+        let copies = blocking(move || {
+            let saved =
+                if is_partial { dir.open_previous(0).map_err(io::Error::other)? } else { None };
+            Ok([dir.open_read_only()?, saved])
+        })
+        .await?;
+        for copy in copies.into_iter().flatten() {
             let copy = Arc::new(copy);
             let listed = Arc::clone(&copy);
             let mut records = blocking(move || listed.records()).await?.into_iter();
@@ -130,7 +137,6 @@ impl MergeSession {
             Ok((Arc::new(released.unwrap_or_default()), opened))
         })
         .await?;
-        drop(recovery);
         let (journal, mut durable) = (Arc::new(journal), listener.watch_durable());
         let receive = async {
             let mut restored = 0;
@@ -147,6 +153,8 @@ impl MergeSession {
         let result = receive.await;
         let journal = active::into_unique(journal).await;
         active::close_journal(&name, Box::new(journal)).await;
+        // Compaction stays suspended until here, so that no rewritten release covers a lost record.
+        drop(recovery);
         let restored = result?;
         tracing::warn!(journal = %name, restored, "merged the other node's copy into the damaged copy");
         Ok(())

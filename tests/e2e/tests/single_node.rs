@@ -241,7 +241,7 @@ fn a_queue_with_a_damaged_message_gets_a_backup_after_the_cluster_has_grown() {
     grow(&mut cluster);
     let mut client = cluster.channel(0);
     client.confirm_select(1).unwrap();
-    client.publish_to_queue(1, "classic", DAMAGED.to_owned()).unwrap();
+    client.publish_to_queue(1, "classic", DAMAGED).unwrap();
     assert_eq!(client.collect_confirms(1, 1).unwrap().acked().len(), 1);
     drop(client);
     let api = cluster.api(0);
@@ -253,6 +253,7 @@ fn a_queue_with_a_damaged_message_gets_a_backup_after_the_cluster_has_grown() {
         bytes.windows(DAMAGED.len()).take(1 << 20).position(|window| window == DAMAGED.as_bytes())
     });
     cluster.start(0);
+    cluster.await_depth(2, "classic", 10);
     assert!(cluster.node(0).log().contains("dropping damaged messages"));
 
     assert_eq!(leveretctl(&api, &["journal", "set_backup", "j", "n1"]).code, 0);

@@ -80,9 +80,10 @@ impl Driver {
                 self.merge_and_restart(session, state);
             }
             Some((Kind::Start, state)) if state.is_empty() || state == self.encoded_state() => {
+                let is_partial = self.machine.local().record.state == CopyState::Syncing;
                 let (source, name) = (self.open_merge(session), Arc::clone(&self.name));
                 task::spawn(async move {
-                    if let Err(error) = source.send_copy().await {
+                    if let Err(error) = source.send_copy(is_partial).await {
                         tracing::error!(journal = %name, %error, "failed to send the local copy for a merge");
                     }
                 });
