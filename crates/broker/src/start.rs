@@ -530,7 +530,7 @@ impl OpenedStorage {
             local: node.cluster.local,
             transport: Arc::clone(&node.cluster) as _,
             cluster: Arc::clone(&subsystems.queues) as _,
-            dirs: Arc::new(journal_pair::storage::FsJournalDirs(data_dir.clone())),
+            data_dir: data_dir.clone(),
             metadata: Arc::clone(&node.metadata_store),
             router: Arc::clone(&node.router),
             shards: Arc::clone(&shards),

@@ -44,7 +44,7 @@ use crate::listener::JournalListener;
 use crate::registry::PairRegistry;
 use crate::replicated_journal::ReplicatedJournal;
 use crate::replicated_journal::reader::Reader;
-use crate::storage::{self, JournalDir, JournalDirs, JournalStore, OpenFailure};
+use crate::storage::{self, JournalDir, JournalStore, OpenFailure};
 use crate::transport::{PairSession, PairTransport};
 
 /// Each term has its own range of `2^TERM_BITS` sequence numbers. A message can be delivered before
@@ -61,7 +61,7 @@ pub struct PairContext {
     pub local: NodeBoot,
     pub transport: Arc<dyn PairTransport>,
     pub cluster: Arc<dyn QueueTransport>,
-    pub dirs: Arc<dyn JournalDirs>,
+    pub data_dir: PathBuf,
     pub metadata: Arc<MetadataStore>,
     pub router: Arc<Router>,
     pub shards: Arc<Shards>,

@@ -27,14 +27,12 @@ use tokio::sync::{mpsc, watch};
 use crate::active::PairContext;
 use crate::config::JournalConfig;
 use crate::registry::PairRegistry;
-use crate::storage::JournalDirs;
 use crate::transport::PairTransport;
 
 /// Creates a context for testing a pair driver or shard without a cluster. Its proposals are never
 /// answered.
 pub(super) fn isolated_pair_context(
     local: NodeBoot,
-    dirs: Arc<dyn JournalDirs>,
     transport: Arc<dyn PairTransport>,
 ) -> PairContext {
     let (shards, pairs) = (Arc::new(Shards::new(1)), Arc::<PairRegistry>::default());
@@ -57,7 +55,7 @@ pub(super) fn isolated_pair_context(
         local,
         transport,
         cluster: Arc::new(NoPeers(local)),
-        dirs,
+        data_dir: "/dev/null".into(),
         metadata: Arc::new(MetadataStore::new(parts, None)),
         router,
         shards,

@@ -1,4 +1,4 @@
-//! The storage traits used by journal drivers, and their file system implementations.
+//! The storage traits used by journal drivers.
 
 use std::fmt;
 use std::io::{self, ErrorKind};
@@ -13,28 +13,14 @@ use journal::op::{Lsn, Op};
 use journal::read_only::ReadOnlyJournal;
 use journal::recovery::Recovery;
 use journal_activation::copy_state::StateRecord;
-use journal_activation::file::JournalUid;
 use journal_activation::register::Incarnation;
 use journal_activation::sequence::ActivationSequence;
 use model::id::{Seq, StreamId};
 
 use crate::active::PairContext;
-use crate::dir::{DirContents, FsJournalDir};
+use crate::dir::DirContents;
 use crate::io_progress::IoProgress;
 use crate::listener::JournalListener;
-
-/// Provides the directories of named journals.
-pub trait JournalDirs: fmt::Debug + Send + Sync + 'static {
-    /// Opens or creates a journal's directory and inspects it. Blocks.
-    ///
-    /// # Errors
-    /// Fails on an I/O error or if another process has locked the directory.
-    fn open_dir(
-        &self,
-        name: &str,
-        journal: JournalUid,
-    ) -> io::Result<(Arc<dyn JournalDir>, DirContents)>;
-}
 
 /// The directory of a named journal. All methods block.
 pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
@@ -165,21 +151,5 @@ impl JournalStore for Journal {
 
     fn close(self: Box<Self>) -> io::Result<()> {
         Journal::close(*self)
-    }
-}
-
-/// The journal directories under the node's data directory.
-#[derive(Debug)]
-pub struct FsJournalDirs(pub PathBuf);
-
-impl JournalDirs for FsJournalDirs {
-    fn open_dir(
-        &self,
-        name: &str,
-        journal: JournalUid,
-    ) -> io::Result<(Arc<dyn JournalDir>, DirContents)> {
-        let dir = FsJournalDir::open(&self.0, name, journal)?;
-        let contents = dir.inspect()?;
-        Ok((Arc::new(dir), contents))
     }
 }

@@ -18,9 +18,10 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 use crate::active::PairContext;
-use crate::dir::DirContents;
+use crate::dir::{DirContents, FsJournalDir};
 use crate::driver::{Driver, DriverParams, Input};
 use crate::lock_client::LockClient;
+use crate::storage::JournalDir;
 use crate::transport::PairTransport;
 
 /// Delay before retrying a driver that failed to start.
@@ -125,8 +126,11 @@ async fn start_driver(
     let entry = state.journal(&cached.name).map(Arc::clone);
     let entry = entry.filter(|entry| entry.uid == cached.uid && needs_driver(entry, local_id));
     let entry = entry.ok_or("the journal is no longer assigned to this node")?;
-    let (dirs, name) = (Arc::clone(&cx.dirs), entry.name.clone());
-    let opened = task::spawn_blocking(move || dirs.open_dir(&name, uid));
+    let (data_dir, name) = (cx.data_dir.clone(), entry.name.clone());
+    let opened = task::spawn_blocking(move || {
+        let dir = FsJournalDir::open(&data_dir, &name, uid)?;
+        dir.inspect().map(|contents| (dir, contents))
+    });
     let (dir, contents) = opened
         .await
         .map_err(|error| error.to_string())?
@@ -134,7 +138,7 @@ async fn start_driver(
     let local_state = local_state(&state, &entry, local_id, &contents);
     let (driver, inputs) = Driver::new(DriverParams {
         cx: cx.clone(),
-        dir,
+        dir: Arc::new(dir),
         entry,
         uid,
         local_state,
@@ -197,13 +201,10 @@ impl PairTransport for Cluster {
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
     use model::sequencing::NodeBoot;
 
     use super::*;
     use crate::fixture::isolated_pair_context;
-    use crate::storage::{JournalDir, JournalDirs};
 
     #[derive(Debug)]
     struct Stub;
@@ -218,21 +219,11 @@ mod tests {
         }
     }
 
-    impl JournalDirs for Stub {
-        fn open_dir(
-            &self,
-            _: &str,
-            _: JournalUid,
-        ) -> io::Result<(Arc<dyn JournalDir>, DirContents)> {
-            unreachable!("no journal is on this node")
-        }
-    }
-
     /// A driver that hangs while closing its journal does not block other drivers.
     #[tokio::test]
     async fn drivers_stop_independently() {
         let local = NodeBoot { node: NodeId(1), boot: 1 };
-        let cx = isolated_pair_context(local, Arc::new(Stub), Arc::new(Stub));
+        let cx = isolated_pair_context(local, Arc::new(Stub));
         let (mut running, mut stopping) = (BTreeMap::new(), StoppingDrivers::new());
         let mut receivers = Vec::new();
         for uid in 1..=2 {

@@ -18,7 +18,7 @@ use super::*;
 use crate::fixture::isolated_pair_context;
 use crate::io_progress::IoProgress;
 use crate::listener::JournalListener;
-use crate::storage::{JournalDirs, JournalStore, OpenFailure, OpenedJournal};
+use crate::storage::{JournalStore, OpenFailure, OpenedJournal};
 use crate::transport::PairTransport;
 
 const LOCAL: NodeId = NodeId(2);
@@ -36,12 +36,6 @@ impl PairTransport for Stub {
 
     fn is_up(&self, _: NodeId) -> bool {
         true
-    }
-}
-
-impl JournalDirs for Stub {
-    fn open_dir(&self, _: &str, _: JournalUid) -> io::Result<(Arc<dyn JournalDir>, DirContents)> {
-        unreachable!("the test supplies the directory")
     }
 }
 
@@ -196,7 +190,7 @@ impl Fixture {
         let local = NodeBoot { node: LOCAL, boot: 1 };
         let uid = JournalUid(7);
         let (driver, inputs) = Driver::new(DriverParams {
-            cx: isolated_pair_context(local, Arc::new(Stub), Arc::new(Stub)),
+            cx: isolated_pair_context(local, Arc::new(Stub)),
             dir: Arc::new(dir),
             entry: Arc::new(JournalEntry {
                 name: "orders".into(),
