@@ -19,7 +19,7 @@ use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
-use runtime::{lease_clock, task};
+use runtime::lease_clock;
 
 /// Client for the lock and register of one journal. Does not retry requests.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl LockClient {
         local: NodeBoot,
         lease_duration: Millis,
     ) -> Self {
-        let (attempts, incarnation) = (AtomicU64::new(1), task::random());
+        let (attempts, incarnation) = (AtomicU64::new(1), rand::random::<u64>());
         Self { metadata, id, local, lease_duration, attempts, incarnation }
     }
 

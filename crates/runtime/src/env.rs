@@ -31,9 +31,6 @@ pub trait Env {
 
     fn connect(&self, address: &str) -> Connecting;
 
-    /// Returns a random number.
-    fn random(&self) -> u64;
-
     /// Wraps a task that is about to be spawned. The wrapper must return the task's output.
     fn wrap_task(&self, task: Task) -> Task;
 

@@ -1,4 +1,4 @@
-//! Task spawning and randomness that an [`Env`](env::Env) can override.
+//! Task spawning that an [`Env`](env::Env) can override.
 
 use tokio::task::JoinHandle;
 
@@ -25,9 +25,4 @@ where
 
 fn spawn_erased<T: Send + 'static>(task: Task) -> JoinHandle<T> {
     tokio::spawn(async { *task.await.downcast().expect("the wrapper returns the task's output") })
-}
-
-/// Returns a random ID.
-pub fn random() -> u64 {
-    env::current().map_or_else(rand::random, env::Env::random)
 }

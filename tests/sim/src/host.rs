@@ -212,10 +212,6 @@ impl Env for Host {
         ))
     }
 
-    fn random(&self) -> u64 {
-        rand::random()
-    }
-
     /// Models preemption. A single thread would otherwise poll tasks in the order of their wakeups.
     fn wrap_task(&self, mut task: Task) -> Task {
         let mut stall = None;

@@ -35,7 +35,7 @@ impl Driver {
             follow_ups.push(Event::NotAccepted);
             return;
         };
-        let session = PairSession { journal: self.uid, peer, id: task::random() };
+        let session = PairSession { journal: self.uid, peer, id: rand::random() };
         let mut effects = Vec::new();
         self.backup =
             Some(BackupSession::register(session, Arc::clone(&self.cx.transport), &mut effects));

@@ -123,7 +123,7 @@ impl Driver {
     }
 
     fn new_session(&self, peer: NodeId) -> PairSession {
-        PairSession { journal: self.uid, peer, id: task::random() }
+        PairSession { journal: self.uid, peer, id: rand::random() }
     }
 
     fn open_merge(&mut self, session: PairSession) -> MergeSession {
