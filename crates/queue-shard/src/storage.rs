@@ -8,12 +8,12 @@ use journal::op::Lsn;
 use model::time::Timestamp;
 use runtime::clock;
 
-/// The log that a shard writes to: the node's journal, a journal pair or a simulated disk.
+/// The log that a shard writes to: the node's journal or a journal pair.
 pub trait ShardStorage: JournalHandle + fmt::Debug {
     /// Returns the durable watermark.
     fn durable(&self) -> Lsn;
 
-    /// Returns the current time. Simulations override this method.
+    /// Returns the current time. Unit tests override this method.
     fn now(&self) -> Timestamp {
         clock::now()
     }

@@ -54,7 +54,7 @@ pub struct Reconciler {
 
 /// The nodes, policies and connections last seen, used to detect relevant changes.
 #[derive(Debug, Default)]
-pub struct ReconcileInputs {
+struct ReconcileInputs {
     nodes: Vec<Arc<Node>>,
     policies: Vec<Policy>,
     /// `(node, boot number)` of each connected peer.
@@ -300,7 +300,7 @@ impl From<MemberError> for StepError {
 }
 
 impl ReconcileInputs {
-    pub fn from_state(state: &State) -> Self {
+    fn from_state(state: &State) -> Self {
         let policies = state.vhosts().flat_map(|vhost| {
             state.policies(&vhost.name).chain(state.operator_policies(&vhost.name)).cloned()
         });
@@ -308,7 +308,7 @@ impl ReconcileInputs {
         Self { nodes: state.nodes().cloned().collect(), policies: policies.collect(), connected }
     }
 
-    pub fn same_metadata(&self, other: &Self) -> bool {
+    fn same_metadata(&self, other: &Self) -> bool {
         self.nodes == other.nodes && self.policies == other.policies
     }
 }

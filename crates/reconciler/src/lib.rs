@@ -15,7 +15,7 @@
 //! Operator commands and the reconciler's steps share one path: [`members`] finds the
 //! queue's leader, where [`change_executor`] updates the member records and the Raft group.
 //! [`change_recovery`] completes changes that a crash or an election interrupted. Both reach the
-//! node through [`membership_backend`], which simulations replace.
+//! node through [`membership_backend`], which unit tests replace.
 //!
 //! A node spawns [`Reconciler::run`] and [`change_recovery::run`], and reports events to
 //! [`triggers::Triggers`].
@@ -31,4 +31,4 @@ pub mod observer;
 mod repair;
 pub mod triggers;
 
-pub use driver::{ReconcileInputs, Reconciler};
+pub use driver::Reconciler;

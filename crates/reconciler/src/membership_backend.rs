@@ -1,6 +1,6 @@
 //! The node services that membership changes depend on.
 //!
-//! `NodeBackend` is the production implementation; tests and simulations provide their own.
+//! `NodeBackend` is the production implementation; unit tests provide their own.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -68,10 +68,8 @@ pub trait MembershipBackend: Send + Sync + 'static {
         false
     }
 
-    /// Reads the whole local replica of a queue. The default suits storage that cannot be damaged.
-    fn verify_replica(&self, _queue: QueueId) -> impl Future<Output = io::Result<()>> + Send {
-        std::future::ready(Ok(()))
-    }
+    /// Reads the whole local replica of a queue.
+    fn verify_replica(&self, queue: QueueId) -> impl Future<Output = io::Result<()>> + Send;
 
     /// Asks `node` whether its replica of `queue` has lost data, and so must be replaced.
     fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> impl Future<Output = bool> + Send;
