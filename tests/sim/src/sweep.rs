@@ -14,8 +14,10 @@ const EXTRA_SEEDS: u64 = 4;
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// The first seed.
+    #[arg(env = "SIM_FIRST", default_value_t = 0)]
     first: u64,
-    /// The number of seeds.
+    /// The number of seeds; by default one for each kind of fault.
+    #[arg(env = "SIM_SEEDS", default_value_t = Fault::ALL.len() as u64)]
     count: u64,
     /// Stop after the first failure.
     #[arg(long, env = "SIM_FAIL_FAST")]

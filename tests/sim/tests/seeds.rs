@@ -15,8 +15,7 @@ fn simulate(arguments: &[&str]) -> String {
 /// The default is one seed for each kind of fault.
 #[test]
 fn invariants_hold_under_faults() {
-    let variable = |name, default: &str| std::env::var(name).unwrap_or_else(|_| default.into());
-    simulate(&["sweep", &variable("SIM_FIRST", "0"), &variable("SIM_SEEDS", "30")]);
+    simulate(&["sweep"]);
 }
 
 #[test]
