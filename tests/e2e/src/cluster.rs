@@ -332,7 +332,9 @@ impl Cluster {
     /// Waits until a quorum queue accepts and returns a message through `node`, and returns the
     /// elapsed time.
     ///
-    /// The queue must be empty and have no consumers.
+    /// # Panics
+    /// Panics if the queue has consumers, which could receive the probe, or other messages. Use
+    /// [`await_depth`](Self::await_depth) for a queue that is in use.
     pub fn await_available(&self, node: usize, queue: &str) -> Duration {
         let started = Instant::now();
         until_some(&format!("{queue} is available through {}", node_name(node)), || {
@@ -413,10 +415,16 @@ impl Cluster {
 fn probe(address: SocketAddr, queue: &str) -> ClientResult<()> {
     let mut client = channel_with_timeout(address, ATTEMPT_TIMEOUT)?;
     client.confirm_select(1)?;
+    // An abandoned probe could be enqueued after the next attempt has drained the queue.
+    client.timeout = DEFAULT_TIMEOUT;
     client.publish_to_queue(1, queue, "probe")?;
     if client.collect_confirms(1, 1)?.acked().is_empty() {
         return Err(ClientError::Timeout);
     }
-    while client.get(1, queue, true)?.is_some() {}
+    assert_eq!(client.inspect_queue(1, queue)?.consumers, 0, "probed queue {queue} has consumers");
+    for message in client.drain_queue(1, queue)? {
+        let is_probe = message.body == b"probe";
+        assert!(is_probe, "probed queue {queue} was not empty");
+    }
     Ok(())
 }

@@ -101,8 +101,11 @@ fn pending_dead_letters_survive_a_source_restart_and_can_be_purged() {
     cluster.spawn(0);
     cluster.start(2);
     cluster.await_depth(2, "dead", 5);
-    let arrived = cluster.channel(2).consume_ready(1, "dead").unwrap();
-    let arrived: BTreeSet<String> = arrived.iter().map(e2e::content::Delivery::text).collect();
+    // The depth can include dead letters that were forwarded twice.
+    let (mut client, mut arrived) = (cluster.channel(2), BTreeSet::new());
+    while arrived.len() < sources.len() {
+        arrived.insert(client.await_get(1, "dead").text());
+    }
     assert_eq!(arrived, sources.map(|(name, _)| name.to_owned()).into());
 }
 

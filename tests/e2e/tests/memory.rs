@@ -1,5 +1,7 @@
 //! Deliveries under the memory budget, for every queue type.
 
+use std::collections::BTreeMap;
+
 use e2e::client::Client;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
@@ -43,6 +45,13 @@ fn stall_consumers(cluster: &Cluster, node: usize, queue: &str) -> Client {
 
 fn receive_all(mut consumer: Client) {
     let deliveries = consumer.await_deliveries(1, CONSUMER_COUNT + 1).unwrap();
+    // Each consumer waits for its own credit, so deliveries are ordered only per consumer.
+    let mut last_numbers = BTreeMap::new();
+    for delivery in &deliveries {
+        let (tag, number) = (&delivery.consumer, delivery.body[0]);
+        let previous = last_numbers.insert(tag, number);
+        assert!(previous < Some(number), "{tag} received {number} after {previous:?}");
+    }
     let mut numbers: Vec<usize> =
         deliveries.iter().map(|delivery| delivery.body[0].into()).collect();
     numbers.sort_unstable();
@@ -70,6 +79,6 @@ fn deliveries_that_wait_for_credit_survive_a_leader_change() {
     cluster.await_available(1, "q");
     let consumer = stall_consumers(&cluster, 1, "q");
     cluster.kill(0);
-    cluster.await_available(1, "q");
+    cluster.await_depth(1, "q", 0);
     receive_all(consumer);
 }

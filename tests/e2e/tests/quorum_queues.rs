@@ -128,7 +128,8 @@ fn publish_order_is_preserved_between_any_two_nodes() {
             assert_eq!((message.text(), message.redelivered), (n.to_string(), false));
             consumer.ack(1, message.tag, false).unwrap();
         }
-        consumer.sync(1).unwrap();
+        // Until its node notices the closed socket, the consumer would take part in the next round.
+        consumer.cancel(1, "c").unwrap();
         assert_eq!(publisher.collect_confirms(1, 2000).unwrap().acked().len(), 2000);
     }
 }
