@@ -354,6 +354,28 @@ impl Cluster {
         );
     }
 
+    /// Waits until every member of an idle quorum queue has applied the whole log. A confirm proves
+    /// only that a majority has the message.
+    pub fn await_replicated(&self, node: usize, queue: &str) {
+        let path = format!("queues/quorum/%2F/{}/status", encode_segment(queue));
+        until_some(&format!("all members of {queue} have applied the log"), || {
+            let status = self.api(node).get_json(&path);
+            let rows = status.as_array()?;
+            let last = rows.iter().filter_map(|row| row["Last Log Index"].as_u64()).max()?;
+            rows.iter().all(|row| row["Last Applied"] == last).then_some(())
+        });
+    }
+
+    /// Waits until `observer` reports that `node` is not running.
+    pub fn await_down(&self, observer: usize, node: usize) {
+        let name = format!("leveret@{}", node_name(node));
+        until_some(&format!("{} reports {name} as down", node_name(observer)), || {
+            let nodes = self.api(observer).get_json("nodes");
+            let is_down = |row: &Value| row["name"] == name && row["running"] == false;
+            nodes.as_array()?.iter().any(is_down).then_some(())
+        });
+    }
+
     /// Fetches a queue of the virtual host `/` from a node's management API.
     pub fn queue_info(&self, node: usize, queue: &str) -> Value {
         self.api(node).get_json(&format!("queues/%2F/{}", encode_segment(queue)))

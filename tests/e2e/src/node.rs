@@ -313,6 +313,13 @@ impl Node {
     /// Sends SIGSTOP, which suspends the process and leaves its sockets open.
     pub fn pause(&self) {
         self.signal("STOP");
+        // The other threads keep running until the thread that receives the signal is scheduled.
+        wait::until("all threads of the broker have stopped", || {
+            fs::read_dir(format!("/proc/{}/task", self.pid()))
+                .expect("list threads")
+                .filter_map(|task| fs::read_to_string(task.ok()?.path().join("stat")).ok())
+                .all(|stat| stat.contains(") T "))
+        });
     }
 
     /// Sends SIGCONT to undo [`pause`](Self::pause).

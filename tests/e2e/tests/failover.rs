@@ -113,6 +113,8 @@ fn publishes_are_nacked_until_majority_is_restored() {
     assert_eq!(consumer.pending_methods(1), []);
     cluster.spawn(1);
     cluster.start(2);
+    // The election can take longer than the publish timeout.
+    cluster.await_depth(0, "q", 0);
     publisher.publish_to_queue(1, "q", "after").unwrap();
     publisher.await_confirms(1, &mut confirms, 11).unwrap();
     assert_eq!(confirms.acked(), [12]);
@@ -154,6 +156,7 @@ fn requests_time_out_without_majority() {
     cluster.start(2);
     let mut client = cluster.channel(0);
     client.confirm_select(1).unwrap();
+    cluster.await_depth(0, "q", 0);
     client.publish_to_queue(1, "q", "after recovery").unwrap();
     client.collect_confirms(1, 1).unwrap();
     assert_eq!(client.await_get(1, "q").text(), "after recovery");

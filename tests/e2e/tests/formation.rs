@@ -246,12 +246,14 @@ fn node_joins_through_a_single_seed() {
     let running = |node: &Value| {
         (node["name"].as_str().unwrap().to_owned(), node["running"].as_bool().unwrap())
     };
+    let expected: Vec<_> = (0..5).map(|node| (format!("leveret@n{node}"), node != 2)).collect();
     for observer in [0, 1, 3, 4] {
-        let nodes = cluster.api(observer).get_json("nodes");
-        let mut seen: Vec<_> = nodes.as_array().unwrap().iter().map(running).collect();
-        seen.sort_unstable();
-        let expected = (0..5).map(|node| (format!("leveret@n{node}"), node != 2));
-        assert_eq!(seen, expected.collect::<Vec<_>>(), "node list of n{observer}");
+        until_equal(&format!("n{observer} lists all nodes"), &expected, || {
+            let nodes = cluster.api(observer).get_json("nodes");
+            let mut seen: Vec<_> = nodes.as_array().unwrap().iter().map(running).collect();
+            seen.sort_unstable();
+            seen
+        });
     }
 }
 

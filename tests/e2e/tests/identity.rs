@@ -165,7 +165,7 @@ fn single_node_recovers_from_permanent_majority_loss() {
     cluster.channel(0).declare_queue(1, "mine", DURABLE, &table! {}).unwrap();
     fill(&cluster, 1, "q", 100);
     fill(&cluster, 0, "mine", 5);
-    until("n0 has all messages", || cluster.api(0).get_json("queues/%2F/q")["messages"] == 100);
+    cluster.await_replicated(0, "q");
     for node in 0..3 {
         cluster.node(node).stop();
     }

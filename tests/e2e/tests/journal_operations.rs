@@ -67,6 +67,7 @@ fn drained_node_switches_over_and_can_be_forgotten() {
     // n1 has a complete copy, so n0 can be forgotten.
     assert!(cluster.node(0).stop().success());
     await_state(&cluster, 1, &["active, alone"]);
+    cluster.await_down(1, 0);
     let forgotten = leveretctl(&cluster.api(1), &["forget_cluster_node", "leveret@n0"]);
     assert_eq!(forgotten.code, 0, "{forgotten:?}");
     let status = journal_info(&cluster, 1).unwrap();
@@ -85,10 +86,8 @@ fn a_node_with_the_only_newest_copy_is_not_forgotten() {
     publish(&cluster, 0, "n0 alone");
     let critical = leveretctl(&cluster.api(0), &["check_if_node_is_quorum_critical"]);
     assert_eq!(critical.code, 69, "{critical:?}");
-    cluster.spawn(1);
-    // Kill n0 before n1 completes its initial sync.
     cluster.kill(0);
-    cluster.await_formed();
+    cluster.start(1);
     await_state(&cluster, 1, &["seeking"]);
     let refused = leveretctl(&cluster.api(1), &["forget_cluster_node", "leveret@n0"]);
     assert_eq!(refused.code, 65, "{refused:?}");

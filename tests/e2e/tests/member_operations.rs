@@ -72,17 +72,6 @@ fn await_voters(cluster: &Cluster, via: usize, queue: &str, nodes: &[usize]) {
     );
 }
 
-fn await_node_down(cluster: &Cluster, via: usize, node: usize) {
-    until("the node is reported as down", || {
-        let nodes = cluster.api(via).get_json("nodes");
-        nodes
-            .as_array()
-            .unwrap()
-            .iter()
-            .any(|entry| entry["name"] == NODE_NAMES[node] && entry["running"] == false)
-    });
-}
-
 #[test]
 fn http_and_cli_refuse_invalid_operations_without_side_effects() {
     let mut cluster = ClusterBuilder::new().start();
@@ -95,7 +84,7 @@ fn http_and_cli_refuse_invalid_operations_without_side_effects() {
     publish(&cluster, 0, "q", 0..10);
     cluster.kill(2);
     for via in [0, 1] {
-        await_node_down(&cluster, via, 2);
+        cluster.await_down(via, 2);
     }
     // The queue's leader may see the failure slightly later than the node listing does.
     until("the leader reports the member as down", || {
@@ -232,6 +221,7 @@ fn force_shrink_recovers_queue_and_excludes_former_members() {
         add(name, 1);
         add(name, 2);
         publish(&cluster, 0, name, 0..20);
+        cluster.await_replicated(0, name);
     }
     // Add a queue that is never used, on the same nodes. Placement is random, so retry until it
     // matches.
@@ -346,7 +336,7 @@ fn interrupted_forget_leaves_dangling_members_until_auto_remove() {
     // ID.
     assert!(affected.len() * 4 >= queues.len(), "{} of {}", affected.len(), queues.len());
     cluster.kill(3);
-    await_node_down(&cluster, 1, 3);
+    cluster.await_down(1, 3);
     let args = ["forget_cluster_node", NODE_NAMES[3], "--keep-members"];
     let forgotten = leveretctl(&cluster.api(1), &args);
     assert_eq!((forgotten.code, forgotten.error.as_str()), (0, ""));
@@ -388,9 +378,10 @@ fn interrupted_forget_leaves_dangling_members_until_auto_remove() {
     for queue in &queues {
         await_voters(&cluster, 0, queue, &[0, 1, 2]);
     }
-    assert_eq!(dangling(&cluster), 0);
-    let ghosts = leveretctl(&cluster.api(0), &["check_for_quorum_queues_with_ghost_members"]);
-    assert_eq!(ghosts.code, 0, "{ghosts:?}");
+    until_equal("no dangling member is reported", &0, || dangling(&cluster));
+    until_equal("the ghost member check passes", &0, || {
+        leveretctl(&cluster.api(0), &["check_for_quorum_queues_with_ghost_members"]).code
+    });
     load.await_more_confirms(100);
     load.finish(CONVERGENCE_TIMEOUT).assert_valid();
     for queue in &queues {
@@ -430,7 +421,7 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
 
     // Stop, forget, wipe, start.
     cluster.kill(2);
-    await_node_down(&cluster, 0, 2);
+    cluster.await_down(0, 2);
     let forgotten = forget(&cluster);
     assert_eq!((forgotten.code, forgotten.error.as_str()), (0, ""));
     for name in &names {
@@ -443,7 +434,7 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
     // Stop, wipe, forget, start.
     cluster.kill(2);
     cluster.node(2).wipe();
-    await_node_down(&cluster, 0, 2);
+    cluster.await_down(0, 2);
     assert_eq!(forget(&cluster).code, 0);
     cluster.start(2);
     assert_repaired(&cluster, 13..14);
@@ -453,7 +444,7 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
     let running = leveretctl(&cluster.api(0), &["reset", &directory]);
     assert_eq!(running.code, 69, "the node is running: {running:?}");
     cluster.kill(2);
-    await_node_down(&cluster, 0, 2);
+    cluster.await_down(0, 2);
     let reset = leveretctl(&cluster.api(0), &["reset", &directory]);
     assert_eq!((reset.code, reset.error.as_str()), (0, ""));
     assert_eq!(cluster.queue_info(0, "q0")["members"], json!([NODE_NAMES[0], NODE_NAMES[1]]));
@@ -473,6 +464,9 @@ fn queues_are_repaired_after_any_order_of_wipe_and_forget() {
     assert_repaired(&cluster, 15..16);
 
     // The repaired members have all messages.
+    for name in &names {
+        cluster.await_replicated(0, name);
+    }
     cluster.kill(0);
     for name in &names {
         cluster.await_depth(2, name, 16);

@@ -149,6 +149,7 @@ fn invalid_member_changes_are_refused_without_side_effects() {
 fn node_down_during_declare_gets_member_on_restart() {
     let mut cluster = ClusterBuilder::new().start();
     cluster.kill(2);
+    cluster.await_down(0, 2);
     let mut client = cluster.channel(0);
     until("the queue is declared", || {
         client.declare_queue(1, "q", DURABLE, &quorum_arguments()).is_ok()
@@ -202,6 +203,7 @@ fn restarted_node_drops_replicas_of_deleted_queues() {
         members(&cluster, 0, "again")
     });
     cluster.kill(2);
+    cluster.await_down(0, 2);
     for queue in ["gone", "again"] {
         until("the queue is deleted", || client.delete_queue(1, queue).is_ok());
     }

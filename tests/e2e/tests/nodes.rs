@@ -176,6 +176,7 @@ fn a_forgotten_node_leaves_no_member_behind() {
     until("the member on n2 is offline", || {
         cluster.queue_info(0, "q0")["online"].as_array().unwrap().len() == 2
     });
+    cluster.await_down(1, 2);
     let unforced = forget(&cluster, 1, false);
     assert_eq!(unforced.status, 412, "{}", unforced.text());
     assert!(unforced.reason().contains("'classic' in vhost '/'"), "{}", unforced.reason());

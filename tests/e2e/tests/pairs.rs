@@ -121,6 +121,7 @@ fn artemis_3340_a_stale_primary_that_starts_first_waits_for_the_newer_copy() {
     cluster.start(1);
     await_active(&cluster, 1);
     await_in_sync(&cluster, 1);
+    await_state(&cluster, 0, &["in sync"]);
     assert_eq!(activation_sequences(&cluster, 0), (3, 3));
     let mut client = cluster.channel(0);
     assert_eq!(client.await_get(1, "q").text(), "with both");
@@ -171,6 +172,7 @@ fn artemis_3430_backup_repairs_unpersisted_claim() {
     std::fs::remove_dir(&blocker).unwrap();
     cluster.start(0);
     await_in_sync(&cluster, 1);
+    await_state(&cluster, 0, &["in sync"]);
     run_and_print(&cluster, 0, &list);
     assert_eq!(
         (activation_sequences(&cluster, 0), activation_sequences(&cluster, 1)),
@@ -359,6 +361,7 @@ fn operator_can_force_activation_of_stale_copy() {
     // The copy now counts as a stale copy of the previous incarnation and is replaced by an initial
     // sync.
     await_in_sync(&cluster, 0);
+    await_state(&cluster, 1, &["in sync"]);
     assert_eq!(activation_sequences(&cluster, 1), (2, 2));
     // While the journal is active, neither the active copy's sequence nor the coordinated sequence
     // can be set.

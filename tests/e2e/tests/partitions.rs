@@ -68,6 +68,8 @@ fn leader_in_minority_does_not_confirm() {
     publisher.publish_to_queue(1, "q", "alone").unwrap();
     publisher.await_confirms(1, &mut confirms, 2).unwrap();
     assert_eq!(confirms.nacked(), [2], "an isolated leader must not confirm");
+    // The election can take longer than the publish timeout.
+    cluster.await_depth(1, "q", 1);
     let mut other = cluster.channel(1);
     other.confirm_select(1).unwrap();
     other.publish_to_queue(1, "q", "majority").unwrap();
@@ -75,6 +77,7 @@ fn leader_in_minority_does_not_confirm() {
     cluster.rejoin(0);
     cluster.await_formed();
     let mut client = cluster.channel(0);
+    cluster.await_depth(0, "q", 2);
     assert_eq!(client.await_get(1, "q").text(), "before");
     assert_eq!(client.await_get(1, "q").text(), "majority");
 }

@@ -351,8 +351,9 @@ fn unsettled_messages_are_requeued_after_leader_crash() {
     assert_eq!(numbers(&all), (0..1000).collect::<Vec<_>>());
     cluster.start(0);
     until_equal("the queue is empty", &0, || depth(&mut cluster.channel(0), "q"));
-    let queue = cluster.queue_info(0, "q");
-    assert_eq!(queue["messages_unacknowledged"], 0, "{queue}");
+    until_equal("all messages are settled", &Some(0), || {
+        cluster.queue_info(0, "q")["messages_unacknowledged"].as_u64()
+    });
 }
 
 /// Publishes and consumes `total` messages of 1 KiB through the followers. Returns the peak journal
@@ -599,7 +600,9 @@ fn publishers_stay_blocked_until_all_alarms_clear() {
         (response.status, nodes.unwrap_or_default())
     };
     let disk_alarm = |node: usize| format!("\"leveret@n{node}\" \"disk\"");
-    assert_eq!(alarms(&cluster, "alarms"), (503, vec![disk_alarm(1), disk_alarm(2)]));
+    until_equal("both alarms are reported", &(503, vec![disk_alarm(1), disk_alarm(2)]), || {
+        alarms(&cluster, "alarms")
+    });
     assert_eq!(alarms(&cluster, "local-alarms"), (200, vec![]));
     for node in [1, 2] {
         publisher.read_available();

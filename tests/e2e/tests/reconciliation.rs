@@ -268,8 +268,9 @@ fn settings_are_reloaded_at_runtime() {
         "x-quorum-target-group-size" => 3
     };
     cluster.channel(0).declare_queue(1, "q", DURABLE, &with_target).unwrap();
-    let initial_plan = plan(&cluster, 1, "q");
-    assert_eq!(initial_plan["refusals"][0]["kind"], "disabled", "{initial_plan}");
+    until_equal("the leader reports its plan", &json!("disabled"), || {
+        plan(&cluster, 1, "q")["refusals"][0]["kind"].clone()
+    });
     let triggered = cluster.api(1).post("reconciliation/now", &json!({}));
     assert_eq!(triggered.status, 200);
     assert_eq!(triggered.json()[0]["result"], "error", "reconciliation is disabled on all nodes");

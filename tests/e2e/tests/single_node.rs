@@ -43,6 +43,12 @@ fn grow(cluster: &mut Cluster) {
     cluster.node(0).set("cluster.secret", SECRET);
     cluster.start(0);
     await_three_voters(cluster, "quorum");
+    // Both groups need node 0 for a majority until their last promotion is committed.
+    for message in ["promoted node to metadata voter", "added quorum queue member"] {
+        until(message, || {
+            cluster.nodes.iter().map(|node| node.log().matches(message).count()).sum::<usize>() >= 2
+        });
+    }
 }
 
 fn await_messages(cluster: &Cluster, node: usize) {

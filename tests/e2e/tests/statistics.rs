@@ -198,10 +198,7 @@ fn unavailable_queues_and_nodes_do_not_report_zeros() {
     for queue in QUEUES {
         publish(&mut cluster.channel(1), queue, 5, 2);
     }
-    until("all replicas have applied the messages", || {
-        let status = cluster.api(2).get_json("queues/quorum/%2F/quorum/status");
-        (0..3).all(|node| status[node]["Last Applied"] == status[0]["Last Log Index"])
-    });
+    cluster.await_replicated(2, "quorum");
     cluster.kill(1);
     cluster.kill(0);
     for queue in QUEUES {
