@@ -31,9 +31,12 @@ fn every_node_shows_the_whole_cluster() {
     for node in 0..3 {
         let api = cluster.api(node);
         let description = format!("through node {node}");
-        until_equal(&description, &json!(["running", 2]), || {
+        until_equal(&description, &json!(["running", 2, NODE_NAMES]), || {
             let queue = cluster.queue_info(node, "quorum");
-            json!([queue["state"], queue["messages"]])
+            json!([queue["state"], queue["messages"], queue["online"]])
+        });
+        until_equal("the connections that checked cluster formation are closed", &2, || {
+            api.get_json("connections").as_array().unwrap().len()
         });
         let queue = cluster.queue_info(node, "quorum");
         assert_eq!(queue["type"], "quorum");

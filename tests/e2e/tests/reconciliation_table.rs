@@ -122,20 +122,8 @@ fn set_drained(cluster: &Cluster, node: usize, drained: bool) {
 fn kill_and_await_down(cluster: &mut Cluster, node: usize) {
     cluster.kill(node);
     for via in cluster.reachable() {
-        await_node_down(cluster, via, node);
+        cluster.await_down(via, node);
     }
-}
-
-fn await_node_down(cluster: &Cluster, via: usize, node: usize) {
-    until("the node is reported as down", || {
-        let nodes = cluster.api(via).get_json("nodes");
-        let node_name = format!("leveret@{}", node_name(node));
-        nodes
-            .as_array()
-            .unwrap()
-            .iter()
-            .any(|entry| entry["name"] == node_name && entry["running"] == false)
-    });
 }
 
 fn forget(cluster: &Cluster, node: usize) {
@@ -234,7 +222,7 @@ fn partitioned_member_blocks_growth_until_it_rejoins() {
     cluster.isolate(4);
     // All nodes must see n4 as down before the target is increased.
     for via in 0..4 {
-        await_node_down(&cluster, via, 4);
+        cluster.await_down(via, 4);
     }
     let policy = json!({
         "pattern": "^q", "apply-to": "quorum_queues", "definition": {"target-group-size": 5}
