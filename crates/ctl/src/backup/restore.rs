@@ -14,6 +14,7 @@ use metadata::objects::queue::Queue;
 use metadata::state::State;
 use metadata::store::dump;
 use model::settings::Overflow;
+use serde_json::Value;
 use ureq::http::Method;
 
 use super::dead_letter::find_targets;
@@ -157,6 +158,23 @@ fn warn_if_over_limit(definitions: &State, queue: &Queue, ready: Totals) -> bool
     drops_head && is_over_limit
 }
 
+/// The number of messages sent to each queue, without dead letters, by virtual host and name.
+type SentCounts = BTreeMap<(String, String), u64>;
+
+/// Returns a warning unless a row of the queue listing shows at least the messages sent.
+fn check_count(row: &Value, sent: &SentCounts) -> Option<String> {
+    let (vhost, name) = (row["vhost"].as_str()?, row["name"].as_str()?);
+    let sent = *sent.get(&(vhost.to_owned(), name.to_owned()))?;
+    match row["messages"].as_u64() {
+        Some(count) if count >= sent => None,
+        Some(count) => Some(format!(
+            "queue '{name}' in vhost '{vhost}' has {count} of its {sent} messages; the others were \
+             removed by a length limit, a TTL or a consumer"
+        )),
+        None => Some(format!("failed to count the messages of queue '{name}' in vhost '{vhost}'")),
+    }
+}
+
 /// Checks that the restore may begin. Returns the ID of the run to replace, or an empty string.
 fn check_target(
     cx: &CommandContext<'_>,
@@ -220,6 +238,7 @@ impl Restore {
         self.apply(cx, &plan.objects)?;
 
         let mut progress = Progress::new("Restoring", backup.queues.len());
+        let mut sent = SentCounts::new();
         // Dead-letter targets are last in the file. Their backlog must precede new dead letters.
         for (queue, position) in backup.queues.iter().rev() {
             progress.begin_queue();
@@ -229,10 +248,23 @@ impl Restore {
                 if !self.send_page(cx, queue, &payload, &|| self.touch_expiring(cx))? {
                     break;
                 }
-                progress.add(cx, queue, &decode_page(payload)?)?;
+                let page = decode_page(payload)?;
+                let ready = page.messages.iter().filter(|entry| !entry.state.is_dead_letter());
+                *sent.entry((queue.vhost.to_string(), queue.name.to_string())).or_default() +=
+                    ready.count() as u64;
+                progress.add(cx, queue, &page)?;
             }
         }
         self.check_queues(cx, backup)?;
+        // Expiry and consumers also remove messages, so a shortfall is not an error.
+        match cx.client.get("queues?columns=vhost,name,messages") {
+            Ok(queues) => {
+                for warning in elements(&queues).iter().filter_map(|row| check_count(row, &sent)) {
+                    eprintln!("Warning: {warning}");
+                }
+            }
+            Err(error) => eprintln!("Warning: failed to count the messages: {}", error.reason),
+        }
         cx.print_info("Restoring users and permissions ...")?;
         self.apply(cx, &plan.access)?;
         // A queue can also expire while the users are restored.
@@ -307,5 +339,23 @@ impl Restore {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn missing_messages_are_reported() {
+        let sent = SentCounts::from([(("/".to_owned(), "q".to_owned()), 5)]);
+        let check = |count: Option<u64>| {
+            check_count(&json!({"vhost": "/", "name": "q", "messages": count}), &sent)
+        };
+        assert_eq!((check(Some(5)), check(Some(6))), (None, None));
+        assert!(check(Some(3)).is_some_and(|text| text.contains("has 3 of its 5 messages")));
+        assert!(check(None).is_some());
     }
 }
