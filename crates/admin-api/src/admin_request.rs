@@ -18,6 +18,9 @@ pub enum AdminRequest {
     /// Reads the status of the node's member of a quorum queue. Response: an optional
     /// [`RaftMember`](crate::view::raft::RaftMember).
     MemberStatus(#[serde(with = "queue_id")] QueueId),
+    /// Reads the log position of the node's replica of `queue`, or of all its replicas. Response:
+    /// [`NodeProgress`](crate::member_health::NodeProgress).
+    Progress { queue: Option<u64> },
     /// Transfers the leadership of a quorum queue. Response: [`AdminResult`].
     TransferLeadership {
         #[serde(with = "queue_id")]

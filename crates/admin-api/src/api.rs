@@ -20,6 +20,7 @@ use model::id::{NodeId, QueueId};
 use crate::admin_request::{AdminResult, MemberChangeResult, StatsQuery};
 use crate::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use crate::cluster_stats::{self, ClusterStats, NodeNames};
+use crate::member_health::ClusterHealth;
 use crate::members::DrainReport;
 use crate::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use crate::view::counters::GlobalCounters;
@@ -29,7 +30,7 @@ use crate::view::declaration::{
 use crate::view::message::{
     FetchedMessage, GetRequest, PeekedMessage, PublishOutcome, PublishRequest,
 };
-use crate::view::node::{ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus};
+use crate::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use crate::view::raft::{MemberReport, RaftMember};
 use crate::view::reconciliation::{PlanReport, ReconciliationReport};
 use crate::view::report::NodeReport;
@@ -343,6 +344,7 @@ pub trait AdminApi: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// The voter counts of the metadata Raft group. A node that has just joined is not yet a voter.
-    fn metadata_quorum(&self) -> MetadataQuorum;
+    /// Probes the voters of `queue`, or of all queues and the metadata group if it is `None`.
+    /// Takes a few seconds if a voter lags or does not respond.
+    fn member_health(&self, queue: Option<QueueId>) -> impl Future<Output = ClusterHealth> + Send;
 }

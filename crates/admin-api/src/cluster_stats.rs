@@ -95,8 +95,6 @@ pub struct QueuePlacement {
     pub online: Vec<String>,
     /// Whether the leader or home node itself responded.
     pub has_leader: bool,
-    /// The number of voters, and the number of online voters.
-    pub votes: (usize, usize),
 }
 
 /// Maps between node IDs and node names.
@@ -146,7 +144,6 @@ struct PlacementIds {
     members: NodeIds,
     online: NodeIds,
     has_leader: bool,
-    votes: (usize, usize),
 }
 
 impl PlacementIds {
@@ -161,7 +158,6 @@ impl PlacementIds {
             online: members.clone(),
             members,
             has_leader: true,
-            votes: (1, 1),
         }
     }
 
@@ -178,7 +174,6 @@ impl PlacementIds {
             members: sorted(&self.members),
             online: sorted(&self.online),
             has_leader: self.has_leader,
-            votes: self.votes,
         }
     }
 }
@@ -351,7 +346,6 @@ fn merge_classic<'a>(
     if home.is_none() {
         ids.online.clear();
         ids.has_leader = false;
-        ids.votes = (1, 0);
     }
     (home.and_then(|home| home.hosted), ids)
 }
@@ -376,7 +370,6 @@ fn merge_quorum<'a>(
         with_leader.max_by_key(|replica| replica.term).map(|replica| replica.leader)
     };
     let leader = leader_report.map(|(node, _)| node).or_else(leader_hint);
-    let votes = (voters.len(), voters.iter().filter(|node| is_online(node)).count());
     let mut members = voters;
     members.extend_from_slice(learners);
     let ids = PlacementIds {
@@ -385,7 +378,6 @@ fn merge_quorum<'a>(
         online: members.iter().copied().filter(is_online).collect(),
         members,
         has_leader: leader_report.is_some(),
-        votes,
     };
     (leader_report.map(|(_, hosted)| hosted), ids)
 }

@@ -5,6 +5,7 @@
 
 mod browse;
 mod journals;
+mod member_health;
 mod rebalance_lock;
 mod reconciliation;
 mod report;
@@ -19,6 +20,7 @@ use std::time::Duration;
 use admin_api::admin_request::{AdminRequest, AdminResult, MemberChangeResult, StatsQuery};
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
+use admin_api::member_health::ClusterHealth;
 use admin_api::members::DrainReport;
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use admin_api::view::counters::GlobalCounters;
@@ -28,7 +30,7 @@ use admin_api::view::declaration::{
 use admin_api::view::message::{
     FetchedMessage, GetMode, GetRequest, PeekedMessage, PublishOutcome, PublishRequest,
 };
-use admin_api::view::node::{ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus};
+use admin_api::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::{MemberReport, RaftMember};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use admin_api::view::report::NodeReport;
@@ -538,8 +540,8 @@ impl admin_api::AdminApi for AdminBackend {
         views::certificates(&self.node)
     }
 
-    fn metadata_quorum(&self) -> MetadataQuorum {
-        self.node.cluster.metadata_votes()
+    async fn member_health(&self, queue: Option<QueueId>) -> ClusterHealth {
+        member_health::probe(&self.node, queue).await
     }
 
     fn other_nodes(&self) -> Vec<RemoteNodeStatus> {

@@ -50,7 +50,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use admin_api::view::node::MetadataQuorum;
 use bytes::{Buf, Bytes};
 use journal::handle::JournalHandle;
 use journal::journal::Journal;
@@ -239,16 +238,6 @@ impl Cluster {
         if let Some(observer) = self.observer.get().and_then(Weak::upgrade) {
             observer.on_peer_event(event);
         }
-    }
-
-    /// Counts the voters of the metadata group.
-    pub fn metadata_votes(&self) -> MetadataQuorum {
-        let (voters, _) = self.metadata_group.proposer.members();
-        let local_is_voter = voters.contains(&self.local.node);
-        let peers = self.peers.lock();
-        let connected_voters = voters.iter().filter(|voter| peers.contains_key(voter)).count();
-        let running = connected_voters + usize::from(local_is_voter);
-        MetadataQuorum { voters: voters.len(), running, local_is_voter }
     }
 
     /// Transfers leadership to a connected voter if this node is the metadata leader.

@@ -207,7 +207,7 @@ fn quorum_status(cx: &mut CommandContext<'_>, queue: &str) -> Result<()> {
         return Err(CommandError::data("Cannot get quorum status of a classic queue"));
     }
     let members = queue_response_body(cx, queue, "", response)?;
-    let columns = [
+    let mut columns = vec![
         "Node Name",
         "Raft State",
         "Membership",
@@ -219,6 +219,9 @@ fn quorum_status(cx: &mut CommandContext<'_>, queue: &str) -> Result<()> {
         "Term",
         "Machine Version",
     ];
+    if elements(&members).iter().any(|member| member["Impairment"].is_string()) {
+        columns.push("Impairment");
+    }
     cx.print_columns(elements(&members), &columns)
 }
 

@@ -122,16 +122,35 @@ fn print_plan(cx: &mut CommandContext<'_>, queue: &str) -> Result<()> {
         }
     };
     push_skip_reasons(&plan["refusals"], "now", &mut rows);
+    for reason in elements(&plan["members"]).iter().filter_map(wait_reason) {
+        rows.push(vec![json!("now"), json!("wait"), json!(reason)]);
+    }
     if rows.iter().any(|row| row[0] == "next") {
         push_skip_reasons(&plan["afterwards"], "afterwards", &mut rows);
         rows.push(vec![json!("afterwards"), json!(format!("{size} members")), json!("")]);
     } else if rows.is_empty() {
-        rows.push(vec![json!("now"), json!("nothing"), json!("no changes are needed")]);
+        let reason = if elements(&plan["members"]).iter().any(|member| member["running"] == false) {
+            "members that are down are not replaced; start or forget their nodes"
+        } else {
+            "no changes are needed"
+        };
+        rows.push(vec![json!("now"), json!("nothing"), json!(reason)]);
     }
     if let Some(failure) = plan["last_failure"].as_str() {
         rows.push(vec![json!("before"), json!("failed"), json!(failure)]);
     }
     cx.print(&Table::new(&["when", "what", "why"], rows))
+}
+
+/// Explains why a running voter cannot acknowledge.
+fn wait_reason(member: &Value) -> Option<String> {
+    let cause = match member["state"].as_str()? {
+        "lagging" => "it has caught up",
+        "disk_full" => "disk space is freed on its node",
+        "disk_stalled" => "its disk completes writes again; check that disk",
+        _ => return None,
+    };
+    Some(format!("the member on {} cannot acknowledge until {cause}", member["node"].as_str()?))
 }
 
 /// Formats `{"add": 3, "remove": 1}` as "add 3, remove 1".

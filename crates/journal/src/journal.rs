@@ -4,7 +4,7 @@ mod stall;
 mod task;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -51,6 +51,7 @@ struct SharedState {
     submit_queue: Arc<SubmitQueue>,
     durable: AtomicU64,
     reserved_durable: AtomicU64,
+    is_stalled: AtomicBool,
     reads: AtomicU64,
     read_bytes: AtomicU64,
     index: Arc<Mutex<Index>>,
@@ -80,6 +81,7 @@ impl Journal {
             submit_queue,
             durable: AtomicU64::new(0),
             reserved_durable: AtomicU64::new(0),
+            is_stalled: AtomicBool::new(false),
             reads: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
             index,
@@ -162,6 +164,11 @@ impl Journal {
 
     pub(crate) fn has_record(&self, stream: StreamId, seq: Seq) -> bool {
         !self.shared.index.lock().location((stream, seq)).is_none()
+    }
+
+    /// Whether writes have been waiting for three seconds without progress. Updated every second.
+    pub fn is_stalled(&self) -> bool {
+        self.shared.is_stalled.load(Ordering::Relaxed)
     }
 
     pub fn stats(&self) -> Stats {

@@ -78,15 +78,6 @@ pub struct RemoteNodeStatus {
     pub disk_alarm: bool,
 }
 
-/// The voters of the metadata Raft group, as seen from the local node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MetadataQuorum {
-    pub voters: usize,
-    /// The number of running voters.
-    pub running: usize,
-    pub local_is_voter: bool,
-}
-
 /// An open listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Listener {

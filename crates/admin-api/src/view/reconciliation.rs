@@ -69,7 +69,8 @@ pub struct PlanReport {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedMember {
     pub node: String,
-    /// `voter`, `learner`, `lost`, `dangling` or `unstarted`.
+    /// `voter`, `learner`, `lost`, `dangling` or `unstarted`. A voter that cannot acknowledge is
+    /// `lagging`, `disk_full` or `disk_stalled`.
     pub state: String,
     /// Whether the member's node is connected.
     pub running: bool,

@@ -7,8 +7,8 @@ use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use model::address::qualified_node_name;
 use model::id::QueueId;
 
-use crate::admin::report;
 use crate::admin::rpc::{QUERY_TIMEOUT, broadcast, send};
+use crate::admin::{member_health, report};
 use crate::node::Node;
 
 /// Returns the reconciler report of every node that responds, sorted by node name.
@@ -64,6 +64,20 @@ pub(super) fn trigger_local(node: &Node) -> AdminResult {
 
 /// Returns the membership changes that the leader of `queue` would make (a dry run).
 pub(super) async fn plan(node: &Node, queue: QueueId) -> Result<PlanReport, String> {
+    let (plan, health) =
+        tokio::join!(fetch_plan(node, queue), member_health::probe(node, Some(queue)));
+    let (mut plan, names) = (plan?, report::node_names(node));
+    // Only the report changes: these members recover without being replaced.
+    for member in plan.members.iter_mut().filter(|member| member.state == "voter") {
+        let id = names.find(&qualified_node_name(&member.node));
+        if let Some(impairment) = id.and_then(|id| health.impairment(queue, id)) {
+            impairment.clone_into(&mut member.state);
+        }
+    }
+    Ok(plan)
+}
+
+async fn fetch_plan(node: &Node, queue: QueueId) -> Result<PlanReport, String> {
     const NO_LEADER: &str = "the queue has no leader";
     let leader = node.members.find_leader(queue).await.ok_or(NO_LEADER)?;
     if leader == node.cluster.local.node {

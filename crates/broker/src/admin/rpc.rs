@@ -21,7 +21,7 @@ use raft::group::GroupId;
 use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
-use crate::admin::{browse, journals, reconciliation, report};
+use crate::admin::{browse, journals, member_health, reconciliation, report};
 use crate::maintenance;
 use crate::node::Node;
 
@@ -293,6 +293,9 @@ async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
             runtime::task::spawn_blocking(move || report.encode()).await.unwrap_or_default()
         }
         AdminRequest::MemberStatus(queue) => encode(&report::member_status(node, queue).await),
+        AdminRequest::Progress { queue } => {
+            encode(&member_health::local_progress(node, queue.map(QueueId)))
+        }
         AdminRequest::TransferLeadership { queue, to } => {
             encode(&transfer_local_leadership(node, queue, to).await)
         }

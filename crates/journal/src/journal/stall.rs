@@ -23,6 +23,7 @@ pub(super) async fn watch(shared: Weak<SharedState>) {
         if let Some(duration) = detector.on_second(is_waiting.then_some(durable)) {
             shared.listener.on_stalled(duration);
         }
+        shared.is_stalled.store(detector.seconds >= FIRST_REPORT_SECS, Ordering::Relaxed);
     }
 }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
+use admin_api::member_health::ClusterHealth;
 use admin_api::view::node::{CertificateFile, ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::RaftRole;
 use axum::extract::State;
@@ -194,7 +195,7 @@ async fn check_cluster_size<N: AdminApi>(State(api): State<Api<N>>) -> ApiRespon
 /// Checks that this node can be stopped safely.
 ///
 /// Fails if that would leave a quorum queue or the metadata group without a majority, or a journal
-/// pair without an eligible copy.
+/// pair without an eligible copy. Members that lag or whose disk is full or stalled do not count.
 #[utoipa::path(get, path = "/health/checks/node-is-quorum-critical",
     responses((status = 200), (status = 503)))]
 async fn check_quorum_critical<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
@@ -206,32 +207,40 @@ async fn check_quorum_critical<N: AdminApi>(cx: RequestContext<N>) -> ApiRespons
         return ok(json!({"reason": "the node is in maintenance mode"}));
     }
     let local_name = stats.name;
-    let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
-    let critical = |queue: &Queue| {
-        cluster_stats.queues.get(&queue.id).is_some_and(|info| {
-            let (voters, online_voters) = info.placement.votes;
-            info.placement.online.contains(&local_name) && online_voters <= voters / 2 + 1
-        })
+    let health = cx.node.member_health(None).await;
+    let names = cx.node.node_names();
+    let local_id = names.find(&local_name);
+    let is_critical = |group| local_id.is_none_or(|node| health.is_critical(group, node));
+    let explain = |reason: &str| {
+        let mut parts = vec![reason.to_owned()];
+        for (node, impairment) in health.impaired_nodes() {
+            parts
+                .push(format!("members on {} are not counted ({impairment})", names.name_of(node)));
+        }
+        parts.join("; ")
     };
-    let affected = cx.state.all_queues().filter(|queue| is_quorum(queue) && critical(queue));
+    let affected = cx.state.all_queues().filter(|queue| is_critical(Some(queue.id)));
     let queues: Vec<Value> = affected.map(|queue| queue_to_json(queue)).collect();
     if !queues.is_empty() {
         let reason =
             "There are quorum queues that would lose their quorum if the target node is shut down";
-        return failed_redacted(&cx, reason, json!({ "queues": queues }));
+        return failed_redacted(&cx, &explain(reason), json!({ "queues": queues }));
     }
-    let journals = critical_journals(&cx, &local_name).await;
+    let journals = critical_journals(&cx, &local_name, &health).await;
     if !journals.is_empty() {
         let reason =
             "There are journals that would become unavailable if the target node is shut down";
-        return failed_redacted(&cx, reason, json!({ "queues": [], "journals": journals }));
+        return failed_redacted(
+            &cx,
+            &explain(reason),
+            json!({ "queues": [], "journals": journals }),
+        );
     }
-    let quorum = cx.node.metadata_quorum();
-    if !quorum.local_is_voter || quorum.running - 1 > quorum.voters / 2 {
+    if !is_critical(None) {
         return ok(json!({}));
     }
     let reason = "The metadata store would lose its quorum if the target node is shut down";
-    failed(reason, json!({"queues": []}))
+    failed(&explain(reason), json!({"queues": []}))
 }
 
 /// Checks that every named journal is active and, with `require_in_sync`, that its backup is in
@@ -277,7 +286,11 @@ async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, require_in_sync: bo
 }
 
 /// Returns the journal pairs for which only this node has a copy eligible for activation.
-async fn critical_journals<N: AdminApi>(cx: &RequestContext<N>, local_name: &str) -> Vec<Value> {
+async fn critical_journals<N: AdminApi>(
+    cx: &RequestContext<N>,
+    local_name: &str,
+    health: &ClusterHealth,
+) -> Vec<Value> {
     let paired = || cx.state.journals().filter(|journal| journal.paired && journal.backup.0 != 0);
     if paired().next().is_none() {
         return Vec::new();
@@ -287,13 +300,15 @@ async fn critical_journals<N: AdminApi>(cx: &RequestContext<N>, local_name: &str
     let critical = paired().filter(|journal| {
         let info = JournalInfo::new(&cx.state, &names, &reports, journal);
         let has_eligible_copy = |is_local: bool| {
-            info.members
-                .iter()
-                .any(|member| (member.name == local_name) == is_local && info.can_activate(member))
+            info.members.iter().any(|member| {
+                (member.name == local_name) == is_local
+                    && info.can_activate(member)
+                    && (is_local || health.is_node_ready(member.node))
+            })
         };
         has_eligible_copy(true) && !has_eligible_copy(false)
     });
-    let summary = "no other running node has a copy eligible for activation";
+    let summary = "no other running node has a copy eligible for activation and a working disk";
     critical.map(|journal| json!({"name": &*journal.name, "summary": summary})).collect()
 }
 

@@ -28,8 +28,18 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
-    let reports = cx.node.quorum_status(queue.id).await;
-    list::respond(reports.iter().map(to_json), &cx.query)
+    let (reports, health) =
+        tokio::join!(cx.node.quorum_status(queue.id), cx.node.member_health(Some(queue.id)));
+    let names = cx.node.node_names();
+    let to_row = |report: &MemberReport| {
+        let mut row = to_json(report);
+        let node = names.find(&report.node);
+        if let Some(impairment) = node.and_then(|node| health.impairment(queue.id, node)) {
+            row["Impairment"] = json!(impairment);
+        }
+        row
+    };
+    list::respond(reports.iter().map(to_row), &cx.query)
 }
 
 /// Transfers the leadership of a quorum queue to `node`.

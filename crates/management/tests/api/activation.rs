@@ -629,6 +629,9 @@ async fn node_with_only_in_sync_copy_is_critical_and_cannot_be_forgotten() {
     api.node.set_copies(NODE_B, vec![journal_copy(&uid, "in sync", 6)]);
     let healthy = api.get("health/checks/node-is-quorum-critical").await;
     assert!(!healthy.text.contains("orders"), "{}", healthy.text);
+    api.node.stall_disk(NODE_B_ID);
+    let stalled = api.get("health/checks/node-is-quorum-critical").await;
+    assert_eq!(stalled.json["journals"][0]["name"], "orders");
     // The peer is unreachable and may have the newest copy.
     api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "seeking", 5)]);
     api.node.set_copies(NODE_B, vec![]);

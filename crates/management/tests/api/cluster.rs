@@ -284,6 +284,21 @@ async fn learners_do_not_count_towards_metadata_quorum() {
 }
 
 #[tokio::test]
+async fn member_with_stalled_disk_is_reported_and_not_counted() {
+    let (api, queue) = setup_cluster();
+    let critical = "health/checks/node-is-quorum-critical";
+    let mut third = NodeReport::empty(THIRD);
+    third.members = vec![member_report(queue, 7, SECOND)];
+    api.node.add_node("leveret@third", third);
+    assert_eq!(api.get(critical).await.status, 200);
+    api.node.stall_disk(THIRD);
+    let response = api.get(critical).await;
+    assert_eq!(response.json["queues"][0]["name"], "q");
+    assert!(response.text.contains("leveret@third are not counted (disk_stalled)"));
+    assert!(api.get("queues/quorum/%2F/q/status").await.text.contains("disk_stalled"));
+}
+
+#[tokio::test]
 async fn raft_metrics_are_exported() {
     let (api, _) = setup_cluster();
     let text = api.scrape("/metrics").await.text;

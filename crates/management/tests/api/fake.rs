@@ -9,6 +9,7 @@ use admin_api::AdminApi;
 use admin_api::admin_request::{MemberChangeResult, StatsQuery};
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
+use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
 use admin_api::view::connection::ConnectionInfo;
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
@@ -20,7 +21,7 @@ use admin_api::view::message::{
     FetchedMessage, GetMode, GetRequest, PeekedMessage, PublishOutcome, PublishRequest,
 };
 use admin_api::view::node::{
-    JournalStats, Listener, ListenerCertificates, MetadataQuorum, NodeStats, RemoteNodeStatus,
+    JournalStats, Listener, ListenerCertificates, NodeStats, RemoteNodeStatus,
 };
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
@@ -88,6 +89,7 @@ struct Inner {
     remote_alarms: Vec<String>,
     /// Number of peers that are not yet voters in the metadata group.
     metadata_learners: usize,
+    stalled_node: Option<NodeId>,
     not_serving: bool,
     reject: bool,
 }
@@ -287,6 +289,10 @@ impl FakeNode {
     /// Sets the disk alarm of a peer.
     pub(crate) fn add_remote_alarm(&self, name: &str) {
         self.inner.lock().remote_alarms.push(name.to_owned());
+    }
+
+    pub(crate) fn stall_disk(&self, node: NodeId) {
+        self.inner.lock().stalled_node = Some(node);
     }
 
     /// Sets how many running peers are not yet metadata voters.
@@ -783,10 +789,35 @@ impl AdminApi for FakeNode {
         inner.connections.len() < count_before
     }
 
-    fn metadata_quorum(&self) -> MetadataQuorum {
+    async fn member_health(&self, _: Option<QueueId>) -> ClusterHealth {
+        let (state, mut reports) = (self.state(), vec![self.local_report()]);
         let inner = self.inner.lock();
-        let running = 1 + inner.peers.len() - inner.metadata_learners;
-        MetadataQuorum { voters: running + inner.unreachable.len(), running, local_is_voter: true }
+        reports.extend(inner.peers.iter().map(|(_, report)| report.clone()));
+        let mut voters: Vec<NodeId> = reports.iter().map(|report| report.id).collect();
+        voters.truncate(reports.len() - inner.metadata_learners);
+        voters.extend(inner.unreachable.keys());
+        let replica = |queue: Option<u64>, voters: Vec<NodeId>| ReplicaProgress {
+            queue,
+            voters: voters.into_iter().map(|node| (node.0, 0)).collect(),
+            ..ReplicaProgress::default()
+        };
+        // Nodes that are only in the metadata may still report journal copies.
+        let mut sample: BTreeMap<NodeId, NodeProgress> =
+            state.nodes().map(|node| (node.id, NodeProgress::default())).collect();
+        for report in &reports {
+            let replicas = &mut sample.entry(report.id).or_default().replicas;
+            replicas.push(replica(None, voters.clone()));
+            for queue in report.members.iter().filter_map(|member| state.queue_by_id(member.queue))
+            {
+                replicas.push(replica(Some(queue.id.0), queue.nodes().collect()));
+            }
+        }
+        if let Some(node) = inner.stalled_node {
+            sample.entry(node).or_default().disk_stalled = true;
+        }
+        let mut health = ClusterHealth::default();
+        health.update(&sample);
+        health
     }
 
     fn other_nodes(&self) -> Vec<RemoteNodeStatus> {

@@ -1,0 +1,205 @@
+//! Decides which voters of a Raft group can acknowledge writes.
+//!
+//! A voter is ready if its replica runs, its node's disk accepts writes, and it has every entry
+//! that was committed when the probe began. The caller samples the nodes again while a voter lags,
+//! up to a timeout. Lag is thus measured in time, whatever the rate and size of entries.
+
+use std::collections::BTreeMap;
+
+use model::id::{NodeId, QueueId};
+use serde::{Deserialize, Serialize};
+
+/// Whether a member can acknowledge writes, or the reason why it cannot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MemberHealth {
+    Ready,
+    /// The node did not respond, or has no running replica.
+    Down,
+    Lagging,
+    DiskFull,
+    DiskStalled,
+}
+
+impl MemberHealth {
+    /// The state shown for a member that runs but cannot acknowledge.
+    pub fn impairment(self) -> Option<&'static str> {
+        match self {
+            Self::Ready | Self::Down => None,
+            Self::Lagging => Some("lagging"),
+            Self::DiskFull => Some("disk_full"),
+            Self::DiskStalled => Some("disk_stalled"),
+        }
+    }
+}
+
+/// One node's response to a probe.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct NodeProgress {
+    pub disk_full: bool,
+    pub disk_stalled: bool,
+    /// Omits failed and lost replicas.
+    pub replicas: Vec<ReplicaProgress>,
+}
+
+impl NodeProgress {
+    fn health(&self) -> MemberHealth {
+        if self.disk_stalled {
+            MemberHealth::DiskStalled
+        } else if self.disk_full {
+            MemberHealth::DiskFull
+        } else {
+            MemberHealth::Ready
+        }
+    }
+}
+
+/// The log position of a running replica. An index of 0 means none.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+pub struct ReplicaProgress {
+    /// The queue ID, or `None` for the metadata group.
+    pub queue: Option<u64>,
+    pub is_leader: bool,
+    pub term: u64,
+    pub last: u64,
+    pub committed: u64,
+    /// The node ID and match index of each voter. Only a leader knows the match indexes.
+    pub voters: Vec<(u64, u64)>,
+}
+
+/// The health of all voters. Groups are identified by queue ID, and the metadata group by `None`.
+#[derive(Debug, Default)]
+pub struct ClusterHealth {
+    nodes: BTreeMap<NodeId, MemberHealth>,
+    groups: BTreeMap<Option<QueueId>, BTreeMap<NodeId, MemberHealth>>,
+    /// The commit index of each group in its first sample.
+    targets: BTreeMap<Option<QueueId>, u64>,
+}
+
+impl ClusterHealth {
+    /// Evaluates the next sample of the nodes that responded.
+    pub fn update(&mut self, sample: &BTreeMap<NodeId, NodeProgress>) {
+        self.nodes = sample.iter().map(|(node, progress)| (*node, progress.health())).collect();
+        self.groups.clear();
+        let mut groups: BTreeMap<Option<QueueId>, BTreeMap<NodeId, &ReplicaProgress>> =
+            BTreeMap::new();
+        for (node, progress) in sample {
+            for replica in &progress.replicas {
+                groups.entry(replica.queue.map(QueueId)).or_default().insert(*node, replica);
+            }
+        }
+        for (group, replicas) in groups {
+            let newest = replicas
+                .values()
+                .max_by_key(|replica| (replica.is_leader, replica.term, replica.last));
+            let Some(newest) = newest else { continue };
+            let running = newest.voters.iter().filter_map(|(node, _)| replicas.get(&NodeId(*node)));
+            let committed = running.map(|replica| replica.committed).max().unwrap_or(0);
+            let target = *self.targets.entry(group).or_insert(committed);
+            for &(node, matched) in &newest.voters {
+                let node = NodeId(node);
+                let health = match replicas.get(&node) {
+                    None => MemberHealth::Down,
+                    Some(_) if !self.is_node_ready(node) => self.nodes[&node],
+                    Some(replica) if replica.committed >= target => MemberHealth::Ready,
+                    // An idle follower learns the commit index late. Its log may have diverged or
+                    // shrunk, so the leader and the follower must agree.
+                    Some(replica)
+                        if replica.last >= target && (matched >= target || !newest.is_leader) =>
+                    {
+                        MemberHealth::Ready
+                    }
+                    Some(_) => MemberHealth::Lagging,
+                };
+                self.groups.entry(group).or_default().insert(node, health);
+            }
+        }
+    }
+
+    /// Whether another sample may find more voters ready.
+    pub fn has_lagging_voter(&self) -> bool {
+        self.groups
+            .values()
+            .flat_map(BTreeMap::values)
+            .any(|health| *health == MemberHealth::Lagging)
+    }
+
+    /// Whether `node` responded and its disk accepts writes.
+    pub fn is_node_ready(&self, node: NodeId) -> bool {
+        self.nodes.get(&node) == Some(&MemberHealth::Ready)
+    }
+
+    /// The [impairment](MemberHealth::impairment) of the voter of `queue` on `node`.
+    pub fn impairment(&self, queue: QueueId, node: NodeId) -> Option<&'static str> {
+        self.groups.get(&Some(queue))?.get(&node)?.impairment()
+    }
+
+    /// Whether `node` runs a voter of `group` and the other ready voters are not a majority.
+    pub fn is_critical(&self, group: Option<QueueId>, node: NodeId) -> bool {
+        let Some(voters) = self.groups.get(&group) else { return false };
+        let others =
+            voters.iter().filter(|(id, health)| **id != node && **health == MemberHealth::Ready);
+        voters.get(&node).is_some_and(|health| *health != MemberHealth::Down)
+            && others.count() <= voters.len() / 2
+    }
+
+    /// Each node that has an impaired voter, with the impairment.
+    pub fn impaired_nodes(&self) -> BTreeMap<NodeId, &'static str> {
+        let voters = self.groups.values().flatten();
+        voters.filter_map(|(node, health)| Some((*node, health.impairment()?))).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Nodes 1 (the leader) and 2 have committed `index`. The other arguments describe node 3.
+    fn sample(index: u64, last: u64, matched: u64) -> BTreeMap<NodeId, NodeProgress> {
+        let progress = |node: u64, last: u64, committed: u64| {
+            let (is_leader, voters) = (node == 1, vec![(1, index), (2, index), (3, matched)]);
+            let replica =
+                ReplicaProgress { queue: None, is_leader, term: 1, last, committed, voters };
+            (NodeId(node), NodeProgress { replicas: vec![replica], ..NodeProgress::default() })
+        };
+        BTreeMap::from([progress(1, index, index), progress(2, index, index), progress(3, last, 0)])
+    }
+
+    fn critical_nodes(sample: &BTreeMap<NodeId, NodeProgress>) -> Vec<u64> {
+        let mut health = ClusterHealth::default();
+        health.update(sample);
+        (1..=4).filter(|node| health.is_critical(None, NodeId(*node))).collect()
+    }
+
+    #[test]
+    fn voter_with_short_or_diverged_log_is_not_counted() {
+        for (last, matched) in [(10, 10), (10, 100), (200, 10)] {
+            assert_eq!(critical_nodes(&sample(100, last, matched)), [1, 2]);
+        }
+    }
+
+    #[test]
+    fn voters_of_idle_and_unused_groups_are_counted() {
+        for index in [0, 100] {
+            assert!(critical_nodes(&sample(index, index, index)).is_empty());
+        }
+    }
+
+    #[test]
+    fn voter_that_trails_a_busy_leader_is_counted() {
+        let mut health = ClusterHealth::default();
+        health.update(&sample(10_000, 5000, 5000));
+        assert!(health.has_lagging_voter());
+        health.update(&sample(20_000, 15_000, 15_000));
+        assert!(!health.has_lagging_voter() && !health.is_critical(None, NodeId(1)));
+    }
+
+    #[test]
+    fn voter_with_full_or_stalled_disk_is_not_counted() {
+        for is_full in [false, true] {
+            let mut nodes = sample(100, 100, 100);
+            let leader = nodes.entry(NodeId(1)).or_default();
+            (leader.disk_full, leader.disk_stalled) = (is_full, !is_full);
+            assert_eq!(critical_nodes(&nodes), [2, 3]);
+        }
+    }
+}
