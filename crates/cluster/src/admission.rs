@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!  handshake info = version u8 (3) · has cluster ID u8 · cluster ID u64
-//!                   · queue state machine version u8 · (boot nonce u64)*
+//!                   · queue state machine version u8 · count u32 · (boot nonce u64)*
+//!                   · fields of later releases, which are ignored
 //! ```
 //!
 //! The *cluster ID* identifies one history of the metadata. The bootstrapping node chooses it at
@@ -43,11 +44,12 @@ pub struct HandshakeInfo {
 
 impl HandshakeInfo {
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(11 + 8 * self.boot_nonces.len());
+        let mut out = BytesMut::with_capacity(15 + 8 * self.boot_nonces.len());
         out.put_u8(VERSION);
         out.put_u8(self.cluster_id.is_some().into());
         out.put_u64_le(self.cluster_id.unwrap_or_default());
         out.put_u8(self.machine_version);
+        out.put_u32_le(u32::try_from(self.boot_nonces.len()).expect("count fits in u32"));
         for nonce in &self.boot_nonces {
             out.put_u64_le(*nonce);
         }
@@ -63,7 +65,7 @@ impl HandshakeInfo {
         let cluster_id = bytes.try_get_u64_le().ok()?;
         let machine_version = bytes.try_get_u8().ok()?;
         let mut boot_nonces = Vec::new();
-        while bytes.has_remaining() {
+        for _ in 0..bytes.try_get_u32_le().ok()? {
             boot_nonces.push(bytes.try_get_u64_le().ok()?);
         }
         let cluster_id = (has_cluster_id == 1).then_some(cluster_id);
@@ -316,9 +318,7 @@ mod tests {
             let bytes = info.encode();
             assert_eq!(HandshakeInfo::decode(&bytes), Some(info));
             for length in 0..bytes.len() {
-                // Truncation at a nonce boundary yields a valid encoding.
-                let is_valid = length >= 11 && (length - 11) % 8 == 0;
-                assert_eq!(HandshakeInfo::decode(&bytes[..length]).is_some(), is_valid, "{length}");
+                assert_eq!(HandshakeInfo::decode(&bytes[..length]), None, "{length}");
             }
             let mut newer = bytes.to_vec();
             newer[0] = VERSION + 1;
@@ -388,5 +388,13 @@ mod tests {
         assert!(is_fatal(Reason::DuplicateIdentity, false));
         assert!(!is_fatal(Reason::DuplicateIdentity, true), "the other process is the copy");
         assert!(!is_fatal(Reason::NameTaken, false), "a name conflict may be temporary");
+    }
+
+    #[test]
+    fn handshake_info_ignores_appended_fields() {
+        let info = HandshakeInfo { boot_nonces: vec![7], cluster_id: None, machine_version: 2 };
+        let mut extended = info.encode().to_vec();
+        extended.put_u64_le(9);
+        assert_eq!(HandshakeInfo::decode(&extended), Some(info));
     }
 }

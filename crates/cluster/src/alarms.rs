@@ -80,13 +80,10 @@ fn encode(alarms: Alarms) -> Bytes {
     Bytes::copy_from_slice(&[memory | disk])
 }
 
+/// Ignores the flags and fields of later releases, so that the known alarms still take effect.
 fn decode(message: &[u8]) -> Option<Alarms> {
-    match *message {
-        [flags] if flags & !(MEMORY_FLAG | DISK_FLAG) == 0 => {
-            Some(Alarms { memory: flags & MEMORY_FLAG != 0, disk: flags & DISK_FLAG != 0 })
-        }
-        _ => None,
-    }
+    let flags = *message.first()?;
+    Some(Alarms { memory: flags & MEMORY_FLAG != 0, disk: flags & DISK_FLAG != 0 })
 }
 
 #[cfg(test)]
@@ -94,15 +91,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn alarms_round_trip_and_reject_invalid_input() {
+    fn unknown_flags_and_fields_are_ignored() {
         for flags in 0..=u8::MAX {
-            let alarms = decode(&[flags]);
-            assert_eq!(alarms.is_some(), flags < 4);
-            if let Some(alarms) = alarms {
-                assert_eq!(*encode(alarms), [flags]);
-            }
+            assert_eq!(*encode(decode(&[flags, 9]).unwrap()), [flags & 3]);
         }
         assert_eq!(decode(&[]), None);
-        assert_eq!(decode(&[1, 1]), None);
     }
 }

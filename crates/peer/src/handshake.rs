@@ -34,6 +34,10 @@ mod tests;
 
 const MAGIC: [u8; 8] = *b"LEVRPEER";
 /// The peer protocol version, covering everything sent on a connection.
+///
+/// Each side announces its highest version, and the connection uses the lower of the two. A newer
+/// peer is therefore accepted: that peer either falls back or refuses the connection. `Hello` is
+/// sent before the peer's version is known, so its layout must never change.
 pub(crate) const VERSION: u16 = 4;
 const PREAMBLE_LEN: usize = MAGIC.len() + 2;
 const NONCE_LEN: usize = 32;
@@ -265,7 +269,7 @@ impl Dialer {
     ) -> Result<Option<RemotePeer>, HandshakeError> {
         if !self.codec.preamble_received {
             let Some(version) = self.codec.read_preamble(input)? else { return Ok(None) };
-            if version != VERSION {
+            if version < VERSION {
                 return Err(HandshakeError::RefusedLocally(wrong_version(version)));
             }
         }
@@ -335,7 +339,7 @@ impl Acceptor {
     ) -> Result<Option<RemotePeer>, HandshakeError> {
         if !self.codec.preamble_received {
             let Some(version) = self.codec.read_preamble(input)? else { return Ok(None) };
-            if version != VERSION {
+            if version < VERSION {
                 self.codec.write_preamble(out);
                 return refuse(out, wrong_version(version));
             }

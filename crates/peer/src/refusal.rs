@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Reason {
-    /// The protocol versions differ.
+    /// The nodes have no protocol version in common.
     WrongVersion = 1,
     /// The cluster names or cluster IDs differ.
     OtherCluster = 2,

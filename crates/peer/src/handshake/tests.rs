@@ -292,3 +292,20 @@ fn the_largest_identity_and_the_longest_refusal_fit() {
     };
     assert_eq!(refusal, Refusal::new(Reason::NotAdmitted, "ä".repeat(256)));
 }
+
+#[test]
+fn newer_peer_is_accepted_in_both_roles() {
+    let newer = (VERSION + 1).to_be_bytes();
+    let version = MAGIC.len()..PREAMBLE_LEN;
+    let mut fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
+    let hello_len = fixture.to_acceptor.len();
+    fixture.to_acceptor[version.clone()].copy_from_slice(&newer);
+    fixture.dialer.codec.transcript[version.clone()].copy_from_slice(&newer);
+    assert_eq!(fixture.accept(1000), Ok(None));
+    fixture.to_dialer[version.clone()].copy_from_slice(&newer);
+    let transcript = &mut fixture.acceptor.as_mut().unwrap().codec.transcript;
+    transcript[hello_len..][version].copy_from_slice(&newer);
+    assert_eq!(fixture.dial(1000), Ok(None));
+    assert!(matches!(fixture.accept(1000), Ok(Some(_))));
+    assert!(matches!(fixture.dial(1000), Ok(Some(_))));
+}
