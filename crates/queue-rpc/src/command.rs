@@ -275,16 +275,10 @@ pub fn check_batches(mut bytes: &[u8]) -> Result<(), DecodeError> {
             let length = bytes.try_get_u32_le()?;
             let command =
                 bytes.split_off(..length as usize).ok_or(DecodeError("truncated command"))?;
-            match command.first() {
-                Some(
-                    &(kind::PUBLISH..=kind::DETACH
-                    | kind::CONSUME..=kind::HELLO
-                    | kind::NOOP..=kind::COUNT
-                    | kind::TOUCH
-                    | kind::CREDIT
-                    | kind::ATTACH),
-                ) => {}
-                _ => return Err(DecodeError("unknown or leader-only command")),
+            // An unknown kind passes, so that the state machine rejects it with a reply. Dropping
+            // the batch would block all later commands of its sender.
+            if LEADER_ONLY_KINDS.contains(command.first().ok_or(DecodeError("empty command"))?) {
+                return Err(DecodeError("leader-only command"));
             }
         }
     }
@@ -361,6 +355,15 @@ mod kind {
     pub(super) const ATTACH: u8 = 25;
     pub(super) const CREDIT: u8 = 26;
 }
+
+const LEADER_ONLY_KINDS: [u8; 6] = [
+    kind::CONFIGURE,
+    kind::TICK,
+    kind::NODE_LOST,
+    kind::NODE_RESTARTED,
+    kind::ACK_DEAD_LETTERS,
+    kind::VERSION,
+];
 
 impl QueueCommand {
     pub fn get(connection: ConnectionId, acks: AckMode, max_bytes: u64) -> Self {

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! response = queue u64 · term u64 · boot u64 · first u64 · up_to u64 · expected u64 · event*
-//! event    = length of the rest u32 · kind u8 · fields
+//! event    = length of the rest u32 · kind u8 · command number or consumer u64 · fields
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -79,6 +79,8 @@ pub enum Reply {
     Purged(u64),
     Deleted(DeleteResult),
 }
+
+const UNKNOWN_EVENT: DecodeError = DecodeError("unknown event kind");
 
 mod kind {
     pub(super) const REFUSED: u8 = 1;
@@ -165,7 +167,11 @@ impl QueueResponse {
         };
         while bytes.has_remaining() {
             let event = take_bytes(&mut bytes)?;
-            response.events.push(QueueEvent::decode(event)?);
+            match QueueEvent::decode(event) {
+                // An event of a later release must not discard the confirms and deliveries.
+                Err(UNKNOWN_EVENT) => {}
+                event => response.events.push(event?),
+            }
         }
         Ok(response)
     }
@@ -319,7 +325,7 @@ impl QueueEvent {
                     _ => DeleteResult::NoQueue,
                 }))
             }
-            _ => return Err(DecodeError("unknown event kind")),
+            _ => return Err(UNKNOWN_EVENT),
         })
     }
 }
@@ -379,12 +385,11 @@ mod tests {
         assert_eq!(add(3, 4), (2, 10));
     }
 
-    #[test]
-    fn round_trips() {
+    fn sample_response() -> QueueResponse {
         let message = Message::from_parts("", "key", &[0, 0], b"body");
         let consumer = ConsumerId(9);
         let reply = |reply| QueueEvent::Reply { number: 3, reply };
-        let response = QueueResponse {
+        QueueResponse {
             queue: QueueId(16),
             term: 2,
             boot: 5,
@@ -419,7 +424,22 @@ mod tests {
                 reply(Reply::Deleted(DeleteResult::Deleted(7))),
                 reply(Reply::Deleted(DeleteResult::InUse)),
             ],
-        };
+        }
+    }
+
+    #[test]
+    fn unknown_event_is_skipped() {
+        let known = sample_response().encode();
+        let (header, events) = known.split_at(48);
+        let mut extended = BytesMut::from(header);
+        put_frame(&mut extended, |out| put_header(out, u8::MAX, 1));
+        extended.put_slice(events);
+        assert_eq!(QueueResponse::decode(extended.freeze()).unwrap().encode(), known);
+    }
+
+    #[test]
+    fn round_trips() {
+        let response = sample_response();
         let bytes = response.encode();
         let decoded = QueueResponse::decode(bytes.clone()).expect("valid encoding");
         assert_eq!(

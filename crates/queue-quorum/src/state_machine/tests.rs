@@ -441,3 +441,29 @@ fn delete_is_ordered_with_publishes() {
     ];
     assert_eq!(seen.collect::<Vec<_>>(), expected);
 }
+
+/// A later release must pass this test too, or its replicas would diverge from those of 0.2.0.
+#[test]
+fn initial_version_rejects_later_command_kinds_with_a_reply() {
+    for kind in 27..=u8::MAX {
+        for length in 1..=33 {
+            let mut body = vec![0; length];
+            body[0] = kind;
+            let mut entry = BytesMut::new();
+            command::begin_entry(&mut entry, INITIAL, Timestamp(1));
+            command::put_sender(&mut entry, A);
+            entry.extend_from_slice(&1_u64.to_le_bytes());
+            command::put_len(&mut entry, 2);
+            command::put_bytes(&mut entry, &body);
+            publish().encode(&mut entry);
+            assert_eq!(command::check_batches(&entry[command::ENTRY_HEADER_LEN..]), Ok(()));
+
+            let (mut machine, mut outputs) = (QueueStateMachine::new(LATEST), Vec::new());
+            machine.apply(entry.freeze(), &mut outputs).expect("valid entry");
+            let is_rejection =
+                |output: &Output| matches!(output, Output::Reply { reply: Reply::Lost, .. });
+            assert!(outputs.iter().any(is_rejection), "kind {kind}: {outputs:?}");
+            assert!(machine.queue().peek(0).is_some(), "kind {kind} blocked the next command");
+        }
+    }
+}
