@@ -1,12 +1,72 @@
-//! Golden test of the requests that nodes exchange.
+//! Golden tests of the administrative requests and responses that nodes exchange.
 #![cfg(test)]
 
-#[path = "../../metadata/src/tests/golden.rs"]
+#[path = "../../metadata/src/tests/examples.rs"]
+mod examples;
+#[path = "../../../tests/golden/messages.rs"]
 mod golden;
 
-use admin_api::admin_request::AdminRequest;
+use std::fmt::Debug;
+
+use admin_api::admin_request::{AdminRequest, MemberChangeResult, decode, encode};
+use admin_api::browse::BrowseError;
+use admin_api::members::DrainReport;
+use admin_api::view::copy::{NodeAbandonedJournals, NodeCopies};
+use admin_api::view::raft::RaftMember;
+use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
+use admin_api::view::report::NodeReport;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+/// Whether `new` equals `old` apart from additional fields.
+fn is_extension(new: &Value, old: &Value) -> bool {
+    match (new, old) {
+        (Value::Object(new), Value::Object(old)) => {
+            old.iter().all(|(key, old)| new.get(key).is_some_and(|new| is_extension(new, old)))
+        }
+        (Value::Array(new), Value::Array(old)) => {
+            new.len() == old.len() && new.iter().zip(old).all(|(new, old)| is_extension(new, old))
+        }
+        _ => new == old,
+    }
+}
+
+/// Asserts that the stored messages decode, and that encoding them again preserves every field.
+fn assert_compatible<T: Debug + Serialize + DeserializeOwned>(file: &str) {
+    let lines = golden::name_samples(&examples::examples::<T>(), |value| encode(value).into());
+    for (name, bytes) in golden::load(file, &lines) {
+        let value: T = decode(&bytes).unwrap_or_else(|error| panic!("{file}: {name}: {error}"));
+        let old: Value = decode(&bytes).unwrap();
+        let new: Value = decode(&encode(&value)).unwrap();
+        assert!(is_extension(&new, &old), "{file}: {name} changed from {old} to {new}");
+    }
+}
 
 #[test]
-fn request_format_is_unchanged() {
-    golden::assert_golden("requests", golden::examples().iter().map(AdminRequest::encode));
+fn requests_match_golden() {
+    assert_compatible::<AdminRequest>("admin-requests");
+}
+
+#[test]
+fn responses_match_golden() {
+    assert_compatible::<NodeReport>("admin-statistics");
+    assert_compatible::<RaftMember>("admin-member-status");
+    assert_compatible::<MemberChangeResult>("admin-member-changes");
+    assert_compatible::<BrowseError>("admin-browse-errors");
+    assert_compatible::<DrainReport>("admin-drain");
+    assert_compatible::<ReconciliationReport>("admin-reconciliation");
+    assert_compatible::<PlanReport>("admin-reconciliation-plans");
+    assert_compatible::<NodeCopies>("admin-journal-copies");
+    assert_compatible::<NodeAbandonedJournals>("admin-abandoned-journals");
+}
+
+#[test]
+fn statistics_ignore_unknown_fields() {
+    let known = examples::examples::<NodeReport>()[0].encode();
+    // The added value is also a valid entry of the map of virtual hosts.
+    let extended = String::from_utf8_lossy(&known).replace("{\"", "{\"added\":{},\"");
+    let mut report = NodeReport::decode(extended.as_bytes()).unwrap();
+    report.vhosts.remove("added");
+    assert_eq!(report.encode(), known);
 }

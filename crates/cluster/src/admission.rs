@@ -285,6 +285,7 @@ mod tests {
     use model::id::NodeId;
 
     use super::*;
+    use crate::golden;
 
     fn peer(boot: u64, boot_nonces: &[u64], cluster_id: Option<u64>) -> Identity {
         Identity {
@@ -324,6 +325,18 @@ mod tests {
             newer[0] = VERSION + 1;
             assert_eq!(HandshakeInfo::decode(&newer), None);
         }
+    }
+
+    #[test]
+    fn handshake_info_matches_golden() {
+        let samples = [None, Some(6)].map(|cluster_id| HandshakeInfo {
+            boot_nonces: vec![7, 8],
+            cluster_id,
+            machine_version: 1,
+        });
+        golden::assert_values("handshake-info", &samples, HandshakeInfo::encode, |bytes| {
+            HandshakeInfo::decode(&bytes).unwrap()
+        });
     }
 
     #[test]

@@ -89,6 +89,7 @@ fn decode(message: &[u8]) -> Option<Alarms> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::golden;
 
     #[test]
     fn unknown_flags_and_fields_are_ignored() {
@@ -96,5 +97,16 @@ mod tests {
             assert_eq!(*encode(decode(&[flags, 9]).unwrap()), [flags & 3]);
         }
         assert_eq!(decode(&[]), None);
+    }
+
+    #[test]
+    fn alarms_match_golden() {
+        let samples = [true, false].map(|memory| Alarms { memory, disk: !memory });
+        golden::assert_values(
+            "alarms",
+            &samples,
+            |alarms| encode(*alarms),
+            |bytes| decode(&bytes).unwrap(),
+        );
     }
 }

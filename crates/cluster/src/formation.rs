@@ -270,6 +270,7 @@ pub(crate) fn bootstrap_names(local_name: &str, configured: &[String]) -> Vec<St
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::golden;
 
     const A: NodeId = NodeId(0xa);
     const B: NodeId = NodeId(0xb);
@@ -356,28 +357,40 @@ mod tests {
     }
 
     #[test]
-    fn results_round_trip() {
-        for result in [Ok(()), Err("this node is not the metadata leader".to_owned())] {
-            assert_eq!(decode_result(&encode_result(result.clone())), result);
-        }
+    fn results_match_golden() {
+        let results = [Ok(()), Err("this node is not the metadata leader".to_owned())];
+        golden::assert_values(
+            "formation-results",
+            &results,
+            |result| encode_result(result.clone()),
+            |bytes| decode_result(&bytes),
+        );
     }
 
     #[test]
-    fn requests_and_status_round_trip() {
-        for request in [
+    fn requests_and_status_match_golden() {
+        let requests = [
             FormationRequest::Status,
             FormationRequest::Bootstrap { names: configured(), members: vec![A, B], cluster_id: 7 },
             FormationRequest::Leave,
             FormationRequest::LeaderUnreachable { leader: NodeId(7) },
             FormationRequest::TransferLeadership { connected: vec![NodeId(7), NodeId(8)] },
             FormationRequest::Join { name: "a".into() },
-        ] {
+        ];
+        golden::assert_covers! { requests;
+            FormationRequest::Status, FormationRequest::Bootstrap { .. }, FormationRequest::Leave,
+            FormationRequest::Join { .. },
+        };
+        golden::assert_values("formation-requests", &requests, FormationRequest::encode, |bytes| {
+            FormationRequest::decode(bytes).unwrap()
+        });
+        for request in requests {
             let bytes = request.encode();
             for length in 0..bytes.len() {
                 assert!(FormationRequest::decode(bytes.slice(..length)).is_err());
             }
-            assert_eq!(FormationRequest::decode(bytes), Ok(request));
         }
+        let mut statuses = Vec::new();
         for leader in [None, Some(B)] {
             let nodes = vec![("a".into(), "host:1".to_owned()), ("b".into(), String::new())];
             let status =
@@ -385,7 +398,10 @@ mod tests {
             for length in 0..status.encode().len() {
                 assert!(FormationStatus::decode(status.encode().slice(..length)).is_err());
             }
-            assert_eq!(FormationStatus::decode(status.encode()), Ok(status));
+            statuses.push(status);
         }
+        golden::assert_values("formation-status", &statuses, FormationStatus::encode, |bytes| {
+            FormationStatus::decode(bytes).unwrap()
+        });
     }
 }

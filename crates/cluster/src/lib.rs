@@ -583,3 +583,7 @@ impl Handler for PeerDispatcher {
         cluster.metadata_group.replica.failed.send_replace(Some(error));
     }
 }
+
+#[cfg(test)]
+#[path = "../../../tests/golden/messages.rs"]
+mod golden;

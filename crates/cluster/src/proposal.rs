@@ -65,16 +65,19 @@ impl Proposal {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::golden;
 
     #[test]
-    fn proposal_round_trips_and_rejects_invalid_input() {
+    fn proposal_matches_golden_and_rejects_invalid_input() {
         let proposal = Proposal {
             sender: NodeBoot { node: NodeId(7), boot: 3 },
             first_seq: 9,
             commands: vec![Bytes::from_static(b"one"), Bytes::new(), Bytes::from_static(b"three")],
         };
         let bytes = proposal.encode();
-        assert_eq!(Proposal::decode(bytes.clone()), Ok(proposal));
+        golden::assert_values("metadata-proposals", &[proposal], Proposal::encode, |bytes| {
+            Proposal::decode(bytes).unwrap()
+        });
         // Truncation after the header or after a command yields a valid proposal.
         let boundaries = [25, 32, 36, bytes.len()];
         for length in 0..bytes.len() {

@@ -160,6 +160,7 @@ mod tests {
     use metadata::store::MemoryStore;
 
     use super::*;
+    use crate::golden;
 
     const OWNER: NodeId = NodeId(7);
 
@@ -177,6 +178,14 @@ mod tests {
             writer.rewrite_if_stale(&applied).unwrap();
         }
         (kv, applied)
+    }
+
+    #[test]
+    fn snapshot_matches_golden() {
+        let snapshot = write_losing(0).1.to_snapshot();
+        golden::assert_bytes("metadata-snapshots", &[("Snapshot", snapshot.clone())]);
+        let decoded = AppliedMetadata::from_snapshot(4, snapshot.clone()).unwrap();
+        assert_eq!(decoded.to_snapshot(), snapshot);
     }
 
     #[test]

@@ -201,6 +201,7 @@ impl Drop for Permit {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::golden;
 
     async fn connect(nodes: &[LocalCounts; 3], node: usize, limit: u64) -> Result<Permit, u64> {
         let query_peers = |request: Bytes| async move {
@@ -221,5 +222,26 @@ mod tests {
             drop(clients);
             assert!(nodes.iter().all(|node| node.0.lock().is_empty()));
         }
+    }
+
+    #[test]
+    fn messages_match_golden() {
+        let counters = [
+            Counter::VhostConnections("vhost".into()),
+            Counter::UserConnections("user".into()),
+            Counter::UserChannels("user".into()),
+        ];
+        golden::assert_values(
+            "client-count-requests",
+            &counters,
+            |counter| counter.encode().unwrap(),
+            |bytes| Counter::decode(&bytes).unwrap(),
+        );
+        golden::assert_values(
+            "client-count-responses",
+            &[Usage { reserved: 2, committed: 1 }],
+            |usage| usage.encode(),
+            |bytes| Usage::decode(bytes).unwrap(),
+        );
     }
 }

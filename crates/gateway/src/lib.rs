@@ -560,3 +560,7 @@ impl Drop for Gateway {
 fn to_amqp_error(refusal: Refusal) -> Error {
     Error::new(refusal.code, refusal.text)
 }
+
+#[cfg(test)]
+#[path = "../../../tests/golden/messages.rs"]
+mod golden;

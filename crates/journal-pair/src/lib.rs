@@ -46,3 +46,7 @@ pub mod transport;
 
 #[cfg(test)]
 mod fixture;
+
+#[cfg(test)]
+#[path = "../../../tests/golden/messages.rs"]
+mod golden;

@@ -147,6 +147,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::golden;
 
     fn decode(bytes: Bytes) -> Result<Vec<Op>, DecodeError> {
         super::decode(bytes, &mut ComparedPayloads::new())
@@ -188,6 +189,35 @@ mod tests {
             }),
             any::<u64>().prop_map(|stream| Op::Drop { stream: StreamId(stream) }),
         ]
+    }
+
+    #[test]
+    fn operations_match_golden() {
+        let (stream, seq, meta) = (StreamId(7), Seq(3), || RecordMeta::new(b"h"));
+        let body = || Bytes::from_static(b"body");
+        let put =
+            |class| Op::Put { stream, seq, class, meta: meta(), payload: Payload::Bytes(body()) };
+        let ops = [
+            put(PutClass::Bulk),
+            put(PutClass::Reserved),
+            Op::UpdateMeta { stream, seq, meta: meta() },
+            Op::Release { stream, first: seq, last: Seq(4) },
+            Op::Drop { stream },
+        ];
+        golden::assert_covers! { ops;
+            Op::Put { .. }, Op::UpdateMeta { .. }, Op::Release { .. }, Op::Drop { .. },
+        };
+        for (file, is_compared) in [("pair-ops", false), ("pair-compared-ops", true)] {
+            golden::assert_values(
+                file,
+                &ops,
+                |op| golden::capture(|out| encode(op, is_compared, out)),
+                |bytes| {
+                    let mut compared = ComparedPayloads::from([((stream, seq), body())]);
+                    super::decode(bytes, &mut compared).unwrap().remove(0)
+                },
+            );
+        }
     }
 
     #[test]

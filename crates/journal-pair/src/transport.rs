@@ -76,10 +76,16 @@ impl PairSession {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::golden;
 
     #[test]
-    fn frames_round_trip() {
+    fn frames_match_golden() {
         let session = PairSession { journal: JournalUid(7), peer: NodeId(2), id: 9 };
+        let lines = [
+            ("Message", session.encode_to_active(&BackupMessage::InSync)),
+            ("End", session.encode_end()),
+        ];
+        golden::assert_bytes("pair-frames", &lines);
         let (decoded, message) =
             PairSession::decode(NodeId(2), session.encode_to_active(&BackupMessage::InSync))
                 .unwrap();

@@ -20,3 +20,7 @@ pub mod wire;
 pub mod confirms;
 pub mod receiver;
 pub mod sender;
+
+#[cfg(test)]
+#[path = "../../../tests/golden/messages.rs"]
+mod golden;

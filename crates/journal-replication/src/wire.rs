@@ -209,6 +209,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::golden;
 
     fn backup_bytes(message: &BackupMessage) -> Bytes {
         let mut out = BytesMut::new();
@@ -222,22 +223,54 @@ mod tests {
         out.freeze()
     }
 
-    /// Other versions must be able to recognize and reject this format.
     #[test]
-    fn format_is_stable() {
+    fn backup_messages_match_golden() {
+        use BackupMessage as M;
+        let results = [
+            LookupResult::Payload(Bytes::from_static(b"xyz")),
+            LookupResult::Absent,
+            LookupResult::Failed,
+            LookupResult::Compared { highest: Seq(9), matches: vec![true, false] },
+        ];
+        golden::assert_covers! { results;
+            LookupResult::Payload(..), LookupResult::Absent, LookupResult::Failed,
+            LookupResult::Compared { .. },
+        };
         let journal = JournalUid(0x0123_4567_89ab_cdef_0011_2233_4455_6677);
-        let register = backup_bytes(&BackupMessage::Register { journal });
-        assert_eq!(register[..2], [1, 1]);
-        assert_eq!(register[2..18], journal.0.to_be_bytes());
-        assert_eq!(register.len(), 18);
-        assert_eq!(backup_bytes(&BackupMessage::InSync)[..], [1, 3]);
-        let bytes = Bytes::from_static(b"xyz");
-        let batch = ActiveMessage::Request(RequestNumber(7), Request::Batch { position: 9, bytes });
-        assert_eq!(
-            active_bytes(&batch)[..],
-            [1, 19, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 9, b'x', b'y', b'z']
-        );
-        assert_eq!(active_bytes(&ActiveMessage::Refused)[..], [1, 17]);
+        let mut messages = vec![M::Register { journal }, M::Durable(RequestNumber(7)), M::InSync];
+        messages.extend(results.map(|result| M::LookupResult(1, result)));
+        golden::assert_covers! { messages;
+            M::Register { .. }, M::Durable(..), M::InSync, M::LookupResult(..),
+        };
+        golden::assert_values("pair-backup", &messages, backup_bytes, |bytes| {
+            decode_backup_message(bytes).unwrap()
+        });
+    }
+
+    #[test]
+    fn active_messages_match_golden() {
+        use ActiveMessage as M;
+        let request = |request| M::Request(RequestNumber(7), request);
+        let messages = [
+            M::Accepted,
+            M::Refused,
+            M::Stopping,
+            M::SwitchedOver,
+            request(Request::Chunk { stream: 8, offset: 9, bytes: Bytes::from_static(b"xyz") }),
+            request(Request::Batch { position: 9, bytes: Bytes::from_static(b"xyz") }),
+            request(Request::SyncDone { sequence: ActivationSequence::new(9).unwrap() }),
+            M::Lookup(1, Lookup::Fetch(StreamId(2), Seq(3))),
+            M::Lookup(1, Lookup::Compare(StreamId(2), vec![(Seq(3), 4), (Seq(5), u128::MAX)])),
+        ];
+        golden::assert_covers! { messages;
+            M::Accepted, M::Refused, M::Stopping, M::SwitchedOver,
+            M::Request(_, Request::Chunk { .. }), M::Request(_, Request::Batch { .. }),
+            M::Request(_, Request::SyncDone { .. }), M::Lookup(_, Lookup::Fetch(..)),
+            M::Lookup(_, Lookup::Compare(..)),
+        };
+        golden::assert_values("pair-active", &messages, active_bytes, |bytes| {
+            decode_active_message(bytes).unwrap()
+        });
     }
 
     #[test]
@@ -250,24 +283,6 @@ mod tests {
         assert_eq!(decode_backup_message(frame(&[1, 3, 0])), Err(DecodeError::InvalidFields));
         assert_eq!(decode_active_message(frame(&[1, 20, 0])), Err(DecodeError::InvalidFields));
         assert_eq!(decode_active_message(frame(&[1, 17, 2])), Err(DecodeError::InvalidFields));
-    }
-
-    #[test]
-    fn lookups_round_trip() {
-        let digests = vec![(Seq(3), 4), (Seq(5), u128::MAX)];
-        for lookup in [Lookup::Fetch(StreamId(2), Seq(3)), Lookup::Compare(StreamId(2), digests)] {
-            let message = ActiveMessage::Lookup(1, lookup);
-            assert_eq!(decode_active_message(active_bytes(&message)), Ok(message));
-        }
-        for result in [
-            LookupResult::Payload(Bytes::from_static(b"xyz")),
-            LookupResult::Absent,
-            LookupResult::Failed,
-            LookupResult::Compared { highest: Seq(9), matches: vec![true, false] },
-        ] {
-            let message = BackupMessage::LookupResult(1, result);
-            assert_eq!(decode_backup_message(backup_bytes(&message)), Ok(message));
-        }
     }
 
     fn requests() -> impl Strategy<Value = Request> {

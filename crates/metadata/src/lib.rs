@@ -44,3 +44,7 @@ mod ids;
 mod quoted;
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+#[path = "../../../tests/golden/messages.rs"]
+mod golden;

@@ -1,19 +1,39 @@
 //! Golden tests of the formats that are stored or sent to other nodes.
 
-mod golden;
+mod examples;
 
 use model::id::{NodeId, QueueId};
 
-use self::golden::{assert_golden, examples};
+use self::examples::examples;
 use crate::command::Command;
 use crate::declarations::Declarations;
+use crate::golden;
 use crate::store::WriteOp;
 use crate::store::record::{self, Record};
 
+/// Compares `encoded`, one item per line, with `tests/golden/{name}.txt`. `UPDATE=1` rewrites the
+/// file.
+fn assert_golden(name: &str, encoded: impl IntoIterator<Item = impl AsRef<[u8]>>) {
+    let path = format!("{}/tests/golden/{name}.txt", env!("CARGO_MANIFEST_DIR"));
+    let to_line = |bytes: &[u8]| bytes.escape_ascii().to_string().replace("\\\"", "\"") + "\n";
+    let actual: String = encoded.into_iter().map(|bytes| to_line(bytes.as_ref())).collect();
+    if std::env::var_os("UPDATE").is_some() {
+        std::fs::write(&path, &actual).unwrap();
+    }
+    let expected = std::fs::read_to_string(&path).unwrap();
+    for (actual, expected) in actual.split('\n').zip(expected.split('\n')) {
+        assert_eq!(actual, expected, "{path} differs: raise the format version and use UPDATE=1");
+    }
+}
+
 #[test]
-fn command_format_is_unchanged() {
+fn commands_match_golden() {
     let commands = examples::<Command>();
-    assert_golden("commands", commands.iter().map(Command::encode));
+    // The examples gain every new field, so only the stored commands must keep their encoding.
+    let lines = golden::name_samples(&commands, Command::encode);
+    for (name, bytes) in golden::load("metadata-commands", &lines) {
+        assert_eq!(Command::decode(&bytes).map(|command| command.encode()), Ok(bytes), "{name}");
+    }
     for command in commands {
         assert_eq!(Command::decode(&command.encode()), Ok(command));
     }

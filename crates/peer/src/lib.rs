@@ -36,3 +36,7 @@ mod connector;
 mod handshake;
 mod link;
 mod task;
+
+#[cfg(test)]
+#[path = "../../../tests/golden/messages.rs"]
+mod golden;

@@ -121,22 +121,41 @@ pub(crate) fn build_response(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::golden;
 
     fn message(body: &[u8]) -> Message {
         Message::from_parts("exchange", "key", &[0, 0], body)
     }
 
-    #[test]
-    fn round_trips_and_detects_truncation() {
+    fn samples() -> Vec<BodyFetch> {
         let bodies = vec![
-            (Seq(1), FetchedBody::Body(message(b"one"))),
+            (Seq(1), FetchedBody::Body(golden::sample_message())),
             (Seq(2), FetchedBody::Missing),
             (Seq(u64::MAX), FetchedBody::Retry),
         ];
-        for fetch in [
+        golden::assert_covers! { bodies;
+            (_, FetchedBody::Body(_)), (_, FetchedBody::Missing), (_, FetchedBody::Retry),
+        };
+        vec![
             BodyFetch::Request(QueueId(9), vec![Seq(1), Seq(5)]),
             BodyFetch::Response(QueueId(9), bodies),
-        ] {
+        ]
+    }
+
+    #[test]
+    fn messages_match_golden() {
+        let samples = samples();
+        golden::assert_covers! { samples;
+            BodyFetch::Request(..), BodyFetch::Response(..),
+        };
+        golden::assert_values("body-fetch", &samples, BodyFetch::encode, |bytes| {
+            BodyFetch::decode(bytes).unwrap()
+        });
+    }
+
+    #[test]
+    fn round_trips_and_detects_truncation() {
+        for fetch in samples() {
             let bytes = fetch.encode();
             for length in 0..bytes.len() {
                 // Truncation at an element boundary yields a valid prefix.

@@ -366,3 +366,15 @@ fn encode_announcements(led_queues: &[(QueueId, Leader)]) -> Bytes {
     }
     out.freeze()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::golden;
+
+    #[test]
+    fn announcement_matches_golden() {
+        let bytes = encode_announcements(&[(QueueId(1), Leader { node: NodeId(2), term: 3 })]);
+        golden::assert_bytes("leader-announcements", &[("Announcement", bytes)]);
+    }
+}

@@ -28,3 +28,7 @@ pub mod replica;
 pub mod replica_host;
 mod salvage;
 pub mod state_machine;
+
+#[cfg(test)]
+#[path = "../../../tests/golden/messages.rs"]
+mod golden;

@@ -21,3 +21,7 @@ pub mod queues;
 pub mod response;
 pub mod transport;
 pub mod version;
+
+#[cfg(test)]
+#[path = "../../../tests/golden/messages.rs"]
+mod golden;

@@ -333,6 +333,7 @@ impl QueueEvent {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::golden;
 
     #[test]
     fn split_preserves_events_and_puts_refusals_first() {
@@ -386,7 +387,7 @@ mod tests {
     }
 
     fn sample_response() -> QueueResponse {
-        let message = Message::from_parts("", "key", &[0, 0], b"body");
+        let message = golden::sample_message();
         let consumer = ConsumerId(9);
         let reply = |reply| QueueEvent::Reply { number: 3, reply };
         QueueResponse {
@@ -423,6 +424,10 @@ mod tests {
                 reply(Reply::Purged(7)),
                 reply(Reply::Deleted(DeleteResult::Deleted(7))),
                 reply(Reply::Deleted(DeleteResult::InUse)),
+                reply(Reply::Deleted(DeleteResult::NotEmpty)),
+                reply(Reply::Deleted(DeleteResult::NoQueue)),
+                reply(Reply::Consumed(ConsumeResult::Subscribed)),
+                reply(Reply::Consumed(ConsumeResult::NoQueue)),
             ],
         }
     }
@@ -452,5 +457,31 @@ mod tests {
                 truncated.map_or(true, |truncated| truncated.events.len() < response.events.len())
             );
         }
+    }
+
+    #[test]
+    fn responses_match_golden() {
+        use QueueEvent as E;
+        let mut response = sample_response();
+        golden::assert_covers! { response.events;
+            E::Refused { .. }, E::Deliver { .. }, E::Attaching { .. }, E::Attached { .. },
+            E::Cancelled { .. }, E::TimedOut { .. }, E::Demand { .. }, E::CreditRequest { .. },
+            E::GrantUnused { .. }, E::Reply { reply: Reply::Consumed(..), .. },
+            E::Reply { reply: Reply::Cancelled(..), .. },
+            E::Reply { reply: Reply::Counted(..), .. }, E::Reply { reply: Reply::GetOk { .. }, .. },
+            E::Reply { reply: Reply::Empty, .. }, E::Reply { reply: Reply::TooLarge(..), .. },
+            E::Reply { reply: Reply::Lost, .. }, E::Reply { reply: Reply::SingleActive, .. },
+            E::Reply { reply: Reply::Purged(..), .. }, E::Reply { reply: Reply::Deleted(..), .. },
+        };
+        golden::assert_values(
+            "queue-events",
+            &response.events,
+            |event| golden::capture(|out| event.encode(out)),
+            |bytes| QueueEvent::decode(bytes).unwrap(),
+        );
+        response.events.truncate(2);
+        golden::assert_values("queue-responses", &[response], QueueResponse::encode, |bytes| {
+            QueueResponse::decode(bytes).unwrap()
+        });
     }
 }

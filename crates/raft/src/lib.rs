@@ -76,3 +76,7 @@ mod snapshot_transfer;
 
 #[cfg(test)]
 mod tests;
+
+#[cfg(test)]
+#[path = "../../../tests/golden/messages.rs"]
+mod golden;

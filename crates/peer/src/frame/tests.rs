@@ -1,6 +1,7 @@
 use proptest::prelude::*;
 
 use super::*;
+use crate::golden;
 
 fn frame(kind: FrameKind, channel: u8, correlation_id: u64, payload: &[u8]) -> Frame {
     Frame { kind, channel, correlation_id, payload: Bytes::copy_from_slice(payload) }
@@ -128,4 +129,23 @@ fn payloads_are_slices_of_the_buffer() {
     let read = split_frame(&mut input, FrameKind::Message);
     assert_eq!(read.payload.as_ptr() as usize, base + HEADER_LEN);
     assert_eq!(peek_frame(&input), Ok(FrameStatus::Complete(FrameKind::Ping)));
+}
+
+#[test]
+fn frames_match_golden() {
+    let mut lines = Vec::new();
+    for kind in (0..=u8::MAX).filter_map(FrameKind::from_wire) {
+        let sample = match kind {
+            FrameKind::Ping | FrameKind::Pong => frame(kind, 0, 0, b""),
+            FrameKind::Dropped => frame(kind, 8, 9, b""),
+            FrameKind::Message => frame(kind, PRIORITY | 2, 0, b"payload"),
+            FrameKind::Request | FrameKind::Response | FrameKind::Fragment => {
+                frame(kind, 8, 9, b"payload")
+            }
+        };
+        let bytes = encode(std::slice::from_ref(&sample)).freeze();
+        assert_eq!(decode(&bytes, &[100]), (vec![sample], Ok(0)));
+        lines.push((format!("{kind:?}"), bytes));
+    }
+    golden::assert_bytes("frames", &lines);
 }

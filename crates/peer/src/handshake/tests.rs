@@ -3,6 +3,7 @@ use model::id::NodeId;
 use proptest::prelude::*;
 
 use super::*;
+use crate::golden;
 use crate::identity::{Identity, MAX_ADDRESS_BYTES, MAX_HANDSHAKE_INFO_BYTES};
 
 fn credentials(name: &str, secret: &str) -> Credentials {
@@ -308,4 +309,34 @@ fn newer_peer_is_accepted_in_both_roles() {
     assert_eq!(fixture.dial(1000), Ok(None));
     assert!(matches!(fixture.accept(1000), Ok(Some(_))));
     assert!(matches!(fixture.dial(1000), Ok(Some(_))));
+}
+
+#[test]
+fn handshake_matches_golden() {
+    let (one, two) = (credentials("one", "s"), credentials("two", "s"));
+    let mut fixture = Fixture::new(one.clone(), "two", two.clone());
+    let mut lines = vec![("Hello", Bytes::copy_from_slice(&fixture.to_acceptor))];
+    assert_eq!(fixture.accept(1000), Ok(None));
+    lines.push(("Challenge", Bytes::copy_from_slice(&fixture.to_dialer)));
+    assert_eq!(fixture.dial(1000), Ok(None));
+    lines.push(("Proof", Bytes::copy_from_slice(&fixture.to_acceptor)));
+    assert_eq!(fixture.accept(1000), Ok(Some(remote_peer(&one, DIALER_SESSION))));
+    lines.push(("Welcome", Bytes::copy_from_slice(&fixture.to_dialer)));
+    assert_eq!(fixture.dial(1000), Ok(Some(remote_peer(&two, ACCEPTOR_SESSION))));
+    golden::assert_bytes("handshake", &lines);
+}
+
+#[test]
+fn refusals_match_golden() {
+    let reasons: Vec<Reason> =
+        (0..=u8::MAX).map(Reason::from_wire).filter(|reason| *reason != Reason::Unknown).collect();
+    golden::assert_values(
+        "handshake-refusals",
+        &reasons,
+        |reason| golden::capture(|out| put_refusal(out, &Refusal::new(*reason, "detail"))),
+        |bytes| match decode_refusal(&bytes[5..]) {
+            HandshakeError::RefusedByPeer(refusal) => refusal.reason,
+            error => panic!("{error}"),
+        },
+    );
 }

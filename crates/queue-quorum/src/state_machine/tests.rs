@@ -5,6 +5,7 @@ use model::message::Message;
 use queue_rpc::version::{INITIAL, LATEST};
 
 use super::*;
+use crate::golden;
 
 const A: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
 const B: NodeBoot = NodeBoot { node: NodeId(2), boot: 1 };
@@ -466,4 +467,14 @@ fn initial_version_rejects_later_command_kinds_with_a_reply() {
             assert!(machine.queue().peek(0).is_some(), "kind {kind} blocked the next command");
         }
     }
+}
+
+#[test]
+fn snapshot_matches_golden() {
+    let mut fixture = Fixture::new();
+    fixture.apply_next(A, &[consume(A, 1, 1), publish(), publish(), publish()]);
+    fixture.apply_next(B, &[QueueCommand::get(ConnectionId(9), AckMode::Client, u64::MAX)]);
+    let state = Bytes::from(fixture.machine.encode());
+    golden::assert_bytes("queue-snapshots", &[("State", state.clone())]);
+    assert_eq!(state, QueueStateMachine::decode(state.clone(), LATEST).unwrap().encode());
 }

@@ -4,6 +4,7 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use proptest::prelude::*;
 
 use super::*;
+use crate::golden;
 use crate::version::LATEST;
 
 fn table() -> FieldTable {
@@ -13,7 +14,7 @@ fn table() -> FieldTable {
 }
 
 fn sample_commands() -> Vec<QueueCommand> {
-    let message = Message::from_parts("ex", "key", &[0, 0], b"body");
+    let message = golden::sample_message();
     vec![
         QueueCommand::Publish(PublishedMessage {
             persistent: true,
@@ -207,4 +208,55 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn commands_match_golden() {
+    use QueueCommand as C;
+    let mut commands = sample_commands();
+    let outcomes = [Outcome::Accept, Outcome::Return, Outcome::Discard].map(Settlement::Client);
+    for outcome in outcomes.into_iter().chain([Settlement::AutoAck]) {
+        commands.push(C::Settle { ranges: vec![], outcome });
+    }
+    for acks in [AckMode::Client, AckMode::Untracked] {
+        commands.push(C::get(ConnectionId(2), acks, 3));
+    }
+    for reason in DeadLetterReason::ALL {
+        let state =
+            RestoredState { delivered: true, delivery_count: 2, dead_letter_reason: Some(reason) };
+        commands.push(C::Publish(PublishedMessage {
+            persistent: true,
+            priority: None,
+            ttl: None,
+            restored: Some(state),
+            message: golden::sample_message(),
+        }));
+    }
+    // `Invalid` has no encoding of its own.
+    golden::assert_covers! { commands;
+        C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },
+        C::Credit { .. }, C::Detach { .. }, C::Consume(..), C::Cancel { .. }, C::Get { .. },
+        C::ConnectionLost { .. }, C::Count, C::Purge, C::Touch, C::Delete(..), C::Hello,
+        C::Attach { .. }, C::Configure(..), C::Tick, C::NodeRestarted { .. }, C::NodeLost { .. },
+        C::AckDeadLetters { .. }, C::Version(..), C::Noop | C::Invalid { .. },
+    };
+    golden::assert_values(
+        "queue-commands",
+        &commands,
+        |command| golden::capture(|out| command.encode_body(out)),
+        |bytes| C::decode(bytes).unwrap(),
+    );
+}
+
+#[test]
+fn entry_matches_golden() {
+    let sender = NodeBoot { node: NodeId(5), boot: 6 };
+    let entry = golden::capture(|out| {
+        begin_entry(out, version::INITIAL, Timestamp(77));
+        write_batch(out, sender, 100, [QueueCommand::Purge].iter());
+    });
+    golden::assert_bytes("queue-entries", &[("Entry", entry.clone())]);
+    let (timestamp, mut batches) = read_entry(entry, LATEST).unwrap();
+    assert_eq!((timestamp, batches[0].sender, batches[0].first), (Timestamp(77), sender, 100));
+    assert!(matches!(batches[0].next_command(), Some(QueueCommand::Purge)));
 }

@@ -3,15 +3,22 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use model::id::NodeId;
 use openraft::raft::StreamAppendError;
 use proptest::prelude::*;
 
 use crate::group::GroupId;
-use crate::rpc::{Message, Request, decode_vote_response, encode_vote_response};
-use crate::types::{
-    AppendRequest, Entry, Membership, Payload, ProposalData, TransferRequest, VoteRequest,
-    VoteResponse, log_id, vote,
+use crate::rpc::{
+    Message, Request, decode_probe_replies, decode_vote_response, encode_probe_replies,
+    encode_vote, encode_vote_response,
 };
+use crate::snapshot_transfer::{Chunk, encode_ack};
+use crate::supervisor::plan::LeaderProbeReply;
+use crate::types::{
+    AppendRequest, Entry, Membership, Payload, ProposalData, SnapshotMeta, StoredMembership,
+    TransferRequest, VoteRequest, VoteResponse, log_id, vote,
+};
+use crate::{golden, snapshot};
 
 fn entries() -> impl Strategy<Value = Vec<Entry>> {
     let normal = proptest::collection::vec(any::<u8>(), 0..300)
@@ -66,40 +73,105 @@ proptest! {
     }
 }
 
+/// A joint configuration with a learner.
+fn sample_membership() -> Membership {
+    let nodes = std::collections::BTreeMap::from([1_u64, 2, 3].map(|node| (node, ())));
+    Membership::new(vec![BTreeSet::from([1]), BTreeSet::from([1, 2])], nodes).unwrap()
+}
+
 #[test]
-fn append_responses_round_trip() {
+fn messages_match_golden() {
+    let (group, session, seq) = (GroupId(1), 2, 3);
+    let data = ProposalData(Bytes::from_static(b"data"));
+    let request = AppendRequest {
+        vote: vote(4, 5, true),
+        prev_log_id: Some(log_id(3, 6)),
+        entries: vec![
+            Entry { log_id: log_id(4, 7), payload: Payload::Blank },
+            Entry { log_id: log_id(4, 8), payload: Payload::Normal(data) },
+            Entry { log_id: log_id(4, 9), payload: Payload::Membership(sample_membership()) },
+        ],
+        leader_commit: Some(log_id(2, 5)),
+    };
+    let mut messages = vec![
+        Message::Append { group, session, seq, request },
+        Message::FollowerClosed { group, session },
+        Message::LeaderClosed { group, session },
+        Message::LeaderHibernated { group, session, term: 4 },
+    ];
     let results = [
         Ok(None),
         Ok(Some(log_id(3, 4))),
         Err(StreamAppendError::Conflict(log_id(5, 6))),
         Err(StreamAppendError::HigherVote(vote(7, 8, false))),
     ];
-    for result in results {
-        let group = GroupId(1);
-        let message = Message::AppendResponse { group, session: 2, seq: 3, result: result.clone() };
-        match Message::decode(message.encode()).unwrap() {
-            Message::AppendResponse { session: 2, seq: 3, result: decoded, .. } => {
-                assert_eq!(decoded, result);
-            }
-            other => panic!("{other:?}"),
-        }
-    }
+    messages.extend(results.map(|result| Message::AppendResponse { group, session, seq, result }));
+    golden::assert_covers! { messages;
+        Message::Append { .. }, Message::AppendResponse { .. }, Message::FollowerClosed { .. },
+        Message::LeaderClosed { .. }, Message::LeaderHibernated { .. },
+    };
+    golden::assert_values("raft-messages", &messages, Message::encode, |bytes| {
+        Message::decode(bytes).unwrap()
+    });
 }
 
 #[test]
-fn requests_round_trip() {
+fn requests_match_golden() {
     let vote_request =
         VoteRequest { vote: vote(1, 2, false), last_log_id: None, leadership_transfer: true };
     let transfer = TransferRequest::new(vote(3, 4, true), 5, Some(log_id(6, 7)));
-    let requests = [
+    let meta = SnapshotMeta {
+        last_log_id: Some(log_id(4, 9)),
+        last_membership: StoredMembership::new(Some(log_id(3, 8)), sample_membership()),
+    };
+    let chunks = [
+        Chunk::State(Bytes::from_static(b"state")),
+        Chunk::Bodies(vec![(4, true, Bytes::from_static(b"body"))]),
+        Chunk::End(vote(4, 5, true), golden::capture(|out| snapshot::encode_meta(out, &meta))),
+    ];
+    golden::assert_covers! { chunks;
+        Chunk::State(..), Chunk::Bodies(..), Chunk::End(..),
+    };
+    let mut requests = vec![
         Request::Vote { group: GroupId(1), request: vote_request.clone() },
         Request::PreVote { group: GroupId(2), request: vote_request },
         Request::Transfer { group: GroupId(3), request: transfer },
         Request::LeaderProbe { groups: vec![(GroupId(4), None), (GroupId(5), Some(log_id(6, 7)))] },
     ];
-    for request in requests {
-        assert_eq!(Request::decode(request.encode()), Ok(request));
+    for chunk in chunks {
+        requests.push(Request::SnapshotChunk { group: GroupId(1), session: 2, seq: 3, chunk });
     }
+    golden::assert_covers! { requests;
+        Request::Vote { .. }, Request::PreVote { .. }, Request::Transfer { .. },
+        Request::LeaderProbe { .. }, Request::SnapshotChunk { .. },
+    };
+    golden::assert_values("raft-requests", &requests, Request::encode, |bytes| {
+        Request::decode(bytes).unwrap()
+    });
+}
+
+#[test]
+fn responses_match_golden() {
     let response = VoteResponse::new(vote(1, 2, false), Some(log_id(3, 4)), true);
-    assert_eq!(decode_vote_response(encode_vote_response(&response)), Ok(response));
+    golden::assert_values("raft-vote-responses", &[response], encode_vote_response, |bytes| {
+        decode_vote_response(bytes).unwrap()
+    });
+    let replies = [
+        LeaderProbeReply::Unknown,
+        LeaderProbeReply::Leader { term: 1 },
+        LeaderProbeReply::Following { leader: NodeId(2), term: 3 },
+        LeaderProbeReply::Leaderless { term: 6, last: Some(log_id(4, 5)), is_candidate: true },
+    ];
+    golden::assert_covers! { replies;
+        LeaderProbeReply::Unknown, LeaderProbeReply::Leader { .. },
+        LeaderProbeReply::Following { .. }, LeaderProbeReply::Leaderless { .. },
+    };
+    golden::assert_values(
+        "raft-probe-replies",
+        &replies,
+        |reply| encode_probe_replies(&[*reply]),
+        |bytes| decode_probe_replies(bytes).unwrap()[0],
+    );
+    let lines = [("Ack", encode_ack(Some(log_id(1, 2)))), ("End", encode_vote(&vote(3, 4, true)))];
+    golden::assert_bytes("raft-snapshot-responses", &lines);
 }

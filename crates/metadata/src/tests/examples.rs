@@ -1,4 +1,4 @@
-//! Golden tests of serde formats, shared with `admin-api`.
+//! Sample values for the golden tests of serde formats, shared with `admin-api`.
 //!
 //! Examples are derived from a type's `Deserialize` implementation, so they cover new fields and
 //! variants automatically.
@@ -14,21 +14,6 @@ use serde::de::{
 };
 
 type Names = &'static [&'static str];
-
-/// Compares `encoded`, one item per line, with `tests/golden/{name}.txt`. `UPDATE=1` rewrites the
-/// file.
-pub(crate) fn assert_golden(name: &str, encoded: impl IntoIterator<Item = impl AsRef<[u8]>>) {
-    let path = format!("{}/tests/golden/{name}.txt", env!("CARGO_MANIFEST_DIR"));
-    let to_line = |bytes: &[u8]| bytes.escape_ascii().to_string().replace("\\\"", "\"") + "\n";
-    let actual: String = encoded.into_iter().map(|bytes| to_line(bytes.as_ref())).collect();
-    if std::env::var_os("UPDATE").is_some() {
-        std::fs::write(&path, &actual).unwrap();
-    }
-    let expected = std::fs::read_to_string(&path).unwrap();
-    for (actual, expected) in actual.split('\n').zip(expected.split('\n')) {
-        assert_eq!(actual, expected, "{path} differs: raise the format version and use UPDATE=1");
-    }
-}
 
 /// Returns values with every field set that together contain every variant of every nested enum.
 pub(crate) fn examples<T: DeserializeOwned>() -> Vec<T> {
@@ -84,7 +69,8 @@ impl<'de> Deserializer<'de> for Example<'_> {
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         // Field tables are base64 of their AMQP encoding, here `{"k": true}`.
-        visitor.visit_str(if self.field == "arguments" { "AAAABAFrdAE=" } else { self.field })
+        let is_table = matches!(self.field, "arguments" | "client_properties");
+        visitor.visit_str(if is_table { "AAAABAFrdAE=" } else { self.field })
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
