@@ -1,6 +1,7 @@
 //! Node-to-node requests for management operations.
 //!
-//! Requests and responses are JSON. A node does not respond to a request that it cannot decode.
+//! Requests and responses are JSON. A node fails a request that it cannot decode, and ignores
+//! unknown fields. New fields need `#[serde(default)]`, because older nodes omit them.
 
 use model::id::{NodeId, QueueId};
 use serde::{Deserialize, Serialize};

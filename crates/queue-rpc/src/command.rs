@@ -261,8 +261,7 @@ pub fn write_batch<'a>(
 /// other batches of the entry. Command fields are not checked.
 ///
 /// # Errors
-/// Returns an error for invalid framing, an unknown command kind, or a sender or command reserved
-/// for the leader.
+/// Returns an error for invalid framing, or a sender or command reserved for the leader.
 pub fn check_batches(mut bytes: &[u8]) -> Result<(), DecodeError> {
     while !bytes.is_empty() {
         let header =
