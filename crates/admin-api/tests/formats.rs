@@ -10,6 +10,7 @@ use std::fmt::Debug;
 
 use admin_api::admin_request::{AdminRequest, MemberChangeResult, decode, encode};
 use admin_api::browse::BrowseError;
+use admin_api::member_health::NodeProgress;
 use admin_api::members::DrainReport;
 use admin_api::view::copy::{NodeAbandonedJournals, NodeCopies};
 use admin_api::view::raft::RaftMember;
@@ -53,6 +54,7 @@ fn responses_match_golden() {
     assert_compatible::<NodeReport>("admin-statistics");
     assert_compatible::<RaftMember>("admin-member-status");
     assert_compatible::<MemberChangeResult>("admin-member-changes");
+    assert_compatible::<NodeProgress>("admin-progress");
     assert_compatible::<BrowseError>("admin-browse-errors");
     assert_compatible::<DrainReport>("admin-drain");
     assert_compatible::<ReconciliationReport>("admin-reconciliation");

@@ -379,7 +379,8 @@ mod tests {
         ];
         golden::assert_covers! { requests;
             FormationRequest::Status, FormationRequest::Bootstrap { .. }, FormationRequest::Leave,
-            FormationRequest::Join { .. },
+            FormationRequest::Join { .. }, FormationRequest::LeaderUnreachable { .. },
+            FormationRequest::TransferLeadership { .. },
         };
         golden::assert_values("formation-requests", &requests, FormationRequest::encode, |bytes| {
             FormationRequest::decode(bytes).unwrap()

@@ -211,15 +211,25 @@ mod tests {
     use model::id::NodeId;
 
     use super::*;
+    use crate::golden;
 
     #[test]
-    fn merge_messages_keep_their_encoding() {
+    fn merge_messages_match_golden() {
         let session = PairSession { journal: JournalUid(7), peer: NodeId(2), id: 9 };
         let kinds = [Kind::Offer, Kind::Start, Kind::Next, Kind::Page, Kind::Done];
-        for (number, kind) in (32_u8..).zip(kinds) {
-            let (_, message) = PairSession::decode(NodeId(2), kind.encode(session, b"x")).unwrap();
-            assert_eq!(message.to_vec(), [1, number, b'x']);
-            assert_eq!(Kind::decode(message), Some((kind, Bytes::from_static(b"x"))));
-        }
+        golden::assert_covers! { kinds;
+            Kind::Offer, Kind::Start, Kind::Next, Kind::Page, Kind::Done,
+        };
+        golden::assert_values(
+            "pair-merge",
+            &kinds,
+            |kind| kind.encode(session, b"x"),
+            |frame| {
+                let (_, message) = PairSession::decode(NodeId(2), frame).unwrap();
+                let (kind, payload) = Kind::decode(message).unwrap();
+                assert_eq!(payload, Bytes::from_static(b"x"));
+                kind
+            },
+        );
     }
 }
