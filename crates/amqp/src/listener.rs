@@ -36,6 +36,12 @@ pub trait ConnectionHandler: Send + Sync + 'static {
 
     /// Called when a connection has closed, after [`ClientSession::on_disconnected`].
     fn on_closed(&self, peer: &PeerInfo, summary: &CloseSummary);
+
+    /// Completes when all remaining connections must be dropped, without a close handshake or a
+    /// call to [`on_closed`](Self::on_closed). By default, never completes.
+    fn aborted(&self) -> impl Future<Output = ()> + Send {
+        std::future::pending()
+    }
 }
 
 /// Accepts connections on `listener` until the future is dropped; connections outlive it.
@@ -52,7 +58,8 @@ pub async fn listen<H: ConnectionHandler>(
             tokio::select! {
                 biased;
                 () = permit.evicted() => {}
-                () = handle_connection(stream, address, tls, handler, permit.clone()) => {}
+                () = handler.aborted() => {}
+                () = handle_connection(stream, address, tls, &*handler, permit.clone()) => {}
             }
         });
     }
@@ -62,7 +69,7 @@ async fn handle_connection<H: ConnectionHandler>(
     stream: TcpStream,
     address: SocketAddr,
     tls: Option<Arc<Tls>>,
-    handler: Arc<H>,
+    handler: &H,
     permit: Permit,
 ) {
     let local = stream.local_addr();

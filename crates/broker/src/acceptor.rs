@@ -111,6 +111,11 @@ impl ConnectionHandler for AmqpAcceptor {
         })
     }
 
+    async fn aborted(&self) {
+        let mut abort = self.node.abort_connections.subscribe();
+        drop(abort.wait_for(|is_set| *is_set).await);
+    }
+
     fn on_closed(&self, peer: &PeerInfo, summary: &CloseSummary) {
         let address = to_canonical(peer.address);
         match (&summary.reason, summary.was_open) {

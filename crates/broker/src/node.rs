@@ -44,6 +44,8 @@ pub(crate) struct Node {
     pub(crate) memory: memory_budget::MemoryBudget,
     pub(crate) sockets: sockets::SocketBudget,
     pub(crate) gateway: Arc<GatewayContext>,
+    /// Set during shutdown to end the AMQP connection tasks, which keep the journal open.
+    pub(crate) abort_connections: watch::Sender<bool>,
     pub(crate) started_at_ms: u64,
     pub(crate) shards: Arc<Shards>,
     pub(crate) router: Arc<Router>,

@@ -483,6 +483,7 @@ impl OpenedStorage {
             metadata_store,
             cluster,
             subsystems: Arc::clone(&subsystems),
+            abort_connections: watch::Sender::new(false),
             number: number.clone(),
             journal: Arc::clone(&journal),
             totals: Arc::clone(&totals),
@@ -740,6 +741,12 @@ fn read_delivery_marks(kv: &dyn KvStore, identity: &NodeIdentity) -> Option<Hash
     Some(bytes.chunks_exact(16).map(read_mark).collect())
 }
 
+async fn wait_until_disconnected(node: &Node) {
+    while node.gateway.connections.count() > 0 {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+    }
+}
+
 impl RunningNode {
     /// Shuts the node down cleanly: closes client connections, stops all tasks and flushes to disk.
     /// `timeout` applies to each phase separately.
@@ -750,16 +757,13 @@ impl RunningNode {
         node.gateway.stopping.store(true, Ordering::Release);
         let reason = "broker forced connection closure with reason 'shutdown'";
         node.gateway.connections.close(reason, |_| true);
-        let connections_closed = async {
-            while node.gateway.connections.count() > 0 {
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
-        };
-        if tokio::time::timeout(timeout, connections_closed).await.is_err() {
+        if tokio::time::timeout(timeout, wait_until_disconnected(&node)).await.is_err() {
             tracing::warn!(
                 connections = node.gateway.connections.count(),
-                "timed out waiting for connections to close"
+                "timed out waiting for connections to close; dropping them"
             );
+            node.abort_connections.send_replace(true);
+            drop(tokio::time::timeout(timeout, wait_until_disconnected(&node)).await);
         }
         // Stop the journal pairs while the links are still up, so that peers can be notified.
         let (reply_tx, reply_rx) = oneshot::channel();
@@ -796,6 +800,8 @@ impl RunningNode {
             task.abort();
             drop(task.await);
         }
+        // Sockets that linger or are in a TLS handshake were not counted as connections above.
+        node.abort_connections.send_replace(true);
         let journal = Arc::clone(&node.journal);
         drop(node);
         // Tasks of the Raft groups drop their journal handles shortly after the groups stop.

@@ -439,6 +439,23 @@ fn large_backlog_survives_a_crash() {
 }
 
 #[test]
+fn shutdown_is_clean_when_a_client_ignores_connection_close() {
+    let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
+    let mut silent = broker.channel();
+    silent.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    for n in 0..2 {
+        silent.publish_to_queue(1, "q", n.to_string()).unwrap();
+    }
+    until("both messages are queued", || silent.inspect_queue(1, "q").unwrap().messages == 2);
+    assert_eq!(silent.await_get_unacked(1, "q").text(), "0");
+    broker.node().restart();
+    drop(silent);
+    let messages = broker.channel().consume_ready(1, "q").unwrap();
+    let redelivered: Vec<_> = messages.iter().map(|message| message.redelivered).collect();
+    assert_eq!(redelivered, [true, false]);
+}
+
+#[test]
 fn shared_fanout_bodies_survive_compaction() {
     let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
     let total = scaled_count(1000, 20_000);
