@@ -177,7 +177,11 @@ impl MetadataStore {
             (inner.leases.due_commands(now), next)
         };
         for command in due {
-            self.submit_detached(Command::Coordinate(command));
+            let command = Command::Coordinate(command).encode();
+            // Copies would accumulate for as long as the leader cannot commit.
+            if !self.local_node.proposer.is_pending(&command) {
+                self.local_node.proposer.submit_detached(command);
+            }
         }
         next
     }

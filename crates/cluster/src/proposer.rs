@@ -234,6 +234,11 @@ impl Proposer {
         self.wake.notify_one();
     }
 
+    /// Returns whether an identical command has been submitted and not yet applied.
+    pub(crate) fn is_pending(&self, command: &Bytes) -> bool {
+        self.state.lock().resend_buffer.pending_mut().any(|pending| pending.command == *command)
+    }
+
     fn cancel(&self, seq: u64) {
         let mut state = self.state.lock();
         let first_seq = state.resend_buffer.next_number() - state.resend_buffer.len() as u64;
