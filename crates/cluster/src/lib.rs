@@ -485,15 +485,9 @@ impl proposer::ProposalTransport for PeerDispatcher {
         let Some(cluster) = self.0.upgrade() else { return false };
         let response =
             cluster.transport.request(leader, channel::METADATA, proposal, PROPOSAL_TIMEOUT);
-        let leader_moved = async {
-            while cluster.metadata_group.proposer.leader() == Some(leader) {
-                tokio::time::sleep(partial_partition::SUSPICION_DELAY).await;
-                cluster.request_reachable_leader().await;
-            }
-        };
         tokio::select! {
             response = response => response.is_some_and(|response| response == PROPOSAL_ACCEPTED),
-            () = leader_moved => false,
+            () = cluster.wait_for_leader_change(leader) => false,
         }
     }
 }
