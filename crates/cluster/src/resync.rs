@@ -45,11 +45,10 @@ pub enum ResyncError {
 }
 
 /// Whether another node may have the log of a quorum queue. If not, the local member is kept.
+///
+/// Unstarted members count, because a member receives the log before it is recorded as started.
 pub fn has_other_copy(queue: &Queue, local_id: NodeId) -> bool {
-    queue.members.iter().any(|member| {
-        member.node != local_id
-            && !matches!(member.stage, MemberStage::Lost | MemberStage::Unstarted)
-    })
+    queue.members.iter().any(|member| member.node != local_id && member.stage != MemberStage::Lost)
 }
 
 impl Cluster {
@@ -148,8 +147,9 @@ async fn retry<F: Future<Output = Result<(), String>>>(step: impl Fn() -> F) {
             last_logged = tokio::time::Instant::now();
             tracing::warn!(
                 %reason,
-                "{STATUS_MESSAGE}; start the other nodes, or if they cannot form a majority, run `leveret \
-                 recover-metadata` on an intact node"
+                "{STATUS_MESSAGE}; start the other nodes, or if they cannot form a majority, as in \
+                 a cluster of two, follow 'Keep the messages of a damaged node' in \
+                 docs/runbooks/lost-majority.md"
             );
         }
         tokio::time::sleep(RETRY_INTERVAL).await;

@@ -37,7 +37,8 @@ pub struct Member {
 pub enum MemberStage {
     /// Starts without data and bootstraps the group with the other initial members.
     Initial,
-    /// Starts without data and waits for the leader to replicate the log. Has never voted.
+    /// Starts without data and waits for the leader to replicate the log. May already have the
+    /// log and vote, because the next stage is recorded afterwards.
     Unstarted,
     /// Has received the log. Must never restart without its data, because it could vote twice or
     /// lack entries it has acknowledged.
