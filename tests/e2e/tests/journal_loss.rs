@@ -14,7 +14,7 @@ use e2e::wait::{until, until_some_within};
 use e2e::{node, table};
 use serde_json::json;
 
-use crate::identity::fill;
+use crate::identity::{fill, run_leveret};
 use crate::single_node::flip;
 
 const INTEGRITY_CHECK: &str = "health/checks/journal-integrity";
@@ -122,6 +122,34 @@ fn a_node_with_a_damaged_metadata_record_keeps_its_queues() {
         cluster.await_depth(2, queue, 10);
     }
     assert!(!cluster.node(2).log().contains("quorum queue member is lost"));
+}
+
+#[test]
+fn both_nodes_of_a_cluster_of_two_keep_their_queues_after_metadata_damage() {
+    let mut cluster = ClusterBuilder::new().size(2).set("cluster.name", "shop").start();
+    let queues = [(0, "intact"), (1, "damaged")];
+    for (index, queue) in queues {
+        cluster.channel(index).declare_queue(1, queue, DURABLE, &table! {}).unwrap();
+        fill(&cluster, index, queue, 10);
+    }
+    cluster.node(1).stop();
+    let journal = cluster.node(1).directory.join("journal");
+    flip(&journal, "seg", |bytes| bytes.windows(9).position(|at| at == b"Bootstrap"));
+    cluster.spawn(1);
+    until("the node waits for a resync", || cluster.nodes[1].log().contains("does not vote"));
+    for (index, _) in queues {
+        cluster.kill(index);
+        let data_dir = format!("data_dir={}", cluster.node(index).directory.display());
+        let mut args = vec!["recover-metadata", "--from-this-node", "--confirm", "shop"];
+        args.extend(["--set", &data_dir, "--set", "cluster.name=shop"]);
+        let output = run_leveret(&args);
+        assert!(output.status.success(), "{output:?}");
+    }
+    for (index, queue) in queues {
+        cluster.start(index);
+        cluster.await_depth(index, queue, 10);
+        cluster.kill(index);
+    }
 }
 
 #[test]

@@ -16,6 +16,7 @@ use std::sync::Arc;
 use cluster::stored_metadata::AppliedMetadata;
 use cluster::{METADATA_GROUP, identity};
 use journal::error::ReadError;
+use journal::op::Op;
 use metadata::store::{KvStore, StoreError};
 use raft::bootstrap::Bootstrap;
 use raft::offline::{LogEnd, OfflineError, OfflineLog};
@@ -127,6 +128,24 @@ fn verify_log(opened: &OpenedStorage, log: &RecoveredLog) -> Result<LogEnd, Offl
     let log = OfflineLog::new(METADATA_GROUP.stream(), log.clone())?;
     log.replay(&*opened.journal, |_| Ok::<_, Infallible>(()))?;
     Ok(log.end())
+}
+
+/// Returns the journal operations that repair the log from the store for `recover-metadata`, or
+/// none if the log is readable and not behind the store.
+///
+/// The repaired log names this node as the only member, so the node must be marked for a resync,
+/// which keeps it from starting with that log.
+pub(super) fn plan_offline_repair(opened: &OpenedStorage) -> Result<Vec<Op>, StartError> {
+    let dir = opened.config.data_dir.join("metadata");
+    let kv = opened.platform.open_store(&dir).map_err(StartError::new)?;
+    let stored = read_store(opened, &*kv).map_err(StartError::new)?;
+    let mut log = recover_log(opened)?;
+    if verify_log(opened, &log).is_ok_and(|end| end >= stored.last) {
+        return Ok(Vec::new());
+    }
+    let stream = METADATA_GROUP.stream();
+    log.replace_prefix(stream, opened.local.node, stored.last, &stored.to_snapshot())
+        .map_err(StartError::new)
 }
 
 /// Creates, recovers or repairs the log of a cluster of one.

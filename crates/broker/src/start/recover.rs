@@ -41,7 +41,7 @@ const MAX_LISTED_QUEUES: usize = 20;
 /// The outcome of [`recover`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum RecoverOutcome {
-    /// Nothing was changed. Holds the cluster name that the operator must confirm.
+    /// The plan was not executed. Holds the cluster name that the operator must confirm.
     NotConfirmed(String),
     Recovered,
 }
@@ -78,7 +78,7 @@ pub(crate) fn recover(
     if identity::read(&directory)?.is_none() {
         return Err(StartError(format!("{} is not a Leveret data directory", directory.display())));
     }
-    let offline = OfflineMetadata::read(OpenedStorage::open_offline(config)?)?;
+    let offline = OfflineMetadata::read(open_and_repair(config, print)?)?;
     let OfflineMetadata { state, offline_log, opened } = offline;
     let local = opened.local;
     let local_record = state.node(local.node).map(Arc::clone).ok_or_else(|| {
@@ -112,14 +112,16 @@ pub(crate) fn recover(
 
     let plan = RecoveryPlan::new(&state, local.node, |queue| match queue_logs.get(&queue) {
         None => Err("no member on this node".into()),
+        // A corrupt log is left as it is, so that its messages can be salvaged after the start.
+        Some(Ok(_) | Err(OfflineError::Corrupt(_))) => Ok(()),
         Some(Err(reason)) => Err(format!("the member on this node is unusable: {reason}")),
-        Some(Ok(_)) => Ok(()),
     });
     plan.print_summary(&state, &local_record, &cluster, &offline_log, print);
     if opened.identity.needs_resync() {
         print(
             "This node's journal has lost data, so its metadata and queues may be incomplete. \
-             Recover from an intact node if there is one.",
+             If another node is intact, follow 'Keep the messages of a damaged node' in \
+             docs/runbooks/lost-majority.md.",
         );
     }
     if confirmed != Some(cluster.as_str()) {
@@ -169,6 +171,31 @@ pub(crate) fn recover(
     close_journal(journal)?;
     identity::update(&directory, |identity| identity.recovering = false)?;
     Ok(RecoverOutcome::Recovered)
+}
+
+/// Opens the storage. If the node is waiting for a resync, first repairs its metadata log from the
+/// store. This needs no confirmation, because a resync discards that log.
+fn open_and_repair(
+    config: Config,
+    print: &mut dyn FnMut(&str),
+) -> Result<OpenedStorage, StartError> {
+    let opened = OpenedStorage::open_offline(config.clone())?;
+    if !opened.identity.needs_resync() || opened.identity.sole_member {
+        return Ok(opened);
+    }
+    let ops = local_metadata::plan_offline_repair(&opened).unwrap_or_else(|error| {
+        print(&format!("The metadata log cannot be repaired from the metadata store: {error}."));
+        Vec::new()
+    });
+    if ops.is_empty() {
+        return Ok(opened);
+    }
+    let journal = Arc::clone(&opened.journal);
+    drop(opened);
+    journal.submit(ops);
+    close_journal(journal)?;
+    print("Repaired the metadata log from the metadata store.");
+    OpenedStorage::open_offline(config)
 }
 
 /// Closes the journal, blocking until all submitted writes are durable.
