@@ -62,6 +62,8 @@ pub(super) struct FetchState {
     /// The subset of `bodies` that deliveries or dead letters need.
     required: BTreeSet<Seq>,
     readers: Vec<(Vec<Seq>, Reader)>,
+    /// Fetched bodies that only `readers` need, and that leave the cache after the reply.
+    cached_for_readers: BTreeSet<Seq>,
     /// The node whose response is awaited.
     in_flight: Option<NodeId>,
     /// The node that was asked last, for round-robin selection.
@@ -79,6 +81,7 @@ impl FetchState {
     pub(super) fn require(&mut self, seq: Seq, now: Timestamp) {
         self.bodies.entry(seq).or_default();
         self.required.insert(seq);
+        self.cached_for_readers.remove(&seq);
         self.deadline.get_or_insert(now);
     }
 
@@ -144,6 +147,7 @@ impl Replica {
 
     /// Replies to the readers whose fetches have ended.
     fn complete_readers(&mut self) {
+        let mut served = BTreeSet::<Seq>::new();
         for (mut seqs, reader) in std::mem::take(&mut self.fetch.readers) {
             if seqs.iter().any(|seq| self.fetch.bodies.contains_key(seq)) {
                 if !reader.is_cancelled() {
@@ -151,6 +155,7 @@ impl Replica {
                 }
                 continue;
             }
+            served.extend(&seqs);
             seqs.retain(|seq| self.is_live(*seq));
             let cached = |seq: Seq| (seq, self.bodies.get(seq).map(|body| body.message.clone()));
             let bodies = seqs.into_iter().map(cached);
@@ -166,6 +171,14 @@ impl Replica {
                         send_reply(reply_to, records);
                     }
                 }
+            }
+        }
+        for seq in self.fetch.readers.iter().flat_map(|(seqs, _)| seqs) {
+            served.remove(seq);
+        }
+        for seq in served {
+            if self.fetch.cached_for_readers.remove(&seq) {
+                self.bodies.remove(seq);
             }
         }
     }
@@ -256,7 +269,9 @@ impl Replica {
             match fetched {
                 FetchedBody::Body(message) => {
                     self.fetch.bodies.remove(&seq);
-                    self.fetch.required.remove(&seq);
+                    if !self.fetch.required.remove(&seq) {
+                        self.fetch.cached_for_readers.insert(seq);
+                    }
                     self.bodies.remove(seq);
                     // This is the only local copy, so it must not be evicted.
                     self.bodies.insert(seq, CachedBody { message, journalled: false });
