@@ -153,7 +153,7 @@ impl LocalReplicas {
             } else if let Some(damage) = log.find_damage().await {
                 // The local metadata may be stale, so the log must agree that no other copy exists.
                 if spec.is_sole_survivor()
-                    || (spec.is_only_member && log.is_self_contained().await.unwrap_or(false))
+                    || (spec.is_only_member && log.proves_sole_membership().await.unwrap_or(false))
                 {
                     return this.salvage(queue, &spec, StoredReplica { state_machine, log }).await;
                 }

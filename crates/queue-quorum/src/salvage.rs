@@ -47,11 +47,12 @@ pub(crate) async fn salvage(log: &mut StoredLog) -> io::Result<usize> {
         machine = snapshot::decode(state, version::LATEST, log.body_records(), &mut body_index)
             .map_err(io::Error::other)?;
         next = LogEnd { index: end.index + 1, ..end };
-    } else {
+    } else if log.may_have_had_snapshot() {
         to_copy.extend(bodies.iter().map(|(key, position)| (*position, decode_body_key(*key).1)));
     }
     let mut entries = log.entries();
     entries.retain(|entry| entry.index >= next.index);
+    // `next` stops at the first missing or unreadable entry, so all later entries are copied.
     for entry in entries {
         if entry.index != next.index || entry.term < next.term {
             to_copy.extend(entry.is_proposal.then_some((entry.position, true)));

@@ -82,28 +82,38 @@ impl StoredLog {
         None
     }
 
-    /// Returns whether the snapshot, if the log needs one, is readable, and the last readable
-    /// membership includes no other node.
-    pub async fn is_self_contained(&self) -> io::Result<bool> {
+    /// Returns whether the log proves that this node is the only member. This needs a readable
+    /// latest membership, and a readable snapshot if entries have been purged.
+    pub async fn proves_sole_membership(&self) -> io::Result<bool> {
         let snapshot = self.read_stored_snapshot().await?;
-        if snapshot.is_none() && self.recovered.purged.is_some() {
+        if snapshot.is_none() && !self.has_first_entry() {
             return Ok(false);
         }
         let covered = snapshot.as_ref().and_then(|stored| stored.meta.last_log_id);
         let mut members = snapshot.map(|stored| stored.meta.last_membership.membership().clone());
         for entry in &self.recovered.entries {
-            if entry.kind == EntryKind::Membership
-                && Some(entry.id) > covered
-                && let Some(bytes) = self.read(entry.position).await?
-                && let Ok(Payload::Membership(newer)) = decode_payload(entry.kind, bytes)
-            {
-                members = Some(newer);
+            if entry.kind == EntryKind::Membership && Some(entry.id) > covered {
+                let bytes = self.read(entry.position).await?;
+                members = match bytes.map(|bytes| decode_payload(entry.kind, bytes)) {
+                    Some(Ok(Payload::Membership(newer))) => Some(newer),
+                    _ => None,
+                };
             }
         }
         let local_id = self.host.shared.options.local_id.0;
-        Ok(members.is_none_or(|members| {
+        Ok(members.is_some_and(|members| {
             members.voter_ids().chain(members.learner_ids()).all(|id| id == local_id)
         }))
+    }
+
+    /// Unlike the purge marker, which can be lost with the snapshot, this rules out a purge.
+    fn has_first_entry(&self) -> bool {
+        self.recovered.entries.first().is_some_and(|entry| entry.id.index == 0)
+    }
+
+    /// If false, all [`Self::bodies`] are left over from an interrupted salvage or transfer.
+    pub fn may_have_had_snapshot(&self) -> bool {
+        self.recovered.snapshot.is_some() || !self.has_first_entry()
     }
 
     /// Returns no results if the journal is closing.

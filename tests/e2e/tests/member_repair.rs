@@ -26,11 +26,18 @@ fn start_with_message(builder: ClusterBuilder) -> Cluster {
     cluster
 }
 
-/// Overwrites the first byte of `text` in the node's first segment.
-fn corrupt(cluster: &Cluster, node: usize, text: &str) {
-    let path = cluster.nodes[node].directory.join("journal/00000001.seg");
-    let offset = until_some_within(SYNC_TIMEOUT, "the record is written", || {
-        fs::read(&path).unwrap().windows(text.len()).position(|window| window == text.as_bytes())
+/// Overwrites the first byte of the first occurrence of `pattern` in the node's journal.
+fn corrupt(cluster: &Cluster, node: usize, pattern: impl AsRef<[u8]>) {
+    let (directory, pattern) = (cluster.nodes[node].directory.join("journal"), pattern.as_ref());
+    let (path, offset) = until_some_within(SYNC_TIMEOUT, "the record is written", || {
+        let mut paths: Vec<_> =
+            fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+        paths.retain(|path| path.extension().is_some_and(|extension| extension == "seg"));
+        paths.sort();
+        paths.into_iter().find_map(|path| {
+            let bytes = fs::read(&path).ok()?;
+            Some((path, bytes.windows(pattern.len()).position(|window| window == pattern)?))
+        })
     });
     File::options().write(true).open(path).unwrap().write_all_at(b"?", offset as u64).unwrap();
 }
@@ -114,17 +121,61 @@ fn publish_each(cluster: &Cluster, node: usize, bodies: &[&str]) {
     }
 }
 
+/// Starts a queue whose only member, on node 0, has a damaged entry between two intact messages.
+fn start_with_damaged_only_member() -> Cluster {
+    let cluster = ClusterBuilder::new().set("journal.scrub_rate", "0").start();
+    let arguments = json!({"x-queue-type": "quorum", "x-quorum-initial-group-size": 1});
+    let queue = json!({"durable": true, "arguments": arguments});
+    assert_eq!(cluster.api(0).put("queues/%2F/q", &queue).status, 201);
+    // Node 1 keeps running, so its command numbers are ahead of the salvaged queue.
+    cluster.await_available(1, "q");
+    publish_each(&cluster, 1, &["before", BODY, "after"]);
+    corrupt(&cluster, 0, BODY);
+    cluster
+}
+
+#[test]
+fn salvage_continues_from_a_snapshot() {
+    // The first salvage writes a snapshot that references a purged entry and a copied body.
+    let mut cluster = start_with_damaged_only_member();
+    cluster.node(0).restart();
+    cluster.await_depth(1, "q", 2);
+    publish_each(&cluster, 1, &["replayed", "the second loss", "copied"]);
+    corrupt(&cluster, 0, "the second loss");
+    cluster.node(0).restart();
+    cluster.await_depth(0, "q", 4);
+    let mut client = cluster.channel(0);
+    for body in ["before", "after", "replayed", "copied"] {
+        assert_eq!(client.await_get(1, "q").text(), body);
+    }
+}
+
+#[test]
+fn only_member_with_a_lost_snapshot_waits_for_force_shrink() {
+    let mut cluster = start_with_damaged_only_member();
+    cluster.node(0).restart();
+    cluster.await_depth(1, "q", 2);
+    publish_each(&cluster, 1, &["new"]);
+    // The last sequence number in the snapshot: two messages and the gap that a salvage leaves.
+    corrupt(&cluster, 0, (2 + (1_u64 << 30)).to_le_bytes());
+    cluster.node(0).restart();
+    await_log(&cluster, "local quorum queue member is lost");
+    until_some_within(SYNC_TIMEOUT, "the queue is salvaged", || {
+        let output = leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
+        (output.code == 0).then_some(())
+    });
+    cluster.await_depth(0, "q", 3);
+    let mut client = cluster.channel(0);
+    // Bodies in records of their own precede those in log entries.
+    for body in ["after", "before", "new"] {
+        assert_eq!(client.await_get(1, "q").text(), body);
+    }
+}
+
 #[test]
 fn only_member_keeps_the_messages_around_a_damaged_entry() {
     for crashes in [false, true] {
-        let mut cluster = ClusterBuilder::new().set("journal.scrub_rate", "0").start();
-        let arguments = json!({"x-queue-type": "quorum", "x-quorum-initial-group-size": 1});
-        let queue = json!({"durable": true, "arguments": arguments});
-        assert_eq!(cluster.api(0).put("queues/%2F/q", &queue).status, 201);
-        // Node 1 keeps running, so its command numbers are ahead of the salvaged queue.
-        cluster.await_available(1, "q");
-        publish_each(&cluster, 1, &["before", BODY, "after"]);
-        corrupt(&cluster, 0, BODY);
+        let mut cluster = start_with_damaged_only_member();
         if crashes {
             cluster.kill(0);
             cluster.start(0);
