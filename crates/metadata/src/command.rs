@@ -200,7 +200,7 @@ pub enum JournalChange {
     SetBackup { name: Name, node: u64 },
     /// Assigns queues to the journal after their records were copied into it. Proposed by their
     /// home node before its queues start; see [`crate::state::State::queues_to_move`].
-    MoveQueues { name: Name, queues: Vec<SerdeQueueId> },
+    MoveQueues { uid: Name, queues: Vec<SerdeQueueId> },
     /// Removes the passive node from the pair.
     RemoveBackup { name: Name },
     /// Creates the journal's register. Proposed by the active node; idempotent.

@@ -141,7 +141,7 @@ pub(super) async fn run(
             );
         }
         let queues = queues.into_iter().map(SerdeQueueId).collect();
-        let change = JournalChange::MoveQueues { name: name.clone(), queues };
+        let change = JournalChange::MoveQueues { uid: journal.uid.clone(), queues };
         // The command may still be applied after an error, so the queues must not start.
         metadata.submit(Command::ChangeJournal(change)).await.map_err(|refusal| {
             StartError(format!(

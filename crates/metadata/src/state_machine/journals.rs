@@ -25,7 +25,10 @@ impl State {
                 self.create_journal(name, uid, NodeId(node), NodeId(backup), incarnation, out)
             }
             JournalChange::SetBackup { name, node } => self.set_backup(&name, NodeId(node), out),
-            JournalChange::MoveQueues { name, queues } => self.move_queues(&name, &queues, out),
+            JournalChange::MoveQueues { uid, queues } => {
+                self.move_queues(&uid, &queues, out);
+                Ok(())
+            }
             JournalChange::RemoveBackup { name } => self.remove_backup(&name, out),
             JournalChange::Pair { uid, initial_node, incarnation } => {
                 self.pair_journal(&uid, NodeId(initial_node), incarnation, out)
@@ -220,8 +223,10 @@ impl State {
         }
     }
 
-    fn move_queues(&mut self, name: &Name, ids: &[SerdeQueueId], out: &mut Outcome) -> Result {
-        let journal = self.require_journal(name)?;
+    fn move_queues(&mut self, uid: &Name, ids: &[SerdeQueueId], out: &mut Outcome) {
+        // The journal can be deleted during the copy. A new journal of that name lacks the records.
+        let Ok(journal) = self.require_journal_by_uid(uid) else { return };
+        let name = &journal.name;
         let movable = self.queues_to_move(&journal);
         for id in ids.iter().filter(|id| movable.contains(&id.0)) {
             let Some(queue) = self.queue_by_id(id.0) else { continue };
@@ -230,7 +235,6 @@ impl State {
             self.replace_queue(queue);
         }
         self.put_journal(journal, out);
-        Ok(())
     }
 
     fn set_backup(&mut self, name: &Name, node: NodeId, out: &mut Outcome) -> Result {

@@ -426,3 +426,21 @@ fn wiping_initial_node_resets_register_only_if_never_served() {
     let register = state.coordination_view(UID).register.unwrap();
     assert_eq!((register.initial_node, register.incarnation), (A, 5));
 }
+
+#[test]
+fn queues_do_not_move_into_a_journal_recreated_during_the_copy() {
+    const NEW_UID: &str = "ffffffffffffffff0011223344556677";
+    let mut state = three_node_state();
+    let declare = DeclareQueue { home: NodeId(A), ..queue("q") };
+    let id = state.apply(Command::DeclareQueue(declare)).unwrap().queue.unwrap().id;
+    state.apply(create("orders", UID, A, 0)).unwrap();
+    let journal_policy = policy("p", "^q", 0, serde_json::json!({ "x-journal": "orders" }));
+    state.apply(Command::PutPolicy(journal_policy)).unwrap();
+    state.apply(change(JournalChange::Delete { name: "orders".into() })).unwrap();
+    state.apply(create("orders", NEW_UID, A, 0)).unwrap();
+    for (uid, expected) in [(UID, None), (NEW_UID, Some("orders"))] {
+        let queues = vec![SerdeQueueId(id)];
+        state.apply(change(JournalChange::MoveQueues { uid: uid.into(), queues })).unwrap();
+        assert_eq!(state.queue_by_id(id).unwrap().journal.as_deref(), expected);
+    }
+}
