@@ -255,6 +255,10 @@ fn an_operator_can_adopt_an_incomplete_copy() {
     truncate(&named_journal_dir(&cluster, 0));
     cluster.spawn(2);
     cluster.start(0);
+    until("the operator is warned", || {
+        let refused = cluster.api(0).post("journals/j/adopt", &json!({"node": "n0"}));
+        String::from_utf8_lossy(&refused.body).contains("cannot be merged")
+    });
     let forced = json!({"node": "n0", "force": true, "confirm": "j"});
     until("the copy is adopted", || cluster.api(0).post("journals/j/adopt", &forced).status == 200);
     await_active(&cluster, 0);

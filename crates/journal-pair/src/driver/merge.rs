@@ -118,7 +118,15 @@ impl Driver {
     pub(super) fn open_merge_for_adoption(&mut self) -> Option<MergeSession> {
         let is_damaged =
             matches!(self.machine.local().record.state, CopyState::Marked(CopyMark::Damaged, _));
-        let peer = self.peer().filter(|peer| is_damaged && self.cx.transport.is_up(*peer))?;
+        let peer = self.peer().filter(|_| is_damaged)?;
+        if !self.cx.transport.is_up(peer) {
+            tracing::warn!(
+                journal = %self.name,
+                "adopting a damaged copy without a merge because the other node is unreachable; \
+                 messages that are intact only there are lost"
+            );
+            return None;
+        }
         Some(self.open_merge(self.new_session(peer)))
     }
 

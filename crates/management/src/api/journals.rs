@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use admin_api::AdminApi;
 use admin_api::view::copy::{AbandonedJournalInfo, CopyAmendment, JournalCopy};
 use axum::http::StatusCode;
-use journal_activation::copy_state::{CopyState, LocalState, StateRecord};
+use journal_activation::copy_state::{CopyMark, CopyState, LocalState, StateRecord};
 use journal_activation::force::ForcedSequence;
 use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
@@ -234,6 +234,18 @@ async fn adopt<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         dangers.push(format!(
             "the copy on {} may be incomplete (state file: {copy_state})",
             member.name
+        ));
+    }
+    let is_damaged =
+        record.is_none_or(|record| matches!(record.state, CopyState::Marked(CopyMark::Damaged, _)));
+    if is_damaged
+        && let Some(other) =
+            info.members.iter().find(|other| other.node != member.node && other.copy.is_none())
+    {
+        dangers.push(format!(
+            "the copy on {} is unreachable and cannot be merged: messages that are intact only \
+             there will be lost; start that node first to keep them",
+            other.name
         ));
     }
     let action = format!("adopt the copy of journal '{name}' on {}", member.name);
