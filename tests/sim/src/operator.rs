@@ -122,6 +122,7 @@ impl Operator {
         let restarts = Cell::new(0);
         eventually("become healthy", async || {
             self.restart_failed_node(&restarts);
+            self.delete_stopped_churn_queue().await;
             self.check_healthy().await
         })
         .await;
@@ -143,6 +144,23 @@ impl Operator {
                 host(node).wipe();
             }
             self.start(node);
+        }
+    }
+
+    /// A queue that is declared while a node is down starts with two voters. If one of them is then
+    /// damaged, the queue has no majority and waits for the operator.
+    async fn delete_stopped_churn_queue(&self) {
+        if !self.is_victim_damaged.get() {
+            return;
+        }
+        let node = self.intact_node();
+        let status = http::get(node, "queues/quorum/%2F/churn.Quorum/status").await;
+        let Ok(Value::Array(members)) = status else { return };
+        let has_lost_member = members.iter().any(|member| member["Raft State"] == "lost");
+        let is_intact_voter =
+            |member: &&Value| member["Membership"] == "voter" && member["Raft State"] != "lost";
+        if has_lost_member && members.iter().filter(is_intact_voter).count() == 1 {
+            drop(http::request(node, "DELETE", "queues/%2F/churn.Quorum", &Value::Null).await);
         }
     }
 

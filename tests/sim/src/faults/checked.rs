@@ -78,7 +78,7 @@ pub(super) async fn isolate_bystander(operator: &Operator) -> bool {
     if before.is_none() || operator.is_victim_damaged.get() {
         return false;
     }
-    partition(
+    let took_effect = partition(
         operator,
         pick(&[Fault::Isolation, Fault::PartialPartition, Fault::OneWayPartition]),
         bystander,
@@ -91,7 +91,7 @@ pub(super) async fn isolate_bystander(operator: &Operator) -> bool {
         "cutting off node {} disturbed the others",
         host(bystander).name
     );
-    true
+    took_effect
 }
 
 /// Both ends of a failed link must keep receiving metadata changes, such as revoked permissions.
@@ -112,8 +112,7 @@ pub(super) async fn cut_one_link(operator: &Operator) -> bool {
             http::get(reader, &path).await.expect("a node with one failed link has stale metadata");
         }
     };
-    network().block(&directions, check).await;
-    true
+    network().block(&directions, check).await
 }
 
 /// A pair must not confirm while either disk hangs, and neither node may serve by itself.
