@@ -246,21 +246,24 @@ fn put_within_segment_costs_two_writes_and_one_sync() {
 fn records_after_damage_in_the_last_write_can_be_salvaged() {
     let sim = SimDisk::new(1);
     let (mut journal, mut now) = (open_only(&as_disk(&sim), dir()), Duration::ZERO);
-    let puts = (1..=5).map(|seq| put(1, seq, &[7; 1500]));
-    apply(&mut journal, &mut now, puts.chain([release(1, 3, 4)]).collect());
+    apply(&mut journal, &mut now, vec![put(1, 1, b"a"), put(1, 2, b"b")]);
+    let puts = (3..=5).map(|seq| put(1, seq, &[7; 1500]));
+    apply(&mut journal, &mut now, puts.chain([release(1, 1, 2)]).collect());
     drop(journal);
-    sim.flip_bit(&segments(&sim, false)[0], 5000, 0);
+    let segment = &segments(&sim, false)[0];
+    let third = sim.bytes(segment).unwrap().windows(100).position(|bytes| bytes == [7; 100]);
+    sim.flip_bit(segment, third.unwrap() as u64 + 50, 0);
 
     let copy = ReadOnlyJournal::open(&sim, dir()).unwrap();
-    assert!(copy.records().unwrap().iter().map(|record| record.1.0).eq([2, 5]));
+    assert!(copy.records().unwrap().iter().map(|record| record.1.0).eq([4, 5]));
     let released = copy.released().unwrap();
-    assert!((1..=5).filter(|seq| released.contains(StreamId(1), Seq(*seq))).eq([3, 4]));
+    assert!((1..=5).filter(|seq| released.contains(StreamId(1), Seq(*seq))).eq([1, 2]));
 
     loss::keep_tail(&sim, dir()).unwrap();
     loss::accept(&sim, dir()).unwrap();
     let mut journal = open_only(&as_disk(&sim), dir());
-    apply(&mut journal, &mut now, vec![put(1, 1, &[7; 1500])]);
+    apply(&mut journal, &mut now, vec![put(1, 3, &[7; 1500])]);
     journal.close(now).unwrap();
     let recovered = recovered_records(open(&as_disk(&sim), dir()).1);
-    assert!(recovered.iter().map(|record| record.1).eq([1, 2, 5]));
+    assert!(recovered.iter().map(|record| record.1).eq([3, 4, 5]));
 }
