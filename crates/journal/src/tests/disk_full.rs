@@ -281,3 +281,18 @@ fn puts_block_while_descriptors_are_exhausted() {
         assert_eq!(journal.durable(), journal.submitted());
     }
 }
+
+/// Moving such records frees nothing, so the compaction would never end.
+#[test]
+fn records_that_cannot_share_a_segment_are_not_compacted() {
+    for kib in [31, 40] {
+        let sim = SimDisk::new(1);
+        sim.set_capacity(INITIAL_BYTES + 9 * SEGMENT_BYTES + 100);
+        let disk: Arc<dyn Disk> = Arc::new(sim);
+        let mut journal = open(&disk, Path::new(DIR)).0;
+        journal.submit((1..=20).map(|seq| put(1, seq, &vec![7; kib << 10])).collect());
+        journal.run_until_idle(Duration::ZERO, 100).unwrap();
+        assert!(journal.is_full());
+        assert_eq!(journal.stats().relocated_records, 0, "{kib} KiB");
+    }
+}

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::{DISK_FULL_RETRY_DELAY, Stall, StepOutput, WriteClass, Writer};
 use crate::format::{
-    PREFIX_LEN, PUT_PREFIX_LEN, REF_PREFIX_LEN, SegmentHeader, padded, push_range,
+    PREFIX_LEN, PUT_PREFIX_LEN, RECORDS_OFFSET, REF_PREFIX_LEN, SegmentHeader, padded, push_range,
 };
 use crate::index::{Index, MAX_SLOT, Segment, SegmentState, Slot};
 use crate::op::{Key, RecordMeta};
@@ -279,6 +279,7 @@ impl Writer {
         let live = live.filter(|(_, segment)| !segment.skip_compaction);
         let damaged = live.clone().find(|(_, segment)| has_damage && segment.damaged);
         let sparsest = live
+            .filter(|(_, segment)| is_worth_compacting(segment))
             .map(|(slot, segment): (Slot, _)| (segment.live_bytes * 1000 / segment.bytes, slot))
             .min();
         let is_live = |&&slot: &&Slot| {
@@ -647,6 +648,14 @@ enum IndexUpdate {
     Body { slot: Slot, offset: u32, length: usize },
     Ref { key: Key, slot: Slot, body_offset: u32 },
     MetaUpdate { key: Key, slot: Slot, offset: u32, length: usize },
+}
+
+/// Whether relocating the live records makes progress. A segment without dead records can be half
+/// empty because the next record did not fit, and its copy would then be just as empty.
+fn is_worth_compacting(segment: &Segment) -> bool {
+    let used_bytes = u64::from(segment.written.saturating_sub(RECORDS_OFFSET));
+    let dead_bytes = used_bytes.saturating_sub(segment.live_bytes);
+    dead_bytes >= segment.bytes / 16 || segment.live_bytes <= segment.bytes * 2 / 5
 }
 
 fn record_flags(lost: bool) -> u16 {
