@@ -16,7 +16,7 @@ use std::ops::Range;
 
 use model::DecodeError;
 use model::id::Seq;
-use raft::api::{BodyRecord, EntryBodies};
+use raft::api::{BodyRecord, BodySpan, EntryBodies};
 
 use crate::entry_span::EntrySpan;
 
@@ -212,7 +212,16 @@ impl BodyIndex {
         is_live: impl Fn(Seq) -> bool,
     ) {
         self.set_record(first.0, None, false);
-        for (seq, position) in relocated {
+        self.add_singles(relocated, is_live);
+    }
+
+    /// Adds the single-message records of live messages, and frees the others.
+    pub(crate) fn add_singles(
+        &mut self,
+        records: impl IntoIterator<Item = (Seq, Seq)>,
+        is_live: impl Fn(Seq) -> bool,
+    ) {
+        for (seq, position) in records {
             if is_live(seq) {
                 self.add_single(seq, position);
             } else {
@@ -238,6 +247,10 @@ impl BodyIndex {
 
     /// Returns the records of the first entry in `indexes` that has live messages.
     pub(crate) fn export(&self, indexes: Range<u64>) -> Option<EntryBodies> {
+        self.export_span(indexes).map(|(_, bodies)| bodies)
+    }
+
+    pub(crate) fn export_span(&self, indexes: Range<u64>) -> Option<(BodySpan, EntryBodies)> {
         // Log indexes ascend with the keys, so bisect the keys.
         let (mut low, mut high) = (0, *self.by_first.last_key_value()?.0 + 1);
         while low < high {
@@ -257,7 +270,8 @@ impl BodyIndex {
         if let Some(position) = position.filter(|_| records.len() < live as usize) {
             records = vec![(encode_body_key(span.first, true), position)];
         }
-        Some(EntryBodies { index: span.index, records })
+        let EntrySpan { index, term, first, count } = span;
+        Some((BodySpan { term, first, count }, EntryBodies { index, records }))
     }
 
     /// Rebuilds the index for a snapshot with the entries `spans` and the messages `live_seqs`.
@@ -312,6 +326,8 @@ impl BodyIndex {
                 },
             }
         }
+        // The record of a restored entry follows those of later entries.
+        self.log.make_contiguous().sort_by_key(|(index, ..)| *index);
         Ok(())
     }
 }

@@ -19,6 +19,7 @@ use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use parking_lot::Mutex;
+use peer::responder::Responder;
 use queue_rpc::client::Leader;
 use queue_rpc::response::QueueResponse;
 use queue_rpc::transport::QueueTransport;
@@ -34,6 +35,7 @@ use crate::body_fetch::{BodyFetch, FetchedBody};
 use crate::local_replicas::LocalReplicas;
 use crate::queue::QuorumEvent;
 use crate::replica_host::{ReplicaHost, ReplicaSpec};
+use crate::restore::RecordRequest;
 
 /// Larger responses are split, because frames have a size limit and delay the frames behind them.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
@@ -211,6 +213,20 @@ impl ReplicaHost for NodeClusterHandle {
 }
 
 impl ChannelHandler for NodeClusterHandle {
+    fn on_request(
+        self: Arc<Self>,
+        from: NodeId,
+        channel: u8,
+        request: Bytes,
+        responder: Responder,
+    ) {
+        if let (channel::BODY_FETCH, Ok(request)) = (channel, RecordRequest::decode(request)) {
+            self.replicas.serve_record(request, responder);
+        } else {
+            tracing::warn!(node = %self.cluster.peer_name(from), channel, "rejecting unknown request");
+        }
+    }
+
     fn on_message(&self, from: NodeId, channel: u8, message: Bytes) {
         match channel {
             channel::QUEUE_COMMANDS => self.on_queue_commands(from, message),

@@ -26,6 +26,7 @@ mod raft_adapter;
 mod refusals;
 pub mod replica;
 pub mod replica_host;
+pub mod restore;
 mod salvage;
 pub mod state_machine;
 

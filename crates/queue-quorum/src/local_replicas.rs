@@ -12,21 +12,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::{fmt, io};
 
+use bytes::Bytes;
 use journal::handle::JournalHandle;
 use journal::op::Op;
 use metadata::objects::member::MemberStage;
 use metadata::state::State;
 use model::id::{NodeId, QueueId, StreamId};
 use parking_lot::Mutex;
+use peer::responder::Responder;
 use raft::api::StateMachine;
 use raft::bootstrap::Bootstrap;
 use raft::group::GroupId;
 use raft::host::{FailureDetection, Host, StartError};
 use raft::recovered::RecoveredLog;
 use raft::salvage::StoredLog;
+use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use crate::replica_host::ReplicaSpec;
+use crate::restore::{RecordRequest, RestoreSources, encode_response};
 use crate::salvage::salvage;
 
 /// Durably records the description of a data loss for the operator. May block.
@@ -211,6 +215,49 @@ impl LocalReplicas {
     /// Returns whether the local replica of `queue` is lost, but a forced shrink can salvage it.
     pub fn can_salvage(&self, queue: QueueId) -> bool {
         self.0.salvageable.lock().contains_key(&queue)
+    }
+
+    /// Durably copies the records that the local replica cannot read from `sources`.
+    pub async fn restore(&self, sources: RestoreSources) -> io::Result<()> {
+        let (this, queue) = (self.clone(), sources.queue);
+        let (sender, receiver) = oneshot::channel();
+        self.spawn_ordered(queue, async move {
+            let stored = this.0.salvageable.lock().remove(&queue);
+            let result = if let Some(mut replica) = stored {
+                let restored = Box::pin(sources.restore_stored(&mut replica.log)).await;
+                let synced = replica.log.sync().await;
+                this.0.salvageable.lock().insert(queue, replica);
+                restored.and(synced)
+            } else if let Some(stream) = this.0.host.stream(GroupId::from(queue)) {
+                Box::pin(sources.restore_running(stream)).await
+            } else {
+                Ok(())
+            };
+            drop(sender.send(result));
+        });
+        receiver.await.map_err(io::Error::other)?
+    }
+
+    /// Serves [`Self::restore`] on another node, whether or not the local replica runs.
+    pub(crate) fn serve_record(&self, request: RecordRequest, responder: Responder) {
+        let RecordRequest { queue, stream, record } = request;
+        let this = self.clone();
+        self.spawn_ordered(queue, async move {
+            let (host, group) = (&this.0.host, GroupId::from(queue));
+            let found = if host.stream(group) == Some(stream) {
+                record.find_running(host, group)
+            } else {
+                let stored = this.0.salvageable.lock();
+                let replica = stored.get(&queue).filter(|replica| replica.log.stream() == stream);
+                replica.and_then(|replica| record.find_stored(&replica.log))
+            };
+            let Some((header, position)) = found else { return responder.send(Bytes::new()) };
+            match host.read_record(stream, position).await {
+                Ok(Some(payload)) => responder.send(encode_response(header, &payload)),
+                Ok(None) => responder.send(Bytes::new()),
+                Err(error) => tracing::warn!(%queue, %error, "failed to read a requested record"),
+            }
+        });
     }
 
     /// Changes the group address of `queue`. The survivor of a forced shrink also becomes the only

@@ -69,6 +69,8 @@ pub enum RaftEvent {
     FetchBodies { key: u64, reply_to: oneshot::Sender<Vec<(u64, Bytes)>> },
     /// The log has been purged up to and including this index.
     Purged(u64),
+    /// See [`raft::api::StateMachine::on_bodies_restored`].
+    BodiesRestored(Vec<(u64, Seq)>),
     /// The messages relocated by a compaction are durable at `positions`.
     Compacted { compaction: Compaction, positions: Vec<Seq> },
     /// The Raft membership has changed.
@@ -338,6 +340,7 @@ impl QuorumQueue {
                 }
             }
             RaftEvent::FetchBodies { key, reply_to } => replica.fetch_for_transfer(key, reply_to),
+            RaftEvent::BodiesRestored(records) => replica.on_bodies_restored(&records),
             RaftEvent::Purged(index) => replica.on_purged(cx, self.proxy.spec.id, index),
             RaftEvent::Compacted { compaction, positions } => {
                 replica.on_compaction_stored(cx, self.proxy.spec.id, &compaction, &positions);

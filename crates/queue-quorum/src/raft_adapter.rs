@@ -5,10 +5,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use metadata::objects::Name;
-use model::id::{NodeId, QueueId, StreamId};
+use model::id::{NodeId, QueueId, Seq, StreamId};
 use parking_lot::Mutex;
 use queue_shard::shards::Shards;
-use raft::api::{BodyRecord, CommittedEntry, EntryBodies, Role, StateMachine};
+use raft::api::{BodyRecord, BodySpan, CommittedEntry, EntryBodies, Role, StateMachine};
 use raft::records::GroupRecords;
 use tokio::sync::oneshot;
 
@@ -75,6 +75,14 @@ impl StateMachine for RaftAdapter {
 
     fn export_bodies(&self, indexes: Range<u64>) -> Option<EntryBodies> {
         self.body_index.lock().export(indexes)
+    }
+
+    fn export_span(&self, indexes: Range<u64>) -> Option<(BodySpan, EntryBodies)> {
+        self.body_index.lock().export_span(indexes)
+    }
+
+    fn on_bodies_restored(&self, records: Vec<(u64, Seq)>) {
+        self.post(RaftEvent::BodiesRestored(records));
     }
 
     fn fetch_bodies(&self, key: u64, reply_to: oneshot::Sender<Vec<(u64, Bytes)>>) {

@@ -35,12 +35,18 @@ use crate::state_machine::QueueStateMachine;
 /// Sequence numbers skipped, because clients may still settle those that lost entries assigned.
 const SEQ_GAP: u64 = 1 << 30;
 
-/// Rewrites `log` for a group with only the local member. Returns the number of messages.
-pub(crate) async fn salvage(log: &mut StoredLog) -> io::Result<usize> {
+/// The state of the queue before the first missing or unreadable entry.
+pub(crate) struct Replayed {
+    pub(crate) machine: QueueStateMachine,
+    pub(crate) body_index: BodyIndex,
+    /// Position of each remaining record, and whether it holds a whole entry.
+    to_copy: Vec<(Seq, bool)>,
+}
+
+pub(crate) async fn replay(log: &StoredLog) -> io::Result<Replayed> {
     let mut machine = QueueStateMachine::new(version::LATEST);
     let mut body_index = BodyIndex::default();
     let mut next = LogEnd::default();
-    // Position of each record to copy, and whether it holds a whole entry.
     let mut to_copy: Vec<(Seq, bool)> = Vec::new();
     let bodies: BTreeMap<u64, Seq> = log.bodies().iter().copied().collect();
     if let Some((end, state)) = log.read_snapshot().await? {
@@ -67,9 +73,14 @@ pub(crate) async fn salvage(log: &mut StoredLog) -> io::Result<usize> {
         }
         next = LogEnd { term: entry.term, index: entry.index + 1 };
     }
+    Ok(Replayed { machine, body_index, to_copy })
+}
 
+/// Rewrites `log` for a group with only the local member. Returns the number of messages.
+pub(crate) async fn salvage(log: &mut StoredLog) -> io::Result<usize> {
+    let Replayed { machine, body_index, to_copy } = replay(log).await?;
     // An interrupted salvage leaves bodies behind, whose keys must not be used again.
-    let last_key = bodies.last_key_value().map_or(Seq(0), |(key, _)| decode_body_key(*key).0);
+    let last_key = log.bodies().iter().max().map_or(Seq(0), |(key, _)| decode_body_key(*key).0);
     let mut found = FoundMessages::new(&machine, &body_index, last_key);
     let mut spans: Vec<EntrySpan> = body_index.spans().collect();
     let mut end = log.unused_id();

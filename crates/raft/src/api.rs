@@ -63,6 +63,14 @@ pub struct EntryBodies {
     pub records: Vec<(u64, Seq)>,
 }
 
+/// The term of a log entry and the consecutive messages that it published.
+#[derive(Debug, Clone, Copy)]
+pub struct BodySpan {
+    pub term: u64,
+    pub first: Seq,
+    pub count: u32,
+}
+
 /// A group's state machine on one node.
 ///
 /// Calls are serialized and ordered, but may come from different threads. Methods must return
@@ -108,6 +116,14 @@ pub trait StateMachine: Send + Sync + 'static {
     fn export_bodies(&self, _indexes: Range<u64>) -> Option<EntryBodies> {
         None
     }
+
+    /// Like [`Self::export_bodies`], and also describes the entry.
+    fn export_span(&self, _indexes: Range<u64>) -> Option<(BodySpan, EntryBodies)> {
+        None
+    }
+
+    /// Takes ownership of durable records, given as key and position, that replace unreadable bodies.
+    fn on_bodies_restored(&self, _records: Vec<(u64, Seq)>) {}
 
     /// Requests the live bodies of the unreadable record `key` from other members, each with its
     /// own key. Dropping `reply` fails the snapshot transfer.

@@ -40,6 +40,7 @@ use crate::types::{
 };
 use crate::watermark::{Durability, Watermark};
 
+mod restore;
 pub(crate) mod storage;
 
 /// Storage resources shared by all group logs of a node.
@@ -831,7 +832,7 @@ impl GroupLog {
                 PutClass::Reserved
             }
             // Must match the watermark chosen by `durability`.
-            RecordHeader::Entry { .. } => self.class,
+            RecordHeader::Entry { .. } | RecordHeader::RestoredEntry { .. } => self.class,
             RecordHeader::Snapshot(_) | RecordHeader::Body { .. } => PutClass::Bulk,
         }
     }

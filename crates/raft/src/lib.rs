@@ -46,6 +46,7 @@ mod group_log;
 pub mod offline;
 mod record;
 pub mod recovered;
+pub mod restore;
 pub mod salvage;
 mod snapshot;
 pub mod watermark;

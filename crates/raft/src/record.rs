@@ -5,6 +5,7 @@
 //! ```text
 //! Entry(index)        A log entry with its proposed payload. Supersedes (truncates) every
 //!                     earlier Entry with the same or a higher index.
+//! RestoredEntry       Another member's copy of an Entry. Supersedes only the same index.
 //! Vote                The latest vote. Writing it releases the previous vote.
 //! Purged(index)       The log starts after this index. Purged Entry records remain as message
 //!                     bodies until the state machine releases them.
@@ -35,6 +36,7 @@ pub(crate) enum EntryKind {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum RecordHeader {
     Entry { kind: EntryKind, id: LogId },
+    RestoredEntry { kind: EntryKind, id: LogId },
     Vote(Vote),
     Purged(LogId),
     Committed(LogId),
@@ -50,6 +52,7 @@ const PURGED: u8 = 5;
 const COMMITTED: u8 = 6;
 const SNAPSHOT: u8 = 7;
 const BODY: u8 = 8;
+const RESTORED_ENTRY: u8 = 9;
 
 impl EntryKind {
     pub(crate) fn code(self) -> u8 {
@@ -79,6 +82,10 @@ impl RecordHeader {
         };
         match self {
             Self::Entry { kind, id } => put_id(&mut bytes, kind.code(), id),
+            Self::RestoredEntry { kind, id } => {
+                bytes.put_u8(RESTORED_ENTRY);
+                put_id(&mut bytes, kind.code(), id);
+            }
             Self::Vote(vote) => {
                 bytes.put_u8(VOTE);
                 bytes.put_vote(vote);
@@ -100,6 +107,10 @@ impl RecordHeader {
             code @ (BLANK | NORMAL | MEMBERSHIP) => {
                 Self::Entry { kind: EntryKind::from_code(code)?, id: reader.log_id()? }
             }
+            RESTORED_ENTRY => Self::RestoredEntry {
+                kind: EntryKind::from_code(reader.u8()?)?,
+                id: reader.log_id()?,
+            },
             VOTE => Self::Vote(reader.vote()?),
             PURGED => Self::Purged(reader.log_id()?),
             COMMITTED => Self::Committed(reader.log_id()?),
@@ -126,6 +137,7 @@ mod tests {
             RecordHeader::Entry { kind: EntryKind::Membership, id },
             RecordHeader::Vote(vote(7, u64::MAX, true)),
             RecordHeader::Vote(vote(0, 0, false)),
+            RecordHeader::RestoredEntry { kind: EntryKind::Normal, id },
             RecordHeader::Purged(id),
             RecordHeader::Committed(id),
             RecordHeader::Snapshot(id),

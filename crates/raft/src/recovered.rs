@@ -127,6 +127,9 @@ impl RecoveredLog {
             RecordHeader::Entry { kind, id } => {
                 self.push_entry(RecoveredEntry { id, kind, position, bytes });
             }
+            RecordHeader::RestoredEntry { kind, id } => {
+                self.insert_entry(RecoveredEntry { id, kind, position, bytes });
+            }
             RecordHeader::Vote(vote) => {
                 let old = self.vote.replace((vote, position));
                 self.stale.extend(old.map(|(_, old)| old));
@@ -143,6 +146,15 @@ impl RecoveredLog {
             }
             RecordHeader::Snapshot(id) => replace(&mut self.snapshot, &mut self.stale, id),
             RecordHeader::Body { key } => self.bodies.push((key, position)),
+        }
+    }
+
+    fn insert_entry(&mut self, entry: RecoveredEntry) {
+        let is_purged = self.purged.is_some_and(|(id, _)| entry.id.index <= id.index);
+        let entries = if is_purged { &mut self.purged_entries } else { &mut self.entries };
+        match entries.binary_search_by_key(&entry.id.index, |stored| stored.id.index) {
+            Ok(offset) => self.stale.push(std::mem::replace(&mut entries[offset], entry).position),
+            Err(offset) => entries.insert(offset, entry),
         }
     }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use journal::error::ReadError;
-use journal::op::{Op, Payload as RecordPayload, PutClass};
+use journal::op::{Lsn, Op, Payload as RecordPayload, PutClass};
 use model::id::{Seq, StreamId};
 use tokio::sync::oneshot;
 
@@ -19,6 +19,7 @@ use crate::host::Host;
 use crate::offline::LogEnd;
 use crate::record::{EntryKind, RecordHeader};
 use crate::recovered::{RecoveredEntry, RecoveredLog};
+use crate::restore::{EntryHeader, find_matching};
 use crate::snapshot::{self, StoredSnapshot};
 use crate::types::{Payload, vote};
 use crate::watermark::Durability;
@@ -32,6 +33,7 @@ pub struct StoredLog {
     stream: StreamId,
     recovered: RecoveredLog,
     unsynced_bytes: usize,
+    stored_lsn: Lsn,
 }
 
 /// The record of a log entry, which may have been purged.
@@ -44,9 +46,34 @@ pub struct StoredEntry {
     pub is_proposal: bool,
 }
 
+impl Host {
+    /// Returns no results if the journal is closing.
+    async fn read_batch(
+        &self,
+        stream: StreamId,
+        positions: Vec<Seq>,
+    ) -> Vec<Result<Bytes, ReadError>> {
+        let (sender, receiver) = oneshot::channel();
+        let callback = Box::new(move |payloads| drop(sender.send(payloads)));
+        let journal = Arc::clone(&self.shared.storage.log);
+        journal.read_in_background(stream, positions, callback);
+        receiver.await.unwrap_or_default()
+    }
+
+    /// Returns the payload of a record, or `None` if it is damaged.
+    pub async fn read_record(&self, stream: StreamId, position: Seq) -> io::Result<Option<Bytes>> {
+        match self.read_batch(stream, vec![position]).await.pop() {
+            Some(Ok(payload)) => Ok(Some(payload)),
+            Some(Err(error)) if error.is_damage() => Ok(None),
+            Some(Err(error)) => Err(io::Error::other(error)),
+            None => Err(io::ErrorKind::Interrupted.into()),
+        }
+    }
+}
+
 impl StoredLog {
     pub fn new(host: Host, stream: StreamId, recovered: RecoveredLog) -> Self {
-        Self { host, stream, recovered, unsynced_bytes: 0 }
+        Self { host, stream, recovered, unsynced_bytes: 0, stored_lsn: Lsn(0) }
     }
 
     pub fn into_recovered(self) -> RecoveredLog {
@@ -74,7 +101,7 @@ impl StoredLog {
         }
         batches.retain(|batch| !batch.is_empty());
         for batch in batches {
-            let results = self.read_batch(batch).await;
+            let results = self.host.read_batch(self.stream, batch).await;
             if results.iter().any(|result| result.as_ref().is_err_and(ReadError::is_damage)) {
                 return Some("a record is damaged on disk".to_owned());
             }
@@ -116,23 +143,34 @@ impl StoredLog {
         self.recovered.snapshot.is_some() || !self.has_first_entry()
     }
 
-    /// Returns no results if the journal is closing.
-    async fn read_batch(&self, positions: Vec<Seq>) -> Vec<Result<Bytes, ReadError>> {
-        let (sender, receiver) = oneshot::channel();
-        let callback = Box::new(move |payloads| drop(sender.send(payloads)));
-        let journal = Arc::clone(&self.host.shared.storage.log);
-        journal.read_in_background(self.stream, positions, callback);
-        receiver.await.unwrap_or_default()
+    /// See [`Host::read_record`].
+    pub async fn read(&self, position: Seq) -> io::Result<Option<Bytes>> {
+        self.host.read_record(self.stream, position).await
     }
 
-    /// Returns the payload of a record, or `None` if it is damaged.
-    pub async fn read(&self, position: Seq) -> io::Result<Option<Bytes>> {
-        match self.read_batch(vec![position]).await.pop() {
-            Some(Ok(payload)) => Ok(Some(payload)),
-            Some(Err(error)) if error.is_damage() => Ok(None),
-            Some(Err(error)) => Err(io::Error::other(error)),
-            None => Err(io::ErrorKind::Interrupted.into()),
-        }
+    pub fn stream(&self) -> StreamId {
+        self.stream
+    }
+
+    /// The index after the purged entries.
+    pub fn first_index(&self) -> u64 {
+        self.recovered.purged.map_or(0, |(id, _)| id.index + 1)
+    }
+
+    /// See [`Host::find_entry`].
+    pub fn find_entry(&self, index: u64, anchor: LogEnd) -> Option<(EntryHeader, Seq)> {
+        let log = &self.recovered;
+        let get = |wanted: u64| {
+            let entries =
+                if wanted < self.first_index() { &log.purged_entries } else { &log.entries };
+            let offset = entries.binary_search_by_key(&wanted, |entry| entry.id.index).ok()?;
+            Some(entries[offset])
+        };
+        // An entry that a received snapshot covers may be left over from a diverged log.
+        let is_covered =
+            log.snapshot.or(log.purged).is_some_and(|(id, _)| index.min(anchor.index) <= id.index);
+        find_matching(get, index, anchor)
+            .filter(|(header, _)| !is_covered || header.term == anchor.term)
     }
 
     async fn read_stored_snapshot(&self) -> io::Result<Option<StoredSnapshot>> {
@@ -188,12 +226,32 @@ impl StoredLog {
 
     /// Stores a body for the new snapshot. Waits while the disk is full.
     pub async fn store_body(&mut self, key: u64, body: Bytes) -> io::Result<()> {
-        self.unsynced_bytes += body.len();
-        let ops = vec![self.put_op(&RecordHeader::Body { key }, body)];
+        self.store(&RecordHeader::Body { key }, body).await
+    }
+
+    /// Stores another member's copy of entry `index`. Waits while the disk is full.
+    pub async fn restore_entry(
+        &mut self,
+        index: u64,
+        header: EntryHeader,
+        payload: Bytes,
+    ) -> io::Result<()> {
+        let header = header.to_record(index)?;
+        self.store(&header, payload).await
+    }
+
+    /// Waits until the stored records are durable, and therefore readable.
+    pub async fn sync(&self) -> io::Result<()> {
+        self.host.shared.storage.watermark.wait_for(Durability::All, self.stored_lsn).await
+    }
+
+    async fn store(&mut self, header: &RecordHeader, payload: Bytes) -> io::Result<()> {
+        self.unsynced_bytes += payload.len();
+        let ops = vec![self.put_op(header, payload)];
         if self.unsynced_bytes >= BATCH_BYTES {
             return self.write_durably(ops).await;
         }
-        self.host.shared.storage.log.submit(ops);
+        self.stored_lsn = self.host.shared.storage.log.submit(ops);
         Ok(())
     }
 

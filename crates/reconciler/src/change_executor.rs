@@ -200,6 +200,10 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     async fn commit_forced_shrink(&self, id: QueueId, member: &Member) -> MemberChangeResult {
+        // The other members delete their data as soon as they apply the command.
+        self.backend.restore_replica(id).await.map_err(|error| {
+            MemberError::Unavailable(format!("failed to copy records from other members: {error}"))
+        })?;
         let command = Command::ForceShrink(MemberRef::new(id, member));
         self.backend.submit(command).await.map_err(unavailable_error)?;
         let deadline = Instant::now() + CHANGE_TIMEOUT;

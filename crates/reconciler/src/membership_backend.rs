@@ -18,6 +18,7 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use queue_quorum::local_replicas::LocalReplicas;
+use queue_quorum::restore::RestoreSources;
 use raft::change::MembershipChange;
 use raft::group::GroupId;
 use raft::host::GroupError;
@@ -66,6 +67,11 @@ pub trait MembershipBackend: Send + Sync + 'static {
     /// Returns whether the local replica of a queue is lost but has records to salvage.
     fn can_salvage(&self, _queue: QueueId) -> bool {
         false
+    }
+
+    /// Copies the records that the local replica cannot read from the other reachable members.
+    fn restore_replica(&self, _queue: QueueId) -> impl Future<Output = io::Result<()>> + Send {
+        std::future::ready(Ok(()))
     }
 
     /// Reads the whole local replica of a queue.
@@ -133,6 +139,19 @@ impl MembershipBackend for NodeBackend {
 
     fn can_salvage(&self, queue: QueueId) -> bool {
         self.replicas.can_salvage(queue)
+    }
+
+    async fn restore_replica(&self, queue: QueueId) -> io::Result<()> {
+        let mut members: Vec<(NodeId, _)> = Vec::new();
+        if let Some(record) = self.state().queue_by_id(queue) {
+            members = record.members.iter().map(|member| (member.node, member.stream)).collect();
+        }
+        members.retain(|&(node, _)| node != self.local_id() && self.is_up(node));
+        if members.is_empty() {
+            return Ok(());
+        }
+        let cluster = Arc::clone(&self.cluster);
+        self.replicas.restore(RestoreSources { cluster, queue, members }).await
     }
 
     async fn verify_replica(&self, queue: QueueId) -> io::Result<()> {

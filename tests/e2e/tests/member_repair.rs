@@ -197,8 +197,13 @@ fn only_member_keeps_the_messages_around_a_damaged_entry() {
 #[test]
 fn force_shrink_salvages_a_queue_whose_members_are_all_damaged() {
     let mut cluster = start_with_message(ClusterBuilder::new().set("journal.scrub_rate", "0"));
-    publish_each(&cluster, 0, &["after"]);
-    (0..3).for_each(|node| corrupt(&cluster, node, BODY));
+    let bodies = ["damaged on n0", "damaged on n1", "damaged on n2", "the end of the log"];
+    publish_each(&cluster, 0, &bodies);
+    for (node, body) in bodies.iter().enumerate().take(3) {
+        corrupt(&cluster, node, BODY);
+        corrupt(&cluster, node, body);
+    }
+    corrupt(&cluster, 0, bodies[3]);
     for node in 0..3 {
         cluster.node(node).stop();
     }
@@ -212,7 +217,31 @@ fn force_shrink_salvages_a_queue_whose_members_are_all_damaged() {
         let output = leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
         (output.code == 0).then_some(())
     });
-    assert_eq!(cluster.channel(1).await_get(1, "q").text(), "after");
+    let mut client = cluster.channel(1);
+    for body in bodies {
+        assert_eq!(client.await_get(1, "q").text(), body);
+    }
+}
+
+#[test]
+fn force_shrink_restores_a_running_survivor_from_a_lost_member() {
+    let mut cluster = start_with_message(ClusterBuilder::new().set("journal.scrub_rate", "0"));
+    publish_each(&cluster, 0, &["the second message", "the third message"]);
+    for node in 1..3 {
+        corrupt(&cluster, node, "the second message");
+    }
+    for node in 0..3 {
+        cluster.node(node).stop();
+    }
+    (0..3).for_each(|node| cluster.spawn(node));
+    cluster.await_formed();
+    await_log(&cluster, "salvages the readable messages");
+    corrupt(&cluster, 0, BODY);
+    until_some_within(SYNC_TIMEOUT, "the queue is shrunk", || {
+        let output = leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
+        (output.code == 0).then_some(())
+    });
+    assert_eq!(cluster.channel(0).await_get(1, "q").text(), BODY);
 }
 
 #[test]

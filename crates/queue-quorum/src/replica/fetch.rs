@@ -133,6 +133,12 @@ impl Replica {
         self.add_reader(seqs, Reader::Transfer(reply_to));
     }
 
+    /// See [`raft::api::StateMachine::on_bodies_restored`].
+    pub(crate) fn on_bodies_restored(&self, records: &[(u64, Seq)]) {
+        let singles = records.iter().map(|&(key, position)| (decode_body_key(key).0, position));
+        self.body_index.lock().add_singles(singles, |seq| self.is_live(seq));
+    }
+
     fn add_reader(&mut self, seqs: Vec<Seq>, reader: Reader) {
         if self.leader.is_none() {
             return;
