@@ -27,7 +27,7 @@ use peer::identity::Identity;
 use peer::refusal::{Reason, Refusal};
 use raft::recovered::RecoveredLog;
 
-use crate::{Cluster, MetadataGroup, identity};
+use crate::{Cluster, MetadataGroup};
 
 const VERSION: u8 = 3;
 
@@ -154,7 +154,7 @@ fn copied_directory_error(cause: &str) -> String {
 impl MetadataGroup {
     /// Persists that the node has since booted from another data directory.
     fn mark_superseded(&self) {
-        let updated = identity::update(&self.data_dir, |identity| identity.superseded = true);
+        let updated = self.identity.update(|identity| identity.superseded = true);
         if let Err(error) = updated {
             tracing::error!(%error, "failed to mark the data directory as superseded");
         }
@@ -181,7 +181,9 @@ impl Cluster {
         let Some(links) = self.transport.links() else {
             return Ok(());
         };
-        identity::update(&group.data_dir, |identity| identity.cluster_id = cluster_id)
+        group
+            .identity
+            .update(|identity| identity.cluster_id = cluster_id)
             .map_err(|error| error.to_string())?;
         *self.cluster_id.lock() = Some(cluster_id);
         let info = self.handshake_info().encode();

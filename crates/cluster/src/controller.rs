@@ -5,7 +5,6 @@
 //! creates the default definitions and cleans up after terminated boots and wiped nodes.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -25,7 +24,7 @@ use crate::discovered_peers::peer_addresses;
 use crate::formation::{self, FormationRequest, FormationStatus, FormationStep, PeerStatus};
 use crate::metadata_store::MetadataStore;
 use crate::observer::ControllerObserver;
-use crate::{Cluster, METADATA_GROUP, channel, identity};
+use crate::{Cluster, METADATA_GROUP, channel};
 
 /// Poll interval while work remains.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -50,8 +49,6 @@ pub struct ClusterController {
     pub bootstrap: Command,
     /// Receives the node number assigned by the cluster once the node can serve clients.
     pub node_number: watch::Sender<Option<u16>>,
-    /// Contains the identity file.
-    pub data_dir: PathBuf,
     /// Whether the identity file marks the current boot as registered.
     pub registration_persisted: Mutex<bool>,
     pub last_logged_reason: Mutex<String>,
@@ -66,9 +63,9 @@ impl ClusterController {
             let done = self.step().await;
             if done && identity_checked_at.elapsed() >= IDLE_INTERVAL {
                 identity_checked_at = tokio::time::Instant::now();
-                // Repairs one identity file before the other can be damaged too.
-                if let Err(error) = identity::update(&self.data_dir, |_| ()) {
-                    self.log_once(error.to_string(), "failed to repair the identity file");
+                // Repairs the identity files before the next boot needs them.
+                if let Err(error) = group.identity.update(|_| ()) {
+                    tracing::warn!(%error, "failed to repair the identity file");
                 }
             }
             self.cluster.hibernate_if_sole_member().await;
@@ -139,7 +136,7 @@ impl ClusterController {
         let (group, local_id) = (&self.cluster.metadata_group, self.cluster.local.node);
         if group.proposer.members().0.contains(&local_id)
             || self.metadata.state().node(local_id).is_some()
-            || !matches!(identity::read(&self.data_dir), Ok(Some(stored)) if !stored.formed)
+            || group.identity.is_formed()
         {
             return;
         }
@@ -165,7 +162,7 @@ impl ClusterController {
             return;
         }
         // Keep the older nonces: offline nodes only know an earlier boot.
-        let updated = identity::update(&self.data_dir, |identity| {
+        let updated = self.cluster.metadata_group.identity.update(|identity| {
             identity.registered_index = identity.boot_nonces.len().saturating_sub(1);
             identity.formed = true;
         });

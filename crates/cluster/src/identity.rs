@@ -34,6 +34,7 @@ use journal::data_dir::{
 use journal::{atomic_file, disk};
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
+use parking_lot::Mutex;
 
 /// Length of the boot history. A peer that was offline for all of these boots cannot distinguish
 /// this directory from a copy.
@@ -191,20 +192,57 @@ fn repair(directory: &Path, identity: &NodeIdentity) -> Result<(), IdentityError
 }
 
 /// Durably changes an existing identity. Both files are intact and equal afterwards, even if
-/// `change` does nothing.
+/// `change` does nothing. A running node must use [`IdentityStore::update`] instead.
 pub fn update(
     directory: &Path,
     change: impl FnOnce(&mut NodeIdentity),
 ) -> Result<(), IdentityError> {
-    // Several tasks of a node update different fields.
-    static UPDATE_LOCK: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
-    let _guard = UPDATE_LOCK.lock();
     let missing = || IdentityError::Missing(directory.join(IDENTITY_FILE));
     let before = read(directory)?.ok_or_else(missing)?;
     repair(directory, &before)?;
     let mut after = before.clone();
     change(&mut after);
     if after == before { Ok(()) } else { write(directory, &after) }
+}
+
+/// The identity of a running node, kept in memory in case both files are lost.
+#[derive(Debug)]
+pub struct IdentityStore {
+    directory: PathBuf,
+    /// Includes every change, because restoring an outdated flag such as `sole_member` is unsafe.
+    latest: Mutex<NodeIdentity>,
+}
+
+impl IdentityStore {
+    /// Reads an existing identity. All later changes must go through the returned store.
+    pub fn open(directory: &Path) -> Result<Self, IdentityError> {
+        let missing = || IdentityError::Missing(directory.join(IDENTITY_FILE));
+        let latest = Mutex::new(read(directory)?.ok_or_else(missing)?);
+        Ok(Self { directory: directory.to_owned(), latest })
+    }
+
+    /// Returns [`NodeIdentity::formed`].
+    pub(crate) fn is_formed(&self) -> bool {
+        self.latest.lock().formed
+    }
+
+    /// Like [`update`], but first restores the files if both are damaged or missing.
+    pub fn update(&self, change: impl FnOnce(&mut NodeIdentity)) -> Result<(), IdentityError> {
+        let mut latest = self.latest.lock();
+        let is_lost = matches!(read(&self.directory), Ok(None) | Err(IdentityError::Corrupt(_)));
+        // An emptied data directory must start as a new node.
+        if is_lost && disk::current().exists(&self.directory.join("journal")) {
+            tracing::warn!(
+                directory = %self.directory.display(),
+                "both identity files are damaged or missing; rewriting them from memory"
+            );
+            write(&self.directory, &latest)?;
+        }
+        update(&self.directory, |identity| {
+            change(identity);
+            (*latest).clone_from(identity);
+        })
+    }
 }
 
 /// Replaces the identity with a new one and returns the new node ID.
@@ -365,6 +403,42 @@ mod tests {
             update(dir.path(), |_| ()).expect("update identity");
             assert_eq!(fs::read_to_string(&path).expect("read file"), serialize(&last));
         }
+    }
+
+    #[test]
+    fn running_node_restores_both_files_with_the_latest_change() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        fs::create_dir(dir.path().join("journal")).expect("create journal directory");
+        let expected = NodeIdentity { formed: true, ..begin_boot(dir.path()).expect("first boot") };
+        let store = IdentityStore::open(dir.path()).expect("open identity");
+        store.update(|identity| identity.formed = true).expect("update identity");
+        let paths = [IDENTITY_FILE, IDENTITY_COPY_FILE].map(|name| dir.path().join(name));
+        for removed in [[true, true], [true, false], [false, true], [false, false]] {
+            for (path, is_removed) in paths.iter().zip(removed) {
+                if is_removed {
+                    fs::remove_file(path).expect("remove file");
+                } else {
+                    fs::write(path, "damaged").expect("write file");
+                }
+            }
+            store.update(|_| ()).expect("restore identity");
+            for path in &paths {
+                assert_eq!(fs::read_to_string(path).expect("read file"), serialize(&expected));
+            }
+        }
+    }
+
+    #[test]
+    fn running_node_does_not_restore_a_deleted_or_emptied_directory() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        fs::create_dir(dir.path().join("journal")).expect("create journal directory");
+        begin_boot(dir.path()).expect("first boot");
+        let store = IdentityStore::open(dir.path()).expect("open identity");
+        fs::remove_dir_all(dir.path()).expect("remove directory");
+        assert!(matches!(store.update(|_| ()), Err(IdentityError::Missing(_))));
+        fs::create_dir(dir.path()).expect("create directory");
+        assert!(matches!(store.update(|_| ()), Err(IdentityError::Missing(_))));
+        assert_eq!(fs::read_dir(dir.path()).expect("list directory").count(), 0);
     }
 
     #[test]

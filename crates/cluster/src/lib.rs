@@ -45,7 +45,6 @@ pub mod transport;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -143,8 +142,7 @@ pub struct ClusterDeps {
 
 /// Local state of the metadata Raft group.
 pub struct MetadataGroup {
-    /// Contains the identity file.
-    pub data_dir: PathBuf,
+    pub identity: identity::IdentityStore,
     /// Node names from `cluster.peers`.
     pub configured_peers: Vec<String>,
     pub proposer: Arc<Proposer>,

@@ -78,7 +78,7 @@ impl Cluster {
         let written = self.journal.submit(Vec::new());
         self.journal.request_sync();
         metadata.wait_durable(written).await;
-        identity::update(&group.data_dir, |identity| {
+        group.identity.update(|identity| {
             (identity.resync, identity.metadata_damaged) = (false, false);
         })?;
         tracing::info!(replacing_queue_members = has_lost_data, "resynchronised the metadata");
@@ -147,11 +147,49 @@ async fn retry<F: Future<Output = Result<(), String>>>(step: impl Fn() -> F) {
             last_logged = tokio::time::Instant::now();
             tracing::warn!(
                 %reason,
-                "{STATUS_MESSAGE}; start the other nodes, or if they cannot form a majority, as in \
-                 a cluster of two, follow 'Keep the messages of a damaged node' in \
+                "{STATUS_MESSAGE}; start the other nodes, or if the intact nodes are not a \
+                 majority, use `leveret recover-metadata` as in 'Recover from damaged nodes' in \
                  docs/runbooks/lost-majority.md"
             );
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use amq_protocol_types::FieldTable;
+    use metadata::objects::member::Member;
+    use metadata::objects::queue::QueueKind;
+    use model::id::QueueId;
+
+    use super::*;
+
+    #[test]
+    fn other_members_count_as_copies_unless_lost() {
+        let member = |node, stage| Member { stage, ..Member::initial(QueueId(1), NodeId(node)) };
+        for (stage, expected) in [
+            (MemberStage::Initial, true),
+            (MemberStage::Unstarted, true),
+            (MemberStage::Started, true),
+            (MemberStage::SoleSurvivor, true),
+            (MemberStage::Lost, false),
+        ] {
+            let queue = Queue {
+                id: QueueId(1),
+                vhost: "/".into(),
+                name: "q".into(),
+                kind: QueueKind::Quorum,
+                durable: true,
+                auto_delete: false,
+                exclusive_owner: None,
+                arguments: FieldTable::default(),
+                user_who_performed_action: "guest".into(),
+                home: NodeId(0),
+                journal: None,
+                members: vec![member(1, MemberStage::Started), member(2, stage)],
+            };
+            assert_eq!(has_other_copy(&queue, NodeId(1)), expected, "{stage:?}");
+        }
     }
 }

@@ -5,7 +5,7 @@
 //! status is kept in the identity file, because a damaged log may show an outdated membership. It
 //! changes only under the `membership_change` lock.
 
-use crate::identity::{self, IdentityError};
+use crate::identity::IdentityError;
 use crate::{Cluster, METADATA_GROUP};
 
 impl Cluster {
@@ -28,7 +28,9 @@ impl Cluster {
         }
         // A repair of the log starts from the store, which must not predate this membership.
         metadata.flush().await.map_err(|error| error.reason)?;
-        identity::update(&group.data_dir, |identity| identity.sole_member = true)
+        group
+            .identity
+            .update(|identity| identity.sole_member = true)
             .map_err(|error| error.to_string())?;
         group.replica.set_sole_member(true);
         Ok(())
@@ -49,6 +51,6 @@ impl Cluster {
         let group = &self.metadata_group;
         let early_lsn = group.replica.set_sole_member(false);
         group.replica.metadata.wait_durable(early_lsn).await;
-        identity::update(&group.data_dir, |identity| identity.sole_member = false)
+        group.identity.update(|identity| identity.sole_member = false)
     }
 }

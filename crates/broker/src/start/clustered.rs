@@ -8,6 +8,7 @@ use std::time::Duration;
 use cluster::admission::HandshakeInfo;
 use cluster::controller::ClusterController;
 use cluster::discovered_peers::is_dialable;
+use cluster::identity::IdentityStore;
 use cluster::metadata_replica::MetadataReplica;
 use cluster::transport::PeerTransport;
 use cluster::{METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
@@ -57,7 +58,7 @@ pub(super) async fn join(
         retained: parking_lot::Mutex::default(),
     });
     let group = MetadataGroup {
-        data_dir: config.data_dir.clone(),
+        identity: IdentityStore::open(&config.data_dir)?,
         configured_peers: config.cluster.peers.iter().map(|peer| peer.name.clone()).collect(),
         proposer: Arc::clone(&proposer),
         replica,
@@ -102,7 +103,6 @@ pub(super) async fn join(
         zone: config.node.zone.as_deref().map(Into::into),
         bootstrap: bootstrap_command(config),
         node_number: number_sender,
-        data_dir: config.data_dir.clone(),
         registration_persisted: parking_lot::Mutex::new(false),
         last_logged_reason: parking_lot::Mutex::default(),
     };

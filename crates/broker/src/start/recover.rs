@@ -120,7 +120,7 @@ pub(crate) fn recover(
     if opened.identity.needs_resync() {
         print(
             "This node's journal has lost data, so its metadata and queues may be incomplete. \
-             If another node is intact, follow 'Keep the messages of a damaged node' in \
+             If another node is intact, follow 'Recover from damaged nodes' in \
              docs/runbooks/lost-majority.md.",
         );
     }
