@@ -104,10 +104,19 @@ impl MembershipService {
     /// Makes the replica on `node` the only member of a queue that has permanently lost its
     /// majority.
     pub async fn force_shrink(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
+        self.executor.validate(queue, node, MemberChange::Delete { force: true })?;
+        // Nodes that wait for a resync are connected, so their members appear to be running. An
+        // empty command shows whether the cluster has the majority that the shrink needs.
+        if let Err(refusal) = self.metadata.submit(Command::MembersStarted(Vec::new())).await {
+            return Err(MemberError::Unavailable(format!(
+                "{}; if half or more of the nodes are permanently lost or wait to resynchronise, \
+                 use `leveret recover-metadata` as in docs/runbooks/lost-majority.md",
+                refusal.text
+            )));
+        }
         if node == self.cluster.local.node {
             return self.force_shrink_local(queue).await;
         }
-        self.executor.validate(queue, node, MemberChange::Delete { force: true })?;
         if !self.is_up(node) {
             return Err(MemberError::NodeNotRunning);
         }

@@ -153,6 +153,25 @@ fn both_nodes_of_a_cluster_of_two_keep_their_queues_after_metadata_damage() {
 }
 
 #[test]
+fn force_shrink_names_the_recovery_when_most_nodes_wait_for_a_resync() {
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    fill(&cluster, 0, "q", 10);
+    for index in [1, 2] {
+        cluster.kill(index);
+        fs::remove_dir_all(cluster.node(index).directory.join("journal")).unwrap();
+    }
+    for index in [1, 2] {
+        cluster.spawn(index);
+        until("the node waits for a resync", || {
+            cluster.nodes[index].log().contains("does not vote")
+        });
+    }
+    let output = leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
+    assert!(output.error.contains("recover-metadata"), "{}", output.error);
+}
+
+#[test]
 fn a_node_without_its_journal_directory_gets_new_members() {
     let mut cluster = ClusterBuilder::new().start();
     for queue in ["q", "unused"] {
