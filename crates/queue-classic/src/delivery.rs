@@ -271,7 +271,14 @@ impl ClassicQueue {
         for delivery in &pending {
             let (consumer, first, last) = (delivery.consumer(), delivery.seq(), delivery.seq());
             let outcome = Outcome::Accept;
+            let bytes = self.state_machine.dropped_delivery_bytes(first);
             self.apply(cx, CoreCommand::Settle { consumer, first, last, outcome, more: false });
+            // The connection never sees this delivery, so it cannot return the credit and grant.
+            if let Some(consumer) = consumer {
+                self.apply(cx, CoreCommand::Sent { consumer, messages: 1, bytes });
+                let event = |channel| Event::GrantUnused { channel, consumer, count: 1 };
+                self.notify_consumer(cx, consumer, event);
+            }
         }
         for seq in waiting {
             self.release(seq, seq);

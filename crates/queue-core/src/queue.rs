@@ -194,6 +194,12 @@ impl Queue {
         MessageMeta { dead_letter_reason, ..self.build_message(now, incoming).meta() }
     }
 
+    /// The bytes to report as [`Command::Sent`] for a delivery that is dropped before it reaches the
+    /// connection. The size of a `no_ack` delivery is no longer known, so it frees the whole window.
+    pub fn dropped_delivery_bytes(&self, seq: Seq) -> u64 {
+        self.message_meta(seq).map_or(u32::MAX, |meta| meta.bytes).into()
+    }
+
     /// Looks up a message in any state, including pending dead letters. May scan all consumers.
     pub fn message_meta(&self, seq: Seq) -> Option<MessageMeta> {
         let unsettled = || {

@@ -348,15 +348,31 @@ impl Replica {
             }
             _ => true,
         });
+        let count = ranges.len() + leader.dead_letters.drop_unreadable(lost);
+        if count == 0 {
+            return; // Only read-ahead failed; it is retried on demand.
+        }
         tracing::error!(
-            queue = %spec.name, vhost = %spec.vhost, count = lost.len(),
+            queue = %spec.name, vhost = %spec.vhost, count,
             "discarding stored messages that are unreadable on every replica"
         );
-        let dropped = ranges.len() + leader.dead_letters.drop_unreadable(lost);
-        cx.discards.add(DiscardReason::Unreadable, dropped as u64);
+        cx.discards.add(DiscardReason::Unreadable, count as u64);
+        let deliveries: Vec<_> =
+            ranges.iter().filter_map(|range| Some((range.holder?, range.first))).collect();
         if !ranges.is_empty() {
             let outcome = Settlement::Client(client_api::request::Outcome::Accept);
             leader.internal_commands.push(QueueCommand::Settle { ranges, outcome });
+        }
+        let released: Vec<Seq> =
+            lost.iter().copied().filter(|seq| leader.deferred_releases.remove(seq)).collect();
+        for seq in released {
+            self.release(seq, seq);
+        }
+        // The connection never sees these deliveries, so it cannot return their credit and grants.
+        for (consumer, seq) in deliveries {
+            let bytes = self.machine.queue().dropped_delivery_bytes(seq);
+            self.submit_internal(QueueCommand::Sent { consumer, messages: 1, bytes });
+            self.notify_consumer(spec.id, consumer, QueueEvent::GrantUnused { consumer, count: 1 });
         }
         // The client repeats the request, and receives the next message.
         for (sender, number) in gets {
