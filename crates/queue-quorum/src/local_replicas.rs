@@ -148,7 +148,13 @@ impl LocalReplicas {
             if matches!(stage, MemberStage::Started | MemberStage::SoleSurvivor)
                 && recovered.is_empty()
             {
-                return this.mark_lost(queue, &spec, "replica data is missing".into());
+                let reason = if spec.is_only_member {
+                    "replica data is missing and has no other copy; delete the queue and declare \
+                     it again"
+                } else {
+                    "replica data is missing"
+                };
+                return this.mark_lost(queue, &spec, reason.into());
             }
             let has_records = !recovered.is_empty();
             let mut log = StoredLog::new(this.0.host.clone(), stream, recovered);

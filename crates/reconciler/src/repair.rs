@@ -231,7 +231,9 @@ fn log_no_majority(queue: &Queue) {
          help, find the intact member with the longest log with `leveretctl quorum_status --vhost \
          '{vhost}' '{name}'` and run `leveretctl force_shrink --vhost '{vhost}' '{name}' NODE \
          --force`. If no member is intact, that command salvages the readable messages of a lost \
-         member; restart the node of a failed member first"
+         member; restart the node of a failed member first. If every member has logged \
+         \"replica data is missing\", nothing can be salvaged: run `leveretctl delete_queue \
+         --vhost '{vhost}' '{name}'` instead and declare the queue again"
     );
 }
 
