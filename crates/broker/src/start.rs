@@ -548,6 +548,7 @@ impl OpenedStorage {
         };
         let (stop_pairs, stop_pairs_rx) = oneshot::channel();
         let queue_reaper = Arc::clone(&gateway).run_queue_reaper(delete_rx);
+        let losses = integrity::record_discards(data_dir.clone(), Arc::clone(&totals.discards));
         let monitor = crate::limits::run_monitor(
             self.platform,
             resource_limits,
@@ -558,6 +559,7 @@ impl OpenedStorage {
         let notifier = gateway.notify_connections_of_alarms(Arc::clone(&resource_alarms));
         let broadcaster = Arc::clone(&node.cluster).broadcast_alarms();
         let mut tasks = vec![
+            spawn_critical("loss log", failed, losses),
             spawn_critical("ID generator setup", failed, init_ids),
             spawn_critical("access revocation", failed, revocation),
             spawn_critical("alarm notifier", failed, notifier),

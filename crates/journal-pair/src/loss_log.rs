@@ -18,6 +18,15 @@ pub fn record(data_dir: &Path, journal: &Path, description: &str) -> io::Result<
     journal::audit::append(&*disk::current(), data_dir, FILE_NAME, &line)
 }
 
+/// Durably records that queues have discarded `count` unreadable messages. Blocks.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn record_discards(data_dir: &Path, count: u64) -> io::Result<()> {
+    let line = format!("unreadable messages discarded: {count}; the node's log names the queues");
+    journal::audit::append(&*disk::current(), data_dir, FILE_NAME, &line)
+}
+
 /// Returns the text for logs and health checks if there is an unacknowledged loss.
 pub fn unacknowledged(data_dir: &Path) -> Option<String> {
     let path = data_dir.join(FILE_NAME);

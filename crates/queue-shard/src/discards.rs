@@ -7,6 +7,7 @@ pub use admin_api::view::discards::DiscardReason;
 use admin_api::view::discards::{DeadLetterSource, DiscardCounters};
 use queue_core::effect::{DeadLetterReason, Removals};
 use queue_core::settings::{Semantics, Settings};
+use tokio::sync::Notify;
 
 /// The atomic counters behind [`DiscardCounters`].
 #[derive(Debug, Default)]
@@ -14,11 +15,27 @@ pub struct Discards {
     discarded: [AtomicU64; DiscardReason::ALL.len()],
     dead_lettered: [[AtomicU64; DeadLetterReason::ALL.len()]; DeadLetterSource::ALL.len()],
     confirmed: AtomicU64,
+    unreadable_added: Notify,
 }
 
 impl Discards {
     pub fn add(&self, reason: DiscardReason, count: u64) {
         add(&self.discarded[reason as usize], count);
+        if count > 0 && matches!(reason, DiscardReason::Unreadable) {
+            self.unreadable_added.notify_one();
+        }
+    }
+
+    /// Waits until the number of messages discarded as unreadable exceeds `known`, and returns that
+    /// number. Supports one waiting task.
+    pub async fn wait_for_unreadable(&self, known: u64) -> u64 {
+        loop {
+            let total = self.discarded[DiscardReason::Unreadable as usize].load(Relaxed);
+            if total > known {
+                return total;
+            }
+            self.unreadable_added.notified().await;
+        }
     }
 
     /// Counts refused client publishes, unless the queue dead-letters them.

@@ -1,6 +1,8 @@
-//! Integrity checks that run before anything in the data directory is modified.
+//! Integrity checks that run before anything in the data directory is modified, and loss reports.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
 
 use cluster::identity;
 use cluster::resync::has_other_copy;
@@ -8,6 +10,7 @@ use journal::loss::{self, CheckResult};
 use journal_pair::loss_log;
 use metadata::state::State;
 use model::id::NodeId;
+use queue_shard::discards::Discards;
 use runtime::disk;
 
 use crate::start::StartError;
@@ -68,4 +71,22 @@ pub(super) fn report_loss(data_dir: &Path, state: &State, local_id: NodeId) {
     let unreplicated_queues = queues.len();
     queues.truncate(MAX_LISTED_QUEUES);
     tracing::error!(unreplicated_queues, ?queues, "{loss}");
+}
+
+/// Adds the messages that queues discard as unreadable to the loss log. Runs until shutdown.
+pub(super) async fn record_discards(data_dir: PathBuf, discards: Arc<Discards>) {
+    const RETRY_DELAY: Duration = Duration::from_secs(5);
+    let mut recorded = 0;
+    loop {
+        let total = discards.wait_for_unreadable(recorded).await;
+        let (data_dir, count) = (data_dir.clone(), total - recorded);
+        let record = move || loss_log::record_discards(&data_dir, count);
+        let result = runtime::task::spawn_blocking(record).await;
+        if let Err(error) = result.unwrap_or_else(|error| Err(std::io::Error::other(error))) {
+            tracing::error!(%error, "failed to add discarded messages to the loss log; retrying");
+            tokio::time::sleep(RETRY_DELAY).await;
+        } else {
+            recorded = total;
+        }
+    }
 }
