@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use e2e::client::basic::NO_ACK;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, channel, quorum_arguments};
 use e2e::ctl::leveretctl;
@@ -215,15 +216,20 @@ fn a_quorum_queue_whose_only_member_is_lost_can_be_deleted() {
     let mut client = channel(node.amqp).unwrap();
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     client.confirm_select(1).unwrap();
-    // Each message needs its own segment.
+    client.publish_to_queue(1, "q", "lost").unwrap();
+    client.collect_confirms(1, 1).unwrap();
+    // No API shows when the member is recorded as started, which takes up to one 5 s scan.
+    std::thread::sleep(std::time::Duration::from_secs(6));
+    // Another queue fills the segment, because a later snapshot would let the member continue.
+    client.declare_queue(1, "filler", DURABLE, &quorum_arguments()).unwrap();
     for _ in 0..2 {
-        client.publish_to_queue(1, "q", vec![b'x'; 3 << 20]).unwrap();
+        client.publish_to_queue(1, "filler", vec![b'x'; 3 << 20]).unwrap();
         client.collect_confirms(1, 1).unwrap();
     }
     node.kill();
     fs::remove_file(node.directory.join("journal/00000001.seg")).unwrap();
     node.start();
-    until("the member is lost", || node.log().contains("quorum queue member is lost"));
+    until("the member is lost", || node.log().contains("delete the queue and declare it again"));
     let mut client = channel(node.amqp).unwrap();
     client.delete_queue(1, "q").unwrap();
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
@@ -296,4 +302,46 @@ fn a_named_journal_without_a_backup_reports_its_loss() {
     cluster.start(0);
     cluster.await_depth(0, "q", 0);
     assert_eq!(cluster.api(0).get(INTEGRITY_CHECK).status, 503);
+}
+
+#[test]
+fn unreadable_messages_are_skipped_and_reported_until_acknowledged() {
+    const DAMAGED: usize = 6;
+    let label = |number: usize| format!("message {number:02}");
+    for (kind, flags) in [("quorum", 0), ("quorum", NO_ACK), ("classic", 0), ("classic", NO_ACK)] {
+        let mut node = node::NodeBuilder::new().set("journal.scrub_rate", "0").start();
+        let mut client = channel(node.amqp).unwrap();
+        client.declare_queue(1, "q", DURABLE, &table! { "x-queue-type" => kind }).unwrap();
+        client.confirm_select(1).unwrap();
+        // A snapshot covers the damaged messages, and they exceed the consumer's window.
+        for number in 0..30 {
+            client.publish_to_queue(1, "q", label(number).repeat(20_000)).unwrap();
+            client.collect_confirms(1, 1).unwrap();
+        }
+        node.stop();
+        let segment = node.directory.join("journal/00000001.seg");
+        let mut bytes = fs::read(&segment).unwrap();
+        for text in (0..DAMAGED).map(label) {
+            let offset = bytes.windows(text.len()).position(|window| window == text.as_bytes());
+            bytes[offset.unwrap()] ^= 1;
+        }
+        fs::write(segment, bytes).unwrap();
+        node.start();
+
+        let mut client = channel(node.amqp).unwrap();
+        client.consume_with(1, "q", "consumer", flags, &table! {}).unwrap();
+        for number in DAMAGED..30 {
+            assert!(client.await_delivery(1).unwrap().text().starts_with(&label(number)), "{kind}");
+        }
+        let losses = node.directory.join("journal-losses");
+        until("every discard is recorded", || {
+            let text = fs::read_to_string(&losses).unwrap_or_default();
+            let counts =
+                text.split([':', ';']).filter_map(|part| part.trim().parse::<usize>().ok());
+            counts.sum::<usize>() == DAMAGED
+        });
+        assert_eq!(Api::new(node.http).get(INTEGRITY_CHECK).status, 503);
+        fs::remove_file(losses).unwrap();
+        until("the check passes", || Api::new(node.http).get(INTEGRITY_CHECK).status == 200);
+    }
 }

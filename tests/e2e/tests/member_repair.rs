@@ -128,7 +128,7 @@ fn start_with_damaged_only_member() -> Cluster {
     let queue = json!({"durable": true, "arguments": arguments});
     assert_eq!(cluster.api(0).put("queues/%2F/q", &queue).status, 201);
     // Node 1 keeps running, so its command numbers are ahead of the salvaged queue.
-    cluster.await_available(1, "q");
+    cluster.await_depth(1, "q", 0);
     publish_each(&cluster, 1, &["before", BODY, "after"]);
     corrupt(&cluster, 0, BODY);
     cluster
