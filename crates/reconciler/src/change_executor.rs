@@ -140,9 +140,34 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         let local_id = self.backend.local_id();
         self.validate(id, local_id, MemberChange::Delete { force: true })?;
         let _guard = self.try_lock(id).ok_or(MemberError::ChangeInProgress)?;
+        if self.check_survivor(id).await?.is_some() {
+            // The other members delete their data as soon as they apply the command.
+            self.backend.restore_replica(id).await.map_err(|error| {
+                MemberError::Unavailable(format!(
+                    "failed to copy records from other members: {error}"
+                ))
+            })?;
+        }
+        // A majority can return and confirm messages while the restore reads the whole queue.
+        let Some(member) = self.check_survivor(id).await? else {
+            return Ok(MemberChangeOutcome { changed: false, size: 1 });
+        };
+        let queue = self.queue(id)?;
+        let (last, committed) =
+            self.backend.status(id).map_or((None, None), |status| (status.last, status.committed));
+        tracing::warn!(
+            queue = %queue.name, vhost = %queue.vhost, last, committed, members = queue.members.len(),
+            "force-shrinking quorum queue to the local member"
+        );
+        self.commit_forced_shrink(id, &member).await
+    }
+
+    /// Returns the local member if a forced shrink is allowed, or `None` if it is unnecessary.
+    async fn check_survivor(&self, id: QueueId) -> Result<Option<Member>, MemberError> {
+        let local_id = self.backend.local_id();
         let queue = self.queue(id)?;
         if self.backend.can_salvage(id) {
-            return self.shrink_to_lost_member(&queue).await;
+            return self.check_lost_survivor(&queue).await.map(Some);
         }
         // Initial members qualify: an unused queue has only its bootstrap state, which they all
         // share.
@@ -163,23 +188,17 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             return Err(MemberError::NoLocalMember);
         }
         if voters.len() == 1 && view.queue.members.len() == 1 {
-            return Ok(MemberChangeOutcome { changed: false, size: 1 });
+            return Ok(None);
         }
         let running = self.count_healthy(&view, &voters).await;
         if running * 2 > voters.len() {
             return Err(MemberError::HasQuorum { running, voters: voters.len() });
         }
-        let GroupView { queue, status } = &view;
-        tracing::warn!(
-            queue = %queue.name, vhost = %queue.vhost, last = status.last, committed = status.committed,
-            voters = voters.len(), running,
-            "force-shrinking quorum queue to the local member"
-        );
-        self.commit_forced_shrink(id, &member).await
+        Ok(Some(member))
     }
 
     /// A lost replica has no Raft status, so the member records stand in for the voters.
-    async fn shrink_to_lost_member(&self, queue: &Queue) -> MemberChangeResult {
+    async fn check_lost_survivor(&self, queue: &Queue) -> Result<Member, MemberError> {
         let local = queue.member(self.backend.local_id()).ok_or(MemberError::NoLocalMember)?;
         let (mut running, mut voters) = (0, 0);
         for member in &queue.members {
@@ -196,14 +215,10 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         if running * 2 > voters {
             return Err(MemberError::HasQuorum { running, voters });
         }
-        self.commit_forced_shrink(queue.id, local).await
+        Ok(*local)
     }
 
     async fn commit_forced_shrink(&self, id: QueueId, member: &Member) -> MemberChangeResult {
-        // The other members delete their data as soon as they apply the command.
-        self.backend.restore_replica(id).await.map_err(|error| {
-            MemberError::Unavailable(format!("failed to copy records from other members: {error}"))
-        })?;
         let command = Command::ForceShrink(MemberRef::new(id, member));
         self.backend.submit(command).await.map_err(unavailable_error)?;
         let deadline = Instant::now() + CHANGE_TIMEOUT;

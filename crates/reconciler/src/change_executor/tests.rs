@@ -41,6 +41,8 @@ struct Fixture {
     damaged: BTreeSet<NodeId>,
     /// A node that does not catch up.
     lagging: Option<NodeId>,
+    /// A node that starts while the survivor of a forced shrink restores its records.
+    returns_during_restore: Option<NodeId>,
     /// When a learner is added, a new leader takes over unnoticed and promotes it.
     depose_on_add_learner: bool,
 }
@@ -235,6 +237,14 @@ impl MembershipBackend for FakeBackend {
         .await
     }
 
+    async fn restore_replica(&self, _: QueueId) -> std::io::Result<()> {
+        let mut fixture = self.fixture.lock();
+        if let Some(node) = fixture.returns_during_restore {
+            fixture.down.remove(&node);
+        }
+        Ok(())
+    }
+
     async fn verify_replica(&self, _: QueueId) -> std::io::Result<()> {
         let fixture = self.fixture.lock();
         if fixture.damaged.contains(&fixture.leader) {
@@ -320,6 +330,7 @@ fn fixture() -> Fixture {
         stale_view: None,
         damaged: BTreeSet::new(),
         lagging: None,
+        returns_during_restore: None,
         depose_on_add_learner: false,
     }
 }
@@ -516,6 +527,16 @@ async fn refused_change_has_no_effect() {
     let mut last = fixture();
     last.group = [(NodeId(1), true)].into();
     assert_refused(last, 1, delete, MemberError::LastMember).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn force_shrink_is_refused_if_a_majority_returns_during_the_restore() {
+    let down = [NodeId(2), NodeId(3)].into();
+    let fixture = Fixture { down, returns_during_restore: Some(NodeId(2)), ..fixture() };
+    let queue = fixture.queue;
+    let backend = FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
+    let result = ChangeExecutor::new(backend).force_shrink(queue).await;
+    assert_eq!(result, Err(MemberError::HasQuorum { running: 2, voters: 3 }));
 }
 
 /// Running nodes whose replicas are lost do not count towards a majority.
