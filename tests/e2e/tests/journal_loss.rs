@@ -218,8 +218,11 @@ fn a_quorum_queue_whose_only_member_is_lost_can_be_deleted() {
     client.confirm_select(1).unwrap();
     client.publish_to_queue(1, "q", "lost").unwrap();
     client.collect_confirms(1, 1).unwrap();
-    // No API shows when the member is recorded as started, which takes up to one 5 s scan.
-    std::thread::sleep(std::time::Duration::from_secs(6));
+    // No API shows the stage of a member, so look for the command in the metadata log.
+    until("the member is recorded as started", || {
+        let segment = fs::read(node.directory.join("journal/00000001.seg")).unwrap();
+        String::from_utf8_lossy(&segment).contains("MembersStarted")
+    });
     // Another queue fills the segment, because a later snapshot would let the member continue.
     client.declare_queue(1, "filler", DURABLE, &quorum_arguments()).unwrap();
     for _ in 0..2 {
