@@ -80,7 +80,7 @@ impl AdminBackend {
 
     /// Returns the metadata leader that is to forget `node`. A leader cannot forget itself, so a
     /// node that has won an election since it was drained is drained again.
-    async fn find_leader_to_forget(&self, node: NodeId) -> Result<NodeId, Refusal> {
+    async fn ensure_leader_other_than(&self, node: NodeId) -> Result<NodeId, Refusal> {
         let cluster = &self.node.cluster;
         let leader = cluster.metadata_leader().ok_or_else(no_majority)?;
         let is_drained =
@@ -427,7 +427,7 @@ impl admin_api::AdminApi for AdminBackend {
     }
 
     async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {
-        let leader = self.find_leader_to_forget(node).await?;
+        let leader = self.ensure_leader_other_than(node).await?;
         if leader == self.node.cluster.local.node {
             return self.node.members.check_forget(node).await;
         }
@@ -446,7 +446,7 @@ impl admin_api::AdminApi for AdminBackend {
     }
 
     async fn forget(&self, node: NodeId) -> Result<(), Refusal> {
-        let leader = self.find_leader_to_forget(node).await?;
+        let leader = self.ensure_leader_other_than(node).await?;
         if leader == self.node.cluster.local.node {
             return self.node.members.forget_node(node).await;
         }

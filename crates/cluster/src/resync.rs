@@ -123,7 +123,7 @@ impl Cluster {
 
 async fn catch_up(metadata: &MetadataStore) -> Result<(), String> {
     // Once this empty command is applied, the local state includes all earlier commands.
-    let result = metadata.submit(Command::MembersStarted(Vec::new())).await;
+    let result = metadata.submit(Command::barrier()).await;
     result.map(drop).map_err(|refusal| refusal.text)
 }
 

@@ -352,7 +352,8 @@ impl JournalDir for FsJournalDir {
     }
 
     fn prepare_merge(&self) -> io::Result<PathBuf> {
-        journal::loss::keep_tail(&*disk::current(), &self.data_path()).map_err(io::Error::other)?;
+        journal::loss::seal_last_segment(&*disk::current(), &self.data_path())
+            .map_err(io::Error::other)?;
         self.accept_loss(true)?;
         Ok(self.data_path())
     }

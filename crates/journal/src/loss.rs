@@ -141,7 +141,7 @@ pub fn accept(disk: &dyn Disk, dir: &Path) -> Result<u64, OpenError> {
 
 /// Seals the last segment after its last intact record. Recovery would otherwise discard the intact
 /// records that follow damage in the last write. Must be followed by [`accept`].
-pub fn keep_tail(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
+pub fn seal_last_segment(disk: &dyn Disk, dir: &Path) -> Result<(), OpenError> {
     if check(disk, dir)?.is_none_or(|checked| checked.losses.is_empty()) {
         return Ok(());
     }

@@ -352,6 +352,12 @@ impl Command {
         Bytes::from(out)
     }
 
+    /// Returns a command that changes nothing. Its result proves that a majority can commit, and
+    /// that the local state includes all earlier commands.
+    pub fn barrier() -> Self {
+        Self::MembersStarted(Vec::new())
+    }
+
     /// Decodes the output of [`Command::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, CommandDecodeError> {
         match bytes.split_first() {

@@ -212,11 +212,11 @@ impl BodyIndex {
         is_live: impl Fn(Seq) -> bool,
     ) {
         self.set_record(first.0, None, false);
-        self.add_singles(relocated, is_live);
+        self.add_standalone_records(relocated, is_live);
     }
 
     /// Adds the single-message records of live messages, and frees the others.
-    pub(crate) fn add_singles(
+    pub(crate) fn add_standalone_records(
         &mut self,
         records: impl IntoIterator<Item = (Seq, Seq)>,
         is_live: impl Fn(Seq) -> bool,

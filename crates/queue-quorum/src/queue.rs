@@ -363,7 +363,7 @@ impl QuorumQueue {
     fn report_format_error(&self, error: FormatError) {
         let spec = &self.proxy.spec;
         if let (FormatError::UnsupportedVersion { .. }, Some(records)) = (error, &self.records) {
-            records.mark_outdated();
+            records.mark_needs_upgrade();
             tracing::error!(queue = %spec.name, vhost = %spec.vhost, %error,
                 "halting the local quorum queue member, which keeps its data and is not replaced; \
                  upgrade this node");

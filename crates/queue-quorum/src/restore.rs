@@ -183,7 +183,7 @@ impl RestoreSources {
     /// Restores the records of a replica that runs on `stream`.
     pub(crate) async fn restore_running(&self, stream: StreamId) -> io::Result<()> {
         let (host, group) = (&self.cluster.host, GroupId::from(self.queue));
-        // Any error counts, because the replica can release a record during the read.
+        // Treat a read error as an unreadable record: the replica may have just released it.
         for (anchor, position) in host.entries_after_snapshot(group) {
             let record = RecordId::Entry { index: anchor.index, anchor };
             if host.read_record(stream, position).await.ok().flatten().is_none()
@@ -268,7 +268,8 @@ impl RestoreSources {
                 }
             }
         }
-        // The loss of the last entries leaves no gap.
+        // Lost trailing entries cannot be detected, so request entries until no member has the
+        // next.
         while let Some(anchor) = last {
             last = self.restore_entry(log, anchor.index + 1, anchor).await?;
         }

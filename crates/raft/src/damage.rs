@@ -24,14 +24,14 @@ enum Condition {
     Records(BTreeSet<Seq>),
     Failed,
     /// The replica has stopped because it needs a newer release, as a replacement would.
-    Outdated,
+    NeedsUpgrade,
 }
 
 impl DamagedStreams {
     /// Marks a stream until it is removed.
     pub fn insert(&self, stream: StreamId) {
         let mut streams = self.0.lock();
-        if streams.get(&stream) != Some(&Condition::Outdated) {
+        if streams.get(&stream) != Some(&Condition::NeedsUpgrade) {
             streams.insert(stream, Condition::Failed);
         }
     }
@@ -45,8 +45,8 @@ impl DamagedStreams {
         }
     }
 
-    pub(crate) fn mark_outdated(&self, stream: StreamId) {
-        self.0.lock().insert(stream, Condition::Outdated);
+    pub(crate) fn mark_needs_upgrade(&self, stream: StreamId) {
+        self.0.lock().insert(stream, Condition::NeedsUpgrade);
     }
 
     pub fn remove(&self, stream: StreamId) {
@@ -54,12 +54,13 @@ impl DamagedStreams {
     }
 
     pub fn contains(&self, stream: StreamId) -> bool {
-        self.0.lock().get(&stream).is_some_and(|condition| *condition != Condition::Outdated)
+        self.0.lock().get(&stream).is_some_and(|condition| *condition != Condition::NeedsUpgrade)
     }
 
     pub fn to_set(&self) -> BTreeSet<StreamId> {
         let streams = self.0.lock();
-        let damaged = streams.iter().filter(|(_, condition)| **condition != Condition::Outdated);
+        let damaged =
+            streams.iter().filter(|(_, condition)| **condition != Condition::NeedsUpgrade);
         damaged.map(|(stream, _)| *stream).collect()
     }
 
@@ -152,7 +153,7 @@ mod tests {
     #[test]
     fn outdated_replica_is_not_repaired() {
         let (damaged, stream) = (DamagedStreams::default(), StreamId(9));
-        damaged.mark_outdated(stream);
+        damaged.mark_needs_upgrade(stream);
         damaged.insert(stream);
         assert!(!damaged.contains(stream) && damaged.to_set().is_empty());
     }

@@ -588,8 +588,8 @@ impl GroupLog {
         }
     }
 
-    pub(crate) fn mark_outdated(&self) {
-        self.storage.watermark.damaged.mark_outdated(self.stream);
+    pub(crate) fn mark_needs_upgrade(&self) {
+        self.storage.watermark.damaged.mark_needs_upgrade(self.stream);
     }
 
     /// Stores the vote and the commit index in new records.

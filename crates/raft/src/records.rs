@@ -43,8 +43,8 @@ impl GroupRecords {
     }
 
     /// Exempts the replica from repair, because it is stopping at data of a newer release.
-    pub fn mark_outdated(&self) {
-        self.log.mark_outdated();
+    pub fn mark_needs_upgrade(&self) {
+        self.log.mark_needs_upgrade();
     }
 
     /// Releases entry or body records. Entries must have been purged first

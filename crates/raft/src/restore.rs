@@ -15,7 +15,7 @@ use crate::record::{EntryKind, RecordHeader};
 use crate::recovered::RecoveredEntry;
 use crate::types::log_id;
 
-/// The part of an entry's record header that a request for the entry leaves open.
+/// The term and type of an entry, returned with its payload.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct EntryHeader {
     pub term: u64,

@@ -80,8 +80,8 @@ impl StoredLog {
         self.recovered
     }
 
-    /// Describes the damage that would stop the group during its start, which already releases
-    /// records. Other read errors are left for the start to report.
+    /// Checks for damage before the group starts, because starting releases records that a salvage
+    /// needs.
     pub async fn find_damage(&mut self) -> Option<String> {
         self.recovered.validate();
         if let Some(corruption) = self.recovered.corruption() {
@@ -133,7 +133,8 @@ impl StoredLog {
         }))
     }
 
-    /// Unlike the purge marker, which can be lost with the snapshot, this rules out a purge.
+    /// Whether entry 0 is stored, which proves that nothing was purged. The purge marker may have
+    /// been lost.
     fn has_first_entry(&self) -> bool {
         self.recovered.entries.first().is_some_and(|entry| entry.id.index == 0)
     }

@@ -171,7 +171,7 @@ pub async fn scan<S: MembershipBackend>(
         }
     }
     // The local metadata may lag. Once this no-op is applied, so are all earlier commands.
-    let barrier = Command::MembersStarted(Vec::new());
+    let barrier = Command::barrier();
     if pending.is_empty() || executor.backend.submit(barrier).await.is_err() {
         return Vec::new();
     }

@@ -107,7 +107,7 @@ impl MembershipService {
         self.executor.validate(queue, node, MemberChange::Delete { force: true })?;
         // Nodes that wait for a resync are connected, so their members appear to be running. An
         // empty command shows whether the cluster has the majority that the shrink needs.
-        if let Err(refusal) = self.metadata.submit(Command::MembersStarted(Vec::new())).await {
+        if let Err(refusal) = self.metadata.submit(Command::barrier()).await {
             return Err(MemberError::Unavailable(format!(
                 "{}; if half or more of the nodes are permanently lost or wait to resynchronise, \
                  use `leveret recover-metadata` as in docs/runbooks/lost-majority.md",
@@ -263,7 +263,7 @@ impl MembershipService {
             return Err(no_majority());
         }
         // Commit a no-op to confirm that a majority is reachable.
-        self.metadata.submit(Command::MembersStarted(Vec::new())).await.map(drop)
+        self.metadata.submit(Command::barrier()).await.map(drop)
     }
 
     /// Removes `node` from the metadata group and deletes its record. Must run on the metadata

@@ -139,7 +139,7 @@ async fn repair_metadata(members: &MembershipService) -> bool {
     // A leader cannot purge entries that it is trying to send.
     members.cluster.transfer_metadata_leadership().await;
     // The empty command makes a new snapshot possible.
-    let is_repaired = members.metadata.submit(Command::MembersStarted(Vec::new())).await.is_ok()
+    let is_repaired = members.metadata.submit(Command::barrier()).await.is_ok()
         && members.cluster.host.rewrite_log(METADATA_GROUP).await.is_ok();
     if is_repaired {
         tracing::warn!("replaced damaged records of the metadata log; check this node's disk");
@@ -190,7 +190,7 @@ async fn repair_member(
                     Err(_) => {}
                 }
             }
-            // Once a snapshot covers a damaged entry, a restart needs at most its bodies.
+            // Take a snapshot, so that a restart does not replay the damaged entry.
             RepairStep::Keep
                 if previous != Some(step) && others.values().all(|other| other.damaged) =>
             {

@@ -78,8 +78,8 @@ pub fn verify_directories(release: &Path, deployment: Deployment, shutdown: Shut
     for node in &cluster.nodes {
         assert!(!node.log().contains("rebuilding the metadata store"), "the store was discarded");
     }
-    let check_marks = deployment == Deployment::Single && shutdown == Shutdown::Stopped;
-    extend_and_verify(&mut cluster, root.path(), check_marks);
+    let check_redelivered = deployment == Deployment::Single && shutdown == Shutdown::Stopped;
+    extend_and_verify(&mut cluster, root.path(), check_redelivered);
 }
 
 /// Restores the archived backup into a single node and verifies its content.
@@ -113,7 +113,7 @@ fn with_content(deployment: Deployment, root: &Path, callback: impl FnOnce(&mut 
     holder.join().expect("the client thread panicked");
 }
 
-fn extend_and_verify(cluster: &mut Cluster, root: &Path, check_marks: bool) {
+fn extend_and_verify(cluster: &mut Cluster, root: &Path, check_redelivered: bool) {
     let export = fs::read(root.join("export.json")).expect("read definitions");
     let definitions: Value = serde_json::from_slice(&export).expect("parse definitions");
     content::verify_definitions(cluster, &definitions);
@@ -121,7 +121,7 @@ fn extend_and_verify(cluster: &mut Cluster, root: &Path, check_marks: bool) {
     shut_down(cluster, Shutdown::Stopped);
     start(cluster);
     content::verify_definitions(cluster, &definitions);
-    content::verify_messages(cluster, check_marks);
+    content::verify_messages(cluster, check_redelivered);
 }
 
 fn prepare(builder: ClusterBuilder, deployment: Deployment, root: &Path) -> Cluster {

@@ -75,7 +75,7 @@ faults! {
 }
 
 impl Fault {
-    pub(crate) fn featured_by(seed: u64) -> Self {
+    pub(crate) fn first_for_seed(seed: u64) -> Self {
         Self::ALL[usize::try_from(seed % Self::ALL.len() as u64).expect("a small number")]
     }
 

@@ -30,7 +30,7 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) fn new(seed: u64) -> Self {
-        let featured = Fault::featured_by(seed);
+        let featured = Fault::first_for_seed(seed);
         let mut sizes = vec![1, 2, 3, 3, 3, 3, 3, 4, 5];
         sizes.retain(|nodes| featured.applies_to(*nodes));
         let nodes = pick(&sizes);

@@ -50,7 +50,7 @@ pub(crate) fn run(options: &Options) -> ExitCode {
     });
     // Any code change reshuffles the runs, so the result must not depend on the luck of one seed.
     for seed in end..end + EXTRA_SEEDS * kinds {
-        if !has_failed() && is_missed(Fault::featured_by(seed)) {
+        if !has_failed() && is_missed(Fault::first_for_seed(seed)) {
             run_and_count(seed);
         }
     }

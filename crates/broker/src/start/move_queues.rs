@@ -60,12 +60,12 @@ pub(super) async fn run_with_peers(
     last_move: Option<u64>,
 ) -> Result<(), StartError> {
     let (metadata, state) = (&controller.metadata, controller.metadata.state());
-    let is_unsettled = disk::current().exists(&opened.config.data_dir.join(MARKER_FILE));
+    let has_move_marker = disk::current().exists(&opened.config.data_dir.join(MARKER_FILE));
     let is_unapplied = || last_move > Some(metadata.applied());
     let is_due = state.journals().any(|journal| {
         journal.node == opened.local.node && !state.queues_to_move(journal).is_empty()
     });
-    if !(is_due || is_unsettled || is_unapplied()) {
+    if !(is_due || has_move_marker || is_unapplied()) {
         return Ok(());
     }
     controller.cluster.sync_discovered_peers(&state);
@@ -76,7 +76,7 @@ pub(super) async fn run_with_peers(
     };
     let timeout = async {
         tokio::time::sleep(MAJORITY_TIMEOUT).await;
-        if is_unsettled || is_unapplied() {
+        if has_move_marker || is_unapplied() {
             tracing::warn!(
                 "no queue can start until the outcome of an interrupted move into a named journal \
                  is known; start a majority of the nodes"

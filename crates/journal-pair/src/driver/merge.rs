@@ -60,16 +60,16 @@ impl Driver {
 
     /// Handles a message that belongs to no replication session.
     pub(super) fn on_merge_message(&mut self, session: PairSession, message: Bytes) {
-        let is_unused = self.active.is_none() && self.stop_waiters.is_empty();
+        let is_copy_idle = self.active.is_none() && self.stop_waiters.is_empty();
         let message = Kind::decode(message);
         if let Some((_, sender)) = self.merge.link.as_ref().filter(|link| link.0 == session) {
             match message {
-                Some(message) if is_unused => drop(sender.send(message)),
+                Some(message) if is_copy_idle => drop(sender.send(message)),
                 _ => self.merge.link = None,
             }
             return;
         }
-        if !is_unused
+        if !is_copy_idle
             || self.peer() != Some(session.peer)
             || *self.machine.phase() == Phase::Stopped
         {

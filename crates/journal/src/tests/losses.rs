@@ -259,7 +259,7 @@ fn records_after_damage_in_the_last_write_can_be_salvaged() {
     let released = copy.released().unwrap();
     assert!((1..=5).filter(|seq| released.contains(StreamId(1), Seq(*seq))).eq([1, 2]));
 
-    loss::keep_tail(&sim, dir()).unwrap();
+    loss::seal_last_segment(&sim, dir()).unwrap();
     loss::accept(&sim, dir()).unwrap();
     let mut journal = open_only(&as_disk(&sim), dir());
     apply(&mut journal, &mut now, vec![put(1, 3, &[7; 1500])]);

@@ -40,12 +40,12 @@ const MIN_BYTES_PER_MS: u64 = 1_000;
 
 /// An operation other than a delivery that waits for fetched bodies.
 #[derive(Debug)]
-enum Reader {
+enum FetchWaiter {
     Browse(BrowseRequest, BrowseBatch),
     Transfer(oneshot::Sender<Vec<(u64, Bytes)>>),
 }
 
-impl Reader {
+impl FetchWaiter {
     fn is_cancelled(&self) -> bool {
         match self {
             Self::Browse(request, _) => request.reply_tx.is_closed(),
@@ -61,7 +61,7 @@ pub(super) struct FetchState {
     bodies: BTreeMap<Seq, BTreeSet<NodeId>>,
     /// The subset of `bodies` that deliveries or dead letters need.
     required: BTreeSet<Seq>,
-    readers: Vec<(Vec<Seq>, Reader)>,
+    readers: Vec<(Vec<Seq>, FetchWaiter)>,
     /// Fetched bodies that only `readers` need, and that leave the cache after the reply.
     cached_for_readers: BTreeSet<Seq>,
     /// The node whose response is awaited.
@@ -118,7 +118,7 @@ impl Replica {
     pub(crate) fn fetch_for_browse(&mut self, request: BrowseRequest, batch: BrowseBatch) {
         let missing = batch.entries.iter().filter(|entry| entry.message.is_none());
         let seqs = missing.map(|entry| entry.seq).collect();
-        self.add_reader(seqs, Reader::Browse(request, batch));
+        self.add_reader(seqs, FetchWaiter::Browse(request, batch));
     }
 
     /// See [`raft::api::StateMachine::fetch_bodies`].
@@ -130,16 +130,16 @@ impl Replica {
         let (first, is_container) = decode_body_key(key);
         let count = if is_container { self.body_index.lock().count(first).unwrap_or(0) } else { 1 };
         let seqs = self.live_messages(first, count).collect();
-        self.add_reader(seqs, Reader::Transfer(reply_to));
+        self.add_reader(seqs, FetchWaiter::Transfer(reply_to));
     }
 
     /// See [`raft::api::StateMachine::on_bodies_restored`].
     pub(crate) fn on_bodies_restored(&self, records: &[(u64, Seq)]) {
         let singles = records.iter().map(|&(key, position)| (decode_body_key(key).0, position));
-        self.body_index.lock().add_singles(singles, |seq| self.is_live(seq));
+        self.body_index.lock().add_standalone_records(singles, |seq| self.is_live(seq));
     }
 
-    fn add_reader(&mut self, seqs: Vec<Seq>, reader: Reader) {
+    fn add_reader(&mut self, seqs: Vec<Seq>, reader: FetchWaiter) {
         if self.leader.is_none() {
             return;
         }
@@ -166,8 +166,8 @@ impl Replica {
             let cached = |seq: Seq| (seq, self.bodies.get(seq).map(|body| body.message.clone()));
             let bodies = seqs.into_iter().map(cached);
             match reader {
-                Reader::Browse(request, batch) => request.reply(batch, bodies),
-                Reader::Transfer(reply_to) => {
+                FetchWaiter::Browse(request, batch) => request.reply(batch, bodies),
+                FetchWaiter::Transfer(reply_to) => {
                     let records = bodies.map(|(seq, message)| {
                         let mut out = BytesMut::new();
                         message?.encode_into(&mut out);

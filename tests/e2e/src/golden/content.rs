@@ -169,9 +169,9 @@ fn includes(actual: &Value, expected: &Value) -> bool {
 
 /// Consumes and checks the messages of `write` and `extend`.
 ///
-/// With `check_marks`, a classic queue must also remember which messages it has never delivered,
+/// With `check_redelivered`, a classic queue must also remember which messages it has never delivered,
 /// which requires that every shutdown was clean.
-pub(super) fn verify_messages(cluster: &Cluster, check_marks: bool) {
+pub(super) fn verify_messages(cluster: &Cluster, check_redelivered: bool) {
     let written_at = cluster.api(0).get_json("global-parameters/written_at")["value"].as_u64();
     let may_have_expired = now_seconds() + 3600 > written_at.expect("timestamp") + TTL_SECONDS;
     for kind in KINDS {
@@ -186,7 +186,7 @@ pub(super) fn verify_messages(cluster: &Cluster, check_marks: bool) {
             returned.sort_by_key(Delivery::text);
             assert_eq!(message_ids(&returned), ["requeued", "unacked"], "{queue}");
             assert!(returned.iter().all(|message| message.redelivered), "{queue}");
-            if kind == "quorum" || (kind == "classic" && check_marks) {
+            if kind == "quorum" || (kind == "classic" && check_redelivered) {
                 assert!(fresh.iter().all(|message| !message.redelivered), "{queue}");
             }
             if kind == "quorum" {
