@@ -77,6 +77,11 @@ impl Transport for PeerTransport {
         group == METADATA_GROUP
     }
 
+    fn node_name(&self, node: NodeId) -> String {
+        let name = self.links().and_then(|links| links.peer_name(node));
+        name.map_or_else(|| node.to_string(), |name| name.to_string())
+    }
+
     fn has_capacity(&self, to: NodeId) -> bool {
         let Some(links) = self.links() else { return true };
         let mut context = Context::from_waker(Waker::noop());

@@ -213,6 +213,11 @@ impl Links {
         self.shared.remove(name);
     }
 
+    /// The name under which `node` is connected, or `None` if it is not connected.
+    pub fn peer_name(&self, node: NodeId) -> Option<Arc<str>> {
+        self.shared.peer_name(node)
+    }
+
     /// The state of all peers, sorted by name.
     pub fn peers(&self) -> Vec<PeerState> {
         self.shared.peers()

@@ -268,6 +268,10 @@ impl Shared {
         if existing == name { Ok(()) } else { Err(Arc::clone(existing)) }
     }
 
+    pub(crate) fn peer_name(&self, id: NodeId) -> Option<Arc<str>> {
+        self.names.lock().get(&id).cloned()
+    }
+
     pub(crate) fn unregister_name(&self, id: NodeId) {
         self.names.lock().remove(&id);
     }

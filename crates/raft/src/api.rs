@@ -184,6 +184,11 @@ pub trait Transport: Send + Sync + 'static {
         false
     }
 
+    /// Returns the name of `node` for log messages, or its ID if the name is unknown.
+    fn node_name(&self, node: NodeId) -> String {
+        node.to_string()
+    }
+
     /// Returns whether the send queue to `to` is short enough to accept more appends.
     fn has_capacity(&self, to: NodeId) -> bool;
 

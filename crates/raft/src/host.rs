@@ -484,7 +484,10 @@ impl Host {
         for bytes in messages.drain(..) {
             match Message::decode(bytes) {
                 Ok(message) => self.on_message(from, message),
-                Err(error) => tracing::error!(%from, %error, "dropping malformed Raft message"),
+                Err(error) => {
+                    let node = self.shared.transport.node_name(from);
+                    tracing::error!(%node, %error, "dropping malformed Raft message");
+                }
             }
         }
     }
@@ -554,7 +557,10 @@ impl Host {
     pub fn on_request(&self, from: NodeId, payload: Bytes, reply: ReplyCallback) {
         let request = match Request::decode(payload) {
             Ok(request) => request,
-            Err(error) => return tracing::error!(%from, %error, "rejecting malformed Raft request"),
+            Err(error) => {
+                let node = self.shared.transport.node_name(from);
+                return tracing::error!(%node, %error, "rejecting malformed Raft request");
+            }
         };
         let shared = Arc::clone(&self.shared);
         drop(Types::spawn(async move {

@@ -166,8 +166,9 @@ impl NetSnapshot<Types> for PeerClient {
             Select2::Second(Ok(vote)) => Ok(SnapshotResponse::new(vote)),
             // `Unreachable` makes openraft back off, which suits every cause.
             Select2::Second(Err(error)) => {
+                let node = self.route.transport.node_name(*to);
                 tracing::warn!(
-                    group = self.state_machine.display_name.as_str(), %to, %error,
+                    group = self.state_machine.display_name.as_str(), %node, %error,
                     "failed to send snapshot; retrying"
                 );
                 Err(StreamingError::Unreachable(Unreachable::new(&error)))
