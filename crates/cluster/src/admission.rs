@@ -95,12 +95,12 @@ fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), 
         return Err(Refusal::new(Reason::OtherCluster, detail));
     }
     if state.was_forgotten(peer.id) {
-        let detail = format!("node {} was forgotten", peer.id);
+        let detail = format!("node {} was forgotten", peer.name);
         return Err(Refusal::new(Reason::Removed, detail));
     }
     let Some(record) = state.node(peer.id) else { return Ok(()) };
     if record.lost {
-        let detail = format!("node {} was replaced by a new node with the same name", peer.id);
+        let detail = format!("node {} was replaced by a new node with the same name", peer.name);
         return Err(Refusal::new(Reason::Removed, detail));
     }
     if record.supersedes(peer.boot, &info.boot_nonces) {
@@ -110,7 +110,7 @@ fn admit(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Result<(), 
                 "recorded boot {} of node {} is older than the boot history in its data \
                  directory; if the refusing node has been offline since then, empty the refusing \
                  node's data directory",
-                record.boot, peer.id
+                record.boot, peer.name
             );
             return Err(Refusal::new(Reason::NotAdmitted, detail));
         }

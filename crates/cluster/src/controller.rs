@@ -168,7 +168,9 @@ impl ClusterController {
         });
         match updated {
             Ok(()) => *persisted = true,
-            Err(error) => tracing::error!(%error, "failed to record boot registration; retrying"),
+            Err(error) => {
+                tracing::error!(%error, "failed to update the identity file; retrying");
+            }
         }
     }
 

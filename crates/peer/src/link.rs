@@ -209,7 +209,7 @@ impl Link {
                 let detail = format!("boot {} is older than connected boot {}", new.boot, old.boot);
                 Refusal::new(Reason::StaleBoot, detail)
             } else if new.boot == old.boot && process.instance != existing.process.instance {
-                let detail = format!("node {} is connected from {}", new.id, old.address);
+                let detail = format!("node {} is connected from {}", new.name, old.address);
                 Refusal::new(Reason::DuplicateIdentity, detail)
             } else if process.is_same_process(&existing.process) && session < existing.session {
                 let current = existing.session;

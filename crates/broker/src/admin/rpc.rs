@@ -195,7 +195,10 @@ pub(super) async fn call<T: DeserializeOwned>(
     request: AdminRequest,
 ) -> Result<Result<T, String>, Refusal> {
     let response = send(node, to, request, OPERATION_TIMEOUT).await;
-    let response = response.ok_or_else(|| Refusal::unavailable("the node did not respond"))?;
+    let response = response.ok_or_else(|| {
+        let name = node.router.state().node_name(to);
+        Refusal::unavailable(format!("node {name} did not respond"))
+    })?;
     decode(&response).map_err(|error| Refusal::unavailable(error.to_string()))
 }
 

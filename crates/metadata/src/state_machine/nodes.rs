@@ -21,7 +21,7 @@ impl State {
         let PutNode { id, name, address, role, boot, boot_nonces, zone } = put;
         let id = NodeId(id);
         if self.was_forgotten(id) {
-            return Err(Refusal::not_allowed(format!("node {id} was forgotten")));
+            return Err(Refusal::not_allowed(format!("node '{name}' was forgotten")));
         }
         let number = match self.node(id).cloned() {
             Some(existing) if existing.lost => {
@@ -32,7 +32,7 @@ impl State {
             }
             Some(existing) if existing.supersedes(boot, &boot_nonces) => {
                 return Err(Refusal::not_allowed(format!(
-                    "boot {boot} of node {id} conflicts with registered boot {}; the data \
+                    "boot {boot} of node '{name}' conflicts with registered boot {}; the data \
                      directory is outdated or a copy",
                     existing.boot
                 )));
@@ -219,9 +219,7 @@ mod tests {
         assert_eq!(numbers, [(5, 2, 1), (7, 1, 2)]);
         let refusal = state.expect_refusal(put(7, "a", 1));
         assert!(
-            refusal
-                .text
-                .contains("boot 1 of node 0000000000000007 conflicts with registered boot 2"),
+            refusal.text.contains("boot 1 of node 'a' conflicts with registered boot 2"),
             "{refusal}"
         );
         state.apply(Command::ForgetNode { id: 5 }).unwrap();
@@ -238,10 +236,7 @@ mod tests {
         assert!(!state.was_forgotten(NodeId(5)));
         state.apply(Command::ForgetNode { id: 5 }).unwrap();
         assert!(state.was_forgotten(NodeId(5)) && !state.was_forgotten(NodeId(7)));
-        assert_eq!(
-            state.expect_refusal(put(5, "b", 2)).text,
-            "node 0000000000000005 was forgotten"
-        );
+        assert_eq!(state.expect_refusal(put(5, "b", 2)).text, "node 'b' was forgotten");
         state.apply(put(6, "b", 1)).unwrap();
     }
 
