@@ -106,7 +106,7 @@ impl fmt::Display for Action {
             Self::Promote { node } => write!(f, "promote the member on {node} to voter"),
             Self::Remove { node } => write!(f, "remove the member on {node}"),
             Self::Replace { lost, replacement } => {
-                write!(f, "replace the member {} of {lost} by {}", lost.id, replacement.id)
+                write!(f, "replace the member on {lost} with a new member on {replacement}")
             }
         }
     }

@@ -586,7 +586,9 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             .max_by_key(|member| (!in_maintenance(member.node), member.matched));
         let successor = successor.ok_or(MemberError::NotStable)?;
         let transfer = self.backend.transfer_leadership(view.queue.id, successor.node);
-        transfer.await.map_err(|error| MemberError::Failed(error.to_string()))
+        // Raft errors refer to nodes by ID.
+        let (id, name) = (successor.node.to_string(), state.node_name(successor.node));
+        transfer.await.map_err(|error| MemberError::Failed(error.to_string().replace(&id, &name)))
     }
 
     pub(crate) async fn commit_change(

@@ -135,7 +135,7 @@ fn follower_skips_and_unconfirmed_leader_retries() {
 #[test]
 fn wiped_member_is_replaced_without_auto_remove_or_target() {
     let world = wiped(observed(3, &[1, 2, 3]), 3, 30);
-    let step = "replace the member 0000000000000003 of n3 by 000000000000001e: \
+    let step = "replace the member on n3 with a new member on n3: \
                 the node lost the member's data";
     assert_eq!(next_step(&desired(0), &world).as_deref(), Some(step));
     let mut world = world;
