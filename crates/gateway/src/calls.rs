@@ -162,7 +162,11 @@ impl Gateway {
         let timeout = match arguments::integer(&consume.arguments, "x-consumer-timeout") {
             Some(timeout) if timeout > 0 => Some(Millis(timeout.unsigned_abs())),
             Some(_) => {
-                let text = "invalid x-consumer-timeout of a consumer: it must be above 0";
+                let text = format!(
+                    "invalid arg 'x-consumer-timeout' for queue '{}' in vhost '{}': must be \
+                     greater than 0",
+                    consume.queue, session.vhost
+                );
                 return Err(Error::precondition_failed(text));
             }
             None => None,

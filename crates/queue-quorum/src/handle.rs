@@ -221,7 +221,9 @@ impl ChannelHandler for NodeClusterHandle {
         responder: Responder,
     ) {
         if let (channel::BODY_FETCH, Ok(request)) = (channel, RecordRequest::decode(request)) {
-            self.replicas.serve_record(request, responder);
+            let label =
+                self.cluster.metadata_group.replica.metadata.state().queue_label(request.queue);
+            self.replicas.serve_record(request, label, responder);
         } else {
             tracing::warn!(node = %self.cluster.peer_name(from), channel, "rejecting unknown request");
         }
@@ -327,8 +329,10 @@ impl NodeClusterHandle {
             let queue = QueueId(message.get_u64_le());
             let leader = Leader { node: NodeId(message.get_u64_le()), term: message.get_u64_le() };
             if leader.node != from {
+                let (vhost, name) =
+                    self.cluster.metadata_group.replica.metadata.state().queue_label(queue);
                 tracing::warn!(
-                    node = %self.cluster.peer_name(from), %queue,
+                    node = %self.cluster.peer_name(from), %vhost, queue = %name,
                     "ignoring leader announcement that names a node other than the sender"
                 );
                 continue;

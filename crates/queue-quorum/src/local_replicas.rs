@@ -245,7 +245,12 @@ impl LocalReplicas {
     }
 
     /// Serves [`Self::restore`] on another node, whether or not the local replica runs.
-    pub(crate) fn serve_record(&self, request: RecordRequest, responder: Responder) {
+    pub(crate) fn serve_record(
+        &self,
+        request: RecordRequest,
+        (vhost, name): (Arc<str>, Arc<str>),
+        responder: Responder,
+    ) {
         let RecordRequest { queue, stream, record } = request;
         let this = self.clone();
         self.spawn_ordered(queue, async move {
@@ -261,7 +266,11 @@ impl LocalReplicas {
             match host.read_record(stream, position).await {
                 Ok(Some(payload)) => responder.send(encode_response(header, &payload)),
                 Ok(None) => responder.send(Bytes::new()),
-                Err(error) => tracing::warn!(%queue, %error, "failed to read a requested record"),
+                Err(error) => tracing::warn!(
+                    %vhost, queue = %name, %error,
+                    "failed to read a record for a forced shrink on another node; check this \
+                     node's disk"
+                ),
             }
         });
     }
