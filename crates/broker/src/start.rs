@@ -334,7 +334,7 @@ impl OpenedStorage {
         if self.identity.recovering {
             return Err(StartError(format!(
                 "metadata recovery in data_dir {} was interrupted; run `leveret \
-                 recover-metadata` again",
+                 recover-metadata --from-this-node` again",
                 self.config.data_dir.display()
             )));
         }

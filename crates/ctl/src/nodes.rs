@@ -129,7 +129,8 @@ fn join(cx: &mut CommandContext<'_>, directory: &Path, peer: &str) -> Result<()>
     };
     if !can_join(directory)? {
         let reason = format!(
-            "cannot join a cluster because {} already contains node data: reset it first",
+            "cannot join a cluster because {} already contains node data: run `leveretctl reset` \
+             on it first",
             directory.display()
         );
         return Err(CommandError::data(reason));

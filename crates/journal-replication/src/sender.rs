@@ -90,7 +90,7 @@ impl fmt::Display for LossReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Closed => f.write_str("the connection was closed"),
-            Self::Timeout => f.write_str("no acknowledgement within replica_timeout"),
+            Self::Timeout => f.write_str("no acknowledgement within journal.replica_timeout"),
             Self::ProtocolViolation => f.write_str("the backup sent an unexpected message"),
             Self::Unreadable => f.write_str("the initial sync failed to read local data"),
         }

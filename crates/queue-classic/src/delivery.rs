@@ -227,7 +227,7 @@ impl ClassicQueue {
             _ if attempts == 1 => return true,
             ReadError::Unavailable => {
                 "start the other node of the journal pair, or run `leveretctl journal \
-                 remove_backup` to give the message up"
+                 remove_backup JOURNAL` to discard the message"
             }
             _ if media_errors >= MAX_READ_ATTEMPTS => return false,
             _ => "check the disk for errors",

@@ -138,7 +138,8 @@ impl RestoreSources {
             let Some(response) = response.await else {
                 let name = self.cluster.peer_name(node);
                 return Err(io::Error::other(format!(
-                    "the request to node {name} failed; retry, or stop that node to give up its copy"
+                    "the request to node {name} failed; retry, or stop that node to continue \
+                     without its copy"
                 )));
             };
             // After the end of the local log, the logs of the other members can diverge.

@@ -86,7 +86,8 @@ pub(super) async fn join(
     } else if !is_only_voter {
         return Err(StartError(format!(
             "data_dir {} belongs to a cluster with other nodes; set cluster.secret, listeners.peer \
-             and cluster.peers, or run `leveret recover-metadata` if those nodes are lost",
+             and cluster.peers, or run `leveret recover-metadata --from-this-node` if those nodes \
+             are lost",
             config.data_dir.display()
         )));
     }

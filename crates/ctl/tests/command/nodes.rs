@@ -96,7 +96,7 @@ fn join_stores_seed_only_for_node_without_data() {
     journal_with_records(&journal, 1);
     let (exit, _, err, _) = join("a@10.0.0.1:25672");
     assert_eq!(exit, Exit::Data);
-    assert!(err.contains("reset it first"), "{err}");
+    assert!(err.contains("run `leveretctl reset` on it first"), "{err}");
 }
 
 #[test]

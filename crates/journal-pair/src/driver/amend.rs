@@ -36,7 +36,10 @@ pub enum AmendError {
     InUse(&'static str),
     #[error("the activation sequence is out of range")]
     InvalidSequence,
-    #[error("failed to merge the other copy: {0}; retry, or stop that node to give up its records")]
+    #[error(
+        "failed to merge the other copy: {0}; retry, or stop that node to continue without its \
+         records"
+    )]
     Merge(String),
     #[error("{0}")]
     Storage(String),
