@@ -1,5 +1,5 @@
-//! The file `journal-losses` in the data directory: one line for each loss of journal data that the
-//! node has continued without. The loss is reported until an operator deletes the file.
+//! The file `journal-losses` in the data directory: one line for each loss of journal data after
+//! which the node continued to run. The loss is reported until an operator deletes the file.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,7 @@ const FILE_NAME: &str = "journal-losses";
 /// Logs and durably records that `journal` has lost data. Blocks.
 ///
 /// # Errors
-/// If the file cannot be written. The loss must not be accepted then.
+/// If the file cannot be written. The caller must then not continue without the lost data.
 pub fn record(data_dir: &Path, journal: &Path, description: &str) -> io::Result<()> {
     let line = format!("journal {} has lost data: {description}", journal.display());
     tracing::error!("{line}; confirmed messages that have no copy on another node may be lost");

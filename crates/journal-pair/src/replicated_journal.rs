@@ -203,8 +203,10 @@ impl ReplicatedJournal {
         if is_throttled && state.gate == ConfirmGate::LocalOnly {
             return;
         }
-        if let Some(released) = state.confirms.release(self.deadline.is_valid(lease_clock::now())) {
-            self.confirmed.store(released.through, Ordering::Release);
+        if let Some(confirmable) =
+            state.confirms.take_confirmable(self.deadline.is_valid(lease_clock::now()))
+        {
+            self.confirmed.store(confirmable.through, Ordering::Release);
             self.inbox.wake();
         }
     }

@@ -107,7 +107,7 @@ impl ConfirmTracker {
 
     /// Takes the positions that may be confirmed now. Returns `None` unless `has_lease`, which
     /// means that the lease is currently valid or not required.
-    pub fn release(&mut self, has_lease: bool) -> Option<ConfirmRange> {
+    pub fn take_confirmable(&mut self, has_lease: bool) -> Option<ConfirmRange> {
         let through = match self.gate {
             ConfirmGate::Closed | ConfirmGate::Hold => return None,
             ConfirmGate::LocalOnly => self.durable,
@@ -143,7 +143,7 @@ mod tests {
 
     use super::*;
 
-    fn released(from: u64, through: u64) -> ConfirmRange {
+    fn range(from: u64, through: u64) -> ConfirmRange {
         ConfirmRange { from, through }
     }
 
@@ -154,23 +154,23 @@ mod tests {
         for position in 11..=15 {
             assert_eq!(confirms.append(), position);
         }
-        assert_eq!(confirms.release(true), None);
+        assert_eq!(confirms.take_confirmable(true), None);
         confirms.on_durable(12);
-        assert_eq!(confirms.release(false), None, "no lease");
-        assert_eq!(confirms.release(true), Some(released(11, 12)));
-        assert_eq!(confirms.release(true), None, "each position is released once");
+        assert_eq!(confirms.take_confirmable(false), None, "no lease");
+        assert_eq!(confirms.take_confirmable(true), Some(range(11, 12)));
+        assert_eq!(confirms.take_confirmable(true), None, "each position is returned once");
         confirms.set_gate(ConfirmGate::Hold);
         confirms.on_durable(15);
-        assert_eq!((confirms.release(true), confirms.unconfirmed()), (None, 3));
+        assert_eq!((confirms.take_confirmable(true), confirms.unconfirmed()), (None, 3));
         confirms.set_gate(ConfirmGate::Replicated);
-        assert_eq!(confirms.release(true), None);
+        assert_eq!(confirms.take_confirmable(true), None);
         confirms.on_acked(14);
-        assert_eq!(confirms.release(true), Some(released(13, 14)));
+        assert_eq!(confirms.take_confirmable(true), Some(range(13, 14)));
         // After the backup is lost, unacknowledged batches wait until the next activation sequence
         // is committed.
-        assert_eq!(confirms.release(true), None);
+        assert_eq!(confirms.take_confirmable(true), None);
         confirms.set_gate(ConfirmGate::LocalOnly);
-        assert_eq!(confirms.release(true), Some(released(15, 15)));
+        assert_eq!(confirms.take_confirmable(true), Some(range(15, 15)));
     }
 
     #[test]
@@ -181,9 +181,9 @@ mod tests {
         assert!(!confirms.is_acked(1));
         confirms.on_acked(1);
         assert!(confirms.is_acked(1));
-        assert_eq!(confirms.release(true), None);
+        assert_eq!(confirms.take_confirmable(true), None);
         confirms.on_durable(1);
-        assert_eq!(confirms.release(true), Some(released(1, 1)));
+        assert_eq!(confirms.take_confirmable(true), Some(range(1, 1)));
     }
 
     #[test]
@@ -195,14 +195,14 @@ mod tests {
         }
         confirms.on_durable(3);
         confirms.on_acked(1);
-        assert_eq!(confirms.release(true), Some(released(1, 1)));
+        assert_eq!(confirms.take_confirmable(true), Some(range(1, 1)));
         assert_eq!(confirms.set_gate(ConfirmGate::Closed), 2);
-        assert_eq!((confirms.unconfirmed(), confirms.release(true)), (0, None));
+        assert_eq!((confirms.unconfirmed(), confirms.take_confirmable(true)), (0, None));
         // Late updates for dropped batches confirm nothing after the gate reopens.
         confirms.on_durable(3);
         confirms.on_acked(3);
         confirms.set_gate(ConfirmGate::LocalOnly);
-        assert_eq!(confirms.release(true), None);
+        assert_eq!(confirms.take_confirmable(true), None);
     }
 
     proptest! {
@@ -246,8 +246,8 @@ mod tests {
                         };
                         let expected: Vec<u64> = pending.iter().copied().filter(is_confirmable).collect();
                         let actual: Vec<u64> = confirms
-                            .release(has_lease)
-                            .map(|released| (released.from..=released.through).collect())
+                            .take_confirmable(has_lease)
+                            .map(|range| (range.from..=range.through).collect())
                             .unwrap_or_default();
                         prop_assert_eq!(&actual, &expected);
                         for position in actual {

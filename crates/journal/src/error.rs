@@ -32,7 +32,7 @@ pub enum OpenError {
     #[error("journal {} cannot be written: {source}", dir.display())]
     ReadOnly { dir: PathBuf, source: io::Error },
     /// The path exists but does not contain a valid journal.
-    #[error("{} is not a journal: {reason}", dir.display())]
+    #[error("cannot open {} as a journal: {reason}", dir.display())]
     NotAJournal { dir: PathBuf, reason: String },
     /// Synced records may be missing; see [`crate::loss`].
     #[error("journal {} is incomplete: {}", dir.display(), loss::describe(losses))]

@@ -27,7 +27,8 @@ const MAX_READ_MESSAGES: usize = 512;
 const MAX_READ_BYTES: u64 = 1024 * 1024;
 
 const READ_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// After this many attempts, which take a minute, a media error counts as a bad sector.
+/// The number of media errors after which a message is dropped as unreadable, which takes at least
+/// a minute. Also the number of attempts between error logs.
 pub(super) const MAX_READ_ATTEMPTS: u32 = 240;
 
 impl ClassicQueue {
@@ -73,8 +74,8 @@ impl ClassicQueue {
         cx.outboxes.push(recipient.outbox, Event::Deliver(delivery));
     }
 
-    /// Strips `BCC` and, if the queue has a delivery limit, adds `x-delivery-count` to a
-    /// redelivery.
+    /// Strips `BCC`. Adds `x-delivery-count` if the queue has a delivery limit and the message has
+    /// had a failed delivery.
     fn prepare_for_delivery(&self, message: Message, delivery_count: u32) -> Message {
         let message = cc_bcc::strip_bcc(message);
         if delivery_count == 0 || self.state_machine.settings().delivery_limit.is_none() {
@@ -216,7 +217,7 @@ impl ClassicQueue {
         self.resume(cx);
     }
 
-    /// Arranges another attempt to read a message. Returns `false` if the message is lost.
+    /// Schedules another read of a message. Returns `false` if it is permanently unreadable.
     fn retry_read(&mut self, cx: &ShardContext, seq: Seq, error: &ReadError) -> bool {
         let previous = self.failed_read.filter(|(failed, ..)| *failed == seq);
         let (_, attempts, media_errors) = previous.unwrap_or((seq, 0, 0));

@@ -11,7 +11,7 @@
 //! The first member leads term 1 only if it is *still in the boot during which the group was
 //! recorded*, and so cannot have led before. A later boot must not lead, because an earlier boot
 //! may have replicated entries that never reached its own disk. A later boot, like any
-//! member without contact to the initial leader, treats term 1 as over.
+//! member that is not connected to the initial leader, treats term 1 as over.
 //!
 //! The bootstrap state need not be durable before use. A member whose journal has no records of the
 //! group bootstraps again: it cannot have voted or accepted an entry, because both are journaled
@@ -33,8 +33,8 @@ pub(crate) const INITIAL_TERM: u64 = 1;
 pub struct Bootstrap {
     /// The initial voters. Must be non-empty and identical, including order, on every member.
     pub members: Vec<NodeId>,
-    /// Whether the first member is this node or connected, and has not restarted since the group
-    /// was recorded.
+    /// Whether the first member can lead term 1: it is this node or a connected peer, and has not
+    /// restarted since the group was recorded.
     pub has_leader: bool,
 }
 

@@ -193,8 +193,8 @@ fn cluster_survives_rolling_and_full_restarts() {
     assert!(client.get(1, "q", true).unwrap().is_none());
 }
 
-/// The returning node missed its peers' recent boots and only knows one that they no longer
-/// remember.
+/// The returning node has an outdated boot on record for each peer. It must still admit them,
+/// because that boot is in their boot history.
 #[test]
 fn node_rejoins_after_missing_many_peer_restarts() {
     let mut cluster = ClusterBuilder::new().start();

@@ -11,7 +11,7 @@ use e2e::content::Properties;
 use e2e::{node, table};
 
 #[test]
-fn deeply_nested_values_are_rejected_by_a_cluster_that_then_restarts() {
+fn deeply_nested_json_is_rejected_and_does_not_prevent_restart() {
     let mut cluster = ClusterBuilder::new().start();
     for depth in 122..128 {
         let value = "[".repeat(depth) + &"]".repeat(depth);
@@ -73,7 +73,7 @@ fn oversized_consumer_arguments_and_expensive_routing_close_only_the_channel() {
 }
 
 #[test]
-fn silent_sockets_are_evicted_and_logged_in_clients_are_not() {
+fn only_unauthenticated_connections_are_evicted() {
     let node = node::NodeBuilder::new()
         .set("memory.limit", "64MiB")
         .set("handshake_timeout", "600s")

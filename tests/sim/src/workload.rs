@@ -153,7 +153,7 @@ impl Flow {
         self.sinks.iter().map(|sink| sink.oracle.borrow_mut())
     }
 
-    /// Fails while a confirmed message has not been consumed from each queue.
+    /// Fails if any queue has a confirmed message that has not been consumed.
     pub(crate) fn check_drained(&self) -> Result<()> {
         for Sink { queue, oracle, .. } in &self.sinks {
             let missing = &oracle.borrow().outstanding;
@@ -224,7 +224,7 @@ pub(crate) async fn repeat(
     }
 }
 
-/// Checks that the successor of a single active consumer gets the returned messages first. This
+/// Checks that the successor of a single active consumer gets the requeued messages first. This
 /// holds only without faults, because an unreachable consumer keeps its messages for a while.
 pub(crate) async fn check_single_active_consumer(operator: &Operator) -> Result<()> {
     operator
@@ -245,7 +245,7 @@ pub(crate) async fn check_single_active_consumer(operator: &Operator) -> Result<
     }
     drop(active);
     for number in 0..3 {
-        assert_eq!(successor.next_delivery().await?.body, [number], "the successor's order");
+        assert_eq!(successor.next_delivery().await?.body, [number], "delivered out of order");
     }
     operator.apply("DELETE", "queues/%2F/ordered", Value::Null).await;
     Ok(())
@@ -285,7 +285,7 @@ pub(crate) async fn revoke_access(operator: &Operator, node: usize, queue: &str)
     let mut client = Client::connect(admin, &user).await?;
     assert!(client.consume(queue, 0).await.is_err(), "{user} subscribed after its revocation");
     trace::count("revocations");
-    // A node that is cut off keeps the rights it last knew, and cancels consumers asynchronously.
+    // A partitioned node keeps using the old permissions. Nodes cancel consumers asynchronously.
     while http::get(node, &permissions).await?["read"] != "" {
         sleep(Duration::from_millis(500)).await;
     }

@@ -10,7 +10,8 @@ use model::time::Millis;
 use super::Session;
 use crate::channel::{AckDeadline, Channel};
 
-/// Deadlines of settled deliveries that a channel may keep, beyond one for each unsettled delivery.
+/// Deadlines are pruned when they exceed twice the number left by the last pruning, plus this
+/// margin.
 const MAX_STALE_DEADLINES: usize = 64;
 
 impl Session {

@@ -2,8 +2,9 @@
 
 use super::{Phase, Session};
 
-/// Interval of heartbeats to a blocked connection, whatever was negotiated. Its socket is not
-/// read, and a FIN may be stuck behind unread data, so only a failed write reveals a disconnect.
+/// Initial interval of the heartbeats that probe a blocked connection, regardless of the negotiated
+/// interval. Its socket is not read, and a FIN may be stuck behind unread data, so only a failed
+/// write reveals a disconnect.
 const MIN_PROBE_INTERVAL_MS: u64 = 2_000;
 /// The interval grows to this during a long alarm.
 const MAX_PROBE_INTERVAL_MS: u64 = 30_000;

@@ -5,7 +5,8 @@
 //! dropped when the queues are restored. The next start repeats an interrupted move.
 //!
 //! A running queue must not be moved, so a node that may have proposed a move starts no queue until
-//! it knows the outcome. Registering a boot settles the proposals of earlier boots.
+//! it knows the outcome. Once this boot is recorded in the metadata, a move that an earlier boot
+//! proposed has either been applied or never will be.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -30,7 +31,8 @@ const MARKER_FILE: &str = "moving-queues";
 const MAJORITY_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Returns the index of the last entry that moves queues, or the end of an unreadable log.
+/// Returns the index of the last entry that moves queues. If the log cannot be replayed, returns
+/// its last index, because any entry may be a move.
 pub(super) fn find_last_move(opened: &OpenedStorage, log: &RecoveredLog) -> Option<u64> {
     let log = OfflineLog::new(METADATA_GROUP.stream(), log.clone()).ok()?;
     let mut last = None;
@@ -96,7 +98,9 @@ pub(super) async fn run_with_peers(
     run(opened, metadata).await
 }
 
-/// Must run after this boot has been registered, and before any queue starts.
+/// Copies the selected queues into their named journals and commits each move to the metadata.
+///
+/// Must run after this boot has been recorded in the metadata, and before any queue starts.
 pub(super) async fn run(
     opened: &OpenedStorage,
     metadata: &MetadataStore,
@@ -151,7 +155,7 @@ pub(super) async fn run(
     }
     let marker = config.data_dir.join(MARKER_FILE);
     if disk::current().exists(&marker) {
-        // From here on, `find_last_move` finds the move.
+        // Sync the metadata log first, so that `find_last_move` finds the move after a crash.
         let written = opened.journal.submit(Vec::new());
         opened.journal.request_sync();
         metadata.wait_durable(written).await;

@@ -294,7 +294,7 @@ fn inspect_and_verify_reject_empty_directory() {
     for command in ["inspect", "verify"] {
         let (exit, out, err, _) = run_ctl(&["journal", command, path], &[]);
         assert_eq!((exit, out.as_str()), (Exit::Data, ""));
-        assert!(err.contains("is not a journal: it is empty"), "{err}");
+        assert!(err.contains("as a journal: it is empty"), "{err}");
     }
 }
 

@@ -383,8 +383,8 @@ impl Pair {
                 }
             }
             10 => {
-                if let Some(released) = self.confirms.release(true) {
-                    self.confirmed.extend(released.from..=released.through);
+                if let Some(confirmable) = self.confirms.take_confirmable(true) {
+                    self.confirmed.extend(confirmable.from..=confirmable.through);
                 }
             }
             _ => {}

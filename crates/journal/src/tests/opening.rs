@@ -43,13 +43,13 @@ fn unrelated_directory_is_rejected_unchanged() {
         disk.create(&dir.join("holiday.jpg")).unwrap();
         let error = open_error(disk, options(dir));
         let expected = format!(
-            "{} is not a journal: it contains holiday.jpg but no JOURNAL file",
+            "cannot open {} as a journal: it contains holiday.jpg but no JOURNAL file",
             dir.display()
         );
         assert_eq!(error.to_string(), expected);
         assert_eq!(disk.list(dir).unwrap(), ["holiday.jpg"]);
         let error = open_error(disk, options(&dir.join("holiday.jpg")));
-        assert!(error.to_string().ends_with("is not a journal: it is a file"), "{error}");
+        assert!(error.to_string().ends_with("as a journal: it is a file"), "{error}");
         let error = inspect(&**disk, dir, false).unwrap_err();
         assert_eq!(error.to_string(), expected);
     });
@@ -72,7 +72,7 @@ fn older_format_is_rejected() {
     assert_eq!(error.to_string(), expected);
     file.write_at(&[1], 20).unwrap();
     let error = open_error(&disk, options(dir));
-    assert_eq!(error.to_string(), "/journal is not a journal: JOURNAL is damaged");
+    assert_eq!(error.to_string(), "cannot open /journal as a journal: JOURNAL is damaged");
 }
 
 #[test]
@@ -110,7 +110,7 @@ fn foreign_segment_is_rejected() {
     let file = disk.create(Path::new("/a/00000009.seg")).unwrap();
     file.write_at(&bytes, 0).unwrap();
     let error = open_error(&disk, options(Path::new("/a")));
-    let expected = "/a is not a journal: 00000009.seg belongs to another journal";
+    let expected = "cannot open /a as a journal: 00000009.seg belongs to another journal";
     assert_eq!(error.to_string(), expected);
 }
 

@@ -119,7 +119,8 @@ async fn remove_members<N: AdminApi>(
 
 /// Grows queues to `count` members, preferring the nodes with the fewest members.
 ///
-/// `vhost_pattern`, `queue_pattern` and `strategy` select the queues.
+/// `vhost_pattern`, `queue_pattern` and `strategy` select the queues. `count` is capped at the
+/// number of running nodes.
 #[utoipa::path(post, path = "/queues/quorum/replicas/grow")]
 async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     validate_membership(&cx)?;

@@ -1,5 +1,5 @@
-//! Minimal reference model of the original design (RabbitMQ PR 8218). Shares no code with the
-//! planner.
+//! Minimal reference model of RabbitMQ's continuous membership reconciliation (PR 8218). Shares no
+//! code with the planner.
 
 /// A queue in a cluster.
 #[derive(Debug, Clone)]
