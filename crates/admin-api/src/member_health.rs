@@ -133,6 +133,12 @@ impl ClusterHealth {
         self.groups.get(&Some(queue))?.get(&node)?.impairment()
     }
 
+    /// Whether `node` is a voter of `queue` that did not respond or whose replica has stopped.
+    pub fn is_down(&self, queue: QueueId, node: NodeId) -> bool {
+        let voters = self.groups.get(&Some(queue));
+        voters.and_then(|voters| voters.get(&node)) == Some(&MemberHealth::Down)
+    }
+
     /// Whether `node` runs a voter of `group` and the other ready voters are not a majority.
     pub fn is_critical(&self, group: Option<QueueId>, node: NodeId) -> bool {
         let Some(voters) = self.groups.get(&group) else { return false };
@@ -191,6 +197,18 @@ mod tests {
         assert!(health.has_lagging_voter());
         health.update(&sample(20_000, 15_000, 15_000));
         assert!(!health.has_lagging_voter() && !health.is_critical(None, NodeId(1)));
+    }
+
+    #[test]
+    fn stopped_replica_on_a_running_node_is_down() {
+        let mut nodes = sample(100, 100, 100);
+        for replica in nodes.values_mut().flat_map(|progress| &mut progress.replicas) {
+            replica.queue = Some(7);
+        }
+        nodes.entry(NodeId(3)).or_default().replicas.clear();
+        let mut health = ClusterHealth::default();
+        health.update(&nodes);
+        assert!((1..=4).filter(|node| health.is_down(QueueId(7), NodeId(*node))).eq([3]));
     }
 
     #[test]

@@ -69,8 +69,9 @@ pub(super) async fn plan(node: &Node, queue: QueueId) -> Result<PlanReport, Stri
     let (mut plan, names) = (plan?, report::node_names(node));
     // Only the report changes: these members recover without being replaced.
     for member in plan.members.iter_mut().filter(|member| member.state == "voter") {
-        let id = names.find(&qualified_node_name(&member.node));
-        if let Some(impairment) = id.and_then(|id| health.impairment(queue, id)) {
+        let Some(id) = names.find(&qualified_node_name(&member.node)) else { continue };
+        member.running &= !health.is_down(queue, id);
+        if let Some(impairment) = health.impairment(queue, id) {
             impairment.clone_into(&mut member.state);
         }
     }
