@@ -42,7 +42,7 @@ pub fn system_time_ms() -> u64 {
 
 /// A monotonic clock that gradually converges on the system clock.
 #[derive(Debug)]
-struct SlewingClock {
+pub struct SlewingClock {
     /// Unix time in milliseconds that corresponds to an elapsed time of zero. Adjusted by slewing.
     origin: u64,
     /// Elapsed time at the last correction.
@@ -50,13 +50,14 @@ struct SlewingClock {
 }
 
 impl SlewingClock {
-    fn new(system: u64) -> Self {
+    /// Starts at the `system` time, in milliseconds since the Unix epoch.
+    pub fn new(system: u64) -> Self {
         Self { origin: system, last_slew_ms: 0 }
     }
 
     /// Slews towards the `system` time and returns the reading `elapsed` milliseconds after
     /// startup.
-    fn advance(&mut self, elapsed: u64, system: u64) -> u64 {
+    pub fn advance(&mut self, elapsed: u64, system: u64) -> u64 {
         let steps = elapsed.saturating_sub(self.last_slew_ms) / SLEW_INTERVAL_MS;
         if steps > 0 {
             self.last_slew_ms += steps * SLEW_INTERVAL_MS;

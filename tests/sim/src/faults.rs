@@ -170,9 +170,11 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
         Fault::ConnectionReset if !network().has_peer_link(node) => return false,
         Fault::ConnectionReset => reset_peer_links(node),
         Fault::ClockJump => {
-            // A running node ignores steps of the system clock, so they take effect at a restart.
-            host.kill().await;
             host.clock_skew.set(rand::random_range(-20_000..20_000));
+            // A running node slews towards the new time, whereas a restart adopts it at once.
+            if one_in(2) {
+                host.kill().await;
+            }
         }
         Fault::FullDisk => {
             let refused_writes = disk.refused_writes();

@@ -18,6 +18,7 @@ use broker::run::{Signals, run_node};
 use futures_util::future::LocalBoxFuture;
 use journal::sim::SimDisk;
 use model::time::{Millis, Timestamp};
+use runtime::clock::SlewingClock;
 use runtime::disk::Disk;
 use runtime::env::{Connecting, Env, Task};
 use runtime::net::TcpListener;
@@ -90,12 +91,13 @@ pub(crate) struct Host {
     pub(crate) blocking_calls: Cell<u64>,
     /// The probability that a task is preempted before it is polled.
     pub(crate) stall_rate: Cell<f64>,
-    /// How far the wall clock is ahead of world time, in milliseconds.
+    /// How far the system clock is ahead of world time, in milliseconds.
     pub(crate) clock_skew: Cell<i64>,
     /// Notified when the node logs a line.
     pub(crate) logged: Notify,
     /// A world time and the matching reading of the process's clock.
     clock: Cell<(u64, Instant)>,
+    wall_clock: RefCell<SlewingClock>,
     signals: RefCell<Signals>,
     process: RefCell<Option<Process<ExitCode>>>,
 }
@@ -115,6 +117,7 @@ impl Host {
             clock_skew: Cell::new(0),
             logged: Notify::new(),
             clock: Cell::new((0, Instant::now())),
+            wall_clock: RefCell::new(SlewingClock::new(START_TIME)),
             signals: RefCell::default(),
             process: RefCell::default(),
         }
@@ -124,6 +127,8 @@ impl Host {
     pub(crate) fn start(&self, config: Config) {
         assert!(self.process.borrow().is_none(), "node {} is already running", self.name);
         tracing::info!("starting node {}", self.name);
+        let origin = START_TIME.strict_add_signed(self.clock_skew.get());
+        self.wall_clock.replace(SlewingClock::new(origin));
         self.signals.take();
         let signals = self.signals.borrow().clone();
         let main = run_node(config, ConfigSources::default(), &store::SimPlatform, signals);
@@ -194,7 +199,9 @@ impl Env for Host {
     }
 
     fn wall_clock(&self) -> Timestamp {
-        Timestamp((START_TIME + self.now().0).strict_add_signed(self.clock_skew.get()))
+        let elapsed = self.now().0;
+        let system = (START_TIME + elapsed).strict_add_signed(self.clock_skew.get());
+        Timestamp(self.wall_clock.borrow_mut().advance(elapsed, system))
     }
 
     fn disk(&self) -> Arc<dyn Disk> {
