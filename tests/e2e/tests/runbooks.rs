@@ -72,8 +72,13 @@ fn grown_cluster_survives_its_first_node() {
         let mut cluster = start_single(ClusterBuilder::new());
         let loads = start_load(&cluster, 100);
         runbook.target(&cluster, 0);
-        runbook.set("JOURNAL", "j");
+        cluster.channel(0).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+        fill(&cluster, 0, "q", 10);
+        runbook.set("NODE", "n0");
+        runbook.set("JOURNAL", "moved");
+        runbook.set("PATTERN", "^q$");
         runbook.set("NEW_NODE", "n1");
+        runbook.run("Select the classic queues");
         cluster.node(0).set("cluster.secret", SECRET);
         cluster.node(0).restart();
         runbook.run("Open the peer port");
@@ -81,8 +86,12 @@ fn grown_cluster_survives_its_first_node() {
         cluster.start(2);
         assert!(runbook.run("Start the new nodes").contains("leveret@n2"));
         runbook.run("Replicate the quorum queues");
-        runbook.run("Give each journal a backup");
+        for journal in ["moved", "j"] {
+            runbook.set("JOURNAL", journal);
+            runbook.run("Give each journal a backup");
+        }
         assert_survives_loss(&mut cluster, 0, loads);
+        assert_ten_messages(&cluster, 2);
     });
 }
 
