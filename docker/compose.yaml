@@ -1,4 +1,4 @@
-# A standalone node with a data volume.
+# A single node with a data volume.
 # LEVERET_PASSWORD=… docker compose -f docker/compose.yaml up
 services:
   leveret:

@@ -6,10 +6,10 @@
 //!
 //! Shutdown stops the components in reverse order.
 
-mod clustered;
 mod integrity;
 pub(crate) mod join_file;
 mod local_metadata;
+mod metadata_group;
 mod move_queues;
 pub(crate) mod recover;
 pub(crate) mod reincarnate;
@@ -222,7 +222,7 @@ pub(crate) async fn start_node(
         OpenedStorage::open(config, config_file, platform, true)?.ensure_startable()?;
     let local = local_metadata::load(&mut opened).await?;
     let delivery_marks = read_delivery_marks(&*local.kv, &opened.identity);
-    let components = clustered::join(&opened, local).await?;
+    let components = metadata_group::join(&opened, local).await?;
     opened.launch(components, delivery_marks).await
 }
 

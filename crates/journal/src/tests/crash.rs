@@ -446,7 +446,7 @@ fn durable_records_survive_crashes_on_small_disk() {
 
 fn run_all(seeds: u64, segments: impl Fn(u64) -> Option<u64> + std::panic::RefUnwindSafe) {
     let seeds = std::env::var("SEEDS").map_or(seeds, |seeds| seeds.parse().unwrap());
-    let boots = std::env::var("LIVES").map_or(4, |boots| boots.parse().unwrap());
+    let boots = std::env::var("BOOTS").map_or(4, |boots| boots.parse().unwrap());
     let first = std::env::var("SEED").map_or(0, |seed| seed.parse().unwrap());
     let mut total = Coverage::default();
     for seed in first..first + seeds {
