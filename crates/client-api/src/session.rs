@@ -25,9 +25,9 @@ pub trait ClientSession: Send {
     /// Flushes buffered work. Called after the requests of one socket read have been submitted.
     fn end_of_batch(&mut self);
 
-    /// Waits until the changes reported by the replies since the last call are durable, so that the
-    /// replies may be sent. Waiting once per batch, rather than in each [`ClientSession::call`],
-    /// lets pipelined declarations share one disk sync.
+    /// Waits until the changes reported by this batch's replies are durable, so that the replies
+    /// may be sent. Waiting once per batch, rather than in each [`ClientSession::call`], lets
+    /// pipelined declarations share one disk sync.
     fn wait_until_durable(&mut self) -> impl Future<Output = ()> + Send {
         async {}
     }

@@ -18,7 +18,8 @@ use model::id::NodeId;
 
 /// The cluster connectivity that a journal driver needs.
 pub trait PairTransport: fmt::Debug + Send + Sync + 'static {
-    /// Sends a frame, in order. Returns `false` if neither this frame nor later frames can be sent.
+    /// Sends or queues a frame, preserving order. Returns `false` if the node is disconnected or
+    /// the frame is too large.
     fn send(&self, to: NodeId, frame: Bytes) -> bool;
 
     /// Whether a node is connected.

@@ -27,7 +27,8 @@ pub struct JournalMember {
     pub name: String,
     /// `None` if the node did not report a copy.
     pub copy: Option<JournalCopy>,
-    /// The classification of the copy against the register, if both are known.
+    /// The classification of the copy against the register, if both are known. A copy with a
+    /// damaged state file is always blocked.
     pub class: Option<CopyClass>,
 }
 
@@ -146,7 +147,7 @@ impl<'s> JournalInfo<'s> {
         }
     }
 
-    /// A one-line status for operators, with the action to take.
+    /// A one-line status for operators. If the journal is down, it includes the action to take.
     pub fn summary(&self) -> String {
         let names = |predicate: &dyn Fn(&JournalMember) -> bool| {
             let members = self.members.iter().filter(|member| predicate(member));

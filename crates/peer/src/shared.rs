@@ -27,7 +27,7 @@ pub(crate) struct Shared {
     pub(crate) max_queue_bytes: usize,
     pub(crate) tls: Option<Tls>,
     handler: OnceLock<Arc<dyn Handler>>,
-    /// The outbound outbox of each peer that is up.
+    /// The outbox for sending to each connected peer.
     routes: RwLock<BTreeMap<NodeId, Arc<Outbox>>>,
     /// The name under which each node is connected.
     names: Mutex<BTreeMap<NodeId, Arc<str>>>,

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 /// How long to wait for a condition before the test fails.
 ///
-/// Generous, because the suite may share two cores with a compiler. It does not slow down passing
+/// The value is high so that tests pass on a heavily loaded machine. It does not slow down passing
 /// tests.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 

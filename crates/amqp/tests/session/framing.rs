@@ -180,7 +180,7 @@ fn bodies_are_reassembled_from_any_split() {
             bytes.extend(frame(FrameKind::Body, 1, &body[offset..offset + chunk]));
             offset += chunk;
         }
-        // Feed the input at once, byte by byte, and split in two at each offset.
+        // Feed the input at once, byte by byte, and split in two at each offset below 80.
         let mut read_sizes = vec![vec![bytes.len()], vec![1; bytes.len()]];
         read_sizes.extend(
             (1..bytes.len().min(80)).map(|read_size| vec![read_size, bytes.len() - read_size]),

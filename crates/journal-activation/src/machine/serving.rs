@@ -9,7 +9,8 @@ use crate::output::Output;
 use crate::register::FencingToken;
 
 impl ActivationMachine {
-    /// Accepts at most one replica at a time.
+    /// Accepts at most one replica at a time. `preferred` means that the registering node is the
+    /// primary, and therefore the target of a failback.
     pub(super) fn on_registration(&mut self, preferred: bool, out: &mut Vec<Output>) {
         match self.phase {
             Phase::Active { token, mode: ActiveMode::Unreplicated } => {
@@ -63,11 +64,11 @@ impl ActivationMachine {
         }
     }
 
-    /// Yields to the in-sync replica.
+    /// Stops serving, so that the in-sync replica can take over.
     ///
     /// No switchover message is sent: closing needs the disk, so the lease may expire long before
-    /// it completes. If the disk recovers sooner, this node must not compete for the lock it
-    /// releases, since it would always win.
+    /// the journal is closed. If the disk recovers sooner, this node releases the lock and waits
+    /// for the replica, because an immediate retry would always acquire the lock first.
     pub(super) fn on_disk_stalled(&mut self, out: &mut Vec<Output>) {
         if let Phase::Active { token, mode: ActiveMode::Replicated { .. } } = self.phase {
             out.push(Output::Report(Diagnostic::DiskStalled));

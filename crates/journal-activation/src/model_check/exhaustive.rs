@@ -15,7 +15,7 @@ pub(super) const SMALL_BOUNDS: Bounds = Bounds {
     power_loss: false,
     stale_reads: false,
     delayed_commands: false,
-    stops: false,
+    stops_and_disk_faults: false,
     register_losses: 0,
     forces: 0,
     wipes: 0,
@@ -37,8 +37,13 @@ fn safe_with_crashes() {
 
 #[test]
 fn safe_with_power_loss_pauses_stale_reads_and_stops() {
-    let bounds =
-        Bounds { power_loss: true, pauses: 1, stale_reads: true, stops: true, ..SMALL_BOUNDS };
+    let bounds = Bounds {
+        power_loss: true,
+        pauses: 1,
+        stale_reads: true,
+        stops_and_disk_faults: true,
+        ..SMALL_BOUNDS
+    };
     check("power loss, pause, stale reads, stops", bounds, 811_870);
 }
 
@@ -84,7 +89,7 @@ fn safe_with_large_bounds() {
         pauses: 1,
         stale_reads: true,
         delayed_commands: true,
-        stops: true,
+        stops_and_disk_faults: true,
         ..SMALL_BOUNDS
     };
     for (name, bounds, min_states) in [
@@ -107,7 +112,12 @@ fn activation_is_always_reachable() {
     for (name, bounds) in [
         (
             "power loss, stops",
-            Bounds { power_loss: true, stops: true, max_sequence: 4, ..SMALL_BOUNDS },
+            Bounds {
+                power_loss: true,
+                stops_and_disk_faults: true,
+                max_sequence: 4,
+                ..SMALL_BOUNDS
+            },
         ),
         (
             "late commands",

@@ -19,7 +19,7 @@ pub(super) const MAX_BOUNDS: Bounds = Bounds {
     power_loss: true,
     stale_reads: true,
     delayed_commands: true,
-    stops: true,
+    stops_and_disk_faults: true,
     register_losses: u8::MAX,
     forces: u8::MAX,
     wipes: 0,

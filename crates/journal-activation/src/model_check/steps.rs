@@ -39,8 +39,9 @@ pub(super) enum Step {
     DeliverResponse(usize),
     /// The pending request times out.
     Unavailable(usize),
-    /// The register applies a superseded compare-and-set.
+    /// The register applies a compare-and-set whose sender no longer waits for the result.
     ApplyDelayed,
+    /// The lease expires on a running node, as after a long process pause.
     ExpireLease(usize),
     NotifyLeaseExpiry(usize),
     ExpireLock,
@@ -123,13 +124,13 @@ impl World {
             if bounds.power_loss && (node.unsynced != 0 || node.file_unsynced.is_some()) {
                 out.push(Step::PowerLoss(index));
             }
-            if node.pending_write.is_some() && bounds.stops {
+            if node.pending_write.is_some() && bounds.stops_and_disk_faults {
                 out.push(Step::FailWrite(index));
             }
-            if bounds.stops {
+            if bounds.stops_and_disk_faults {
                 out.push(Step::Stop(index));
             }
-            if bounds.stops
+            if bounds.stops_and_disk_faults
                 && matches!(
                     machine.phase(),
                     Phase::Active { mode: ActiveMode::Replicated { .. }, .. }
@@ -602,7 +603,8 @@ impl World {
             Output::DropReplica | Output::SendSwitchover => self.break_active_end(index),
             Output::Disconnect => self.break_replica_end(index),
             Output::CreateRegister => unreachable!("the model has only paired journals"),
-            // Responses and timers are modelled as separate steps.
+            // These outputs do not change the model's state. Responses and timers are separate
+            // steps.
             Output::Load
             | Output::SetGate(_)
             | Output::Serve

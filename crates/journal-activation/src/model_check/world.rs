@@ -31,7 +31,7 @@ pub(super) struct Bounds {
     /// Register responses may be lost, and commands may be applied late.
     pub(super) delayed_commands: bool,
     /// Enables clean stops, switchovers, disk stalls and failed writes.
-    pub(super) stops: bool,
+    pub(super) stops_and_disk_faults: bool,
     pub(super) register_losses: u8,
     /// Maximum number of operator-forced values.
     pub(super) forces: u8,

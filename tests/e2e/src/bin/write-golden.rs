@@ -30,5 +30,5 @@ fn main() {
         let entry = entry.expect("read entry");
         fs::copy(entry.path(), release.join(entry.file_name())).expect("copy archive");
     }
-    eprintln!("wrote tests/golden/{version}; the commit that adds it is the release");
+    eprintln!("wrote tests/golden/{version}; commit it together with the version change");
 }

@@ -16,7 +16,7 @@ use crate::{Measurement, format_mib};
 const WINDOW: usize = 1000;
 
 pub(crate) fn measure(gib: usize) -> Measurement {
-    // The bound is defined for the default segment size.
+    // The default segment size.
     let segment_size: u64 = 32 << 20;
     let node = NodeBuilder::new().set("journal.segment_size", "32MiB").start();
     let total = gib << 20;
@@ -51,7 +51,7 @@ pub(crate) fn measure(gib: usize) -> Measurement {
                     client.flush().expect("flush");
                 }
             }
-            client.sync(1).expect("sync after the last ack");
+            client.sync(1).expect("wait until the last ack is processed");
         });
         let mut publisher = ConnectOptions::new(address).connect().expect("connect");
         publisher.open_channel(1).expect("open channel");
@@ -72,6 +72,7 @@ pub(crate) fn measure(gib: usize) -> Measurement {
     let peak = peak.into_inner();
     // Live data: the unacknowledged message and the messages in flight.
     let live_bytes = (2 * WINDOW as u64 + 2000) * 1100;
+    // The limit documented for `journal.segment_size`.
     let bound = 3 * live_bytes + 6 * segment_size;
     let remaining = holder.inspect_queue(1, "q").expect("inspect queue").messages;
     Measurement {

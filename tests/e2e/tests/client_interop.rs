@@ -279,10 +279,10 @@ fn lapin_consumer_extensions() {
 }
 
 #[test]
-fn pika_tour() {
+fn pika_protocol_extensions() {
     let python = e2e::node::python();
     let broker = Broker::start();
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/tour.py");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../python/interop.py");
     let output = Command::new(python)
         .arg(script)
         .arg(broker.amqp.ip().to_string())

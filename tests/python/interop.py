@@ -1,6 +1,6 @@
 """Exercises AMQP 0.9.1 and its extensions with pika.
 
-    tour.py HOST PORT VHOST leveret|other
+    interop.py HOST PORT VHOST leveret|other
 
 Each step is a function. The script stops at the first failure.
 """
