@@ -307,14 +307,18 @@ impl<'a> ReportCursor<'a> {
     fn advance_to(&mut self, queue: QueueId) -> QueueEntry<'a> {
         QueueEntry {
             node: self.node,
-            hosted: seek(&mut self.queues, queue, |report| report.id),
-            leaderless: seek(&mut self.leaderless, queue, |report| report.id),
-            replica: seek(&mut self.members, queue, |report| report.queue),
+            hosted: advance_to_queue(&mut self.queues, queue, |report| report.id),
+            leaderless: advance_to_queue(&mut self.leaderless, queue, |report| report.id),
+            replica: advance_to_queue(&mut self.members, queue, |report| report.queue),
         }
     }
 }
 
-fn seek<'a, T>(rest: &mut &'a [T], queue: QueueId, id: fn(&T) -> QueueId) -> Option<&'a T> {
+fn advance_to_queue<'a, T>(
+    rest: &mut &'a [T],
+    queue: QueueId,
+    id: fn(&T) -> QueueId,
+) -> Option<&'a T> {
     while let Some((first, others)) = rest.split_first() {
         if id(first) > queue {
             return None;

@@ -37,7 +37,7 @@ use journal::recovery::Recovery;
 use journal_pair::active::PairContext;
 use journal_pair::registry::PairRegistry;
 use metadata::state::State;
-use metadata::store::{AUXILIARY_TAG, KvStore};
+use metadata::store::{CALLER_KEY_PREFIX, KvStore};
 use model::id::{QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
@@ -82,7 +82,7 @@ const MIN_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Store key under which a clean shutdown records its boot nonce and how far each queue has
 /// delivered.
-const DELIVERY_MARKS_KEY: &[u8] = &[AUXILIARY_TAG, b'm'];
+const DELIVERY_MARKS_KEY: &[u8] = &[CALLER_KEY_PREFIX, b'm'];
 
 /// A startup failure, described in one sentence for the operator.
 #[derive(Debug, thiserror::Error)]

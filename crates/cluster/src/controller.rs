@@ -78,7 +78,7 @@ impl ClusterController {
     }
 
     /// Elects this node, which must be the only voter, and waits until its boot is registered.
-    pub async fn lead_alone(&self) -> Result<(), GroupError> {
+    pub async fn elect_sole_voter(&self) -> Result<(), GroupError> {
         // The supervisor may have held the election already.
         if !self.cluster.is_metadata_leader() {
             self.cluster.host.campaign(METADATA_GROUP).await?;
@@ -227,8 +227,9 @@ impl ClusterController {
         self.remove_abandoned_learners().await;
         let state = self.metadata.state();
         let nodes = state.nodes().filter(|node| !node.lost);
-        self.cluster
-            .start_grace_for_unseen(nodes.map(|node| NodeBoot { node: node.id, boot: node.boot }));
+        self.cluster.start_grace_for_unconnected_nodes(
+            nodes.map(|node| NodeBoot { node: node.id, boot: node.boot }),
+        );
         let boots = boots_to_clean_up(&state, &mut self.cluster.ended_boots.lock());
         for NodeBoot { node, boot } in boots {
             let command = Command::BootEnded { id: node.0, boot };

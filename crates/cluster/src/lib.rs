@@ -442,7 +442,10 @@ impl Cluster {
 
     /// Starts a grace period for nodes that have not connected since this node booted. `boots`
     /// yields the last recorded boot of each node.
-    pub(crate) fn start_grace_for_unseen(self: &Arc<Self>, boots: impl Iterator<Item = NodeBoot>) {
+    pub(crate) fn start_grace_for_unconnected_nodes(
+        self: &Arc<Self>,
+        boots: impl Iterator<Item = NodeBoot>,
+    ) {
         for boot in boots {
             let is_tracked = boot.node == self.local.node
                 || self.peers.lock().contains_key(&boot.node)

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use metadata::outcome::Outcome;
 use metadata::state::State;
-use metadata::store::{self, AUXILIARY_TAG, KvStore, StoreError, WriteOp, dump};
+use metadata::store::{self, CALLER_KEY_PREFIX, KvStore, StoreError, WriteOp, dump};
 use model::id::NodeId;
 use model::sequencing::{DedupTable, NodeBoot};
 use raft::offline::LogEnd;
@@ -24,8 +24,8 @@ use raft::offline::LogEnd;
 use crate::metadata_store::ApplyError;
 
 pub(crate) const VERSION: u8 = 1;
-const OWNER_KEY: &[u8] = &[AUXILIARY_TAG, b'o'];
-const POSITION_PREFIX: &[u8] = &[AUXILIARY_TAG, b'p'];
+const OWNER_KEY: &[u8] = &[CALLER_KEY_PREFIX, b'o'];
+const POSITION_PREFIX: &[u8] = &[CALLER_KEY_PREFIX, b'p'];
 
 /// The result of applying a prefix of the metadata log.
 #[derive(Debug, Clone)]

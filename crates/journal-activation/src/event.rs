@@ -69,7 +69,7 @@ pub enum Event {
     /// Active side: a node requests to become the replica.
     Registration {
         /// Whether the requester is the journal's primary.
-        preferred: bool,
+        is_primary: bool,
     },
     /// Active side: all existing data has been sent; only new operations follow.
     CopySent,

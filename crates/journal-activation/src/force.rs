@@ -33,7 +33,7 @@ pub enum ForceRisk {
         confirmed: ActivationSequence,
     },
     /// The copy may be served now, but not afterwards.
-    Displaced(usize),
+    BecomesIneligible(usize),
     /// The copy's sequence is above the forced value.
     Newer(usize, ActivationSequence),
     /// The copy could not be inspected and may be newer than the others.
@@ -77,7 +77,7 @@ impl ForcedSequence {
             let is_candidate = self.classify(local).may_serve();
             has_candidate |= is_candidate;
             if !is_candidate && classify(local, before).may_serve() {
-                risks.push(ForceRisk::Displaced(index));
+                risks.push(ForceRisk::BecomesIneligible(index));
             }
             if let CopyState::Valid(sequence) | CopyState::Marked(_, Some(sequence)) = local.record.state
                 && sequence > self.to
@@ -145,7 +145,10 @@ mod tests {
         // Rolling back an open claim loses no data. A copy that already persisted the claimed
         // sequence was a candidate and becomes blocked.
         assert_eq!(risks(Some(-6), 5, &[copy_at(5), copy_at(5)]), []);
-        assert_eq!(risks(Some(-6), 5, &[copy_at(5), copy_at(6)]), [ForceRisk::Displaced(1)]);
+        assert_eq!(
+            risks(Some(-6), 5, &[copy_at(5), copy_at(6)]),
+            [ForceRisk::BecomesIneligible(1)]
+        );
     }
 
     #[test]
@@ -153,7 +156,7 @@ mod tests {
         let rollback = ForceRisk::Rollback { confirmed: sequence(6) };
         let newer = ForceRisk::Newer(1, sequence(6));
         let older_wins = risks(Some(6), 5, &[copy_at(5), copy_at(6)]);
-        assert_eq!(older_wins, [rollback, ForceRisk::Displaced(1), newer]);
+        assert_eq!(older_wins, [rollback, ForceRisk::BecomesIneligible(1), newer]);
         // The main use case: the newest copy is unavailable.
         assert_eq!(
             risks(Some(6), 5, &[copy_at(5), copy_at(None)]),
@@ -161,7 +164,7 @@ mod tests {
         );
         assert_eq!(risks(None, 5, &[copy_at(5), copy_at(6)]), [newer]);
         // A copy ahead of the register has diverged from the in-sync copies.
-        assert_eq!(risks(Some(5), 6, &[copy_at(5), copy_at(6)]), [ForceRisk::Displaced(0)]);
+        assert_eq!(risks(Some(5), 6, &[copy_at(5), copy_at(6)]), [ForceRisk::BecomesIneligible(0)]);
         assert_eq!(
             risks(None, 4, &[copy_at(3), Some(copy(CopyState::Syncing))]),
             [ForceRisk::NoCandidate]

@@ -150,16 +150,16 @@ pub enum IncrementReason {
     Pairing,
 }
 
-/// The replication state of an active node. `preferred` means that the replica is the primary.
+/// The replication state of an active node. `is_primary` means that the replica is the primary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ActiveMode {
     /// No replica is attached.
     Unreplicated,
     /// The initial sync is running. The replica cannot take over yet.
-    Syncing { preferred: bool },
+    Syncing { is_primary: bool },
     /// The end of the initial sync was sent but not acknowledged. The replica may already be able
     /// to take over.
-    MaybeInSync { preferred: bool },
+    MaybeInSync { is_primary: bool },
     /// The replica is in sync and can take over. With `failback`, this node switches over once the
     /// replica is announced as the backup.
     Replicated { failback: bool },
@@ -260,7 +260,7 @@ impl ActivationMachine {
             Event::LoadFailed => self.on_load_failed(BlockReason::Unloadable, out),
             Event::DiskFull => self.on_load_failed(BlockReason::DiskFull, out),
             Event::Closed => self.on_closed(out),
-            Event::Registration { preferred } => self.on_registration(preferred, out),
+            Event::Registration { is_primary } => self.on_registration(is_primary, out),
             Event::CopySent => self.on_copy_sent(out),
             Event::ReplicaInSync => self.on_replica_in_sync(out),
             Event::ReplicaLost => self.on_replica_lost(out),

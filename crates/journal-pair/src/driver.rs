@@ -70,7 +70,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(50);
 const REGISTRATION_TIMEOUT: Millis = Millis(2000);
 
 /// How long the active node must be silent before a free lock makes the backup take over.
-const TAKEOVER_SILENCE: Millis = Millis(500);
+const TAKEOVER_SILENCE_TIMEOUT: Millis = Millis(500);
 
 /// How long registrations are refused after a read error during initial sync.
 const READ_RETRY_DELAY: Millis = Millis(10_000);
@@ -561,7 +561,7 @@ impl Driver {
         // travels in the priority lane and can overtake both the batches and `Stopping`.
         if *self.machine.phase() == Phase::Passive(PassivePhase::InSync)
             && !self.timers.contains_key(&Timer::Takeover)
-            && self.last_received_at.0 + TAKEOVER_SILENCE.0 <= now.0
+            && self.last_received_at.0 + TAKEOVER_SILENCE_TIMEOUT.0 <= now.0
             && self.lock_client.is_released()
         {
             self.step(Event::ActiveLost);
@@ -626,8 +626,8 @@ impl Driver {
             self.with_replicated(ReplicatedJournal::on_closed);
         }
         self.pending_registration = Some(session);
-        let preferred = self.entry().is_some_and(|entry| entry.node == session.peer);
-        self.step(Event::Registration { preferred });
+        let is_primary = self.entry().is_some_and(|entry| entry.node == session.peer);
+        self.step(Event::Registration { is_primary });
     }
 
     fn on_replication_event(&mut self, session: PairSession, event: ReplicationEvent) {

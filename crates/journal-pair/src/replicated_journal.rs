@@ -602,7 +602,7 @@ mod tests {
     fn chunk_reads_are_bounded_by_bytes() {
         for (length, expected) in [(16 << 20, 1), (400 << 10, 2), (100, 200)] {
             let records: Vec<_> = (1..=200).map(|seq| (Seq(seq), record_meta(length))).collect();
-            assert_eq!(reader::count_fitting(&records), expected);
+            assert_eq!(reader::records_in_next_chunk(&records), expected);
         }
     }
 

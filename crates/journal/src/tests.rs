@@ -6,7 +6,7 @@ mod disk_full;
 mod faults;
 mod golden;
 mod losses;
-mod opening;
+mod open_errors;
 mod scrub;
 mod support;
 mod threads;

@@ -44,9 +44,9 @@ use crate::release_batch::ReleaseBatch;
 use crate::scrub::Scrubber;
 use crate::segment_worker::{Job, JobResult};
 use crate::stats::Stats;
-use crate::writer::current::{CurrentSegment, ResumedSegment};
+use crate::writer::current_segment::{CurrentSegment, ResumedSegment};
 
-pub(crate) mod current;
+pub(crate) mod current_segment;
 pub(crate) mod reclaim;
 
 /// Size limit of one write, unless a single record is larger.

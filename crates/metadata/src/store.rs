@@ -14,7 +14,7 @@ pub(crate) mod record;
 
 /// Longer keys that start with this byte are left to the caller: [`load()`] ignores them and
 /// [`save_all`] deletes them.
-pub const AUXILIARY_TAG: u8 = record::APPLIED;
+pub const CALLER_KEY_PREFIX: u8 = record::APPLIED;
 
 /// A failure to read, write or decode stored metadata.
 #[derive(Debug, thiserror::Error)]

@@ -200,7 +200,7 @@ impl Link {
         session: u64,
     ) -> Result<(), Refusal> {
         let new = &process.identity;
-        for existing in self.halves() {
+        for existing in self.half_links() {
             let old = &existing.process.identity;
             let refusal = if old.id != new.id {
                 let detail = format!("{:?} belongs to node {}", new.name, old.id);
@@ -337,7 +337,7 @@ impl Link {
             }
             self.ping_at = now;
         }
-        if self.halves().any(|half| half.last_received + self.silence_timeout <= now) {
+        if self.half_links().any(|half| half.last_received + self.silence_timeout <= now) {
             self.close_all(effects);
             if let DialState::Scheduled(_) = self.dial {
                 self.dial_later(now);
@@ -433,7 +433,7 @@ impl Link {
     fn schedule_wakeup(&mut self, now: Instant) {
         let mut wake = now + self.silence_timeout;
         let mut consider = |at: Instant| wake = wake.min(at);
-        for half in self.halves() {
+        for half in self.half_links() {
             consider(self.ping_at.max(now));
             consider(half.last_received + self.silence_timeout);
         }
@@ -459,7 +459,7 @@ impl Link {
         assert!(self.outbound.is_none() || matches!(self.dial, DialState::Scheduled(_)));
     }
 
-    fn halves(&self) -> impl Iterator<Item = &HalfLink> {
+    fn half_links(&self) -> impl Iterator<Item = &HalfLink> {
         self.outbound.iter().chain(&self.inbound)
     }
 

@@ -396,7 +396,7 @@ impl Queue {
             self.discard(message, reason, effects);
             return Reply::Enqueued;
         }
-        let burst_consumer = self.absorb_burst(now, &message, effects);
+        let burst_consumer = self.assign_burst(now, &message, effects);
         if self.settings.overflow != Overflow::DropHead
             && new.restored.is_none()
             && self.exceeds_limits(Some(&message))

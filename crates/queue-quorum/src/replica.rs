@@ -234,7 +234,7 @@ impl Replica {
             leader.dead_letters.push(seq, reason);
         }
         self.last_leader_term = Some(term);
-        leader.clock_offset = self.machine.ahead_of(now);
+        leader.clock_offset = self.machine.time_ahead_of(now);
         self.leader = Some(leader);
     }
 
@@ -360,7 +360,7 @@ impl Replica {
         let size: usize = leader.pending_batches.iter().map(Bytes::len).sum();
         let mut entry =
             BytesMut::with_capacity(command::ENTRY_HEADER_LEN + size.min(TARGET_ENTRY_BYTES) + 64);
-        leader.clock_offset = leader.clock_offset.max(self.machine.ahead_of(now));
+        leader.clock_offset = leader.clock_offset.max(self.machine.time_ahead_of(now));
         command::begin_entry(&mut entry, self.machine.version(), now + leader.clock_offset);
         if !leader.internal_commands.is_empty() {
             command::write_batch(&mut entry, LEADER_SENDER, 0, leader.internal_commands.iter());

@@ -165,7 +165,7 @@ impl QueueStateMachine {
     }
 
     /// How far the state machine's time is ahead of `now`.
-    pub(crate) fn ahead_of(&self, now: Timestamp) -> Millis {
+    pub(crate) fn time_ahead_of(&self, now: Timestamp) -> Millis {
         Millis(self.timestamp.0.saturating_sub(now.0))
     }
 

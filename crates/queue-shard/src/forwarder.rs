@@ -279,7 +279,10 @@ impl Forwarder {
                     Ok(routed) => routed,
                     Err(SendBlocked::Throttled) => return,
                     Err(SendBlocked::MissingBody) => {
-                        add_missing(&mut self.missing_bodies, self.lanes[&target].upcoming());
+                        add_missing(
+                            &mut self.missing_bodies,
+                            self.lanes[&target].letters_to_prefetch(),
+                        );
                         break;
                     }
                 };
@@ -299,7 +302,7 @@ impl Forwarder {
         {
             match self.route(cx, source, letter, &mut pass) {
                 // Blocking publishers does not stop this kind of growth.
-                Ok(Some(routed)) if routed.amplifies && cx.cluster.has_alarm() => {
+                Ok(Some(routed)) if routed.multiplies_dead_letter && cx.cluster.has_alarm() => {
                     return self.warn_pending(cx, source, "a resource alarm is in effect");
                 }
                 Ok(routed) => {

@@ -42,7 +42,7 @@ const MAX_PROBE_GROUPS: usize = 512;
 const MAX_CONCURRENT_ELECTIONS: usize = 64;
 /// Timeouts for the first probe response and for each subsequent response.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(300);
+const NEXT_PROBE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long an election may occupy a concurrency slot.
 const ELECTION_SLOT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a catch-up may occupy a concurrency slot.
@@ -60,12 +60,12 @@ const MAX_BATCH_DELAY: Duration = Duration::from_millis(50);
 #[derive(Debug, Default)]
 pub(crate) struct Wakeup {
     notify: Notify,
-    suspects: Mutex<Suspects>,
+    to_probe: Mutex<GroupsToProbe>,
 }
 
 /// Groups that may have no leader.
 #[derive(Debug, Default)]
-struct Suspects {
+struct GroupsToProbe {
     all: bool,
     groups: BTreeSet<GroupId>,
 }
@@ -73,19 +73,19 @@ struct Suspects {
 impl Wakeup {
     /// Schedules a leader check of every group.
     pub(crate) fn check_all(&self) {
-        self.suspects.lock().all = true;
+        self.to_probe.lock().all = true;
         self.notify.notify_one();
     }
 
     /// Schedules a leader check of `group`.
     pub(crate) fn check_group(&self, group: GroupId) {
-        self.suspects.lock().groups.insert(group);
+        self.to_probe.lock().groups.insert(group);
         self.notify.notify_one();
     }
 
     /// Takes the groups to check; `None` means all groups.
     fn take(&self) -> Option<BTreeSet<GroupId>> {
-        let Suspects { all, groups } = std::mem::take(&mut *self.suspects.lock());
+        let GroupsToProbe { all, groups } = std::mem::take(&mut *self.to_probe.lock());
         (!all).then_some(groups)
     }
 }
@@ -122,7 +122,7 @@ pub(crate) async fn run(shared: Weak<HostShared>, wakeup: Arc<Wakeup>) {
     let (mut leaderless, mut next) = (BTreeSet::new(), BTreeSet::new());
     loop {
         if Types::timeout(FULL_SCAN_INTERVAL, wakeup.notify.notified()).await.is_err() {
-            wakeup.suspects.lock().all = true;
+            wakeup.to_probe.lock().all = true;
         }
         loop {
             let started_at = Types::now();
@@ -131,17 +131,17 @@ pub(crate) async fn run(shared: Weak<HostShared>, wakeup: Arc<Wakeup>) {
                 if shared.is_closed() {
                     return;
                 }
-                let suspects = wakeup.take();
-                if suspects.is_none() {
+                let to_probe = wakeup.take();
+                if to_probe.is_none() {
                     leaderless.clear();
                     next.clear();
                 }
-                let suspects = suspects.map(|mut suspects| {
+                let to_probe = to_probe.map(|mut to_probe| {
                     let others = if next.is_empty() { &mut leaderless } else { &mut next };
-                    suspects.append(others);
-                    suspects
+                    to_probe.append(others);
+                    to_probe
                 });
-                run_round(&shared, suspects).await
+                run_round(&shared, to_probe).await
             };
             let elapsed = started_at.elapsed();
             leaderless.append(&mut probed);
@@ -172,10 +172,10 @@ struct RoundOutcome {
     remaining: BTreeSet<GroupId>,
 }
 
-/// Probes the leaderless groups among `suspects` (all groups if `None`), most recently used first.
-async fn run_round(shared: &Arc<HostShared>, suspects: Option<BTreeSet<GroupId>>) -> RoundOutcome {
-    let mut leaderless: Vec<Arc<Group>> = match suspects {
-        Some(suspects) => suspects.into_iter().filter_map(|id| shared.group(id)).collect(),
+/// Probes the leaderless groups among `to_probe` (all groups if `None`), most recently used first.
+async fn run_round(shared: &Arc<HostShared>, to_probe: Option<BTreeSet<GroupId>>) -> RoundOutcome {
+    let mut leaderless: Vec<Arc<Group>> = match to_probe {
+        Some(to_probe) => to_probe.into_iter().filter_map(|id| shared.group(id)).collect(),
         None => shared.all_groups(),
     };
     let without_quorum: Vec<Arc<Group>> =
@@ -282,7 +282,7 @@ async fn probe_voters(
         for (index, reply) in probed.into_iter().zip(replies) {
             all_replies[index].push((node, reply));
         }
-        timeout = STRAGGLER_TIMEOUT;
+        timeout = NEXT_PROBE_RESPONSE_TIMEOUT;
     }
     all_replies
 }

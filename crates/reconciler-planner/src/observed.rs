@@ -34,7 +34,7 @@ pub enum Leadership {
     /// The local node is the confirmed leader.
     Local,
     /// The local node is not the leader. Contains the leader, if known.
-    Elsewhere(Option<NodeId>),
+    NotLeader(Option<NodeId>),
     /// The leadership check timed out.
     Unconfirmed,
 }

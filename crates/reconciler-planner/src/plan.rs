@@ -85,7 +85,7 @@ impl<'p> Planner<'p> {
         }
         match observed.leadership {
             Leadership::Local => {}
-            Leadership::Elsewhere(leader) => {
+            Leadership::NotLeader(leader) => {
                 let leader = leader.map(|leader| observed.label(leader));
                 return Err(SkipReason::NotLeader { leader });
             }

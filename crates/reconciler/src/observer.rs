@@ -123,7 +123,7 @@ impl Observer {
             local_id: backend.local_id(),
             leadership: match status.role {
                 Role::Leader { .. } => Leadership::Local,
-                Role::Follower { leader, .. } => Leadership::Elsewhere(leader),
+                Role::Follower { leader, .. } => Leadership::NotLeader(leader),
             },
             nodes: nodes.into(),
             unstarted: unstarted.map(|member| member.node).collect(),

@@ -23,7 +23,7 @@ const LAYERS: &[&[&str]] = &[
 const FRONT_ENDS: &[&str] = &["amqp", "management"];
 
 /// Libraries that only one crate may use.
-const CONFINED: &[(&str, &str)] = &[("rocksdb", "broker"), ("openraft", "raft")];
+const SINGLE_CRATE_LIBRARIES: &[(&str, &str)] = &[("rocksdb", "broker"), ("openraft", "raft")];
 
 /// Crates that contain only state machines and data types, and use `clippy-pure.toml`.
 const PURE: &[&str] = &[
@@ -71,7 +71,9 @@ fn crates_depend_only_on_lower_layers() {
         for used in dependencies(&name) {
             if layer(&used) >= layer(&name)
                 || (FRONT_ENDS.contains(&name.as_str()) && layer(&used) > layer("client-api"))
-                || CONFINED.iter().any(|(library, owner)| used == *library && name != *owner)
+                || SINGLE_CRATE_LIBRARIES
+                    .iter()
+                    .any(|(library, owner)| used == *library && name != *owner)
             {
                 findings.push(format!("{name} must not depend on {used}"));
             }

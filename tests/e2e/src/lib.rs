@@ -23,7 +23,7 @@ pub mod load;
 pub mod node;
 pub mod pair;
 pub mod proxy;
-pub mod replicated;
+pub mod recovery_fixture;
 pub mod runbook;
 pub mod wait;
 pub mod workload;

@@ -206,7 +206,7 @@ impl CrashTest {
             self.check_queue(queue, &publishers, consumed, &recovered);
             // Publish a barrier: its confirm shows that these settlements are durable, so the
             // messages must not reappear.
-            client.sync(1).expect("sync channel");
+            client.round_trip(1).expect("sync channel");
             client.publish_to_queue(1, &queue_name(queue), "barrier").expect("publish");
         }
         client.collect_confirms(1, QUEUES).expect("publisher confirms");
@@ -434,7 +434,7 @@ fn consume(address: SocketAddr, queue: usize, mut rng: Rng) -> ConsumerHistory {
                     history.acked.insert(*key, None);
                     client.ack(1, *tag, false)?;
                 }
-                client.sync(1)?;
+                client.round_trip(1)?;
                 let now = Instant::now();
                 for (key, _) in batch.drain(..) {
                     history.acked.insert(key, Some(now));

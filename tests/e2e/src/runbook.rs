@@ -7,7 +7,7 @@ use std::process::Command;
 use crate::cluster::{Cluster, node_name};
 use crate::node;
 use crate::pair::SYNC_TIMEOUT;
-use crate::replicated::QUORUM_QUEUES;
+use crate::recovery_fixture::QUORUM_QUEUES;
 use crate::wait::until_ok_within;
 
 pub const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/runbooks");

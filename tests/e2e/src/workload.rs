@@ -519,11 +519,11 @@ fn consume_session(spec: &WorkloadSpec, shared: &Shared, client: &mut Client) ->
             unflushed_acks = 0;
         }
         if idle && shared.drained.load(Ordering::Relaxed) {
-            return client.sync(1);
+            return client.round_trip(1);
         }
         // Check that the node is still responsive.
         if idle && last_activity.elapsed() > spec.timeout.min(Duration::from_secs(2)) {
-            client.sync(1)?;
+            client.round_trip(1)?;
             last_activity = Instant::now();
         }
     }

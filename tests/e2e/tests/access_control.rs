@@ -55,7 +55,7 @@ fn cleared_permissions_apply_to_open_channels_and_transactions() {
     assert_eq!(api.delete("permissions/%2F/tenant").status, 204);
     assert_eq!(client.await_failure(3).reply().unwrap().0, 403);
     client.publish_to_queue(1, "q", "refused").unwrap();
-    assert_eq!(reply_code(client.sync(1)), 403);
+    assert_eq!(reply_code(client.round_trip(1)), 403);
     assert_eq!(reply_code(client.tx_commit(2)), 403);
     client.open_channel(4).unwrap();
     assert_eq!(reply_code(client.delete_queue(4, "q")), 403);

@@ -110,7 +110,7 @@ fn unknown_frame_type_is_501() {
 fn method_on_a_channel_that_is_not_open_is_504() {
     let broker = Broker::start();
     let mut client = broker.connect();
-    assert_connection_error(client.sync(7), 504, "CHANNEL_ERROR - expected 'channel.open'");
+    assert_connection_error(client.round_trip(7), 504, "CHANNEL_ERROR - expected 'channel.open'");
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn bad_table_is_502() {
         let failure = client.await_failure(0);
         assert_malformed_input_error(&broker, &failure, &[501, 502]);
     }
-    broker.channel().sync(1).unwrap();
+    broker.channel().round_trip(1).unwrap();
 }
 
 #[test]
@@ -350,7 +350,7 @@ fn stalled_handshake_times_out() {
     let mut client = broker.channel();
     let mut probe = Client::connect_raw(broker.amqp).unwrap();
     assert_eq!(probe.read_bytes(1), Err(ClientError::Disconnected));
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
 }
 
 #[test]
@@ -446,7 +446,7 @@ fn startup_fails_if_data_directory_is_in_use() {
     assert!(log.contains(&directory.display().to_string()), "{log}");
     assert!(log.contains("in use") || log.contains("lock"), "{log}");
     // The first node is unaffected, and releases the directory when it stops.
-    broker.channel().sync(1).unwrap();
+    broker.channel().round_trip(1).unwrap();
     broker.node().restart();
 }
 

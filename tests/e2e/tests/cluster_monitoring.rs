@@ -227,7 +227,7 @@ fn peek_works_through_any_node_without_side_effects() {
         peek(1, 1)["payload"].clone()
     });
     client.reject(1, unacked[1].tag, true).unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     until_equal("the requeued message is at the head", &json!("1"), || {
         peek(1, 1)["payload"].clone()
     });

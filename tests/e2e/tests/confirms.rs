@@ -22,7 +22,7 @@ fn multiple_ack_never_covers_a_nack() {
         client.publish_to_queue(1, "b", "m").unwrap();
     }
     let confirms = client.collect_confirms(1, pairs * 2).unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert_eq!(client.pending_methods(1), [], "no publish may be confirmed twice");
     assert_eq!(confirms.duplicates, [] as [u64; 0]);
     if broker.is_leveret() {
@@ -80,7 +80,7 @@ fn publishes_are_confirmed_during_queue_deletion() {
         }
     }
     client.await_confirms(1, &mut confirms, total).unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     client.take_confirms(1, &mut confirms);
     assert_eq!(confirms.duplicates, [] as [u64; 0]);
     assert_eq!(confirms.results.len(), total);
@@ -117,7 +117,7 @@ fn reject_publish_nacks_and_does_not_count_as_confirm() {
     // Without confirms, the message is dropped silently.
     client.open_channel(2).unwrap();
     client.publish_to_queue(2, "full", "m").unwrap();
-    client.sync(2).unwrap();
+    client.round_trip(2).unwrap();
     assert_eq!(client.inspect_queue(1, "full").unwrap().messages, kept);
 }
 
@@ -184,7 +184,7 @@ fn transactions_defer_publishes_and_acks_until_commit() {
     client.tx_select(2).unwrap();
     client.publish_to_queue(2, "q", "1").unwrap();
     client.publish_to_queue(2, "q", "2").unwrap();
-    client.sync(2).unwrap();
+    client.round_trip(2).unwrap();
     assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 0);
     client.tx_commit(2).unwrap();
     assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 2);
@@ -210,5 +210,5 @@ fn immediate_flag_is_540() {
     client
         .publish_with(1, "", "q", e2e::client::basic::IMMEDIATE, &Properties::default(), b"m")
         .unwrap();
-    assert_connection_error(client.sync(1), 540, "NOT_IMPLEMENTED - immediate=true");
+    assert_connection_error(client.round_trip(1), 540, "NOT_IMPLEMENTED - immediate=true");
 }

@@ -16,7 +16,7 @@ fn fill(client: &mut Client, queue: &str, total: usize) {
     for n in 0..total {
         client.publish_to_queue(1, queue, n.to_string()).unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     until_equal("all messages are enqueued", &(total as u32), || {
         client.inspect_queue(1, queue).unwrap().messages
     });
@@ -35,9 +35,9 @@ fn single_active_consumer_fails_over() {
     for n in 0..5 {
         publisher.publish_to_queue(1, "q", n.to_string()).unwrap();
     }
-    publisher.sync(1).unwrap();
+    publisher.round_trip(1).unwrap();
     assert_eq!(first.await_deliveries(1, 5).unwrap().len(), 5);
-    second.sync(1).unwrap();
+    second.round_trip(1).unwrap();
     assert_eq!(second.pending_methods(1), [], "only one consumer is active");
     // `basic.get` is refused or, as with classic queues in RabbitMQ 4.3, finds no message.
     match publisher.get(1, "q", true) {
@@ -47,7 +47,7 @@ fn single_active_consumer_fails_over() {
     }
     first.stream().shutdown(std::net::Shutdown::Both).unwrap();
     publisher.publish_to_queue(1, "q", "5").unwrap();
-    publisher.sync(1).unwrap();
+    publisher.round_trip(1).unwrap();
     let deliveries = second.await_deliveries(1, 6).unwrap();
     let texts: Vec<_> = deliveries.iter().map(Delivery::text).collect();
     assert_eq!(texts, ["0", "1", "2", "3", "4", "5"]);
@@ -75,7 +75,7 @@ fn round_robin_is_fair() {
                     *seen += 1;
                     consumer.ack(1, message.tag, false).unwrap();
                 }
-                consumer.sync(1).unwrap();
+                consumer.round_trip(1).unwrap();
             }
         }
     }
@@ -104,7 +104,7 @@ fn higher_priority_consumers_are_served_first() {
     assert_eq!(texts(consumers[0].await_deliveries(1, 2).unwrap()), ["8", "9"]);
     // A free prefetch slot of the highest-priority consumer is used first.
     consumers[2].ack(1, 1, false).unwrap();
-    consumers[2].sync(1).unwrap();
+    consumers[2].round_trip(1).unwrap();
     client.publish_to_queue(1, "q", "10").unwrap();
     client.flush().unwrap();
     assert_eq!(consumers[2].await_delivery(1).unwrap().text(), "10");
@@ -141,7 +141,7 @@ fn requeue_preserves_order() {
     for index in [4, 1, 3] {
         client.nack(2, unacked[index].tag, false, true).unwrap();
     }
-    client.sync(2).unwrap();
+    client.round_trip(2).unwrap();
     client.close_channel(2).unwrap();
     let all = client.drain_queue(1, "q").unwrap();
     let texts: Vec<_> = all.iter().map(Delivery::text).collect();
@@ -164,7 +164,7 @@ fn channel_prefetch_can_be_lowered() {
     client.consume(1, "q", "a").unwrap();
     client.consume(1, "q", "b").unwrap();
     let unacked = client.await_deliveries(1, 10).unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert_eq!(
         client.inspect_queue(1, "q").unwrap().messages,
         10,
@@ -174,7 +174,7 @@ fn channel_prefetch_can_be_lowered() {
     for message in &unacked[..7] {
         client.ack(1, message.tag, false).unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 10, "still at the limit");
     assert_eq!(client.take_delivery(1), None);
     client.ack(1, unacked[7].tag, false).unwrap();
@@ -304,7 +304,7 @@ fn direct_reply_to_routes_replies_to_requester() {
     client.open_channel(1).unwrap();
     client.publish(1, "", "requests", &request, "m").unwrap();
     assert_channel_error(
-        client.sync(1),
+        client.round_trip(1),
         406,
         "PRECONDITION_FAILED - fast reply consumer does not exist",
     );
@@ -327,7 +327,7 @@ fn direct_reply_to_routes_replies_to_requester() {
     assert!(address.starts_with("amq.rabbitmq.reply-to."), "{address}");
     let reply_properties = Properties { correlation_id: Some("7".into()), ..Properties::default() };
     server.publish_with(1, "", &address, MANDATORY, &reply_properties, b"answer").unwrap();
-    server.sync(1).unwrap();
+    server.round_trip(1).unwrap();
     assert_eq!(server.pending_methods(1), [], "the reply must not be returned");
     let reply = client.await_delivery(1).unwrap();
     assert_eq!((reply.text().as_str(), reply.consumer.as_str()), ("answer", "me"));
@@ -349,12 +349,12 @@ fn direct_reply_to_routes_replies_to_requester() {
         // RabbitMQ 4.3.6 drops them silently, even if they are mandatory.
         until("the reply is returned", || {
             server.publish_with(1, "", &address, MANDATORY, &reply_properties, b"late").unwrap();
-            server.sync(1).unwrap();
+            server.round_trip(1).unwrap();
             server.take_event(1, |event| event.id == (60, 50)).is_some()
         });
     }
     server.publish(1, "", &address, &reply_properties, "dropped").unwrap();
-    server.sync(1).unwrap();
+    server.round_trip(1).unwrap();
     let missing = server.declare_queue(1, &address, PASSIVE, &table! {}).unwrap_err();
     assert_eq!(missing.reply().map(|(code, _)| code), Some(404));
 }
@@ -509,7 +509,7 @@ fn no_ack_consumer_receives_all_messages_in_order() {
             for n in 0..total {
                 publisher.publish(1, "", "q", &properties, n.to_string()).unwrap();
             }
-            publisher.sync(1).unwrap();
+            publisher.round_trip(1).unwrap();
         });
         for n in 0..total {
             assert_eq!(consumer.await_delivery(1).unwrap().text(), n.to_string());

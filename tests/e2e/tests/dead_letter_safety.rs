@@ -38,7 +38,7 @@ fn publish(cluster: &Cluster, node: usize, queue: &str) {
 fn reject(client: &mut Client, queue: &str, requeue: bool) {
     let message = client.await_get_unacked(1, queue);
     client.reject(1, message.tag, requeue).unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
 }
 
 fn await_pending(cluster: &Cluster, node: usize, queue: &str, count: u64) {

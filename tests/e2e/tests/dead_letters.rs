@@ -40,7 +40,7 @@ fn missing_dead_letter_exchange_drops_message() {
         .unwrap();
     let message = client.await_get_unacked(1, "q");
     client.reject(1, message.tag, false).unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert_eq!(client.pending_methods(1), [], "nothing is returned");
     assert_eq!(client.delete_queue(1, "q").unwrap(), 0);
 }
@@ -305,7 +305,7 @@ fn publish_numbered(client: &mut Client, queue: &str, total: usize, properties: 
     for n in 0..total {
         client.publish(1, "", queue, properties, n.to_string()).unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
 }
 
 fn assert_drains_in_order(client: &mut Client, queue: &str, total: usize) {
@@ -388,7 +388,7 @@ fn delivery_count_survives_restart() {
                 assert_eq!(message.redelivered, first + n > 0);
                 client.reject(1, message.tag, true).unwrap();
             }
-            client.sync(1).unwrap();
+            client.round_trip(1).unwrap();
         };
         reject_twice(&mut client, 0);
         if crash {

@@ -47,11 +47,11 @@ fn a_confirmed_message_survives_a_restart_and_a_crash() {
         assert_eq!(message.properties, properties);
         assert_eq!((message.exchange.as_str(), message.routing_key.as_str()), ("x", "a.b"));
         client.nack(1, message.tag, false, true).unwrap();
-        client.sync(1).unwrap();
+        client.round_trip(1).unwrap();
     }
     let mut client = broker.channel();
     client.publish(1, "x", "a.c", &Properties::persistent(), "routed as before").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 2);
 }
 
@@ -275,7 +275,7 @@ fn disk_space_of_expired_messages_is_reclaimed() {
             }
         }
     });
-    consumer.sync(1).unwrap();
+    consumer.round_trip(1).unwrap();
     let bound = 6 * (4 << 20) + (1 << 20);
     let node = broker.node();
     until("the disk space is reclaimed", || {
@@ -325,7 +325,7 @@ fn alarms_block_publishers_only() {
         assert_eq!(message.text(), n.to_string());
         consumer.ack(1, message.tag, false).unwrap();
     }
-    consumer.sync(1).unwrap();
+    consumer.round_trip(1).unwrap();
     // The publish that triggered `connection.blocked` was accepted. Later ones are not read.
     publisher.publish_to_queue(1, "q", "waits in the socket").unwrap();
     publisher.flush().unwrap();
@@ -423,7 +423,7 @@ fn large_backlog_survives_a_crash() {
             _ => client.nack(2, message.tag, false, false).unwrap(),
         }
     }
-    client.sync(2).unwrap();
+    client.round_trip(2).unwrap();
     // The acks are durable once a later publish is confirmed.
     client.publish_to_queue(1, "q", (total + 1).to_string()).unwrap();
     client.await_confirms(1, &mut confirms, total + 1).unwrap();
@@ -556,7 +556,7 @@ fn acks_survive_a_clean_stop() {
     for message in unacked.iter().step_by(2) {
         client.ack(1, message.tag, false).unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     broker.node().restart();
     let mut client = broker.channel();
     let rest = client.consume_ready(1, "q").unwrap();
@@ -571,7 +571,7 @@ fn transient_and_exclusive_queues_start_empty() {
     let mut client = broker.channel();
     client.declare_queue(1, "q", 0, &table! {}).unwrap();
     client.publish_to_queue(1, "q", "m").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     broker.node().kill_and_restart();
     let mut client = broker.channel();
     match client.inspect_queue(1, "q") {
@@ -591,7 +591,7 @@ fn idle_node_does_not_write_to_disk() {
     client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     client.publish_to_queue(1, "q", "m").unwrap();
     broker.set_policy("p", "^q$", &json!({ "delivery-limit": -1 }));
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     let pid = broker.node().pid();
     let written = || {
         let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap();

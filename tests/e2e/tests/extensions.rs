@@ -65,7 +65,7 @@ fn no_wait_methods_get_no_reply() {
     assert_eq!(client.await_delivery(1).unwrap().text(), "m");
     client.send(1, &Writer::method(60, 30).short_str("c").u8(1)).unwrap();
     client.send(1, &Writer::method(50, 30).u16(0).short_str("q").u8(1)).unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert_eq!(client.pending_methods(1), [], "no-wait methods must get no reply");
     assert_eq!(client.inspect_queue(1, "q").unwrap().consumers, 0);
     client.send(1, &Writer::method(50, 40).u16(0).short_str("q").u8(4)).unwrap();
@@ -76,7 +76,7 @@ fn no_wait_methods_get_no_reply() {
     let queue =
         Writer::method(50, 10).u16(0).short_str("amq.own").u8(DURABLE | 16).table(&no_arguments);
     client.send(1, &queue).unwrap();
-    assert_eq!(client.sync(1).unwrap_err().reply().map(|(code, _)| code), Some(403));
+    assert_eq!(client.round_trip(1).unwrap_err().reply().map(|(code, _)| code), Some(403));
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn random_exchange_distributes_messages() {
     for _ in 0..200 {
         client.publish_with(1, "x", "k", MANDATORY, &Properties::persistent(), b"m").unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     let (q1_count, q2_count) = (client.purge(1, "q1").unwrap(), client.purge(1, "q2").unwrap());
     assert_eq!(q1_count + q2_count, 200);
     assert!(q1_count > 50 && q2_count > 50, "{q1_count} and {q2_count}");
@@ -163,7 +163,7 @@ fn dead_lettering_by_policy() {
     broker.set_policy("p", "^q$", &definition);
     until("the policy applies", || {
         client.publish_to_queue(1, "q", "m").unwrap();
-        client.sync(1).unwrap();
+        client.round_trip(1).unwrap();
         client.inspect_queue(1, "dead").unwrap().messages > 0
     });
     let dead = client.get(1, "dead", true).unwrap().unwrap();
@@ -242,7 +242,11 @@ fn channel_error_does_not_affect_other_channels() {
     assert_eq!(seen, (0..49).map(|n| n.to_string()).collect::<Vec<_>>());
     // When a channel fails, its message goes to the next consumer with a free prefetch slot.
     client.ack(2, 99, false).unwrap();
-    assert_channel_error(client.sync(2), 406, "PRECONDITION_FAILED - unknown delivery tag 99");
+    assert_channel_error(
+        client.round_trip(2),
+        406,
+        "PRECONDITION_FAILED - unknown delivery tag 99",
+    );
     client.ack(3, 1, false).unwrap();
     let redelivery: Delivery = client.await_delivery(3).unwrap();
     assert!(redelivery.redelivered);

@@ -109,7 +109,7 @@ fn publishes_are_nacked_until_majority_is_restored() {
         waited >= Duration::from_millis(2500) && waited < Duration::from_secs(10),
         "nacked after {waited:?}"
     );
-    consumer.sync(1).unwrap();
+    consumer.round_trip(1).unwrap();
     assert_eq!(consumer.pending_methods(1), []);
     cluster.spawn(1);
     cluster.start(2);
@@ -124,7 +124,7 @@ fn publishes_are_nacked_until_majority_is_restored() {
         (message.text() == "after").then_some(message)
     });
     consumer.ack(1, after.tag, true).unwrap();
-    consumer.sync(1).unwrap();
+    consumer.round_trip(1).unwrap();
 }
 
 type Request = fn(&mut Client) -> ClientResult<()>;
@@ -290,7 +290,7 @@ fn surviving_consumer_keeps_unacked_deliveries() {
     // The new leader knows the holder of each delivery: it redelivers nothing and accepts the acks.
     let mut other = cluster.channel(1);
     assert_eq!(other.inspect_queue(1, "q").unwrap().messages, 11);
-    consumer.sync(1).unwrap();
+    consumer.round_trip(1).unwrap();
     assert_eq!(consumer.pending_methods(1), []);
     consumer.ack(1, unacked[9].tag, true).unwrap();
     let rest = consumer.await_deliveries(1, 10).unwrap();

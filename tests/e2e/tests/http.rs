@@ -234,7 +234,7 @@ fn publish_rate_does_not_exceed_total() {
     for _ in 0..total {
         client.publish_to_queue(1, "q", "m").unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     until("the messages are counted", || {
         let stats = &broker.api.get_json("overview")["message_stats"];
         let rate = stats["publish_details"]["rate"].as_f64().unwrap_or_default();
@@ -329,7 +329,7 @@ fn overview_queue_and_metric_totals_agree() {
     }
     let requeued = client.get(1, "q", false).unwrap().unwrap();
     client.nack(1, requeued.tag, false, true).unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     client.open_channel(2).unwrap();
     client.qos(2, 10, false).unwrap();
     client.consume(2, "q", "c").unwrap();
@@ -337,7 +337,7 @@ fn overview_queue_and_metric_totals_agree() {
         client.ack(2, message.tag, false).unwrap();
     }
     client.await_deliveries(2, 10).unwrap();
-    client.sync(2).unwrap();
+    client.round_trip(2).unwrap();
     let field = |stats: &Value, name: &str| stats[name].as_u64().unwrap_or_default();
     let names =
         ["publish", "confirm", "get", "get_no_ack", "deliver", "ack", "redeliver", "deliver_get"];

@@ -82,7 +82,7 @@ fn only_unauthenticated_connections_are_evicted() {
     let mut silent: Vec<_> = (0..120).map(|_| TcpStream::connect(node.amqp).unwrap()).collect();
     silent[0].set_read_timeout(Some(Duration::from_secs(30))).unwrap();
     assert_eq!(silent[0].read(&mut [0]).unwrap(), 0);
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     channel(node.amqp).unwrap();
 }
 

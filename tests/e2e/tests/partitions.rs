@@ -166,7 +166,7 @@ fn deliveries_held_on_isolated_node_are_requeued_after_timeout() {
     );
     assert!(redeliveries.iter().all(|message| message.redelivered));
     other.ack(1, redeliveries[4].tag, true).unwrap();
-    other.sync(1).unwrap();
+    other.round_trip(1).unwrap();
     cluster.rejoin(1);
     // Late acks from the previous holder have no effect. Its channel may stay open or be closed.
     holder.ack(1, 5, true).unwrap();

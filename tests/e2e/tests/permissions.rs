@@ -70,10 +70,10 @@ fn each_operation_requires_its_permission() {
     assert_channel_error(client.delete_queue(1, "q"), 403, &refusal("configure", "queue", "q"));
     client.open_channel(1).unwrap();
     client.publish(1, "x", "k", &Properties::default(), "m").unwrap();
-    assert_channel_error(client.sync(1), 403, &refusal("write", "exchange", "x"));
+    assert_channel_error(client.round_trip(1), 403, &refusal("write", "exchange", "x"));
     client.open_channel(1).unwrap();
     client.publish(1, "", "q", &Properties::default(), "m").unwrap();
-    assert_channel_error(client.sync(1), 403, &refusal("write", "exchange", "amq.default"));
+    assert_channel_error(client.round_trip(1), 403, &refusal("write", "exchange", "amq.default"));
     client.open_channel(1).unwrap();
     client.declare_queue(1, "own-q", DURABLE, &table! {}).unwrap();
     assert_channel_error(
@@ -107,7 +107,7 @@ fn update_secret_rechecks_permissions() {
     client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     client.consume(1, "q", "c").unwrap();
     client.update_secret("secret", "nothing has changed").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert_eq!(client.pending_methods(1), []);
     broker.set_permissions(user, ".*", ".*", "^only-this$");
     client.update_secret("secret", "read permission narrowed").unwrap();
@@ -127,10 +127,10 @@ fn user_names_are_escaped_in_topic_permissions() {
     let mut client = broker.options().login(user, "secret").connect().unwrap();
     client.open_channel(1).unwrap();
     client.publish(1, "amq.topic", "a.*.x", &Properties::default(), "m").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     client.publish(1, "amq.topic", "abc.x", &Properties::default(), "m").unwrap();
     assert_channel_error(
-        client.sync(1),
+        client.round_trip(1),
         403,
         &format!(
             "ACCESS_REFUSED - write access to topic 'abc.x' in exchange 'amq.topic' in vhost \

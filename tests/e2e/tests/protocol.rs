@@ -34,7 +34,11 @@ fn failed_channel_discards_frames_until_close_ok() {
     client.declare_queue(2, "q", DURABLE, &table! {}).unwrap();
     client.auto_close_ok = false;
     client.ack(1, 77, false).unwrap();
-    assert_channel_error(client.sync(1), 406, "PRECONDITION_FAILED - unknown delivery tag 77");
+    assert_channel_error(
+        client.round_trip(1),
+        406,
+        "PRECONDITION_FAILED - unknown delivery tag 77",
+    );
     for tag in 1..50 {
         client.ack(1, tag, false).unwrap();
         client.publish_to_queue(1, "q", "lost").unwrap();
@@ -100,7 +104,7 @@ fn multiple_nack_with_tag_zero_requeues_all() {
     let texts: Vec<_> = redeliveries.iter().map(e2e::content::Delivery::text).collect();
     assert_eq!(texts, ["0", "1", "2", "3", "4"]);
     client.ack(1, 1, false).unwrap();
-    assert_channel_error(client.sync(1), 406, "PRECONDITION_FAILED - unknown delivery tag 1");
+    assert_channel_error(client.round_trip(1), 406, "PRECONDITION_FAILED - unknown delivery tag 1");
 }
 
 #[test]
@@ -110,7 +114,7 @@ fn tx_ack_all_succeeds_with_nothing_outstanding() {
     client.tx_select(1).unwrap();
     client.ack(1, 0, true).unwrap();
     client.tx_commit(1).unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
 }
 
 #[test]
@@ -379,7 +383,7 @@ fn amqp_0_9_field_types_do_not_break_restart() {
         }
     }
     broker.node().restart();
-    broker.channel().sync(1).unwrap();
+    broker.channel().round_trip(1).unwrap();
 }
 
 #[test]
@@ -391,7 +395,7 @@ fn get_racing_with_delete_gets_a_reply() {
     for _ in 0..rounds {
         deleter.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
         deleter.publish_to_queue(1, "q", "m").unwrap();
-        deleter.sync(1).unwrap();
+        deleter.round_trip(1).unwrap();
         let get = Writer::method(60, 70).u16(0).short_str("q").u8(1).frame(METHOD, 1);
         let delete = Writer::method(50, 40).u16(0).short_str("q").u8(0).frame(METHOD, 1);
         getter.write(&get).unwrap();
@@ -417,10 +421,10 @@ fn cancel_notification_requires_capability() {
     let mut deleter = broker.channel();
     deleter.delete_queue(1, "q").unwrap();
     assert_eq!(capable.await_cancel(1).unwrap(), "able");
-    capable.sync(1).unwrap();
+    capable.round_trip(1).unwrap();
     assert_eq!(capable.pending_methods(1), [], "basic.cancel must be sent only once");
     // A client without `consumer_cancel_notify` is not notified, but can reuse its consumer tag.
-    legacy.sync(1).unwrap();
+    legacy.round_trip(1).unwrap();
     assert_eq!(legacy.pending_methods(1), []);
     deleter.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     legacy.consume(1, "q", "unable").unwrap();

@@ -69,7 +69,7 @@ fn messages_are_delivered_in_priority_order() {
     ] {
         send(&mut client, priority, body);
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     let first = client.get(1, "q", false).unwrap().unwrap();
     assert_eq!(first.text(), "ten");
     client.nack(1, first.tag, false, true).unwrap();
@@ -87,7 +87,7 @@ fn full_priority_queue_drops_oldest_lowest_priority_message() {
         let properties = Properties { priority: Some(priority), ..Properties::persistent() };
         client.publish(1, "", "q", &properties, body).unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     until_equal("one message is dropped", &3, || client.inspect_queue(1, "q").unwrap().messages);
     let kept = texts(&client.drain_queue(1, "q").unwrap());
     // RabbitMQ 4.3 drops the message that it would deliver next.
@@ -136,7 +136,7 @@ fn queue_message_ttl_expires_messages() {
     // With a TTL of zero, a message is either delivered immediately or dropped.
     client.declare_queue(1, "now", DURABLE, &table! { "x-message-ttl" => 0 }).unwrap();
     client.publish_to_queue(1, "now", "nobody").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert_eq!(client.inspect_queue(1, "now").unwrap().messages, 0);
     client.consume(1, "now", "c").unwrap();
     client.publish_to_queue(1, "now", "me").unwrap();
@@ -157,7 +157,7 @@ fn invalid_expiration_is_406() {
         let properties = Properties { expiration: Some(value.to_owned()), ..Properties::default() };
         client.publish(1, "", "q", &properties, "m").unwrap();
         assert_channel_error(
-            client.sync(1),
+            client.round_trip(1),
             406,
             &format!("PRECONDITION_FAILED - invalid expiration '{value}': {detail}"),
         );
@@ -206,7 +206,7 @@ fn max_length_counts_ready_messages_only() {
     for n in 0..15 {
         client.publish_to_queue(1, "q", format!("ready-{n}")).unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     until_equal("the ready count reaches the limit", &10, || {
         client.inspect_queue(1, "q").unwrap().messages
     });
@@ -227,7 +227,7 @@ fn max_length_bytes_drops_oldest_messages() {
     for n in 0..10 {
         client.publish_to_queue(1, "q", [b'0' + n; 30]).unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     let kept = client.drain_queue(1, "q").unwrap();
     assert_eq!(kept.iter().map(|message| message.body[0]).collect::<Vec<_>>(), *b"789");
 }
@@ -243,7 +243,7 @@ fn replacing_a_policy_removes_its_limit() {
         for _ in 0..10 {
             client.publish_to_queue(1, "q", "m").unwrap();
         }
-        client.sync(1).unwrap();
+        client.round_trip(1).unwrap();
         client.inspect_queue(1, "q").unwrap().messages
     };
     until_equal("the limit applies", &5, || fill(&mut client));
@@ -264,7 +264,7 @@ fn lowest_of_argument_and_policy_limits_applies() {
         for _ in 0..10 {
             client.publish_to_queue(1, "q", "m").unwrap();
         }
-        client.sync(1).unwrap();
+        client.round_trip(1).unwrap();
         client.inspect_queue(1, "q").unwrap().messages
     };
     broker.set_policy("p", "^q$", &json!({ "max-length": 9 }));
@@ -330,7 +330,7 @@ fn delete_and_purge_do_not_dead_letter() {
     let mut owner = broker.channel();
     owner.declare_queue(1, "mine", EXCLUSIVE, &arguments).unwrap();
     owner.publish_to_queue(1, "mine", "m").unwrap();
-    owner.sync(1).unwrap();
+    owner.round_trip(1).unwrap();
     owner.close().unwrap();
     assert_eq!(client.inspect_queue(1, "dead").unwrap().messages, 0);
 }
@@ -395,7 +395,7 @@ fn invalid_queue_operations_are_refused() {
     assert_refused(
         &|client| {
             client.publish_to_queue(1, "q", "m")?;
-            client.sync(1)?;
+            client.round_trip(1)?;
             client.delete_queue_if(1, "q", false, true)
         },
         406,
@@ -474,11 +474,11 @@ fn empty_queue_name_is_generated_or_means_last_declared() {
     assert!(name.starts_with("amq.gen-") && name.len() == 30, "{name}");
     // An empty name refers to the queue last declared on the channel.
     client.publish_to_queue(1, &name, "m").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert_eq!(client.get(1, "", true).unwrap().unwrap().text(), "m");
     client.bind(1, "", "amq.direct", "", &table! {}).unwrap();
     client.publish(1, "amq.direct", &name, &Properties::default(), "by name").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert_eq!(client.get(1, "", true).unwrap().unwrap().text(), "by name");
     client.open_channel(2).unwrap();
     assert_channel_error(client.get(2, "", true), 404, "NOT_FOUND - no previously declared queue");
@@ -496,7 +496,7 @@ fn transient_queues_are_allowed() {
     let mut client = broker.channel();
     client.declare_queue(1, "q", 0, &table! {}).unwrap();
     client.publish_to_queue(1, "q", "m").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 1);
     let mut other = broker.channel();
     assert_eq!(other.get(1, "q", true).unwrap().unwrap().text(), "m");
@@ -508,7 +508,7 @@ fn auto_delete_queue_is_deleted_with_its_last_consumer() {
     let mut client = broker.channel();
     client.declare_queue(1, "q", DURABLE | AUTO_DELETE, &table! {}).unwrap();
     client.publish_to_queue(1, "q", "m").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     assert!(client.get(1, "q", true).unwrap().is_some(), "basic.get must not trigger auto-delete");
     client.consume(1, "q", "a").unwrap();
     client.consume(1, "q", "b").unwrap();
@@ -536,7 +536,7 @@ fn oversized_message_is_406() {
     assert_eq!(message.body.len(), limit);
     client.publish_to_queue(1, "q", vec![b'x'; limit + 1]).unwrap();
     assert_channel_error(
-        client.sync(1),
+        client.round_trip(1),
         406,
         "PRECONDITION_FAILED - message size 16777217 is larger than configured max size 16777216",
     );
@@ -564,7 +564,7 @@ fn user_id_must_match_authenticated_user() {
     assert_eq!(client.await_get(1, "q").properties.user_id.as_deref(), Some("guest"));
     client.publish(1, "", "q", &as_user("alice"), "m").unwrap();
     assert_channel_error(
-        client.sync(1),
+        client.round_trip(1),
         406,
         "PRECONDITION_FAILED - user_id property set to 'alice' but authenticated user was \
          'guest'",

@@ -183,7 +183,7 @@ fn queue_deletion_cancels_consumers_on_all_nodes() {
     cluster.channel(1).delete_queue(1, "q").unwrap();
     for client in &mut clients {
         assert_eq!(client.await_cancel(1).unwrap(), "c");
-        client.sync(1).unwrap();
+        client.round_trip(1).unwrap();
     }
 }
 
@@ -202,7 +202,7 @@ fn single_active_consumer_fails_over_between_nodes() {
     drop(clients.remove(0));
     let redeliveries = clients[0].await_deliveries(1, 5).unwrap();
     assert_eq!(texts(&redeliveries), ["0", "1", "2", "3", "4"]);
-    clients[1].sync(1).unwrap();
+    clients[1].round_trip(1).unwrap();
     assert_eq!(clients[1].pending_methods(1), []);
 }
 
@@ -223,7 +223,7 @@ fn poison_message_is_dead_lettered_at_delivery_limit() {
         assert_eq!(count.is_some(), delivery > 0, "{delivery}: {message:?}");
         client.reject(1, message.tag, true).unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     let dead_letter = cluster.channel(0).await_get(1, "dead");
     assert_eq!(dead_letter.text(), "poison");
     assert_eq!(client.inspect_queue(1, "q").unwrap().messages, 0);
@@ -248,7 +248,7 @@ fn at_least_once_dead_letters_survive_leader_crash() {
         let message = client.await_get_unacked(1, "q");
         client.reject(1, message.tag, false).unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     // The target accepts one dead letter. Then the leader that forwarded it crashes.
     until_equal("the target is full", &1, || client.inspect_queue(1, "dead").unwrap().messages);
     cluster.kill(1);
@@ -288,7 +288,7 @@ fn delayed_retry_backs_off_requeued_messages() {
             assert_eq!(second.text(), "second");
             client.ack(1, second.tag, false).unwrap();
         }
-        client.sync(1).unwrap();
+        client.round_trip(1).unwrap();
         until_equal(
             &format!("the message is delayed after attempt {attempt}"),
             &[Some(1), Some(0), Some(1)],

@@ -436,7 +436,7 @@ fn idle_cluster_does_not_write_to_disk() {
     fill_persistent(&cluster, "q", 1);
     let definition = json!({ "pattern": "^q$", "definition": { "delivery-limit": -1 } });
     assert!(cluster.api(0).put("policies/%2F/p", &definition).status < 300);
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     let written = || -> Vec<u64> {
         let bytes = |pid: u32| {
             let io = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap();
@@ -478,7 +478,7 @@ fn disk_space_of_expired_messages_is_reclaimed() {
             }
         }
     });
-    consumer.sync(1).unwrap();
+    consumer.round_trip(1).unwrap();
     let bound = 6 * SEGMENT_BYTES + (9 << 20);
     until("the disk space is reclaimed", || {
         journal_sizes(&cluster).iter().all(|disk| *disk <= bound)
@@ -660,7 +660,7 @@ fn higher_priority_becomes_single_active_consumer() {
     low.flush().unwrap();
     let message = high.await_delivery(1).unwrap();
     assert_eq!((message.text().as_str(), message.redelivered), ("0", true));
-    low.sync(1).unwrap();
+    low.round_trip(1).unwrap();
     assert_eq!(low.pending_methods(1), []);
 }
 
@@ -722,7 +722,7 @@ fn large_backlog_survives_crash_of_all_nodes() {
             _ => client.nack(1, message.tag, false, false).unwrap(),
         }
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     until_equal("30 messages are settled or unacked", &(total as u32 - 30), || {
         depth(&mut client, "q")
     });

@@ -13,7 +13,7 @@ use serde_json::json;
 /// Publishes a mandatory message. Returns `true` if it was routed, or `false` if it was returned.
 fn try_route(client: &mut Client, exchange: &str, key: &str, properties: &Properties) -> bool {
     client.publish_with(1, exchange, key, MANDATORY, properties, b"m").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     client.take_event(1, |event| event.id == (60, 50)).is_none()
 }
 
@@ -348,7 +348,7 @@ fn cc_and_bcc_add_routing_keys() {
     }
     let headers = table! { "CC" => vec!["cc", "to"], "BCC" => vec!["bcc"] };
     client.publish(1, "", "to", &Properties::with_headers(headers), "m").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     for queue in ["to", "cc", "bcc"] {
         let messages = client.drain_queue(1, queue).unwrap();
         assert_eq!(messages.len(), 1, "{queue}");
@@ -357,7 +357,7 @@ fn cc_and_bcc_add_routing_keys() {
     }
     let headers = table! { "CC" => "no array" };
     client.publish(1, "", "to", &Properties::with_headers(headers), "m").unwrap();
-    let failure = client.sync(1).unwrap_err();
+    let failure = client.round_trip(1).unwrap_err();
     let (code, text) = failure.reply().unwrap();
     assert_eq!(code, 406);
     assert!(text.starts_with("PRECONDITION_FAILED - invalid"), "{text}");
@@ -441,7 +441,7 @@ fn invalid_exchange_operations_are_refused() {
         &|client| {
             client.declare_exchange(1, "in", "direct", DURABLE | INTERNAL, &no_args)?;
             client.publish(1, "in", "k", &Properties::default(), "m")?;
-            client.sync(1)
+            client.round_trip(1)
         },
         403,
         &format!("ACCESS_REFUSED - cannot publish to internal exchange 'in' in vhost '{vhost}'"),
@@ -449,7 +449,7 @@ fn invalid_exchange_operations_are_refused() {
     assert_refused(
         &|client| {
             client.publish(1, "missing", "k", &Properties::default(), "m")?;
-            client.sync(1)
+            client.round_trip(1)
         },
         404,
         &format!("NOT_FOUND - no exchange 'missing' in vhost '{vhost}'"),

@@ -6,7 +6,7 @@ use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, SECRET, node_name, quorum_arguments};
 use e2e::ctl::leveretctl;
 use e2e::pair::SYNC_TIMEOUT;
-use e2e::replicated::{check_health, start_load, start_single};
+use e2e::recovery_fixture::{check_health, start_load, start_single};
 use e2e::runbook::{DIRECTORY, Runbook, rebuild_node};
 use e2e::table;
 use e2e::wait::{until, until_ok_within};

@@ -1,7 +1,7 @@
 //! API fields, metrics and health checks report what happened, for every queue type and through
 //! every node.
 
-mod audit;
+mod value_coverage;
 
 use e2e::client::Client;
 use e2e::client::basic::{MANDATORY, NO_ACK};
@@ -261,7 +261,7 @@ fn io_of_named_journals_is_counted_on_both_nodes() {
     let before = [0, 1].map(written);
     let mut client = cluster.channel(0);
     client.publish_to_queue(1, "q", vec![0; 4 << 20]).unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     until("both copies are counted", || (0..2).all(|node| written(node) - before[node] >= 4 << 20));
 }
 
@@ -275,7 +275,7 @@ fn a_frozen_backup_shows_as_replication_lag() {
     client.confirm_select(1).unwrap();
     cluster.pause(1);
     client.publish_to_queue(1, "q", "x").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     for name in ["confirms_held", "replica_lag_bytes", "replica_lag_seconds"] {
         until(name, || metric(&cluster, 0, &format!("leveret_journal_{name}"), "") > 0);
     }

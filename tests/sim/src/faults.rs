@@ -1,7 +1,7 @@
 //! Faults and administrative operations. Each ends by itself and leaves its nodes started.
 
-pub(crate) mod checked;
 mod damage;
+pub(crate) mod with_assertions;
 
 use std::time::Duration;
 
@@ -328,14 +328,14 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
             }
             operator.start(node);
         }
-        Fault::ForeignNode => return checked::start_foreign_node(operator).await,
-        Fault::BystanderIsolation => return checked::isolate_bystander(operator).await,
-        Fault::RestartAfterExpiry => return checked::restart_after_expiry(operator).await,
-        Fault::LastingPartialPartition => return checked::cut_one_link(operator).await,
-        Fault::HungPairDisk => return checked::hang_pair_disk(operator).await,
-        Fault::SlowStart => return checked::start_slowly(operator).await,
-        Fault::SplitPair => return checked::split_pair(operator).await,
-        Fault::InterruptedPromotion => return checked::interrupt_promotion(operator).await,
+        Fault::ForeignNode => return with_assertions::start_foreign_node(operator).await,
+        Fault::BystanderIsolation => return with_assertions::isolate_bystander(operator).await,
+        Fault::RestartAfterExpiry => return with_assertions::restart_after_expiry(operator).await,
+        Fault::LastingPartialPartition => return with_assertions::cut_one_link(operator).await,
+        Fault::HungPairDisk => return with_assertions::hang_pair_disk(operator).await,
+        Fault::SlowStart => return with_assertions::start_slowly(operator).await,
+        Fault::SplitPair => return with_assertions::split_pair(operator).await,
+        Fault::InterruptedPromotion => return with_assertions::interrupt_promotion(operator).await,
         Fault::Wipe | Fault::Forget => {
             victim.cut_power().await;
             victim.wipe();

@@ -21,7 +21,7 @@ pub(crate) struct Plan {
     /// The nodes of the journal pair, if there is one.
     pub(crate) pair: Option<[usize; 2]>,
     /// The first fault of the run. It is repeated if it has no effect.
-    pub(crate) featured: Fault,
+    pub(crate) first_fault: Fault,
     pub(crate) faults: Vec<Fault>,
     pub(crate) group_size: usize,
     segment_size: u64,
@@ -30,12 +30,12 @@ pub(crate) struct Plan {
 
 impl Plan {
     pub(crate) fn new(seed: u64) -> Self {
-        let featured = Fault::first_for_seed(seed);
+        let first_fault = Fault::first_for_seed(seed);
         let mut sizes = vec![1, 2, 3, 3, 3, 3, 3, 4, 5];
-        sizes.retain(|nodes| featured.applies_to(*nodes));
+        sizes.retain(|nodes| first_fault.applies_to(*nodes));
         let nodes = pick(&sizes);
         let faults: Vec<_> =
-            Fault::ALL.iter().copied().filter(|fault| *fault == featured || one_in(3)).collect();
+            Fault::ALL.iter().copied().filter(|fault| *fault == first_fault || one_in(3)).collect();
         // Only the periodic pass replaces a member that the operator has removed.
         let removes_member =
             |fault: &Fault| matches!(fault, Fault::ReplicaOperation | Fault::InterruptedPromotion);
@@ -62,11 +62,11 @@ impl Plan {
             pair: pair.filter(|_| {
                 nodes >= 3
                     && (matches!(
-                        featured,
+                        first_fault,
                         Fault::SplitPair | Fault::HungPairDisk | Fault::SlowStart
                     ) || !one_in(3))
             }),
-            featured,
+            first_fault,
             faults,
             group_size,
             // Below the configurable minimum, so that short runs reach compaction and snapshots.

@@ -61,7 +61,7 @@ pub(crate) async fn run(plan: Plan) {
 
 async fn form_cluster(operator: &Operator) {
     if operator.plan.faults.contains(&Fault::ForeignNode) {
-        faults::checked::prepare_foreign_node(operator).await;
+        faults::with_assertions::prepare_foreign_node(operator).await;
     }
     world::network().latency.set(pick(&[0, 2, 10]));
     for host in (0..MAX_NODES).map(host) {
@@ -97,9 +97,9 @@ async fn check_new_queues(operator: &Operator) {
 }
 
 async fn inject_faults(operator: &Operator) {
-    let Plan { featured, faults, .. } = &operator.plan;
+    let Plan { first_fault, faults, .. } = &operator.plan;
     for _ in 0..10 {
-        if faults::inject(operator, *featured).await {
+        if faults::inject(operator, *first_fault).await {
             break;
         }
     }

@@ -25,7 +25,7 @@ pub(super) fn local_copies(node: &Node) -> NodeCopies {
 /// Returns the copies on all nodes that respond.
 pub(super) async fn all_copies(node: &Node) -> Vec<NodeCopies> {
     let mut all = vec![local_copies(node)];
-    all.append(&mut rpc::gather(node, &AdminRequest::JournalCopies).await);
+    all.append(&mut rpc::broadcast_and_decode(node, &AdminRequest::JournalCopies).await);
     all
 }
 
@@ -61,7 +61,7 @@ pub(super) async fn local_abandoned(node: &Node) -> NodeAbandonedJournals {
 /// Lists the abandoned journals on all nodes that respond.
 pub(super) async fn all_abandoned(node: &Node) -> Vec<NodeAbandonedJournals> {
     let mut all = vec![local_abandoned(node).await];
-    all.append(&mut rpc::gather(node, &AdminRequest::AbandonedJournals).await);
+    all.append(&mut rpc::broadcast_and_decode(node, &AdminRequest::AbandonedJournals).await);
     all
 }
 

@@ -203,7 +203,10 @@ pub(super) async fn call<T: DeserializeOwned>(
 }
 
 /// Like [`broadcast`], but decodes the responses and omits nodes without a valid response.
-pub(super) async fn gather<T: DeserializeOwned>(node: &Node, request: &AdminRequest) -> Vec<T> {
+pub(super) async fn broadcast_and_decode<T: DeserializeOwned>(
+    node: &Node,
+    request: &AdminRequest,
+) -> Vec<T> {
     let responses = broadcast(node, request).await;
     responses.into_iter().filter_map(|(_, response)| decode(&response?).ok()).collect()
 }
@@ -212,7 +215,7 @@ pub(super) async fn gather<T: DeserializeOwned>(node: &Node, request: &AdminRequ
 pub(super) async fn close_connection(node: &Node, name: &str, reason: &str) -> bool {
     let request =
         AdminRequest::CloseConnection { name: name.to_owned(), reason: reason.to_owned() };
-    gather::<AdminResult>(node, &request).await.iter().any(Result::is_ok)
+    broadcast_and_decode::<AdminResult>(node, &request).await.iter().any(Result::is_ok)
 }
 
 /// Returns a queue's members according to the local replica or, without one, the metadata.
@@ -256,7 +259,7 @@ pub(super) async fn broadcast(node: &Node, request: &AdminRequest) -> Vec<(NodeI
 /// Returns the queues whose member on this node or a connected node is lost.
 pub(super) async fn lost_members(node: &Node) -> BTreeSet<QueueId> {
     let local = node.subsystems.queues.replicas.lost_queues();
-    let remote: Vec<Vec<u64>> = gather(node, &AdminRequest::LostMembers).await;
+    let remote: Vec<Vec<u64>> = broadcast_and_decode(node, &AdminRequest::LostMembers).await;
     remote.into_iter().flatten().map(QueueId).chain(local).collect()
 }
 

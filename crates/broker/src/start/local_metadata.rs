@@ -73,7 +73,7 @@ pub(super) async fn load(opened: &mut OpenedStorage) -> Result<LocalMetadata, St
         Ok(kv) if stored.is_ok() || !existed => kv,
         unusable => {
             drop(unusable);
-            set_aside(&dir).map_err(|error| {
+            rename_to_damaged(&dir).map_err(|error| {
                 StartError(format!("failed to set {} aside: {error}; delete it", dir.display()))
             })?;
             opened.platform.open_store(&dir).map_err(StartError::new)?
@@ -105,7 +105,7 @@ fn read_store(opened: &OpenedStorage, kv: &dyn KvStore) -> Result<AppliedMetadat
 }
 
 /// Renames `dir` to `metadata.damaged`, replacing an earlier directory of that name.
-fn set_aside(dir: &Path) -> io::Result<()> {
+fn rename_to_damaged(dir: &Path) -> io::Result<()> {
     let (disk, target) = (disk::current(), dir.with_extension("damaged"));
     if disk.exists(&target) {
         disk.remove_dir(&target)?;

@@ -114,7 +114,7 @@ pub(super) async fn join(
     }
     let mut tasks = vec![spawn_critical("metadata proposer", &opened.failed_sender, proposer_loop)];
     if is_only_voter {
-        lead_alone(opened, &controller, last_move).await?;
+        elect_sole_voter(opened, &controller, last_move).await?;
     }
     if let Some(links) = links {
         links.serve(dispatcher);
@@ -145,7 +145,7 @@ pub(super) async fn join(
 
 /// Elects the only voter, registers its boot and moves queues into named journals. The log
 /// entry `last_move` is awaited without a timeout, because a running queue must not be moved.
-async fn lead_alone(
+async fn elect_sole_voter(
     opened: &OpenedStorage,
     controller: &ClusterController,
     last_move: Option<u64>,
@@ -163,7 +163,7 @@ async fn lead_alone(
     };
     let mut failed = opened.failed.clone();
     tokio::select! {
-        result = controller.lead_alone() => result.map_err(StartError::new)?,
+        result = controller.elect_sole_voter() => result.map_err(StartError::new)?,
         () = timeout => return Ok(()),
         Ok(reason) = failed.wait_for(Option::is_some) => {
             return Err(StartError(reason.clone().unwrap_or_default()));

@@ -9,12 +9,12 @@ use crate::output::Output;
 use crate::register::FencingToken;
 
 impl ActivationMachine {
-    /// Accepts at most one replica at a time. `preferred` means that the registering node is the
+    /// Accepts at most one replica at a time. `is_primary` means that the registering node is the
     /// primary, and therefore the target of a failback.
-    pub(super) fn on_registration(&mut self, preferred: bool, out: &mut Vec<Output>) {
+    pub(super) fn on_registration(&mut self, is_primary: bool, out: &mut Vec<Output>) {
         match self.phase {
             Phase::Active { token, mode: ActiveMode::Unreplicated } => {
-                self.phase = Phase::Active { token, mode: ActiveMode::Syncing { preferred } };
+                self.phase = Phase::Active { token, mode: ActiveMode::Syncing { is_primary } };
                 out.push(Output::Accept);
             }
             _ => out.push(Output::Decline),
@@ -23,22 +23,22 @@ impl ActivationMachine {
 
     /// From here on the replica may be a candidate, even if its acknowledgement never arrives.
     pub(super) fn on_copy_sent(&mut self, out: &mut Vec<Output>) {
-        if let Phase::Active { token, mode: ActiveMode::Syncing { preferred } } = self.phase {
-            self.phase = Phase::Active { token, mode: ActiveMode::MaybeInSync { preferred } };
+        if let Phase::Active { token, mode: ActiveMode::Syncing { is_primary } } = self.phase {
+            self.phase = Phase::Active { token, mode: ActiveMode::MaybeInSync { is_primary } };
             out.push(Output::SendSyncDone(self.sequence()));
         }
     }
 
     pub(super) fn on_replica_in_sync(&mut self, out: &mut Vec<Output>) {
-        let Phase::Active { token, mode: ActiveMode::MaybeInSync { preferred } } = self.phase
+        let Phase::Active { token, mode: ActiveMode::MaybeInSync { is_primary } } = self.phase
         else {
             return;
         };
         out.push(Output::Report(Diagnostic::ReplicaInSync(self.sequence())));
-        let failback = preferred && self.settings.allow_failback;
+        let failback = is_primary && self.settings.allow_failback;
         if failback {
             out.push(Output::SetTimer(Timer::Announcement));
-        } else if preferred {
+        } else if is_primary {
             out.push(Output::Report(Diagnostic::FailbackNotAllowed));
         }
         self.phase = Phase::Active { token, mode: ActiveMode::Replicated { failback } };

@@ -126,7 +126,7 @@ fn copy_is_marked_syncing_before_overwrite() {
 #[test]
 fn second_replica_is_declined() {
     let mut machine = active(ActiveMode::Unreplicated);
-    let registration = Event::Registration { preferred: false };
+    let registration = Event::Registration { is_primary: false };
     assert_eq!(step(&mut machine, registration), [Output::Accept]);
     assert_eq!(step(&mut machine, registration), [Output::Decline]);
     assert_eq!(step(&mut machine_in(Phase::Loading(TOKEN)), registration), [Output::Decline]);
@@ -135,7 +135,7 @@ fn second_replica_is_declined() {
 /// The replica may already consider itself in sync, so dropping it requires an increment.
 #[test]
 fn unacknowledged_sync_holds_confirms() {
-    let mut machine = active(ActiveMode::Syncing { preferred: false });
+    let mut machine = active(ActiveMode::Syncing { is_primary: false });
     assert_eq!(machine.gate(), ConfirmGate::LocalOnly);
     let outputs = step(&mut machine, Event::CopySent);
     assert_eq!(outputs, [Output::SetGate(ConfirmGate::Hold), Output::SendSyncDone(sequence(5))]);
@@ -226,8 +226,8 @@ fn sync_done_at_sequence_zero_is_rejected() {
 
 #[test]
 fn failback_requires_setting_and_announcement() {
-    let preferred = ActiveMode::MaybeInSync { preferred: true };
-    let mut machine = active(preferred);
+    let primary_backup = ActiveMode::MaybeInSync { is_primary: true };
+    let mut machine = active(primary_backup);
     let outputs = step(&mut machine, Event::ReplicaInSync);
     assert_eq!(
         outputs,
@@ -257,7 +257,7 @@ fn failback_requires_setting_and_announcement() {
     assert_eq!(step(&mut machine, Event::Read(view(6))), read);
     assert_eq!(step(&mut machine, Event::Read(view(6))), [Output::DiscoverActive]);
 
-    let mut refused = active(preferred);
+    let mut refused = active(primary_backup);
     refused.settings.allow_failback = false;
     assert_eq!(
         step(&mut refused, Event::ReplicaInSync),
@@ -266,12 +266,12 @@ fn failback_requires_setting_and_announcement() {
     assert_eq!(step(&mut refused, Event::BackupAnnounced), []);
 
     // Disabling cancels a pending failback. Re-enabling applies only to the next sync.
-    let mut machine = active(preferred);
+    let mut machine = active(primary_backup);
     step(&mut machine, Event::ReplicaInSync);
     machine.set_allow_failback(false);
     machine.set_allow_failback(true);
     assert_eq!(step(&mut machine, Event::BackupAnnounced), []);
-    let mut machine = active(preferred);
+    let mut machine = active(primary_backup);
     machine.set_allow_failback(false);
     assert_eq!(
         step(&mut machine, Event::ReplicaInSync),
@@ -458,7 +458,7 @@ fn disk_stall_yields_to_in_sync_replica() {
     step(&mut machine, Event::Stop);
     assert_eq!(step(&mut machine, Event::Closed), [Output::Release(TOKEN)]);
     assert_eq!(machine.phase, Phase::Stopped);
-    for mode in [ActiveMode::Unreplicated, ActiveMode::Syncing { preferred: true }] {
+    for mode in [ActiveMode::Unreplicated, ActiveMode::Syncing { is_primary: true }] {
         assert_eq!(step(&mut active(mode), Event::DiskStalled), []);
     }
 }

@@ -111,7 +111,7 @@ fn detects_lost_confirmed_operations() {
 fn detects_register_regression() {
     Mutation::driver(
         "unconditional write",
-        DriverModel::BlindWrites,
+        DriverModel::UnconditionalWrites,
         pair(),
         Invariant::MonotonicRegister,
     )

@@ -404,7 +404,7 @@ impl World {
                     sync_done: None,
                     in_sync: false,
                 });
-                self.deliver(active, Event::Registration { preferred: false });
+                self.deliver(active, Event::Registration { is_primary: false });
                 self.deliver(replica, Event::Accepted);
             }
             Step::CopySent(index) => self.deliver(index, Event::CopySent),
@@ -513,11 +513,14 @@ impl World {
 
     fn swap(&mut self, Swap { from, to, incarnation, token }: Swap, driver: DriverModel) -> Event {
         let fenced = self.lock.is_none_or(|(_, holder)| holder != token)
-            && !matches!(driver, DriverModel::NoFencingNorLeaseCheck | DriverModel::BlindWrites);
+            && !matches!(
+                driver,
+                DriverModel::NoFencingNorLeaseCheck | DriverModel::UnconditionalWrites
+            );
         let wrong_incarnation = incarnation != self.incarnation;
         if fenced
             || wrong_incarnation
-            || (self.register != Some(from) && driver != DriverModel::BlindWrites)
+            || (self.register != Some(from) && driver != DriverModel::UnconditionalWrites)
         {
             return Event::SwapRefused { to, found: self.register };
         }

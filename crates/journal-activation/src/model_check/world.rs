@@ -48,7 +48,7 @@ pub(super) enum DriverModel {
     /// The service ignores fencing tokens, and confirms skip the lease check.
     NoFencingNorLeaseCheck,
     /// The service checks neither the fencing token nor the expected value.
-    BlindWrites,
+    UnconditionalWrites,
     /// Confirms skip the lease check.
     NoLeaseCheck,
     /// The lock is reassigned before the holder's lease expires.

@@ -191,7 +191,7 @@ impl Reader {
         mut last_lsn: Lsn,
     ) -> Option<()> {
         let seqs: Vec<Seq> =
-            records[..count_fitting(&records)].iter().map(|(seq, _)| *seq).collect();
+            records[..records_in_next_chunk(&records)].iter().map(|(seq, _)| *seq).collect();
         let up_to = seqs.last().copied().filter(|_| seqs.len() < records.len());
         let mut results = loop {
             self.durable.wait_for(|durable| *durable >= last_lsn).await.ok()?;
@@ -292,7 +292,7 @@ impl ReplicatedJournal {
 
 /// Returns how many records fit into one chunk, judging by the sizes in their metadata. The first
 /// record always fits.
-pub(super) fn count_fitting(records: &[(Seq, RecordMeta)]) -> usize {
+pub(super) fn records_in_next_chunk(records: &[(Seq, RecordMeta)]) -> usize {
     let mut bytes = 0;
     let fits = |(_, meta): &&(Seq, RecordMeta)| {
         let is_first = bytes == 0;

@@ -18,7 +18,7 @@ use crate::manifest::{self, Manifest};
 use crate::recovery::{CorruptRange, IDENTITY_FILE, LOCK_FILE, RecoveryReport, TornTail};
 use crate::scan::{Corruption, ScanResult, read_header, read_segment};
 use crate::segment_worker::{file_name, fill_with_zeros, open_segment, parse_slot};
-use crate::writer::current::ResumedSegment;
+use crate::writer::current_segment::ResumedSegment;
 
 /// An in-use segment to recover records from.
 #[derive(Debug, Clone)]

@@ -174,7 +174,7 @@ struct Simulation {
     torn: u64,
     resumed: u64,
     blocked_reserved: u64,
-    overtook: bool,
+    reserved_ahead: bool,
 }
 
 impl Simulation {
@@ -196,7 +196,7 @@ impl Simulation {
             torn: 0,
             resumed: 0,
             blocked_reserved: 0,
-            overtook: false,
+            reserved_ahead: false,
         }
     }
 
@@ -361,7 +361,7 @@ impl Simulation {
             let force_sync = self.rng.one_in(16);
             journal.step(self.now, force_sync).map_err(|_| Watermarks::from_journal(journal))?;
             self.blocked_reserved = self.blocked_reserved.max(journal.stats().blocked_reserved_ops);
-            self.overtook |= journal.reserved_durable() > journal.durable();
+            self.reserved_ahead |= journal.reserved_durable() > journal.durable();
             for _ in 0..self.rng.below(4) {
                 journal.run_job();
             }
@@ -379,7 +379,7 @@ struct Coverage {
     blocked_bulk: u64,
     blocked_reserved: u64,
     /// Boots in which the reserved watermark overtook the durable watermark.
-    overtook: u64,
+    reserved_ahead: u64,
     torn: u64,
     resumed: u64,
     crashes: u64,
@@ -407,7 +407,7 @@ fn run(seed: u64, segments: Option<u64>, boots: u64) -> Coverage {
         coverage.recycled += stats.recycled_segments;
         coverage.blocked_bulk += stats.blocked_bulk_puts;
         coverage.blocked_reserved += std::mem::take(&mut sim.blocked_reserved);
-        coverage.overtook += u64::from(std::mem::take(&mut sim.overtook));
+        coverage.reserved_ahead += u64::from(std::mem::take(&mut sim.reserved_ahead));
         if let Err(before) = outcome {
             watermarks = before;
             coverage.crashes += 1;
@@ -457,7 +457,7 @@ fn run_all(seeds: u64, segments: impl Fn(u64) -> Option<u64> + std::panic::RefUn
         total.recycled += coverage.recycled;
         total.blocked_bulk += coverage.blocked_bulk;
         total.blocked_reserved += coverage.blocked_reserved;
-        total.overtook += coverage.overtook;
+        total.reserved_ahead += coverage.reserved_ahead;
         total.torn += coverage.torn;
         total.resumed += coverage.resumed;
         total.crashes += coverage.crashes;
@@ -472,7 +472,7 @@ fn run_all(seeds: u64, segments: impl Fn(u64) -> Option<u64> + std::panic::RefUn
             total.torn,
             total.closed,
         ];
-        let full_disk_paths = [total.resumed, total.blocked_reserved, total.overtook];
+        let full_disk_paths = [total.resumed, total.blocked_reserved, total.reserved_ahead];
         assert!(
             common_paths.into_iter().chain(full_disk_paths).all(|count| count > 0),
             "{total:?}"

@@ -250,7 +250,7 @@ pub(super) fn describe_danger(info: &JournalInfo<'_>, danger: &ForceRisk) -> Str
             "messages may have been confirmed under sequence {confirmed}: they will be lost \
              unless a copy with the new sequence contains them"
         ),
-        ForceRisk::Displaced(index) => {
+        ForceRisk::BecomesIneligible(index) => {
             format!("the copy on {} will no longer be eligible for activation", name(index))
         }
         ForceRisk::Newer(index, sequence) => format!(

@@ -95,7 +95,7 @@ impl Queue {
     /// Prevents drops caused by a briefly full window. If `incoming` has a short TTL or exceeds a
     /// length limit, ready messages are assigned beyond the windows of consumers that are still
     /// reading. Returns a consumer for `incoming` itself if it still needs one.
-    pub(super) fn absorb_burst(
+    pub(super) fn assign_burst(
         &mut self,
         now: Timestamp,
         incoming: &Message,

@@ -2,12 +2,12 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod ages;
 mod backup;
 mod credit;
 mod dead_letters;
 mod delays;
 mod fixture;
+mod message_age;
 mod model;
 mod proptests;
 mod regressions;

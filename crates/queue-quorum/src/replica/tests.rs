@@ -206,7 +206,7 @@ fn time_advances_after_leader_with_fast_clock() {
     command::begin_entry(&mut late, LATEST, Timestamp(1000 + HOUR));
     replica.machine.apply(late.freeze(), &mut Vec::new()).expect("valid entry");
     replica.leader = Some(LeaderState {
-        clock_offset: replica.machine.ahead_of(Timestamp(1000)),
+        clock_offset: replica.machine.time_ahead_of(Timestamp(1000)),
         ..LeaderState::default()
     });
     let expires = Some(Millis(500));

@@ -77,7 +77,7 @@ impl Lane {
     }
 
     /// The dead letters whose bodies are worth reading: only one while the target keeps failing.
-    pub(super) fn upcoming(&self) -> impl Iterator<Item = &PendingLetter> {
+    pub(super) fn letters_to_prefetch(&self) -> impl Iterator<Item = &PendingLetter> {
         self.backlog.iter().take(self.window)
     }
 

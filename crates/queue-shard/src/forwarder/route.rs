@@ -16,7 +16,7 @@ use crate::discards::DiscardReason;
 use crate::router::{DeliveryOptions, Router};
 use crate::spec::{DeadLetterTarget, QueueSpec};
 
-/// Maximum copies of one message in one round of a fan-out loop; see [`is_runaway`].
+/// Maximum copies of one message in one round of a fan-out loop; see [`exceeds_loop_copy_limit`].
 const MAX_LOOP_COPIES: usize = 1_000;
 
 /// A dead letter that is ready to be published.
@@ -30,7 +30,7 @@ pub(super) struct RoutedLetter {
     /// The reason to count if `targets` is empty.
     pub(super) discard_reason: DiscardReason,
     /// Whether this fans out a message that was already a dead letter, with no client involved.
-    pub(super) amplifies: bool,
+    pub(super) multiplies_dead_letter: bool,
 }
 
 impl RoutedLetter {
@@ -51,10 +51,10 @@ impl RoutedLetter {
             matched.iter().filter(|(_, name)| !dead_letter::is_cycle(&dead.message, name));
         let mut targets: Vec<QueueId> = acyclic.map(|(id, _)| *id).collect();
         let visited = matched.len() - targets.len();
-        if is_runaway(visited, targets.len()) {
+        if exceeds_loop_copy_limit(visited, targets.len()) {
             let mut terminal = targets.clone();
             terminal.retain(|id| target_settings(cx, *id).dead_letter_exchange.is_none());
-            if is_runaway(visited, targets.len() - terminal.len()) {
+            if exceeds_loop_copy_limit(visited, targets.len() - terminal.len()) {
                 targets = terminal;
             }
         }
@@ -68,7 +68,7 @@ impl RoutedLetter {
             } else {
                 DiscardReason::DeadLetterUnroutable
             },
-            amplifies: targets.len() > 1
+            multiplies_dead_letter: targets.len() > 1
                 && message.is_dead_lettered()
                 && reason != DeadLetterReason::Rejected,
             targets,
@@ -79,7 +79,7 @@ impl RoutedLetter {
 /// Whether a fan-out loop must be cut early. When n queues dead-letter to each other, cycle
 /// detection alone lets a message take every path through them, which makes n! copies. `visited`
 /// targets have dead-lettered the message before and `unvisited` ones have not.
-pub(super) fn is_runaway(visited: usize, unvisited: usize) -> bool {
+pub(super) fn exceeds_loop_copy_limit(visited: usize, unvisited: usize) -> bool {
     visited > 1
         && (unvisited..=unvisited + visited).fold(1, usize::saturating_mul) > MAX_LOOP_COPIES
 }

@@ -227,7 +227,7 @@ fn waiting_dead_letters_follow_a_changed_route() {
 
 #[test]
 fn only_large_fanout_loops_are_cut() {
-    assert!((0..=6).all(|visited| !route::is_runaway(visited, 6 - visited)));
-    assert!(!route::is_runaway(0, 5_000) && !route::is_runaway(1, 5_000));
-    assert!(route::is_runaway(2, 10));
+    assert!((0..=6).all(|visited| !route::exceeds_loop_copy_limit(visited, 6 - visited)));
+    assert!(!route::exceeds_loop_copy_limit(0, 5_000) && !route::exceeds_loop_copy_limit(1, 5_000));
+    assert!(route::exceeds_loop_copy_limit(2, 10));
 }

@@ -217,8 +217,8 @@ fn non_leader_plans_no_step() {
         let desired = as_desired(&world, &mut rng);
         for leadership in [
             Leadership::Unconfirmed,
-            Leadership::Elsewhere(None),
-            Leadership::Elsewhere(Some(NodeId(3))),
+            Leadership::NotLeader(None),
+            Leadership::NotLeader(Some(NodeId(3))),
         ] {
             let observed = ObservedState { leadership, ..as_observed(&world) };
             assert_eq!(plan(&desired, &observed).step, None);

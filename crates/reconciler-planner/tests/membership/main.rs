@@ -2,9 +2,9 @@
 
 mod differential;
 mod fixture;
+mod group_sizes;
 mod oracle;
 mod properties;
 mod reasons;
 mod scenarios;
 mod schedule;
-mod table;

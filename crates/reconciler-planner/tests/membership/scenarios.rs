@@ -123,7 +123,7 @@ fn unreadable_node_list_removes_no_members() {
 fn follower_skips_and_unconfirmed_leader_retries() {
     let world = forgotten(observed(5, &[1, 2, 3]), &[3]);
     let elsewhere =
-        ObservedState { leadership: Leadership::Elsewhere(Some(NodeId(2))), ..world.clone() };
+        ObservedState { leadership: Leadership::NotLeader(Some(NodeId(2))), ..world.clone() };
     assert_eq!(skip_messages(&with_auto_remove(3), &elsewhere), ["n2 leads the queue"]);
     assert!(plan(&with_auto_remove(3), &elsewhere).is_idle());
     let unconfirmed = ObservedState { leadership: Leadership::Unconfirmed, ..world };
@@ -296,7 +296,7 @@ fn partition_does_not_change_membership() {
     assert_eq!(sizes(&with_auto_remove(5), down(world.clone(), &[3, 4])).0, [3]);
     let minority = ObservedState {
         local_id: NodeId(3),
-        leadership: Leadership::Elsewhere(None),
+        leadership: Leadership::NotLeader(None),
         ..down(world, &[1, 2, 5])
     };
     assert_eq!(skip_messages(&with_auto_remove(5), &minority), ["the queue has no leader"]);

@@ -211,7 +211,7 @@ impl Client {
     }
 
     /// Makes a round trip, which guarantees that the channel has processed all earlier methods.
-    pub fn sync(&mut self, channel: u16) -> ClientResult<()> {
+    pub fn round_trip(&mut self, channel: u16) -> ClientResult<()> {
         self.declare_exchange(
             channel,
             "amq.direct",

@@ -15,7 +15,7 @@ pub struct Confirms {
     /// Nacked sequence numbers that a later `multiple` ack also covered.
     pub acked_after_nack: Vec<u64>,
     /// All sequence numbers up to and including this value have been acked or nacked.
-    floor: u64,
+    resolved_through: u64,
     pruned: usize,
 }
 
@@ -30,7 +30,7 @@ impl Confirms {
 
     /// Excludes sequence numbers up to and including `seq`, which were confirmed earlier.
     pub fn skip_through(&mut self, seq: u64) {
-        self.floor = seq;
+        self.resolved_through = seq;
     }
 
     /// Returns the number of acked or nacked publishes.
@@ -40,23 +40,23 @@ impl Confirms {
 
     /// Drops the results of the contiguous confirmed prefix. They remain counted.
     pub fn prune(&mut self) {
-        let rest = self.results.split_off(&(self.floor + 1));
+        let rest = self.results.split_off(&(self.resolved_through + 1));
         self.pruned += std::mem::replace(&mut self.results, rest).len();
     }
 
     fn record(&mut self, seq: u64, multiple: bool, ack: bool) {
         if multiple {
-            for seq in self.floor + 1..=seq {
+            for seq in self.resolved_through + 1..=seq {
                 if ack && self.results.get(&seq) == Some(&false) {
                     self.acked_after_nack.push(seq);
                 }
                 self.results.entry(seq).or_insert(ack);
             }
-        } else if seq <= self.floor || self.results.insert(seq, ack).is_some() {
+        } else if seq <= self.resolved_through || self.results.insert(seq, ack).is_some() {
             self.duplicates.push(seq);
         }
-        while self.results.contains_key(&(self.floor + 1)) {
-            self.floor += 1;
+        while self.results.contains_key(&(self.resolved_through + 1)) {
+            self.resolved_through += 1;
         }
     }
 }

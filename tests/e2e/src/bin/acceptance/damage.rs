@@ -12,7 +12,7 @@ use e2e::http::Api;
 use e2e::load::Rng;
 use e2e::node::Node;
 use e2e::pair::SYNC_TIMEOUT;
-use e2e::replicated::{check_health, start_load};
+use e2e::recovery_fixture::{check_health, start_load};
 use e2e::runbook::{Runbook, rebuild_node};
 use e2e::wait::{DEFAULT_TIMEOUT, until_ok_within};
 

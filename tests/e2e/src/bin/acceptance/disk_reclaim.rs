@@ -51,7 +51,7 @@ pub(crate) fn measure(gib: usize) -> Measurement {
                     client.flush().expect("flush");
                 }
             }
-            client.sync(1).expect("wait until the last ack is processed");
+            client.round_trip(1).expect("wait until the last ack is processed");
         });
         let mut publisher = ConnectOptions::new(address).connect().expect("connect");
         publisher.open_channel(1).expect("open channel");

@@ -173,7 +173,7 @@ fn fill_and_drain(node: &mut Node, mount: &Path) -> Result<String, String> {
             consumer.ack(1, message.tag, true).map_err(|failure| format!("ack: {failure:?}"))?;
         }
     }
-    consumer.sync(1).map_err(|failure| format!("after draining: {failure:?}"))?;
+    consumer.round_trip(1).map_err(|failure| format!("after draining: {failure:?}"))?;
     let drain_time = started.elapsed();
     fs::remove_file(&filler).expect("remove filler file");
     // The broker must recover without intervention.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{ClusterBuilder, SECRET, quorum_arguments};
-use e2e::replicated::{check_voters, start_single};
+use e2e::recovery_fixture::{check_voters, start_single};
 use e2e::wait::{until_ok_within, until_some_within};
 use e2e::workload::WorkloadSpec;
 

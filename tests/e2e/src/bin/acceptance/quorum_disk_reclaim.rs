@@ -64,7 +64,7 @@ pub(crate) fn measure(gib: usize) -> Measurement {
                     ack_tx.send(()).ok();
                 }
             }
-            client.sync(1).expect("sync after the last ack");
+            client.round_trip(1).expect("sync after the last ack");
         });
         let mut publisher = cluster.channel(1);
         publisher.confirm_select(1).expect("enable confirms");

@@ -53,7 +53,7 @@ pub(crate) fn measure(seconds: usize) -> Measurement {
                 published += 1;
             }
             client.timeout = Duration::from_hours(1);
-            client.sync(1).expect("sync after the last publish");
+            client.round_trip(1).expect("sync after the last publish");
             total.store(published, Ordering::Relaxed);
             published
         });

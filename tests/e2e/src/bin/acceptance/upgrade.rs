@@ -7,7 +7,7 @@ use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, node_name, quorum_arguments};
 use e2e::ctl::leveretctl;
 use e2e::pair::{SYNC_TIMEOUT, await_active, await_in_sync};
-use e2e::replicated::{QUORUM_QUEUES, check_health, start_load};
+use e2e::recovery_fixture::{QUORUM_QUEUES, check_health, start_load};
 use e2e::runbook::Runbook;
 use e2e::table;
 use e2e::wait::{until, until_ok_within};

@@ -1,6 +1,6 @@
 //! Differential test: runs random operations on two brokers and compares the responses.
 //!
-//! Usage: `differ ADDRESS HTTP PEER_ADDRESS PEER_HTTP [SEEDS]
+//! Usage: `differential ADDRESS HTTP PEER_ADDRESS PEER_HTTP [SEEDS]
 //! [FIRST]`, with addresses such as `127.0.0.1:5672`. Each seed gets a fresh virtual host on both
 //! brokers. A difference in reply text only is printed once; any other difference ends the seed.
 //! Operations on which the brokers differ intentionally are not generated. Set `DIFFER_TRACE` to
@@ -197,7 +197,7 @@ impl Target {
     /// Runs `operation` and formats the response. Reopens the channel or connection after an error.
     fn execute(&mut self, operation: &Operation) -> String {
         let result = self.try_execute(operation).and_then(|response| {
-            self.client.sync(1)?;
+            self.client.round_trip(1)?;
             Ok(response)
         });
         match result {
@@ -268,7 +268,7 @@ impl Target {
                     4 => client.reject(1, tag, true)?,
                     _ => client.reject(1, tag, false)?,
                 }
-                client.sync(1)?;
+                client.round_trip(1)?;
                 "settled".into()
             }
             Operation::Purge(queue) => format!("{:?}", client.purge(1, queue)?),
@@ -342,7 +342,7 @@ fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let address = |index: usize| -> SocketAddr {
         arguments.get(index).and_then(|text| text.parse().ok()).unwrap_or_else(|| {
-            eprintln!("differ ADDRESS HTTP PEER_ADDRESS PEER_HTTP [SEEDS] [FIRST]");
+            eprintln!("differential ADDRESS HTTP PEER_ADDRESS PEER_HTTP [SEEDS] [FIRST]");
             std::process::exit(64)
         })
     };

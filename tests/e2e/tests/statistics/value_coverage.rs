@@ -266,12 +266,12 @@ fn exercise_dead_lettering(cluster: &Cluster, audit: &mut Audit) {
         let tag = client.await_get_unacked(1, "pending").tag;
         client.reject(1, tag, requeue).unwrap();
     }
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     audit.await_change(cluster, &["quorum_queue.messages_dlx", "quorum_queue.messages_delayed"]);
     client.bind(1, "dead", "amq.fanout", "", &Table::default()).unwrap();
     let tag = client.await_get_unacked(1, "pending").tag;
     client.reject(1, tag, false).unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     cluster.await_depth(1, "dead", 9);
 }
 
@@ -330,7 +330,7 @@ fn exercise_clients(cluster: &Cluster, audit: &mut Audit) {
     for _ in 0..2 {
         publisher.publish_to_queue(1, "own", vec![0; 12 << 20]).unwrap();
     }
-    publisher.sync(1).unwrap();
+    publisher.round_trip(1).unwrap();
     let _at_limit: Vec<_> =
         (0..8).map(|_| ConnectOptions::new(cluster.amqp(2)).connect()).collect();
     audit.await_change(cluster, &["connection.send_pend", "check.below-node-connection-limit"]);
@@ -361,7 +361,7 @@ fn exercise_outages(cluster: &mut Cluster, audit: &mut Audit) {
     cluster.kill(2);
     client.confirm_select(1).unwrap();
     client.publish_to_queue(1, "quorum", "unconfirmed").unwrap();
-    client.sync(1).unwrap();
+    client.round_trip(1).unwrap();
     audit.await_change(
         cluster,
         &["check.journals-are-served", "check.quorum-queues-without-elected-leaders"],
