@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::connection::Stream;
-use crate::handshake::{Acceptor, Dialer, HandshakeError, Nonce, RemotePeer, put_refusal};
+use crate::handshake::{Acceptor, Dialer, HandshakeError, Nonce, RemotePeer};
 use crate::identity::ProcessIdentity;
 use crate::link::DialFailure;
 use crate::refusal::Refusal;
@@ -51,13 +51,13 @@ pub(crate) struct IncomingConnection {
 
 impl IncomingConnection {
     /// Sends the refusal and closes the connection in a background task.
-    pub(crate) fn refuse(self, refusal: Refusal) {
+    pub(crate) fn refuse(mut self, refusal: Refusal) {
         let name = &self.authenticated.process.identity.name;
         tracing::warn!(peer = &**name, address = %self.address, %refusal, "refused a peer connection");
         tokio::spawn(async move {
             let mut stream = self.authenticated.stream;
             let mut out = BytesMut::new();
-            put_refusal(&mut out, &refusal);
+            self.acceptor.refuse(&mut out, refusal);
             write_and_close(&mut stream, &out).await;
         });
     }
@@ -68,7 +68,7 @@ impl IncomingConnection {
 pub(crate) struct DialError {
     pub(crate) failure: DialFailure,
     pub(crate) message: String,
-    /// Set if the peer refused the handshake.
+    /// Set if the peer refused the handshake and proved that it knows the secret.
     pub(crate) refusal: Option<Refusal>,
 }
 

@@ -24,7 +24,8 @@ pub trait Handler: Send + Sync + 'static {
         Ok(())
     }
 
-    /// A dialed peer refused the handshake. Called on every attempt; dialing continues.
+    /// A dialed peer refused the handshake and proved that it knows the secret. Called on every
+    /// attempt; dialing continues.
     fn on_refused(&self, _peer: &str, _refusal: &Refusal) {}
 
     /// The link is established in both directions. Strictly alternates with `on_down`.

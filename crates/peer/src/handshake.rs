@@ -11,8 +11,11 @@
 //!
 //! Each proof is an HMAC over the transcript so far, including both nonces and the sender's
 //! identity, so it cannot be replayed. The dialer authenticates first, so a client without the
-//! secret obtains nothing to use in an offline guessing attack. The acceptor may send
-//! `Refused { reason, detail }` in place of either of its messages.
+//! secret obtains nothing to use in an offline guessing attack.
+//!
+//! The acceptor may send `Refused { reason, detail }` in place of either of its messages, and
+//! appends a proof if it has authenticated the dialer. Anyone can send a refusal without a valid
+//! proof, so the dialer only logs it.
 //!
 //! The handshake does not protect later frames. Use TLS if traffic can be tampered with.
 //!
@@ -57,7 +60,7 @@ const MAX_DETAIL_BYTES: usize = 512;
 
 const _: () = {
     assert!(MAX_SMALL_MESSAGE_BYTES > NONCE_LEN + MAX_NAME_BYTES + 16);
-    assert!(MAX_SMALL_MESSAGE_BYTES > MAX_DETAIL_BYTES + 16);
+    assert!(MAX_SMALL_MESSAGE_BYTES > MAX_DETAIL_BYTES + PROOF_LEN + 16);
     let identity = MAX_HANDSHAKE_INFO_BYTES + MAX_ADDRESS_BYTES + MAX_NAME_BYTES + 32;
     assert!(MAX_LARGE_MESSAGE_BYTES > identity + MAX_NAME_BYTES + PROOF_LEN + 64);
 };
@@ -74,6 +77,9 @@ pub(crate) enum HandshakeError {
     Malformed(&'static str),
     #[error("refused: {0}")]
     RefusedByPeer(Refusal),
+    /// A refusal without a valid proof, which must have no effect on the node.
+    #[error("refused by an unauthenticated peer: {0}")]
+    UnauthenticatedRefusal(Refusal),
     /// This node refused the peer. The acceptor has written the refusal to its output buffer.
     #[error("{0}")]
     RefusedLocally(Refusal),
@@ -127,6 +133,15 @@ impl HandshakeCodec {
         }
     }
 
+    fn write_refusal(&mut self, out: &mut BytesMut, refusal: &Refusal, role: Option<Role>) {
+        let detail = &refusal.detail;
+        let detail = detail.get(..detail.floor_char_boundary(MAX_DETAIL_BYTES));
+        let mut body = BytesMut::new();
+        body.put_u8(refusal.reason as u8);
+        put_str(&mut body, detail.unwrap_or_default());
+        self.write_message(out, REFUSED, &body, role);
+    }
+
     fn write_preamble(&mut self, out: &mut BytesMut) {
         out.put_slice(&MAGIC);
         out.put_u16(VERSION);
@@ -174,7 +189,7 @@ impl RawMessage {
     /// Consumes a message of at most `max` bytes. Returns `None` if more input is needed.
     fn read(
         input: &mut BytesMut,
-        expected: u8,
+        expected: &[u8],
         max: usize,
     ) -> Result<Option<Self>, HandshakeError> {
         let Some(length) = input.first_chunk() else { return Ok(None) };
@@ -183,17 +198,25 @@ impl RawMessage {
             return Err(HandshakeError::Malformed("length"));
         }
         let Some(&code) = input.get(4) else { return Ok(None) };
-        if code != expected && code != REFUSED {
+        if !expected.contains(&code) {
             return Err(HandshakeError::Malformed("message type"));
         }
         if input.len() < 4 + length {
             return Ok(None);
         }
-        let message = input.split_to(4 + length);
-        if code == REFUSED {
-            return Err(decode_refusal(&message[5..]));
+        Ok(Some(Self(input.split_to(4 + length))))
+    }
+
+    /// Decodes the message if it is `Refused`, without verifying its proof.
+    fn refusal(&self) -> Result<Option<Refusal>, HandshakeError> {
+        if self.0[4] != REFUSED {
+            return Ok(None);
         }
-        Ok(Some(Self(message)))
+        let mut body = Reader(self.body());
+        let (Some(code), Some(detail)) = (body.u8(), body.text(MAX_DETAIL_BYTES)) else {
+            return Err(HandshakeError::Malformed("refusal"));
+        };
+        Ok(Some(Refusal::new(Reason::from_wire(code), detail)))
     }
 
     fn body(&self) -> &[u8] {
@@ -203,26 +226,6 @@ impl RawMessage {
     fn body_before_proof(&self) -> &[u8] {
         &self.0[5..self.0.len() - PROOF_LEN]
     }
-}
-
-fn decode_refusal(body: &[u8]) -> HandshakeError {
-    let mut reader = Reader(body);
-    let (Some(code), Some(detail)) = (reader.u8(), reader.text(MAX_DETAIL_BYTES)) else {
-        return HandshakeError::Malformed("refusal");
-    };
-    HandshakeError::RefusedByPeer(Refusal::new(Reason::from_wire(code), detail))
-}
-
-pub(crate) fn put_refusal(out: &mut BytesMut, refusal: &Refusal) {
-    let mut detail = refusal.detail.as_str();
-    while detail.len() > MAX_DETAIL_BYTES {
-        let end = detail.char_indices().next_back().map_or(0, |(index, _)| index);
-        detail = detail.get(..end).unwrap_or_default();
-    }
-    out.put_u32(u32::try_from(1 + 1 + 4 + detail.len()).expect("details are bounded"));
-    out.put_u8(REFUSED);
-    out.put_u8(refusal.reason as u8);
-    put_str(out, detail);
 }
 
 /// The client side of the handshake.
@@ -274,9 +277,11 @@ impl Dialer {
             }
         }
         if let DialerState::AwaitingChallenge = self.state {
-            let Some(message) = RawMessage::read(input, CHALLENGE, MAX_SMALL_MESSAGE_BYTES)? else {
-                return Ok(None);
-            };
+            let message = RawMessage::read(input, &[CHALLENGE, REFUSED], MAX_SMALL_MESSAGE_BYTES)?;
+            let Some(message) = message else { return Ok(None) };
+            if let Some(refusal) = message.refusal()? {
+                return Err(HandshakeError::UnauthenticatedRefusal(refusal));
+            }
             if message.body().len() != NONCE_LEN {
                 return Err(HandshakeError::Malformed("challenge"));
             }
@@ -288,9 +293,14 @@ impl Dialer {
             self.codec.write_message(out, DIALER_PROOF, &body, Some(Role::Dialer));
             self.state = DialerState::AwaitingWelcome;
         }
-        let Some(message) = RawMessage::read(input, WELCOME, MAX_LARGE_MESSAGE_BYTES)? else {
-            return Ok(None);
-        };
+        let message = RawMessage::read(input, &[WELCOME, REFUSED], MAX_LARGE_MESSAGE_BYTES)?;
+        let Some(message) = message else { return Ok(None) };
+        if let Some(refusal) = message.refusal()? {
+            return Err(match self.codec.verify_proof(&message, Role::Acceptor) {
+                Ok(true) => HandshakeError::RefusedByPeer(refusal),
+                _ => HandshakeError::UnauthenticatedRefusal(refusal),
+            });
+        }
         if !self.codec.verify_proof(&message, Role::Acceptor)? {
             let detail = "invalid proof from the acceptor; compare cluster.secret on both nodes";
             return Err(HandshakeError::RefusedLocally(Refusal::new(Reason::WrongSecret, detail)));
@@ -331,7 +341,7 @@ impl Acceptor {
     }
 
     /// Consumes `input` and returns the dialer's identity once it is authenticated. The caller must
-    /// then call [`welcome`](Self::welcome) or [`put_refusal`].
+    /// then call [`welcome`](Self::welcome) or [`refuse`](Self::refuse).
     pub(crate) fn read(
         &mut self,
         input: &mut BytesMut,
@@ -341,11 +351,11 @@ impl Acceptor {
             let Some(version) = self.codec.read_preamble(input)? else { return Ok(None) };
             if version < VERSION {
                 self.codec.write_preamble(out);
-                return refuse(out, wrong_version(version));
+                return Err(self.refuse(out, wrong_version(version)));
             }
         }
         if let AcceptorState::AwaitingHello = self.state {
-            let Some(message) = RawMessage::read(input, HELLO, MAX_SMALL_MESSAGE_BYTES)? else {
+            let Some(message) = RawMessage::read(input, &[HELLO], MAX_SMALL_MESSAGE_BYTES)? else {
                 return Ok(None);
             };
             let mut body = Reader(message.body());
@@ -357,18 +367,19 @@ impl Acceptor {
                 // The dialer is not authenticated yet, so do not reveal the cluster name.
                 let detail = format!("dialed as {cluster:?}; compare cluster.name on both nodes");
                 self.codec.write_preamble(out);
-                return refuse(out, Refusal::new(Reason::OtherCluster, detail));
+                return Err(self.refuse(out, Refusal::new(Reason::OtherCluster, detail)));
             }
             self.codec.append_to_transcript(&message);
             self.codec.write_preamble(out);
             self.codec.write_message(out, CHALLENGE, &self.nonce, None);
             self.state = AcceptorState::AwaitingProof;
         }
-        let Some(message) = RawMessage::read(input, DIALER_PROOF, MAX_LARGE_MESSAGE_BYTES)? else {
+        let Some(message) = RawMessage::read(input, &[DIALER_PROOF], MAX_LARGE_MESSAGE_BYTES)?
+        else {
             return Ok(None);
         };
         if !self.codec.verify_proof(&message, Role::Dialer)? {
-            return refuse(out, Refusal::new(Reason::WrongSecret, ""));
+            return Err(self.refuse(out, Refusal::new(Reason::WrongSecret, "")));
         }
         self.state = AcceptorState::Authenticated;
         let mut body = Reader(message.body_before_proof());
@@ -380,19 +391,20 @@ impl Acceptor {
         let process = &remote.process;
         let local = &self.codec.credentials.local;
         let (id, name) = (local.identity.id, &local.identity.name);
-        if process.instance == local.instance {
-            refuse(out, Refusal::new(Reason::SelfConnection, ""))
+        let refusal = if process.instance == local.instance {
+            Refusal::new(Reason::SelfConnection, "")
         } else if process.identity.id == id {
             let detail = format!("node ID {id} is already used by {name:?}");
-            refuse(out, Refusal::new(Reason::DuplicateIdentity, detail))
+            Refusal::new(Reason::DuplicateIdentity, detail)
         } else if process.identity.name == *name {
             let detail = format!("{name:?} belongs to node {id}");
-            refuse(out, Refusal::new(Reason::NameTaken, detail))
+            Refusal::new(Reason::NameTaken, detail)
         } else if !expected_name.is_empty() && expected_name != &**name {
-            refuse(out, wrong_name(expected_name, name))
+            wrong_name(expected_name, name)
         } else {
-            Ok(Some(remote))
-        }
+            return Ok(Some(remote));
+        };
+        Err(self.refuse(out, refusal))
     }
 
     /// Writes `Welcome`, completing the handshake.
@@ -406,11 +418,13 @@ impl Acceptor {
         body.put_u64(session);
         self.codec.write_message(out, WELCOME, &body, Some(Role::Acceptor));
     }
-}
 
-fn refuse<T>(out: &mut BytesMut, refusal: Refusal) -> Result<T, HandshakeError> {
-    put_refusal(out, &refusal);
-    Err(HandshakeError::RefusedLocally(refusal))
+    /// Writes `Refused`, ending the handshake. Only an authenticated dialer receives a proof.
+    pub(crate) fn refuse(&mut self, out: &mut BytesMut, refusal: Refusal) -> HandshakeError {
+        let role = matches!(self.state, AcceptorState::Authenticated).then_some(Role::Acceptor);
+        self.codec.write_refusal(out, &refusal, role);
+        HandshakeError::RefusedLocally(refusal)
+    }
 }
 
 fn wrong_version(remote_version: u16) -> Refusal {

@@ -92,7 +92,31 @@ fn assert_refused(dialer: Credentials, to: &str, acceptor: Credentials, reason: 
     let (accepted, dialed) = Fixture::new(dialer, to, acceptor).run(7);
     let Err(HandshakeError::RefusedLocally(refusal)) = accepted else { panic!("{accepted:?}") };
     assert_eq!(refusal.reason, reason);
-    assert_eq!(dialed, Err(HandshakeError::RefusedByPeer(refusal)));
+    let expected = match reason {
+        Reason::OtherCluster | Reason::WrongSecret => HandshakeError::UnauthenticatedRefusal,
+        _ => HandshakeError::RefusedByPeer,
+    };
+    assert_eq!(dialed, Err(expected(refusal)));
+}
+
+/// Returns `Refused` without a proof.
+fn unsigned_refusal(refusal: Refusal) -> BytesMut {
+    let mut out = BytesMut::new();
+    Acceptor::new(credentials("two", "s"), [2; 32]).refuse(&mut out, refusal);
+    out
+}
+
+/// Returns a handshake in which the acceptor has authenticated the dialer and not yet responded.
+fn awaiting_welcome(dialer_nonce: Nonce) -> (Fixture, Acceptor) {
+    let one = credentials("one", "s");
+    let mut fixture = Fixture::new(one.clone(), "two", credentials("two", "s"));
+    fixture.to_acceptor.clear();
+    fixture.dialer = Dialer::new(one, None, DIALER_SESSION, dialer_nonce, &mut fixture.to_acceptor);
+    assert_eq!(fixture.accept(1000), Ok(None));
+    assert_eq!(fixture.dial(1000), Ok(None));
+    let mut acceptor = fixture.acceptor.take().unwrap();
+    assert!(acceptor.read(&mut fixture.to_acceptor, &mut fixture.to_dialer).unwrap().is_some());
+    (fixture, acceptor)
 }
 
 proptest! {
@@ -224,6 +248,39 @@ fn replayed_proof_is_rejected() {
 }
 
 #[test]
+fn forged_refusal_is_unauthenticated() {
+    // Long enough to be mistaken for a message with a proof.
+    let refusal = Refusal::new(Reason::StaleBoot, "x".repeat(PROOF_LEN));
+    let expected = Err(HandshakeError::UnauthenticatedRefusal(refusal.clone()));
+
+    let mut fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
+    assert_eq!(fixture.accept(1000), Ok(None));
+    fixture.to_dialer.truncate(PREAMBLE_LEN);
+    fixture.to_dialer.extend_from_slice(&unsigned_refusal(refusal.clone()));
+    assert_eq!(fixture.dial(1000), expected, "in place of the challenge");
+
+    let (mut fixture, _) = awaiting_welcome([1; 32]);
+    fixture.to_dialer = unsigned_refusal(refusal.clone());
+    assert_eq!(fixture.dial(1000), expected, "in place of the welcome");
+
+    let (mut fixture, mut impostor) = awaiting_welcome([1; 32]);
+    impostor.codec.credentials.secret = Secret::new(b"guess");
+    impostor.refuse(&mut fixture.to_dialer, refusal);
+    assert_eq!(fixture.dial(1000), expected, "signed with another secret");
+}
+
+#[test]
+fn replayed_refusal_is_unauthenticated() {
+    let refusal = Refusal::new(Reason::Removed, "");
+    let (mut original, mut acceptor) = awaiting_welcome([1; 32]);
+    acceptor.refuse(&mut original.to_dialer, refusal.clone());
+    let (mut later, _) = awaiting_welcome([3; 32]);
+    later.to_dialer = original.to_dialer.clone();
+    assert_eq!(original.dial(1000), Err(HandshakeError::RefusedByPeer(refusal.clone())));
+    assert_eq!(later.dial(1000), Err(HandshakeError::UnauthenticatedRefusal(refusal)));
+}
+
+#[test]
 fn reflected_proof_is_rejected() {
     let mut fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
     assert_eq!(fixture.accept(1000), Ok(None));
@@ -273,7 +330,7 @@ fn version_mismatch_reports_both_versions() {
         refusal.to_string(),
         "wrong version: this node uses protocol version 4, the peer uses 2"
     );
-    assert_eq!(fixture.dial(1000), Err(HandshakeError::RefusedByPeer(refusal)));
+    assert_eq!(fixture.dial(1000), Err(HandshakeError::UnauthenticatedRefusal(refusal)));
 }
 
 #[test]
@@ -286,12 +343,8 @@ fn the_largest_identity_and_the_longest_refusal_fit() {
     let (accepted, dialed) = Fixture::new(one.clone(), "two", credentials("two", "s")).run(50_000);
     assert!(matches!((accepted, dialed), (Ok(Some(_)), Ok(Some(_)))));
 
-    let mut out = BytesMut::new();
-    put_refusal(&mut out, &Refusal::new(Reason::NotAdmitted, "ä".repeat(500)));
-    let HandshakeError::RefusedByPeer(refusal) = decode_refusal(&out[5..]) else {
-        panic!("failed to decode refusal")
-    };
-    assert_eq!(refusal, Refusal::new(Reason::NotAdmitted, "ä".repeat(256)));
+    let message = RawMessage(unsigned_refusal(Refusal::new(Reason::NotAdmitted, "ä".repeat(500))));
+    assert_eq!(message.refusal(), Ok(Some(Refusal::new(Reason::NotAdmitted, "ä".repeat(256)))));
 }
 
 #[test]
@@ -323,6 +376,9 @@ fn handshake_matches_golden() {
     assert_eq!(fixture.accept(1000), Ok(Some(remote_peer(&one, DIALER_SESSION))));
     lines.push(("Welcome", Bytes::copy_from_slice(&fixture.to_dialer)));
     assert_eq!(fixture.dial(1000), Ok(Some(remote_peer(&two, ACCEPTOR_SESSION))));
+    let (mut fixture, mut acceptor) = awaiting_welcome([1; 32]);
+    acceptor.refuse(&mut fixture.to_dialer, Refusal::new(Reason::Removed, "detail"));
+    lines.push(("Refused", fixture.to_dialer.freeze()));
     golden::assert_bytes("handshake", &lines);
 }
 
@@ -333,10 +389,7 @@ fn refusals_match_golden() {
     golden::assert_values(
         "handshake-refusals",
         &reasons,
-        |reason| golden::capture(|out| put_refusal(out, &Refusal::new(*reason, "detail"))),
-        |bytes| match decode_refusal(&bytes[5..]) {
-            HandshakeError::RefusedByPeer(refusal) => refusal.reason,
-            error => panic!("{error}"),
-        },
+        |reason| unsigned_refusal(Refusal::new(*reason, "detail")).freeze(),
+        |bytes| RawMessage(bytes.into()).refusal().unwrap().unwrap().reason,
     );
 }
