@@ -515,3 +515,39 @@ fn stale_records_are_ignored_after_header_loss() {
         assert_eq!(found(open().1), expected, "seed {seed}");
     }
 }
+
+/// A recovery that is killed while it seals a torn segment may leave the trailer unsynced. If a
+/// power loss removed it after the next segment was started, the torn tail would look like damage.
+#[test]
+fn torn_tail_stays_discarded_after_killed_recovery() {
+    for seed in 0..400 {
+        let disk = SimDisk::new(seed);
+        let open = || InlineJournal::open(Simulation::options(), Arc::new(disk.clone()));
+        let put = |seq| {
+            let payload = Payload::Bytes(Bytes::from_static(&[7; 100]));
+            let (stream, seq) = (StreamId(1), Seq(seq));
+            Op::Put { stream, seq, class: PutClass::Bulk, meta: RecordMeta::default(), payload }
+        };
+        let mut journal = open().unwrap().0;
+        journal.submit(vec![put(1)]);
+        let now = journal.run_until_idle(Duration::ZERO, 50).unwrap();
+        journal.submit((2..=50).map(put).collect());
+        disk.fail_at(disk.steps() + 1, Fault::Offline);
+        journal.run_until_idle(now, 50).unwrap_err();
+        drop(journal);
+        disk.crash();
+
+        disk.fail_at(disk.steps() + seed % 10, Fault::Offline);
+        drop(open());
+        disk.kill();
+        disk.clear_faults();
+
+        let mut journal = open().unwrap().0;
+        journal.submit(vec![put(51)]);
+        journal.run_until_idle(now, 50).unwrap();
+        drop(journal);
+        disk.crash();
+        let (_, recovery) = open().unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        assert!(recovery.report().quarantined.is_empty(), "seed {seed}: {:?}", recovery.report());
+    }
+}
