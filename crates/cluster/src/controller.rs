@@ -112,11 +112,8 @@ impl ClusterController {
             }
             return false;
         }
-        if let Err(reason) = self.cluster.ensure_voter().await {
-            self.log_once(reason, "waiting to become a metadata voter");
-            return false;
-        }
         let done = self.register_boot().await
+            && self.ensure_voter().await
             && self.create_default_definitions().await
             && self.publish_node_number();
         self.clean_up_departed_nodes().await;
@@ -130,20 +127,34 @@ impl ClusterController {
         done
     }
 
-    /// Repeats the join request of a node that has never registered. The leader removes such a
-    /// learner while it is disconnected, which the local log does not show.
+    /// Repeats the join request of a node that has never been a voter. The leader removes a
+    /// disconnected learner whose record has not been applied, which the local log does not show.
     async fn resume_first_join(&self) {
         let (group, local_id) = (&self.cluster.metadata_group, self.cluster.local.node);
-        if group.proposer.members().0.contains(&local_id)
-            || self.metadata.state().node(local_id).is_some()
-            || group.identity.is_formed()
-        {
+        if group.proposer.members().0.contains(&local_id) || group.identity.is_formed() {
             return;
         }
         let request = FormationRequest::Join { name: self.cluster.name.clone() };
         if let Err(reason) = self.cluster.send_to_leader(group, request).await {
             self.log_once(reason, "waiting to become a metadata voter");
         }
+    }
+
+    /// Repeats the join request if this node is a learner, which it is until it has registered. A
+    /// concurrent change or a leader failure can also interrupt a join, and only the joining node
+    /// resumes it. Returns `true` if there was nothing to do.
+    async fn ensure_voter(&self) -> bool {
+        let (proposer, local_id) = (&self.cluster.metadata_group.proposer, self.cluster.local.node);
+        let (voters, learners) = proposer.members();
+        if voters.contains(&local_id) || !learners.contains(&local_id) {
+            return true;
+        }
+        if let Some(leader) = proposer.leader()
+            && let Err(reason) = self.cluster.join(leader).await
+        {
+            self.log_once(reason, "waiting to become a metadata voter");
+        }
+        false
     }
 
     /// Logs `message` unless `reason` is the same as last time.
@@ -355,21 +366,10 @@ impl Cluster {
         }
     }
 
-    /// Asks `leader` to add this node to the metadata group as a voter.
+    /// Asks `leader` to add this node to the metadata group.
     async fn join(&self, leader: NodeId) -> Result<(), String> {
         let request = FormationRequest::Join { name: self.name.clone() };
         self.send_formation_request(leader, &request).await
-    }
-
-    /// Repeats the join request if this node is still a learner. A concurrent change or a leader
-    /// failure can interrupt a join, and only the joining node resumes it.
-    async fn ensure_voter(&self) -> Result<(), String> {
-        let group = &self.metadata_group;
-        let (voters, learners) = group.proposer.members();
-        if voters.contains(&self.local.node) || !learners.contains(&self.local.node) {
-            return Ok(());
-        }
-        self.join(group.proposer.leader().ok_or("the metadata group has no leader")?).await
     }
 
     /// Fetches the formation status of each connected peer and dials the nodes that it reports.
@@ -466,8 +466,8 @@ impl Cluster {
         self.enter_cluster(cluster_id).await
     }
 
-    /// Adds `node` to the metadata group as a voter, replacing any previous incarnation named
-    /// `name`. Repeating the request resumes an interrupted join.
+    /// Adds `node` to the metadata group as a learner. If it has registered, also promotes it,
+    /// replacing any previous incarnation named `name`. Repeating the request resumes the join.
     ///
     /// # Errors
     /// Fails if this node is not the leader, a membership change fails or the learner does not
@@ -488,9 +488,13 @@ impl Cluster {
             }
             self.wait_for_catch_up(node).await?;
         }
+        let state = group.replica.metadata.state();
+        // A voter without a record could be neither forgotten nor replaced by name.
+        if state.node(node).is_none() {
+            return Ok(());
+        }
         // Remove the previous incarnation before promoting. It never returns, and counting both
         // would increase the quorum size.
-        let state = group.replica.metadata.state();
         for old in self.metadata_members().into_iter().filter(|member| *member != node) {
             if state.node(old).is_some_and(|record| &*record.name == name) {
                 tracing::info!(node = %old, name, "removing previous incarnation from the metadata group");

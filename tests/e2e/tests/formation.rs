@@ -307,6 +307,29 @@ fn concurrently_joining_nodes_all_become_voters() {
     });
 }
 
+/// A voter without a record could never be removed, and would count towards every majority.
+#[test]
+fn node_that_fails_to_register_does_not_become_a_voter() {
+    let mut cluster = ClusterBuilder::new().size(2).joining_node(1, 0).prepare();
+    cluster.start(0);
+    // The zone makes the node record exceed the size limit of a metadata command.
+    cluster.node(1).write_config(&format!("node.zone = \"{}\"", "z".repeat(600 << 10)));
+    cluster.spawn(1);
+    until("the registration fails", || cluster.node(1).log().contains("failed to register"));
+    cluster.kill(1);
+    let promotions = |cluster: &mut Cluster| {
+        cluster.node(0).log().matches("promoted node to metadata voter").count()
+    };
+    assert_eq!(promotions(&mut cluster), 0);
+    until("the learner is removed", || cluster.node(0).log().contains("did not finish joining"));
+    cluster.await_formed();
+
+    cluster.node(1).wipe();
+    cluster.node(1).write_config("");
+    cluster.start(1);
+    until_equal("the new node is promoted", &1, || promotions(&mut cluster));
+}
+
 #[test]
 fn wiped_node_rejoins_as_new_incarnation() {
     let mut cluster = ClusterBuilder::new().start();
