@@ -483,4 +483,6 @@ impl ClassicQueue {
 }
 
 #[cfg(test)]
+mod rpc_tests;
+#[cfg(test)]
 mod tests;

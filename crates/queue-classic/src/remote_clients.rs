@@ -3,8 +3,11 @@
 //!
 //! A broken link loses the messages in flight, so both sides reset. The home node requeues
 //! everything held by the remote node's connections; the remote node nacks its publishes and
-//! cancels its consumers. If batches arrive out of order on a link, the home node requests a
-//! resend.
+//! cancels its consumers.
+//!
+//! Responses are cumulative, so the home node applies no command after a gap and requests a resend
+//! instead. Only the sender can close a gap: an empty batch states that it no longer waits for the
+//! commands before that batch's number.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +16,7 @@ use bytes::Bytes;
 use client_api::request::{CreditRequest, Event};
 use model::id::{ConnectionId, NodeId, QueueId};
 use model::sequencing::NodeBoot;
-use queue_rpc::command::{self, ConsumerSpec, PublishedMessage, QueueCommand};
+use queue_rpc::command::{self, CommandBatch, ConsumerSpec, PublishedMessage, QueueCommand};
 use queue_rpc::response::{QueueEvent, QueueResponse, Reply};
 use queue_rpc::transport::QueueTransport;
 use queue_shard::command::{
@@ -36,31 +39,24 @@ use crate::local_queues::ClassicQueues;
 pub(super) struct RemoteClients {
     /// The [`ConnectionId::node`] of the node's connections, recorded on the first consume or get.
     connection_prefixes: BTreeMap<(QueueId, NodeId), u16>,
-    /// The number of the last command applied since the node connected.
-    last_applied: BTreeMap<(QueueId, NodeId), u64>,
+    /// The number of the last command that was applied, or that the sender no longer waits for.
+    last_applied: BTreeMap<(QueueId, NodeBoot), u64>,
 }
 
 impl RemoteClients {
-    /// Checks a batch that starts at command `first`. Returns the number of duplicates to skip or,
-    /// after a gap, `Err` with the number to resend from. A sender that has reset may start at any
-    /// number.
-    fn check_sequence(
-        &mut self,
-        sender: NodeBoot,
-        queue: QueueId,
-        first: u64,
-        is_reset: bool,
-    ) -> Result<u64, u64> {
-        let last = self.last_applied.entry((queue, sender.node)).or_insert(first - 1);
-        if is_reset {
-            *last = first - 1;
+    /// Returns the number of duplicates at the start of `batch` or, after a gap, `Err` with the
+    /// number to resend from.
+    fn check_sequence(&mut self, queue: QueueId, batch: &CommandBatch) -> Result<u64, u64> {
+        let last = self.last_applied.entry((queue, batch.sender)).or_default();
+        if batch.count == 0 {
+            *last = batch.first.saturating_sub(1).max(*last);
         }
         let expected = *last + 1;
-        if first > expected { Err(expected) } else { Ok(expected - first) }
+        expected.checked_sub(batch.first).ok_or(expected)
     }
 
     fn mark_applied(&mut self, sender: NodeBoot, queue: QueueId, number: u64) {
-        self.last_applied.insert((queue, sender.node), number);
+        self.last_applied.insert((queue, sender), number);
     }
 
     fn register(&mut self, node: NodeId, queue: QueueId, connection: ConnectionId) {
@@ -70,8 +66,9 @@ impl RemoteClients {
     /// Drops the state of a deleted queue.
     pub(super) fn remove_queue(&mut self, queue: QueueId) {
         let range = (queue, NodeId(0))..=(queue, NodeId(u64::MAX));
-        self.connection_prefixes.extract_if(range.clone(), |_, _| true).for_each(drop);
-        self.last_applied.extract_if(range, |_, _| true).for_each(drop);
+        self.connection_prefixes.extract_if(range, |_, _| true).for_each(drop);
+        let bound = |value| (queue, NodeBoot { node: NodeId(value), boot: value });
+        self.last_applied.extract_if(bound(0)..=bound(u64::MAX), |_, _| true).for_each(drop);
     }
 }
 
@@ -84,17 +81,16 @@ struct RemoteSink {
 }
 
 impl RemoteSink {
-    fn send_response(&self, up_to: u64, expected: u64, events: Vec<QueueEvent>) {
+    fn send_response(&self, first: u64, up_to: u64, expected: u64, events: Vec<QueueEvent>) {
         let term = self.transport.local_boot().boot;
         let (queue, boot) = (self.queue, self.to.boot);
-        // A classic queue applies and acknowledges commands in order, so `first` is not used.
-        let response = QueueResponse { queue, term, boot, first: 0, up_to, expected, events };
+        let response = QueueResponse { queue, term, boot, first, up_to, expected, events };
         self.transport.send_response(self.to.node, &response);
     }
 
     /// Sends events without acknowledging any command.
     fn send(&self, events: Vec<QueueEvent>) {
-        self.send_response(0, 0, events);
+        self.send_response(0, 0, 0, events);
     }
 }
 
@@ -133,13 +129,15 @@ impl RemoteEventSink for RemoteSink {
 #[derive(Debug)]
 struct PendingResponse {
     sink: RemoteSink,
+    /// The first command covered; 0 if all earlier commands are known to have been applied.
+    first: u64,
     up_to: u64,
     events: Vec<QueueEvent>,
 }
 
 impl RemoteResponse for PendingResponse {
     fn send(self: Box<Self>) {
-        self.sink.send_response(self.up_to, 0, self.events);
+        self.sink.send_response(self.first, self.up_to, 0, self.events);
     }
 }
 
@@ -151,34 +149,31 @@ impl ClassicQueues {
         queue: QueueId,
         batch: Bytes,
     ) {
-        if self.is_paired && !self.queues.contains_key(&queue) {
-            // The queue is either not created yet or deleted. The sender retries, or learns of the
-            // deletion from the metadata store.
+        let is_known = self.queues.contains_key(&queue);
+        if !is_known && (self.is_paired || queue > self.newest_queue) {
+            // The sender can apply a declaration before this node does. It resends the commands, or
+            // learns from the metadata that the queue was deleted.
             return;
         }
         let batches = match command::read_batches(batch) {
             Ok(batches) => batches,
             Err(error) => return self.log_malformed(queue, &error),
         };
-        // The sender can apply a declaration before this node does. Treating the queue as deleted
-        // would confirm and drop its messages, so the commands stay unanswered and are sent again.
-        let is_undeclared = queue > self.newest_queue && !self.queues.contains_key(&queue);
-        // Only quorum queues use empty batches.
-        for mut batch in batches.into_iter().filter(|batch| batch.count > 0) {
+        for mut batch in batches {
             let sink =
                 RemoteSink { transport: Arc::clone(&self.transport), queue, to: batch.sender };
-            let mut response = PendingResponse { sink, up_to: 0, events: Vec::new() };
+            // No numbers are kept for a deleted queue, so the sender must check for gaps.
+            let (first, sequence) = if is_known {
+                (0, self.remote_clients.check_sequence(queue, &batch))
+            } else {
+                (batch.first, Ok(0))
+            };
+            let mut response = PendingResponse { sink, first, up_to: 0, events: Vec::new() };
             let mut needs_sync = false;
-            let is_reset = batch.resets_sender();
-            let sequence =
-                self.remote_clients.check_sequence(batch.sender, queue, batch.first, is_reset);
-            if is_undeclared {
-                continue;
-            }
             let mut duplicates = match sequence {
                 Ok(duplicates) => duplicates,
                 Err(expected) => {
-                    response.sink.send_response(0, expected, Vec::new());
+                    response.sink.send_response(0, 0, expected, Vec::new());
                     continue;
                 }
             };
@@ -216,7 +211,7 @@ impl ClassicQueues {
                 cx.batch_confirms.push((confirms, needs_sync));
             }
         }
-        if !is_undeclared && !self.queues.contains_key(&queue) {
+        if !self.queues.contains_key(&queue) {
             self.remote_clients.remove_queue(queue);
         }
     }
@@ -394,7 +389,7 @@ impl ClassicQueues {
         for (queue, _) in lost {
             self.detach_node(cx, node, queue);
         }
-        self.remote_clients.last_applied.retain(|(_, peer), _| *peer != node);
+        self.remote_clients.last_applied.retain(|(_, peer), _| peer.node != node);
     }
 }
 
@@ -512,7 +507,12 @@ mod tests {
             let to = NodeBoot { node: NodeId(2), boot: 1 };
             let sink = RemoteSink { transport: Arc::clone(&recorder) as _, queue: QueueId(16), to };
             PendingConfirms {
-                response: Some(Box::new(PendingResponse { sink, up_to, events: Vec::new() })),
+                response: Some(Box::new(PendingResponse {
+                    sink,
+                    first: 0,
+                    up_to,
+                    events: Vec::new(),
+                })),
                 ..PendingConfirms::default()
             }
         };

@@ -165,6 +165,8 @@ impl RpcQueue for RemoteQueue {
         } else {
             self.proxy.client.fail_all_if_leaderless(&mut cx.outboxes);
         }
+        // A classic queue forgets this node's numbers after a disconnect, restart or failover.
+        self.proxy.client.skip_finished_commands();
         while let Some((leader, batch)) = self.proxy.client.next_batch() {
             if leader.node == self.proxy.client.local_boot().node {
                 self.send_to_journal(batch);

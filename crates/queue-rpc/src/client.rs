@@ -99,7 +99,7 @@ pub struct QueueClient {
     /// The leader comes from the hint and has not responded yet. Until it is ready, it drops
     /// commands.
     is_leader_unconfirmed: bool,
-    /// The leader has lost acknowledged commands, and must skip to this number.
+    /// The leader may not know the commands before this number, and must skip them.
     skip_to: Option<u64>,
     /// Time of the last response, leader change, or submission to an empty buffer.
     last_progress: Timestamp,
@@ -369,6 +369,11 @@ impl QueueClient {
                 pending.withdraw();
             }
         }
+    }
+
+    /// Makes the next batch tell the leader to skip the commands that are no longer pending.
+    pub fn skip_finished_commands(&mut self) {
+        self.skip_to = Some(self.resend_buffer.first_number());
     }
 
     /// Encodes the next batch. Returns `None` if there is nothing to send or no leader.

@@ -182,13 +182,6 @@ pub struct CommandBatch {
 }
 
 impl CommandBatch {
-    /// Whether the batch starts with `Hello` or `Attach`, meaning that the sender has abandoned all
-    /// earlier commands.
-    pub fn resets_sender(&self) -> bool {
-        let first = take_frame(&mut self.rest.clone());
-        first.is_ok_and(|body| matches!(body.first(), Some(&kind::HELLO | &kind::ATTACH)))
-    }
-
     /// Decodes the next command. Yields [`QueueCommand::Invalid`] if its fields are malformed.
     pub fn next_command(&mut self) -> Option<QueueCommand> {
         self.count = self.count.checked_sub(1)?;

@@ -1,0 +1,193 @@
+//! Tests of queue RPC between a [`RemoteQueue`] and the [`ClassicQueues`] of another node.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use client_api::mailbox::Mailbox;
+use client_api::request::Event;
+use journal_activation::file::JournalUid;
+use model::id::{ConnectionId, NodeId, QueueId};
+use model::message::Message;
+use model::sequencing::NodeBoot;
+use parking_lot::Mutex;
+use queue_core::settings::{Semantics, Settings};
+use queue_rpc::queues::RpcQueues;
+use queue_rpc::response::QueueResponse;
+use queue_rpc::transport::QueueTransport;
+use queue_shard::cluster_status::ClusterStatus;
+use queue_shard::command::{ConfirmTarget, Content, Enqueue, QueueOp, ShardEvent};
+use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::context::ShardContext;
+use queue_shard::event_sink::EventSink;
+use queue_shard::queue_type::{Publisher, QueueType};
+use queue_shard::spec::QueueSpec;
+
+use crate::local_queues::ClassicQueues;
+use crate::remote_queue::RemoteQueue;
+use crate::tests::{test_context, test_spec};
+
+const QUEUE: QueueId = QueueId(100);
+const HOME: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
+
+/// Holds the traffic in both directions until the test delivers or drops it. Both sides see the
+/// same term.
+#[derive(Debug, Default)]
+struct Link {
+    commands: Mutex<Vec<Bytes>>,
+    responses: Mutex<Vec<QueueResponse>>,
+}
+
+#[derive(Debug)]
+struct Endpoint(NodeBoot, Arc<Link>);
+
+impl ClusterStatus for Endpoint {
+    fn has_alarm(&self) -> bool {
+        false
+    }
+
+    fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
+        true
+    }
+}
+
+impl QueueTransport for Endpoint {
+    fn local_boot(&self) -> NodeBoot {
+        self.0
+    }
+
+    fn boot_of(&self, _: NodeId) -> Option<NodeBoot> {
+        Some(HOME)
+    }
+
+    fn is_disk_full(&self, _: NodeId) -> bool {
+        false
+    }
+
+    fn send_commands(&self, _: NodeId, _: QueueId, batch: Bytes) {
+        self.1.commands.lock().push(batch);
+    }
+
+    fn send_to_journal(&self, _: JournalUid, _: QueueId, _: Bytes) {}
+
+    fn send_response(&self, _: NodeId, response: &QueueResponse) {
+        self.1.responses.lock().push(response.clone());
+    }
+}
+
+fn spec(id: QueueId) -> QueueSpec {
+    QueueSpec { id, settings: Settings::new(Semantics::Classic), ..test_spec("") }
+}
+
+struct Fixture {
+    cx: ShardContext,
+    link: Arc<Link>,
+    home: ClassicQueues,
+    remote: RpcQueues<RemoteQueue>,
+    mailbox: Mailbox,
+}
+
+impl Fixture {
+    /// The remote node uses [`QUEUE`], and the home node hosts `hosted`.
+    fn new(hosted: QueueId) -> Self {
+        let (mut cx, _) = test_context();
+        let link = Arc::<Link>::default();
+        let endpoint =
+            |boot| Arc::new(Endpoint(boot, Arc::clone(&link))) as Arc<dyn QueueTransport>;
+        let mut home = ClassicQueues::new(&mut cx, endpoint(HOME), Vec::new());
+        home.open(&mut cx, spec(hosted));
+        let mut remote = RpcQueues::new(endpoint(NodeBoot { node: NodeId(2), boot: 1 }));
+        remote.open(&mut cx, spec(QUEUE));
+        Self { cx, link, home, remote, mailbox: Mailbox::new() }
+    }
+
+    fn publish(&mut self, number: u64) {
+        let connection = Arc::new(ConnectionHandle {
+            id: ConnectionId(1),
+            sink: EventSink::new(self.mailbox.clone()),
+            totals: Arc::default(),
+            in_flight: InFlightBytes::default(),
+        });
+        let enqueue = Enqueue {
+            queue: QUEUE,
+            content: Content::Owned(Message::from_parts("", "q", &[0, 0], b"x")),
+            persistent: true,
+            priority: None,
+            ttl: None,
+            restored: None,
+            confirm_target: ConfirmTarget::Confirm { channel: 1, number },
+        };
+        let publisher = Publisher { connection: Some(&connection), is_charged: false };
+        self.remote.publish(&mut self.cx, publisher, enqueue);
+        self.remote.flush(&mut self.cx, QUEUE);
+    }
+
+    /// Delivers traffic until there is none. Returns the number of round trips.
+    fn exchange(&mut self) -> usize {
+        for round_trips in 0..10 {
+            self.remote.flush(&mut self.cx, QUEUE);
+            let commands = std::mem::take(&mut *self.link.commands.lock());
+            if commands.is_empty() {
+                return round_trips;
+            }
+            for batch in commands {
+                self.home.on_remote_commands(&mut self.cx, QUEUE, batch);
+            }
+            for (confirms, _) in self.cx.batch_confirms.drain(..) {
+                confirms.send();
+            }
+            let responses = std::mem::take(&mut *self.link.responses.lock());
+            for response in responses {
+                self.remote.handle(&mut self.cx, QUEUE, QueueOp::Internal(Box::new(response)));
+            }
+        }
+        panic!("the nodes keep resending");
+    }
+
+    /// Returns the numbers of the publishes that were confirmed since the last call.
+    fn take_confirmed(&self) -> Vec<u64> {
+        let mut events = Vec::new();
+        self.mailbox.take_events(&mut events);
+        let confirmed = events.into_iter().filter_map(|event| match event {
+            Event::Confirmed { number, accepted: true, .. } => Some(number),
+            _ => None,
+        });
+        confirmed.collect()
+    }
+
+    fn stored(&self) -> u64 {
+        self.home.queues[&QUEUE].ready()
+    }
+}
+
+#[tokio::test]
+async fn a_dropped_first_batch_is_resent_before_it_is_confirmed() {
+    let mut fixture = Fixture::new(QUEUE);
+    fixture.publish(1);
+    fixture.link.commands.lock().clear();
+    fixture.publish(2);
+    fixture.exchange();
+    assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![1, 2], 2));
+}
+
+#[tokio::test]
+async fn a_resent_first_batch_is_applied_once() {
+    let mut fixture = Fixture::new(QUEUE);
+    fixture.publish(1);
+    let batch = fixture.link.commands.lock()[0].clone();
+    fixture.link.commands.lock().push(batch);
+    fixture.exchange();
+    assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![1], 1));
+}
+
+#[tokio::test]
+async fn commands_abandoned_after_a_disconnect_are_skipped_without_a_resend() {
+    let mut fixture = Fixture::new(QUEUE);
+    fixture.publish(1);
+    fixture.link.commands.lock().clear();
+    for event in [ShardEvent::NodeLost(HOME.node), ShardEvent::NodeUp(HOME)] {
+        fixture.remote.on_shard_event(&mut fixture.cx, event);
+    }
+    fixture.publish(2);
+    assert_eq!(fixture.exchange(), 1);
+    assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![2], 1));
+}
