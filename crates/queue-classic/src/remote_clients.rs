@@ -20,13 +20,13 @@ use queue_rpc::command::{self, CommandBatch, ConsumerSpec, PublishedMessage, Que
 use queue_rpc::response::{QueueEvent, QueueResponse, Reply};
 use queue_rpc::transport::QueueTransport;
 use queue_shard::command::{
-    ConfirmTarget, ConsumeRequest, ConsumeResult, Content, Enqueue, GetResult, QueueOp,
+    ConfirmTarget, ConsumeRequest, ConsumeResult, Content, DeleteResult, Enqueue, GetResult,
+    QueueOp,
 };
 use queue_shard::confirms::{PendingConfirms, RemoteResponse};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::ShardContext;
 use queue_shard::credit::StandingCredit;
-use queue_shard::discards::DiscardReason;
 use queue_shard::event_sink::{EventSink, RemoteEventSink};
 use queue_shard::queue_type::QueueType;
 use runtime::task;
@@ -184,9 +184,17 @@ impl ClassicQueues {
                     duplicates -= 1;
                     continue;
                 }
+                response.up_to = number;
+                self.remote_clients.mark_applied(batch.sender, queue, number);
                 match command {
                     QueueCommand::Publish(publish) => {
-                        let (accepted, durable) = self.enqueue_remote(cx, queue, publish);
+                        let Some((accepted, durable)) = self.enqueue_remote(cx, queue, publish)
+                        else {
+                            // The sender confirms once its metadata shows the deletion.
+                            let reply = Reply::Deleted(DeleteResult::NoQueue);
+                            response.events.push(QueueEvent::Reply { number, reply });
+                            continue;
+                        };
                         needs_sync |= durable;
                         if !accepted {
                             response.events.push(QueueEvent::Refused { number });
@@ -202,8 +210,6 @@ impl ClassicQueues {
                     }
                     command => self.apply_remote_command(cx, &response.sink, number, command),
                 }
-                response.up_to = number;
-                self.remote_clients.mark_applied(batch.sender, queue, number);
             }
             if response.up_to > 0 {
                 let response: Box<dyn RemoteResponse> = Box::new(response);
@@ -222,24 +228,19 @@ impl ClassicQueues {
         tracing::error!(queue, vhost, %id, %error, "rejected a malformed command from another node");
     }
 
-    /// Returns `(accepted, response must wait for a journal sync)`.
+    /// Returns `(accepted, response must wait for a journal sync)`, or `None` without a queue.
     fn enqueue_remote(
         &mut self,
         cx: &mut ShardContext,
         queue: QueueId,
         publish: PublishedMessage,
-    ) -> (bool, bool) {
+    ) -> Option<(bool, bool)> {
         let PublishedMessage { persistent, priority, ttl, restored, message } = publish;
         let content = Content::Owned(message);
         let confirm_target = ConfirmTarget::None;
         let enqueue =
             Enqueue { queue, content, persistent, priority, ttl, restored, confirm_target };
-        // If the queue was deleted after routing, confirm as if the publish had come first.
-        let Some(classic) = self.mark_dirty(cx, queue) else {
-            cx.discards.add(DiscardReason::QueueDeleted, 1);
-            return (true, false);
-        };
-        classic.publish(cx, &enqueue)
+        Some(self.mark_dirty(cx, queue)?.publish(cx, &enqueue))
     }
 
     fn apply_remote_command(

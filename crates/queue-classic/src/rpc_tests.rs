@@ -191,3 +191,17 @@ async fn commands_abandoned_after_a_disconnect_are_skipped_without_a_resend() {
     assert_eq!(fixture.exchange(), 1);
     assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![2], 1));
 }
+
+/// The shard takes a queue for deleted if it hosts a newer one, but the queue may be of a type that
+/// the shard has not opened.
+#[tokio::test]
+async fn a_publish_to_an_unknown_queue_is_confirmed_only_once_the_queue_is_removed() {
+    let mut fixture = Fixture::new(QueueId(QUEUE.0 + 1));
+    fixture.publish(1);
+    fixture.link.commands.lock().clear();
+    fixture.publish(2);
+    fixture.exchange();
+    assert!(fixture.take_confirmed().is_empty());
+    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Remove);
+    assert_eq!(fixture.take_confirmed(), [1, 2]);
+}
