@@ -508,6 +508,7 @@ impl OpenedStorage {
             cached: resource_limits.message_cache / shard_count,
             memory_only: resource_limits.memory_limit / TRANSIENT_MEMORY_DIVISOR / shard_count,
         };
+        shards.accept_peers();
         let mut shard_tasks = Vec::new();
         for (index, queues) in restored.into_iter().enumerate() {
             let cx = ShardContext::new(ShardConfig {

@@ -25,7 +25,7 @@ use queue_rpc::response::QueueResponse;
 use queue_rpc::transport::QueueTransport;
 use queue_rpc::version;
 use queue_shard::cluster_status::ClusterStatus;
-use queue_shard::command::{Batch, Command, QueueOp};
+use queue_shard::command::{Command, InternalEvent, QueueOp};
 use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
 use raft::api::{Role, StateMachine};
@@ -278,8 +278,11 @@ impl NodeClusterHandle {
     }
 
     fn post_commands(&self, queue: QueueId, batch: Bytes) {
-        let command = Command::Queue(queue, QueueOp::RemoteCommands { batch });
-        self.shards.post(queue, Batch::single(command));
+        self.shards.post_from_peer(queue, Command::Queue(queue, QueueOp::RemoteCommands { batch }));
+    }
+
+    fn post_event(&self, queue: QueueId, event: impl InternalEvent) {
+        self.shards.post_from_peer(queue, Command::internal(queue, event));
     }
 
     fn forget_leadership(&self, queue: QueueId) {
@@ -299,7 +302,7 @@ impl NodeClusterHandle {
 
     fn on_queue_response(&self, from: NodeId, message: Bytes) {
         match QueueResponse::decode(message) {
-            Ok(response) => self.shards.post_event(response.queue, response),
+            Ok(response) => self.post_event(response.queue, response),
             Err(error) => tracing::warn!(
                 node = %self.cluster.peer_name(from), %error,
                 "failed to decode queue response"
@@ -311,10 +314,10 @@ impl NodeClusterHandle {
     fn on_body_fetch(&self, from: NodeId, message: Bytes) {
         match BodyFetch::decode(message) {
             Ok(BodyFetch::Request(queue, seqs)) => {
-                self.shards.post_event(queue, QuorumEvent::ServeBodies { to: from, seqs });
+                self.post_event(queue, QuorumEvent::ServeBodies { to: from, seqs });
             }
             Ok(BodyFetch::Response(queue, bodies)) => {
-                self.shards.post_event(queue, QuorumEvent::BodiesFetched { from, bodies });
+                self.post_event(queue, QuorumEvent::BodiesFetched { from, bodies });
             }
             Err(error) => tracing::warn!(
                 node = %self.cluster.peer_name(from), %error,
@@ -344,7 +347,7 @@ impl NodeClusterHandle {
             }
             drop(led_queues);
             self.record_remote_leader(queue, leader);
-            self.shards.post_event(queue, QuorumEvent::LeaderAnnounced { leader });
+            self.post_event(queue, QuorumEvent::LeaderAnnounced { leader });
         }
     }
 

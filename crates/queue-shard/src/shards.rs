@@ -1,6 +1,7 @@
 //! Maps queues to shard inboxes.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use model::id::QueueId;
 
@@ -11,12 +12,14 @@ use crate::inbox::Inbox;
 #[derive(Debug)]
 pub struct Shards {
     inboxes: Vec<Arc<Inbox>>,
+    accepts_peers: AtomicBool,
 }
 
 impl Shards {
     /// Creates `count` inboxes, but at least one.
     pub fn new(count: usize) -> Self {
-        Self { inboxes: (0..count.max(1)).map(|_| Arc::default()).collect() }
+        let inboxes = (0..count.max(1)).map(|_| Arc::default()).collect();
+        Self { inboxes, accepts_peers: AtomicBool::new(false) }
     }
 
     pub fn len(&self) -> usize {
@@ -42,9 +45,42 @@ impl Shards {
         self.post(queue, Batch::single(Command::internal(queue, event)));
     }
 
+    /// Posts input from another node, or drops it before [`Self::accept_peers`]. A node can stay
+    /// connected without running shards for any length of time, while its peers keep resending.
+    pub fn post_from_peer(&self, queue: QueueId, command: Command) {
+        if self.accepts_peers.load(Ordering::Acquire) {
+            self.post(queue, Batch::single(command));
+        }
+    }
+
+    /// Call when the commands that open the queues have been posted, just before the shards start.
+    pub fn accept_peers(&self) {
+        self.accepts_peers.store(true, Ordering::Release);
+    }
+
     pub fn wake_all(&self) {
         for inbox in &self.inboxes {
             inbox.wake();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+    use crate::command::QueueOp;
+
+    #[test]
+    fn input_from_peers_is_dropped_until_the_shards_start() {
+        let (shards, queue, mut batches) = (Shards::new(1), QueueId(100), VecDeque::new());
+        shards.post_from_peer(queue, Command::Queue(queue, QueueOp::Touch));
+        shards.inbox(0).drain_into(&mut batches);
+        assert!(batches.is_empty());
+        shards.accept_peers();
+        shards.post_from_peer(queue, Command::Queue(queue, QueueOp::Touch));
+        shards.inbox(0).drain_into(&mut batches);
+        assert_eq!(batches.len(), 1);
     }
 }
