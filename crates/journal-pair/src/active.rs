@@ -50,7 +50,7 @@ use crate::transport::{PairSession, PairTransport};
 /// Each term has its own range of `2^TERM_BITS` sequence numbers. A message can be delivered before
 /// it is stored and then be lost in a failover. If its sequence number were reused, a late
 /// acknowledgement would settle another message.
-const TERM_BITS: u32 = 40;
+pub(crate) const TERM_BITS: u32 = 40;
 
 /// How often closing checks whether the other references to the journal have been dropped.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(2);

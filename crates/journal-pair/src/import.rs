@@ -17,12 +17,15 @@ use queue_shard::spec::parse_uid;
 use runtime::disk;
 use tokio::sync::watch;
 
-use crate::active::close_journal;
+use crate::active::{TERM_BITS, close_journal};
 use crate::config::JournalConfig;
 use crate::dir::FsJournalDir;
 use crate::listener::JournalListener;
 use crate::loss_log;
 
+/// Copied records are numbered above this: after the numbers that the node's journal used, which
+/// clients on other nodes can still acknowledge, and before those of term 1.
+const BASE_SEQ: Seq = Seq(1 << (TERM_BITS - 1));
 /// Bytes that are submitted between two waits for the sync.
 const BATCH_BYTES: usize = 4 << 20;
 /// A sync that takes longer is assumed to be blocked by a full or failed disk.
@@ -89,6 +92,7 @@ pub async fn copy_queues(
                     ops.push(Op::Release { stream, first: Seq(0), last: *last });
                 }
             }
+            *last = BASE_SEQ.max(*last);
             records.sort_unstable_by_key(|(seq, _)| *seq);
             for (seq, meta) in records {
                 source.read(stream, &[seq], &mut payloads);

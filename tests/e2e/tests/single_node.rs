@@ -241,6 +241,32 @@ fn an_existing_classic_queue_gets_a_backup_and_survives_the_first_node() {
 }
 
 #[test]
+fn an_ack_from_before_a_move_settles_no_other_message() {
+    let mut cluster = start_single();
+    grow(&mut cluster);
+    let api = cluster.api(0);
+    assert_eq!(api.put("journals/j", &json!({ "node": "n0" })).status, 201);
+    let policy = json!({ "pattern": "^classic$", "definition": { "x-journal": "j" } });
+    assert_eq!(api.put("policies/%2F/paired", &policy).status, 201);
+    let mut early = cluster.channel(1);
+    assert_eq!(early.await_get(1, "classic").text(), "0");
+    let held = early.get(1, "classic", false).unwrap().unwrap();
+    cluster.node(0).stop();
+    cluster.start(0);
+    cluster.await_depth(1, "classic", 9);
+
+    let mut late = cluster.channel(1);
+    for _ in 0..9 {
+        until("a message is fetched", || late.get(1, "classic", false).unwrap().is_some());
+    }
+    early.ack(1, held.tag, false).unwrap();
+    // The reply shows that the queue has processed the acknowledgement.
+    assert!(early.get(1, "classic", false).unwrap().is_none());
+    drop(late);
+    cluster.await_depth(1, "classic", 9);
+}
+
+#[test]
 fn a_queue_with_a_damaged_message_gets_a_backup_after_the_cluster_has_grown() {
     const DAMAGED: &str = "this body is damaged";
     let mut cluster = start_single();
