@@ -287,6 +287,9 @@ fn a_queue_with_a_damaged_message_gets_a_backup_after_the_cluster_has_grown() {
     cluster.start(0);
     cluster.await_depth(2, "classic", 10);
     assert!(cluster.node(0).log().contains("dropping damaged messages"));
+    assert_eq!(api.get("health/checks/journal-integrity").status, 503);
+    let losses = fs::read_to_string(cluster.node(0).directory.join("journal-losses")).unwrap();
+    assert!(losses.contains("unreadable messages discarded: 1;"), "{losses}");
 
     assert_eq!(leveretctl(&api, &["journal", "set_backup", "j", "n1"]).code, 0);
     await_in_sync(&cluster, 0);

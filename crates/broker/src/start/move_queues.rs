@@ -17,7 +17,9 @@ use cluster::metadata_store::MetadataStore;
 use cluster::proposal::Proposal;
 use journal::atomic_file;
 use journal_pair::import::copy_queues;
+use journal_pair::loss_log;
 use metadata::command::{Command, JournalChange, SerdeQueueId};
+use queue_shard::discards::DiscardReason;
 use raft::api::CommittedEntry;
 use raft::offline::{OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
@@ -136,6 +138,7 @@ pub(super) async fn run(
                 continue;
             }
         };
+        let dropped: u64 = skipped.values().sum();
         for (queue, messages) in skipped {
             let (vhost, queue) = state.queue_label(queue);
             tracing::error!(
@@ -152,6 +155,12 @@ pub(super) async fn run(
                 "failed to move queues into journal '{name}': {refusal}; restart the node"
             ))
         })?;
+        // Not before the move is committed: after a recorded loss, a repeated copy keeps the
+        // records of this one.
+        if dropped > 0 && loss_log::record_discards(&config.data_dir, dropped).is_err() {
+            // The loss log task reports the error and retries.
+            opened.totals.discards.add(DiscardReason::Unreadable, dropped);
+        }
     }
     let marker = config.data_dir.join(MARKER_FILE);
     if disk::current().exists(&marker) {
