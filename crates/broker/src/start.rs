@@ -77,9 +77,6 @@ use crate::wiring::metadata_fanout::MetadataFanout;
 const TRANSIENT_MEMORY_DIVISOR: u64 = 8;
 /// How long shutdown waits for other tasks to drop their handles to the journal.
 const JOURNAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Lower bound on the interval between lease checks, reached when a lease is about to expire.
-const MIN_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-const MAX_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Store key under which a clean shutdown records its boot nonce and how far each queue has
 /// delivered.
 const DELIVERY_MARKS_KEY: &[u8] = &[CALLER_KEY_PREFIX, b'm'];
@@ -569,7 +566,6 @@ impl OpenedStorage {
             spawn_critical("membership change recovery", failed, change_recovery::run(members)),
             spawn_critical("reconciler", failed, reconciler.run()),
             spawn_critical("alarm forwarder", failed, forward_alarms(alarms, resource_alarms)),
-            spawn_critical("lease expiry", failed, expire_leases(Arc::clone(&node.metadata_store))),
         ];
         tasks.extend(components.tasks);
         let queue_reaper = spawn_critical("queue reaper", failed, queue_reaper);
@@ -609,14 +605,6 @@ fn has_stream(recovery: &Recovery, stream: StreamId) -> bool {
 fn highest_seq(recovery: &Recovery, stream: StreamId) -> Seq {
     let info = recovery.streams().iter().find(|info| info.stream == stream);
     info.map_or(Seq(0), |info| info.highest_seq)
-}
-
-/// Expires lock leases. Has an effect only while this node leads the metadata Raft group.
-async fn expire_leases(metadata_store: Arc<MetadataStore>) {
-    loop {
-        let next = metadata_store.expire_leases().unwrap_or(MAX_LEASE_CHECK_INTERVAL);
-        tokio::time::sleep(next.clamp(MIN_LEASE_CHECK_INTERVAL, MAX_LEASE_CHECK_INTERVAL)).await;
-    }
 }
 
 async fn forward_alarms(mut alarms: watch::Receiver<Alarms>, resource_alarms: Arc<ResourceAlarms>) {

@@ -10,6 +10,7 @@ use cluster::controller::ClusterController;
 use cluster::discovered_peers::is_dialable;
 use cluster::identity::IdentityStore;
 use cluster::metadata_replica::MetadataReplica;
+use cluster::metadata_store::MetadataStore;
 use cluster::transport::PeerTransport;
 use cluster::{METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
 use metadata::access::password;
@@ -31,6 +32,9 @@ use crate::start::{ClusterComponents, OpenedStorage, StartError, highest_seq, mo
 /// How long the only voter waits for its own election and registration. If the disk is too full for
 /// them, the node starts anyway so that consumers can free space.
 const SOLE_ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+/// Lower bound on the interval between lease checks, reached when a lease is about to expire.
+const MIN_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+const MAX_LEASE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Replays the metadata that this node knows to be committed and starts connecting to its peers.
 ///
@@ -112,7 +116,14 @@ pub(super) async fn join(
         // boot.
         metadata_store.submit_detached(controller.registration());
     }
-    let mut tasks = vec![spawn_critical("metadata proposer", &opened.failed_sender, proposer_loop)];
+    let mut tasks = vec![
+        spawn_critical("metadata proposer", &opened.failed_sender, proposer_loop),
+        spawn_critical(
+            "lease expiry",
+            &opened.failed_sender,
+            expire_leases(Arc::clone(&metadata_store)),
+        ),
+    ];
     if is_only_voter {
         elect_sole_voter(opened, &controller, last_move).await?;
     }
@@ -170,6 +181,14 @@ async fn elect_sole_voter(
         }
     }
     move_queues::run(opened, &controller.metadata).await
+}
+
+/// Expires lock leases. Has an effect only while this node leads the metadata Raft group.
+async fn expire_leases(metadata_store: Arc<MetadataStore>) {
+    loop {
+        let next = metadata_store.expire_leases().unwrap_or(MAX_LEASE_CHECK_INTERVAL);
+        tokio::time::sleep(next.clamp(MIN_LEASE_CHECK_INTERVAL, MAX_LEASE_CHECK_INTERVAL)).await;
+    }
 }
 
 async fn bind_peer_listener(
