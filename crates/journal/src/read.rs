@@ -55,7 +55,8 @@ pub(crate) fn read(
         seqs.iter().map(|&seq| locate(&index, stream, seq)).collect()
     };
     let mut stats = ReadStats::default();
-    let mut pos = 0;
+    // The records before `failed_end` were part of a failed read and are read one at a time.
+    let (mut pos, mut failed_end) = (0, 0);
     while pos < located.len() {
         let Some(first) = &located[pos] else {
             out.push(Err(ReadError::Missing));
@@ -67,7 +68,8 @@ pub(crate) fn read(
         let mut next = pos + 1;
         while let Some(Some(other)) = located.get(next) {
             let offset = u64::from(other.location.offset());
-            let can_coalesce = other.location.slot() == first.location.slot()
+            let can_coalesce = pos >= failed_end
+                && other.location.slot() == first.location.slot()
                 && offset >= end
                 && offset <= end + MAX_GAP_BYTES
                 && offset + other.length <= start + MAX_COALESCED_BYTES;
@@ -86,10 +88,8 @@ pub(crate) fn read(
                     out.push(extract_payload(&bytes, from, stream, located));
                 }
             }
-            Err(error) => {
-                let error = Arc::new(error);
-                out.extend((pos..next).map(|_| Err(ReadError::Io(Arc::clone(&error)))));
-            }
+            Err(_) if next > pos + 1 => (failed_end, next) = (next, pos),
+            Err(error) => out.push(Err(ReadError::Io(Arc::new(error)))),
         }
         pos = next;
     }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
@@ -16,6 +15,7 @@ use queue_shard::body_cache::CachedBody;
 use queue_shard::command::{Batch, Command, GetResult, Settlement};
 use queue_shard::context::ShardContext;
 use queue_shard::memory::PoolKind;
+use queue_shard::read_retry::{READ_RETRY_DELAY, ReadAction};
 use queue_shard::{cc_bcc, dead_letter};
 
 use super::outgoing::{NextDelivery, PendingDelivery};
@@ -25,11 +25,6 @@ use crate::local_queues::ClassicEvent;
 /// Limits for a single journal read.
 const MAX_READ_MESSAGES: usize = 512;
 const MAX_READ_BYTES: u64 = 1024 * 1024;
-
-const READ_RETRY_DELAY: Duration = Duration::from_millis(250);
-/// The number of media errors after which a message is dropped as unreadable, which takes at least
-/// a minute. Also the number of attempts between error logs.
-pub(super) const MAX_READ_ATTEMPTS: u32 = 240;
 
 impl ClassicQueue {
     pub(crate) fn deliver(
@@ -220,20 +215,22 @@ impl ClassicQueue {
     /// Schedules another read of a message. Returns `false` if it is permanently unreadable.
     fn retry_read(&mut self, cx: &ShardContext, seq: Seq, error: &ReadError) -> bool {
         let previous = self.failed_read.filter(|(failed, ..)| *failed == seq);
-        let (_, attempts, media_errors) = previous.unwrap_or((seq, 0, 0));
-        let attempts = attempts.saturating_add(1);
-        let media_errors = media_errors + u32::from(error.is_damage());
-        self.failed_read = Some((seq, attempts, media_errors));
+        let failures = previous.map(|(_, failures)| failures).unwrap_or_default();
+        let action = self.failed_read.insert((seq, failures)).1.record(error);
+        if action == ReadAction::GiveUp {
+            return false;
+        }
+        if previous.is_none() {
+            return true;
+        }
         let advice = match error {
-            _ if attempts == 1 => return true,
             ReadError::Unavailable => {
                 "start the other node of the journal pair, or run `leveretctl journal \
                  remove_backup JOURNAL` to discard the message"
             }
-            _ if media_errors >= MAX_READ_ATTEMPTS => return false,
             _ => "check the disk for errors",
         };
-        if attempts % MAX_READ_ATTEMPTS == 2 {
+        if action == ReadAction::LogAndRetry {
             tracing::error!(
                 queue = %self.spec.name, vhost = %self.spec.vhost, %seq, %error,
                 "deliveries are waiting for a message that cannot be read; {advice}"

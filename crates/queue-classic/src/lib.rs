@@ -47,6 +47,7 @@ use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
 use queue_shard::forwarder::Forwarder;
 use queue_shard::head_timestamp::{self, HeadTimestamp};
+use queue_shard::read_retry::ReadFailures;
 use queue_shard::spec::QueueSpec;
 use queue_shard::totals::Counters;
 use queue_shard::view::QueueView;
@@ -101,9 +102,8 @@ pub struct ClassicQueue {
     unreadable: u64,
     /// Whether a journal read is in progress or waiting to be retried.
     reading: bool,
-    /// The message whose read is being retried, and the numbers of failed attempts and of media
-    /// errors among them.
-    failed_read: Option<(Seq, u32, u32)>,
+    /// The message whose read is being retried.
+    failed_read: Option<(Seq, ReadFailures)>,
     /// Records to write at the end of the batch.
     puts: Vec<(Seq, RecordMeta, Payload)>,
     releases: Vec<(Seq, Seq)>,

@@ -26,6 +26,7 @@ use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, GetResult, QueueOp};
 use queue_shard::context::{ShardConfig, ShardContext};
 use queue_shard::inbox::Inbox;
+use queue_shard::read_retry::MAX_READ_ATTEMPTS;
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::spec::{DeadLetterTarget, Placement, QueueSpec};
@@ -33,7 +34,6 @@ use queue_shard::storage::ShardStorage;
 use tokio::sync::oneshot;
 
 use super::ClassicQueue;
-use crate::delivery::MAX_READ_ATTEMPTS;
 use crate::local_queues::ClassicQueues;
 
 /// The length limit of the test queue.

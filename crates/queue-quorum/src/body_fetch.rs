@@ -27,7 +27,8 @@ pub enum FetchedBody {
     Body(Message),
     /// The replica has no readable copy either.
     Missing,
-    /// The message did not fit in the response, or the replica has not caught up yet.
+    /// The message did not fit in the response, the replica is behind, or its read may succeed
+    /// later.
     Retry,
 }
 

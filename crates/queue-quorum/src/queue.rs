@@ -7,7 +7,6 @@ use bytes::Bytes;
 use client_api::request::Flow;
 use metadata::objects::member::{Member, initial_members};
 use model::id::{NodeId, QueueId, Seq, StreamId};
-use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_rpc::client::{Leader, Waiter};
@@ -30,6 +29,7 @@ use crate::body_fetch::FetchedBody;
 use crate::raft_adapter::RaftAdapter;
 use crate::replica::Replica;
 use crate::replica::compaction::Compaction;
+use crate::replica::read::ReadResult;
 use crate::replica_host::{ReplicaHost, ReplicaSpec};
 
 /// The [`QueueOp::Internal`] events of a quorum queue.
@@ -41,7 +41,7 @@ pub enum QuorumEvent {
     LeaderAnnounced { leader: Leader },
     /// A journal read for the queue has completed. With `compact`, the bodies are to be
     /// rewritten as separate records.
-    BodiesRead { stream: StreamId, bodies: Vec<(Seq, Option<Message>)>, compact: bool },
+    BodiesRead { stream: StreamId, bodies: Vec<(Seq, ReadResult)>, compact: bool },
     /// Some bodies of a browsed batch could not be read locally.
     BrowseIncomplete { request: BrowseRequest, batch: BrowseBatch },
     /// The leader of the queue requests bodies from the local replica.
@@ -377,7 +377,7 @@ impl QuorumQueue {
         &mut self,
         cx: &mut ShardContext,
         stream: StreamId,
-        bodies: Vec<(Seq, Option<Message>)>,
+        bodies: Vec<(Seq, ReadResult)>,
         for_compaction: bool,
     ) {
         let current = self.replica.as_mut().filter(|replica| replica.stream() == stream);

@@ -15,7 +15,7 @@ mod browse;
 pub mod compaction;
 mod dead_letter;
 mod fetch;
-mod read;
+pub mod read;
 pub(crate) mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -44,6 +44,7 @@ use queue_shard::context::ShardContext;
 use queue_shard::dead_letter::with_header;
 use queue_shard::forwarder::Forwarder;
 use queue_shard::memory::PoolKind;
+use queue_shard::read_retry::{READ_RETRY_DELAY, ReadAction};
 use queue_shard::spec::QueueSpec;
 use queue_shard::totals::Counters;
 use raft::api::CommittedEntry;
@@ -58,7 +59,7 @@ const MAX_IN_FLIGHT_ENTRIES: usize = 2;
 /// No more batches are added to an entry once it reaches this size.
 const TARGET_ENTRY_BYTES: usize = 2 << 20;
 /// Delay before retrying the read of a record that was not yet durable.
-const READ_RETRY_DELAY_MS: u64 = 20;
+const DURABILITY_DELAY_MS: u64 = 20;
 const MAX_READ_MESSAGES: usize = 512;
 
 /// An event that waits for its body to be read, or for an earlier event.
@@ -135,8 +136,9 @@ pub(crate) struct Replica {
     pending_read: Option<Vec<(Seq, BodyLocation)>>,
     /// All applied entries are durable locally once the journal has synced this LSN.
     applied_lsn: journal::op::Lsn,
-    /// When to retry a read of records that were not yet durable.
+    /// When to retry a read of records that failed or were not yet durable.
     read_retry_at: Option<Timestamp>,
+    failed_records: Arc<read::FailedRecords>,
     /// Unreadable bodies to fetch from other replicas.
     fetch: fetch::FetchState,
     /// First sequence number of the container being compacted.
@@ -163,6 +165,7 @@ impl Replica {
             pending_read: None,
             applied_lsn: journal::op::Lsn(0),
             read_retry_at: None,
+            failed_records: Arc::default(),
             fetch: fetch::FetchState::default(),
             compacting: None,
             stop_reason: None,
@@ -807,13 +810,13 @@ impl Replica {
         self.start_read(cx, spec.id, locations, false, memory);
     }
 
-    /// Handles a completed journal read. `None` marks a body that could not be read.
+    /// Handles a completed journal read.
     pub(crate) fn on_read(
         &mut self,
         cx: &mut ShardContext,
         host: &dyn ReplicaHost,
         spec: &QueueSpec,
-        bodies: Vec<(Seq, Option<Message>)>,
+        bodies: Vec<(Seq, read::ReadResult)>,
     ) {
         let requested: BTreeMap<Seq, BodyLocation> =
             self.pending_read.take().into_iter().flatten().collect();
@@ -821,25 +824,37 @@ impl Replica {
             return;
         }
         let body_index = self.body_index.lock();
-        let mut unreadable = BTreeSet::new();
-        for (seq, message) in bodies {
-            match message {
-                Some(message) if self.bodies.get(seq).is_none() => {
+        let (mut unreadable, mut to_log) = (BTreeSet::new(), None);
+        for (seq, result) in bodies {
+            match result {
+                Ok(message) if self.bodies.get(seq).is_none() => {
                     self.bodies.insert(seq, CachedBody { message, journalled: true });
                 }
-                Some(_) => {}
+                Ok(_) => {}
                 // Compaction moved the body during the read; it will be read again.
-                None if body_index.locate(seq) != requested.get(&seq).copied() => {}
-                None => {
+                Err(_) if body_index.locate(seq) != requested.get(&seq).copied() => {}
+                Err((_, ReadAction::GiveUp)) => {
                     unreadable.insert(seq);
+                }
+                Err((error, action)) => {
+                    self.fetch.request(seq);
+                    self.read_retry_at =
+                        Some(Timestamp(cx.now.0 + READ_RETRY_DELAY.as_millis() as u64));
+                    to_log = to_log.or((action == ReadAction::LogAndRetry).then_some(error));
                 }
             }
         }
         drop(body_index);
+        if let Some(error) = to_log {
+            tracing::error!(
+                queue = %spec.name, vhost = %spec.vhost, %error,
+                "deliveries are waiting for a message that cannot be read; check this node's disk"
+            );
+        }
         if !unreadable.is_empty() && cx.journal.durable() < self.applied_lsn {
             // A new leader may have applied entries that are durable on a majority but not yet
             // locally.
-            self.read_retry_at = Some(Timestamp(cx.now.0 + READ_RETRY_DELAY_MS));
+            self.read_retry_at = Some(Timestamp(cx.now.0 + DURABILITY_DELAY_MS));
             return;
         }
         self.fetch_unreadable(cx, host, spec, unreadable);

@@ -35,6 +35,7 @@ pub mod inbox;
 pub mod memory;
 pub mod outboxes;
 pub mod queue_type;
+pub mod read_retry;
 pub mod router;
 mod shard;
 pub mod shards;

@@ -4,10 +4,12 @@
 mod harness;
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use client_api::request::{Event, Flow, Outcome, Unsettled};
 use harness::{TestCluster, TestNode, wait_until};
+use journal::error::ReadError;
 use metadata::objects::member::{Member, MemberStage};
 use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
 use queue_rpc::command::{self, LEADER_SENDER, QueueCommand};
@@ -574,6 +576,8 @@ async fn snapshot_transfer_fetches_a_damaged_16_mib_body() {
     cluster.declare(QUEUE).await;
     let leader = cluster.leader(QUEUE).await;
     let status = || leader.host().status(group).expect("the group is running");
+    // A replica that starts after the kill would keep the journal open.
+    cluster.nodes()[2].wait_for_replica(QUEUE, true).await;
     cluster.kill(away).await;
     let mut body = b"a huge body".to_vec();
     body.resize(16 << 20, 7);
@@ -596,4 +600,48 @@ async fn snapshot_transfer_fetches_a_damaged_16_mib_body() {
     };
     assert!(message.body() == body, "the body has changed");
     assert!(cluster.take_received_bytes(away) < body.len(), "the body was stored locally");
+}
+
+/// Fails reads of the only intact copy, which is on the last node, with `errors`.
+async fn assert_read_errors_lose_nothing(nodes: u64, errors: Vec<ReadError>) {
+    let cluster = TestCluster::new(nodes);
+    cluster.declare(QUEUE).await;
+    let (intact, damaged) = cluster.nodes().split_last().expect("the cluster has a node");
+    // Publish more than the body cache holds.
+    let client = cluster.leader(QUEUE).await.client();
+    for number in 0..12 {
+        client.publish(QUEUE, number, &large_body(number));
+    }
+    client.wait_for_confirms(12).await;
+    // The intact member must have applied the large messages.
+    publish(intact, 0..1).await;
+    publish(intact, 1..2).await;
+    for node in damaged {
+        for number in 0..12 {
+            assert!(cluster.corrupt(node.local.node, &large_body(number)[..40]) > 0);
+        }
+    }
+    *intact.read_errors.lock() = errors;
+    for number in 0..12 {
+        let result = client.get(QUEUE).await;
+        let GetResult::Message { message, .. } = result else { panic!("{number} is lost") };
+        assert!(message.body() == large_body(number), "{number} is lost");
+    }
+    assert!(intact.read_errors.lock().is_empty(), "all errors were injected");
+}
+
+fn transient_errors() -> Vec<ReadError> {
+    const EIO: i32 = 5;
+    let errors = [std::io::Error::from_raw_os_error(EIO), std::io::Error::other("injected")];
+    errors.map(|error| ReadError::Io(Arc::new(error))).into()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_errors_on_the_only_member_discard_nothing() {
+    assert_read_errors_lose_nothing(1, transient_errors()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn read_errors_on_a_follower_discard_nothing() {
+    assert_read_errors_lose_nothing(2, transient_errors()).await;
 }

@@ -579,3 +579,19 @@ fn tombstones_are_kept_if_freeing_older_segment_fails() {
     }
     assert!(failed >= 4, "{failed}");
 }
+
+#[test]
+fn bad_sector_does_not_fail_the_adjacent_records_of_a_read() {
+    let sim = SimDisk::new(1);
+    let disk: Arc<dyn Disk> = Arc::new(sim.clone());
+    let (mut journal, mut now) = (open(&disk, Path::new(DIR)).0, Duration::ZERO);
+    apply(&mut journal, &mut now, (1..=8).map(|seq| put(1, seq, &[7; 4096])).collect());
+    for path in sim.paths() {
+        sim.add_bad_sector(&path, 16 << 10);
+    }
+    let mut together = Vec::new();
+    journal.read(StreamId(1), &(1..=8).map(Seq).collect::<Vec<_>>(), &mut together);
+    let alone: Vec<bool> = (1..=8).map(|seq| read(&journal, 1, seq).is_ok()).collect();
+    assert!(alone.contains(&true) && alone.contains(&false), "{alone:?}");
+    assert_eq!(together.iter().map(Result::is_ok).collect::<Vec<_>>(), alone);
+}

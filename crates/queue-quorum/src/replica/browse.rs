@@ -27,8 +27,8 @@ impl Replica {
         batch.entries.truncate(count);
         let (locations, _) = reads.finish();
         let inbox = Arc::clone(&cx.inbox);
-        self.read_in_background(cx, queue, locations, move |bodies| {
-            batch.fill(bodies);
+        self.read_in_background(cx, locations, move |bodies| {
+            batch.fill(bodies.into_iter().map(|(seq, result)| (seq, result.ok())));
             if batch.entries.iter().all(|entry| entry.message.is_some()) {
                 request.reply(batch, []);
             } else {

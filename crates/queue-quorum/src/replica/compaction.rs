@@ -20,7 +20,7 @@ use queue_shard::context::ShardContext;
 use queue_shard::memory::PoolKind;
 use queue_shard::spec::QueueSpec;
 
-use super::read::MAX_READ_BYTES;
+use super::read::{MAX_READ_BYTES, ReadResult};
 use super::{LeaderState, Replica};
 use crate::body_index::{BodyLocation, encode_body_key};
 
@@ -65,11 +65,11 @@ impl Replica {
     pub(crate) fn on_compaction_read(
         &mut self,
         spec: &QueueSpec,
-        bodies: Vec<(Seq, Option<Message>)>,
+        bodies: Vec<(Seq, ReadResult)>,
     ) -> Option<(Compaction, Vec<(u64, Payload)>)> {
         let first = self.compacting?;
         let mut messages: BTreeMap<Seq, Message> =
-            bodies.into_iter().filter_map(|(seq, message)| Some((seq, message?))).collect();
+            bodies.into_iter().filter_map(|(seq, message)| Some((seq, message.ok()?))).collect();
         messages.retain(|seq, _| self.is_live(*seq));
         let is_complete = match self.body_index.lock().count(first) {
             Some(count) => self.live_messages(first, count).all(|seq| messages.contains_key(&seq)),

@@ -6,9 +6,10 @@
 //!                   └── retry ◄──┘ unreachable or behind
 //! ```
 //!
-//! A message is discarded only after every other member has reported it missing. While a member is
-//! unreachable, the message and the deliveries behind it wait. Browsing and snapshot transfers
-//! fetch bodies too, but never cause a discard.
+//! A message is discarded only after the leader has given up on its own copy and every other
+//! member has reported it missing. While a member is unreachable or retries a read, the message and
+//! the deliveries behind it wait. Browsing and snapshot transfers fetch bodies too, but never cause
+//! a discard.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,10 +24,11 @@ use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::command::{Settlement, send_reply};
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
+use queue_shard::read_retry::ReadAction;
 use queue_shard::spec::QueueSpec;
 use tokio::sync::oneshot;
 
-use super::read::{MAX_READ_BYTES, ReadBatch};
+use super::read::{MAX_READ_BYTES, ReadBatch, ReadResult};
 use super::{CachedBody, MAX_READ_MESSAGES, Outgoing, Replica};
 use crate::body_fetch::{FetchedBody, build_response};
 use crate::body_index::{decode_body_key, encode_body_key};
@@ -75,6 +77,11 @@ pub(super) struct FetchState {
 impl FetchState {
     pub(super) fn contains(&self, seq: Seq) -> bool {
         self.required.contains(&seq)
+    }
+
+    /// Schedules the fetch of a body that must not be discarded.
+    pub(super) fn request(&mut self, seq: Seq) {
+        self.bodies.entry(seq).or_default();
     }
 
     /// Schedules the fetch of a body, which is discarded if no member has it.
@@ -145,7 +152,7 @@ impl Replica {
         }
         for seq in &seqs {
             if self.bodies.get(*seq).is_none() {
-                self.fetch.bodies.entry(*seq).or_default();
+                self.fetch.request(*seq);
             }
         }
         self.fetch.readers.push((seqs, reader));
@@ -320,15 +327,27 @@ impl Replica {
         }
         drop(body_index);
         let (locations, _) = batch.finish();
-        let queue = spec.id;
-        let respond = move |read: Vec<_>| {
-            resolved.extend(read);
-            host.send_bodies(to, queue, build_response(resolved, !is_behind));
+        let (queue, body_index) = (spec.id, Arc::clone(&self.body_index));
+        let requested: BTreeMap<_, _> = locations.iter().copied().collect();
+        let respond = move |read: Vec<(Seq, ReadResult)>| {
+            // Compaction can move a body during the read.
+            let has_moved = |seq| body_index.lock().locate(seq) != requested.get(&seq).copied();
+            let mut retries = Vec::new();
+            for (seq, result) in read {
+                match result {
+                    Ok(message) => resolved.push((seq, Some(message))),
+                    Err((_, ReadAction::GiveUp)) if !has_moved(seq) => resolved.push((seq, None)),
+                    Err(_) => retries.push((seq, FetchedBody::Retry)),
+                }
+            }
+            let mut response = build_response(resolved, !is_behind);
+            response.append(&mut retries);
+            host.send_bodies(to, queue, response);
         };
         if locations.is_empty() {
             respond(Vec::new());
         } else {
-            self.read_in_background(cx, queue, locations, respond);
+            self.read_in_background(cx, locations, respond);
         }
     }
 

@@ -8,9 +8,11 @@ use journal::error::ReadError;
 use memory_budget::Reservation;
 use model::id::{QueueId, Seq};
 use model::message::Message;
+use parking_lot::Mutex;
 use queue_rpc::command;
 use queue_shard::command::{Batch, Command};
 use queue_shard::context::ShardContext;
+use queue_shard::read_retry::{ReadAction, ReadFailures};
 
 use super::{MAX_READ_MESSAGES, Replica, TARGET_ENTRY_BYTES};
 use crate::body_index::{BodyIndex, BodyLocation};
@@ -21,6 +23,12 @@ pub(super) const MAX_READ_BYTES: u64 = TARGET_ENTRY_BYTES as u64;
 /// A record is read whole even if one message of it is needed. At most this many such records
 /// are in a batch.
 const MAX_PARTIAL_RECORDS: usize = 4;
+
+/// A body, or why it was not read and whether to read it again.
+pub type ReadResult = Result<Message, (ReadError, ReadAction)>;
+
+/// The records whose last read failed, by position.
+pub(super) type FailedRecords = Mutex<BTreeMap<Seq, ReadFailures>>;
 
 /// A batch that is bounded in messages and bytes.
 #[derive(Debug, Default)]
@@ -79,7 +87,7 @@ impl Replica {
         memory: Reservation,
     ) {
         let (inbox, stream) = (Arc::clone(&cx.inbox), self.stream);
-        self.read_in_background(cx, queue, locations, move |bodies| {
+        self.read_in_background(cx, locations, move |bodies| {
             let event = QuorumEvent::BodiesRead { stream, bodies, compact };
             inbox.post(Batch::single(Command::internal(queue, event)));
             drop(memory);
@@ -91,42 +99,63 @@ impl Replica {
     pub(super) fn read_in_background(
         &self,
         cx: &ShardContext,
-        queue: QueueId,
         locations: Vec<(Seq, BodyLocation)>,
-        callback: impl FnOnce(Vec<(Seq, Option<Message>)>) + Send + 'static,
+        callback: impl FnOnce(Vec<(Seq, ReadResult)>) + Send + 'static,
     ) {
         let mut positions: Vec<Seq> =
             locations.iter().map(|(_, location)| location.position).collect();
         positions.dedup();
-        let requested = positions.clone();
+        let (requested, failed) = (positions.clone(), Arc::clone(&self.failed_records));
         let on_read =
-            move |results| callback(extract_bodies(&positions, results, &locations, queue));
+            move |results| callback(extract_bodies(&positions, results, &locations, &failed));
         Arc::clone(&cx.journal).read_in_background(self.stream, requested, Box::new(on_read));
     }
 }
 
 /// Extracts the bodies at the sorted `locations` from the records read at `positions`. An
-/// unreadable record yields `None` for each of its bodies.
+/// unreadable record yields an error for each of its bodies.
 fn extract_bodies(
     positions: &[Seq],
     results: Vec<Result<Bytes, ReadError>>,
     locations: &[(Seq, BodyLocation)],
-    queue: QueueId,
-) -> Vec<(Seq, Option<Message>)> {
+    failed: &FailedRecords,
+) -> Vec<(Seq, ReadResult)> {
     let mut bodies = Vec::with_capacity(locations.len());
     let mut rest = locations;
     for (position, record) in positions.iter().zip(results) {
         let count = rest.iter().take_while(|(_, location)| location.position == *position).count();
         let (in_record, tail) = rest.split_at(count);
         rest = tail;
-        let messages = record.ok().and_then(|bytes| decode_messages(bytes, in_record));
-        if messages.is_none() {
-            tracing::debug!(%queue, %position, "failed to read message bodies from a journal record");
+        let seqs = in_record.iter().map(|(seq, _)| *seq);
+        let decode = |bytes| {
+            let messages = decode_messages(bytes, in_record);
+            messages.filter(|messages| messages.len() == count).ok_or(ReadError::Corrupt)
+        };
+        match record.and_then(decode) {
+            Ok(messages) => {
+                failed.lock().remove(position);
+                bodies.extend(seqs.zip(messages.into_iter().map(Ok)));
+            }
+            Err(error) => {
+                let action = record_failure(failed, *position, &error);
+                bodies.extend(seqs.map(|seq| (seq, Err((error.clone(), action)))));
+            }
         }
-        let mut messages = messages.into_iter().flatten();
-        bodies.extend(in_record.iter().map(|(seq, _)| (*seq, messages.next())));
     }
     bodies
+}
+
+/// Counts a failed read of the record at `position`.
+pub(super) fn record_failure(
+    failed: &FailedRecords,
+    position: Seq,
+    error: &ReadError,
+) -> ReadAction {
+    match error {
+        // Reads often race with the release of a record, which must not leave an entry behind.
+        ReadError::Missing => ReadAction::GiveUp,
+        _ => failed.lock().entry(position).or_default().record(error),
+    }
 }
 
 /// Decodes the messages at `locations`, which must all be in `record`.

@@ -10,9 +10,11 @@ use bytes::Bytes;
 use client_api::mailbox::Mailbox;
 use client_api::request::{Event, Flow, Unsettled};
 use journal::disk::real::RealDisk;
+use journal::error::ReadError;
+use journal::handle::JournalHandle;
 use journal::journal::Journal;
 use journal::listener::Listener;
-use journal::op::Lsn;
+use journal::op::{Lsn, Op};
 use journal_activation::file::JournalUid;
 use metadata::objects::member::Member as MemberRecord;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
@@ -301,6 +303,33 @@ impl Listener for TestJournalListener {
     }
 }
 
+/// The journal as a shard sees it, with injected read errors.
+#[derive(Debug)]
+struct FaultyStorage {
+    journal: Arc<Journal>,
+    read_errors: Arc<Mutex<Vec<ReadError>>>,
+}
+
+impl JournalHandle for FaultyStorage {
+    fn submit(&self, ops: Vec<Op>) -> Lsn {
+        JournalHandle::submit(&*self.journal, ops)
+    }
+
+    fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        let error = self.read_errors.lock().pop();
+        match error {
+            Some(error) => out.extend(seqs.iter().map(|_| Err(error.clone()))),
+            None => self.journal.read(stream, seqs, out),
+        }
+    }
+}
+
+impl ShardStorage for FaultyStorage {
+    fn durable(&self) -> Lsn {
+        self.journal.durable()
+    }
+}
+
 /// A node with one shard, a journal and a Raft host.
 pub(super) struct TestNode {
     pub(super) local: NodeBoot,
@@ -308,6 +337,8 @@ pub(super) struct TestNode {
     host: Host,
     replicas: LocalReplicas,
     journal: Arc<Journal>,
+    /// Each error fails one read of the shard.
+    pub(super) read_errors: Arc<Mutex<Vec<ReadError>>>,
     shard: tokio::task::JoinHandle<()>,
     dead: AtomicBool,
     last_connection: AtomicU16,
@@ -560,7 +591,7 @@ impl TestNode {
             })
             .expect("replay the journal");
         let transport = SimTransport { local: local.node, network: Arc::clone(network) };
-        let log = Arc::clone(&journal) as Arc<dyn journal::handle::JournalHandle>;
+        let log = Arc::clone(&journal) as Arc<dyn JournalHandle>;
         let options = Options::new(local.node).with_segment_bytes(SEGMENT_BYTES);
         let host = Host::new(options, Arc::clone(&log), watermark, Arc::new(transport));
         let replicas = LocalReplicas::new(host.clone(), log, Arc::new(|_: &str| Ok(())));
@@ -573,12 +604,15 @@ impl TestNode {
             replicas: replicas.clone(),
         });
         let (delete_requests, _) = mpsc::unbounded_channel();
+        let read_errors = Arc::default();
+        let storage =
+            FaultyStorage { journal: Arc::clone(&journal), read_errors: Arc::clone(&read_errors) };
         let cx = ShardContext::new(ShardConfig {
             totals: Arc::default(),
             budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
             consumer_window: 1 << 20,
             memory: memory_budget::MemoryBudget::default(),
-            journal: Arc::clone(&journal) as Arc<dyn ShardStorage>,
+            journal: Arc::new(storage),
             inbox: Arc::clone(shards.inbox(0)),
             shards: Arc::clone(&shards),
             router: Arc::new(Router::new(metadata::state::State::new())),
@@ -589,7 +623,7 @@ impl TestNode {
         let shard = tokio::spawn(new_shard(cx, cluster, Vec::new()).run());
         let dead = AtomicBool::new(false);
         let last_connection = AtomicU16::new(0);
-        Self { local, shards, host, replicas, journal, shard, dead, last_connection }
+        Self { local, shards, host, replicas, journal, read_errors, shard, dead, last_connection }
     }
 
     fn spec(queue: QueueId, members: Vec<MemberRecord>) -> Box<QueueSpec> {
