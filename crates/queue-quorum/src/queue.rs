@@ -20,7 +20,7 @@ use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, Queu
 use queue_shard::context::ShardContext;
 use queue_shard::spec::{Placement, QueueSpec};
 use queue_shard::view::{ConsumerView, QueueView};
-use raft::api::{BodyRecord, CommittedEntry, Role};
+use raft::api::{BodyRecord, CommittedEntry, Role, UnreadableRecord};
 use raft::group::GroupId;
 use raft::records::GroupRecords;
 use tokio::sync::oneshot;
@@ -65,8 +65,8 @@ pub enum RaftEvent {
     Snapshot(oneshot::Sender<Bytes>),
     /// Replaces the state. `records` hold its message bodies.
     InstallSnapshot { state: Bytes, records: Vec<BodyRecord>, done: oneshot::Sender<()> },
-    /// A snapshot transfer needs the bodies of the unreadable record `key`.
-    FetchBodies { key: u64, reply_to: oneshot::Sender<Vec<(u64, Bytes)>> },
+    /// A snapshot transfer needs the bodies of an unreadable record.
+    FetchBodies { record: UnreadableRecord, reply_to: oneshot::Sender<Vec<(u64, Bytes)>> },
     /// The log has been purged up to and including this index.
     Purged(u64),
     /// See [`raft::api::StateMachine::on_bodies_restored`].
@@ -339,7 +339,9 @@ impl QuorumQueue {
                     Err(error) => self.report_format_error(error),
                 }
             }
-            RaftEvent::FetchBodies { key, reply_to } => replica.fetch_for_transfer(key, reply_to),
+            RaftEvent::FetchBodies { record, reply_to } => {
+                replica.fetch_for_transfer(&record, reply_to)
+            }
             RaftEvent::BodiesRestored(records) => replica.on_bodies_restored(&records),
             RaftEvent::Purged(index) => replica.on_purged(cx, self.proxy.spec.id, index),
             RaftEvent::Compacted { compaction, positions } => {

@@ -8,7 +8,9 @@ use metadata::objects::Name;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use parking_lot::Mutex;
 use queue_shard::shards::Shards;
-use raft::api::{BodyRecord, BodySpan, CommittedEntry, EntryBodies, Role, StateMachine};
+use raft::api::{
+    BodyRecord, BodySpan, CommittedEntry, EntryBodies, Role, StateMachine, UnreadableRecord,
+};
 use raft::records::GroupRecords;
 use tokio::sync::oneshot;
 
@@ -85,8 +87,8 @@ impl StateMachine for RaftAdapter {
         self.post(RaftEvent::BodiesRestored(records));
     }
 
-    fn fetch_bodies(&self, key: u64, reply_to: oneshot::Sender<Vec<(u64, Bytes)>>) {
-        self.post(RaftEvent::FetchBodies { key, reply_to });
+    fn fetch_bodies(&self, record: UnreadableRecord, reply_to: oneshot::Sender<Vec<(u64, Bytes)>>) {
+        self.post(RaftEvent::FetchBodies { record, reply_to });
     }
 
     fn snapshot_cost(&self) -> u64 {

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use journal::error::ReadError;
 use model::id::{NodeId, Seq};
 use tokio::sync::oneshot;
 
@@ -61,6 +62,16 @@ pub struct EntryBodies {
     pub index: u64,
     /// Key and position of each record. A key must denote the same content on every member.
     pub records: Vec<(u64, Seq)>,
+}
+
+/// A body record that a snapshot transfer has failed to read.
+#[derive(Debug)]
+pub struct UnreadableRecord {
+    pub key: u64,
+    pub position: Seq,
+    pub error: ReadError,
+    /// The member that receives the snapshot.
+    pub receiver: NodeId,
 }
 
 /// The term of a log entry and the consecutive messages that it published.
@@ -125,9 +136,9 @@ pub trait StateMachine: Send + Sync + 'static {
     /// Takes ownership of durable records, given as key and position, that replace unreadable bodies.
     fn on_bodies_restored(&self, _records: Vec<(u64, Seq)>) {}
 
-    /// Requests the live bodies of the unreadable record `key` from other members, each with its
-    /// own key. Dropping `reply` fails the snapshot transfer.
-    fn fetch_bodies(&self, _key: u64, _reply: oneshot::Sender<Vec<(u64, Bytes)>>) {}
+    /// Requests the live bodies of `record` from other members, each with its own key. Bodies that
+    /// are lost may be omitted. Dropping `reply` fails the snapshot transfer.
+    fn fetch_bodies(&self, _record: UnreadableRecord, _reply: oneshot::Sender<Vec<(u64, Bytes)>>) {}
 
     /// The work of taking a snapshot now, as the log growth in bytes that justifies it. Needed only
     /// if the size of the serialized state understates that work.

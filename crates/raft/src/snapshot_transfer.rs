@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use journal::error::ReadError;
 use journal::op::{Lsn, Payload, PutClass};
 use model::DecodeError;
 use model::id::{NodeId, Seq};
@@ -22,7 +23,7 @@ use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-use crate::api::{EntryBodies, RequestError, Transport};
+use crate::api::{EntryBodies, RequestError, Transport, UnreadableRecord};
 use crate::codec::{Reader, WriteExt};
 use crate::group::GroupAddress;
 use crate::group_log::GroupLog;
@@ -190,7 +191,8 @@ impl OutgoingTransfer<'_> {
                 match body.ok_or(SendError::Stopped)? {
                     Ok(body) => self.send_body(key, body).await?,
                     Err(error) if unreadable == Some(position) => {
-                        let fetched = self.fetch_bodies(key).await.ok_or(error)?;
+                        let fetched =
+                            self.fetch_bodies(key, position, &error).await.ok_or(error)?;
                         for (key, body) in fetched {
                             self.send_body(key, body).await?;
                         }
@@ -208,9 +210,16 @@ impl OutgoingTransfer<'_> {
         self.flush().await
     }
 
-    async fn fetch_bodies(&self, key: u64) -> Option<Vec<(u64, Bytes)>> {
+    async fn fetch_bodies(
+        &self,
+        key: u64,
+        position: Seq,
+        error: &io::Error,
+    ) -> Option<Vec<(u64, Bytes)>> {
+        let error = error.get_ref()?.downcast_ref::<ReadError>()?.clone();
+        let record = UnreadableRecord { key, position, error, receiver: self.to };
         let (reply, fetched) = oneshot::channel();
-        self.sender.state_machine.call(|machine| machine.fetch_bodies(key, reply));
+        self.sender.state_machine.call(|machine| machine.fetch_bodies(record, reply));
         Types::timeout(CHUNK_TIMEOUT, fetched).await.ok()?.ok()
     }
 

@@ -123,7 +123,10 @@ fn publish_each(cluster: &Cluster, node: usize, bodies: &[&str]) {
 
 /// Starts a queue whose only member, on node 0, has a damaged entry between two intact messages.
 fn start_with_damaged_only_member() -> Cluster {
-    let cluster = ClusterBuilder::new().set("journal.scrub_rate", "0").start();
+    damage_only_member(ClusterBuilder::new().set("journal.scrub_rate", "0").start())
+}
+
+fn damage_only_member(cluster: Cluster) -> Cluster {
     let arguments = json!({"x-queue-type": "quorum", "x-quorum-initial-group-size": 1});
     let queue = json!({"durable": true, "arguments": arguments});
     assert_eq!(cluster.api(0).put("queues/%2F/q", &queue).status, 201);
@@ -260,4 +263,33 @@ fn backup_fetches_a_damaged_body_from_another_member() {
     let path = cluster.node(1).temp_dir().join("backup");
     let output = leveretctl(&cluster.api(1), &["backup", path.to_str().unwrap()]);
     assert!(output.stdout.contains("messages\t2\n"), "{output:?}");
+}
+
+/// Returns a numeric column of `quorum_status` for the member on `node`.
+fn member_status(cluster: &Cluster, node: usize, column: &str) -> Option<u64> {
+    let rows = cluster.api(node).get_json("queues/quorum/%2F/q/status");
+    let name = format!("leveret@n{node}");
+    rows.as_array()?.iter().find(|row| row["Node Name"] == name.as_str())?[column].as_u64()
+}
+
+fn await_snapshot(cluster: &Cluster, node: usize) {
+    until_some_within(SYNC_TIMEOUT, "the damaged member has a snapshot", || {
+        member_status(cluster, node, "Snapshot Index").filter(|index| *index > 0)
+    });
+}
+
+#[test]
+fn member_is_added_although_no_member_can_read_a_message() {
+    let mut cluster =
+        damage_only_member(ClusterBuilder::new().set("journal.scrub_interval", "200ms").start());
+    await_snapshot(&cluster, 0);
+    // The restart empties the body cache.
+    cluster.node(0).restart();
+    cluster.await_depth(0, "q", 3);
+    let output = leveretctl(&cluster.api(0), &["add_member", "q", "leveret@n1"]);
+    assert_eq!(output.code, 0, "{output:?}");
+    let mut client = cluster.channel(0);
+    for body in ["before", "after"] {
+        assert_eq!(client.await_get(1, "q").text(), body);
+    }
 }

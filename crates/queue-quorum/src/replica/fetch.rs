@@ -10,11 +10,15 @@
 //! member has reported it missing. While a member is unreachable or retries a read, the message and
 //! the deliveries behind it wait. Browsing and snapshot transfers fetch bodies too, but never cause
 //! a discard.
+//!
+//! A snapshot transfer does not wait for members that can answer only after a transfer. It omits a
+//! body that is lost on all others, and the receiver then reports whether it has a copy of its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use metadata::objects::member::{Member, MemberStage};
 use model::id::{NodeId, Seq};
 use model::message::Message;
 use model::time::Timestamp;
@@ -26,9 +30,10 @@ use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
 use queue_shard::read_retry::ReadAction;
 use queue_shard::spec::QueueSpec;
+use raft::api::UnreadableRecord;
 use tokio::sync::oneshot;
 
-use super::read::{MAX_READ_BYTES, ReadBatch, ReadResult};
+use super::read::{MAX_READ_BYTES, ReadBatch, ReadResult, record_failure};
 use super::{CachedBody, MAX_READ_MESSAGES, Outgoing, Replica};
 use crate::body_fetch::{FetchedBody, build_response};
 use crate::body_index::{decode_body_key, encode_body_key};
@@ -44,15 +49,25 @@ const MIN_BYTES_PER_MS: u64 = 1_000;
 #[derive(Debug)]
 enum FetchWaiter {
     Browse(BrowseRequest, BrowseBatch),
-    Transfer(oneshot::Sender<Vec<(u64, Bytes)>>),
+    Transfer {
+        reply_to: oneshot::Sender<Vec<(u64, Bytes)>>,
+        /// The position of the local record, if the leader has given up on it.
+        lost_record: Option<Seq>,
+        /// The receiver, and the unstarted members that are behind.
+        not_awaited: BTreeSet<NodeId>,
+    },
 }
 
 impl FetchWaiter {
     fn is_cancelled(&self) -> bool {
         match self {
             Self::Browse(request, _) => request.reply_tx.is_closed(),
-            Self::Transfer(reply_to) => reply_to.is_closed(),
+            Self::Transfer { reply_to, .. } => reply_to.is_closed(),
         }
+    }
+
+    fn awaits(&self, node: NodeId) -> bool {
+        !matches!(self, Self::Transfer { not_awaited, .. } if not_awaited.contains(&node))
     }
 }
 
@@ -131,13 +146,17 @@ impl Replica {
     /// See [`raft::api::StateMachine::fetch_bodies`].
     pub(crate) fn fetch_for_transfer(
         &mut self,
-        key: u64,
+        record: &UnreadableRecord,
         reply_to: oneshot::Sender<Vec<(u64, Bytes)>>,
     ) {
-        let (first, is_container) = decode_body_key(key);
+        let (first, is_container) = decode_body_key(record.key);
         let count = if is_container { self.body_index.lock().count(first).unwrap_or(0) } else { 1 };
         let seqs = self.live_messages(first, count).collect();
-        self.add_reader(seqs, FetchWaiter::Transfer(reply_to));
+        let action = record_failure(&self.failed_records, record.position, &record.error);
+        let is_lost = action == ReadAction::GiveUp && record.error.is_damage();
+        let (lost_record, not_awaited) =
+            (is_lost.then_some(record.position), [record.receiver].into());
+        self.add_reader(seqs, FetchWaiter::Transfer { reply_to, lost_record, not_awaited });
     }
 
     /// See [`raft::api::StateMachine::on_bodies_restored`].
@@ -159,10 +178,13 @@ impl Replica {
     }
 
     /// Replies to the readers whose fetches have ended.
-    fn complete_readers(&mut self) {
+    fn complete_readers(&mut self, others: &BTreeSet<NodeId>) {
         let mut served = BTreeSet::<Seq>::new();
         for (mut seqs, reader) in std::mem::take(&mut self.fetch.readers) {
-            if seqs.iter().any(|seq| self.fetch.bodies.contains_key(seq)) {
+            let mut pending = seqs.iter().filter_map(|seq| self.fetch.bodies.get(seq));
+            if pending
+                .any(|missing_on| others.difference(missing_on).any(|node| reader.awaits(*node)))
+            {
                 if !reader.is_cancelled() {
                     self.fetch.readers.push((seqs, reader));
                 }
@@ -174,7 +196,13 @@ impl Replica {
             let bodies = seqs.into_iter().map(cached);
             match reader {
                 FetchWaiter::Browse(request, batch) => request.reply(batch, bodies),
-                FetchWaiter::Transfer(reply_to) => {
+                FetchWaiter::Transfer { reply_to, lost_record, .. } => {
+                    // The leader may be replaced later, so it must pass on every copy that it has.
+                    let is_lost = |seq| {
+                        let location = self.body_index.lock().locate(seq);
+                        location.is_some_and(|location| Some(location.position) == lost_record)
+                    };
+                    let bodies = bodies.filter(|(seq, body)| body.is_some() || !is_lost(*seq));
                     let records = bodies.map(|(seq, message)| {
                         let mut out = BytesMut::new();
                         message?.encode_into(&mut out);
@@ -213,7 +241,7 @@ impl Replica {
     ) {
         let Some(leader) = &self.leader else { return };
         if self.fetch.bodies.is_empty() {
-            return self.complete_readers();
+            return self.complete_readers(&BTreeSet::new());
         }
         // Stop fetching messages that were released in the meantime.
         let (machine, fetch) = (&self.machine, &mut self.fetch);
@@ -230,7 +258,7 @@ impl Replica {
         if !lost.is_empty() {
             self.discard_unreadable(cx, spec, &lost);
         }
-        self.complete_readers();
+        self.complete_readers(&others);
         let fetch = &mut self.fetch;
         if fetch.in_flight.is_some() || fetch.deadline.is_some() || fetch.bodies.is_empty() {
             return;
@@ -276,6 +304,17 @@ impl Replica {
         if !made_progress {
             // The replica is behind, so back off.
             self.fetch.deadline = Some(Timestamp(cx.now.0 + FETCH_RETRY_DELAY_MS));
+            // Members are added one at a time, so this one may be waiting for the transfer.
+            let is_unstarted =
+                |member: &Member| member.node == from && member.stage == MemberStage::Unstarted;
+            for (seqs, reader) in &mut self.fetch.readers {
+                if let FetchWaiter::Transfer { not_awaited, .. } = reader
+                    && spec.placement.members().iter().any(is_unstarted)
+                    && bodies.iter().any(|(seq, _)| seqs.binary_search(seq).is_ok())
+                {
+                    not_awaited.insert(from);
+                }
+            }
         }
         for (seq, fetched) in bodies {
             let Some(missing_on) = self.fetch.bodies.get_mut(&seq) else { continue };
