@@ -223,6 +223,11 @@ impl LocalReplicas {
         self.0.salvageable.lock().contains_key(&queue)
     }
 
+    /// Returns the last log index of a lost replica that has records.
+    pub fn stored_last_index(&self, queue: QueueId) -> Option<u64> {
+        self.0.salvageable.lock().get(&queue)?.log.last_index()
+    }
+
     /// Durably copies the records that the local replica cannot read from `sources`.
     pub async fn restore(&self, sources: RestoreSources) -> io::Result<()> {
         let (this, queue) = (self.clone(), sources.queue);

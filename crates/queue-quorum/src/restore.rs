@@ -29,7 +29,7 @@ use crate::body_index::{decode_body_key, encode_body_key};
 use crate::salvage::{Replayed, replay};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
-/// Consecutive unavailable entries after which the rest of a gap is presumed to be purged.
+/// Consecutive unavailable entries after which the rest of a gap is presumed to be gone.
 const MAX_MISSES: u32 = 1024;
 const BATCH_BYTES: usize = 4 << 20;
 
@@ -255,24 +255,34 @@ impl RestoreSources {
             log.entries().into_iter().map(|entry| (entry.index, entry)).collect();
         let mut last = snapshot;
         for entry in entries.split_off(&first).into_values() {
-            let (index, mut misses) = (entry.index, 0);
-            let mut anchor = LogEnd { term: entry.term, index };
+            let index = entry.index;
+            let anchor = LogEnd { term: entry.term, index };
             let gap_start = last.replace(anchor).map_or(0, |previous| previous.index + 1);
             if log.read(entry.position).await?.is_none() {
                 self.restore_entry(log, index, anchor).await?;
             }
-            for missing in (gap_start.max(log.first_index())..index).rev() {
-                match self.restore_entry(log, missing, anchor).await? {
-                    Some(restored) => (anchor, misses) = (restored, 0),
-                    None if misses == MAX_MISSES => break,
-                    None => misses += 1,
-                }
-            }
+            self.restore_gap(log, (gap_start.max(log.first_index())..index).rev(), anchor).await?;
         }
-        // Lost trailing entries cannot be detected, so request entries until no member has the
-        // next.
-        while let Some(anchor) = last {
-            last = self.restore_entry(log, anchor.index + 1, anchor).await?;
+        // Lost trailing entries cannot be detected, so request entries until the members have no
+        // more.
+        let Some(anchor) = last else { return Ok(()) };
+        self.restore_gap(log, anchor.index + 1..u64::MAX, anchor).await
+    }
+
+    /// Restores the entries `indexes`, which lead away from `anchor`.
+    async fn restore_gap(
+        &self,
+        log: &mut StoredLog,
+        indexes: impl Iterator<Item = u64>,
+        mut anchor: LogEnd,
+    ) -> io::Result<()> {
+        let mut misses = 0;
+        for index in indexes {
+            match self.restore_entry(log, index, anchor).await? {
+                Some(restored) => (anchor, misses) = (restored, 0),
+                None if misses == MAX_MISSES => break,
+                None => misses += 1,
+            }
         }
         Ok(())
     }

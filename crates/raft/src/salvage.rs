@@ -158,6 +158,12 @@ impl StoredLog {
         self.recovered.purged.map_or(0, |(id, _)| id.index + 1)
     }
 
+    /// The index of the last entry that is stored or that the snapshot covers.
+    pub fn last_index(&self) -> Option<u64> {
+        let last_entry = self.recovered.entries.last().map(|entry| entry.id.index);
+        last_entry.max(self.recovered.snapshot.map(|(id, _)| id.index))
+    }
+
     /// See [`Host::find_entry`].
     pub fn find_entry(&self, index: u64, anchor: LogEnd) -> Option<(EntryHeader, Seq)> {
         let log = &self.recovered;

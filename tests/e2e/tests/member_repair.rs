@@ -137,6 +137,13 @@ fn damage_only_member(cluster: Cluster) -> Cluster {
     cluster
 }
 
+fn force_shrink_to_first_node(cluster: &Cluster) {
+    until_some_within(SYNC_TIMEOUT, "the queue is shrunk", || {
+        let output = leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
+        (output.code == 0).then_some(())
+    });
+}
+
 #[test]
 fn salvage_continues_from_a_snapshot() {
     // The first salvage writes a snapshot that references a purged entry and a copied body.
@@ -163,10 +170,7 @@ fn only_member_with_a_lost_snapshot_waits_for_force_shrink() {
     corrupt(&cluster, 0, (2 + (1_u64 << 30)).to_le_bytes());
     cluster.node(0).restart();
     await_log(&cluster, "local quorum queue member is lost");
-    until_some_within(SYNC_TIMEOUT, "the queue is salvaged", || {
-        let output = leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
-        (output.code == 0).then_some(())
-    });
+    force_shrink_to_first_node(&cluster);
     cluster.await_depth(0, "q", 3);
     let mut client = cluster.channel(0);
     // Bodies in records of their own precede those in log entries.
@@ -216,10 +220,7 @@ fn force_shrink_salvages_a_queue_whose_members_are_all_damaged() {
     until_some_within(SYNC_TIMEOUT, "the health check fails", || {
         (cluster.api(0).get("health/checks/journal-integrity").status == 503).then_some(())
     });
-    until_some_within(SYNC_TIMEOUT, "the queue is salvaged", || {
-        let output = leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
-        (output.code == 0).then_some(())
-    });
+    force_shrink_to_first_node(&cluster);
     let mut client = cluster.channel(1);
     for body in bodies {
         assert_eq!(client.await_get(1, "q").text(), body);
@@ -240,10 +241,7 @@ fn force_shrink_restores_a_running_survivor_from_a_lost_member() {
     cluster.await_formed();
     await_log(&cluster, "salvages the readable messages");
     corrupt(&cluster, 0, BODY);
-    until_some_within(SYNC_TIMEOUT, "the queue is shrunk", || {
-        let output = leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
-        (output.code == 0).then_some(())
-    });
+    force_shrink_to_first_node(&cluster);
     assert_eq!(cluster.channel(0).await_get(1, "q").text(), BODY);
 }
 
@@ -292,4 +290,32 @@ fn member_is_added_although_no_member_can_read_a_message() {
     for body in ["before", "after"] {
         assert_eq!(client.await_get(1, "q").text(), body);
     }
+}
+
+#[test]
+fn force_shrink_restores_the_entries_after_one_that_no_member_can_read() {
+    let mut cluster = start_with_message(ClusterBuilder::new().set("journal.scrub_rate", "0"));
+    corrupt(&cluster, 0, BODY);
+    cluster.node(0).stop();
+    cluster.await_depth(1, "q", 1);
+    publish_each(&cluster, 1, &["before the gap", "in the gap", "after the gap"]);
+    for node in 1..3 {
+        corrupt(&cluster, node, "in the gap");
+    }
+    for node in 1..3 {
+        cluster.node(node).stop();
+    }
+    (0..3).for_each(|node| cluster.spawn(node));
+    cluster.await_formed();
+    await_log(&cluster, "salvages the readable messages");
+    let last_indexes = until_some_within(SYNC_TIMEOUT, "the lost members are reported", || {
+        let last_index = |node| member_status(&cluster, node, "Last Log Index");
+        last_index(0).zip(last_index(1))
+    });
+    force_shrink_to_first_node(&cluster);
+    let mut client = cluster.channel(0);
+    for body in [BODY, "before the gap", "after the gap"] {
+        assert_eq!(client.await_get(1, "q").text(), body);
+    }
+    assert!(last_indexes.0 < last_indexes.1, "{last_indexes:?}");
 }

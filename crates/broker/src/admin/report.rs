@@ -163,12 +163,13 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
     if let Some(status) = node.cluster.host.status(GroupId::from(queue)) {
         return Some(raft_member(node.cluster.local.node, queue, &status));
     }
-    node.subsystems.queues.replicas.lost_reason(queue).map(|_| RaftMember {
+    let replicas = &node.subsystems.queues.replicas;
+    replicas.lost_reason(queue).map(|_| RaftMember {
         queue,
         role: RaftRole::Lost,
         has_leader: false,
         term: 0,
-        last_index: 0,
+        last_index: replicas.stored_last_index(queue).unwrap_or(0),
         commit_index: 0,
         applied_index: 0,
         snapshot_index: 0,
