@@ -49,12 +49,12 @@ pub(crate) async fn replay(log: &StoredLog) -> io::Result<Replayed> {
     let mut next = LogEnd::default();
     let mut to_copy: Vec<(Seq, bool)> = Vec::new();
     let bodies: BTreeMap<u64, Seq> = log.bodies().iter().copied().collect();
-    if let Some((end, state)) = log.read_snapshot().await? {
+    let stored = log.read_snapshot().await?;
+    let has_lost_snapshot = stored.is_none() && log.may_have_had_snapshot();
+    if let Some((end, state)) = stored {
         machine = snapshot::decode(state, version::LATEST, log.body_records(), &mut body_index)
             .map_err(io::Error::other)?;
         next = LogEnd { index: end.index + 1, ..end };
-    } else if log.may_have_had_snapshot() {
-        to_copy.extend(bodies.iter().map(|(key, position)| (*position, decode_body_key(*key).1)));
     }
     let mut entries = log.entries();
     entries.retain(|entry| entry.index >= next.index);
@@ -73,7 +73,14 @@ pub(crate) async fn replay(log: &StoredLog) -> io::Result<Replayed> {
         }
         next = LogEnd { term: entry.term, index: entry.index + 1 };
     }
-    Ok(Replayed { machine, body_index, to_copy })
+    // Bodies beyond the replayed state may belong to a later snapshot that is lost. Those beyond
+    // the gap are copies made by an interrupted salvage.
+    let not_replayed = machine.last_seq().next()..Seq(machine.last_seq().0 + SEQ_GAP);
+    let bodies = bodies.into_iter().filter_map(|(key, position)| {
+        let (first, is_entry) = decode_body_key(key);
+        (has_lost_snapshot || not_replayed.contains(&first)).then_some((position, is_entry))
+    });
+    Ok(Replayed { machine, body_index, to_copy: bodies.chain(to_copy).collect() })
 }
 
 /// Rewrites `log` for a group with only the local member. Returns the number of messages.
@@ -189,5 +196,83 @@ impl FoundMessages {
             restored: publish.restored,
         };
         self.messages.entry(message.seq).or_insert(self.queue.initial_meta(timestamp, &message))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    use bytes::BytesMut;
+    use journal::error::ReadError;
+    use journal::handle::JournalHandle;
+    use journal::op::{Lsn, Op, Payload};
+    use model::id::{NodeId, StreamId};
+    use parking_lot::Mutex;
+    use raft::api::{BoxedFuture, NotConnected, RequestError, Transport};
+    use raft::host::{Host, Options};
+    use raft::recovered::RecoveredLog;
+
+    use super::*;
+
+    /// A journal in memory, and a transport without peers.
+    #[derive(Default)]
+    struct StubBackend(Mutex<BTreeMap<Seq, Bytes>>);
+
+    impl JournalHandle for StubBackend {
+        fn submit(&self, ops: Vec<Op>) -> Lsn {
+            for op in ops {
+                if let Op::Put { seq, payload: Payload::Bytes(bytes), .. } = op {
+                    self.0.lock().insert(seq, bytes);
+                }
+            }
+            Lsn(0)
+        }
+
+        fn read(&self, _: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+            let records = self.0.lock();
+            out.extend(seqs.iter().map(|seq| records.get(seq).cloned().ok_or(ReadError::Missing)));
+        }
+    }
+
+    impl Transport for StubBackend {
+        fn send(&self, _: NodeId, _: Bytes) -> Result<(), NotConnected> {
+            Err(NotConnected)
+        }
+
+        fn has_capacity(&self, _: NodeId) -> bool {
+            true
+        }
+
+        fn wait_for_capacity(&self, _: NodeId) -> BoxedFuture<()> {
+            Box::pin(std::future::ready(()))
+        }
+
+        fn request(
+            &self,
+            _: NodeId,
+            _: Bytes,
+            _: Duration,
+        ) -> BoxedFuture<Result<Bytes, RequestError>> {
+            Box::pin(std::future::ready(Err(RequestError::NotConnected)))
+        }
+    }
+
+    #[tokio::test]
+    async fn bodies_of_a_lost_later_snapshot_are_kept() {
+        let backend = Arc::new(StubBackend::default());
+        let journal = Arc::clone(&backend) as Arc<dyn JournalHandle>;
+        let host = Host::new(Options::new(NodeId(1)), journal, Arc::default(), backend);
+        let mut log = StoredLog::new(host, StreamId(9), RecoveredLog::default());
+        // This writes a snapshot whose last sequence number is `SEQ_GAP`.
+        assert_eq!(salvage(&mut log).await.unwrap(), 0);
+        let mut body = BytesMut::new();
+        Message::from_parts("", "q", &[0, 0], b"body").encode_into(&mut body);
+        let (settled, published_later, left_by_salvage) = (SEQ_GAP, SEQ_GAP + 1, 2 * SEQ_GAP + 1);
+        for seq in [settled, published_later, left_by_salvage] {
+            log.store_body(encode_body_key(Seq(seq), false), body.clone().freeze()).await.unwrap();
+        }
+        assert_eq!(salvage(&mut log).await.unwrap(), 1);
     }
 }

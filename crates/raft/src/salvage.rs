@@ -139,7 +139,7 @@ impl StoredLog {
         self.recovered.entries.first().is_some_and(|entry| entry.id.index == 0)
     }
 
-    /// If false, all [`Self::bodies`] are left over from an interrupted salvage or transfer.
+    /// Whether a snapshot is stored, or entries may have been purged.
     pub fn may_have_had_snapshot(&self) -> bool {
         self.recovered.snapshot.is_some() || !self.has_first_entry()
     }
