@@ -191,10 +191,38 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             return Ok(None);
         }
         let running = self.count_healthy(&view, &voters).await;
-        if running * 2 > voters.len() {
+        if running * 2 > voters.len() && !self.is_blocked_by_damage(&view).await {
             return Err(MemberError::HasQuorum { running, voters: voters.len() });
         }
         Ok(Some(member))
+    }
+
+    /// Returns whether the local member is damaged, follows no leader, and fails to replicate its
+    /// log to a majority. Match indexes cannot be used, because an elected member reports them only
+    /// after its first commit.
+    async fn is_blocked_by_damage(&self, view: &GroupView) -> bool {
+        let (id, local_id) = (view.queue.id, self.backend.local_id());
+        let deadline = Instant::now() + MATCH_TIMEOUT;
+        let voters: BTreeSet<NodeId> = view.voters().collect();
+        loop {
+            let mut current = voters.clone();
+            for &node in &voters {
+                if self.backend.is_replica_behind(id, node, view.status.last.unwrap_or(0)).await {
+                    current.remove(&node);
+                }
+            }
+            let leader = self.backend.status(id).and_then(|status| status.leader);
+            if leader.is_some_and(|leader| leader != local_id)
+                || self.count_healthy(view, &current).await * 2 > voters.len()
+            {
+                return false;
+            }
+            if Instant::now() > deadline {
+                return self.backend.verify_replica(id).await.is_err();
+            }
+            self.backend.wake(id).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
     }
 
     /// A lost replica has no Raft status, so the member records stand in for the voters.

@@ -80,6 +80,14 @@ pub trait MembershipBackend: Send + Sync + 'static {
     /// Asks `node` whether its replica of `queue` has lost data, and so must be replaced.
     fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> impl Future<Output = bool> + Send;
 
+    /// Asks `node` whether the log of its replica of `queue` ends before `index`.
+    fn is_replica_behind(
+        &self,
+        queue: QueueId,
+        node: NodeId,
+        index: u64,
+    ) -> impl Future<Output = bool> + Send;
+
     /// Asks `node` whether its replica of `queue` cannot vote, because it is lost or has failed.
     fn is_replica_unhealthy(
         &self,
@@ -167,6 +175,11 @@ impl MembershipBackend for NodeBackend {
     async fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> bool {
         let member = fetch_member(&self.cluster, queue, node).await;
         member.is_some_and(|member| member.damaged)
+    }
+
+    async fn is_replica_behind(&self, queue: QueueId, node: NodeId, index: u64) -> bool {
+        let members = fetch_members(&self.cluster, queue, vec![node]).await;
+        members.get(&node).is_some_and(|member| member.last_index < index)
     }
 
     async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {

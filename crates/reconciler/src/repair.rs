@@ -213,7 +213,9 @@ fn log_step(queue: &Queue, step: RepairStep) {
         RepairStep::Keep => {
             "it keeps voting until the other members are a majority with an intact leader; start \
              their nodes, or run `leveretctl add_member` if the queue has fewer than three members. \
-             If every member is damaged, each recovers once its damaged messages are consumed"
+             If every member is damaged, each recovers once its damaged messages are consumed. \
+             If the queue is unavailable although all nodes run, `leveretctl force_shrink` it to \
+             the member with the longest log"
         }
         RepairStep::NoMajority => return log_no_majority(queue),
     };

@@ -319,3 +319,29 @@ fn force_shrink_restores_the_entries_after_one_that_no_member_can_read() {
     }
     assert!(last_indexes.0 < last_indexes.1, "{last_indexes:?}");
 }
+
+#[test]
+fn force_shrink_recovers_a_body_that_blocks_the_only_running_follower() {
+    let builder = ClusterBuilder::new().set_on(0, "journal.scrub_interval", "200ms");
+    let mut cluster = builder.set_on(1, "journal.scrub_rate", "0").start();
+    cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    publish_each(&cluster, 0, &["before"]);
+    cluster.await_replicated(0, "q");
+    cluster.node(2).stop();
+    let bodies = ["before", BODY, "damaged on n1", "after"];
+    publish_each(&cluster, 0, &bodies[1..]);
+    corrupt(&cluster, 1, bodies[2]);
+    cluster.node(1).restart();
+    await_log(&cluster, "local quorum queue member is lost");
+    corrupt(&cluster, 0, BODY);
+    await_snapshot(&cluster, 0);
+    // The restart empties the body cache.
+    cluster.node(0).restart();
+    cluster.start(2);
+    cluster.await_formed();
+    force_shrink_to_first_node(&cluster);
+    let mut client = cluster.channel(0);
+    for body in bodies {
+        assert_eq!(client.await_get(1, "q").text(), body);
+    }
+}

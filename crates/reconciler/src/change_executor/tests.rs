@@ -261,6 +261,10 @@ impl MembershipBackend for FakeBackend {
             || member.is_some_and(|member| fixture.lost_streams.contains(&member.stream.0))
     }
 
+    async fn is_replica_behind(&self, _: QueueId, node: NodeId, _: u64) -> bool {
+        self.fixture.lock().lagging == Some(node)
+    }
+
     async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {
         let is_lost = self.is_replica_lost(queue, node).await;
         let fixture = self.fixture.lock();
@@ -537,6 +541,19 @@ async fn force_shrink_is_refused_if_a_majority_returns_during_the_restore() {
     let backend = FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
     let result = ChangeExecutor::new(backend).force_shrink(queue).await;
     assert_eq!(result, Err(MemberError::HasQuorum { running: 2, voters: 3 }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn force_shrink_does_not_count_a_voter_that_is_stuck_behind_damage() {
+    for (is_damaged, is_lagging) in [(true, true), (true, false), (false, true)] {
+        let damaged = is_damaged.then_some(NodeId(1)).into_iter().collect();
+        let lagging = is_lagging.then_some(NodeId(2));
+        let fixture = Mutex::new(Fixture { damaged, lagging, ..with_lost_replica() });
+        let queue = fixture.lock().queue;
+        let backend = FakeBackend { fixture, crashed: watch::Sender::new(false) };
+        let result = ChangeExecutor::new(backend).force_shrink(queue).await;
+        assert_eq!(result.is_ok(), is_damaged && is_lagging, "{result:?}");
+    }
 }
 
 /// Running nodes whose replicas are lost do not count towards a majority.
