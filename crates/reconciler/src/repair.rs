@@ -28,6 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
 /// A member that fails again right after its replacement must not be copied continuously.
 const REPLACEMENT_BACKOFF: Duration = Duration::from_secs(10);
+/// Time between the snapshots of a damaged member that is kept, which may find more damage.
+const SNAPSHOT_BACKOFF: Duration = Duration::from_secs(30);
 /// How long one repair may delay the others. A replacement continues on the leader.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_CONCURRENT_REPAIRS: usize = 8;
@@ -41,6 +43,14 @@ enum RepairStep {
     Keep,
     /// The member has stopped, and the others cannot commit its removal.
     NoMajority,
+}
+
+/// The outcome of one repair step.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum RepairOutcome {
+    Replaced,
+    SnapshotAttempted,
+    Pending,
 }
 
 /// `role` is `None` if the local member has stopped. `others` are the members that responded.
@@ -75,6 +85,7 @@ async fn repair_replicas(members: &MembershipService) {
     let (damaged, local_id) = (members.cluster.host.damaged_streams(), members.cluster.local.node);
     let mut last_steps: BTreeMap<QueueId, RepairStep> = BTreeMap::new();
     let mut replaced_at: BTreeMap<QueueId, Instant> = BTreeMap::new();
+    let mut snapshot_at: BTreeMap<QueueId, Instant> = BTreeMap::new();
     loop {
         sleep(POLL_INTERVAL).await;
         let previous = std::mem::take(&mut last_steps);
@@ -89,6 +100,7 @@ async fn repair_replicas(members: &MembershipService) {
             }
         }
         replaced_at.retain(|_, at| at.elapsed() < REPLACEMENT_BACKOFF);
+        snapshot_at.retain(|_, at| at.elapsed() < SNAPSHOT_BACKOFF);
         let mut pending = Vec::new();
         for queue in members.metadata.state().all_queues() {
             match queue.member(local_id) {
@@ -123,12 +135,19 @@ async fn repair_replicas(members: &MembershipService) {
                     queue,
                     member,
                     previous.get(&queue.id).copied(),
+                    !snapshot_at.contains_key(&queue.id),
                 ));
             }
             let outcomes = join_all(repairs).await;
-            for ((queue, _), (step, is_replaced)) in chunk.iter().zip(outcomes) {
+            for ((queue, _), (step, outcome)) in chunk.iter().zip(outcomes) {
                 last_steps.insert(queue.id, step);
-                replaced_at.extend(is_replaced.then(|| (queue.id, Instant::now())));
+                match outcome {
+                    RepairOutcome::Replaced => replaced_at.insert(queue.id, Instant::now()),
+                    RepairOutcome::SnapshotAttempted => {
+                        snapshot_at.insert(queue.id, Instant::now())
+                    }
+                    RepairOutcome::Pending => None,
+                };
             }
         }
     }
@@ -147,14 +166,14 @@ async fn repair_metadata(members: &MembershipService) -> bool {
     is_repaired
 }
 
-/// Takes the next step, and logs it unless it equals `previous`. Returns the step and whether the
-/// member has been replaced.
+/// Takes the next step, and logs it unless it equals `previous`.
 async fn repair_member(
     members: &MembershipService,
     queue: &Queue,
     member: &Member,
     previous: Option<RepairStep>,
-) -> (RepairStep, bool) {
+    may_snapshot: bool,
+) -> (RepairStep, RepairOutcome) {
     let (host, group) = (&members.cluster.host, GroupId::from(queue.id));
     let status = host.status(group).filter(|status| !status.has_failed);
     let role = status.as_ref().map(|status| status.role);
@@ -170,6 +189,11 @@ async fn repair_member(
     let step = plan_repair(role, queue.members.iter().filter(is_voter).count(), &others);
     if previous != Some(step) {
         log_step(queue, step);
+    }
+    // Take a snapshot, so that a restart does not replay the damaged entry.
+    if step == RepairStep::Keep && may_snapshot && others.values().all(|other| other.damaged) {
+        drop(timeout(REPAIR_TIMEOUT, host.rewrite_log(group)).await);
+        return (step, RepairOutcome::SnapshotAttempted);
     }
     let repair = async {
         match step {
@@ -190,17 +214,12 @@ async fn repair_member(
                     Err(_) => {}
                 }
             }
-            // Take a snapshot, so that a restart does not replay the damaged entry.
-            RepairStep::Keep
-                if previous != Some(step) && others.values().all(|other| other.damaged) =>
-            {
-                drop(host.rewrite_log(group).await);
-            }
             RepairStep::Keep | RepairStep::NoMajority => {}
         }
         false
     };
-    (step, timeout(REPAIR_TIMEOUT, repair).await == Ok(true))
+    let is_replaced = timeout(REPAIR_TIMEOUT, repair).await == Ok(true);
+    (step, if is_replaced { RepairOutcome::Replaced } else { RepairOutcome::Pending })
 }
 
 fn log_step(queue: &Queue, step: RepairStep) {

@@ -345,3 +345,17 @@ fn force_shrink_recovers_a_body_that_blocks_the_only_running_follower() {
         assert_eq!(client.await_get(1, "q").text(), body);
     }
 }
+
+#[test]
+fn damaged_member_takes_a_snapshot_once_the_intact_member_is_gone() {
+    let mut cluster =
+        start_with_message(ClusterBuilder::new().set("journal.scrub_interval", "200ms"));
+    cluster.await_replicated(0, "q");
+    let output = leveretctl(&cluster.api(0), &["delete_member", "q", "leveret@n2"]);
+    assert_eq!(output.code, 0, "{output:?}");
+    corrupt(&cluster, 0, BODY);
+    await_log(&cluster, "it keeps voting");
+    cluster.kill(1);
+    force_shrink_to_first_node(&cluster);
+    await_snapshot(&cluster, 0);
+}
