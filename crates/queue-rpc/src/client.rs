@@ -386,7 +386,7 @@ impl QueueClient {
         )?;
         let pending: Vec<&QueueCommand> = pending.map(|pending| &pending.command).collect();
         let size: usize = pending.iter().map(|command| command.size_hint()).sum();
-        let mut out = BytesMut::with_capacity(command::BATCH_HEADER_LEN + size);
+        let mut out = BytesMut::with_capacity(2 * command::BATCH_HEADER_LEN + size);
         if let Some(next) = self.skip_to.take() {
             command::write_batch(&mut out, self.local_boot, next, std::iter::empty());
         }
