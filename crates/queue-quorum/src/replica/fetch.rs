@@ -53,6 +53,9 @@ enum FetchWaiter {
         reply_to: oneshot::Sender<Vec<(u64, Bytes)>>,
         /// The position of the local record, if the leader has given up on it.
         lost_record: Option<Seq>,
+        /// Bodies that no member was asked for because they were cached. They can be evicted during
+        /// the fetch, and must not be omitted then.
+        not_requested: BTreeSet<Seq>,
         /// The receiver, and the unstarted members that are behind.
         not_awaited: BTreeSet<NodeId>,
     },
@@ -151,12 +154,15 @@ impl Replica {
     ) {
         let (first, is_container) = decode_body_key(record.key);
         let count = if is_container { self.body_index.lock().count(first).unwrap_or(0) } else { 1 };
-        let seqs = self.live_messages(first, count).collect();
+        let seqs: Vec<Seq> = self.live_messages(first, count).collect();
+        let not_requested =
+            seqs.iter().copied().filter(|seq| self.bodies.get(*seq).is_some()).collect();
         let action = record_failure(&self.failed_records, record.position, &record.error);
         let is_lost = action == ReadAction::GiveUp && record.error.is_damage();
         let (lost_record, not_awaited) =
             (is_lost.then_some(record.position), [record.receiver].into());
-        self.add_reader(seqs, FetchWaiter::Transfer { reply_to, lost_record, not_awaited });
+        let waiter = FetchWaiter::Transfer { reply_to, lost_record, not_requested, not_awaited };
+        self.add_reader(seqs, waiter);
     }
 
     /// See [`raft::api::StateMachine::on_bodies_restored`].
@@ -196,11 +202,12 @@ impl Replica {
             let bodies = seqs.into_iter().map(cached);
             match reader {
                 FetchWaiter::Browse(request, batch) => request.reply(batch, bodies),
-                FetchWaiter::Transfer { reply_to, lost_record, .. } => {
+                FetchWaiter::Transfer { reply_to, lost_record, not_requested, .. } => {
                     // The leader may be replaced later, so it must pass on every copy that it has.
                     let is_lost = |seq| {
                         let location = self.body_index.lock().locate(seq);
                         location.is_some_and(|location| Some(location.position) == lost_record)
+                            && !not_requested.contains(&seq)
                     };
                     let bodies = bodies.filter(|(seq, body)| body.is_some() || !is_lost(*seq));
                     let records = bodies.map(|(seq, message)| {
