@@ -119,7 +119,7 @@ pub(crate) fn check_segment(
     Ok((read_records(file, header, seed, is_last, false, visit)?, index_is_intact))
 }
 
-/// Returns `true` also if the segment has no index.
+/// Whether the index matches its checksum. Returns `true` if the segment has no index.
 pub(crate) fn is_index_intact(
     file: &dyn File,
     header: &SegmentHeader,
@@ -287,9 +287,9 @@ fn scan(
         }
         // If the segment lost its trailer, the remainder is more likely unused than corrupt.
         let Some(next) = find_next_intact(&mut window, pos, seed, &mut budget)? else {
-            let had_trailer = scanned.sealed || known_synced.is_some();
-            if had_trailer || write_end > pos {
-                let to = if had_trailer { limit } else { write_end.into() };
+            let is_limit_known = scanned.sealed || known_synced.is_some();
+            if is_limit_known || write_end > pos {
+                let to = if is_limit_known { limit } else { write_end.into() };
                 record_corruption(&mut window, scanned, pos, to as u32)?;
                 scanned.records_end = to as u32;
             }

@@ -17,8 +17,9 @@ const MAX_COUNTED_QUEUES: usize = 1000;
 
 /// Returns the home node of a new classic queue.
 ///
-/// This is the declaring node, unless the queue is not exclusive and its locator is `balanced`.
-/// Such a queue goes to the running node with the fewest classic queues.
+/// A non-exclusive queue with the `balanced` locator goes to the running node with the fewest
+/// classic queues, or to one chosen by hash if the cluster has more than `MAX_COUNTED_QUEUES`
+/// queues. Any other queue goes to the declaring node.
 pub fn choose_home(
     state: &State,
     declaring_node: NodeId,
@@ -44,10 +45,11 @@ pub fn choose_home(
 
 /// Returns the member nodes of a new quorum queue, initial leader first.
 ///
-/// The declaring node comes first, unless the leader locator is `balanced` or the node cannot host
-/// queues. The other nodes follow in a per-queue hash order, online nodes before offline nodes. The
-/// member count is odd and at most `x-quorum-initial-group-size`, which defaults to `size`. Nodes
-/// in maintenance mode are used only if there are no others.
+/// The declaring node comes first, unless the leader locator is `balanced` or the node does not
+/// accept new queues. The other nodes are chosen by preferring online nodes, then the least used
+/// zone, then a per-queue hash order. The member count is odd and at most
+/// `x-quorum-initial-group-size`, which defaults to `size`. Nodes in maintenance mode are used only
+/// if there are no others.
 pub fn choose_members(
     state: &State,
     declaring_node: NodeId,
@@ -57,11 +59,11 @@ pub fn choose_members(
     size: u64,
     is_up: impl Fn(NodeId) -> bool,
 ) -> Vec<NodeId> {
-    let full_nodes = || state.nodes().filter(|node| node.can_host_queues());
+    let queue_hosts = || state.nodes().filter(|node| node.can_host_queues());
     let mut nodes: Vec<&Node> =
-        full_nodes().filter(|node| node.accepts_new_queues()).map(AsRef::as_ref).collect();
+        queue_hosts().filter(|node| node.accepts_new_queues()).map(AsRef::as_ref).collect();
     if nodes.is_empty() {
-        nodes = full_nodes().map(AsRef::as_ref).collect();
+        nodes = queue_hosts().map(AsRef::as_ref).collect();
     }
     if nodes.is_empty() {
         return vec![declaring_node];
@@ -145,10 +147,10 @@ mod tests {
 
     const DEFAULT_GROUP_SIZE: u64 = 3;
 
-    fn cluster(full: u64, witnesses: u64) -> State {
+    fn cluster(queue_hosts: u64, witnesses: u64) -> State {
         let mut state = State::new();
-        for id in 1..=full + witnesses {
-            let role = if id <= full { NodeRole::Full } else { NodeRole::Witness };
+        for id in 1..=queue_hosts + witnesses {
+            let role = if id <= queue_hosts { NodeRole::Full } else { NodeRole::Witness };
             let name = format!("n{id}").into();
             let put = PutNode {
                 id,
@@ -174,11 +176,11 @@ mod tests {
     fn declaring_node_leads_and_group_size_is_odd() {
         let no_arguments = FieldTable::default();
         assert_eq!(place(&State::new(), "q", &no_arguments), [2], "no registered nodes");
-        for (full, expected) in [(1, 1), (2, 1), (3, 3), (4, 3), (5, 3)] {
-            let placed = place(&cluster(full, 1), "q", &no_arguments);
-            assert_eq!(placed.len(), expected, "{full} nodes");
-            assert!(placed.iter().all(|node| *node <= full), "no witness");
-            assert!(full < 2 || placed[0] == 2);
+        for (queue_hosts, expected) in [(1, 1), (2, 1), (3, 3), (4, 3), (5, 3)] {
+            let placed = place(&cluster(queue_hosts, 1), "q", &no_arguments);
+            assert_eq!(placed.len(), expected, "{queue_hosts} nodes");
+            assert!(placed.iter().all(|node| *node <= queue_hosts), "no witness");
+            assert!(queue_hosts < 2 || placed[0] == 2);
         }
         let state = cluster(7, 0);
         for (size, expected) in [(1, 1), (2, 1), (4, 3), (5, 5), (100, 7), (0, 1)] {

@@ -23,16 +23,17 @@ pub struct Settings {
     /// Message TTL, measured from enqueue (`x-message-ttl`). With 0, a message expires unless it is
     /// delivered immediately. Changes do not affect messages that are already enqueued.
     pub message_ttl: Option<Millis>,
-    /// Idle time after which the queue is deleted (`x-expires`). Consumers, `Get` and `Touch` count
-    /// as use, as do unsettled messages of a quorum queue. Pending dead letters postpone the
-    /// deletion.
+    /// Idle time after which the queue is deleted (`x-expires`). Consumers, `basic.get` and
+    /// redeclaration count as use, as do unsettled messages of a quorum queue. Pending dead letters
+    /// postpone the deletion.
     pub expires: Option<Millis>,
     /// Whether a dead letter exchange is set. If so, messages that expire, are rejected or exceed a
     /// limit produce `Effect::DeadLetter` instead of `Effect::Release`.
     pub dead_letter: bool,
-    /// `x-dead-letter-strategy: at-least-once`: pending dead letters count towards the length limits,
-    /// and the driver retries those that are unroutable or refused. Taken as false unless this is a
-    /// quorum queue with a dead letter exchange and [`Overflow::RejectPublish`].
+    /// Whether `x-dead-letter-strategy` is `at-least-once`. If so, pending dead letters count
+    /// towards the length limits, and the driver retries those that are unroutable or refused.
+    /// Ignored unless this is a quorum queue with a dead letter exchange and
+    /// [`Overflow::RejectPublish`].
     pub at_least_once: bool,
     /// Maximum number of failed deliveries (`x-delivery-limit`): with 3, the fourth failure
     /// discards the message. `None` means no limit.
@@ -300,7 +301,10 @@ mod tests {
         assert_eq!(Settings::decode(&[]), Err(DecodeError::Truncated));
         assert_eq!(Settings::decode(&[2, 0, 0]), Err(DecodeError::Version(2)));
         assert_eq!(Settings::decode(&[1, 0b110, 0]), Err(DecodeError::Flags(0b110)));
-        assert!(Settings::decode(&[1, 0, 0x80]).is_ok(), "a strategy needs no exchange");
+        assert!(
+            Settings::decode(&[1, 0, 0x80]).is_ok(),
+            "at-least-once decodes without a dead letter exchange"
+        );
         assert_eq!(Settings::decode(&[1, 0, 0, 0]), Err(DecodeError::Length(1)));
         let too_large = Settings::decode(&[1, 0, 0b10_0000, 0x80, 2]);
         assert_eq!(too_large, Err(DecodeError::Value("integer out of range")));

@@ -8,13 +8,14 @@
 //! // The journal listener calls advance(lsn) and fail(error).
 //! let watermark = Arc::new(Watermark::default());
 //! // During journal recovery, collect the records of each group by stream:
-//! recovered.entry(stream).or_insert_with(|| RecoveredLog::new(highest))
+//! recovered.entry(stream).or_insert_with(|| RecoveredLog::new(highest_position))
 //!          .add_record(seq, header, bytes);
 //! let host = Host::new(Options::new(local_id), journal, watermark, transport);
 //! // The link handler calls on_up, on_down, on_messages and on_request.
 //!
 //! // On each member; `bootstrap` lists the initial members.
 //! let recovered = recovered.with_bootstrap(bootstrap);
+//! // With `Supervised`, the host detects a lost leader from node links, not Raft heartbeats.
 //! host.start(group, FailureDetection::Supervised, state_machine, recovered).await?;
 //! // The state machine receives on_open, install_snapshot (if any), apply, on_role_change, ...
 //! // On the leader; the outcome is reported through apply or on_role_change.

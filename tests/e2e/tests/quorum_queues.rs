@@ -36,10 +36,10 @@ fn fill(client: &mut Client, queue: &str, bodies: impl Iterator<Item = String>) 
 fn every_operation_works_through_every_node() {
     let cluster = ClusterBuilder::new().start();
     let mut clients = connect_to_all(&cluster);
-    for home in 0..3 {
+    for declaring_node in 0..3 {
         for via in 0..3 {
-            let queue = format!("q-{home}-{via}");
-            clients[home].declare_queue(1, &queue, DURABLE, &quorum_arguments()).unwrap();
+            let queue = format!("q-{declaring_node}-{via}");
+            clients[declaring_node].declare_queue(1, &queue, DURABLE, &quorum_arguments()).unwrap();
             // Use a new connection, because the previous one may still have deliveries from another
             // queue.
             clients[via] = cluster.channel(via);
@@ -329,23 +329,23 @@ fn publishes_to_queues_with_different_leaders_are_confirmed_once() {
 }
 
 #[test]
-fn a_message_that_is_larger_than_any_frame_crosses_every_link() {
+fn message_larger_than_a_peer_frame_is_delivered_across_nodes() {
     let cluster = ClusterBuilder::new().set("limits.message_size", "128MiB").start();
     let mut client = cluster.channel(1);
-    client.declare_queue(1, "shared", DURABLE, &quorum_arguments()).unwrap();
-    client.declare_queue(1, "kept", DURABLE, &table! {}).unwrap();
+    client.declare_queue(1, "quorum", DURABLE, &quorum_arguments()).unwrap();
+    client.declare_queue(1, "classic", DURABLE, &table! {}).unwrap();
     let body: Vec<u8> = (0..70_u32 << 20).map(|n| (n ^ (n >> 11)).to_le_bytes()[0]).collect();
     let mut publisher = cluster.channel(0);
     publisher.confirm_select(1).unwrap();
-    for queue in ["shared", "kept"] {
+    for queue in ["quorum", "classic"] {
         publisher.publish_to_queue(1, queue, &body).unwrap();
-        publisher.publish_to_queue(1, queue, "behind").unwrap();
+        publisher.publish_to_queue(1, queue, "after").unwrap();
     }
     assert_eq!(publisher.collect_confirms(1, 4).unwrap().acked().len(), 4);
     let mut consumer = cluster.channel(2);
-    for queue in ["shared", "kept"] {
+    for queue in ["quorum", "classic"] {
         assert!(consumer.await_get(1, queue).body == body, "{queue}");
-        assert_eq!(consumer.await_get(1, queue).text(), "behind");
+        assert_eq!(consumer.await_get(1, queue).text(), "after");
     }
 }
 

@@ -30,8 +30,8 @@ pub(crate) enum ReincarnateOutcome {
 /// line by line.
 ///
 /// # Errors
-/// Fails if the directory is not a data directory, is in use or cannot be read. Without `force`,
-/// nothing has been changed in that case.
+/// Fails if the directory is not a data directory, is in use, or cannot be read or written. After a
+/// write error, the data may be partly deleted, even without `force`.
 pub(crate) fn reincarnate(
     directory: &Path,
     force: bool,
@@ -56,8 +56,8 @@ pub(crate) fn reincarnate(
          exchanges, queues).",
     );
     print(
-        "Use it only while a majority of the cluster runs on current data. After restoring all \
-         nodes from one backup, start them without it: it would empty the cluster.",
+        "Use this command only while a majority of the cluster runs on current data. Do not use it \
+         after restoring all nodes from one backup: it would empty the cluster.",
     );
     let may_have_messages = match OfflineMetadata::read(opened) {
         Ok(offline) => report_losses(offline, print)?,

@@ -1,4 +1,4 @@
-//! Scenarios that motivate the activation sequence, including those tested by Artemis.
+//! Scenarios that motivate the activation sequence, including those tested by ActiveMQ Artemis.
 
 use crate::class::CopyClass;
 use crate::gate::ConfirmGate;
@@ -32,7 +32,8 @@ fn node_that_stopped_first_stays_passive() {
 }
 
 /// The replication link fails while both nodes reach the metadata quorum. Node 1 finds the lock
-/// busy, node 0 increments and crashes, and node 1 sees the new value and becomes passive.
+/// busy, node 0 increments the activation sequence and crashes, and node 1 sees the new value and
+/// becomes passive.
 #[test]
 fn partitioned_replica_becomes_stale() {
     let world = apply_steps(confirm_replicated(pair(), 0, 1), &[Step::BreakReplicaEnd(1)]);
@@ -152,7 +153,7 @@ fn stale_node_does_not_wait_for_lock() {
     assert_eq!(
         world.nodes[1].phase(),
         Phase::Passive(PassivePhase::Discovering),
-        "one read decides"
+        "one register read is enough to detect a stale copy"
     );
 }
 
@@ -161,9 +162,9 @@ fn node_repairs_own_claim() {
     assert_eq!(register(&activate(stopped(-2, 2, 1), 0)), 3);
 }
 
-/// Neither node is the primary.
+/// Activation does not depend on which node is the primary, so the same scenario applies.
 #[test]
-fn peers_alternate_without_data_loss() {
+fn nodes_alternate_without_data_loss() {
     node_that_stopped_first_stays_passive();
 }
 
@@ -221,8 +222,8 @@ fn incomplete_copy_is_not_activated_after_outage() {
     assert_eq!(outcomes(&world).into_iter().collect::<Vec<_>>(), [(0, 2)]);
 }
 
-/// After a pause longer than its lease, the node fails to increment, confirms nothing and rejoins
-/// as a replica.
+/// After a pause longer than its lease, the node fails to increment the activation sequence,
+/// confirms nothing and rejoins as a replica.
 #[test]
 fn paused_node_is_fenced_and_rejoins() {
     let world = apply_steps(confirm_replicated(pair(), 0, 1), &[Step::Operation(0), Step::Sync(0)]);
@@ -238,7 +239,7 @@ fn paused_node_is_fenced_and_rejoins() {
 }
 
 #[test]
-fn only_last_active_of_three_peers_restarts() {
+fn only_last_active_of_three_nodes_restarts() {
     let world = attach(make_passive(activate(World::new(), 0), 1), 0, 1);
     let world = confirm_unreplicated(activate(stop(world, 0), 1), 1);
     let world = attach(make_passive(world, 2), 1, 2);

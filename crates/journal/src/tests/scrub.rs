@@ -42,7 +42,7 @@ fn scrub_keeps_its_rate_and_finds_nothing_in_a_busy_journal() {
 }
 
 #[test]
-fn exactly_the_unreadable_records_are_reported_and_the_rest_is_saved() {
+fn scrub_reports_only_unreadable_records_and_preserves_the_others() {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let mut reported = 0;
     for seed in 0..48 {

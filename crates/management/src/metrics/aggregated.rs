@@ -284,7 +284,7 @@ fn write_discards(families: &mut MetricFamilies, counters: &DiscardCounters) {
             .map(|reason| (vec![("reason", reason.label())], counters.discarded[reason as usize])),
     );
     for (index, reason) in DiscardReason::DEAD_LETTERED.into_iter().enumerate() {
-        // At-least-once needs `reject-publish`, which never dead-letters.
+        // At-least-once requires `reject-publish`, which does not dead-letter at a length limit.
         let possible = |source: &DeadLetterSource| {
             (*source, reason) != (DeadLetterSource::QuorumAtLeastOnce, DiscardReason::MaxLen)
         };

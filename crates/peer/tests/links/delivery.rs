@@ -24,7 +24,8 @@ fn numbered_payload(number: u64, bytes: usize) -> Bytes {
 #[tokio::test]
 async fn a_hundred_thousand_messages_arrive_in_order() {
     let (a, b) = connected_nodes(|options| options).await;
-    // Cover inlined payloads, vectored payloads and payloads larger than the read buffer.
+    // Cover payloads that are copied into the write buffer, payloads that are written without
+    // copying, and payloads larger than the read buffer.
     let bytes = |number: u64| match number % 1000 {
         0 => 300_000,
         n if n % 100 == 1 => 5000,
@@ -188,14 +189,14 @@ async fn large_payloads_keep_order_and_oversized_are_rejected() {
     a.send(B, 1, Bytes::from_static(b"before")).unwrap();
     a.send(B, 1, large.clone()).unwrap();
     a.wait_for_capacity(B).await;
-    a.send(B, 1, Bytes::from_static(b"behind")).unwrap();
+    a.send(B, 1, Bytes::from_static(b"after")).unwrap();
     let mut messages = Vec::new();
     while messages.len() < 3 {
         let PeerEvent::Messages(_, _, batch) = b.handler.next().await else { panic!("no message") };
         messages.extend(batch);
     }
     assert!(
-        messages == [Bytes::from_static(b"before"), large.clone(), Bytes::from_static(b"behind")]
+        messages == [Bytes::from_static(b"before"), large.clone(), Bytes::from_static(b"after")]
     );
     let request = a.send_request(B, 1, large.clone()).unwrap();
     let (payload, responder) = b.handler.expect_request().await;

@@ -55,8 +55,9 @@ impl Queue {
         self.deliver_waiting(now, slot, None, effects);
     }
 
-    /// Delivers waiting messages that the request `granted` or standing credit covers, and
-    /// requests credit for the rest.
+    /// Delivers the waiting messages that have credit, and requests credit for the rest. `granted`
+    /// is the last sequence number of the credit request that was just answered, if any. Other
+    /// messages need standing credit.
     pub(super) fn deliver_waiting(
         &mut self,
         now: Timestamp,
