@@ -162,12 +162,6 @@ fn node_repairs_own_claim() {
     assert_eq!(register(&activate(stopped(-2, 2, 1), 0)), 3);
 }
 
-/// Activation does not depend on which node is the primary, so the same scenario applies.
-#[test]
-fn nodes_alternate_without_data_loss() {
-    node_that_stopped_first_stays_passive();
-}
-
 /// The metadata quorum is lost between the state file write and the commit.
 #[test]
 fn node_repairs_claim_after_quorum_loss() {
