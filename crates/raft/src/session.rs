@@ -27,6 +27,7 @@ use tokio::sync::mpsc;
 
 use crate::api::{BoxedFuture, Transport};
 use crate::group::GroupAddress;
+use crate::group_log::storage::strip_placeholder;
 use crate::links::{Link, Links};
 use crate::rpc::Message;
 use crate::types::{AppendRequest, AppendResult, LogId, Payload, Types, Vote};
@@ -213,7 +214,8 @@ impl<S> AppendSession<S> {
         Some(result)
     }
 
-    fn send(&mut self, request: AppendRequest) {
+    fn send(&mut self, mut request: AppendRequest) {
+        strip_placeholder(&mut request);
         let bytes = request.entries.iter().map(|entry| match &entry.payload {
             Payload::Normal(data) => data.0.len(),
             Payload::Blank | Payload::Membership(_) => 0,

@@ -6,19 +6,40 @@ use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use openraft::storage::{LogState, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
 use crate::group_log::GroupLog;
-use crate::types::{Entry, FlushCallback, LogId, Types, Vote};
+use crate::types::{
+    AppendRequest, Entry, FlushCallback, LogId, Payload, ProposalData, Types, Vote,
+};
 
 /// Payload limit for one append request to a follower.
 const MAX_APPEND_BYTES: u64 = 1 << 20;
 const UNREADABLE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
+/// The payload that replication reads in place of an unreadable one. It is recognised by its
+/// address, so no proposal can be mistaken for it.
+static PLACEHOLDER: [u8; 1] = [0];
+
 /// The log handle passed to openraft.
 #[derive(Debug, Clone)]
 pub(crate) struct LogStore(pub(crate) Arc<GroupLog>);
+
+/// Turns an append of an unreadable entry into an empty append that follows that entry, which the
+/// follower accepts only if it already has the entry. Every append must pass through this function.
+///
+/// A new leader searches for the end of a follower's log by sending old entries, and would
+/// otherwise never get past an unreadable one.
+pub(crate) fn strip_placeholder(request: &mut AppendRequest) {
+    if let [Entry { log_id, payload: Payload::Normal(data) }] = request.entries.as_slice()
+        && std::ptr::eq(data.0.as_ptr(), PLACEHOLDER.as_ptr())
+    {
+        request.prev_log_id = Some(*log_id);
+        request.entries.clear();
+    }
+}
 
 fn to_range(range: &impl RangeBounds<u64>) -> Range<u64> {
     let start = match range.start_bound() {
@@ -43,16 +64,24 @@ impl RaftLogReader<Types> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        match self.0.read(start..end, MAX_APPEND_BYTES).await {
-            // An error would stop this replica, whose vote the group may need to elect an intact
-            // leader. Given no entries, openraft sends a heartbeat and reads again.
-            Err(error) if error.kind() != io::ErrorKind::Interrupted => {
-                self.0.mark_entry_damaged(start);
-                Types::sleep(UNREADABLE_RETRY_DELAY).await;
-                Ok(Vec::new())
+        let mut count = end.saturating_sub(start);
+        loop {
+            match self.0.read(start..start + count, MAX_APPEND_BYTES).await {
+                Err(error) if error.kind() != io::ErrorKind::Interrupted => {}
+                result => return result,
             }
-            result => result,
+            if count <= 1 {
+                break;
+            }
+            // The entries before the unreadable one can still be sent.
+            count /= 2;
         }
+        // An error would stop this replica, whose vote may be needed to elect an intact leader.
+        self.0.mark_entry_damaged(start);
+        Types::sleep(UNREADABLE_RETRY_DELAY).await;
+        let log_id = self.0.state.lock().slot(start).map(|slot| slot.id(start));
+        let payload = Payload::Normal(ProposalData(Bytes::from_static(&PLACEHOLDER)));
+        Ok(log_id.map(|log_id| Entry { log_id, payload }).into_iter().collect())
     }
 
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> io::Result<Vec<LogId>> {

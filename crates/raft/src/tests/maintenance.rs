@@ -391,3 +391,23 @@ async fn interrupted_voter_change_is_completed() {
         .wait_until("uniform membership", |recorded| recorded.voters == voters)
         .await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_leader_commits_although_it_cannot_read_entries_that_the_followers_have() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.create_group().await;
+    (0..3).for_each(|number| cluster.propose(leader, payload(number)));
+    cluster.wait_for_entries(&cluster.ids(), 3).await;
+    // The restart empties the entry cache.
+    cluster.nodes[&node(3)].log.sync();
+    cluster.kill(node(3)).await;
+    cluster.restart(node(3), &groups()).await;
+    cluster.propose(leader, "after the restart");
+    cluster.wait_for_entries(&cluster.ids(), 4).await;
+    cluster.nodes[&node(3)].log.set_unreadable(true);
+    cluster.host(leader).transfer_leadership(GROUP, node(3)).await.unwrap();
+    cluster.wait_for_leader(node(3)).await;
+    cluster.propose(node(3), "more");
+    cluster.wait_for_entries(&cluster.ids(), 5).await;
+    assert!(cluster.host(node(3)).damaged_streams().contains(GROUP.stream()));
+}
