@@ -47,6 +47,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const HEALTH_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long healthy voters may take to reach the commit index.
 const MATCH_TIMEOUT: Duration = Duration::from_secs(2);
+const DAMAGE_ADVICE: &str = "add a member or consume the queue first, or accept the loss of \
+                             messages with `leveretctl delete_member --force`";
 
 /// Runs membership changes for locally led queues, one at a time per queue.
 #[derive(Debug)]
@@ -519,8 +521,19 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
                 return Err(MemberError::ChangeInProgress);
             }
             if node == self.backend.local_id() && view.is_voter(node) {
-                self.transfer_leadership(&view).await?;
+                self.transfer_leadership(&view, force).await?;
                 return Err(MemberError::NotLeader);
+            }
+            if !force && self.may_have_intact_copy(&view, node).await {
+                self.backend.verify_replica(id).await.map_err(|error| {
+                    MemberError::Failed(format!(
+                        "the member may have the only intact copy of some messages, because the \
+                         leader failed to read its own replica ({error}); {DAMAGE_ADVICE}"
+                    ))
+                })?;
+                // Reading a long queue takes time.
+                let view = self.leader_view(id)?;
+                self.check_removal(&view, node, force).await?;
             }
             self.commit_change(id, MembershipChange::Remove(node)).await?;
         }
@@ -543,6 +556,23 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             );
         }
         Ok(MemberChangeOutcome { changed, size: queue.members.len() })
+    }
+
+    /// Returns whether `node` is a voter that is not known to be lost or failed. A stopped node
+    /// counts, because it can return.
+    async fn may_have_intact_copy(&self, view: &GroupView, node: NodeId) -> bool {
+        let is_recorded = self.backend.state().node(node).is_some_and(|record| !record.lost)
+            && view.queue.member(node).is_some_and(|member| member.stage != MemberStage::Lost);
+        if !is_recorded || !view.is_voter(node) {
+            return false;
+        }
+        !self.backend.is_up(node) || self.count_healthy(view, &BTreeSet::from([node])).await > 0
+    }
+
+    /// Returns whether `node` promptly reports that its replica needs to be replaced.
+    pub(crate) async fn is_known_damaged(&self, id: QueueId, node: NodeId) -> bool {
+        let probe = self.backend.is_replica_lost(id, node);
+        tokio::time::timeout(HEALTH_PROBE_TIMEOUT, probe).await == Ok(true)
     }
 
     /// Checks that a majority of the voters is reachable.
@@ -603,16 +633,33 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     /// Transfers leadership to the reachable voter with the longest log, preferring nodes that are
-    /// not in maintenance mode.
-    pub async fn transfer_leadership(&self, view: &GroupView) -> Result<(), MemberError> {
+    /// not in maintenance mode. A damaged voter would hand leadership back, so it is chosen only
+    /// with `force`, and only if there is no other.
+    pub async fn transfer_leadership(
+        &self,
+        view: &GroupView,
+        force: bool,
+    ) -> Result<(), MemberError> {
         let state = self.backend.state();
-        let (local_id, members) = (self.backend.local_id(), &view.status.members);
-        let candidates = members.iter().filter(|member| member.is_voter && member.node != local_id);
+        let local_id = self.backend.local_id();
+        let mut candidates = Vec::new();
+        for member in &view.status.members {
+            if member.is_voter && member.node != local_id && self.backend.is_up(member.node) {
+                let is_damaged = self.is_known_damaged(view.queue.id, member.node).await;
+                candidates.push((*member, is_damaged));
+            }
+        }
         let in_maintenance = |node: NodeId| state.node(node).is_some_and(|node| node.maintenance);
-        let successor = candidates
-            .filter(|member| self.backend.is_up(member.node))
-            .max_by_key(|member| (!in_maintenance(member.node), member.matched));
-        let successor = successor.ok_or(MemberError::NotStable)?;
+        let successor = candidates.into_iter().max_by_key(|&(member, is_damaged)| {
+            (!is_damaged, !in_maintenance(member.node), member.matched)
+        });
+        let (successor, is_damaged) = successor.ok_or(MemberError::NotStable)?;
+        if is_damaged && !force {
+            return Err(MemberError::Failed(format!(
+                "the leader may have the only intact copy of some messages, because every other \
+                 running member is damaged; {DAMAGE_ADVICE}"
+            )));
+        }
         let transfer = self.backend.transfer_leadership(view.queue.id, successor.node);
         // Raft errors refer to nodes by ID.
         let (id, name) = (successor.node.to_string(), state.node_name(successor.node));

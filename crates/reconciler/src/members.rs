@@ -228,8 +228,9 @@ impl MembershipService {
             for id in chunk.iter().copied() {
                 let Ok(view) = self.executor.leader_view(id) else { continue };
                 let this = Arc::clone(self);
-                transfers
-                    .spawn(async move { (id, this.executor.transfer_leadership(&view).await) });
+                transfers.spawn(async move {
+                    (id, this.executor.transfer_leadership(&view, false).await)
+                });
             }
             for (id, result) in transfers.join_all().await {
                 match result {
@@ -323,6 +324,11 @@ impl MembershipService {
                 .is_some_and(|member| member.role == RaftRole::Lost),
             _ => false,
         }
+    }
+
+    /// Returns whether the peer `node` promptly reports that its member of `queue` is damaged.
+    pub async fn is_known_damaged(&self, queue: QueueId, node: NodeId) -> bool {
+        self.executor.is_known_damaged(queue, node).await
     }
 
     /// Returns whether this node is changing the membership of `queue`.

@@ -376,6 +376,9 @@ async fn transfer_local_leadership(node: &Node, queue: QueueId, to: NodeId) -> A
     if !node.members.is_up(to) {
         return Err("the node is not running".to_owned());
     }
+    if node.members.is_known_damaged(queue, to).await {
+        return Err("the member is damaged; choose another or wait for its repair".to_owned());
+    }
     let transferred = node.cluster.host.transfer_leadership(GroupId::from(queue), to).await;
     // Raft errors refer to nodes by ID.
     let with_node_name =

@@ -722,3 +722,39 @@ async fn running_member_is_replaced_only_if_the_others_have_its_data() {
         assert_eq!(executor.backend.fixture.lock().stage(2), Some(MemberStage::Started), "{case}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn member_with_the_only_intact_copy_is_removed_only_with_force() {
+    // Node 1 leads. In the last case, the member to remove has no data.
+    for (start, damaged, node, force, is_refused) in [
+        (fixture(), vec![1, 2], 3, false, true),
+        (with_stopped_node(), vec![1, 2], 3, false, true),
+        (fixture(), vec![2, 3], 1, false, true),
+        (fixture(), vec![1, 2], 3, true, false),
+        (fixture(), vec![2], 3, false, false),
+        (with_lost_replica(), vec![1, 2], 3, false, false),
+    ] {
+        let (queue, crashed) = (start.queue, watch::Sender::new(false));
+        let damaged = damaged.into_iter().map(NodeId).collect();
+        let fixture = Mutex::new(Fixture { damaged, ..start });
+        let executor = ChangeExecutor::new(FakeBackend { fixture, crashed });
+        let result = executor.execute(queue, NodeId(node), MemberChange::Delete { force }).await;
+        assert_eq!(matches!(result, Err(MemberError::Failed(_))), is_refused, "{result:?}");
+        let fixture = executor.backend.fixture.lock();
+        assert_eq!((fixture.leader, fixture.stage(node).is_some()), (NodeId(1), is_refused));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn leadership_moves_to_a_damaged_member_only_with_force() {
+    for (damaged, force, leader) in
+        [(vec![3], false, 2), (vec![3], true, 2), (vec![2, 3], false, 1), (vec![2, 3], true, 3)]
+    {
+        let start = Fixture { damaged: damaged.into_iter().map(NodeId).collect(), ..fixture() };
+        let (queue, crashed) = (start.queue, watch::Sender::new(false));
+        let executor = ChangeExecutor::new(FakeBackend { fixture: Mutex::new(start), crashed });
+        let view = executor.leader_view(queue).expect("node 1 leads");
+        assert_eq!(executor.transfer_leadership(&view, force).await.is_ok(), leader != 1);
+        assert_eq!(executor.backend.local_id(), NodeId(leader));
+    }
+}
