@@ -34,6 +34,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(5);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for bootstrap, join and leave requests. A join replicates the whole metadata state.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a joining node waits for a metadata leader before each warning.
+const NO_LEADER_WARNING_INTERVAL: Duration = Duration::from_secs(15);
+const NO_LEADER: &str = "the existing cluster has no metadata leader";
 
 /// The background task that manages this node's cluster membership.
 pub struct ClusterController {
@@ -59,8 +62,20 @@ impl ClusterController {
     pub async fn run(self) {
         let group = &self.cluster.metadata_group;
         let mut identity_checked_at = tokio::time::Instant::now();
+        let mut waiting_since = tokio::time::Instant::now();
         loop {
             let done = self.step().await;
+            if !self.is_waiting_for_leader() {
+                waiting_since = tokio::time::Instant::now();
+            } else if waiting_since.elapsed() >= NO_LEADER_WARNING_INTERVAL {
+                waiting_since = tokio::time::Instant::now();
+                tracing::warn!(
+                    "this node cannot join, because {NO_LEADER}; start any stopped nodes and check \
+                     the network between them. Only if half or more of the nodes have permanently \
+                     lost their data, use `leveret recover-metadata` on a node that kept its data, \
+                     as in 'Recover the cluster' in docs/runbooks/lost-majority.md"
+                );
+            }
             if done && identity_checked_at.elapsed() >= IDLE_INTERVAL {
                 identity_checked_at = tokio::time::Instant::now();
                 // Repairs the identity files before the next boot needs them.
@@ -75,6 +90,12 @@ impl ClusterController {
             // Debounce: changes come in bursts, and a step may scan all queues.
             tokio::time::sleep(RETRY_INTERVAL / 5).await;
         }
+    }
+
+    /// Whether the last attempt to join found a cluster without a metadata leader.
+    fn is_waiting_for_leader(&self) -> bool {
+        !self.cluster.metadata_group.formed.load(Ordering::Acquire)
+            && self.last_logged_reason.lock().as_str() == NO_LEADER
     }
 
     /// Elects this node, which must be the only voter, and waits until its boot is registered.
@@ -95,8 +116,9 @@ impl ClusterController {
         let group = &self.cluster.metadata_group;
         self.cluster.disconnect_foreign_peers();
         if !group.formed.load(Ordering::Acquire) {
-            if let Err(reason) = self.cluster.try_form(&group.configured_peers).await {
-                self.log_once(reason, "waiting to form or join a cluster");
+            match self.cluster.try_form(&group.configured_peers).await {
+                Ok(()) => self.last_logged_reason.lock().clear(),
+                Err(reason) => self.log_once(reason, "waiting to form or join a cluster"),
             }
             return false;
         }
@@ -349,7 +371,7 @@ impl Cluster {
         let peers = self.poll_peers(configured).await;
         match formation::next_step(self.local.node, &self.name, configured, &peers) {
             FormationStep::Wait => Ok(()),
-            FormationStep::AwaitLeader => Err("the existing cluster has no metadata leader".into()),
+            FormationStep::AwaitLeader => Err(NO_LEADER.into()),
             FormationStep::Start { cluster_id } => {
                 self.enter_cluster(cluster_id).await?;
                 self.mark_formed();

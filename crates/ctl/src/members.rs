@@ -190,7 +190,11 @@ fn expand_reason(mut response: Response) -> Response {
         "last_node" => "the last node cannot be removed",
         "timeout" => "the operation timed out and may not have been completed",
         "node_not_running" => "the node is not running",
-        "no_local_member" => "the node has no usable member of the queue",
+        "no_local_member" => {
+            "the node has no usable member of the queue; choose a node from `leveretctl \
+             quorum_status`, or if the nodes of all members were wiped, run `leveretctl \
+             delete_queue` and declare the queue again"
+        }
         "cluster_change_not_permitted" => {
             "another membership change is in progress (cluster_change_not_permitted)"
         }

@@ -18,6 +18,8 @@ pub struct JournalInfo<'s> {
     /// The register; `None` if the journal has never had a backup.
     pub view: Option<RegisterView>,
     pub members: Vec<JournalMember>,
+    /// Whether the only copy was on a node that has rejoined without its data.
+    pub is_lost: bool,
 }
 
 /// A node assigned to a journal, with the status of its copy.
@@ -73,7 +75,9 @@ impl<'s> JournalInfo<'s> {
                 _ => None,
             };
         }
-        Self { journal, view, members }
+        let has_one_copy = !journal.paired || members.len() == 1;
+        let is_lost = has_one_copy && state.node(journal.node).is_some_and(|node| node.lost);
+        Self { journal, view, members, is_lost }
     }
 
     /// The local state of each member, in order, for assessing the dangers of a forced change.
@@ -111,6 +115,9 @@ impl<'s> JournalInfo<'s> {
     pub fn wait_reason(&self, member: &JournalMember) -> Option<String> {
         if member.is_serving() {
             return None;
+        }
+        if self.is_lost && member.node == self.journal.node {
+            return Some("the node rejoined without its data".to_owned());
         }
         let Some(copy) = &member.copy else { return Some("the node did not respond".to_owned()) };
         let class = match member.class {
@@ -165,6 +172,11 @@ impl<'s> JournalInfo<'s> {
             JournalHealth::Starting => {
                 format!("no active node; {} may start", names(&|member| self.can_activate(member)))
             }
+            JournalHealth::Down if self.is_lost => format!(
+                "no active node, and the only copy is lost: delete the journal's queues, run \
+                 `leveretctl journal delete '{}'`, and create the journal and its queues again",
+                self.journal.name
+            ),
             JournalHealth::Down => {
                 let unreachable = names(&|member| member.copy.is_none());
                 if unreachable.is_empty() {

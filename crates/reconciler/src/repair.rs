@@ -12,6 +12,7 @@ use admin_api::view::raft::{RaftMember, RaftRole};
 use cluster::METADATA_GROUP;
 use futures_util::future::join_all;
 use metadata::command::{Command, MemberRef};
+use metadata::objects::Name;
 use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::queue::Queue;
 use metadata::state::State;
@@ -78,7 +79,7 @@ fn plan_repair(
 
 /// Runs until shutdown.
 pub(crate) async fn run(members: &MembershipService) {
-    tokio::join!(repair_replicas(members), report_lost_majorities(members));
+    tokio::join!(repair_replicas(members), report_lost_data(members));
 }
 
 async fn repair_replicas(members: &MembershipService) {
@@ -258,23 +259,67 @@ fn log_no_majority(queue: &Queue) {
     );
 }
 
-/// Logs once for each queue with a local member when half of its voters are known to be gone.
-async fn report_lost_majorities(members: &MembershipService) {
+fn log_no_members(queue: &Queue) {
+    let Queue { vhost, name, .. } = queue;
+    tracing::error!(
+        %vhost, queue = %name,
+        "quorum queue is down and its messages are lost, because the nodes of all its members were \
+         wiped or forgotten; run `leveretctl delete_queue --vhost '{vhost}' '{name}'` and declare \
+         the queue again"
+    );
+}
+
+/// Logs the journals whose only copy was on a wiped node, except those in `previous`. Returns the
+/// UIDs of all such journals.
+fn report_lost_journals(state: &State, previous: &BTreeSet<Name>) -> BTreeSet<Name> {
+    let mut lost = BTreeSet::new();
+    for journal in state.journals() {
+        let has_one_copy = !journal.paired || journal.peer_of(journal.node).is_none();
+        if !has_one_copy || state.node(journal.node).is_none_or(|node| !node.lost) {
+            continue;
+        }
+        lost.insert(Name::clone(&journal.uid));
+        if !previous.contains(&journal.uid) {
+            let name = &journal.name;
+            tracing::error!(
+                journal = %name, node = %state.node_name(journal.node),
+                "journal is down, because its only copy was on a node that rejoined without its \
+                 data; delete its queues, run `leveretctl journal delete '{name}'`, and create \
+                 the journal and its queues again"
+            );
+        }
+    }
+    lost
+}
+
+/// Logs once for each queue with a local member when half of its voters are known to be gone, and
+/// once for each queue or journal that has no copy left on any node.
+async fn report_lost_data(members: &MembershipService) {
     let (mut scanned, mut reported) = (Weak::<State>::new(), BTreeSet::new());
+    let mut lost_journals = BTreeSet::new();
     loop {
         sleep(SCAN_INTERVAL).await;
         let state = members.metadata.state();
         if std::mem::replace(&mut scanned, Arc::downgrade(&state)).ptr_eq(&scanned) {
             continue;
         }
+        lost_journals = report_lost_journals(&state, &lost_journals);
+        let is_node_gone =
+            |id: NodeId| state.was_forgotten(id) || state.node(id).is_some_and(|node| node.lost);
         let previous = std::mem::take(&mut reported);
         for queue in state.all_queues() {
             let is_gone = |id: NodeId| {
-                state.was_forgotten(id)
-                    || state.node(id).is_some_and(|node| node.lost)
+                is_node_gone(id)
                     || queue.member(id).is_some_and(|member| member.stage == MemberStage::Lost)
             };
             if !queue.members.iter().any(|member| is_gone(member.node)) {
+                continue;
+            }
+            if queue.members.iter().all(|member| is_node_gone(member.node)) {
+                reported.insert(queue.id);
+                if !previous.contains(&queue.id) {
+                    log_no_members(queue);
+                }
                 continue;
             }
             let Some(status) = members.cluster.host.status(queue.id.into()) else { continue };

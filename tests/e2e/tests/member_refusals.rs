@@ -422,7 +422,9 @@ pub(crate) fn refusal_cases() -> Vec<RefusalCase> {
             "no_local_member",
             &["force_shrink", "one", "leveret@n1", "--force"],
             69,
-            "the node has no usable member of the queue",
+            "the node has no usable member of the queue; choose a node from `leveretctl \
+             quorum_status`, or if the nodes of all members were wiped, run `leveretctl \
+             delete_queue` and declare the queue again",
         ),
         case(
             "DELETE",

@@ -84,7 +84,11 @@ fn grown_cluster_survives_its_first_node() {
         runbook.run("Open the peer port");
         cluster.spawn(1);
         cluster.start(2);
-        assert!(runbook.run("Start the new nodes").contains("leveret@n2"));
+        for node in [1, 2] {
+            runbook.target(&cluster, node);
+            assert!(runbook.run("Start the new nodes").contains("leveret@n2"));
+        }
+        runbook.target(&cluster, 0);
         runbook.run("Replicate the quorum queues");
         for journal in ["moved", "j"] {
             runbook.set("JOURNAL", journal);
@@ -111,7 +115,9 @@ fn replacement_node_receives_all_messages() {
         cluster.kill(0);
         runbook.run("Forget the old node");
         cluster.start(3);
+        runbook.target(&cluster, 3);
         assert!(runbook.run("Start the new node").contains("leveret@n3"));
+        runbook.target(&cluster, 1);
         runbook.run("Restore the quorum queues");
         runbook.run("Restore the journal pairs");
         assert_survives_loss(&mut cluster, 1, loads);
@@ -171,6 +177,16 @@ fn queue_and_cluster_are_recovered_from_one_survivor() {
             cluster.kill(node);
             cluster.node(node).wipe();
         }
+        // A wiped node cannot restore the majority, and names this runbook.
+        cluster.spawn(1);
+        until("the wiped node names the runbook", || {
+            let log = cluster.node(1).log();
+            log.lines()
+                .any(|line| line.contains("cannot join") && line.contains("lost-majority.md"))
+        });
+        assert_ne!(leveretctl(&cluster.api(1), &["--timeout", "1", "await_startup"]).code, 0);
+        cluster.kill(1);
+        cluster.node(1).wipe();
         cluster.node(0).stop();
         let config = cluster.node(0).temp_dir().join("recovery.toml");
         let directory = cluster.node(0).directory.display();
@@ -183,7 +199,10 @@ fn queue_and_cluster_are_recovered_from_one_survivor() {
         for node in 0..3 {
             cluster.start(node);
         }
-        runbook.run("Start the nodes");
+        for node in [2, 1, 0] {
+            runbook.target(&cluster, node);
+            runbook.run("Start the nodes");
+        }
         runbook.run("Restore redundancy");
         await_three_voters(&cluster, "q");
         assert_ten_messages(&cluster, 1);
