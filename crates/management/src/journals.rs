@@ -173,8 +173,9 @@ impl<'s> JournalInfo<'s> {
                 format!("no active node; {} may start", names(&|member| self.can_activate(member)))
             }
             JournalHealth::Down if self.is_lost => format!(
-                "no active node, and the only copy is lost: delete the journal's queues, run \
-                 `leveretctl journal delete '{}'`, and create the journal and its queues again",
+                "no active node, and the only copy is lost: unless `leveret reincarnate` left a \
+                 copy to recover, delete the journal's queues, run `leveretctl journal delete \
+                 '{}'`, and create the journal and its queues again",
                 self.journal.name
             ),
             JournalHealth::Down => {

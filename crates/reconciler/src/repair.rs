@@ -284,8 +284,9 @@ fn report_lost_journals(state: &State, previous: &BTreeSet<Name>) -> BTreeSet<Na
             tracing::error!(
                 journal = %name, node = %state.node_name(journal.node),
                 "journal is down, because its only copy was on a node that rejoined without its \
-                 data; delete its queues, run `leveretctl journal delete '{name}'`, and create \
-                 the journal and its queues again"
+                 data. If that node was reincarnated, its quarantined copy is still on disk: see \
+                 'Recover manually' in docs/journal-pairs.md. Otherwise delete the queues, run \
+                 `leveretctl journal delete '{name}'`, and create the journal and its queues again"
             );
         }
     }

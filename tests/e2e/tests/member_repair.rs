@@ -369,7 +369,13 @@ fn force_shrink_recovers_a_body_that_blocks_the_only_running_follower() {
     cluster.node(0).restart();
     cluster.start(2);
     cluster.await_formed();
-    force_shrink_to_first_node(&cluster);
+    // The restored body can let the follower catch up at once. The shrink is then refused, because
+    // the queue has a majority again.
+    until_some_within(SYNC_TIMEOUT, "the queue has a leader", || {
+        leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
+        let status = leveretctl(&cluster.api(0), &["quorum_status", "q"]);
+        status.stdout.contains("\tleader\t").then_some(())
+    });
     let mut client = cluster.channel(0);
     for body in bodies {
         assert_eq!(client.await_get(1, "q").text(), body);
