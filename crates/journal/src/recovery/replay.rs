@@ -80,12 +80,12 @@ impl TailSegment {
 
     /// Makes the recovered records durable and writes a trailer that excludes any later bytes.
     pub(super) fn seal(self) -> io::Result<()> {
+        let file = self.source.file;
+        // The recovered records, or an existing trailer, may exist only in the page cache.
+        file.sync()?;
         if self.sealed {
             return Ok(());
         }
-        let file = self.source.file;
-        // The recovered records may exist only in the page cache.
-        file.sync()?;
         let bytes = self.source.header.bytes;
         let end = u64::from(self.records_end) + self.entries.len() as u64;
         let fits =
