@@ -576,8 +576,6 @@ async fn snapshot_transfer_fetches_a_damaged_16_mib_body() {
     cluster.declare(QUEUE).await;
     let leader = cluster.leader(QUEUE).await;
     let status = || leader.host().status(group).expect("the group is running");
-    // A replica that starts after the kill would keep the journal open.
-    cluster.nodes()[2].wait_for_replica(QUEUE, true).await;
     cluster.kill(away).await;
     let mut body = b"a huge body".to_vec();
     body.resize(16 << 20, 7);

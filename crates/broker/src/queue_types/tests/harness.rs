@@ -507,6 +507,8 @@ impl TestCluster {
         for id in queues.keys() {
             victim.host.stop((*id).into()).await;
         }
+        // A replica that is still starting would otherwise keep the journal open.
+        victim.host.close().await;
         for other in self.nodes.iter().filter(|other| !other.dead.load(Ordering::Relaxed)) {
             other.host.on_down(node);
             other.shards.inbox(0).post(Batch::single(Command::Event(ShardEvent::NodeLost(node))));
