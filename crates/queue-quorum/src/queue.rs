@@ -340,7 +340,7 @@ impl QuorumQueue {
                 }
             }
             RaftEvent::FetchBodies { record, reply_to } => {
-                replica.fetch_for_transfer(&record, reply_to)
+                replica.fetch_for_transfer(&record, reply_to);
             }
             RaftEvent::BodiesRestored(records) => replica.on_bodies_restored(&records),
             RaftEvent::Purged(index) => replica.on_purged(cx, self.proxy.spec.id, index),

@@ -839,7 +839,7 @@ impl Replica {
                 Err((error, action)) => {
                     self.fetch.request(seq);
                     self.read_retry_at =
-                        Some(Timestamp(cx.now.0 + READ_RETRY_DELAY.as_millis() as u64));
+                        Some(Timestamp(cx.now.0 + Millis::from(READ_RETRY_DELAY).0));
                     to_log = to_log.or((action == ReadAction::LogAndRetry).then_some(error));
                 }
             }

@@ -1,4 +1,4 @@
-//! Scenarios that motivate the activation sequence, including those tested by ActiveMQ Artemis.
+//! Scenarios that motivate the activation sequence, including those tested by Artemis.
 
 use crate::class::CopyClass;
 use crate::gate::ConfirmGate;
