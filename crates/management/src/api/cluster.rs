@@ -139,7 +139,7 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if failed > 0 {
         let reason = format!(
             "{failed} quorum queues still have a member on {name}, so it was not forgotten; use \
-             keep_members to forget the node without removing its members"
+             keep_members to forget the node anyway, which abandons the data of those members"
         );
         let body = json!({"error": "service_unavailable", "reason": reason, "queues": rows});
         return Ok(ApiResponse::Status(StatusCode::SERVICE_UNAVAILABLE, body));
