@@ -466,6 +466,7 @@ impl OpenedStorage {
             publishers: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
         });
+        let (number_sender, published_number) = watch::channel(None);
         let node = Arc::new(Node {
             members: Arc::clone(&members),
             reconciler: Arc::clone(&reconciler),
@@ -481,7 +482,7 @@ impl OpenedStorage {
             cluster,
             subsystems: Arc::clone(&subsystems),
             abort_connections: watch::Sender::new(false),
-            number: number.clone(),
+            number: published_number,
             journal: Arc::clone(&journal),
             totals: Arc::clone(&totals),
             resource_alarms: Arc::clone(&resource_alarms),
@@ -496,7 +497,13 @@ impl OpenedStorage {
             node.listeners.lock().push(BoundListener { protocol: "clustering", address });
         }
         node.cluster.register_handler(channel::ADMIN_REQUESTS, &node);
-        let init_ids = Arc::clone(&gateway).init_id_generators(number, local.boot);
+        let set_ids = Arc::clone(&gateway).init_id_generators(number.clone(), local.boot);
+        // Clients are accepted once the number is published. Other nodes find the consumers of this
+        // node by the number in their connection IDs, so no ID may be generated without it.
+        let init_ids = async move {
+            set_ids.await;
+            number_sender.send_replace(*number.borrow());
+        };
         let revocation = gateway::revocation::run(Arc::clone(&gateway));
 
         let (delete_tx, delete_rx) = mpsc::unbounded_channel();
