@@ -6,12 +6,15 @@ use std::time::Duration;
 
 use model::id::StreamId;
 
-use super::support::{SEGMENT_BYTES, open, put, put_reserved, read, recovered_records, release};
+use super::support::{
+    SEGMENT_BYTES, open, options, put, put_reserved, read, recovered_records, release,
+};
 use crate::disk::Disk;
 use crate::error::ReadError;
 use crate::inline::InlineJournal;
 use crate::manifest::INITIAL_BYTES;
 use crate::op::Op;
+use crate::options::Options;
 use crate::sim::SimDisk;
 
 const DIR: &str = "/journal";
@@ -295,4 +298,29 @@ fn records_that_cannot_share_a_segment_are_not_compacted() {
         assert!(journal.is_full());
         assert_eq!(journal.stats().relocated_records, 0, "{kib} KiB");
     }
+}
+
+/// Runs one step per millisecond. A deadline that has passed would make the writer thread spin.
+fn assert_writer_sleeps(journal: &mut InlineJournal, start: Duration, runs_jobs: bool) {
+    for now in (1..2500).map(|millis| start + Duration::from_millis(millis)) {
+        journal.step(now, true).unwrap();
+        assert!(journal.wake_at().is_none_or(|at| at > now), "{:?} at {now:?}", journal.wake_at());
+        while runs_jobs && journal.run_job() {}
+    }
+}
+
+/// The retry of a failed allocation becomes due while the writer waits for recycled segments.
+#[test]
+fn writer_sleeps_while_segments_are_being_freed() {
+    let mut now = Duration::ZERO;
+    let (mut journal, _) = fill_disk(&SimDisk::new(1), &mut now);
+    journal.submit(vec![Op::Drop { stream: StreamId(1) }]);
+    assert_writer_sleeps(&mut journal, now, false);
+}
+
+#[test]
+fn writer_sleeps_between_free_space_checks() {
+    let options = Options { disk_free_min: 1, ..options(Path::new(DIR)) };
+    let mut journal = InlineJournal::open(options, Arc::new(SimDisk::new(1))).unwrap().0;
+    assert_writer_sleeps(&mut journal, Duration::ZERO, true);
 }
