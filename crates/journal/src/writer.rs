@@ -272,8 +272,9 @@ impl Writer {
         }
         self.plan(now, step);
         let sync_at = self.unsynced_since.map(|since| since + self.options.sync_delay);
-        let deadlines = [step.wake_at, sync_at, self.scrub_at, self.reclaim.wake_at(now)];
-        step.wake_at = deadlines.into_iter().flatten().min();
+        let timers = [sync_at, self.scrub_at, self.reclaim.wake_at(now)];
+        debug_assert!(timers.iter().flatten().all(|at| *at > now), "{timers:?} at {now:?}");
+        step.wake_at = timers.into_iter().chain([step.wake_at]).flatten().min();
         step.idle = self.backlog.is_empty()
             && self.blocked_bulk.is_empty()
             && self.blocked_reserved.is_empty()

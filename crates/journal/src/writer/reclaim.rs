@@ -51,8 +51,8 @@ pub(crate) struct ReclaimState {
     reported_full: bool,
     /// Time of the next attempt to create a segment.
     retry_at: Option<Duration>,
-    /// Time of the next free space check.
-    space_check_at: Duration,
+    /// Time of the next free space check. `None` if a check is due or checks are disabled.
+    space_check_at: Option<Duration>,
     /// Start of the wait for a segment to be freed instead of creating a new file.
     prepare_deferred_since: Option<Duration>,
     changed: bool,
@@ -87,8 +87,7 @@ impl ReclaimState {
         let next_plan = next_plan.or(self.plan_pending.then_some(self.planned_at + PLAN_INTERVAL));
         let next_plan =
             next_plan.or(self.prepare_deferred_since.map(|_| self.planned_at + PLAN_INTERVAL));
-        let space = (self.space_check_at > Duration::ZERO).then_some(self.space_check_at);
-        [next_plan, self.retry_at, space].into_iter().flatten().min()
+        [next_plan, self.retry_at, self.space_check_at].into_iter().flatten().min()
     }
 }
 
@@ -186,7 +185,9 @@ impl Writer {
         let mut index = index.lock();
         let changed = std::mem::take(&mut self.reclaim.changed);
         let changed = std::mem::take(&mut index.segment_emptied) || changed;
-        let retry = self.reclaim.retry_at.is_some_and(|at| now >= at);
+        // Clear expired deadlines even if this pass cannot act on them, or the writer would spin.
+        let retry = self.reclaim.retry_at.take_if(|at| now >= *at).is_some();
+        self.reclaim.space_check_at.take_if(|at| now >= *at);
         if !changed && !retry && now < self.reclaim.planned_at + PLAN_INTERVAL {
             self.reclaim.plan_pending = true;
             return;
@@ -199,8 +200,8 @@ impl Writer {
             }
             return;
         }
-        if self.options.disk_free_min > 0 && now >= self.reclaim.space_check_at {
-            self.reclaim.space_check_at = now + DISK_FULL_RETRY_DELAY;
+        if self.options.disk_free_min > 0 && self.reclaim.space_check_at.is_none() {
+            self.reclaim.space_check_at = Some(now + DISK_FULL_RETRY_DELAY);
             self.submit_job(Job::CheckSpace, step);
         }
         if !self.recovering.load(Ordering::Acquire) {
@@ -342,7 +343,7 @@ impl Writer {
             }
             None => segment_size,
         };
-        if self.reclaim.preparing || self.reclaim.retry_at.is_some_and(|at| now < at) {
+        if self.reclaim.preparing || self.reclaim.retry_at.is_some() {
             return;
         }
         // Rather than exceed the disk usage bound, wait briefly for a segment to be freed. The
@@ -375,7 +376,6 @@ impl Writer {
         segment.state = SegmentState::Retiring;
         segment.bytes = bytes;
         self.reclaim.preparing = true;
-        self.reclaim.retry_at = None;
         self.submit_job(Job::Prepare { slot: slot as Slot, bytes }, step);
     }
 
