@@ -875,9 +875,9 @@ impl Group {
         hibernation::voter_sets(&self.membership())
     }
 
-    /// Returns whether `node` is a voter in the latest membership, committed or not.
-    pub(crate) fn is_voter(&self, node: NodeId) -> bool {
-        self.membership().membership().get_joint_config().iter().any(|set| set.contains(&node.0))
+    /// Returns whether `node` is a voter or learner in the latest membership, committed or not.
+    pub(crate) fn is_member(&self, node: NodeId) -> bool {
+        self.membership().membership().get_node(&node.0).is_some()
     }
 
     /// The voters of the latest membership, committed or not.

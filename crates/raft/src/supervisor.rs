@@ -391,13 +391,14 @@ impl HostShared {
         group.state_machine.elected_term().is_some() && !self.has_lost_quorum(group)
     }
 
-    /// Returns whether this node should look for a leader of the group.
+    /// Returns whether this node should look for a leader of the group. Learners do so too: they
+    /// may have missed their promotion, and only a probe wakes a hibernating leader.
     fn is_leaderless(&self, group: &Group) -> bool {
         !group.state_machine.has_failed()
             && !group.election.lock().is_paused
             && !self.is_leader(group)
             && self.live_leader(group).is_none()
-            && group.is_voter(self.options.local_id)
+            && group.is_member(self.options.local_id)
     }
 
     fn live_leader(&self, group: &Group) -> Option<NodeId> {

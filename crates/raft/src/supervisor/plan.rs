@@ -38,7 +38,7 @@ pub(crate) enum Plan {
     Follow { leader: NodeId, term: u64 },
     /// A better candidate should campaign.
     Defer,
-    /// Too few voters have lost the leader; probe again later.
+    /// Too few voters have lost the leader, or this node is a learner; probe again later.
     Wait,
 }
 
@@ -77,7 +77,7 @@ impl ElectionPlanner<'_> {
                 }
             }
         }
-        if candidates.len() <= self.voters.len() / 2 {
+        if !self.voters.contains(&self.local_id) || candidates.len() <= self.voters.len() / 2 {
             return Plan::Wait;
         }
         candidates.sort_unstable_by(|left, right| right.cmp(left));
@@ -136,6 +136,14 @@ mod tests {
     fn leaderless(node: u64, last: (u64, u64)) -> (NodeId, LeaderProbeReply) {
         let last = Some(log_id(last.0, last.1));
         (NodeId(node), LeaderProbeReply::Leaderless { term: 4, last, is_candidate: false })
+    }
+
+    #[test]
+    fn learner_follows_but_never_campaigns() {
+        let learner = planner(7, (4, 9));
+        assert_eq!(learner.decide(&[leaderless(1, (4, 8)), leaderless(2, (4, 8))]), Plan::Wait);
+        let plan = learner.decide(&[(NodeId(1), LeaderProbeReply::Leader { term: 4 })]);
+        assert_eq!(plan, Plan::Follow { leader: NodeId(1), term: 4 });
     }
 
     #[test]

@@ -291,6 +291,24 @@ async fn membership_change_after_wake_tolerates_latency() {
     cluster.wait_for_leader(removed).await;
 }
 
+/// The member was disconnected before its promotion, so it still considers itself a learner.
+#[tokio::test(start_paused = true)]
+async fn reconnected_learner_learns_of_its_promotion() {
+    let (cluster, leader) = hibernating_cluster().await;
+    let (host, learner) = (cluster.host(leader), node(3));
+    host.change(GROUP, MembershipChange::Remove(learner)).await.unwrap();
+    host.change(GROUP, MembershipChange::AddLearner(learner)).await.unwrap();
+    cluster.wait_for_hibernation(&cluster.ids()).await;
+    cluster.net.disconnect(leader, learner);
+    host.change(GROUP, MembershipChange::Promote(learner)).await.unwrap();
+    cluster.propose(leader, "two");
+    cluster.wait_for_entries(&[leader, node(2)], 2).await;
+    cluster.wait_for_hibernation(&cluster.ids()).await;
+    cluster.net.connect(leader, learner);
+    cluster.wait_for_entries(&cluster.ids(), 2).await;
+    assert_eq!(terms(&cluster), [1, 1, 1]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn unsynced_entry_prevents_hibernation() {
     let mut cluster = Cluster::new(3);
