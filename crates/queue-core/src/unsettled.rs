@@ -164,11 +164,17 @@ impl Unsettled {
     }
 
     pub(crate) fn find(&self, seq: Seq) -> Option<Message> {
+        self.find_delivery(seq).map(|delivery| delivery.message)
+    }
+
+    pub(crate) fn delivered_at(&self, seq: Seq) -> Option<Timestamp> {
+        self.find_delivery(seq).map(|delivery| delivery.delivered_at)
+    }
+
+    fn find_delivery(&self, seq: Seq) -> Option<&Delivery> {
         let index = self.in_order.binary_search_by_key(&seq, |delivery| delivery.message.seq).ok();
         let found = index.map(|index| &self.in_order[index]).filter(|delivery| !delivery.is_hole());
-        found
-            .or_else(|| self.out_of_order.get(&seq).map(|entry| &entry.delivery))
-            .map(|delivery| delivery.message)
+        found.or_else(|| self.out_of_order.get(&seq).map(|entry| &entry.delivery))
     }
 
     pub(crate) fn shrink(&mut self) {

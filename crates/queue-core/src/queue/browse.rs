@@ -2,7 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use model::id::Seq;
+use model::id::{ConsumerId, Seq};
+use model::time::Timestamp;
 
 use super::Queue;
 use crate::message::SortedRun;
@@ -18,7 +19,8 @@ pub enum Stage {
     DeadLetter,
 }
 
-type Source<'a> = Box<dyn Iterator<Item = (Seq, MessageMeta, Stage)> + 'a>;
+/// Messages in ascending order, each with a label such as its stage.
+type Source<'a, T> = Box<dyn Iterator<Item = (Seq, MessageMeta, T)> + 'a>;
 
 impl Queue {
     /// The highest sequence number enqueued so far.
@@ -30,7 +32,7 @@ impl Queue {
     /// priority level and consumer, regardless of how many messages precede `first`.
     pub fn browse(&self, first: Seq) -> impl Iterator<Item = (Seq, MessageMeta, Stage)> {
         let dead_letters = self.dead_letters.iter_from(first);
-        let mut sources: Vec<Source<'_>> = vec![
+        let mut sources: Vec<Source<'_, Stage>> = vec![
             Box::new(dead_letters.map(|(seq, meta)| (seq, meta, Stage::DeadLetter))),
             to_source(Box::new(self.delayed.iter_from(first)), Stage::Delayed, false),
         ];
@@ -44,23 +46,56 @@ impl Queue {
             let assigned = consumer.credit.waiting().iter_from(first);
             sources.push(to_source(Box::new(assigned), Stage::Unsettled, false));
         }
-        let mut heads: BTreeMap<_, _> = sources.into_iter().filter_map(take_head).collect();
-        std::iter::from_fn(move || {
-            let (seq, (meta, stage, rest)) = heads.pop_first()?;
-            heads.extend(take_head(rest));
-            Some((seq, meta, stage))
-        })
+        merge(sources)
+    }
+
+    /// Like [`Queue::browse`], but visits only unsettled messages and yields their holders: `None`
+    /// for `basic.get`. [`MessageMeta::delivered`] does not count the current delivery.
+    pub fn browse_unsettled(
+        &self,
+        first: Seq,
+    ) -> impl Iterator<Item = (Seq, MessageMeta, Option<ConsumerId>)> {
+        let mut sources = Vec::new();
+        for run in self.unsettled_gets.runs_from(first) {
+            sources.push(to_source(run, None, false));
+        }
+        for consumer in self.consumers.iter() {
+            let holder = Some(consumer.subscription.consumer);
+            for run in consumer.unsettled.runs_from(first) {
+                sources.push(to_source(run, holder, false));
+            }
+            let assigned = consumer.credit.waiting().iter_from(first);
+            sources.push(to_source(Box::new(assigned), holder, false));
+        }
+        merge(sources)
+    }
+
+    /// When `holder` received an unsettled message. `None` while the message waits for credit.
+    pub fn delivered_at(&self, holder: Option<ConsumerId>, seq: Seq) -> Option<Timestamp> {
+        match holder {
+            Some(id) => self.consumers.get(id)?.unsettled.delivered_at(seq),
+            None => self.unsettled_gets.delivered_at(seq),
+        }
     }
 }
 
-fn to_source(run: SortedRun<'_>, stage: Stage, is_delivered: bool) -> Source<'_> {
+fn merge<T>(sources: Vec<Source<'_, T>>) -> impl Iterator<Item = (Seq, MessageMeta, T)> {
+    let mut heads: BTreeMap<_, _> = sources.into_iter().filter_map(take_head).collect();
+    std::iter::from_fn(move || {
+        let (seq, (meta, label, rest)) = heads.pop_first()?;
+        heads.extend(take_head(rest));
+        Some((seq, meta, label))
+    })
+}
+
+fn to_source<T: Copy + 'static>(run: SortedRun<'_>, label: T, is_delivered: bool) -> Source<'_, T> {
     Box::new(run.map(move |mut message| {
         message.delivered |= is_delivered;
-        (message.seq, message.meta(), stage)
+        (message.seq, message.meta(), label)
     }))
 }
 
-fn take_head(mut source: Source<'_>) -> Option<(Seq, (MessageMeta, Stage, Source<'_>))> {
-    let (seq, meta, stage) = source.next()?;
-    Some((seq, (meta, stage, source)))
+fn take_head<T>(mut source: Source<'_, T>) -> Option<(Seq, (MessageMeta, T, Source<'_, T>))> {
+    let (seq, meta, label) = source.next()?;
+    Some((seq, (meta, label, source)))
 }

@@ -1,6 +1,6 @@
 //! Browsing, and enqueuing messages from a backup.
 
-use model::id::Seq;
+use model::id::{ConsumerId, Seq};
 use model::settings::Overflow;
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Command, NewMessage, Reply, RestoredState};
@@ -19,6 +19,28 @@ fn browse_starts_anywhere_in_a_long_backlog() {
         let seqs = fixture.queue.browse(Seq(first)).map(|(seq, ..)| seq.0);
         assert!(seqs.take(3).eq((first..=1500).take(3)), "from {first}");
     }
+}
+
+#[test]
+fn unsettled_messages_are_listed_with_holder_and_delivery_time() {
+    let mut fixture = Fixture::new(quorum());
+    fixture.publish_many(5);
+    fixture.consume_prefetch(1, 2);
+    fixture.advance(10);
+    fixture.get();
+    fixture.consume_prefetch(2, 1);
+    fixture.cancel(1);
+    let queue = &fixture.queue;
+    let listed: Vec<_> = queue
+        .browse_unsettled(Seq(2))
+        .map(|(seq, meta, holder)| (seq.0, meta.delivered, holder, queue.delivered_at(holder, seq)))
+        .collect();
+    let expected = [
+        (2, false, Some(ConsumerId(1)), Some(Timestamp(1_000))),
+        (3, false, None, Some(Timestamp(1_010))),
+        (4, false, Some(ConsumerId(2)), Some(Timestamp(1_010))),
+    ];
+    assert_eq!(listed, expected);
 }
 
 #[test]

@@ -11,6 +11,7 @@ use proptest::option;
 use proptest::prelude::*;
 use queue_core::command::{Command, NewMessage, Outcome, Reply, Subscription};
 use queue_core::effect::Effect;
+use queue_core::queue::browse::Stage;
 use queue_core::queue::{Queue, UnsettledDelivery};
 use queue_core::settings::{Semantics, Settings};
 
@@ -362,6 +363,9 @@ impl Harness {
         if let Some(&first) = self.present.iter().nth(self.present.len() / 3) {
             let expected = self.present.range(first..).map(|seq| (*seq, queue.message_meta(*seq)));
             assert!(queue.browse(first).map(|(seq, meta, _)| (seq, Some(meta))).eq(expected));
+            let unsettled = queue.browse(first).filter(|(.., stage)| *stage == Stage::Unsettled);
+            let listed = queue.browse_unsettled(first).map(|(seq, ..)| seq);
+            assert!(listed.eq(unsettled.map(|(seq, ..)| seq)));
         }
     }
 
