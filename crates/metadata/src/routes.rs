@@ -23,6 +23,7 @@ mod walk;
 pub mod content;
 pub mod exchange;
 pub mod targets;
+pub mod trace;
 
 use std::sync::Arc;
 
@@ -138,7 +139,7 @@ impl VhostRoutes {
         content: &dyn Content,
         out: &mut RouteSet,
     ) -> RouteResult {
-        walk::walk(self, exchange, routing_keys, content, out)
+        walk::walk(self, exchange, routing_keys, content, out, |_| {})
     }
 
     pub(crate) fn add_queue(&mut self, queue: &Queue) {

@@ -2,6 +2,7 @@
 
 mod naive;
 mod properties;
+mod trace;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 

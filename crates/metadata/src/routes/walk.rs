@@ -8,11 +8,19 @@ use smallvec::SmallVec;
 use crate::routes::content::Content;
 use crate::routes::exchange::ExchangeRoutes;
 use crate::routes::hop::{Hop, HopSet};
-use crate::routes::targets::RouteSet;
+use crate::routes::targets::{RouteSet, Target};
 use crate::routes::{RouteResult, VhostRoutes};
 
 /// The cost of entering an exchange, relative to visiting a binding.
 const EXCHANGE_STEPS: usize = 8;
+
+/// Where one exchange forwarded a message. Destinations may repeat.
+pub(super) struct Visit<'a> {
+    pub(super) exchange: &'a ExchangeRoutes,
+    pub(super) queues: &'a [Target],
+    pub(super) exchanges: &'a [&'a str],
+    pub(super) alternate: Option<&'a str>,
+}
 
 /// Visits each reachable exchange once, so cycles terminate. Any exchange without a matching
 /// binding forwards the message to its alternate exchange.
@@ -22,6 +30,7 @@ pub(super) fn walk(
     routing_keys: &[&str],
     content: &dyn Content,
     out: &mut RouteSet,
+    mut on_visit: impl FnMut(Visit<'_>),
 ) -> RouteResult {
     let set_count = usize::from(!out.is_empty());
     let added_sets = (routing_keys.len() > 1).then(BTreeSet::new);
@@ -40,13 +49,17 @@ pub(super) fn walk(
     let mut exchange = first;
     visited.insert(&*first.name);
     while sink.charge(EXCHANGE_STEPS) {
-        let before = (sink.queue_matches, sink.pending_exchanges.len());
+        let (queues_before, exchanges_before) =
+            (sink.out.targets().len(), sink.pending_exchanges.len());
         depends_only_on_keys &= exchange.table.depends_only_on_keys();
         exchange.table.route(routing_keys, content, &mut sink);
-        if before == (sink.queue_matches, sink.pending_exchanges.len())
-            && let Some(alternate) = &exchange.alternate
-            && vhost.exchanges.contains_key(alternate)
-        {
+        let queues = &sink.out.targets()[queues_before..];
+        let exchanges = &sink.pending_exchanges[exchanges_before..];
+        let alternate = exchange.alternate.as_deref().filter(|name| {
+            queues.is_empty() && exchanges.is_empty() && vhost.exchanges.contains_key(*name)
+        });
+        on_visit(Visit { exchange, queues, exchanges, alternate });
+        if let Some(alternate) = alternate {
             via_alternate = true;
             sink.pending_exchanges.push(alternate);
         }
@@ -111,7 +124,7 @@ impl<'r> RouteSink<'r, '_> {
         if let Some(queue) = self.vhost.queues.get(name) {
             self.set_count += 1;
             self.queue_matches += 1;
-            self.out.push(super::Target { id: queue.id, durable: queue.durable });
+            self.out.push(Target { id: queue.id, durable: queue.durable });
         }
     }
 
