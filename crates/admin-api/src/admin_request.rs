@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::browse::BrowseQuery;
 use crate::members::{MemberChangeOutcome, MemberError};
+use crate::unacknowledged::UnacknowledgedQuery;
 use crate::view::copy::CopyAmendment;
 use crate::view::report::{node_id, queue_id};
 
@@ -54,6 +55,9 @@ pub enum AdminRequest {
     /// Reads messages of a queue that the node leads or hosts. Response: an encoded
     /// [`Page`](crate::browse::Page), or a [`BrowseError`](crate::browse::BrowseError) as JSON.
     Browse(BrowseQuery),
+    /// Lists unacknowledged messages of a queue that the node leads or hosts. Response: an optional
+    /// [`UnacknowledgedPage`](crate::unacknowledged::UnacknowledgedPage). Unknown to 0.2.0.
+    Unacknowledged(UnacknowledgedQuery),
     /// Waits until the node has applied all committed metadata. Response: [`AdminResult`].
     SyncMetadata,
     /// Enters maintenance mode. Response: [`DrainReport`](crate::members::DrainReport) or an error.

@@ -22,6 +22,7 @@ use crate::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use crate::cluster_stats::{self, ClusterStats, NodeNames};
 use crate::member_health::ClusterHealth;
 use crate::members::DrainReport;
+use crate::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use crate::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use crate::view::counters::GlobalCounters;
 use crate::view::declaration::{
@@ -61,6 +62,9 @@ pub trait AdminApi: Send + Sync + 'static {
         command: Command,
         user: &str,
     ) -> impl Future<Output = Result<bool, Refusal>> + Send;
+
+    /// Like [`AdminApi::submit`], with the same checks, but applies the command only to `state`.
+    fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal>;
 
     /// Verifies credentials as for an AMQP login from `peer` (`None` if unknown). Failures are
     /// logged and counted, and repeated failures delay the response.
@@ -220,6 +224,13 @@ pub trait AdminApi: Send + Sync + 'static {
 
     /// Reads a page of messages from a queue of any type, on any node, without changing them.
     fn browse(&self, query: BrowseQuery) -> impl Future<Output = Result<Page, BrowseError>> + Send;
+
+    /// Lists unacknowledged messages of a queue of any type, on any node. Wakes a hibernating queue
+    /// only if it has no leader, and may therefore be served by a deposed leader.
+    fn unacknowledged(
+        &self,
+        query: UnacknowledgedQuery,
+    ) -> impl Future<Output = Result<UnacknowledgedPage, Refusal>> + Send;
 
     /// Appends messages from a backup to a queue, restarts its `x-expires` period and waits for
     /// the confirms. A refusal of kind `Unavailable` means that nothing was enqueued.

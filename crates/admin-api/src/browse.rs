@@ -27,7 +27,7 @@ pub struct BrowseQuery {
     #[serde(with = "queue_id")]
     pub queue: QueueId,
     pub cursor: Cursor,
-    /// The page also ends when it reaches [`Page::TARGET_BYTES`].
+    /// The page also ends when it reaches [`Page::TARGET_BYTES`], counted before truncation.
     pub max_messages: usize,
     /// Truncates bodies to this size, keeping UTF-8 valid.
     pub max_body_bytes: Option<usize>,
@@ -105,6 +105,11 @@ impl BrowsedMessage {
     /// The bytes that the message takes in an encoded page.
     pub fn encoded_len(&self) -> usize {
         30 + self.message.encoded_len()
+    }
+
+    /// Like [`Self::encoded_len`], with the complete body.
+    pub fn untruncated_len(&self) -> usize {
+        self.encoded_len() - self.message.body().len() + self.body_bytes as usize
     }
 }
 
@@ -196,9 +201,26 @@ pub enum BrowseError {
     Unreadable { node: String, seq: u64 },
 }
 
+/// Returns the length to truncate `body` to, such that valid UTF-8 stays valid.
+pub fn truncated_len(body: &[u8], max_bytes: usize) -> usize {
+    match std::str::from_utf8(body) {
+        Ok(text) => text.floor_char_boundary(max_bytes),
+        Err(_) => body.len().min(max_bytes),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn truncation_respects_utf8_boundaries() {
+        assert_eq!(truncated_len("aü".as_bytes(), 2), 1);
+        assert_eq!(truncated_len("aü".as_bytes(), 3), 3);
+        assert_eq!(truncated_len("aü".as_bytes(), 64), 3);
+        assert_eq!(truncated_len(&[0xff, 0xfe, 0xfd], 2), 2);
+        assert_eq!(truncated_len(b"", 64), 0);
+    }
 
     /// Backup files contain these bytes, so changing them requires a new version.
     #[test]

@@ -22,6 +22,7 @@ use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
 use admin_api::member_health::ClusterHealth;
 use admin_api::members::DrainReport;
+use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use admin_api::view::counters::GlobalCounters;
 use admin_api::view::declaration::{
@@ -152,6 +153,10 @@ impl admin_api::AdminApi for AdminBackend {
         let created = self.node.metadata_store.submit(command).await.map(|outcome| outcome.created);
         entry.finish(created.as_ref().err());
         created
+    }
+
+    fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal> {
+        self.node.metadata_store.dry_run(state, command).map(|outcome| outcome.created)
     }
 
     async fn authenticate(
@@ -386,6 +391,13 @@ impl admin_api::AdminApi for AdminBackend {
 
     async fn browse(&self, query: BrowseQuery) -> Result<Page, BrowseError> {
         browse::browse(&self.node, query).await
+    }
+
+    async fn unacknowledged(
+        &self,
+        query: UnacknowledgedQuery,
+    ) -> Result<UnacknowledgedPage, Refusal> {
+        browse::unacknowledged(&self.node, query).await
     }
 
     async fn restore_messages(

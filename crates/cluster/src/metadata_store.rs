@@ -238,13 +238,8 @@ impl MetadataStore {
         &self,
         command: Command,
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
-        let command = self.assign_placement(command);
-        let encoded = command.encode_checked()?;
-        let was_durable = {
-            let state = self.state();
-            state.check_capacity(&command, self.local_node.capacity)?;
-            needs_sync(&state, &command)
-        };
+        let (command, encoded) = self.prepare(&self.state(), command)?;
+        let was_durable = needs_sync(&self.state(), &command);
         let outcome = self.local_node.proposer.submit(encoded, must_apply(&command)).await?;
         // Another connection may have declared the affected object in the meantime.
         let is_durable = was_durable
@@ -253,6 +248,20 @@ impl MetadataStore {
             || outcome.exchanges_deleted.iter().any(|exchange| exchange.durable);
         let lsn = Lsn(self.early_lsn.load(Ordering::Acquire));
         Ok((outcome, (is_durable && lsn > *self.durable.borrow()).then_some(lsn)))
+    }
+
+    /// Applies a command to a copy of the state, with the checks of [`MetadataStore::submit`].
+    pub fn dry_run(&self, state: &mut State, command: Command) -> Result<Outcome, Refusal> {
+        let (command, _) = self.prepare(state, command)?;
+        state.apply(command)
+    }
+
+    /// Completes, checks and encodes a command before it is proposed.
+    fn prepare(&self, state: &State, command: Command) -> Result<(Command, Bytes), Refusal> {
+        let command = self.assign_placement(state, command);
+        let encoded = command.encode_checked()?;
+        state.check_capacity(&command, self.local_node.capacity)?;
+        Ok((command, encoded))
     }
 
     /// Must be called before the results of entries that were committed early are reported.
@@ -268,14 +277,14 @@ impl MetadataStore {
 
     /// Fills in the home node and initial members of a queue declaration. Other commands are
     /// returned unchanged.
-    fn assign_placement(&self, mut command: Command) -> Command {
+    fn assign_placement(&self, state: &State, mut command: Command) -> Command {
         let Command::DeclareQueue(declare) = &mut command else { return command };
-        let (state, local_id) = (self.state(), self.local_id());
+        let local_id = self.local_id();
         let is_reachable = |node| node == local_id || self.local_node.proposer.is_connected(node);
         let kind = state.resolve_queue_kind(declare);
         if kind.capabilities().raft_group {
             declare.members = placement::choose_members(
-                &state,
+                state,
                 local_id,
                 &declare.vhost,
                 &declare.name,
@@ -287,7 +296,7 @@ impl MetadataStore {
                 declare.members.iter().copied().filter(|node| !is_reachable(*node)).collect();
         }
         declare.home = match kind {
-            QueueKind::Classic => placement::choose_home(&state, local_id, declare, is_reachable),
+            QueueKind::Classic => placement::choose_home(state, local_id, declare, is_reachable),
             QueueKind::Quorum => local_id,
         };
         command

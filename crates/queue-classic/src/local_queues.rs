@@ -186,6 +186,7 @@ impl QueueType for ClassicQueues {
             QueueOp::Count { .. }
                 | QueueOp::View { .. }
                 | QueueOp::Browse(_)
+                | QueueOp::Unacknowledged(_)
                 | QueueOp::Unpin
                 | QueueOp::Remove
                 | QueueOp::RemoteCommands { .. }
@@ -242,6 +243,9 @@ impl QueueType for ClassicQueues {
             }
             (QueueOp::View { reply_tx }, _) => send_reply(reply_tx, self.view(cx, id)),
             (QueueOp::Browse(request), Some(queue)) => queue.browse(cx, *request),
+            (QueueOp::Unacknowledged(request), Some(queue)) => {
+                queue.list_unacknowledged(cx, *request)
+            }
             (QueueOp::RemoteCommands { batch }, _) => self.on_remote_commands(cx, id, batch),
             (QueueOp::DeadLettered { result }, _) => {
                 self.with_live_or_deleted(cx, id, |queue, cx| queue.on_dead_lettered(cx, result));

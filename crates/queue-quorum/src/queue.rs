@@ -492,6 +492,9 @@ impl RpcQueue for QuorumQueue {
                     replica.browse(cx, self.proxy.spec.id, *request);
                 }
             }
+            (QueueOp::Unacknowledged(request), Some(replica)) => {
+                replica.list_unacknowledged(cx, *request);
+            }
             (QueueOp::Tick, _) => self.tick(cx),
             (QueueOp::DeadLettered { result }, Some(replica)) => {
                 replica.on_forward_result(cx, &self.proxy.spec, result);

@@ -36,6 +36,7 @@ use queue_rpc::version::{self, FormatError};
 use queue_shard::command::{
     ConsumeResult, DeleteConditions, DeleteResult, QueueCounts, Settlement,
 };
+use queue_shard::unacknowledged::Holder;
 
 use crate::refusals::RefusedCommands;
 use crate::state_machine::stats::Stats;
@@ -208,6 +209,23 @@ impl QueueStateMachine {
         let consumers = self.subscriptions.values().map(|spec| (spec.node_boot, spec.connection));
         let gets = self.gets.values().map(|get| (get.sender, get.connection));
         consumers.chain(self.cancelled.values().copied()).chain(gets)
+    }
+
+    /// Describes the holder of an unsettled message. `consumer` is `None` for `basic.get`.
+    pub(crate) fn find_holder(&self, consumer: Option<ConsumerId>, seq: Seq) -> Holder {
+        let Some(consumer) = consumer else {
+            return Holder::Get { connection: self.gets.get(&seq).map(|get| get.connection.0) };
+        };
+        let Some(spec) = self.subscriptions.get(&consumer) else {
+            let connection = self.cancelled.get(&consumer).map(|(_, id)| id.0);
+            return Holder::CancelledConsumer { connection };
+        };
+        Holder::Consumer {
+            connection: spec.connection.0,
+            channel: spec.channel,
+            tag: spec.tag.clone(),
+            user: spec.user.clone(),
+        }
     }
 
     /// The nodes that have consumers or unsettled messages.

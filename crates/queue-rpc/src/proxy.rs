@@ -129,6 +129,7 @@ impl QueueProxy {
             | QueueOp::Remove
             | QueueOp::View { .. }
             | QueueOp::Browse(_)
+            | QueueOp::Unacknowledged(_)
             | QueueOp::RemoteCommands { .. }
             | QueueOp::DeadLettered { .. }
             | QueueOp::Tick

@@ -17,6 +17,7 @@ use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
 use crate::credit::StandingCredit;
 use crate::forwarder::{ForwardReceipt, ForwardResult};
 use crate::spec::QueueSpec;
+use crate::unacknowledged::UnacknowledgedRequest;
 use crate::view::{QueueView, ShardView};
 
 /// Commands posted together, which the shard applies in order.
@@ -117,6 +118,8 @@ pub enum QueueOp {
     View { reply_tx: oneshot::Sender<Option<QueueView>> },
     /// Reads messages without changing them. Dropped unless this shard leads or hosts the queue.
     Browse(Box<BrowseRequest>),
+    /// Lists unacknowledged messages. Dropped unless this shard leads or hosts the queue.
+    Unacknowledged(Box<UnacknowledgedRequest>),
     /// Encoded commands from another node for a queue that this node leads or hosts.
     RemoteCommands { batch: Bytes },
     /// The result of forwarding a dead letter to one target.

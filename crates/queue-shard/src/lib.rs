@@ -44,6 +44,7 @@ pub mod spec;
 pub mod storage;
 pub mod totals;
 pub mod traffic;
+pub mod unacknowledged;
 pub mod view;
 
 pub use crate::shard::Shard;

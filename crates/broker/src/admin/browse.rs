@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use admin_api::admin_request::{self, AdminRequest};
 use admin_api::browse::{
-    BrowseError, BrowseQuery, BrowsedMessage, Cursor, MessageState, Page, SeqRange,
+    BrowseError, BrowseQuery, BrowsedMessage, Cursor, MessageState, Page, SeqRange, truncated_len,
 };
+use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::message::PeekedMessage;
 use amq_protocol_types::AMQPValue;
 use metadata::objects::queue::{Queue, QueueKind};
@@ -22,6 +23,7 @@ use queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, Queu
 use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
 use queue_shard::router::Router;
 use queue_shard::spec::journal_owner;
+use queue_shard::unacknowledged::UnacknowledgedRequest;
 use queue_shard::{cc_bcc, dead_letter};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -41,7 +43,8 @@ const MAX_READ_ATTEMPTS: u32 = 3;
 
 /// Reads a page from the node that leads or hosts the queue.
 pub(super) async fn browse(node: &Node, query: BrowseQuery) -> Result<Page, BrowseError> {
-    let server = find_server(node, query).await.ok_or(BrowseError::NoLeader)?;
+    let may_wake = matches!(query.cursor, Cursor::Range(_));
+    let server = find_server(node, query.queue, may_wake).await.ok_or(BrowseError::NoLeader)?;
     if server == node.cluster.local.node {
         return browse_local(node, query).await;
     }
@@ -52,15 +55,53 @@ pub(super) async fn browse(node: &Node, query: BrowseQuery) -> Result<Page, Brow
         .map_err(|_| admin_request::decode(&response).unwrap_or_else(|_| unreachable()))
 }
 
-async fn find_server(node: &Node, query: BrowseQuery) -> Option<NodeId> {
+/// See [`admin_api::AdminApi::unacknowledged`].
+pub(super) async fn unacknowledged(
+    node: &Node,
+    query: UnacknowledgedQuery,
+) -> Result<UnacknowledgedPage, Refusal> {
+    let unavailable = |error: BrowseError| Refusal::unavailable(error.to_string());
+    let server = find_server(node, query.queue, true).await;
+    let server = server.ok_or_else(|| unavailable(BrowseError::NoLeader))?;
+    let name = node.router.state().node_name(server);
+    let page = if server == node.cluster.local.node {
+        unacknowledged_local(node, query).await
+    } else {
+        let request = AdminRequest::Unacknowledged(query);
+        let response = rpc::send(node, server, request, PAGE_TIMEOUT).await;
+        let decoded: Option<Option<UnacknowledgedPage>> =
+            response.and_then(|bytes| admin_request::decode(&bytes).ok());
+        // A node that does not know the request fails it like a node that is down.
+        decoded.ok_or_else(|| {
+            Refusal::unavailable(format!(
+                "node '{name}', which stores the queue, is down or runs version 0.2.0, which \
+                 cannot list unacknowledged messages; start or upgrade that node"
+            ))
+        })?
+    };
+    page.ok_or_else(|| unavailable(BrowseError::NotServing(name)))
+}
+
+/// Like [`unacknowledged`]. Returns `None` unless this node leads or hosts the queue.
+pub(super) async fn unacknowledged_local(
+    node: &Node,
+    query: UnacknowledgedQuery,
+) -> Option<UnacknowledgedPage> {
+    let queue = node.router.state().queue_by_id(query.queue).cloned()?;
+    let (reply_tx, reply_rx) = oneshot::channel();
+    let request = UnacknowledgedRequest { query, reply_tx };
+    call_local(node, &queue, QueueOp::Unacknowledged(Box::new(request)), reply_rx).await
+}
+
+async fn find_server(node: &Node, queue: QueueId, may_wake: bool) -> Option<NodeId> {
     let state = node.router.state();
-    let queue = state.queue_by_id(query.queue)?;
+    let queue = state.queue_by_id(queue)?;
     match (queue.kind, &queue.journal) {
         (QueueKind::Classic, None) => Some(queue.home),
         (QueueKind::Classic, Some(journal)) => Some(state.journal(journal)?.home()),
         (QueueKind::Quorum, _) => {
             let leader = node.members.find_leader(queue.id).await;
-            if leader.is_some() || matches!(query.cursor, Cursor::Position(_)) {
+            if leader.is_some() || !may_wake {
                 return leader;
             }
             // A hibernating group elects a leader only for a pending command.
@@ -104,7 +145,8 @@ pub(super) async fn browse_local(node: &Node, mut query: BrowseQuery) -> Result<
                 }
                 break;
             };
-            free_bytes = free_bytes.saturating_sub(message.encoded_len());
+            // Truncated bodies are read in full, so they count in full.
+            free_bytes = free_bytes.saturating_sub(message.untruncated_len());
             messages.push(message);
             let Cursor::Range(range) = &mut query.cursor else {
                 return Ok(Page { messages, next: None });
@@ -126,7 +168,17 @@ async fn read_batch(
 ) -> Option<BrowseBatch> {
     let (reply_tx, reply_rx) = oneshot::channel();
     let request = BrowseRequest { cursor, max_messages, max_bytes: max_bytes as u64, reply_tx };
-    let command = Command::Queue(queue.id, QueueOp::Browse(Box::new(request)));
+    call_local(node, queue, QueueOp::Browse(Box::new(request)), reply_rx).await
+}
+
+/// Sends `op` to the local shard that stores the queue, and waits for the reply.
+async fn call_local<T>(
+    node: &Node,
+    queue: &Queue,
+    op: QueueOp,
+    reply_rx: oneshot::Receiver<T>,
+) -> Option<T> {
+    let command = Command::Queue(queue.id, op);
     // The published state may be older than the state by which the probe was routed.
     match node.metadata_store.with_locked_state(|state| journal_owner(state, queue)) {
         None => node.shards.post(queue.id, Batch::single(command)),
@@ -240,26 +292,4 @@ pub(super) async fn peek(
             redelivered: entry.delivered,
         }
     }))
-}
-
-/// Returns the length to truncate `body` to, such that valid UTF-8 stays valid.
-fn truncated_len(body: &[u8], max_bytes: usize) -> usize {
-    match std::str::from_utf8(body) {
-        Ok(text) => text.floor_char_boundary(max_bytes),
-        Err(_) => body.len().min(max_bytes),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::truncated_len;
-
-    #[test]
-    fn truncation_respects_utf8_boundaries() {
-        assert_eq!(truncated_len("aü".as_bytes(), 2), 1);
-        assert_eq!(truncated_len("aü".as_bytes(), 3), 3);
-        assert_eq!(truncated_len("aü".as_bytes(), 64), 3);
-        assert_eq!(truncated_len(&[0xff, 0xfe, 0xfd], 2), 2);
-        assert_eq!(truncated_len(b"", 64), 0);
-    }
 }

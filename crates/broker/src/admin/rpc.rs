@@ -320,6 +320,9 @@ async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
             Ok(page) => page.encode(),
             Err(error) => encode(&error),
         },
+        AdminRequest::Unacknowledged(query) => {
+            encode(&browse::unacknowledged_local(node, query).await)
+        }
         AdminRequest::SyncMetadata => encode(&super::sync_metadata(node).await.map_err(to_text)),
         AdminRequest::Drain => encode(&maintenance::drain(node).await.map_err(to_text)),
         AdminRequest::Revive => encode(&maintenance::revive(node).await.map_err(to_text)),

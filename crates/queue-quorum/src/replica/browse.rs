@@ -6,6 +6,7 @@ use model::id::QueueId;
 use queue_shard::browse::BrowseRequest;
 use queue_shard::command::{Batch, Command};
 use queue_shard::context::ShardContext;
+use queue_shard::unacknowledged::UnacknowledgedRequest;
 
 use super::Replica;
 use super::read::{MAX_READ_BYTES, ReadBatch};
@@ -36,5 +37,12 @@ impl Replica {
                 inbox.post(Batch::single(Command::internal(queue, event)));
             }
         });
+    }
+
+    /// Serves the request on the leader, and drops it on a follower.
+    pub(crate) fn list_unacknowledged(&self, cx: &ShardContext, request: UnacknowledgedRequest) {
+        let Some(leader) = &self.leader else { return };
+        let (machine, now) = (&self.machine, cx.now + leader.clock_offset);
+        request.reply(machine.queue(), now, |consumer, seq| machine.find_holder(consumer, seq));
     }
 }

@@ -1,0 +1,48 @@
+//! The part of [`QueueOp::Unacknowledged`](crate::command::QueueOp::Unacknowledged) that all queue
+//! types share.
+
+use admin_api::browse::SeqRange;
+pub use admin_api::unacknowledged::Holder;
+use admin_api::unacknowledged::{HeldMessage, UnacknowledgedPage, UnacknowledgedQuery};
+use model::id::{ConsumerId, Seq};
+use model::time::Timestamp;
+use queue_core::queue::Queue;
+use tokio::sync::oneshot;
+
+use crate::command::send_reply;
+
+/// A request for a page of unacknowledged messages.
+#[derive(Debug)]
+pub struct UnacknowledgedRequest {
+    pub query: UnacknowledgedQuery,
+    pub reply_tx: oneshot::Sender<UnacknowledgedPage>,
+}
+
+impl UnacknowledgedRequest {
+    /// Sends the page. `find_holder` gets no consumer for a message fetched by `basic.get`.
+    pub fn reply(
+        self,
+        queue: &Queue,
+        now: Timestamp,
+        find_holder: impl Fn(Option<ConsumerId>, Seq) -> Holder,
+    ) {
+        let UnacknowledgedQuery { range, max_messages, .. } = self.query;
+        let last = range.last.min(queue.last_seq().map_or(0, |seq| seq.0));
+        let mut unsettled =
+            queue.browse_unsettled(Seq(range.first)).take_while(|(seq, ..)| seq.0 <= last);
+        let messages = unsettled
+            .by_ref()
+            .take(max_messages.clamp(1, UnacknowledgedPage::MAX_MESSAGES))
+            .map(|(seq, meta, consumer)| HeldMessage {
+                seq: seq.0,
+                body_bytes: meta.bytes,
+                redelivered: meta.delivered,
+                delivery_count: meta.delivery_count,
+                delivered_at: queue.delivered_at(consumer, seq).map(|at| at.0),
+                holder: find_holder(consumer, seq),
+            })
+            .collect();
+        let next = unsettled.next().map(|(seq, ..)| SeqRange { first: seq.0, last });
+        send_reply(self.reply_tx, UnacknowledgedPage { messages, next, now: now.0 });
+    }
+}
