@@ -5,6 +5,8 @@
 //! missing endpoint. Names with the reserved `amq.` prefix, which other brokers may export, are
 //! skipped.
 
+mod dry_run;
+
 use admin_api::AdminApi;
 use axum::http::{HeaderMap, StatusCode, header};
 use metadata::command::{Command, DeclareExchange, DeclareQueue};
@@ -38,6 +40,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
             .body(BodyKind::Definitions)
             .alias("/all-configuration")
             .alias("/definitions/{vhost}"),
+        dry_run::route(),
     ]
 }
 
@@ -188,22 +191,19 @@ pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec
 /// and may contain operator policies.
 #[utoipa::path(post, path = "/definitions", responses((status = 200), (status = 204)))]
 async fn import<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let vhost = cx.param("vhost");
-    if let Some(vhost) = vhost {
-        cx.require_vhost_exists(vhost)?;
-    }
     // Parse everything first, so that malformed input changes nothing.
-    let mut skipped = Vec::new();
-    let commands = build_commands(&cx, vhost, &mut skipped)?;
+    let ImportPlan { commands, skipped, reserved } = plan_import(&cx)?;
+    for object in reserved {
+        tracing::info!(object, "skipping definition with a reserved name");
+    }
+    let to_json = |(object, reason): (String, String)| json!({"object": object, "reason": reason});
+    let mut skipped: Vec<Value> = skipped.into_iter().map(to_json).collect();
     for (label, command) in commands {
-        let is_declaration = matches!(
-            command,
-            Command::DeclareQueue(_) | Command::DeclareExchange(_) | Command::Bind(_)
-        );
+        let skipped_refusals = skipped_refusals(&command);
         let Err(refusal) = cx.submit(command).await else { continue };
         let reason = refusal.text;
         match refusal.kind {
-            RefusalKind::Precondition | RefusalKind::NotFound if is_declaration => {
+            kind if skipped_refusals.contains(&kind) => {
                 tracing::warn!(object = label, reason, "definition was not imported");
                 skipped.push(json!({"object": label, "reason": reason}));
             }
@@ -221,12 +221,32 @@ async fn import<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// Metadata commands, each with a description of its object for error messages.
 type LabeledCommands = Vec<(String, Command)>;
 
-fn build_commands<N: AdminApi>(
-    cx: &RequestContext<N>,
-    vhost: Option<&str>,
-    skipped: &mut Vec<Value>,
-) -> ApiResult<LabeledCommands> {
+/// The parsed request of an import.
+struct ImportPlan {
+    commands: LabeledCommands,
+    /// Descriptions of unsupported objects, each with the reason.
+    skipped: Vec<(String, String)>,
+    /// Descriptions of objects with reserved names, which the response does not report.
+    reserved: Vec<String>,
+}
+
+/// The refusals of `command` after which an import continues.
+fn skipped_refusals(command: &Command) -> &'static [RefusalKind] {
+    match command {
+        Command::DeclareQueue(_) | Command::DeclareExchange(_) | Command::Bind(_) => {
+            &[RefusalKind::Precondition, RefusalKind::NotFound]
+        }
+        _ => &[],
+    }
+}
+
+fn plan_import<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
+    let vhost = cx.param("vhost");
+    if let Some(vhost) = vhost {
+        cx.require_vhost_exists(vhost)?;
+    }
     let mut commands = LabeledCommands::new();
+    let (mut skipped, mut reserved) = (Vec::new(), Vec::new());
     if vhost.is_none() {
         for entry in entries(&cx.body, "users")? {
             add_user(&mut commands, &entry)?;
@@ -239,14 +259,13 @@ fn build_commands<N: AdminApi>(
                 let reason = "streams are not supported; the default queue type is unchanged (classic for \
                      a new vhost)";
                 let object = format!("default_queue_type of vhost '{name}'");
-                skipped.push(json!({"object": object, "reason": reason}));
+                skipped.push((object, reason.to_owned()));
                 entry = rest;
             }
             let old = cx.state.vhost(&name).map(AsRef::as_ref);
             let parsed = vhosts::parse(&entry, old, &name)?;
-            let label = format!("vhost '{name}'");
-            commands.push((label.clone(), Command::PutVhost(parsed)));
-            add_limits(&mut commands, &label, &name, &JsonBody::from(entry.object("limits")?))?;
+            commands.push((format!("vhost '{name}'"), Command::PutVhost(parsed)));
+            add_limits(&mut commands, &name, &JsonBody::from(entry.object("limits")?))?;
         }
         for entry in entries(&cx.body, "permissions")? {
             let (vhost, user) = (entry.string("vhost")?, entry.string("user")?);
@@ -269,19 +288,19 @@ fn build_commands<N: AdminApi>(
         }
     }
     for entry in entries(&cx.body, "parameters")? {
-        add_parameter(&mut commands, &entry, &target_vhost(&entry, vhost)?, skipped)?;
+        add_parameter(&mut commands, &entry, &target_vhost(&entry, vhost)?, &mut skipped)?;
     }
     for entry in entries(&cx.body, "policies")? {
         let (vhost, name) = (target_vhost(&entry, vhost)?, entry.string("name")?);
         let policy = policies::parse(&entry, &vhost, &name)?;
         commands.push((format!("policy '{name}'"), Command::PutPolicy(policy)));
     }
-    for entry in unreserved_entries(&cx.body, "exchanges")? {
+    for entry in unreserved_entries(&cx.body, "exchange", &mut reserved)? {
         let declaration = parse_exchange(&entry, &target_vhost(&entry, vhost)?, cx.username())?;
         let label = format!("exchange '{}'", declaration.name);
         commands.push((label, Command::DeclareExchange(declaration)));
     }
-    for entry in unreserved_entries(&cx.body, "queues")? {
+    for entry in unreserved_entries(&cx.body, "queue", &mut reserved)? {
         let declaration = parse_queue(&entry, &target_vhost(&entry, vhost)?, cx.username())?;
         let label = format!("queue '{}'", declaration.name);
         commands.push((label, Command::DeclareQueue(declaration)));
@@ -293,7 +312,7 @@ fn build_commands<N: AdminApi>(
             commands.push((label, Command::Bind(binding)));
         }
     }
-    Ok(commands)
+    Ok(ImportPlan { commands, skipped, reserved })
 }
 
 /// Returns the objects in the array `key`. A missing array counts as empty.
@@ -309,14 +328,18 @@ fn entries(body: &JsonBody, key: &str) -> ApiResult<Vec<JsonBody>> {
     }
 }
 
-/// Like [`entries`], but skips names with the reserved `amq.` prefix.
-fn unreserved_entries(body: &JsonBody, key: &str) -> ApiResult<Vec<JsonBody>> {
-    let mut entries = entries(body, key)?;
+/// Returns the entries of one `kind`. Names with the `amq.` prefix go to `reserved` instead.
+fn unreserved_entries(
+    body: &JsonBody,
+    kind: &str,
+    reserved: &mut Vec<String>,
+) -> ApiResult<Vec<JsonBody>> {
+    let mut entries = entries(body, &format!("{kind}s"))?;
     entries.retain(|entry| {
         let name = entry.get("name").and_then(Value::as_str).unwrap_or_default();
         let is_unreserved = !name.starts_with("amq.");
         if !is_unreserved {
-            tracing::info!(name, "skipping definition with a reserved name");
+            reserved.push(format!("{kind} '{name}'"));
         }
         is_unreserved
     });
@@ -333,26 +356,21 @@ fn target_vhost(entry: &JsonBody, vhost: Option<&str>) -> ApiResult<String> {
 
 fn add_user(commands: &mut LabeledCommands, entry: &JsonBody) -> ApiResult<()> {
     let name = entry.string("name")?;
-    let label = format!("user '{name}'");
-    commands.push((label.clone(), Command::PutUser(users::parse(entry, &name)?)));
+    commands.push((format!("user '{name}'"), Command::PutUser(users::parse(entry, &name)?)));
     for (limit, value) in users::parse_limits(entry)? {
         let user = name.as_str().into();
-        commands.push((label.clone(), Command::PutUserLimit { user, limit, value }));
+        let label = format!("limit '{}' of user '{name}'", limit.as_str());
+        commands.push((label, Command::PutUserLimit { user, limit, value }));
     }
     Ok(())
 }
 
-fn add_limits(
-    commands: &mut LabeledCommands,
-    label: &str,
-    vhost: &str,
-    limits: &JsonBody,
-) -> ApiResult<()> {
+fn add_limits(commands: &mut LabeledCommands, vhost: &str, limits: &JsonBody) -> ApiResult<()> {
     for name in limits.keys() {
         let value = limits.integer(name)?.unwrap_or(-1);
         let limit = limits::parse_vhost_limit(name)?;
         let command = Command::PutVhostLimit { vhost: vhost.into(), limit, value };
-        commands.push((label.to_owned(), command));
+        commands.push((format!("limit '{name}' of vhost '{vhost}'"), command));
     }
     Ok(())
 }
@@ -362,14 +380,14 @@ fn add_parameter(
     commands: &mut LabeledCommands,
     entry: &JsonBody,
     vhost: &str,
-    skipped: &mut Vec<Value>,
+    skipped: &mut Vec<(String, String)>,
 ) -> ApiResult<()> {
     let (component, name) = (entry.string("component")?, entry.string("name")?);
     let label = format!("parameter '{component}/{name}'");
     let value = entry.get("value").cloned().unwrap_or_default();
     match (component.as_str(), &value) {
         ("vhost-limits", Value::Object(values)) => {
-            add_limits(commands, &label, vhost, &JsonBody::from(values.clone()))?;
+            add_limits(commands, vhost, &JsonBody::from(values.clone()))?;
         }
         ("operator_policy", Value::Object(values)) => {
             let values = JsonBody::from(values.clone());
@@ -379,7 +397,7 @@ fn add_parameter(
         // A parameter of an unsupported plugin must not fail the whole import.
         _ => {
             let reason = parameters::unknown_component_error(&component).reason;
-            skipped.push(json!({"object": label, "reason": reason}));
+            skipped.push((label, reason));
         }
     }
     Ok(())

@@ -2,7 +2,6 @@
 //! production traffic.
 
 use std::iter::once;
-use std::time::Duration;
 
 use admin_api::AdminApi;
 use admin_api::view::message::{
@@ -24,6 +23,7 @@ use super::router::{BodyKind, Route};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
 use crate::http::properties;
+use crate::http::reserved::{self, Chunks};
 use crate::http::response::ApiResponse;
 
 /// Maximum number of messages that one request fetches.
@@ -33,8 +33,6 @@ const MAX_GET_COUNT: i64 = 100_000;
 const MAX_GET_BYTES: usize = 32 << 20;
 /// Payload bytes encoded at a time. A multiple of three, so that base64 chunks need no padding.
 const PAYLOAD_CHUNK_BYTES: usize = 12 << 10;
-/// A response with large messages is aborted if its client reads nothing for this long.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of body bytes that a peek returns.
 const MAX_PEEK_BYTES: usize = 1 << 20;
 
@@ -140,22 +138,8 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             encode_messages(&fetched, encoding, truncate).collect::<String>().into_bytes(),
         ));
     }
-    // JSON can be six times as large as the payload, so it is streamed. A separate task can free
-    // the messages even if the client stops reading.
-    let (sender, mut receiver) = tokio::sync::mpsc::channel(1);
-    tokio::spawn(async move {
-        for chunk in encode_messages(&fetched, encoding, truncate).map(Some).chain([None]) {
-            if sender.send_timeout(chunk, WRITE_TIMEOUT).await.is_err() {
-                break;
-            }
-        }
-        drop(memory);
-    });
-    let stream = futures_util::stream::poll_fn(move |context| {
-        let chunk = receiver.poll_recv(context);
-        chunk.map(|chunk| chunk.ok_or("the client did not read the response in time").transpose())
-    });
-    Ok(ApiResponse::Stream(axum::body::Body::from_stream(stream)))
+    // JSON can be six times as large as the payload, so it is streamed.
+    Ok(reserved::stream(fetched, move |all| encode_messages(all, encoding, truncate), memory))
 }
 
 /// Returns a ready message without dequeuing it. Positions start at 1, in delivery order.
@@ -207,11 +191,7 @@ enum Encoding {
 }
 
 /// Encodes messages as a JSON array, in chunks of bounded size.
-fn encode_messages(
-    fetched: &[FetchedMessage],
-    encoding: Encoding,
-    truncate: usize,
-) -> Box<dyn Iterator<Item = String> + Send + '_> {
+fn encode_messages(fetched: &[FetchedMessage], encoding: Encoding, truncate: usize) -> Chunks<'_> {
     let items = fetched.iter().enumerate().flat_map(move |(index, message)| {
         let separator = (index > 0).then(|| ",".to_owned());
         separator.into_iter().chain(encode_message(message, encoding, truncate))

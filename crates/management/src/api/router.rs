@@ -83,6 +83,7 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         ("authentication", super::authentication::routes()),
         ("backup", super::backup::routes()),
         ("bindings", super::bindings::routes()),
+        ("browse", super::browse::routes()),
         ("cluster", super::cluster::routes()),
         ("connections", super::connections::routes()),
         ("consumers", super::consumers::routes()),
@@ -103,6 +104,8 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         ("quorum", super::quorum::routes()),
         ("reconciliation", super::reconciliation::routes()),
         ("replicas", super::replicas::routes()),
+        ("routing", super::routing::routes()),
+        ("unacknowledged", super::unacknowledged::routes()),
         ("users", super::users::routes()),
         ("vhosts", super::vhosts::routes()),
     ];

@@ -103,6 +103,54 @@ async fn import_reports_conflicting_and_unsupported_objects() {
     assert_eq!(api.get("queues").await.names(), ["new", "q"]);
 }
 
+#[tokio::test]
+async fn dry_run_of_an_export_creates_everything_or_nothing() {
+    let source = populated_api().await;
+    let exported = source.get("definitions").await.json;
+    let report = source.post("dry-run/definitions", exported.clone()).await.json;
+    let objects = report["objects"].as_array().unwrap();
+    assert!(objects.iter().all(|entry| entry["result"] == "unchanged"), "{report:#}");
+
+    let target = test_api();
+    let before = normalize(target.get("definitions").await.json);
+    let report = target.post("dry-run/definitions", exported).await.json;
+    assert_eq!(report["would_succeed"], true);
+    // The binding depends on a queue and an exchange that exist only in the copy.
+    let binding = json!({
+        "object": "binding x -> q with key 'a.#'", "vhost": "/", "result": "created",
+        "changed_fields": [], "reason": null,
+    });
+    assert_eq!(report["objects"].as_array().unwrap().last(), Some(&binding));
+    assert_eq!(normalize(target.get("definitions").await.json), before);
+}
+
+#[tokio::test]
+async fn dry_run_predicts_changes_and_refusals() {
+    let api = populated_api().await;
+    let definitions = json!({
+        "policies": [
+            {"name": "p", "pattern": "^q", "definition": {"max-length": 10}},
+            {"name": "bad", "pattern": "(", "definition": {"max-length": 10}},
+        ],
+        "queues": [{"name": "amq.gen-1"}, {"name": "q", "durable": true}],
+    });
+    let report = api.post("dry-run/definitions/%2F", definitions.clone()).await.json;
+    let objects = report["objects"].as_array().unwrap().iter();
+    let results: Value = objects.map(|entry| json!([entry["object"], entry["result"]])).collect();
+    let expected = json!([
+        ["queue 'amq.gen-1'", "skipped"],
+        ["policy 'p'", "changed"],
+        ["policy 'bad'", "refused"],
+        ["queue 'q'", "skipped"],
+    ]);
+    assert_eq!(results, expected);
+    assert_eq!(report["objects"][1]["changed_fields"], json!(["pattern"]));
+    assert_eq!(report["would_succeed"], false);
+    let reason = format!("policy 'bad': {}", report["objects"][2]["reason"].as_str().unwrap());
+    assert_eq!(api.post("definitions/%2F", definitions).await.refusal(), (400, reason.as_str()));
+    assert_eq!(api.post("dry-run/definitions", json!({"queues": 5})).await.status, 400);
+}
+
 /// Even the export of a fresh RabbitMQ node contains reserved names.
 #[tokio::test]
 async fn import_skips_reserved_names() {

@@ -11,6 +11,7 @@ use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
+use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::connection::ConnectionInfo;
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use admin_api::view::counters::GlobalCounters;
@@ -46,6 +47,7 @@ use parking_lot::Mutex;
 use self::clients::channel;
 pub(crate) use self::clients::{connection, consumer};
 
+mod browse;
 mod clients;
 mod faults;
 
@@ -361,6 +363,10 @@ impl AdminApi for FakeNode {
         Ok(self.apply(command)?.created)
     }
 
+    fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal> {
+        Ok(state.apply(command)?.created)
+    }
+
     async fn authenticate(
         &self,
         user: &str,
@@ -646,8 +652,12 @@ impl AdminApi for FakeNode {
         }
     }
 
-    async fn browse(&self, _: BrowseQuery) -> Result<Page, BrowseError> {
-        Err(BrowseError::NoLeader)
+    async fn browse(&self, query: BrowseQuery) -> Result<Page, BrowseError> {
+        Ok(self.read_page(query))
+    }
+
+    async fn unacknowledged(&self, _: UnacknowledgedQuery) -> Result<UnacknowledgedPage, Refusal> {
+        Ok(self.held_messages())
     }
 
     async fn restore_messages(&self, _: QueueId, _: Vec<BrowsedMessage>) -> Result<(), Refusal> {

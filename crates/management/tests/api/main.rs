@@ -4,6 +4,7 @@
 
 mod access;
 mod activation;
+mod browse;
 mod cluster;
 mod definitions;
 mod fake;
@@ -15,6 +16,7 @@ mod node;
 mod paths;
 mod replicas;
 mod routes;
+mod routing;
 mod sockets;
 mod support;
 mod topology;

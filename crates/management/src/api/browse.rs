@@ -1,0 +1,364 @@
+//! `/queues/VHOST/NAME/messages`: reading and searching messages without changing them.
+//!
+//! The node that receives the request applies the filters to pages from [`AdminApi::browse`], so a
+//! search does not need support from the node that stores the queue.
+
+use std::time::Duration;
+
+use admin_api::AdminApi;
+use admin_api::browse::{
+    BrowseQuery, BrowsedMessage, Cursor, MessageState, Page, SeqRange, truncated_len,
+};
+use amqp_codec::properties::Properties;
+use axum::extract::{OriginalUri, Query};
+use axum::http::{StatusCode, Uri};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use model::id::QueueId;
+use model::message::Message;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::Value;
+use tokio::time::Instant;
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+use super::access::Access;
+use super::context::RequestContext;
+use super::router::Route;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::{properties, reserved, table};
+
+const DEFAULT_COUNT: usize = 50;
+const MAX_COUNT: usize = 500;
+/// Body bytes per message of a listing.
+const DEFAULT_LISTED_BYTES: usize = 1 << 10;
+const MAX_LISTED_BYTES: usize = 64 << 10;
+/// Body bytes of a single message.
+const DEFAULT_BODY_BYTES: usize = 1 << 20;
+const MAX_BODY_BYTES: usize = 4 << 20;
+/// A listing ends once its properties and payloads reach this size.
+const MAX_RESULT_BYTES: usize = 1 << 20;
+/// Larger header tables are neither shown nor searched, because parsing multiplies their size.
+const MAX_HEADER_BYTES: usize = 256 << 10;
+/// A search examines this many bytes of each body.
+const SEARCHED_BODY_BYTES: usize = 1 << 20;
+/// Limits on the scan of one request. The time is checked between pages.
+const MAX_SCAN_MESSAGES: usize = 10_000;
+const MAX_SCAN_BYTES: usize = 32 << 20;
+const MAX_SCAN_TIME: Duration = Duration::from_secs(2);
+/// Messages per page of a search.
+const SCAN_PAGE_MESSAGES: usize = 1000;
+
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::VhostPermission, routes!(list)),
+        Route::new(Access::VhostPermission, routes!(get)),
+    ]
+}
+
+/// The query of a message listing. A message must match all filters, which are case-sensitive.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct BrowseParams {
+    /// The `next` value of the previous page, or the ID of the first message to examine.
+    cursor: Option<String>,
+    /// Maximum number of messages to return: 50 by default, at most 500.
+    count: Option<usize>,
+    /// Maximum bytes of each payload: 1 KiB by default, at most 64 KiB.
+    truncate: Option<usize>,
+    /// Selects messages in this state.
+    #[param(inline)]
+    state: Option<QueuedState>,
+    /// Selects messages that have a header with exactly this name.
+    header: Option<String>,
+    /// Text that the value of `header` must contain. Non-string values are compared as JSON.
+    header_value: Option<String>,
+    /// Text that the routing key must contain.
+    routing_key: Option<String>,
+    /// Text that the first 1 MiB of the body must contain.
+    body: Option<String>,
+}
+
+/// The query for a single message.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct MessageParams {
+    /// Maximum bytes of the payload: 1 MiB by default, at most 4 MiB.
+    truncate: Option<usize>,
+}
+
+/// Messages in order of arrival, which differs from delivery order with priorities or requeues.
+#[derive(Debug, Default, Serialize, ToSchema)]
+struct QueuedMessagePage {
+    items: Vec<QueuedMessage>,
+    /// The number of messages that this request examined.
+    scanned: usize,
+    /// The `cursor` that continues the scan, or null at its end. It can be set although `items` is
+    /// empty. A scan excludes messages that were published after its first page.
+    next: Option<String>,
+}
+
+/// A message as its queue stores it.
+#[derive(Debug, Serialize, ToSchema)]
+struct QueuedMessage {
+    /// The sequence number in the queue, in decimal. IDs ascend, but are not consecutive.
+    id: String,
+    state: QueuedState,
+    /// For a `dead_letter`: `rejected`, `expired`, `maxlen` or `delivery_limit`.
+    dead_letter_reason: Option<String>,
+    /// Whether the message has been delivered, so that a further delivery would be a redelivery.
+    redelivered: bool,
+    /// The number of failed deliveries.
+    delivery_count: u32,
+    /// Milliseconds until the message expires.
+    expires_in_ms: Option<u64>,
+    exchange: String,
+    routing_key: String,
+    /// The AMQP properties, with the headers in `headers`. The `BCC` header is hidden.
+    #[serde(serialize_with = "serialize_properties")]
+    #[schema(value_type = Object)]
+    properties: Vec<u8>,
+    /// Whether `headers` was left out because it exceeds 256 KiB.
+    headers_omitted: bool,
+    /// The body, possibly truncated.
+    payload: String,
+    payload_encoding: QueuedPayloadEncoding,
+    /// The size of the complete body.
+    payload_bytes: u32,
+    payload_truncated: bool,
+}
+
+/// The state of a message. A `dead_letter` waits for its target queues to confirm it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum QueuedState {
+    Ready,
+    Unacknowledged,
+    Delayed,
+    DeadLetter,
+}
+
+/// `string` if the payload is valid UTF-8.
+#[derive(Debug, Clone, Copy, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum QueuedPayloadEncoding {
+    String,
+    Base64,
+}
+
+/// Lists or searches the messages of a queue without changing them.
+///
+/// Requires read permission on the queue, which must not be exclusive. One request examines up to
+/// 10,000 messages or about 32 MiB, for about two seconds.
+#[utoipa::path(get, path = "/queues/{vhost}/{name}/messages", params(BrowseParams),
+    responses((status = 200, body = QueuedMessagePage), (status = 400), (status = 503)))]
+async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
+    let queue = find_readable(&cx)?;
+    let params: BrowseParams = parse_query(&uri.0)?;
+    if params.header_value.is_some() && params.header.is_none() {
+        return Err(ApiError::bad_request("header_value requires header"));
+    }
+    let range = parse_cursor(params.cursor.as_deref())?;
+    let memory = reserved::reserve(&cx.node.memory().http, peak_bytes(MAX_RESULT_BYTES)).await?;
+    let page = scan(&*cx.node, queue, range, &params).await?;
+    Ok(reserved::json(&page, memory))
+}
+
+/// Returns a message without changing it.
+///
+/// Requires read permission on the queue, which must not be exclusive.
+#[utoipa::path(get, path = "/queues/{vhost}/{name}/messages/{id}", params(MessageParams),
+    responses((status = 200, body = QueuedMessage), (status = 400), (status = 503)))]
+async fn get<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
+    let queue = find_readable(&cx)?;
+    let params: MessageParams = parse_query(&uri.0)?;
+    let truncate = params.truncate.unwrap_or(DEFAULT_BODY_BYTES).min(MAX_BODY_BYTES);
+    let not_found = || ApiError::new(StatusCode::NOT_FOUND, "not_found", "message_not_found");
+    let [_, _, id] = cx.params();
+    let seq: u64 = id.parse().map_err(|_| not_found())?;
+    let memory = reserved::reserve(&cx.node.memory().http, peak_bytes(truncate)).await?;
+    let page = read_page(&*cx.node, queue, SeqRange { first: seq, last: seq }, 1, truncate).await?;
+    let entry = page.messages.first().ok_or_else(not_found)?;
+    Ok(reserved::json(&QueuedMessage::new(entry, truncate), memory))
+}
+
+/// Looks up the queue with the checks of `basic.get`.
+fn find_readable<N>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
+    let [vhost, name] = cx.params();
+    let access = cx.state.access(cx.username(), vhost)?;
+    Ok(cx.state.check_use_queue(vhost, name, None, Some(&access))?.id)
+}
+
+/// Estimates the memory for a page and a result, whose JSON can be six times as large.
+fn peak_bytes(result_bytes: usize) -> usize {
+    2 * Page::TARGET_BYTES + 7 * result_bytes
+}
+
+pub(super) fn parse_query<T: DeserializeOwned>(uri: &Uri) -> ApiResult<T> {
+    let query = Query::<T>::try_from_uri(uri);
+    query.map(|query| query.0).map_err(|error| ApiError::bad_request(error.body_text()))
+}
+
+/// Parses `FIRST-LAST` or `FIRST`.
+pub(super) fn parse_cursor(cursor: Option<&str>) -> ApiResult<SeqRange> {
+    let Some(cursor) = cursor else { return Ok(SeqRange::ALL) };
+    let parse = |text: &str| {
+        text.parse::<u64>().map_err(|_| {
+            ApiError::bad_request("cursor must be a message ID or the next value of a page")
+        })
+    };
+    Ok(match cursor.split_once('-') {
+        Some((first, last)) => SeqRange { first: parse(first)?, last: parse(last)? },
+        None => SeqRange { first: parse(cursor)?, last: u64::MAX },
+    })
+}
+
+pub(super) fn format_cursor(range: SeqRange) -> String {
+    format!("{}-{}", range.first, range.last)
+}
+
+async fn read_page<N: AdminApi>(
+    node: &N,
+    queue: QueueId,
+    range: SeqRange,
+    max_messages: usize,
+    max_body_bytes: usize,
+) -> ApiResult<Page> {
+    let (cursor, max_body_bytes) = (Cursor::Range(range), Some(max_body_bytes));
+    let page = node.browse(BrowseQuery { queue, cursor, max_messages, max_body_bytes }).await;
+    page.map_err(|error| ApiError::unavailable(error.to_string()))
+}
+
+/// Collects matching messages until the result is full or the scan reaches a limit.
+async fn scan<N: AdminApi>(
+    node: &N,
+    queue: QueueId,
+    mut range: SeqRange,
+    params: &BrowseParams,
+) -> ApiResult<QueuedMessagePage> {
+    let count = params.count.unwrap_or(DEFAULT_COUNT).clamp(1, MAX_COUNT);
+    let truncate = params.truncate.unwrap_or(DEFAULT_LISTED_BYTES).min(MAX_LISTED_BYTES);
+    let body_bytes = if params.body.is_some() { SEARCHED_BODY_BYTES } else { truncate };
+    let deadline = Instant::now() + MAX_SCAN_TIME;
+    let mut result = QueuedMessagePage::default();
+    let (mut scanned_bytes, mut result_bytes) = (0, 0);
+    loop {
+        let wanted = if params.is_search() { SCAN_PAGE_MESSAGES } else { count - result.scanned };
+        let wanted = wanted.min(MAX_SCAN_MESSAGES - result.scanned);
+        let page = read_page(node, queue, range, wanted, body_bytes).await?;
+        // A page without a continuation ends with the last message of the range.
+        let last_listed = page.messages.last().map(|entry| entry.seq.0);
+        let Some(last) = page.next.map(|next| next.last).or(last_listed) else { return Ok(result) };
+        let mut is_done = false;
+        for entry in &page.messages {
+            result.scanned += 1;
+            scanned_bytes += entry.untruncated_len();
+            if params.matches(entry) {
+                let item = QueuedMessage::new(entry, truncate);
+                result_bytes += item.properties.len() + item.payload.len();
+                result.items.push(item);
+            }
+            if entry.seq.0 >= last {
+                return Ok(result);
+            }
+            range = SeqRange { first: entry.seq.0 + 1, last };
+            is_done = result.items.len() == count
+                || result_bytes >= MAX_RESULT_BYTES
+                || result.scanned == MAX_SCAN_MESSAGES
+                || scanned_bytes >= MAX_SCAN_BYTES;
+            if is_done {
+                break;
+            }
+        }
+        if is_done || Instant::now() >= deadline {
+            return Ok(QueuedMessagePage { next: Some(format_cursor(range)), ..result });
+        }
+    }
+}
+
+impl BrowseParams {
+    fn is_search(&self) -> bool {
+        self.state.is_some()
+            || self.header.is_some()
+            || self.routing_key.is_some()
+            || self.body.is_some()
+    }
+
+    fn matches(&self, entry: &BrowsedMessage) -> bool {
+        let message = &entry.message;
+        let in_body = |text: &str| String::from_utf8_lossy(message.body()).contains(text);
+        self.state.is_none_or(|state| state == describe_state(entry.state).0)
+            && self.routing_key.as_deref().is_none_or(|text| message.routing_key().contains(text))
+            && self.header.as_deref().is_none_or(|name| self.matches_header(message, name))
+            && self.body.as_deref().is_none_or(in_body)
+    }
+
+    fn matches_header(&self, message: &Message, name: &str) -> bool {
+        let Some(headers) = visible_headers(message) else { return false };
+        if amqp_codec::table::get(&headers, name).is_none() {
+            return false;
+        }
+        let Some(text) = self.header_value.as_deref() else { return true };
+        let parsed = amqp_codec::table::parse(&headers).unwrap_or_default();
+        match parsed.inner().get(name).map(table::value_to_json) {
+            Some(Value::String(value)) => value.contains(text),
+            Some(value) => value.to_string().contains(text),
+            None => false,
+        }
+    }
+}
+
+/// The encoded headers without `BCC`, which consumers must not see and searches must not reveal.
+fn visible_headers(message: &Message) -> Option<Vec<u8>> {
+    let headers = Properties::find_headers(message.properties())?;
+    (headers.len() <= MAX_HEADER_BYTES).then(|| amqp_codec::table::without_key(headers, "BCC"))
+}
+
+/// Returns the state and the dead-letter reason, named as in `x-death`.
+fn describe_state(state: MessageState) -> (QueuedState, Option<&'static str>) {
+    match state {
+        MessageState::Ready => (QueuedState::Ready, None),
+        MessageState::Unacknowledged => (QueuedState::Unacknowledged, None),
+        MessageState::Delayed => (QueuedState::Delayed, None),
+        MessageState::Rejected => (QueuedState::DeadLetter, Some("rejected")),
+        MessageState::Expired => (QueuedState::DeadLetter, Some("expired")),
+        MessageState::MaxLen => (QueuedState::DeadLetter, Some("maxlen")),
+        MessageState::DeliveryLimit => (QueuedState::DeadLetter, Some("delivery_limit")),
+    }
+}
+
+impl QueuedMessage {
+    fn new(entry: &BrowsedMessage, truncate: usize) -> Self {
+        let message = &entry.message;
+        let (state, reason) = describe_state(entry.state);
+        let stored = Properties::parse(message.properties()).unwrap_or_default();
+        let headers = visible_headers(message);
+        let body = &message.body()[..truncated_len(message.body(), truncate)];
+        let (payload, payload_encoding) = match std::str::from_utf8(body) {
+            Ok(text) => (text.to_owned(), QueuedPayloadEncoding::String),
+            Err(_) => (STANDARD.encode(body), QueuedPayloadEncoding::Base64),
+        };
+        Self {
+            id: entry.seq.to_string(),
+            state,
+            dead_letter_reason: reason.map(str::to_owned),
+            redelivered: entry.delivered,
+            delivery_count: entry.delivery_count,
+            expires_in_ms: entry.ttl.map(|ttl| ttl.0),
+            exchange: message.exchange().to_owned(),
+            routing_key: message.routing_key().to_owned(),
+            properties: Properties { headers: headers.as_deref(), ..stored }.encode(),
+            headers_omitted: stored.headers.is_some() && headers.is_none(),
+            payload,
+            payload_encoding,
+            payload_bytes: entry.body_bytes,
+            payload_truncated: body.len() < entry.body_bytes as usize,
+        }
+    }
+}
+
+/// Parses the properties of one message at a time, because they are much larger once parsed.
+fn serialize_properties<S: Serializer>(encoded: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    properties::to_json(encoded).serialize(serializer)
+}

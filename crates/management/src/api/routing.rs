@@ -1,0 +1,215 @@
+//! `/exchanges/VHOST/NAME/route`: shows where a message would go, without publishing it.
+
+use admin_api::AdminApi;
+use amq_protocol_types::FieldTable;
+use amqp_codec::properties::Properties;
+use metadata::objects::binding::Binding;
+use metadata::objects::exchange::ExchangeKind;
+use metadata::routes::content::Content;
+use metadata::routes::trace::{Step, matches_keys};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::access::Access;
+use super::context::RequestContext;
+use super::exchanges;
+use super::router::Route;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::name::validate_short_string;
+use crate::http::{reserved, table};
+
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+    vec![Route::new(Access::VhostPermission, routes!(test_route))]
+}
+
+/// The parts of a message on which routing can depend.
+#[derive(Debug, Deserialize, ToSchema)]
+struct RouteTestRequest {
+    /// Empty by default.
+    #[serde(default)]
+    routing_key: String,
+    /// Converted as for a publish over HTTP. The arrays `CC` and `BCC` add routing keys.
+    #[serde(default)]
+    #[schema(value_type = Object)]
+    headers: Map<String, Value>,
+    /// For consistent-hash exchanges with `hash-property`.
+    message_id: Option<String>,
+    /// For consistent-hash exchanges with `hash-property`.
+    correlation_id: Option<String>,
+    /// In seconds. For consistent-hash exchanges with `hash-property`.
+    timestamp: Option<u64>,
+}
+
+/// Where a message would go.
+#[derive(Debug, Serialize, ToSchema)]
+struct RouteTestResult {
+    /// The names of the queues that the message is routed to, sorted.
+    queues: Vec<String>,
+    /// The routing key, followed by the keys from `CC` and `BCC`.
+    routing_keys: Vec<RouteTestKey>,
+    /// The exchanges that the message passes, starting with the tested one. Each appears once.
+    steps: Vec<RouteTestStep>,
+    /// Whether an exchange chose at random, so that this is only one of the possible results.
+    random: bool,
+    /// Whether `steps` omits some of the matching bindings. `queues` is complete regardless.
+    truncated: bool,
+    /// Why a publish would be refused, regardless of the publisher's permissions.
+    refusal: Option<String>,
+}
+
+/// A key with which the message is routed.
+#[derive(Debug, Serialize, ToSchema)]
+struct RouteTestKey {
+    key: String,
+    /// `routing_key`, `CC` or `BCC`.
+    source: String,
+}
+
+/// What one exchange does with the message.
+#[derive(Debug, Serialize, ToSchema)]
+struct RouteTestStep {
+    exchange: String,
+    exchange_type: String,
+    selection: RouteTestSelection,
+    /// The matching bindings. For `hash` and `random`, all bindings to the chosen destination.
+    bindings: Vec<RouteTestBinding>,
+    /// Set if no binding matches and the message goes to this alternate exchange.
+    alternate_exchange: Option<String>,
+}
+
+/// Whether an exchange uses every matching binding, or chooses one by `hash` or at `random`. A
+/// choice by hash can change when bindings change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum RouteTestSelection {
+    Match,
+    Hash,
+    Random,
+}
+
+/// A binding that the message follows.
+#[derive(Debug, Serialize, ToSchema)]
+struct RouteTestBinding {
+    destination: String,
+    /// `queue` or `exchange`.
+    destination_type: String,
+    /// The binding key.
+    routing_key: String,
+    #[schema(value_type = Object)]
+    arguments: Value,
+    /// Identifies the binding, as in `/bindings`.
+    properties_key: String,
+    /// The first of the message's keys that matches. Set for direct and topic exchanges.
+    matched_key: Option<String>,
+}
+
+/// A request with its headers in the form that exchanges see.
+struct TestMessage {
+    request: RouteTestRequest,
+    headers: FieldTable,
+}
+
+impl Content for TestMessage {
+    fn headers(&self) -> Option<&FieldTable> {
+        Some(&self.headers)
+    }
+
+    fn message_id(&self) -> Option<&str> {
+        self.request.message_id.as_deref()
+    }
+
+    fn correlation_id(&self) -> Option<&str> {
+        self.request.correlation_id.as_deref()
+    }
+
+    fn timestamp(&self) -> Option<u64> {
+        self.request.timestamp
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+}
+
+/// Returns the queues that a message would be routed to, and the bindings that lead there.
+///
+/// Publishes nothing and changes no counter.
+#[utoipa::path(post, path = "/exchanges/{vhost}/{exchange}/route", request_body = RouteTestRequest,
+    responses((status = 200, body = RouteTestResult)))]
+async fn test_route<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let [vhost, name] = cx.params();
+    let exchange = exchanges::find(&cx, vhost, name)?;
+    let request: RouteTestRequest = serde_json::from_value(cx.body.fields().clone().into())
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
+    let headers = table::from_json(&request.headers)?;
+    let message = TestMessage { request, headers };
+    let routing_keys = collect_keys(&message)?;
+    let keys: Vec<&str> = routing_keys.iter().map(|entry| entry.key.as_str()).collect();
+    let trace = cx.state.trace_route(vhost, name, &keys, &message);
+    let trace = trace.ok_or_else(ApiError::not_found)?;
+    let steps: Vec<_> = trace.steps.iter().map(|step| describe_step(step, &keys)).collect();
+    let refusal = if trace.result.is_too_expensive() {
+        Some("routing takes too many steps; use fewer CC and BCC keys or fewer wildcard bindings")
+    } else {
+        exchange.internal.then_some("clients cannot publish to an internal exchange")
+    };
+    let result = RouteTestResult {
+        queues: trace.queues.iter().map(|queue| queue.name.to_string()).collect(),
+        routing_keys,
+        random: steps.iter().any(|step| step.selection == RouteTestSelection::Random),
+        steps,
+        truncated: trace.is_truncated,
+        refusal: refusal.map(str::to_owned),
+    };
+    // Waiting for memory could deadlock with the reservation for the request body.
+    Ok(reserved::json(&result, cx.node.memory().http.charge(0)))
+}
+
+/// Returns the routing keys in the order in which a publish uses them.
+fn collect_keys(message: &TestMessage) -> ApiResult<Vec<RouteTestKey>> {
+    let to_entry = |source: &str, key: String| -> ApiResult<RouteTestKey> {
+        Ok(RouteTestKey { key: validate_short_string(source, key)?, source: source.to_owned() })
+    };
+    let mut keys = vec![to_entry("routing_key", message.request.routing_key.clone())?];
+    let encoded = amqp_codec::table::encode(&message.headers);
+    // `Properties` takes the entries without the length prefix.
+    let headers = Some(&encoded[size_of::<u32>()..]);
+    let properties = Properties { headers, ..Properties::default() };
+    for header in ["CC", "BCC"] {
+        let recipients = properties.recipients(header).map_err(|_| {
+            ApiError::bad_request(format!("the {header} header must be an array of strings"))
+        })?;
+        for key in recipients {
+            keys.push(to_entry(header, String::from_utf8_lossy(key).into_owned())?);
+        }
+    }
+    Ok(keys)
+}
+
+fn describe_step(step: &Step, keys: &[&str]) -> RouteTestStep {
+    let kind = step.exchange.kind;
+    let describe = |binding: &Binding, key: usize| RouteTestBinding {
+        destination: binding.destination.name().to_string(),
+        destination_type: binding.destination.type_name().to_owned(),
+        routing_key: binding.routing_key.to_string(),
+        arguments: table::to_json(&binding.arguments),
+        properties_key: binding.properties_key(),
+        matched_key: matches_keys(kind).then(|| keys[key].to_owned()),
+    };
+    RouteTestStep {
+        exchange: step.exchange.name.to_string(),
+        exchange_type: kind.as_str().to_owned(),
+        selection: match kind {
+            ExchangeKind::Direct
+            | ExchangeKind::Fanout
+            | ExchangeKind::Topic
+            | ExchangeKind::Headers => RouteTestSelection::Match,
+            ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash => RouteTestSelection::Hash,
+            ExchangeKind::Random | ExchangeKind::LocalRandom => RouteTestSelection::Random,
+        },
+        bindings: step.bindings.iter().map(|(binding, key)| describe(binding, *key)).collect(),
+        alternate_exchange: step.alternate.as_deref().map(str::to_owned),
+    }
+}

@@ -1,0 +1,156 @@
+//! `/queues/VHOST/NAME/unacknowledged`: which clients hold the messages of a queue.
+
+use std::collections::BTreeMap;
+
+use admin_api::AdminApi;
+use admin_api::admin_request::StatsQuery;
+use admin_api::unacknowledged::{Holder, UnacknowledgedQuery};
+use admin_api::view::connection::ConnectionInfo;
+use axum::extract::OriginalUri;
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::routes;
+
+use super::access::Access;
+use super::browse::{format_cursor, parse_cursor, parse_query};
+use super::context::RequestContext;
+use super::queues;
+use super::router::Route;
+use crate::http::error::ApiResult;
+use crate::http::reserved;
+
+const DEFAULT_COUNT: usize = 100;
+/// An estimate of the memory for a full page with long names.
+const PAGE_BYTES: usize = 1 << 20;
+
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+    vec![Route::new(Access::Management, routes!(list))]
+}
+
+/// The query of a listing of unacknowledged messages.
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct UnacknowledgedParams {
+    /// The `next` value of the previous page, or the ID of the first message.
+    cursor: Option<String>,
+    /// Maximum number of messages to return: 100 by default, at most 500.
+    count: Option<usize>,
+}
+
+/// Unacknowledged messages in order of arrival.
+#[derive(Debug, Serialize, ToSchema)]
+struct UnacknowledgedList {
+    items: Vec<UnacknowledgedMessage>,
+    /// The `cursor` of the next page, or null on the last page.
+    next: Option<String>,
+}
+
+/// A message that a client has neither acknowledged nor rejected.
+#[derive(Debug, Serialize, ToSchema)]
+struct UnacknowledgedMessage {
+    /// The sequence number in the queue, in decimal.
+    id: String,
+    /// The size of the body.
+    payload_bytes: u32,
+    /// Whether another delivery preceded this one.
+    redelivered: bool,
+    /// The number of earlier failed deliveries.
+    delivery_count: u32,
+    /// In milliseconds since the Unix epoch. Null while the message is assigned to a consumer whose
+    /// connection cannot take it yet.
+    delivered_at: Option<u64>,
+    /// Milliseconds since `delivered_at`, by the clock of the queue.
+    age_ms: Option<u64>,
+    holder: MessageHolder,
+}
+
+/// The client that holds a message. Details are null if they are unknown, or if they belong to
+/// another user and the caller lacks the `monitoring` tag.
+#[derive(Debug, Serialize, ToSchema)]
+struct MessageHolder {
+    kind: MessageHolderKind,
+    /// Known only for the kind `consumer`.
+    consumer_tag: Option<String>,
+    /// The channel number. Known only for the kind `consumer`.
+    channel: Option<u16>,
+    connection_name: Option<String>,
+    user: Option<String>,
+    /// The node that the client is connected to.
+    node: Option<String>,
+}
+
+/// How the client received the message. `get` is `basic.get`.
+#[derive(Debug, Clone, Copy, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+enum MessageHolderKind {
+    Consumer,
+    CancelledConsumer,
+    Get,
+}
+
+/// Lists the unacknowledged messages of a queue with their holders, without their content.
+#[utoipa::path(get, path = "/queues/{vhost}/{name}/unacknowledged", params(UnacknowledgedParams),
+    responses((status = 200, body = UnacknowledgedList), (status = 400), (status = 503)))]
+async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
+    let [vhost, name] = cx.params();
+    let queue = queues::find(&cx, vhost, name)?.id;
+    let params: UnacknowledgedParams = parse_query(&uri.0)?;
+    let range = parse_cursor(params.cursor.as_deref())?;
+    let max_messages = params.count.unwrap_or(DEFAULT_COUNT);
+    let memory = reserved::reserve(&cx.node.memory().http, PAGE_BYTES).await?;
+    let page = cx.node.unacknowledged(UnacknowledgedQuery { queue, range, max_messages }).await?;
+    let mut connections = BTreeMap::new();
+    if !page.messages.is_empty() {
+        let all = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
+        let visible = all.into_iter().filter(|connection| cx.can_view_user(&connection.user));
+        connections.extend(visible.map(|connection| (connection.id.0, connection)));
+    }
+    let now = page.now;
+    let items = page.messages.into_iter().map(|message| UnacknowledgedMessage {
+        id: message.seq.to_string(),
+        payload_bytes: message.body_bytes,
+        redelivered: message.redelivered,
+        delivery_count: message.delivery_count,
+        delivered_at: message.delivered_at,
+        age_ms: message.delivered_at.map(|at| now.saturating_sub(at)),
+        holder: describe_holder(&cx, message.holder, &connections),
+    });
+    let response =
+        UnacknowledgedList { items: items.collect(), next: page.next.map(format_cursor) };
+    Ok(reserved::json(&response, memory))
+}
+
+/// `connections` are those that the user may view, by ID.
+fn describe_holder<N: AdminApi>(
+    cx: &RequestContext<N>,
+    holder: Holder,
+    connections: &BTreeMap<u64, ConnectionInfo>,
+) -> MessageHolder {
+    let describe = |kind: MessageHolderKind, id: Option<u64>| {
+        let connection = id.and_then(|id| connections.get(&id));
+        MessageHolder {
+            kind,
+            consumer_tag: None,
+            channel: None,
+            connection_name: connection.map(|connection| connection.name.clone()),
+            user: connection.map(|connection| connection.user.clone()),
+            node: connection.map(|connection| connection.node.clone()),
+        }
+    };
+    match holder {
+        // The queue knows its consumers even if their node does not respond.
+        Holder::Consumer { connection, channel, tag, user } if cx.can_view_user(&user) => {
+            MessageHolder {
+                consumer_tag: Some(tag),
+                channel: Some(channel),
+                user: Some(user),
+                ..describe(MessageHolderKind::Consumer, Some(connection))
+            }
+        }
+        Holder::Consumer { .. } => describe(MessageHolderKind::Consumer, None),
+        Holder::CancelledConsumer { connection } => {
+            describe(MessageHolderKind::CancelledConsumer, connection)
+        }
+        Holder::Get { connection } => describe(MessageHolderKind::Get, connection),
+    }
+}
