@@ -362,6 +362,48 @@ pub enum Command {
         /// Queue name.
         name: String,
     },
+    /// Lists or searches the messages of a queue without changing them.
+    BrowseMessages {
+        /// Queue name.
+        queue: String,
+        /// Which messages to print.
+        #[command(flatten)]
+        paging: Paging,
+        /// Filters, all of which a message must match.
+        #[command(flatten)]
+        search: MessageSearch,
+        /// Maximum bytes of each payload, up to 65536.
+        #[arg(long, default_value_t = 256)]
+        truncate: usize,
+    },
+    /// Lists the unacknowledged messages of a queue and the clients that hold them.
+    ListUnacknowledged {
+        /// Queue name.
+        queue: String,
+        /// Which messages to print.
+        #[command(flatten)]
+        paging: Paging,
+    },
+    /// Prints the queues that a message would be routed to, without publishing it.
+    TestRoute {
+        /// Exchange name, or `amq.default`.
+        exchange: String,
+        /// Routing key.
+        #[arg(default_value = "")]
+        routing_key: String,
+        /// Headers as JSON, such as `{"format": "pdf", "CC": ["audit"]}`.
+        #[arg(long, default_value = "{}")]
+        headers: String,
+        /// The `message_id` property, for consistent-hash exchanges.
+        #[arg(long = "message-id")]
+        message_id: Option<String>,
+        /// The `correlation_id` property, for consistent-hash exchanges.
+        #[arg(long = "correlation-id")]
+        correlation_id: Option<String>,
+        /// The `timestamp` property in seconds, for consistent-hash exchanges.
+        #[arg(long)]
+        timestamp: Option<u64>,
+    },
     /// Prints the Raft status of each member of a quorum queue.
     QuorumStatus {
         /// Queue name.
@@ -588,6 +630,9 @@ pub enum Command {
     ImportDefinitions {
         /// Input file, or `-` for standard input.
         file: PathBuf,
+        /// Print what the import would do, without changing anything. Fails if the import would.
+        #[arg(long = "dry-run", alias = "dry_run")]
+        dry_run: bool,
     },
     /// Writes the definitions and durable messages of a running node or cluster to a file.
     ///
@@ -677,6 +722,37 @@ pub enum ActivationCommand {
 fn parse_position(text: &str) -> Result<u64, String> {
     let position = text.parse().ok().filter(|position| *position > 0);
     position.ok_or_else(|| "position value must be a positive integer".to_owned())
+}
+
+/// Selects a part of a queue.
+#[derive(Debug, Args)]
+pub struct Paging {
+    /// Maximum number of messages to print.
+    #[arg(long, default_value_t = 100)]
+    pub limit: usize,
+    /// ID of the first message, or the cursor that an earlier run printed.
+    #[arg(long)]
+    pub cursor: Option<String>,
+}
+
+/// The filters of `browse_messages`.
+#[derive(Debug, Args)]
+pub struct MessageSearch {
+    /// Only messages in this state.
+    #[arg(long, value_parser = ["ready", "unacknowledged", "delayed", "dead_letter"])]
+    pub state: Option<String>,
+    /// Only messages that have a header with this name.
+    #[arg(long)]
+    pub header: Option<String>,
+    /// Text that the value of `--header` must contain.
+    #[arg(long = "header-value", requires = "header")]
+    pub header_value: Option<String>,
+    /// Text that the routing key must contain.
+    #[arg(long = "routing-key")]
+    pub routing_key: Option<String>,
+    /// Text that the first 1 MiB of the body must contain.
+    #[arg(long)]
+    pub body: Option<String>,
 }
 
 /// Options shared by `grow` and `grow_to_count`.

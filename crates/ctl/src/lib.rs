@@ -13,6 +13,7 @@ pub mod run;
 mod activation_offline;
 mod activation_online;
 mod backup;
+mod browse;
 mod copy_state;
 mod diagnostics;
 mod journals;

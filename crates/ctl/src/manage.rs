@@ -164,7 +164,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
                 std::fs::write(file, format!("{definitions:#}\n"))?;
             }
         }
-        Command::ImportDefinitions { file } => {
+        Command::ImportDefinitions { file, dry_run } => {
             let mut text = String::new();
             if is_stdio(file) {
                 std::io::stdin().read_to_string(&mut text)?;
@@ -172,6 +172,9 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
                 text = std::fs::read_to_string(file)?;
             }
             let body = Value::Object(parse_object(&text)?);
+            if *dry_run {
+                return print_import_dry_run(cx, &body).map(|()| true);
+            }
             let response = cx.client.send(Method::POST, "definitions", Some(&body), &[])?;
             for skipped in elements(&error_for_status(response)?.body["skipped"]) {
                 let text = |key: &str| skipped[key].as_str().unwrap_or_default();
@@ -181,6 +184,21 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
         _ => return Ok(false),
     }
     Ok(true)
+}
+
+fn print_import_dry_run(cx: &mut CommandContext<'_>, definitions: &Value) -> Result<()> {
+    let response = cx.client.send(Method::POST, "dry-run/definitions", Some(definitions), &[])?;
+    if response.status == 404 {
+        return Err(CommandError::data("the node does not support --dry-run; upgrade it"));
+    }
+    let report = error_for_status(response)?.body;
+    let columns = ["result", "vhost", "object", "changed_fields", "reason"];
+    cx.print_columns(elements(&report["objects"]), &columns)?;
+    if report["would_succeed"] == true {
+        Ok(())
+    } else {
+        Err(CommandError::data("the import would stop at the first refused object"))
+    }
 }
 
 /// Fetches a user, failing with [`Exit::NoUser`] if it does not exist.

@@ -1,5 +1,6 @@
 //! Table, CSV and JSON output.
 
+use std::fmt::Write as _;
 use std::io::{self, Write};
 
 use serde_json::{Map, Value};
@@ -36,7 +37,7 @@ impl Table {
                     Value::Object(pairs.collect::<Map<_, _>>())
                 };
                 let rows: Value = self.rows.iter().map(object).collect();
-                writeln!(out, "{rows}")
+                writeln!(out, "{}", to_json_text(&rows))
             }
         }
     }
@@ -72,8 +73,22 @@ fn format_cell(value: &Value) -> String {
             let items: Vec<String> = items.iter().map(format_cell).collect();
             format!("[{}]", items.join(", "))
         }
-        other => other.to_string(),
+        other => to_json_text(other),
     }
+}
+
+/// Formats JSON on one line. Also escapes the control characters that JSON allows in strings, such
+/// as U+009B, which starts an escape sequence in some terminals.
+pub(crate) fn to_json_text(value: &Value) -> String {
+    let mut text = String::new();
+    for c in value.to_string().chars() {
+        if c.is_control() {
+            write!(text, "\\u{:04x}", u32::from(c)).expect("writing to a string does not fail");
+        } else {
+            text.push(c);
+        }
+    }
+    text
 }
 
 /// Formats a value for use in a sentence: strings without quotes, and null as `none`.

@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use crate::cli::{Arguments, Formatter};
 use crate::client::Client;
 use crate::exit::{Exit, Result};
-use crate::output::Table;
+use crate::output::{Table, to_json_text};
 use crate::{
-    activation_offline, activation_online, backup, diagnostics, journals, list, manage, members,
-    nodes, offline, parameters, reconcile,
+    activation_offline, activation_online, backup, browse, diagnostics, journals, list, manage,
+    members, nodes, offline, parameters, reconcile,
 };
 
 /// The client, arguments and output stream of one invocation.
@@ -42,6 +42,7 @@ impl CommandContext<'_> {
             || activation_offline::execute(self)?
             || manage::execute(self)?
             || backup::execute(self)?
+            || browse::execute(self)?
             || diagnostics::execute(self)?
             || members::execute(self)?
             || nodes::execute(self)?
@@ -74,7 +75,7 @@ impl CommandContext<'_> {
     }
 
     pub(crate) fn print_json(&mut self, value: &Value) -> Result<()> {
-        Ok(writeln!(self.out, "{value}")?)
+        Ok(writeln!(self.out, "{}", to_json_text(value))?)
     }
 
     /// Prints one name-value pair per line, or a single JSON object.

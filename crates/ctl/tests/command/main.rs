@@ -1,6 +1,7 @@
 //! Runs commands against a mock node and checks their requests, output and exit status.
 
 mod activation;
+mod browse;
 mod fixtures;
 mod members;
 mod mock_node;

@@ -1,0 +1,71 @@
+//! Browsing, the routing tester and the dry run of an import.
+
+use ctl::exit::Exit;
+use serde_json::Value;
+
+use crate::run_ctl;
+
+const HOSTILE_PAGE: &str = r#"{"next":null,"items":[{"id":"7","state":"ready","exchange":"",
+    "routing_key":"\u001b[2J","payload":"a\nb\u009b","payload_bytes":5,"payload_encoding":"string",
+    "properties":{"headers":{"$serde_json::private::RawValue":"\u009b2J\u007f"}}}]}"#;
+
+#[test]
+fn browse_messages_follows_cursors() {
+    let pages = [(200, r#"{"items":[],"next":"5-9"}"#), (200, HOSTILE_PAGE)];
+    let args = ["browse_messages", "q", "--body", "a&b", "--limit", "3"];
+    let (exit, _, _, requests) = run_ctl(&args, &pages);
+    assert_eq!(exit, Exit::Success);
+    let first = "GET /api/queues/%2F/q/messages?body=a%26b&truncate=256&count=3";
+    assert_eq!(requests, [first.to_owned(), format!("{first}&cursor=5-9")]);
+}
+
+#[test]
+fn browse_messages_escapes_control_characters() {
+    for formatter in ["table", "csv", "json"] {
+        let args = ["-s", "--formatter", formatter, "browse_messages", "q"];
+        let (exit, out, ..) = run_ctl(&args, &[(200, HOSTILE_PAGE)]);
+        assert_eq!((exit, out.lines().count()), (Exit::Success, 1), "{out}");
+        assert!(!out.trim_end().contains(|c: char| c.is_control() && c != '\t'), "{out:?}");
+        if formatter == "json" {
+            assert_eq!(serde_json::from_str::<Value>(&out).unwrap()[0]["payload"], "a\nb\u{9b}");
+        }
+    }
+}
+
+#[test]
+fn list_unacknowledged_stops_at_the_limit() {
+    let page = r#"{"next":"8-9","items":[{"id":"7","age_ms":5,"redelivered":false,"holder":{
+        "kind":"get","consumer_tag":null,"channel":null,"connection_name":"c","user":"u",
+        "node":"n"}}]}"#;
+    let args = ["--no-table-headers", "list_unacknowledged", "q", "--limit", "1"];
+    let (_, out, ..) = run_ctl(&args, &[(200, page)]);
+    assert_eq!(out, "7\t5\tfalse\tget\t\t\tc\tu\tn\nMore may follow; continue with --cursor 8-9\n");
+}
+
+#[test]
+fn test_route_prints_each_hop() {
+    let route = r#"{"queues":["q"],"random":false,"truncated":false,"refusal":null,"steps":[
+        {"exchange":"x","selection":"match","bindings":[],"alternate_exchange":"y"},
+        {"exchange":"y","selection":"match","alternate_exchange":null,"bindings":[
+            {"destination_type":"queue","destination":"q","routing_key":"*","arguments":{},
+             "matched_key":"k"}]}]}"#;
+    let (_, out, _, requests) = run_ctl(&["-s", "test_route", "x", "k"], &[(200, route)]);
+    let expected = "x\talternate\texchange\ty\t\t\t\ny\tmatch\tqueue\tq\t*\t{}\tk\nqueues\t[q]\n";
+    assert_eq!(out, expected);
+    assert!(requests[0].starts_with("POST /api/exchanges/%2F/x/route {"), "{requests:?}");
+}
+
+#[test]
+fn import_dry_run_fails_if_the_import_would() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), "{}").unwrap();
+    let args = ["-s", "import_definitions", "--dry-run", file.path().to_str().unwrap()];
+    let report = r#"{"would_succeed":false,"objects":[{"object":"policy 'p'","vhost":"/",
+        "result":"refused","changed_fields":[],"reason":"bad"}]}"#;
+    let (exit, out, _, requests) = run_ctl(&args, &[(200, report)]);
+    assert_eq!((exit, out.as_str()), (Exit::Data, "refused\t/\tpolicy 'p'\t[]\tbad\n"));
+    assert_eq!(requests, ["POST /api/dry-run/definitions {}"]);
+    let (exit, _, error, requests) = run_ctl(&args, &[(404, "{}")]);
+    assert_eq!((exit, requests.len()), (Exit::Data, 1));
+    assert!(error.contains("upgrade"), "{error}");
+}
