@@ -13,6 +13,7 @@
 mod access_control;
 mod backup;
 mod bad_input;
+mod browse;
 mod classic_queues;
 mod client_interop;
 mod cluster_monitoring;
