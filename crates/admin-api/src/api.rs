@@ -67,14 +67,15 @@ pub trait AdminApi: Send + Sync + 'static {
     fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal>;
 
     /// Verifies credentials as for an AMQP login from `peer` (`None` if unknown). Failures are
-    /// logged and counted, and repeated failures delay the response.
+    /// logged and counted, and repeated failures delay the response. `password` is `None` if the
+    /// caller has verified a login session of the user.
     ///
     /// # Errors
     /// Fails if the credentials are invalid or the user may not log in from that address.
     fn authenticate(
         &self,
         user: &str,
-        password: &[u8],
+        password: Option<&[u8]>,
         peer: Option<IpAddr>,
     ) -> impl Future<Output = Result<Arc<User>, LoginRefusal>> + Send;
 

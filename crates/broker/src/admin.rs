@@ -162,11 +162,11 @@ impl admin_api::AdminApi for AdminBackend {
     async fn authenticate(
         &self,
         user: &str,
-        password: &[u8],
+        password: Option<&[u8]>,
         from: Option<IpAddr>,
     ) -> Result<Arc<User>, LoginRefusal> {
         let source = from.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-        let attempt = Attempt { protocol: Protocol::Http, source, user, password: Some(password) };
+        let attempt = Attempt { protocol: Protocol::Http, source, user, password };
         login::authenticate(&self.node.gateway, attempt).await
     }
 

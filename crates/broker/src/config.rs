@@ -24,6 +24,7 @@ use client_api::status::SaslMechanism;
 use error::{ConfigError, Origin};
 use journal_pair::config::JournalConfig;
 use keys::{KEYS, Key};
+use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
 use metadata::objects::node::NodeRole;
 use model::address::{Address, Peer, is_valid_node_name};
 use peer::tls::TlsFiles;
@@ -45,6 +46,7 @@ pub struct Config {
     pub listeners: Listeners,
     pub cluster: Cluster,
     pub quorum_queues: QuorumQueues,
+    pub management: ManagementConfig,
     pub memory: Memory,
     pub disk: Disk,
     pub limits: Limits,
@@ -447,6 +449,23 @@ impl EffectiveConfig {
             }
         }
 
+        let path_prefix = self.text("management.path_prefix");
+        let management = ManagementConfig {
+            path_prefix: path_prefix.trim_end_matches('/').to_owned(),
+            session_lifetime: self.duration("management.session_lifetime"),
+            cors_origins: self.list("management.cors.allow_origins"),
+            cors_max_age: self.duration("management.cors.max_age"),
+        };
+        if !is_valid_path_prefix(&management.path_prefix) {
+            let rule = "must start with '/', contain only letters, digits, '.', '-', '_' and '~' \
+                        between slashes, and not end with /api";
+            reject("management.path_prefix", &format!("{path_prefix:?} {rule}"));
+        }
+        for origin in management.cors_origins.iter().filter(|entry| !is_valid_cors_origin(entry)) {
+            let problem = format!("{origin:?} is not \"SCHEME://HOST[:PORT]\" or \"*\"");
+            reject("management.cors.allow_origins", &problem);
+        }
+
         let tls = Tls {
             certificate: path("tls.certificate"),
             key: path("tls.key"),
@@ -558,6 +577,7 @@ impl EffectiveConfig {
             listeners,
             cluster,
             quorum_queues,
+            management,
             memory,
             disk: Disk { free_limit: self.size("disk.free_limit") },
             limits,

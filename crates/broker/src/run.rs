@@ -7,6 +7,7 @@ use std::sync::Arc;
 use amqp::listener::listen;
 use amqp::tls::{Tls, TlsFiles};
 use management::server;
+use management::session::SessionKey;
 use model::address::Address;
 use runtime::net::TcpListener;
 use sockets::SocketBudget;
@@ -253,7 +254,10 @@ async fn open_admin_listeners(
     if let Some(address) = &listeners.http {
         let listener = bind(node, "listeners.http", "http", address).await?;
         let stop = wait_for_stop(stopped.clone());
-        let serve = server::serve(Arc::clone(&backend), listener, node.sockets.clone(), stop);
+        let config = node.config.management.clone();
+        let key = SessionKey::new(&node.config.cluster.secret);
+        let serve =
+            server::serve(Arc::clone(&backend), config, key, listener, node.sockets.clone(), stop);
         tasks.push(tokio::spawn(log_listener_failure("listeners.http", serve)));
     }
     if let Some(address) = &listeners.metrics {

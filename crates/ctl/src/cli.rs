@@ -8,7 +8,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 #[derive(Debug, Parser)]
 #[command(name = "leveretctl", version, rename_all = "snake_case")]
 pub struct Arguments {
-    /// Base URL of the node's HTTP API.
+    /// Base URL of the node's HTTP API, including `management.path_prefix` if that is set.
     #[arg(long, global = true, env = "LEVERET_URL", default_value = "http://127.0.0.1:15672")]
     pub url: String,
     /// User to authenticate as.

@@ -2,21 +2,24 @@
 //!
 //! ```text
 //!   server ─┬─ api ──── http        requests, responses, listings
-//!           │    └───── sampler     rates
+//!           │    ├───── sampler     rates
+//!           │    └───── session     login cookies
 //!           ├─ scrape ─ metrics     Prometheus
-//!           └─ page.html
+//!           └─ console              files of the web console
 //! ```
 //!
 //! The broker is accessed only through [`admin_api::AdminApi`].
 //! Paths, JSON fields and metric names follow RabbitMQ, so that its tools work unchanged.
 
 pub mod api;
+pub mod config;
 pub mod http;
 pub mod journals;
 pub mod metrics;
 pub mod sampler;
 pub mod scrape;
 pub mod server;
+pub mod session;
 pub mod version;
 
 mod clock;

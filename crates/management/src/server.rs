@@ -12,9 +12,10 @@ use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
-use axum::extract::{ConnectInfo, Request};
+use axum::extract::{ConnectInfo, Path, Request};
 use axum::http::{StatusCode, header};
-use axum::response::{Html, IntoResponse};
+use axum::middleware::from_fn_with_state;
+use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -26,13 +27,18 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tokio::time::Instant;
 use tower::ServiceExt as _;
+use tower_http::compression::predicate::{NotForContentType, Predicate as _, SizeAbove};
+use tower_http::compression::{CompressionLayer, CompressionLevel};
 
 use crate::api::context::Api;
 use crate::clock::now_ms;
+use crate::config::ManagementConfig;
+use crate::http::browser;
 use crate::http::error::ApiError;
 use crate::http::upload::Upload;
 use crate::sampler::{self, Sample, SharedRates};
 use crate::scrape;
+use crate::session::SessionKey;
 
 #[cfg(test)]
 mod tests;
@@ -46,25 +52,32 @@ const MAX_CONCURRENT_SCRAPES: usize = 2;
 /// Bodies up to this size are read before routing. Responding without reading the body (401,
 /// 404, 405) would close a connection that the client expects to reuse.
 const MAX_BUFFERED_BODY_BYTES: u64 = 64 << 10;
+/// Smaller responses fit in one packet without compression.
+const MIN_COMPRESSED_BYTES: u64 = 1024;
+/// Approximate memory that the gzip encoder of a response occupies until the response is sent.
+const ENCODER_BYTES: u64 = 320 << 10;
 /// Timeout for the request headers, measured from the accept or the previous response. Applies
 /// again to a buffered body.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves the HTTP API and runs the sampler until `shutdown` completes.
+/// Serves the HTTP API and the console, and runs the sampler until `shutdown` completes.
 ///
 /// Uses a dedicated thread, so that large listings do not delay messages. Call this on the runtime
 /// that serves clients, because readiness probes check that runtime.
 pub async fn serve<N: AdminApi>(
     node: Arc<N>,
+    config: ManagementConfig,
+    session_key: SessionKey,
     listener: TcpListener,
     sockets: SocketBudget,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     let client_runtime = Handle::current();
+    let (config, session_key) = (Arc::new(config), Arc::new(session_key));
     run_on_dedicated_thread("http", listener, move |listener| async move {
         let rates = Arc::new(SharedRates::default());
         let sampler = tokio::spawn(run_sampler(Arc::clone(&node), Arc::clone(&rates)));
-        let router = router(Api { node, rates, client_runtime });
+        let router = router(Api { node, config, session_key, rates, client_runtime });
         accept_loop(listener, router, sockets, Protocol::Http, shutdown).await;
         sampler.abort();
     })
@@ -152,7 +165,7 @@ async fn accept_loop(
             async move {
                 match buffer_small_body(request).await {
                     Ok(request) => router.oneshot(request).await.inspect(|response| {
-                        socket.record_response(response.body().size_hint().lower());
+                        socket.record_response(response_memory(response));
                     }),
                     Err(status) => Ok(status.into_response()),
                 }
@@ -169,6 +182,16 @@ async fn accept_loop(
     }
     drop(listener);
     connections.shutdown().await;
+}
+
+/// The bytes that a response occupies while a slow client reads it. A compressed body has no size
+/// hint, but the large ones that need no credentials are embedded files, which are not copied.
+fn response_memory(response: &Response) -> u64 {
+    if response.headers().contains_key(header::CONTENT_ENCODING) {
+        ENCODER_BYTES
+    } else {
+        response.body().size_hint().lower()
+    }
 }
 
 /// Enforces [`MAX_URI_BYTES`] and reads a body of up to [`MAX_BUFFERED_BODY_BYTES`] into memory.
@@ -188,13 +211,27 @@ async fn buffer_small_body(request: Request) -> Result<Request, StatusCode> {
     }
 }
 
-/// Builds the router for the API and the status page.
+/// Builds the router for the API and the console.
 pub fn router<N: AdminApi>(api: Api<N>) -> Router {
-    crate::api::router::build(api)
-        .route("/", get(page))
-        .route("/page.js", get(script))
+    let config = Arc::clone(&api.config);
+    let index = format!("{}/", config.path_prefix);
+    let file = async |Path(name): Path<String>| console_file(&name);
+    let mut router = crate::api::router::build(api)
+        .route(&index, get(async || console_file(console::INDEX)))
+        .route(&format!("{index}{{file}}"), get(file));
+    if !config.path_prefix.is_empty() {
+        // The console's relative URLs need the trailing slash.
+        let redirect = move || std::future::ready(Redirect::temporary(&index));
+        router = router.route(&config.path_prefix, get(redirect));
+    }
+    let is_compressible = SizeAbove::new(MIN_COMPRESSED_BYTES)
+        .and(NotForContentType::const_new("application/octet-stream"))
+        .and(NotForContentType::IMAGES);
+    let compression = CompressionLayer::new().quality(CompressionLevel::Fastest);
+    router
         .fallback(async || ApiError::not_found())
-        .layer(axum::middleware::from_fn(crate::http::browser::protect))
+        .layer(from_fn_with_state(config, browser::protect))
+        .layer(compression.compress_when(is_compressible))
 }
 
 pub fn metrics_router<N: AdminApi>(node: Arc<N>) -> Router {
@@ -205,13 +242,11 @@ pub fn metrics_router<N: AdminApi>(node: Arc<N>) -> Router {
     })
 }
 
-/// Serves the static status page, which loads its data from the API.
-async fn page() -> impl IntoResponse {
-    Html(include_str!("page.html"))
-}
-
-async fn script() -> impl IntoResponse {
-    ([(header::CONTENT_TYPE, "text/javascript")], include_str!("page.js"))
+fn console_file(name: &str) -> Response {
+    let Some(file) = console::file(name) else { return ApiError::not_found().into_response() };
+    let caching = if name == console::INDEX { "no-cache" } else { "max-age=31536000, immutable" };
+    let headers = [(header::CONTENT_TYPE, file.content_type), (header::CACHE_CONTROL, caching)];
+    (headers, Body::from(file.content)).into_response()
 }
 
 async fn run_sampler<N: AdminApi>(node: Arc<N>, rates: Arc<SharedRates>) {

@@ -6,7 +6,7 @@ use super::repository::{report, root};
 
 /// Layers from the bottom up. A crate may depend only on crates of lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["model", "memory-budget", "xtask"],
+    &["model", "memory-budget", "console", "xtask"],
     &["amqp-codec", "journal-activation", "metadata", "runtime"],
     &["admin-api", "client-api", "sockets"],
     &["journal", "journal-replication", "peer", "queue-core", "reconciler-planner"],

@@ -55,8 +55,16 @@ pub(crate) fn walk(directory: &Path, files: &mut Vec<PathBuf>) {
         let kind = entry.file_type().expect("failed to read file type");
         let name = entry.file_name();
         if kind.is_dir() {
-            let skipped =
-                ["target", ".git", "data", "node_modules", "__pycache__", "corpus", "artifacts"];
+            let skipped = [
+                "target",
+                ".git",
+                "data",
+                "node_modules",
+                "dist",
+                "__pycache__",
+                "corpus",
+                "artifacts",
+            ];
             if !skipped.iter().any(|skip| name == *skip) {
                 walk(&entry.path(), files);
             }

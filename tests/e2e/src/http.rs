@@ -118,18 +118,29 @@ impl Api {
         path: &str,
         body: Option<&str>,
     ) -> std::io::Result<HttpResponse> {
+        let content_type = body.map(|_| ("content-type", "application/json"));
+        self.request_with_headers(method, path, content_type.as_slice(), body)
+    }
+
+    /// Like [`Api::request`], with the given headers instead of the JSON content type.
+    pub fn request_with_headers(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: Option<&str>,
+    ) -> std::io::Result<HttpResponse> {
         let mut head = format!("{method} {path} HTTP/1.1\r\nhost: {}\r\n", self.address);
+        for (name, value) in headers {
+            let _ = write!(head, "{name}: {value}\r\n");
+        }
         if let Some((user, password)) = &self.credentials {
             let token =
                 base64::engine::general_purpose::STANDARD.encode(format!("{user}:{password}"));
             let _ = write!(head, "authorization: Basic {token}\r\n");
         }
         if let Some(body) = body {
-            let _ = write!(
-                head,
-                "content-type: application/json\r\ncontent-length: {}\r\n",
-                body.len()
-            );
+            let _ = write!(head, "content-length: {}\r\n", body.len());
         }
         head.push_str("connection: close\r\n\r\n");
         let mut stream = TcpStream::connect_timeout(&self.address, Duration::from_secs(5))?;

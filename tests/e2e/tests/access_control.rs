@@ -1,4 +1,4 @@
-//! Revocation, first boot, cluster-wide limits, the audit log and file modes.
+//! Revocation, login sessions, first boot, cluster-wide limits, the audit log and file modes.
 
 use std::fmt::Debug;
 use std::net::SocketAddr;
@@ -36,6 +36,27 @@ fn connect_as_tenant(address: SocketAddr) -> ClientResult<Client> {
 #[track_caller]
 fn reply_code<T: Debug>(outcome: ClientResult<T>) -> u16 {
     outcome.unwrap_err().reply().unwrap().0
+}
+
+#[test]
+fn login_session_works_on_every_node_until_the_password_changes() {
+    let cluster = cluster::ClusterBuilder::new().start();
+    grant(&cluster.api(0), ".*");
+    let headers = [("content-type", "application/x-www-form-urlencoded")];
+    let form = Some("username=tenant&password=s3cret");
+    let browser = cluster.api(0).anonymous();
+    let login = browser.request_with_headers("POST", "/api/login", &headers, form).unwrap();
+    let cookie = login.header("set-cookie").unwrap().split(';').next().unwrap();
+    let all_nodes_answer = |status: u16| {
+        let headers = [("cookie", cookie), ("x-requested-with", "test")];
+        (0..3).all(|node| {
+            let api = cluster.api(node).anonymous();
+            api.request_with_headers("GET", "/api/whoami", &headers, None).unwrap().status == status
+        })
+    };
+    until("all nodes accept the session", || all_nodes_answer(200));
+    put(&cluster.api(1), "users/tenant", &json!({"password": "new", "tags": "administrator"}));
+    until("all nodes refuse the session", || all_nodes_answer(401));
 }
 
 #[test]

@@ -113,7 +113,7 @@ pub const KEYS: &[Key] = &[
         "listeners.http",
         Kind::Address,
         "\"0.0.0.0:15672\"",
-        "Listen address for the HTTP API and the web UI.",
+        "Listen address for the HTTP API and the web console.",
     ),
     key(
         "listeners.metrics",
@@ -154,7 +154,8 @@ pub const KEYS: &[Key] = &[
             OPTIONAL_TEXT,
             "\"\"",
             "Shared secret with which nodes authenticate each other. Required in a cluster. Use\n\
-             the same random value of at least 16 characters on all nodes.",
+             the same random value of at least 16 characters on all nodes. The key that signs\n\
+             login sessions is derived from it.",
         )
     },
     key(
@@ -231,6 +232,39 @@ pub const KEYS: &[Key] = &[
         "Soft limit on the number of quorum queues that are awake on a node. Above it, the\n\
          least recently used queues hibernate after one second of idle time. Each awake queue\n\
          uses 0.1 to 0.4 MiB of memory.",
+    ),
+    key(
+        "management.path_prefix",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "Path below which the HTTP API and the web console are served, such as \"/leveret\". Use\n\
+         the same value on all nodes, and add it to the URL of leveretctl and of health checks.",
+    ),
+    key(
+        "management.session_lifetime",
+        millis(1000, 30 * 24 * 3_600_000),
+        "\"8h\"",
+        "Time after which a user of the web console must log in again. Without cluster.secret,\n\
+         sessions also end when the node restarts.",
+    ),
+    key(
+        "management.cors.allow_origins",
+        Kind::List { choices: &[] },
+        "[]",
+        "Origins whose pages may call the HTTP API with credentials that they supply, each as\n\
+         \"SCHEME://HOST[:PORT]\". \"*\" allows every web site, which can then also try the\n\
+         passwords of loopback_users through a browser on the same host.",
+    ),
+    key(
+        "management.cors.max_age",
+        Kind::Duration {
+            unit: Seconds,
+            min: Duration::ZERO,
+            max: Duration::from_hours(24),
+            allow_none: false,
+        },
+        "\"30m\"",
+        "How long browsers may cache the response to a CORS preflight request.",
     ),
     key(
         "management.restrictions.quorum_queue_replica_operations.disabled",
@@ -598,6 +632,7 @@ pub const RABBITMQ_NAMES: &[(&str, &str)] = &[
     ("listeners.tcp.default", "listeners.amqp"),
     ("log.console.formatter", "log.format"),
     ("log.console.level", "log.level"),
+    ("management.login_session_timeout", "management.session_lifetime"),
     ("management.tcp.port", "listeners.http"),
     ("max_message_size", "limits.message_size"),
     ("nodename", "node.name"),

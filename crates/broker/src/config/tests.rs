@@ -245,6 +245,25 @@ fn inconsistent_keys_are_rejected() {
 }
 
 #[test]
+fn path_prefix_and_cors_origins_are_validated() {
+    let prefix = |text: &str| {
+        let loaded = from_file(&format!("management.path_prefix = {text:?}"));
+        loaded.ok().map(|(config, _)| config.management.path_prefix)
+    };
+    for (text, expected) in [("", ""), ("/", ""), ("/mq", "/mq"), ("/a/b.c/", "/a/b.c")] {
+        assert_eq!(prefix(text).as_deref(), Some(expected));
+    }
+    for text in ["mq", "//mq", "/a/../b", "/{mq}", "/a b", "/a;b", "/mq/api"] {
+        assert_eq!(prefix(text), None, "{text}");
+    }
+    assert_errors(
+        "management.cors.allow_origins = ['*', 'http://[::1]:80', 'https://a/']",
+        &["node.toml:1: management.cors.allow_origins: \"https://a/\" is not \
+           \"SCHEME://HOST[:PORT]\" or \"*\""],
+    );
+}
+
+#[test]
 fn secrets_are_redacted() {
     let (_, effective) = from_file("default_pass = \"hunter2\"").unwrap();
     assert!(!effective.to_string().contains("hunter2"));

@@ -27,6 +27,15 @@ fn run_ctl(args: &[&str], responses: &[CannedResponse]) -> (Exit, String, String
 }
 
 #[test]
+fn url_may_have_a_path_prefix() {
+    let node = MockNode::start(vec![(200, "[]")]);
+    let url = format!("{}/mq/", node.url());
+    let arguments = Arguments::parse_from(["leveretctl", "--url", url.as_str(), "list_queues"]);
+    assert_eq!(ctl::run::run(&arguments, &mut Vec::new(), &mut Vec::new()), Exit::Success);
+    assert_eq!(node.into_requests(), ["GET /mq/api/queues/%2F"]);
+}
+
+#[test]
 fn cluster_status_lists_nodes() {
     let nodes = r#"[{"name":"leveret@a","running":true},
                     {"name":"leveret@b","running":false,"link_error":"refused"}]"#;

@@ -19,11 +19,13 @@ use tokio::runtime::Handle;
 use super::access::Access;
 use super::router::{BodyKind, RouteOptions};
 use super::{authentication, health};
+use crate::config::ManagementConfig;
 use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::upload::{MAX_BODY_BYTES, MAX_STRUCTURE_BYTES, Upload, discard};
 use crate::http::uri::{Query, Segment, split_path};
 use crate::sampler::{Rates, SharedRates};
+use crate::session::SessionKey;
 
 /// Maximum size of a request body, except for definitions and published messages.
 const MAX_OBJECT_BYTES: usize = 1 << 20;
@@ -34,6 +36,8 @@ const MAX_BACKUP_BYTES: usize = 640 << 20;
 #[derive(Debug)]
 pub struct Api<N> {
     pub node: Arc<N>,
+    pub config: Arc<ManagementConfig>,
+    pub session_key: Arc<SessionKey>,
     pub rates: Arc<SharedRates>,
     /// The runtime that serves AMQP clients.
     pub client_runtime: Handle,
@@ -43,6 +47,8 @@ impl<N> Clone for Api<N> {
     fn clone(&self) -> Self {
         Self {
             node: Arc::clone(&self.node),
+            config: Arc::clone(&self.config),
+            session_key: Arc::clone(&self.session_key),
             rates: Arc::clone(&self.rates),
             client_runtime: self.client_runtime.clone(),
         }
@@ -159,16 +165,17 @@ pub(super) async fn guard<N: AdminApi>(
     }
     let state = api.node.state();
     let (mut parts, body) = request.into_parts();
-    let user = authentication::authenticate(&*api.node, &parts).await?;
+    let user = authentication::authenticate(&api, &parts).await?;
     if let Some(permit) = parts.extensions.get::<Permit>() {
         permit.mark_authenticated();
     }
     // Health checks do not use rates and must not keep the sampler running.
     let is_check = template.starts_with("/health/checks/");
+    let path = api.config.strip_path_prefix(uri.path());
     let mut cx = RequestContext {
         node: api.node,
         rates: if is_check { api.rates.read() } else { api.rates.read_and_touch() },
-        params: resolve_params(&state, &template, split_path(uri.path())?),
+        params: resolve_params(&state, &template, split_path(path)?),
         state,
         user,
         query: Query::parse(uri.query().unwrap_or_default()),

@@ -48,12 +48,12 @@ impl Description {
 }
 
 /// Creates a description without paths.
-pub(super) fn new_description() -> OpenApi {
+pub(super) fn new_description(path_prefix: &str) -> OpenApi {
     let basic = SecurityScheme::Http(Http::new(HttpAuthScheme::Basic));
     let components = Components::builder().schema_from::<ApiError>();
     OpenApi::builder()
         .info(Info::new("Leveret HTTP API", version::PRODUCT_VERSION))
-        .servers(Some([Server::new("/api")]))
+        .servers(Some([Server::new(format!("{path_prefix}/api"))]))
         .components(Some(components.security_scheme("basic", basic).build()))
         .build()
 }

@@ -3,6 +3,7 @@
 //! As in RabbitMQ, an unknown path (404) or method (405) is reported before authentication (401).
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use admin_api::AdminApi;
 use axum::body::Body;
@@ -19,6 +20,7 @@ use utoipa_axum::router::UtoipaMethodRouter;
 use super::access::Access;
 use super::context::{Api, guard};
 use super::openapi;
+use crate::config::ManagementConfig;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::uri::{encode, split_path};
 
@@ -76,7 +78,7 @@ impl<N> Route<N> {
     }
 }
 
-/// Builds the router for `/api`.
+/// Builds the router for `/api` below the path prefix.
 pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
     let modules = [
         ("activation", super::activation::routes()),
@@ -109,7 +111,8 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         ("users", super::users::routes()),
         ("vhosts", super::vhosts::routes()),
     ];
-    let mut description = openapi::new_description();
+    let config = Arc::clone(&api.config);
+    let mut description = openapi::new_description(&config.path_prefix);
     let mut resources: BTreeMap<String, (MethodRouter<Api<N>>, PathItem)> = BTreeMap::new();
     for (tag, routes) in modules {
         for Route { handler, aliases, options, is_documented } in routes {
@@ -140,8 +143,9 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
     }
     let description = Extension(openapi::Description::serialize(&description));
     let router: Router = router.layer(description).with_state(api);
-    let paths = ["/api", "/api/", "/api/{*path}"];
-    paths.iter().fold(Router::new(), |outer, path| outer.route(path, any(serve))).with_state(router)
+    let paths = ["/api", "/api/", "/api/{*path}"].map(|path| config.path_prefix.clone() + path);
+    let outer = paths.iter().fold(Router::new(), |outer, path| outer.route(path, any(serve)));
+    outer.with_state((router, config))
 }
 
 /// The `Allow` header in RabbitMQ's format.
@@ -152,9 +156,12 @@ fn allowed_methods(PathItem { get, put, post, delete, .. }: &PathItem) -> String
 }
 
 /// Passes a request to `router` with a normalized path. A layer would only run after routing.
-async fn serve(State(router): State<Router>, mut request: Request) -> Response {
+async fn serve(
+    State((router, config)): State<(Router, Arc<ManagementConfig>)>,
+    mut request: Request,
+) -> Response {
     let is_head = request.method() == Method::HEAD;
-    let mut response = match normalize(request.uri()) {
+    let mut response = match normalize(config.strip_path_prefix(request.uri().path())) {
         Ok(uri) => {
             *request.uri_mut() = uri;
             router.oneshot(request).await.into_response()
@@ -170,8 +177,8 @@ async fn serve(State(router): State<Router>, mut request: Request) -> Response {
 
 /// The path after `/api`, in canonical encoding and with a slash after every segment. This makes a
 /// trailing slash optional and lets a parameter match an empty last segment (the default exchange).
-fn normalize(uri: &Uri) -> ApiResult<Uri> {
-    let segments = split_path(uri.path())?.into_iter().skip(1);
+fn normalize(path: &str) -> ApiResult<Uri> {
+    let segments = split_path(path)?.into_iter().skip(1);
     let path: String = segments.map(|segment| encode(&segment.decoded) + "/").collect();
     format!("/{path}").parse().map_err(|_| ApiError::not_found())
 }

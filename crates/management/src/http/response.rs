@@ -2,6 +2,7 @@
 
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use futures_util::StreamExt as _;
 use serde_json::Value;
 
 const JSON: [(&str, &str); 1] = [("content-type", "application/json")];
@@ -42,10 +43,14 @@ impl IntoResponse for ApiResponse {
     fn into_response(self) -> Response {
         let json =
             |status: StatusCode, value: &Value| (status, JSON, value.to_string()).into_response();
-        let mut response = match self {
+        match self {
             Self::Json(value) => json(StatusCode::OK, &value),
             Self::RawJson(text) => (JSON, text).into_response(),
-            Self::Stream(body) => (JSON, body).into_response(),
+            Self::Stream(body) => {
+                // The compression layer polls a body again after its end.
+                let chunks = body.into_data_stream().fuse();
+                (JSON, axum::body::Body::from_stream(chunks)).into_response()
+            }
             Self::Binary(bytes) => bytes.into_response(),
             Self::Download(value, name) => {
                 let mut response = json(StatusCode::OK, &value);
@@ -67,9 +72,22 @@ impl IntoResponse for ApiResponse {
             }
             Self::Accepted => StatusCode::ACCEPTED.into_response(),
             Self::NoContent => StatusCode::NO_CONTENT.into_response(),
-        };
-        let no_cache = HeaderValue::from_static("no-cache");
-        response.headers_mut().insert(header::CACHE_CONTROL, no_cache);
-        response
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn stream_is_not_polled_after_its_end() {
+        let mut items = [None, Some(Err::<String, _>("polled after the end"))].into_iter();
+        let stream =
+            futures_util::stream::poll_fn(move |_| std::task::Poll::Ready(items.next().flatten()));
+        let response = ApiResponse::Stream(axum::body::Body::from_stream(stream)).into_response();
+        let mut chunks = response.into_body().into_data_stream();
+        assert!(chunks.next().await.is_none());
+        assert!(chunks.next().await.is_none());
     }
 }

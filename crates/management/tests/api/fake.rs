@@ -370,11 +370,15 @@ impl AdminApi for FakeNode {
     async fn authenticate(
         &self,
         user: &str,
-        password: &[u8],
+        password: Option<&[u8]>,
         from: Option<IpAddr>,
     ) -> Result<Arc<User>, LoginRefusal> {
         let local = from.is_none_or(|from| from.is_loopback());
-        self.inner.lock().state.authenticate(user, password, local, &["guest".to_owned()])
+        let (state, loopback_users) = (self.state(), ["guest".to_owned()]);
+        match password {
+            Some(password) => state.authenticate(user, password, local, &loopback_users),
+            None => state.identify(user, local, &loopback_users),
+        }
     }
 
     async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<bool, Refusal> {

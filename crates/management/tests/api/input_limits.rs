@@ -1,7 +1,5 @@
 //! Limits on request bodies, and probes of a stalled node.
 
-use std::sync::Arc;
-
 use admin_api::AdminApi as _;
 use axum::body::Body;
 use axum::http::Request;
@@ -9,7 +7,7 @@ use management::api::context::Api;
 use serde_json::json;
 use tower::ServiceExt as _;
 
-use crate::support::test_api;
+use crate::support::{api_state, test_api, test_config};
 
 #[tokio::test]
 async fn requests_are_authorised_before_their_body_is_parsed() {
@@ -55,9 +53,8 @@ async fn probes_fail_while_the_client_runtime_is_stalled() {
     // No thread drives this runtime.
     let stalled = tokio::runtime::Builder::new_current_thread().build().unwrap();
     let api = Api {
-        node: test_api().node,
-        rates: Arc::default(),
         client_runtime: stalled.handle().clone(),
+        ..api_state(test_api().node, test_config(), "")
     };
     let router = management::server::router(api);
     for path in [

@@ -5,6 +5,7 @@
 mod access;
 mod activation;
 mod browse;
+mod browsers;
 mod cluster;
 mod definitions;
 mod fake;
@@ -17,6 +18,7 @@ mod paths;
 mod replicas;
 mod routes;
 mod routing;
+mod sessions;
 mod sockets;
 mod support;
 mod topology;

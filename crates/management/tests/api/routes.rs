@@ -101,6 +101,7 @@ async fn operations_refuse_anonymous_users_without_reading_the_body() {
         "/health/checks/reached-target-cluster-size",
         "/health/checks/ready-to-serve-clients",
         "/login",
+        "/login",
         "/version",
     ];
     assert_eq!(public, expected);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use management::server::{serve, serve_metrics};
+use management::session::SessionKey;
 use runtime::net::TcpListener;
 use sockets::SocketBudget;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -10,6 +11,7 @@ use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
 use crate::fake::FakeNode;
+use crate::support::test_config;
 
 async fn http_get(address: std::net::SocketAddr, path: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -30,9 +32,11 @@ async fn listeners_serve_until_they_are_stopped() {
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async { drop(stopped.await) };
-    let server = tokio::spawn(serve(Arc::clone(&node), listener, SocketBudget::default(), stopped));
+    let (key, sockets) = (SessionKey::new(""), SocketBudget::default());
+    let server =
+        tokio::spawn(serve(Arc::clone(&node), test_config(), key, listener, sockets, stopped));
     assert!(http_get(address, "/api/whoami").await.contains("\"name\":\"guest\""));
-    assert!(http_get(address, "/").await.contains("<title>Leveret</title>"));
+    assert!(http_get(address, "/").await.contains("content-type: text/html"));
     assert!(http_get(address, "/api").await.starts_with("HTTP/1.1 404"));
     drop(stop);
     server.await.unwrap().unwrap();

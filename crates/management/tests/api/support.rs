@@ -1,6 +1,7 @@
 //! An in-process API client and response assertions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::{Body, to_bytes};
@@ -8,8 +9,10 @@ use axum::http::{HeaderMap, Request};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use management::api::context::Api;
+use management::config::ManagementConfig;
 use management::sampler::SharedRates;
 use management::server::{metrics_router, router, take_sample};
+use management::session::SessionKey;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
@@ -37,16 +40,39 @@ pub(crate) struct TestResponse {
 
 /// Creates a fake node and returns a client authenticated as its administrator.
 pub(crate) fn test_api() -> TestApi {
-    let credentials = Some(("guest".into(), "guest".into()));
-    let api = Api {
-        node: Arc::new(FakeNode::new()),
+    TestApi::new(api_state(Arc::new(FakeNode::new()), test_config(), ""))
+}
+
+pub(crate) fn test_config() -> ManagementConfig {
+    ManagementConfig {
+        path_prefix: String::new(),
+        session_lifetime: Duration::from_hours(8),
+        cors_origins: Vec::new(),
+        cors_max_age: Duration::from_mins(30),
+    }
+}
+
+pub(crate) fn api_state(
+    node: Arc<FakeNode>,
+    config: ManagementConfig,
+    cluster_secret: &str,
+) -> Api<FakeNode> {
+    Api {
+        node,
+        config: Arc::new(config),
+        session_key: Arc::new(SessionKey::new(cluster_secret)),
         rates: Arc::default(),
         client_runtime: tokio::runtime::Handle::current(),
-    };
-    TestApi { router: router(api.clone()), node: api.node, rates: api.rates, credentials }
+    }
 }
 
 impl TestApi {
+    /// Returns a client authenticated as the administrator.
+    pub(crate) fn new(api: Api<FakeNode>) -> Self {
+        let credentials = Some(("guest".into(), "guest".into()));
+        Self { router: router(api.clone()), node: api.node, rates: api.rates, credentials }
+    }
+
     pub(crate) fn with_credentials(&self, user: &str, password: &str) -> Self {
         Self { credentials: Some((user.into(), password.into())), ..self.clone() }
     }
@@ -115,7 +141,26 @@ impl TestApi {
         headers: &[(&str, &str)],
         body: Body,
     ) -> TestResponse {
-        let mut request = Request::builder().method(method).uri(format!("/api/{path}"));
+        let request = Request::builder().method(method).uri(format!("/api/{path}"));
+        self.send_request(request, headers, body).await
+    }
+
+    /// Sends a request without a body to an absolute path.
+    pub(crate) async fn fetch(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &[(&str, &str)],
+    ) -> TestResponse {
+        self.send_request(Request::builder().method(method).uri(path), headers, Body::empty()).await
+    }
+
+    pub(crate) async fn send_request(
+        &self,
+        mut request: axum::http::request::Builder,
+        headers: &[(&str, &str)],
+        body: Body,
+    ) -> TestResponse {
         if let Some((user, password)) = &self.credentials {
             let encoded = STANDARD.encode(format!("{user}:{password}"));
             request = request.header("authorization", format!("Basic {encoded}"));

@@ -1,0 +1,56 @@
+//! The files of the web console, which `make console` builds into `dist`.
+//!
+//! Release builds embed the files. Debug builds read them from the source tree on each call, so a
+//! change to the console needs no recompilation.
+
+use std::borrow::Cow;
+
+/// The name of the entry page. The names of all other files contain a hash of their content.
+pub const INDEX: &str = "index.html";
+
+/// The entry page of a build without the console.
+const PLACEHOLDER: &str = "<!doctype html>
+<html lang=en>
+<title>Leveret</title>
+<h1>This build of Leveret has no web console</h1>
+<p>The HTTP API is available. To add the console, run <code>make build</code> in the source tree and
+restart the node with the new binary. For a debug build, <code>make console</code> is enough.
+";
+
+#[derive(rust_embed::RustEmbed)]
+#[folder = "dist"]
+#[allow_missing = true]
+struct Dist;
+
+/// A file of the console.
+#[derive(Debug)]
+pub struct File {
+    pub content_type: &'static str,
+    pub content: Cow<'static, [u8]>,
+}
+
+/// Returns the file called `name`, which may be untrusted. [`INDEX`] always exists: if the console
+/// has not been built, it explains how to build it.
+pub fn file(name: &str) -> Option<File> {
+    // A debug build passes the name to the file system.
+    if name.contains(['/', '\\']) {
+        return None;
+    }
+    let content = match Dist::get(name) {
+        Some(file) => file.data,
+        None if name == INDEX => Cow::Borrowed(PLACEHOLDER.as_bytes()),
+        None => return None,
+    };
+    let content_type = match name.rsplit('.').next() {
+        Some("html") => "text/html; charset=utf-8",
+        Some("js") => "text/javascript; charset=utf-8",
+        Some("css") => "text/css; charset=utf-8",
+        Some("txt") => "text/plain; charset=utf-8",
+        Some("json" | "map") => "application/json",
+        Some("svg") => "image/svg+xml",
+        Some("png") => "image/png",
+        Some("woff2") => "font/woff2",
+        _ => "application/octet-stream",
+    };
+    Some(File { content_type, content })
+}

@@ -1,0 +1,89 @@
+//! Login sessions: signed cookies that every node of a cluster can verify without shared state.
+//!
+//! A token is `USER.ISSUED_AT.SIGNATURE`: the user name in Base64, Unix milliseconds, and an
+//! HMAC-SHA256 in Base64. The signature also covers the user's incarnation and password hash, so a
+//! token becomes invalid when either changes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::{HeaderMap, header};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use metadata::boot::INTERNAL_CLUSTER_ID;
+use metadata::objects::user::User;
+use metadata::state::State;
+use ring::{digest, hkdf, hmac};
+use serde_json::json;
+
+/// Separates the session key from other uses of the cluster secret.
+const KEY_SALT: &[u8] = b"leveret management session v1";
+
+/// The key that signs session tokens.
+#[derive(Debug)]
+pub struct SessionKey(hmac::Key);
+
+impl SessionKey {
+    /// Derives the key from `cluster.secret`. If that is empty, the key is random, and sessions end
+    /// with the process.
+    pub fn new(cluster_secret: &str) -> Self {
+        let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, KEY_SALT);
+        let material = if cluster_secret.is_empty() {
+            salt.extract(&rand::random::<[u8; 32]>())
+        } else {
+            salt.extract(cluster_secret.as_bytes())
+        };
+        let key = material.expand(&[], hmac::HMAC_SHA256).expect("HKDF can produce one block");
+        Self(hmac::Key::from(key))
+    }
+
+    /// Creates the token of a session that starts at `now_ms`.
+    pub(crate) fn issue(&self, user: &User, now_ms: u64) -> String {
+        let signature = hmac::sign(&self.0, signed_text(user, now_ms).as_bytes());
+        let name = URL_SAFE_NO_PAD.encode(user.name.as_bytes());
+        format!("{name}.{now_ms}.{}", URL_SAFE_NO_PAD.encode(signature))
+    }
+
+    /// Returns the user of the request's session cookie, unless the cookie is missing, invalid or
+    /// older than `lifetime`. Does not check the user's tags or address.
+    pub(crate) fn verify(
+        &self,
+        state: &State,
+        headers: &HeaderMap,
+        lifetime: Duration,
+        now_ms: u64,
+    ) -> Option<Arc<User>> {
+        let cookies = headers.get(header::COOKIE)?;
+        // The cookies of other applications on the same host need not be ASCII.
+        let cookies = String::from_utf8_lossy(cookies.as_bytes());
+        let prefix = cookie_name(state) + "=";
+        // Cookies with different paths can have the same name.
+        let mut tokens =
+            cookies.split(';').filter_map(|cookie| cookie.trim().strip_prefix(prefix.as_str()));
+        tokens.find_map(|token| {
+            let (name, rest) = token.split_once('.')?;
+            let (issued_at_ms, signature) = rest.split_once('.')?;
+            let issued_at_ms: u64 = issued_at_ms.parse().ok()?;
+            let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
+            let name = String::from_utf8(URL_SAFE_NO_PAD.decode(name).ok()?).ok()?;
+            let user = state.user(&name)?;
+            hmac::verify(&self.0, signed_text(user, issued_at_ms).as_bytes(), &signature).ok()?;
+            // The clock of the issuing node may be ahead.
+            let age = Duration::from_millis(now_ms.saturating_sub(issued_at_ms));
+            (age < lifetime).then(|| Arc::clone(user))
+        })
+    }
+}
+
+fn signed_text(user: &User, issued_at_ms: u64) -> String {
+    let algorithm = user.hashing_algorithm.as_str();
+    json!([user.name, user.incarnation, algorithm, user.password_hash, issued_at_ms]).to_string()
+}
+
+/// Cookies ignore ports, so each cluster has its own name. It is public, and therefore must not be
+/// derived from the cluster secret.
+pub(crate) fn cookie_name(state: &State) -> String {
+    let id = state.global_parameter(INTERNAL_CLUSTER_ID).and_then(|id| id.value.as_str());
+    let hash = digest::digest(&digest::SHA256, id.unwrap_or_default().as_bytes());
+    format!("leveret_session_{}", URL_SAFE_NO_PAD.encode(&hash.as_ref()[..6]))
+}
