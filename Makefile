@@ -2,9 +2,13 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help deps build-deps run cluster build check fix test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench fuzz doc image image-base docker-test clean
+.PHONY: help deps build-deps console run cluster build check fix test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench fuzz doc image image-base docker-test clean
 
 scripts := crates/xtask/scripts
+console := crates/console
+console_packages := $(console)/node_modules/.package-lock.json
+# Directories are listed so that deleting a source file also triggers a build.
+console_sources := $(filter-out %.rs %.toml,$(wildcard $(console)/*.*)) $(shell find $(console)/src ! -name '*.rs')
 target := $(abspath $(or $(CARGO_TARGET_DIR),target))
 
 help: ## list the targets
@@ -16,21 +20,32 @@ deps: ## install missing build and test tools, and compile RocksDB once per mach
 build-deps:
 	@$(scripts)/deps.sh build
 
-run: build-deps ## start one node with data in ./data: make run ARGS='--set listeners.amqp=127.0.0.1:5673'
+console: $(console)/dist/index.html ## build the web console in crates/console/dist, if its sources changed
+
+$(console_packages): $(console)/package-lock.json | build-deps
+	cd $(console) && npm ci --include=dev --no-audit --no-fund
+	@touch $@
+
+$(console)/dist/index.html: $(console_packages) $(console_sources)
+	cd $(console) && npm run build
+	@touch $@
+
+run: build-deps console ## start one node with data in ./data: make run ARGS='--set listeners.amqp=127.0.0.1:5673'
 	cargo build --release --locked --bin leveret
 	exec $(target)/release/leveret --set data_dir=data $(ARGS)
 
-cluster: build-deps ## start three nodes in the foreground with data in ./data/{a,b,c}
+cluster: build-deps console ## start three nodes in the foreground with data in ./data/{a,b,c}
 	cargo build --release --locked --bin leveret
 	exec $(scripts)/cluster.sh $(target)/release/leveret $(ARGS)
 
-build: build-deps ## build leveret, leveretctl and leveret-perf in target/release
+build: build-deps console ## build leveret, leveretctl and leveret-perf in target/release
 	cargo build --release --locked --bin leveret --bin leveretctl --bin leveret-perf
 	@ls -lh $(target)/release/leveret{,ctl,-perf}
 
-check: build-deps ## check formatting, lints and API documentation
+check: build-deps $(console_packages) ## check formatting, lints and API documentation
 	cargo fmt --all --check
 	$(scripts)/mutations.sh --check
+	cd $(console) && npm run check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --locked --quiet
 
@@ -39,7 +54,7 @@ fix: deps ## apply lint fixes, format the code and regenerate config/leveret.tom
 	cargo fmt --all
 	UPDATE=1 cargo test -p broker --lib config::tests
 
-test: deps ## run all tests, or those of one crate: make test CRATE=journal
+test: deps console ## run all tests, or those of one crate: make test CRATE=journal
 ifdef CRATE
 	cargo nextest run --locked -p $(CRATE) $(ARGS)
 else
@@ -91,4 +106,4 @@ docker-test: ## test failover and restart of three containers (SKIP_BUILD=1 uses
 
 clean: ## remove build output and ./data; the cached RocksDB library is kept
 	cargo clean
-	rm -rf data
+	rm -rf data $(console)/dist $(console)/node_modules

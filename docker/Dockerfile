@@ -5,17 +5,16 @@ ARG BUILD_IMAGE=rust:1.95-bookworm
 ARG BASE_IMAGE=debian:bookworm-slim
 
 FROM ${BUILD_IMAGE} AS build
-RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates g++ libclang-dev make \
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates g++ libclang-dev make nodejs npm \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
-COPY Cargo.toml Cargo.lock ./
+COPY Cargo.toml Cargo.lock Makefile ./
 COPY .cargo .cargo
 COPY crates crates
 COPY tests tests
 COPY clippy.toml clippy-pure.toml ./
 ENV CARGO_TARGET_DIR=/target
-RUN crates/xtask/scripts/deps.sh build \
-    && cargo build --release --locked --bin leveret --bin leveretctl --bin leveret-perf
+RUN make build
 
 FROM ${BASE_IMAGE}
 RUN apt-get update && apt-get install -y --no-install-recommends libstdc++6 \

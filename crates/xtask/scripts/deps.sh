@@ -4,6 +4,7 @@
 #   a C++ compiler   RocksDB
 #   libclang         RocksDB bindings (bindgen)
 #   make             jemalloc
+#   Node.js 18, npm  the web console
 #   python3 + venv   the end-to-end tests with pika
 #   openssl          certificates for the TLS tests
 #   cargo-nextest    the test runner
@@ -22,11 +23,14 @@ has_libclang() {
     compgen -G '/usr/lib/llvm-*/lib/libclang[-.][0-9s]*' >/dev/null || [ -n "${LIBCLANG_PATH:-}" ]
 }
 has_venv() { python3 -c 'import ensurepip, venv' 2>/dev/null; }
+has_node() { node -e 'process.exit(parseInt(process.versions.node) < 18 ? 1 : 0)' 2>/dev/null; }
 
 packages=()
 command -v "${CXX:-c++}" >/dev/null || packages+=(g++)
 has_libclang || packages+=(libclang-dev)
 command -v make >/dev/null || packages+=(make)
+has_node || packages+=(nodejs)
+command -v npm >/dev/null || packages+=(npm)
 if [ -n "$for_tests" ]; then
   has_venv || packages+=(python3 python3-venv)
   command -v openssl >/dev/null || packages+=(openssl)
@@ -41,6 +45,10 @@ if [ ${#packages[@]} -gt 0 ]; then
   echo "installing ${packages[*]}" >&2
   "${root[@]}" apt-get update -qq
   DEBIAN_FRONTEND=noninteractive "${root[@]}" apt-get install -y -qq --no-install-recommends "${packages[@]}" >&2
+fi
+if ! has_node; then
+  echo "$(command -v node) is too old: install Node.js 18 or later (https://nodejs.org), then try again" >&2
+  exit 1
 fi
 
 if [ -n "$for_tests" ]; then

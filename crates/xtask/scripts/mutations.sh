@@ -45,7 +45,7 @@ export CARGO_TARGET_DIR SIM_FAIL_FAST=true
 copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
 # The copies get new timestamps, so Cargo never reuses a mutated build from an earlier run.
-cp -r .cargo .config Cargo.toml Cargo.lock config crates docs tests "$copy"
+tar -c --exclude=node_modules .cargo .config Cargo.toml Cargo.lock config crates docs tests | tar -x --touch -C "$copy"
 cd "$copy"
 
 # The `full` profile has a timeout that is long enough for hundreds of simulation seeds.
