@@ -42,8 +42,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 ///
 /// The response sets a cookie, which authenticates same-origin requests that have the header
 /// `X-Requested-With`.
-#[utoipa::path(post, path = "/login",
-    request_body(content = Object, content_type = "application/x-www-form-urlencoded"))]
+#[utoipa::path(post, path = "/login")]
 async fn login<N: AdminApi>(
     State(api): State<Api<N>>,
     parts: Parts,

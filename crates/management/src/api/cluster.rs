@@ -70,7 +70,7 @@ async fn revive<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 ///
 /// `"force": true` accepts the loss of data stored only on that node. `"keep_members": true` leaves
 /// the members dangling, for the reconciler or an operator to remove later.
-#[utoipa::path(delete, path = "/nodes/{node}", request_body = Option<Object>,
+#[utoipa::path(delete, path = "/nodes/{node}",
     responses((status = 200), (status = 412), (status = 503)))]
 async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();

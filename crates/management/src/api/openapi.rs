@@ -1,22 +1,15 @@
 //! `/openapi.json`: the description of the API.
 //!
-//! A handler's `#[utoipa::path]` states only what is specific to it. Path parameters, security,
-//! error responses and the default status 200 are added here.
+//! A handler's `#[utoipa::path]` states only what is specific to it. Security is added here;
+//! path parameters, error responses and the default status 200 are added in [`supplement`].
 
 use std::sync::Arc;
 
 use admin_api::AdminApi;
 use axum::Extension;
-use axum::http::StatusCode;
-use serde_json::json;
-use utoipa::PartialSchema as _;
-use utoipa::openapi::path::{Operation, Parameter};
-use utoipa::openapi::request_body::RequestBody;
+use serde_json::{Value, json};
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
-use utoipa::openapi::{
-    Components, Content, Info, Object, OpenApi, PathItem, Ref, RefOr, Required, Response,
-    SecurityRequirement, Server,
-};
+use utoipa::openapi::{Components, Info, OpenApi, PathItem, SecurityRequirement, Server};
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -25,7 +18,7 @@ use crate::http::error::ApiError;
 use crate::http::response::ApiResponse;
 use crate::version;
 
-const JSON: &str = "application/json";
+mod supplement;
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![Route::new(Access::Management, routes!(get))]
@@ -34,7 +27,11 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Returns this description of the API.
 #[utoipa::path(get, path = "/openapi.json")]
 async fn get(Extension(description): Extension<Description>) -> ApiResponse {
-    ApiResponse::Json(serde_json::from_str(&description.0).expect("the description is valid JSON"))
+    // Completed on demand, because few nodes are ever asked for it.
+    let mut document: Value =
+        serde_json::from_str(&description.0).expect("the description is valid JSON");
+    supplement::complete(&mut document);
+    ApiResponse::Json(document)
 }
 
 /// The API description as JSON text. As an [`OpenApi`] value it would occupy several megabytes.
@@ -58,10 +55,12 @@ pub(super) fn new_description(path_prefix: &str) -> OpenApi {
         .build()
 }
 
-/// Completes the operations of a handler and adds them at `path`.
+/// Completes the operations of a handler and adds them at `path`, which may be an alias of
+/// `primary_path`.
 pub(super) fn add(
     description: &mut OpenApi,
     path: &str,
+    primary_path: &str,
     mut item: PathItem,
     tag: &str,
     access: Access,
@@ -74,41 +73,10 @@ pub(super) fn add(
         operation.operation_id = Some(format!("{method}{id}"));
         operation.tags = Some(vec![tag.to_owned()]);
         operation.security = access.tag().map(|tag| vec![SecurityRequirement::new("basic", [tag])]);
-        for name in path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}')) {
-            let parameter = Parameter::builder().name(name).required(Required::True);
-            let parameter = parameter.schema(Some(String::schema())).build();
-            operation.parameters.get_or_insert_default().push(parameter.into());
+        if path != primary_path {
+            let extensions = operation.extensions.get_or_insert_default();
+            extensions.insert(supplement::ALIAS_OF.to_owned(), json!(primary_path));
         }
-        if matches!(method, "put" | "post") {
-            let body = RequestBody::builder().content(JSON, Content::new(Some(Object::new())));
-            operation.request_body.get_or_insert(body.build().into());
-        }
-        complete_responses(operation, path);
     }
     description.paths.paths.entry(path.to_owned()).or_default().merge_operations(item);
-}
-
-fn complete_responses(operation: &mut Operation, path: &str) {
-    let responses = &mut operation.responses.responses;
-    let implied = [
-        ("200", responses.is_empty()),
-        ("400", operation.request_body.is_some()),
-        ("401", operation.security.is_some()),
-        ("404", path.contains('{')),
-        ("default", true),
-    ];
-    for (status, _) in implied.into_iter().filter(|(_, applies)| *applies) {
-        responses.insert(status.to_owned(), Response::default().into());
-    }
-    for (status, response) in responses {
-        let RefOr::T(response) = response else { continue };
-        let reason = status.parse().ok().and_then(|code: StatusCode| code.canonical_reason());
-        reason.unwrap_or("Error").clone_into(&mut response.description);
-        let content = match status.as_str() {
-            "201" | "202" | "204" => continue,
-            "200" | "503" => Content::default(),
-            _ => Content::new(Some(Ref::from_schema_name("ApiError"))),
-        };
-        response.content.entry(JSON.to_owned()).or_insert(content.into());
-    }
 }

@@ -49,7 +49,7 @@ async fn add<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Removes the member on `node` from a quorum queue, optionally with `force`.
 #[utoipa::path(delete, path = "/queues/quorum/{vhost}/{name}/replicas/delete",
-    request_body = Option<Object>, responses((status = 202)))]
+    responses((status = 202)))]
 async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = quorum::find(&cx, vhost, name)?;
@@ -161,7 +161,7 @@ async fn grow_to_count<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Removes a node's member from every queue. The node may be down.
 #[utoipa::path(delete, path = "/queues/quorum/replicas/on/{node}/shrink",
-    request_body = Option<Object>, responses((status = 202)))]
+    responses((status = 202)))]
 async fn shrink<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let nodes = resolve_incarnations(&cx, name)?;

@@ -118,10 +118,17 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         for Route { handler, aliases, options, is_documented } in routes {
             let (schemas, mut paths, handler) = handler;
             description.components.get_or_insert_default().schemas.extend(schemas);
-            let (path, item) = paths.paths.pop_first().expect("a handler has a path");
-            for path in aliases.into_iter().chain([path]) {
+            let (primary, item) = paths.paths.pop_first().expect("a handler has a path");
+            for path in aliases.into_iter().chain([primary.clone()]) {
                 if is_documented {
-                    openapi::add(&mut description, &path, item.clone(), tag, options.access);
+                    openapi::add(
+                        &mut description,
+                        &path,
+                        &primary,
+                        item.clone(),
+                        tag,
+                        options.access,
+                    );
                 }
                 let guard = from_fn_with_state((api.clone(), path.clone(), options), guard::<N>);
                 let (methods, operations) = resources.entry(path).or_default();

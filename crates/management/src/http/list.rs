@@ -21,9 +21,12 @@ use super::uri::Query;
 #[into_params(parameter_in = Query)]
 pub struct ListParams {
     /// Page number, from 1. The response is then an object with the page in `items`.
+    #[param(minimum = 1)]
     pub page: Option<u64>,
+    /// Items per page.
+    #[param(minimum = 1, maximum = 500, default = 100)]
     pub page_size: Option<u64>,
-    /// Filters by name; a regular expression with `use_regex`.
+    /// With `page`, filters by a part of the name, or by a regular expression with `use_regex`.
     pub name: Option<String>,
     pub use_regex: Option<bool>,
     /// The field to sort by. Dots select nested fields.

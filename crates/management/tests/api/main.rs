@@ -8,6 +8,7 @@ mod browse;
 mod browsers;
 mod cluster;
 mod definitions;
+mod description;
 mod fake;
 mod input_limits;
 mod lists;

@@ -118,12 +118,13 @@ async fn operations_match_their_description() {
         let parameters = operation["parameters"].as_array().into_iter().flatten();
         let in_path = parameters.filter(|parameter| parameter["in"] == "path").count();
         assert_eq!(in_path, path.matches('{').count(), "{operation}");
+        let success = operation["responses"].get("200");
+        let has_schema = success.is_none_or(|response| response["content"].is_object());
+        assert!(has_schema, "describe the response body of {method} {path}");
 
         // An earlier operation may have deleted the virtual host.
         api.put("vhosts/%2F", json!({})).await;
         let response = api.send(&method, &example_path(&path), &[], String::new()).await;
-        let is_described = operation["responses"][response.status.to_string()].is_object();
-        assert!(is_described || response.status == 400, "{method} {path}: {response:?}");
         assert_ne!(response.status, 401, "{method} {path}");
     }
 }

@@ -16,6 +16,7 @@ use management::session::SessionKey;
 use serde_json::{Value, json};
 use tower::ServiceExt as _;
 
+use crate::description::check_response;
 use crate::fake::FakeNode;
 
 /// Sends requests to the management router of a fake node.
@@ -168,7 +169,11 @@ impl TestApi {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        dispatch(self.router.clone(), request.body(body).unwrap()).await
+        let response = dispatch(self.router.clone(), request.body(body).unwrap()).await;
+        if let Err(error) = check_response(method, path, &response).await {
+            panic!("the response to {method} {path} violates the API description: {error}");
+        }
+        response
     }
 
     /// Sends a GET request to the metrics router.
@@ -176,6 +181,13 @@ impl TestApi {
         let request = Request::builder().uri(path).body(Body::empty()).unwrap();
         dispatch(metrics_router(Arc::clone(&self.node)), request).await
     }
+}
+
+/// Fetches the API description from a separate node, so that the node under test is not affected.
+pub(crate) async fn fetch_description() -> Value {
+    let authorization = format!("Basic {}", STANDARD.encode("guest:guest"));
+    let request = Request::get("/api/openapi.json").header("authorization", authorization);
+    dispatch(test_api().router, request.body(Body::empty()).unwrap()).await.json
 }
 
 async fn dispatch(router: Router, request: Request<Body>) -> TestResponse {
