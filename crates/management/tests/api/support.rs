@@ -169,11 +169,7 @@ impl TestApi {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        let response = dispatch(self.router.clone(), request.body(body).unwrap()).await;
-        if let Err(error) = check_response(method, path, &response).await {
-            panic!("the response to {method} {path} violates the API description: {error}");
-        }
-        response
+        dispatch(self.router.clone(), request.body(body).unwrap()).await
     }
 
     /// Sends a GET request to the metrics router.
@@ -187,10 +183,21 @@ impl TestApi {
 pub(crate) async fn fetch_description() -> Value {
     let authorization = format!("Basic {}", STANDARD.encode("guest:guest"));
     let request = Request::get("/api/openapi.json").header("authorization", authorization);
-    dispatch(test_api().router, request.body(Body::empty()).unwrap()).await.json
+    dispatch_unchecked(test_api().router, request.body(Body::empty()).unwrap()).await.json
 }
 
+/// Sends a request and validates the response against the API description.
 async fn dispatch(router: Router, request: Request<Body>) -> TestResponse {
+    let (method, uri) = (request.method().to_string(), request.uri().to_string());
+    let response = dispatch_unchecked(router, request).await;
+    if let Some(target) = uri.strip_prefix("/api/") {
+        let result = check_response(&method, target, &response).await;
+        assert_eq!(result, Ok(()), "{method} {uri} violates the API description");
+    }
+    response
+}
+
+async fn dispatch_unchecked(router: Router, request: Request<Body>) -> TestResponse {
     let response = router.oneshot(request).await.unwrap();
     let (parts, body) = response.into_parts();
     let bytes = to_bytes(body, usize::MAX).await.unwrap();

@@ -127,7 +127,7 @@ fn set_default(target: &mut Value, default: Value) {
 fn add_request_body(operation: &mut Value, entry: &Entry, schemas: &Value) {
     for name in entry.request.iter().chain(&entry.form) {
         let (body, media_type) = (&mut operation["requestBody"], media_type(schemas, name));
-        set_default(&mut body["content"][media_type]["schema"], reference(name));
+        body["content"][media_type]["schema"] = reference(name);
         // An empty body counts as an empty JSON object.
         body["required"] = json!(media_type != JSON || schemas[name]["required"].is_array());
     }
