@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help deps build-deps console run cluster build check fix test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench fuzz doc image image-base docker-test clean
+.PHONY: help deps build-deps console run cluster build check fix test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench fuzz api-fuzz doc image image-base docker-test clean
 
 scripts := crates/xtask/scripts
 console := crates/console
@@ -91,6 +91,9 @@ bench: build ## compare with another broker: make bench PEER_URI=amqp://… PEER
 
 fuzz: build-deps ## run the fuzzers: make fuzz TARGET=frames SECONDS_EACH=60
 	$(scripts)/fuzz.sh
+
+api-fuzz: $(if $(LEVERET_BIN),,build) ## run Schemathesis against three nodes: make api-fuzz MINUTES=10
+	"$$($(scripts)/python.sh schemathesis==4.32.5)" tests/python/api_fuzz.py $(or $(LEVERET_BIN),$(target)/release/leveret) $(or $(MINUTES),10)
 
 doc: build-deps ## build the API documentation
 	cargo doc --workspace --no-deps --locked

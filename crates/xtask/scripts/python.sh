@@ -1,15 +1,16 @@
 #!/usr/bin/env bash
 # Prints the path of a Python interpreter with pika. Creates a cached virtualenv on first use.
+# Usage: python.sh [PACKAGE==VERSION]. The additional package gets a separate virtualenv.
 set -euo pipefail
 pika=1.4.4
-cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/python/pika-$pika
+cache=${XDG_CACHE_HOME:-$HOME/.cache}/leveret/python/pika-$pika${1:+-${1/==/-}}
 if [ ! -x "$cache/ready" ]; then
   mkdir -p "$cache"
   exec 9>"$cache/lock"
   flock 9 # test processes may run this script concurrently
   if [ ! -x "$cache/ready" ]; then
     python3 -m venv "$cache/venv" >&2
-    "$cache/venv/bin/pip" install --quiet --disable-pip-version-check "pika==$pika" >&2
+    "$cache/venv/bin/pip" install --quiet --disable-pip-version-check "pika==$pika" "$@" >&2
     ln -sf venv/bin/python "$cache/ready"
   fi
 fi
