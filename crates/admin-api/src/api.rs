@@ -12,6 +12,7 @@ use std::sync::Arc;
 use metadata::access::LoginRefusal;
 use metadata::command::Command;
 use metadata::declarations::Declarations;
+use metadata::objects::queue::Queue;
 use metadata::objects::user::User;
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -320,6 +321,10 @@ pub trait AdminApi: Send + Sync + 'static {
     /// # Errors
     /// Fails if a majority of the cluster is not reachable.
     fn sync_metadata(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
+
+    /// The number of members that a quorum queue should have according to its policies, its
+    /// arguments and this node's configuration, even if reconciliation is disabled.
+    fn target_size(&self, state: &State, queue: &Queue) -> u64;
 
     /// The status of this node's reconciler.
     fn local_reconciliation_report(&self) -> ReconciliationReport;

@@ -66,11 +66,20 @@ pub struct ReplicaProgress {
     pub voters: Vec<(u64, u64)>,
 }
 
+/// The state of one voter of a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Voter {
+    pub health: MemberHealth,
+    pub is_leader: bool,
+    /// Committed entries that the voter lacked in the latest sample; 0 if it is down.
+    pub lag: u64,
+}
+
 /// The health of all voters. Groups are identified by queue ID, and the metadata group by `None`.
 #[derive(Debug, Default)]
 pub struct ClusterHealth {
     nodes: BTreeMap<NodeId, MemberHealth>,
-    groups: BTreeMap<Option<QueueId>, BTreeMap<NodeId, MemberHealth>>,
+    groups: BTreeMap<Option<QueueId>, BTreeMap<NodeId, Voter>>,
     /// The commit index of each group in its first sample.
     targets: BTreeMap<Option<QueueId>, u64>,
 }
@@ -89,28 +98,33 @@ impl ClusterHealth {
         }
         for (group, replicas) in groups {
             let newest = replicas
-                .values()
-                .max_by_key(|replica| (replica.is_leader, replica.term, replica.last));
-            let Some(newest) = newest else { continue };
+                .iter()
+                .max_by_key(|(_, replica)| (replica.is_leader, replica.term, replica.last));
+            let Some((&newest_node, newest)) = newest else { continue };
             let running = newest.voters.iter().filter_map(|(node, _)| replicas.get(&NodeId(*node)));
             let committed = running.map(|replica| replica.committed).max().unwrap_or(0);
             let target = *self.targets.entry(group).or_insert(committed);
             for &(node, matched) in &newest.voters {
                 let node = NodeId(node);
-                let health = match replicas.get(&node) {
+                // An idle follower learns the commit index late. Its log may have diverged or
+                // shrunk, so the leader and the follower must agree.
+                let position = replicas.get(&node).map(|replica| {
+                    let agreed =
+                        if newest.is_leader { replica.last.min(matched) } else { replica.last };
+                    replica.committed.max(agreed)
+                });
+                let health = match position {
                     None => MemberHealth::Down,
                     Some(_) if !self.is_node_ready(node) => self.nodes[&node],
-                    Some(replica) if replica.committed >= target => MemberHealth::Ready,
-                    // An idle follower learns the commit index late. Its log may have diverged or
-                    // shrunk, so the leader and the follower must agree.
-                    Some(replica)
-                        if replica.last >= target && (matched >= target || !newest.is_leader) =>
-                    {
-                        MemberHealth::Ready
-                    }
+                    Some(position) if position >= target => MemberHealth::Ready,
                     Some(_) => MemberHealth::Lagging,
                 };
-                self.groups.entry(group).or_default().insert(node, health);
+                let voter = Voter {
+                    health,
+                    is_leader: newest.is_leader && node == newest_node,
+                    lag: position.map_or(0, |position| committed.saturating_sub(position)),
+                };
+                self.groups.entry(group).or_default().insert(node, voter);
             }
         }
     }
@@ -120,38 +134,52 @@ impl ClusterHealth {
         self.groups
             .values()
             .flat_map(BTreeMap::values)
-            .any(|health| *health == MemberHealth::Lagging)
+            .any(|voter| voter.health == MemberHealth::Lagging)
+    }
+
+    /// The health of the disk of `node`, or `Down` if the node did not respond.
+    pub fn node(&self, node: NodeId) -> MemberHealth {
+        self.nodes.get(&node).copied().unwrap_or(MemberHealth::Down)
+    }
+
+    /// The voters of `group`; none if no node that responded runs a replica.
+    pub fn voters(&self, group: Option<QueueId>) -> impl Iterator<Item = (NodeId, Voter)> {
+        self.groups.get(&group).into_iter().flatten().map(|(node, voter)| (*node, *voter))
+    }
+
+    /// The voter of `queue` on `node`.
+    pub fn voter(&self, queue: QueueId, node: NodeId) -> Option<Voter> {
+        self.groups.get(&Some(queue))?.get(&node).copied()
     }
 
     /// Whether `node` responded and its disk accepts writes.
     pub fn is_node_ready(&self, node: NodeId) -> bool {
-        self.nodes.get(&node) == Some(&MemberHealth::Ready)
+        self.node(node) == MemberHealth::Ready
     }
 
     /// The [impairment](MemberHealth::impairment) of the voter of `queue` on `node`.
     pub fn impairment(&self, queue: QueueId, node: NodeId) -> Option<&'static str> {
-        self.groups.get(&Some(queue))?.get(&node)?.impairment()
+        self.voter(queue, node)?.health.impairment()
     }
 
     /// Whether `node` is a voter of `queue` that did not respond or whose replica has stopped.
     pub fn is_down(&self, queue: QueueId, node: NodeId) -> bool {
-        let voters = self.groups.get(&Some(queue));
-        voters.and_then(|voters| voters.get(&node)) == Some(&MemberHealth::Down)
+        self.voter(queue, node).is_some_and(|voter| voter.health == MemberHealth::Down)
     }
 
     /// Whether `node` runs a voter of `group` and the other ready voters are not a majority.
     pub fn is_critical(&self, group: Option<QueueId>, node: NodeId) -> bool {
         let Some(voters) = self.groups.get(&group) else { return false };
         let others =
-            voters.iter().filter(|(id, health)| **id != node && **health == MemberHealth::Ready);
-        voters.get(&node).is_some_and(|health| *health != MemberHealth::Down)
+            voters.iter().filter(|(id, voter)| **id != node && voter.health == MemberHealth::Ready);
+        voters.get(&node).is_some_and(|voter| voter.health != MemberHealth::Down)
             && others.count() <= voters.len() / 2
     }
 
     /// Each node that has an impaired voter, with the impairment.
     pub fn impaired_nodes(&self) -> BTreeMap<NodeId, &'static str> {
         let voters = self.groups.values().flatten();
-        voters.filter_map(|(node, health)| Some((*node, health.impairment()?))).collect()
+        voters.filter_map(|(node, voter)| Some((*node, voter.health.impairment()?))).collect()
     }
 }
 
@@ -180,6 +208,16 @@ mod tests {
     fn voter_with_short_or_diverged_log_is_not_counted() {
         for (last, matched) in [(10, 10), (10, 100), (200, 10)] {
             assert_eq!(critical_nodes(&sample(100, last, matched)), [1, 2]);
+        }
+    }
+
+    #[test]
+    fn lag_counts_committed_entries_that_a_voter_lacks() {
+        for (last, matched, lag) in [(10, 10, 90), (200, 10, 90), (200, 200, 0)] {
+            let mut health = ClusterHealth::default();
+            health.update(&sample(100, last, matched));
+            let voters = health.voters(None).map(|(_, voter)| (voter.is_leader, voter.lag));
+            assert_eq!(voters.collect::<Vec<_>>(), [(true, 0), (false, 0), (false, lag)]);
         }
     }
 

@@ -47,6 +47,7 @@ use metadata::access::LoginRefusal;
 use metadata::command::Command;
 use metadata::coordination::CoordinationCommand;
 use metadata::declarations::Declarations;
+use metadata::objects::queue::Queue;
 use metadata::objects::user::User;
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -517,6 +518,10 @@ impl admin_api::AdminApi for AdminBackend {
 
     async fn sync_metadata(&self) -> Result<(), Refusal> {
         sync_metadata(&self.node).await
+    }
+
+    fn target_size(&self, state: &State, queue: &Queue) -> u64 {
+        self.node.reconciler.settings().desired(state, queue).target.effective()
     }
 
     fn local_reconciliation_report(&self) -> ReconciliationReport {

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use metadata::objects::queue::Queue;
+use metadata::placement;
+use metadata::state::State;
 use model::time::Millis;
 use reconciler_planner::desired::{DesiredState, SafetyLimits, TargetSize};
 use reconciler_planner::scheduler::SchedulerConfig;
@@ -29,13 +32,19 @@ pub struct ReconciliationConfig {
 }
 
 impl ReconciliationConfig {
-    /// Returns the desired state of a queue. `target` holds the sizes from its policies and
-    /// arguments.
-    pub fn desired(&self, target: TargetSize) -> DesiredState {
+    /// Returns the desired state of a queue.
+    pub fn desired(&self, state: &State, queue: &Queue) -> DesiredState {
+        let sizes = state.target_size(queue);
         DesiredState {
             enabled: self.enabled,
             auto_remove: self.auto_remove,
-            target: TargetSize { configured: self.target_group_size, ..target },
+            target: TargetSize {
+                configured: self.target_group_size,
+                policy: sizes.policy,
+                operator_policy: sizes.operator_policy,
+                argument: sizes.argument,
+                declared: placement::declared_size(&queue.arguments, self.initial_group_size),
+            },
             limits: Some(SafetyLimits {
                 max_lag: self.max_lag,
                 max_transfer_bytes: self.max_log_size,

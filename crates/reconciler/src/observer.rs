@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use metadata::objects::member::MemberStage;
 use metadata::objects::node::NodeRole;
-use metadata::placement;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::time::{Millis, Timestamp};
 use raft::api::Role;
 use raft::status::MemberStatus;
-use reconciler_planner::desired::{DesiredState, TargetSize};
+use reconciler_planner::desired::DesiredState;
 use reconciler_planner::observed::{Leadership, Member, Node, ObservedState, ReplicaData};
 
 use crate::config::ReconciliationConfig;
@@ -102,14 +101,7 @@ impl Observer {
         let state = backend.state();
         let queue = state.queue_by_id(id)?;
         let status = backend.status(id)?;
-        let sizes = state.target_size(queue);
-        let desired = cx.settings.desired(TargetSize {
-            configured: 0,
-            policy: sizes.policy,
-            operator_policy: sizes.operator_policy,
-            argument: sizes.argument,
-            declared: placement::declared_size(&queue.arguments, cx.settings.initial_group_size),
-        });
+        let desired = cx.settings.desired(&state, queue);
         self.refresh_load(cx.now, &state);
         let nodes = self.nodes(&state, |node| backend.is_up(node));
         let members = status.members.iter().map(|member| Self::member(&state, id, member));

@@ -1,5 +1,6 @@
 //! Node status and resource usage.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,9 @@ pub struct NodeStats {
     pub sockets_used: u64,
     /// `None` means unlimited.
     pub connection_limit: Option<u64>,
+    /// The number of AMQP connections that `fd_total` allows; 0 if unknown.
+    #[serde(default)]
+    pub amqp_socket_limit: u64,
     pub data_dir: PathBuf,
     /// The configuration files that were read.
     pub config_files: Vec<PathBuf>,
@@ -46,6 +50,10 @@ pub struct NodeStats {
     pub log_files: Vec<String>,
     /// Open listeners.
     pub listeners: Vec<Listener>,
+    /// The certificates of the TLS listeners. Only set in a node's report, because health probes
+    /// should not parse them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub certificates: Vec<ListenerCertificates>,
     /// Offered SASL mechanisms.
     pub auth_mechanisms: Vec<String>,
     /// Registered exchange types.
@@ -54,6 +62,9 @@ pub struct NodeStats {
     pub default_queue_type: String,
     /// Describes a loss of journal data that no operator has acknowledged yet.
     pub journal_loss: Option<String>,
+    /// The IDs of the quorum queues whose local member needs repair.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub damaged_queues: BTreeSet<u64>,
     /// The node has no peer, and a node that it dialled belongs to another cluster.
     pub cluster_mismatch: bool,
     /// AMQP logins.
@@ -89,7 +100,7 @@ pub struct Listener {
 }
 
 /// The certificates that a TLS listener uses.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ListenerCertificates {
     pub listener: Listener,
     /// The server certificate and its intermediates.
@@ -99,7 +110,7 @@ pub struct ListenerCertificates {
 }
 
 /// The certificates loaded from one PEM file.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CertificateFile {
     /// `None` if no file is configured.
     pub path: Option<PathBuf>,

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use admin_api::admin_request::StatsQuery;
 use admin_api::cluster_stats::NodeNames;
+use admin_api::view::node::NodeStats;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use admin_api::view::report::{
     ClientReport, ConsumerReport, NodeReport, QueueReport, ReplicaReport,
@@ -62,7 +63,10 @@ pub(super) async fn node_report(node: &Node, query: StatsQuery) -> NodeReport {
         messages: totals.messages(),
         vhosts: if query.clients { node.totals.traffic.by_vhost() } else { BTreeMap::new() },
         churn: totals.churn,
-        node: query.nodes.then(|| views::node_stats(node)),
+        node: query.nodes.then(|| NodeStats {
+            certificates: views::certificates(node),
+            ..views::node_stats(node)
+        }),
     }
 }
 

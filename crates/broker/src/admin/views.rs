@@ -246,21 +246,17 @@ pub(super) fn counters(node: &Node) -> GlobalCounters {
     }
 }
 
-/// Names a quorum queue whose local member needs repair.
-fn describe_damaged_member(node: &Node) -> Option<String> {
+/// Returns the IDs of the quorum queues whose local member needs repair.
+fn damaged_queues(node: &Node) -> BTreeSet<u64> {
     let streams = node.cluster.host.damaged_streams().to_set();
     if streams.is_empty() {
-        return None;
+        return BTreeSet::new();
     }
     let (state, local_id) = (node.router.state(), node.cluster.local.node);
-    let queue = state.all_queues().find(|queue| {
+    let queues = state.all_queues().filter(|queue| {
         queue.member(local_id).is_some_and(|member| streams.contains(&member.stream))
-    })?;
-    Some(format!(
-        "this node's member of queue '{}' in vhost '{}' is damaged; the node's log names the next \
-         step",
-        queue.name, queue.vhost
-    ))
+    });
+    queues.map(|queue| queue.id.0).collect()
 }
 
 pub(super) fn node_stats(node: &Node) -> NodeStats {
@@ -289,10 +285,12 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         fd_total: node.resource_limits.open_files,
         sockets_used: connections,
         connection_limit: node.config.limits.connections,
+        amqp_socket_limit: node.sockets.limit(sockets::Protocol::Amqp) as u64,
         data_dir: config.data_dir.clone(),
         config_files: node.config_file.iter().cloned().collect(),
         log_files: vec!["<stderr>".to_owned()],
         listeners: node.listeners.lock().iter().map(|bound| listener_info(node, bound)).collect(),
+        certificates: Vec::new(),
         auth_mechanisms: mechanisms.map(|mechanism| mechanism.name().to_owned()).collect(),
         exchange_types: [
             "direct",
@@ -307,8 +305,8 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         .map(str::to_owned)
         .to_vec(),
         default_queue_type: "classic".to_owned(),
-        journal_loss: journal_pair::loss_log::unacknowledged(&config.data_dir)
-            .or_else(|| describe_damaged_member(node)),
+        journal_loss: journal_pair::loss_log::unacknowledged(&config.data_dir),
+        damaged_queues: damaged_queues(node),
         cluster_mismatch: node.cluster.is_foreign(),
         auth,
         http_auth,
