@@ -34,6 +34,7 @@ mod overview;
 mod parameters;
 mod permissions;
 mod policies;
+mod problems;
 mod queues;
 mod quorum;
 mod reconciliation;

@@ -2,6 +2,7 @@
 //! activate. Performs no I/O. A member here is a node assigned to the journal.
 
 use admin_api::cluster_stats::NodeNames;
+use admin_api::member_health::ClusterHealth;
 use admin_api::view::copy::{JournalCopy, NodeCopies, StateFileStatus, register_view};
 use journal_activation::class::{BlockReason, CopyClass, classify};
 use journal_activation::copy_state::LocalState;
@@ -45,6 +46,18 @@ pub enum JournalHealth {
     Starting,
     /// Inactive, and no reachable copy is eligible for activation.
     Down,
+}
+
+impl JournalHealth {
+    /// The name used in the HTTP API.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Degraded => "degraded",
+            Self::Starting => "starting",
+            Self::Down => "down",
+        }
+    }
 }
 
 impl<'s> JournalInfo<'s> {
@@ -109,6 +122,14 @@ impl<'s> JournalInfo<'s> {
             (None, _) => member.copy.is_some(),
             (Some(_), class) => class.is_some_and(CopyClass::may_serve),
         }
+    }
+
+    /// Whether `node` has a copy eligible for activation, and no other node has both such a copy
+    /// and a working disk.
+    pub fn depends_on(&self, node: NodeId, health: &ClusterHealth) -> bool {
+        let eligible = || self.members.iter().filter(|member| self.can_activate(member));
+        eligible().any(|member| member.node == node)
+            && !eligible().any(|member| member.node != node && health.is_node_ready(member.node))
     }
 
     /// Explains why `member` is not serving the journal. Returns `None` if it is.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!   server ─┬─ api ──── http        requests, responses, listings
+//!           │    ├───── problems    what needs attention
 //!           │    ├───── sampler     rates
 //!           │    └───── session     login cookies
 //!           ├─ scrape ─ metrics     Prometheus
@@ -23,3 +24,4 @@ pub mod session;
 pub mod version;
 
 mod clock;
+mod problems;

@@ -1,6 +1,6 @@
 //! `/activation`: reads and overrides the coordinated and local activation sequences of journals.
 //!
-//! Reads are linearizable, so they need a majority of the cluster.
+//! Reads are linearizable by default, so they need a majority of the cluster.
 
 use admin_api::AdminApi;
 use admin_api::view::copy::{CopyAmendment, register_view};
@@ -37,9 +37,14 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 }
 
 /// Lists the activation state of all journals.
-#[utoipa::path(get, path = "/activation", params(list::ListParams))]
+///
+/// With `stale=true`, uses this node's metadata, which needs no majority and commits no entry.
+#[utoipa::path(get, path = "/activation",
+    params(list::ListParams, ("stale" = Option<bool>, Query)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    cx.node.sync_metadata().await?;
+    if !cx.query.is_true("stale") {
+        cx.node.sync_metadata().await?;
+    }
     let (state, names) = (cx.node.state(), cx.node.node_names());
     let reports = cx.node.all_journal_copies().await;
     let infos = state.journals().map(|journal| JournalInfo::new(&state, &names, &reports, journal));
@@ -47,10 +52,14 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Returns the activation state of a journal.
-#[utoipa::path(get, path = "/activation/{journal}")]
+///
+/// With `stale=true`, uses this node's metadata, which needs no majority and commits no entry.
+#[utoipa::path(get, path = "/activation/{journal}", params(("stale" = Option<bool>, Query)))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    cx.node.sync_metadata().await?;
+    if !cx.query.is_true("stale") {
+        cx.node.sync_metadata().await?;
+    }
     let state = cx.node.state();
     let info = fetch_info(&cx, &state, name).await?;
     Ok(list::respond_one(to_json(&cx, &state, &info), &cx.query))
@@ -81,6 +90,7 @@ fn to_json<N: AdminApi>(cx: &RequestContext<N>, state: &State, info: &JournalInf
             "may_start": info.can_activate(member),
             "state": copy.map(|copy| &copy.state),
             "waits_for": info.wait_reason(member),
+            "details": copy,
         })
     });
     json!({
@@ -93,6 +103,7 @@ fn to_json<N: AdminApi>(cx: &RequestContext<N>, state: &State, info: &JournalInf
         "adopted": adopted,
         "lock": lock,
         "copies": copies.collect::<Vec<_>>(),
+        "health": info.health().as_str(),
         "summary": info.summary(),
     })
 }

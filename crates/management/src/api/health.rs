@@ -11,9 +11,9 @@ use admin_api::view::node::{CertificateFile, ListenerCertificates, NodeStats, Re
 use admin_api::view::raft::RaftRole;
 use axum::extract::State;
 use axum::http::StatusCode;
-use metadata::objects::member::MemberStage;
 use metadata::objects::queue::Queue;
 use metadata::pattern::Matcher;
+use model::id::{NodeId, QueueId};
 use serde_json::{Value, json};
 use tokio::runtime::Handle;
 use utoipa_axum::routes;
@@ -26,6 +26,7 @@ use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::journals::{JournalHealth, JournalInfo, JournalMember};
+use crate::problems::rules::{active_alarms, has_ghost_member};
 
 /// How long the runtime that serves clients may take to run a task before probes fail.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -115,7 +116,18 @@ async fn check_vhosts() -> ApiResponse {
 #[utoipa::path(get, path = "/health/checks/journal-integrity",
     responses((status = 200), (status = 503)))]
 async fn check_journal_integrity<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
-    cx.node.stats().journal_loss.map_or_else(|| ok(json!({})), |loss| failed(&loss, json!({})))
+    let stats = cx.node.stats();
+    let damaged_member = stats.damaged_queues.first().map(|queue| {
+        let (vhost, name) = cx.state.queue_label(QueueId(*queue));
+        let queue = if cx.can_view_vhost(&vhost) {
+            format!("queue '{name}' in vhost '{vhost}'")
+        } else {
+            "a quorum queue".to_owned()
+        };
+        format!("this node's member of {queue} is damaged; the node's log names the next step")
+    });
+    let damage = stats.journal_loss.or(damaged_member);
+    damage.map_or_else(|| ok(json!({})), |damage| failed(&damage, json!({})))
 }
 
 /// Checks that every named journal is active.
@@ -226,7 +238,7 @@ async fn check_quorum_critical<N: AdminApi>(cx: RequestContext<N>) -> ApiRespons
             "There are quorum queues that would lose their quorum if the target node is shut down";
         return failed_redacted(&cx, &explain(reason), json!({ "queues": queues }));
     }
-    let journals = critical_journals(&cx, &local_name, &health).await;
+    let journals = critical_journals(&cx, local_id, &health).await;
     if !journals.is_empty() {
         let reason =
             "There are journals that would become unavailable if the target node is shut down";
@@ -288,7 +300,7 @@ async fn check_journals<N: AdminApi>(cx: &RequestContext<N>, require_in_sync: bo
 /// Returns the journal pairs for which only this node has a copy eligible for activation.
 async fn critical_journals<N: AdminApi>(
     cx: &RequestContext<N>,
-    local_name: &str,
+    local_id: Option<NodeId>,
     health: &ClusterHealth,
 ) -> Vec<Value> {
     let paired = || cx.state.journals().filter(|journal| journal.paired && journal.backup.0 != 0);
@@ -299,14 +311,7 @@ async fn critical_journals<N: AdminApi>(
     let reports = cx.node.all_journal_copies().await;
     let critical = paired().filter(|journal| {
         let info = JournalInfo::new(&cx.state, &names, &reports, journal);
-        let has_eligible_copy = |is_local: bool| {
-            info.members.iter().any(|member| {
-                (member.name == local_name) == is_local
-                    && info.can_activate(member)
-                    && (is_local || health.is_node_ready(member.node))
-            })
-        };
-        has_eligible_copy(true) && !has_eligible_copy(false)
+        local_id.is_some_and(|node| info.depends_on(node, health))
     });
     let summary = "no other running node has a copy eligible for activation and a working disk";
     critical.map(|journal| json!({"name": &*journal.name, "summary": summary})).collect()
@@ -335,15 +340,8 @@ async fn check_initial_sync<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     responses((status = 200), (status = 503)))]
 async fn check_ghost_members<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     let lost = cx.node.lost_members().await;
-    let is_node_gone = |node| cx.state.node(node).is_none_or(|node| node.lost);
-    let mut queues = Vec::new();
-    for queue in cx.state.all_queues().filter(|queue| is_quorum(queue)) {
-        let has_dangling_member = queue.nodes().any(is_node_gone);
-        let is_lost = queue.members.iter().any(|member| member.stage == MemberStage::Lost);
-        if has_dangling_member || is_lost || lost.contains(&queue.id) {
-            queues.push(queue_to_json(queue));
-        }
-    }
+    let affected = cx.state.all_queues().filter(|queue| has_ghost_member(&cx.state, queue, &lost));
+    let queues: Vec<Value> = affected.map(|queue| queue_to_json(queue)).collect();
     if queues.is_empty() {
         return ok(json!({}));
     }
@@ -426,14 +424,9 @@ fn failed(reason: &str, mut extra: Value) -> ApiResponse {
 }
 
 fn check_alarms(stats: &NodeStats, others: &[RemoteNodeStatus], reason: &str) -> ApiResponse {
-    let local = (&stats.name, stats.memory_alarm, stats.disk_alarm);
-    let others = others.iter().map(|other| (&other.name, other.memory_alarm, other.disk_alarm));
-    let all = [local].into_iter().chain(others).flat_map(|(node, memory, disk)| {
-        [("memory", memory), ("disk", disk)].map(|(resource, active)| (node, resource, active))
-    });
-    let alarms: Vec<Value> = all
-        .filter(|(.., active)| *active)
-        .map(|(node, resource, _)| json!({"node": node, "resource": resource}))
+    let alarms: Vec<Value> = active_alarms(stats, others)
+        .into_iter()
+        .map(|(node, resource)| json!({"node": node, "resource": resource}))
         .collect();
     if alarms.is_empty() { ok(json!({})) } else { failed(reason, json!({ "alarms": alarms })) }
 }

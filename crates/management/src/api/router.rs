@@ -20,6 +20,7 @@ use utoipa_axum::router::UtoipaMethodRouter;
 use super::access::Access;
 use super::context::{Api, guard};
 use super::openapi;
+use super::problems::AssessmentCache;
 use crate::config::ManagementConfig;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::uri::{encode, split_path};
@@ -102,6 +103,7 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         ("parameters", super::parameters::routes()),
         ("permissions", super::permissions::routes()),
         ("policies", super::policies::routes()),
+        ("problems", super::problems::routes()),
         ("queues", super::queues::routes()),
         ("quorum", super::quorum::routes()),
         ("reconciliation", super::reconciliation::routes()),
@@ -149,6 +151,7 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         router = router.route(&path, methods.fallback(other_method));
     }
     let description = Extension(openapi::Description::serialize(&description));
+    let router = router.layer(Extension(AssessmentCache::default()));
     let router: Router = router.layer(description).with_state(api);
     let paths = ["/api", "/api/", "/api/{*path}"].map(|path| config.path_prefix.clone() + path);
     let outer = paths.iter().fold(Router::new(), |outer, path| outer.route(path, any(serve)));

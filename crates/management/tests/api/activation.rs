@@ -116,6 +116,47 @@ async fn status_classifies_copies_and_shows_open_claim_as_negative() {
 }
 
 #[tokio::test]
+async fn stale_status_needs_no_majority() {
+    let (api, uid) = setup_pair().await;
+    force_register(&api, &uid, 6, 7);
+    api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, "seeking", 5)]);
+    api.node.lose_majority();
+    let status = api.get("activation/orders?stale=true").await.json;
+    assert_eq!(status["health"], "down");
+    assert_eq!(status["copies"][0]["details"]["file"], "valid");
+    assert_eq!(api.get("activation?stale=true").await.json, json!([status]));
+}
+
+#[tokio::test]
+async fn pair_problems_and_stop_check_follow_the_copies() {
+    let (api, uid) = setup_pair().await;
+    force_register(&api, &uid, 6, 7);
+    let stop_check = format!("nodes/{LOCAL_NAME}/stop-check");
+    let journal_entry = |list: &Value| {
+        let mut entries = list.as_array().unwrap().iter();
+        entries.find(|entry| entry["object"]["name"] == "orders").cloned().unwrap_or_default()
+    };
+    for (local, backup, problem, consequence) in [
+        (("active, replicated", 6), ("in sync", 6), None, Some("stop_ends_replication")),
+        (
+            ("active, alone", 6),
+            ("seeking", 5),
+            Some("journal_out_of_sync"),
+            Some("stop_interrupts_journal"),
+        ),
+        (("seeking", 5), ("seeking", 5), Some("journal_not_served"), None),
+    ] {
+        api.node.set_copies(LOCAL_NAME, vec![journal_copy(&uid, local.0, local.1)]);
+        api.node.set_copies(NODE_B, vec![journal_copy(&uid, backup.0, backup.1)]);
+        let entry = journal_entry(&api.get("problems?fresh=true").await.json["problems"]);
+        assert_eq!(entry["kind"].as_str(), problem);
+        assert!(entry["cause"].as_str().is_none_or(|cause| cause.contains("its copy is stale")));
+        let entry = journal_entry(&api.get(&stop_check).await.json["reasons"]);
+        assert_eq!(entry["kind"].as_str(), consequence);
+    }
+}
+
+#[tokio::test]
 async fn lowering_coordinated_sequence_requires_confirmation() {
     let (api, uid) = setup_pair().await;
     force_register(&api, &uid, 6, 7);

@@ -35,7 +35,7 @@ use metadata::command::{Command, DeclareExchange, DeclareQueue, MemberRef, PutNo
 use metadata::declarations::Declarations;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::node::NodeRole;
-use metadata::objects::queue::QueueKind;
+use metadata::objects::queue::{Queue, QueueKind};
 use metadata::objects::user::User;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
@@ -92,6 +92,8 @@ struct Inner {
     /// Number of peers that are not yet voters in the metadata group.
     metadata_learners: usize,
     stalled_node: Option<NodeId>,
+    /// A node whose replicas lack 100 committed entries.
+    lagging_node: Option<NodeId>,
     not_serving: bool,
     reject: bool,
 }
@@ -556,6 +558,10 @@ impl AdminApi for FakeNode {
         nodes.map(report).collect()
     }
 
+    fn target_size(&self, _: &State, _: &Queue) -> u64 {
+        3
+    }
+
     fn local_reconciliation_report(&self) -> ReconciliationReport {
         ReconciliationReport {
             node: LOCAL_NAME.to_owned(),
@@ -828,6 +834,12 @@ impl AdminApi for FakeNode {
         }
         if let Some(node) = inner.stalled_node {
             sample.entry(node).or_default().disk_stalled = true;
+        }
+        if let Some(lagging) = inner.lagging_node {
+            let others = sample.iter_mut().filter(|(node, _)| **node != lagging);
+            for replica in others.flat_map(|(_, progress)| &mut progress.replicas) {
+                replica.committed = 100;
+            }
         }
         let mut health = ClusterHealth::default();
         health.update(&sample);

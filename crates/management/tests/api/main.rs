@@ -16,6 +16,7 @@ mod messages;
 mod metrics;
 mod node;
 mod paths;
+mod problems;
 mod replicas;
 mod routes;
 mod routing;

@@ -21,6 +21,10 @@ impl FakeNode {
         self.inner.lock().forget_refusal = reason.map(str::to_owned);
     }
 
+    pub(crate) fn mark_lagging(&self, node: NodeId) {
+        self.inner.lock().lagging_node = Some(node);
+    }
+
     pub(crate) fn mark_stopped(&self, node: NodeId) {
         self.inner.lock().stopped.push(node);
     }

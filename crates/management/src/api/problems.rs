@@ -1,0 +1,236 @@
+//! `/problems`, `/replicas` and `/nodes/NODE/stop-check`. None of them wakes a queue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::AdminApi;
+use admin_api::admin_request::StatsQuery;
+use axum::Extension;
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::access::Access;
+use super::context::RequestContext;
+use super::quorum::is_quorum;
+use super::replicas::resolve_node;
+use super::router::Route;
+use crate::clock::now_ms;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
+use crate::problems::kind::ProblemSeverity;
+use crate::problems::replicas::ReplicaOverview;
+use crate::problems::rules::{self, Facts};
+use crate::problems::{Findings, Problem, stop};
+
+const MAX_PROBLEMS: usize = 100;
+/// An assessment is reused for one second per this many queues, so that the load on the cluster
+/// does not grow with the number of queues or of consoles.
+const QUEUES_PER_SECOND_OF_REUSE: u64 = 500;
+/// An older assessment is never returned.
+const MAX_AGE: Duration = Duration::from_secs(30);
+/// How long a request waits for a new assessment if it can return the previous one instead.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time that the members of a new queue get to start before they count as missing.
+const STARTUP_GRACE: Duration = Duration::from_millis(100);
+/// Longer than the timeout for other nodes, so it expires only if local queues do not respond.
+const STATS_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(list)),
+        Route::new(Access::Monitoring, routes!(replica_overview)),
+        Route::new(Access::Monitoring, routes!(stop_check)),
+    ]
+}
+
+/// What needs attention.
+#[derive(Serialize, ToSchema)]
+struct ProblemList {
+    /// When the facts were collected, in milliseconds since the Unix epoch.
+    collected_at: u64,
+    /// Up to 100 problems, most severe first.
+    problems: Vec<Problem>,
+    /// The number of further problems.
+    omitted: usize,
+}
+
+/// Lists what needs attention, with cause and remedy.
+///
+/// Users without the `monitoring` tag get only the problems of queues in their virtual hosts, and
+/// `publishers_blocked` during an alarm. The result can be 30 seconds old, unless `fresh=true`.
+#[utoipa::path(get, path = "/problems", params(("fresh" = Option<bool>, Query)),
+    responses((status = 200, body = ProblemList)))]
+async fn list<N: AdminApi>(
+    Extension(cache): Extension<AssessmentCache>,
+    cx: RequestContext<N>,
+) -> ApiResult {
+    let assessment = cache.get(&cx.node, cx.query.is_true("fresh")).await?;
+    let mut problems = visible_problems(&cx, &assessment.findings);
+    let omitted = problems.len().saturating_sub(MAX_PROBLEMS);
+    problems.truncate(MAX_PROBLEMS);
+    let response = ProblemList { collected_at: assessment.collected_at_ms, problems, omitted };
+    Ok(ApiResponse::Json(json!(response)))
+}
+
+/// Returns the quorum queue leaders, members and replication lag of each node.
+///
+/// The result can be 30 seconds old, unless `fresh=true`.
+#[utoipa::path(get, path = "/replicas", params(("fresh" = Option<bool>, Query)),
+    responses((status = 200, body = ReplicaOverview)))]
+async fn replica_overview<N: AdminApi>(
+    Extension(cache): Extension<AssessmentCache>,
+    cx: RequestContext<N>,
+) -> ApiResult {
+    let assessment = cache.get(&cx.node, cx.query.is_true("fresh")).await?;
+    let overview = assessment.replicas.for_user(|vhost| cx.can_view_vhost(vhost));
+    Ok(ApiResponse::Json(json!(overview)))
+}
+
+/// The consequences of stopping a node.
+#[derive(Serialize, ToSchema)]
+struct StopCheck {
+    node: String,
+    /// Whether no reason is critical: the metadata, all quorum queues and all journal pairs would
+    /// stay available.
+    safe: bool,
+    /// Up to 100 consequences, most severe first.
+    reasons: Vec<Problem>,
+}
+
+/// Reports whether a node can be stopped safely, and what stopping it would affect.
+///
+/// Unlike the health check `node-is-quorum-critical`, this does not exempt a single node or a
+/// drained node. The result is never cached.
+#[utoipa::path(get, path = "/nodes/{node}/stop-check", responses((status = 200, body = StopCheck)))]
+async fn stop_check<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let [name] = cx.params();
+    let node = resolve_node(&cx, name)?;
+    let (health, copies, clients) = tokio::join!(
+        cx.node.member_health(None),
+        cx.node.all_journal_copies(),
+        cx.node.cluster_stats(StatsQuery::CLIENTS),
+    );
+    let names = cx.node.node_names();
+    let findings = stop::evaluate(node, &cx.state, &names, &health, &copies, &clients.connections);
+    let mut reasons = visible_problems(&cx, &findings);
+    let safe = reasons.iter().all(|reason| reason.severity != ProblemSeverity::Critical);
+    reasons.truncate(MAX_PROBLEMS);
+    let response = StopCheck { node: name.to_owned(), safe, reasons };
+    Ok(ApiResponse::Json(json!(response)))
+}
+
+fn visible_problems<N: AdminApi>(cx: &RequestContext<N>, findings: &Findings) -> Vec<Problem> {
+    findings.problems(cx.user.is_monitor(), |vhost| cx.can_view_vhost(vhost))
+}
+
+/// The result of one round of queries to all nodes.
+struct Assessment {
+    findings: Findings,
+    replicas: ReplicaOverview,
+    collected_at_ms: u64,
+    finished_at: Instant,
+    reusable_for: Duration,
+    /// The [`node_flags`] before the round.
+    flags: Vec<bool>,
+}
+
+/// Shares assessments between requests, and runs one round of queries at a time.
+#[derive(Clone, Default)]
+pub(super) struct AssessmentCache {
+    latest: Arc<Mutex<Option<Arc<Assessment>>>>,
+    refreshing: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl AssessmentCache {
+    async fn get<N: AdminApi>(&self, node: &Arc<N>, fresh: bool) -> ApiResult<Arc<Assessment>> {
+        let previous =
+            self.latest().filter(|latest| !fresh && latest.finished_at.elapsed() < MAX_AGE);
+        if let Some(previous) = &previous
+            && previous.finished_at.elapsed() < previous.reusable_for
+            && previous.flags == node_flags(node.as_ref())
+        {
+            return Ok(Arc::clone(previous));
+        }
+        // A task, so that a slow round continues after the response and serves the next request.
+        let refresh = tokio::spawn(self.clone().refresh(Arc::clone(node), Instant::now()));
+        let result = match previous {
+            Some(previous) => timeout(REFRESH_TIMEOUT, refresh).await.unwrap_or(Ok(previous)),
+            None => refresh.await,
+        };
+        result.map_err(|error| ApiError::unavailable(format!("failed to query the nodes: {error}")))
+    }
+
+    fn latest(&self) -> Option<Arc<Assessment>> {
+        self.latest.lock().clone()
+    }
+
+    async fn refresh<N: AdminApi>(self, node: Arc<N>, requested_at: Instant) -> Arc<Assessment> {
+        let _refreshing = self.refreshing.lock().await;
+        if let Some(latest) = self.latest().filter(|latest| latest.finished_at > requested_at) {
+            return latest;
+        }
+        let flags = node_flags(node.as_ref());
+        let facts = collect_facts(node.as_ref()).await;
+        let assessment = Arc::new(Assessment {
+            findings: rules::evaluate(&facts),
+            replicas: ReplicaOverview::new(&facts),
+            collected_at_ms: facts.now_ms,
+            finished_at: Instant::now(),
+            reusable_for: Duration::from_secs(
+                facts.queues.len() as u64 / QUEUES_PER_SECOND_OF_REUSE,
+            ),
+            flags,
+        });
+        *self.latest.lock() = Some(Arc::clone(&assessment));
+        assessment
+    }
+}
+
+/// The links, alarms and maintenance modes of all nodes, which are known without a query. An
+/// assessment is not reused after they have changed.
+fn node_flags<N: AdminApi>(node: &N) -> Vec<bool> {
+    let (local, state) = (node.stats(), node.state());
+    let mut flags = vec![local.memory_alarm, local.disk_alarm];
+    for other in node.other_nodes() {
+        flags.extend([other.running, other.memory_alarm, other.disk_alarm]);
+    }
+    flags.extend(state.nodes().map(|record| record.maintenance));
+    flags
+}
+
+/// Sends all queries at once, so that an unresponsive node costs only one timeout.
+async fn collect_facts<N: AdminApi>(node: &N) -> Facts {
+    let before = node.state();
+    sleep(STARTUP_GRACE).await;
+    let started_at_ms = now_ms();
+    let query = StatsQuery { clients: false, ..StatsQuery::ALL };
+    let (stats, health, lost_members, copies) = tokio::join!(
+        timeout(STATS_TIMEOUT, node.cluster_stats(query)),
+        node.member_health(None),
+        node.lost_members(),
+        node.all_journal_copies(),
+    );
+    let state = node.state();
+    // A queue that was declared or deleted meanwhile would seem to lack members.
+    let mut queues = Vec::new();
+    for queue in state.all_queues().filter(|queue| before.queue_by_id(queue.id).is_some()) {
+        let target = if is_quorum(queue) { node.target_size(&state, queue) } else { 0 };
+        queues.push((Arc::clone(queue), target));
+    }
+    Facts {
+        now_ms: started_at_ms,
+        state,
+        queues,
+        names: node.node_names(),
+        local: node.stats(),
+        others: node.other_nodes(),
+        stats: stats.unwrap_or_default(),
+        health,
+        lost_members,
+        copies,
+    }
+}

@@ -1,0 +1,333 @@
+//! The kinds of problems, with their severity and remedy.
+
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// `critical` if clients are affected or data is at risk, otherwise `warning`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ProblemSeverity {
+    Critical,
+    Warning,
+}
+
+/// The type of the affected objects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ProblemObjectType {
+    Cluster,
+    Node,
+    Journal,
+    Queue,
+    Connection,
+}
+
+impl ProblemObjectType {
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Cluster => "cluster",
+            Self::Node => "node",
+            Self::Journal => "journal",
+            Self::Queue => "queue",
+            Self::Connection => "connection",
+        }
+    }
+}
+
+/// A stable identifier. Later versions may add kinds. Only a stop check returns those that begin
+/// with `stop_`.
+// Problems of equal severity are listed in this order, so causes precede their effects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum ProblemKind {
+    PublishersBlocked,
+    MemoryAlarm,
+    DiskAlarm,
+    DiskStalled,
+    FileDescriptorsExhausted,
+    FileDescriptorsLow,
+    NodeUnreachable,
+    NodeUnresponsive,
+    NodeDrained,
+    MetadataNoMajority,
+    JournalDamaged,
+    JournalNotServed,
+    JournalOutOfSync,
+    QueueNoMajority,
+    QueueNoLeader,
+    QueueUnavailable,
+    QueueMemberLost,
+    QueueMemberDamaged,
+    QueueMemberDown,
+    QueueMemberLagging,
+    QueueBelowTarget,
+    QueueWithoutConsumers,
+    ConsumerStuck,
+    CertificateExpired,
+    CertificateExpiring,
+    StopNotAssessed,
+    StopLosesMetadataMajority,
+    StopLosesQueueMajority,
+    StopInterruptsJournal,
+    StopEndsReplication,
+    StopInterruptsQueue,
+    StopClosesConnections,
+}
+
+/// The properties that all problems of a kind share.
+pub(super) struct KindDescription {
+    pub(super) severity: ProblemSeverity,
+    pub(super) object: ProblemObjectType,
+    /// The start of the summary, which continues with the affected objects.
+    pub(super) title: &'static str,
+    pub(super) remedy: &'static str,
+    /// Arguments of `leveretctl`, with `{vhost}` and `{name}` of an object; may be empty.
+    pub(super) command: &'static str,
+}
+
+const QUORUM_STATUS: &str = "quorum_status --vhost={vhost} {name}";
+const RECONCILE_PLAN: &str = "reconcile plan --vhost={vhost} {name}";
+const ACTIVATION_LIST: &str = "activation list --journal={name}";
+
+const DESCRIPTORS_REMEDY: &str =
+    "Close unused connections, or raise the hard limit on open files and restart the node.";
+const MAJORITY_REMEDY: &str = "Start the missing nodes or repair the network. If they are \
+    permanently lost, see docs/runbooks/lost-majority.md.";
+const CERTIFICATE_REMEDY: &str =
+    "Replace the file with a renewed certificate, and check that this problem disappears.";
+const STOP_MAJORITY_REMEDY: &str =
+    "Start the other members and wait until they have caught up, or add members on further nodes.";
+
+impl ProblemKind {
+    pub(super) fn description(self) -> KindDescription {
+        use ProblemObjectType::{Cluster, Connection, Journal, Node, Queue};
+        use ProblemSeverity::{Critical, Warning};
+        let (severity, object, title, remedy, command) = match self {
+            Self::PublishersBlocked => (
+                Critical,
+                Cluster,
+                "Publishers are blocked in",
+                "Consume or purge messages, or contact an administrator.",
+                "",
+            ),
+            Self::MemoryAlarm => (
+                Critical,
+                Node,
+                "Memory alarm on",
+                "Consume or purge messages, close connections, or raise memory.limit and restart \
+                 the node.",
+                "",
+            ),
+            Self::DiskAlarm => (
+                Critical,
+                Node,
+                "Disk alarm on",
+                "Free space on the file system of the data directory, or consume or purge \
+                 messages.",
+                "",
+            ),
+            Self::DiskStalled => (
+                Critical,
+                Node,
+                "Stalled disk on",
+                "Check the node's storage and its kernel log.",
+                "",
+            ),
+            Self::FileDescriptorsExhausted => (
+                Critical,
+                Node,
+                "File descriptors are exhausted on",
+                DESCRIPTORS_REMEDY,
+                "list_connections node peer_host user",
+            ),
+            Self::FileDescriptorsLow => (
+                Warning,
+                Node,
+                "File descriptors are running out on",
+                DESCRIPTORS_REMEDY,
+                "list_connections node peer_host user",
+            ),
+            Self::NodeUnreachable => (
+                Critical,
+                Node,
+                "No connection to",
+                "Start the node or repair the network. If the node is permanently lost, see \
+                 docs/runbooks/replace-node.md.",
+                "cluster_status",
+            ),
+            Self::NodeUnresponsive => (
+                Critical,
+                Node,
+                "No response from",
+                "Check the node's log, CPU load and disk. Restart it if it stays unresponsive.",
+                "",
+            ),
+            Self::NodeDrained => (
+                Warning,
+                Node,
+                "Maintenance mode on",
+                "Revive or restart the node when the maintenance is complete.",
+                "revive {name}",
+            ),
+            Self::MetadataNoMajority => {
+                (Critical, Cluster, "No metadata majority in", MAJORITY_REMEDY, "cluster_status")
+            }
+            Self::JournalDamaged => (
+                Critical,
+                Node,
+                "Damaged journal on",
+                "Check the disk and the node's unreplicated queues; see \
+                 docs/runbooks/damaged-disk.md.",
+                "",
+            ),
+            Self::JournalNotServed => (
+                Critical,
+                Journal,
+                "No node serves",
+                "Start the nodes that are down. If no copy may start although all are reachable, \
+                 choose the copy to keep; see docs/journal-pairs.md.",
+                "check_if_journals_are_served",
+            ),
+            Self::JournalOutOfSync => (
+                Warning,
+                Journal,
+                "The backup is not in sync for",
+                "Start the backup's node, or wait for its initial sync. Keep the active node \
+                 running until then.",
+                ACTIVATION_LIST,
+            ),
+            Self::QueueNoMajority => {
+                (Critical, Queue, "No majority for", MAJORITY_REMEDY, QUORUM_STATUS)
+            }
+            Self::QueueNoLeader => (
+                Critical,
+                Queue,
+                "No leader for",
+                "Wait for the election. If it does not finish, check the network between the \
+                 members and their logs.",
+                QUORUM_STATUS,
+            ),
+            Self::QueueUnavailable => (
+                Critical,
+                Queue,
+                "No node serves",
+                "Start the node that stores the messages, or repair the network.",
+                "",
+            ),
+            Self::QueueMemberLost => (
+                Warning,
+                Queue,
+                "A member is lost in",
+                "Replace the member with add_member, or remove it with delete_member, unless the \
+                 reconciler plans to do so.",
+                RECONCILE_PLAN,
+            ),
+            Self::QueueMemberDamaged => (
+                Warning,
+                Queue,
+                "A member is damaged in",
+                "The leader replaces the member automatically. If it does not, see the node's log \
+                 and docs/runbooks/damaged-disk.md.",
+                QUORUM_STATUS,
+            ),
+            Self::QueueMemberDown => (
+                Warning,
+                Queue,
+                "A member is down in",
+                "Start the member's node or check its log. Keep the other members running until \
+                 then.",
+                QUORUM_STATUS,
+            ),
+            Self::QueueMemberLagging => (
+                Warning,
+                Queue,
+                "A member is lagging in",
+                "Wait for the member to catch up. If it does not, check the disk and the network \
+                 of its node.",
+                QUORUM_STATUS,
+            ),
+            Self::QueueBelowTarget => (
+                Warning,
+                Queue,
+                "Too few members in",
+                "Add members with grow_to_count or enable reconciliation. To accept the size, set \
+                 target-group-size in a policy.",
+                RECONCILE_PLAN,
+            ),
+            Self::QueueWithoutConsumers => (
+                Warning,
+                Queue,
+                "Growing backlog without consumers in",
+                "Start the consumers. If the messages are not needed, delete the queue or limit \
+                 it with a max-length or message-ttl policy.",
+                "list_queues --vhost={vhost} name messages consumers",
+            ),
+            Self::ConsumerStuck => (
+                Warning,
+                Queue,
+                "Stuck consumer on",
+                "Fix the consumer, or close its connection to requeue the messages. If it needs \
+                 this long, set a longer consumer-timeout in a policy.",
+                "list_consumers --vhost={vhost}",
+            ),
+            Self::CertificateExpired => {
+                (Critical, Node, "Expired certificate on", CERTIFICATE_REMEDY, "")
+            }
+            Self::CertificateExpiring => {
+                (Warning, Node, "Expiring certificate on", CERTIFICATE_REMEDY, "")
+            }
+            Self::StopNotAssessed => (
+                Critical,
+                Node,
+                "Cannot assess the effect of stopping",
+                "Check whether the node is running, and repeat the check through that node if it \
+                 is.",
+                "cluster_status",
+            ),
+            Self::StopLosesMetadataMajority => (
+                Critical,
+                Cluster,
+                "The metadata would have no majority in",
+                STOP_MAJORITY_REMEDY,
+                "cluster_status",
+            ),
+            Self::StopLosesQueueMajority => (
+                Critical,
+                Queue,
+                "The majority would be lost for",
+                STOP_MAJORITY_REMEDY,
+                QUORUM_STATUS,
+            ),
+            Self::StopInterruptsJournal => (
+                Critical,
+                Journal,
+                "No node could serve",
+                "Start the other node of the pair, and wait until its copy is in sync.",
+                ACTIVATION_LIST,
+            ),
+            Self::StopEndsReplication => (
+                Warning,
+                Journal,
+                "Replication would pause for",
+                "Keep the other node of the pair running until both copies are in sync again.",
+                "",
+            ),
+            Self::StopInterruptsQueue => (
+                Warning,
+                Queue,
+                "No node would serve",
+                "Expect an outage until the node returns, or use quorum queues or a journal pair.",
+                "",
+            ),
+            Self::StopClosesConnections => (
+                Warning,
+                Connection,
+                "Stopping would close",
+                "Make sure that the clients reconnect to another node. Draining closes the \
+                 connections and moves the leaders beforehand.",
+                "",
+            ),
+        };
+        KindDescription { severity, object, title, remedy, command }
+    }
+}

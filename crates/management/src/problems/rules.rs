@@ -1,0 +1,397 @@
+//! The rules that find problems.
+//!
+//! Rules about traffic use ages instead of rates. With slow traffic, the rate between two samples
+//! alternates with 0, and the problem would appear and disappear.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use admin_api::cluster_stats::{ClusterStats, NodeInfo, NodeNames, QueueInfo, QueuePlacement};
+use admin_api::member_health::{ClusterHealth, MemberHealth};
+use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
+use admin_api::view::copy::NodeCopies;
+use admin_api::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
+use admin_api::view::queue::{QueueState, QueueStats};
+use metadata::objects::member::MemberStage;
+use metadata::objects::queue::{Queue, QueueKind};
+use metadata::state::State;
+use model::id::QueueId;
+
+use super::kind::ProblemKind;
+use super::{Findings, ProblemExample};
+use crate::journals::{JournalHealth, JournalInfo, JournalMember};
+
+pub(super) const MINUTE_MS: u64 = 60_000;
+pub(super) const DAY_MS: u64 = 24 * 60 * MINUTE_MS;
+/// A queue without consumers is reported from this many ready messages.
+const MIN_BACKLOG: u64 = 10;
+/// The age of the oldest message from which it is reported, so that consumers can restart.
+const MIN_BACKLOG_AGE_MS: u64 = MINUTE_MS;
+/// A backlog no longer counts as growing once the queue has been unused for this long.
+const MAX_BACKLOG_IDLE_MS: u64 = 60 * MINUTE_MS;
+/// How long a delivery may stay unacknowledged, unless a consumer has a longer timeout.
+const MAX_UNSETTLED_AGE_MS: u64 = 5 * MINUTE_MS;
+/// Shorter than the 30 days at which certificates are commonly renewed.
+const CERTIFICATE_NOTICE_MS: u64 = 14 * DAY_MS;
+
+/// The state of the cluster as one node sees it.
+#[derive(Debug)]
+pub(crate) struct Facts {
+    /// Milliseconds since the Unix epoch.
+    pub(crate) now_ms: u64,
+    pub(crate) state: Arc<State>,
+    /// The queues to examine, each with its target size (0 for a classic queue).
+    pub(crate) queues: Vec<(Arc<Queue>, u64)>,
+    pub(crate) names: NodeNames,
+    pub(crate) local: NodeStats,
+    pub(crate) others: Vec<RemoteNodeStatus>,
+    /// Empty if the local node failed to report in time.
+    pub(crate) stats: ClusterStats,
+    pub(crate) health: ClusterHealth,
+    pub(crate) lost_members: BTreeSet<QueueId>,
+    pub(crate) copies: Vec<NodeCopies>,
+}
+
+impl Facts {
+    /// The report of a node, if it responded.
+    fn report(&self, node: &str) -> Option<&NodeInfo> {
+        // The metadata has no name for a node that has yet to register.
+        let has_name = |info: &&NodeInfo| info.stats.as_ref().is_some_and(|own| own.name == node);
+        self.stats.nodes.get(node).or_else(|| self.stats.nodes.values().find(has_name))
+    }
+
+    fn node_stats(&self, node: &str) -> Option<&NodeStats> {
+        self.report(node)?.stats.as_ref()
+    }
+}
+
+/// Applies all rules.
+pub(crate) fn evaluate(facts: &Facts) -> Findings {
+    let mut findings = Findings::default();
+    check_alarms(facts, &mut findings);
+    check_nodes(facts, &mut findings);
+    check_metadata(facts, &mut findings);
+    check_journals(facts, &mut findings);
+    for (queue, target) in &facts.queues {
+        if let Some(info) = facts.stats.queues.get(&queue.id) {
+            check_queue(facts, queue, *target, info, &mut findings);
+        }
+    }
+    findings
+}
+
+/// The node and resource (`memory` or `disk`) of each active alarm.
+pub(crate) fn active_alarms<'a>(
+    local: &'a NodeStats,
+    others: &'a [RemoteNodeStatus],
+) -> Vec<(&'a str, &'static str)> {
+    let local = (local.name.as_str(), local.memory_alarm, local.disk_alarm);
+    let others =
+        others.iter().map(|other| (other.name.as_str(), other.memory_alarm, other.disk_alarm));
+    let all = [local].into_iter().chain(others).flat_map(|(node, memory, disk)| {
+        [memory.then_some((node, "memory")), disk.then_some((node, "disk"))]
+    });
+    all.flatten().collect()
+}
+
+/// Whether a member's node has left the cluster or lost the member's data. `lost` holds the queues
+/// for which a node has reported such a loss.
+pub(crate) fn has_ghost_member(state: &State, queue: &Queue, lost: &BTreeSet<QueueId>) -> bool {
+    lost.contains(&queue.id)
+        || queue.members.iter().any(|member| {
+            member.stage == MemberStage::Lost
+                || state.node(member.node).is_none_or(|node| node.lost)
+        })
+}
+
+fn check_alarms(facts: &Facts, findings: &mut Findings) {
+    for (node, resource) in active_alarms(&facts.local, &facts.others) {
+        let is_memory = resource == "memory";
+        let usage = match facts.node_stats(node) {
+            None => String::new(),
+            Some(stats) if is_memory => format!(
+                " It uses {} MiB, and the limit is {} MiB.",
+                stats.memory_used >> 20,
+                stats.memory_limit >> 20
+            ),
+            Some(stats) => format!(
+                " {} MiB are free. The alarm is raised below {} MiB, or when a journal cannot \
+                 create a segment.",
+                stats.disk_free >> 20,
+                stats.disk_free_limit >> 20
+            ),
+        };
+        let kind = if is_memory { ProblemKind::MemoryAlarm } else { ProblemKind::DiskAlarm };
+        let cause = format!("Publishers on all nodes are blocked: {node} is low on {resource}.");
+        findings.add(kind, cause + usage.as_str(), ProblemExample::named(node));
+        let cause = "A resource alarm is in effect.";
+        findings.add(ProblemKind::PublishersBlocked, cause, ProblemExample::default());
+    }
+}
+
+fn check_nodes(facts: &Facts, findings: &mut Findings) {
+    let local = facts.local.name.as_str();
+    let has_reports = !facts.stats.nodes.is_empty();
+    if !has_reports {
+        let cause = format!("{local} did not collect statistics in time; this list is incomplete.");
+        findings.add(ProblemKind::NodeUnresponsive, cause, ProblemExample::named(local));
+    }
+    for RemoteNodeStatus { name, running, error, .. } in &facts.others {
+        if !running {
+            let reason = error.as_deref().unwrap_or("the node is down or cut off");
+            let cause = format!("{local} cannot reach {name}: {reason}.");
+            findings.add(ProblemKind::NodeUnreachable, cause, ProblemExample::named(name));
+        } else if has_reports && facts.report(name).is_none() {
+            let cause = format!("{name} is connected, but did not send its statistics in time.");
+            findings.add(ProblemKind::NodeUnresponsive, cause, ProblemExample::named(name));
+        }
+    }
+    for node in facts.state.nodes() {
+        if facts.health.node(node.id) == MemberHealth::DiskStalled {
+            let name = facts.names.name_of(node.id);
+            let cause = format!("Writes to the journal of {name} make no progress.");
+            findings.add(ProblemKind::DiskStalled, cause, ProblemExample::named(name));
+        }
+    }
+    for stats in facts.stats.nodes.values().filter_map(|info| info.stats.as_ref()) {
+        check_node_stats(stats, facts.now_ms, findings);
+    }
+}
+
+/// Every cause names the node, so that each node gets its own problem and command.
+pub(super) fn check_node_stats(stats: &NodeStats, now_ms: u64, findings: &mut Findings) {
+    let name = stats.name.as_str();
+    let mut add =
+        |kind: ProblemKind, cause: String| findings.add(kind, cause, ProblemExample::named(name));
+    if stats.draining {
+        add(ProblemKind::NodeDrained, format!("{name} accepts no clients and gets no new queues."));
+    }
+    if let Some(loss) = &stats.journal_loss {
+        add(ProblemKind::JournalDamaged, format!("{name} reports: {loss}."));
+    }
+    // AMQP connections are refused well before the descriptors run out.
+    let percent = |used: u64, limit: u64| used.saturating_mul(100).checked_div(limit).unwrap_or(0);
+    let files = (percent(stats.fd_used, stats.fd_total), stats.fd_used, "open files");
+    let sockets = percent(stats.sockets_used, stats.amqp_socket_limit);
+    let (share, used, resource) = files.max((sockets, stats.sockets_used, "AMQP connections"));
+    let kind = match share {
+        0..80 => None,
+        80..98 => Some(ProblemKind::FileDescriptorsLow),
+        _ => Some(ProblemKind::FileDescriptorsExhausted),
+    };
+    if let Some(kind) = kind {
+        let limit = stats.fd_total;
+        add(
+            kind,
+            format!("{name} has {used} {resource}, {share}% of what {limit} descriptors allow."),
+        );
+    }
+    for ListenerCertificates { listener, chain, authorities } in &stats.certificates {
+        // A chain needs all its certificates, whereas one valid authority may be enough.
+        let files = [
+            (chain, chain.expires_at_ms.iter().min()),
+            (authorities, authorities.expires_at_ms.iter().max()),
+        ];
+        for (file, usable_until) in files {
+            let Some(&first) = file.expires_at_ms.iter().min() else { continue };
+            if first > now_ms.saturating_add(CERTIFICATE_NOTICE_MS) {
+                continue;
+            }
+            let kind = if usable_until.is_some_and(|at| *at <= now_ms) {
+                ProblemKind::CertificateExpired
+            } else {
+                ProblemKind::CertificateExpiring
+            };
+            let expiry = match first.checked_sub(now_ms) {
+                Some(remaining @ 1..) => format!("expires in {}", format_duration(remaining)),
+                _ => "has expired".to_owned(),
+            };
+            let path = file.path.as_ref().map(|path| path.display().to_string());
+            let (path, protocol) = (path.unwrap_or_default(), &listener.protocol);
+            add(
+                kind,
+                format!("A certificate of the {protocol} listener of {name} {expiry}: {path}"),
+            );
+        }
+    }
+}
+
+fn check_metadata(facts: &Facts, findings: &mut Findings) {
+    let voters = facts.health.voters(None).count();
+    let down = facts.health.voters(None).filter(|(_, voter)| voter.health == MemberHealth::Down);
+    let missing: Vec<&str> = down.map(|(node, _)| facts.names.name_of(node)).collect();
+    let running = voters - missing.len();
+    if running * 2 <= voters {
+        let cause = format!(
+            "Declarations and other changes fail: {running} of {voters} voters are running. \
+             Missing: {}.",
+            missing.join(", ")
+        );
+        findings.add(ProblemKind::MetadataNoMajority, cause, ProblemExample::default());
+    }
+}
+
+fn check_journals(facts: &Facts, findings: &mut Findings) {
+    for journal in facts.state.journals() {
+        let info = JournalInfo::new(&facts.state, &facts.names, &facts.copies, journal);
+        let kind = match info.health() {
+            JournalHealth::Healthy => continue,
+            JournalHealth::Degraded => ProblemKind::JournalOutOfSync,
+            JournalHealth::Starting | JournalHealth::Down => ProblemKind::JournalNotServed,
+        };
+        let reason = |member: &JournalMember| {
+            info.wait_reason(member).map(|reason| format!("{}: {reason}.", member.name))
+        };
+        let reasons: Vec<String> = info.members.iter().filter_map(reason).collect();
+        let object = ProblemExample::named(&journal.name).with_detail(info.summary());
+        findings.add(kind, reasons.join(" "), object);
+    }
+}
+
+fn check_queue(
+    facts: &Facts,
+    queue: &Queue,
+    target: u64,
+    info: &QueueInfo,
+    findings: &mut Findings,
+) {
+    if info.stats.state != QueueState::Running {
+        let (kind, cause) = explain_outage(queue, &info.placement);
+        findings.add(kind, cause, ProblemExample::queue(queue));
+        return;
+    }
+    if queue.kind.capabilities().raft_group {
+        check_members(facts, queue, target, findings);
+    }
+    // A delay queue has no consumers by design: its messages expire into another queue.
+    let is_delay_queue = || {
+        let settings = facts.state.effective_queue(queue);
+        settings.ttl.is_some() && settings.dead_letter_exchange.is_some()
+    };
+    if let Some(detail) = unconsumed_backlog(&info.stats, facts.now_ms)
+        && !is_delay_queue()
+    {
+        let cause = "Messages are waiting in a queue that is in use but has no consumers.";
+        let object = ProblemExample::queue(queue).with_detail(detail);
+        findings.add(ProblemKind::QueueWithoutConsumers, cause, object);
+    }
+    if let Some(detail) = stuck_delivery(&info.stats, &info.consumers, facts.now_ms) {
+        let cause = "A client holds a message without acknowledging or rejecting it.";
+        let object = ProblemExample::queue(queue).with_detail(detail);
+        findings.add(ProblemKind::ConsumerStuck, cause, object);
+    }
+}
+
+fn explain_outage(queue: &Queue, placement: &QueuePlacement) -> (ProblemKind, String) {
+    let QueuePlacement { node, members, online, .. } = placement;
+    match queue.kind {
+        // Only monitoring users may see which journal it is.
+        QueueKind::Classic if queue.journal.is_some() => {
+            let cause = "The journal that stores the messages has no active node.";
+            (ProblemKind::QueueUnavailable, cause.to_owned())
+        }
+        QueueKind::Classic => {
+            (ProblemKind::QueueUnavailable, format!("The home node {node} does not respond."))
+        }
+        QueueKind::Quorum if online.len() * 2 > members.len() => {
+            let cause = "A majority of the members is running, but no leader responds.";
+            (ProblemKind::QueueNoLeader, cause.to_owned())
+        }
+        QueueKind::Quorum => {
+            let missing = members.iter().filter(|member| !online.contains(member));
+            let missing: Vec<&str> = missing.map(String::as_str).collect();
+            let (running, size) = (online.len(), members.len());
+            let cause = format!(
+                "{running} of {size} members are running. Missing: {}.",
+                missing.join(", ")
+            );
+            (ProblemKind::QueueNoMajority, cause)
+        }
+    }
+}
+
+fn check_members(facts: &Facts, queue: &Queue, target: u64, findings: &mut Findings) {
+    let object = || ProblemExample::queue(queue);
+    let has_ghost = has_ghost_member(&facts.state, queue, &facts.lost_members);
+    if has_ghost {
+        let cause = "The node of a member was forgotten or has lost the member's data.";
+        findings.add(ProblemKind::QueueMemberLost, cause, object());
+    }
+    for node in queue.nodes().filter(|node| facts.state.node(*node).is_some_and(|node| !node.lost))
+    {
+        let name = facts.names.name_of(node);
+        let voter = facts.health.voter(queue.id, node);
+        if facts.report(name).is_none() {
+            findings.add(
+                ProblemKind::QueueMemberDown,
+                format!("{name} does not respond."),
+                object(),
+            );
+        } else if facts.node_stats(name).is_some_and(|own| own.damaged_queues.contains(&queue.id.0))
+        {
+            let cause = format!("The member on {name} has unreadable records.");
+            findings.add(ProblemKind::QueueMemberDamaged, cause, object());
+        } else if !has_ghost && facts.health.is_down(queue.id, node) {
+            let cause = format!("The member on {name} has failed or has not started yet.");
+            findings.add(ProblemKind::QueueMemberDown, cause, object());
+        } else if let Some(voter) = voter.filter(|voter| voter.health == MemberHealth::Lagging) {
+            let cause = format!("The member on {name} lacks entries committed seconds ago.");
+            let detail = format!("{} entries behind", voter.lag);
+            findings.add(ProblemKind::QueueMemberLagging, cause, object().with_detail(detail));
+        }
+    }
+    if is_below_target(&facts.state, queue, target) {
+        let cause = format!(
+            "The size is {}, and the target is {target}. {} nodes can host members.",
+            queue.members.len(),
+            host_count(&facts.state)
+        );
+        findings.add(ProblemKind::QueueBelowTarget, cause, object());
+    }
+}
+
+/// The default target is three, which is no reason to report every queue of a single node.
+pub(super) fn is_below_target(state: &State, queue: &Queue, target: u64) -> bool {
+    (queue.members.len() as u64) < target && host_count(state) > 1
+}
+
+fn host_count(state: &State) -> usize {
+    state.nodes().filter(|node| node.can_host_queues()).count()
+}
+
+/// Describes the backlog of a queue that is in use but has no consumers.
+pub(super) fn unconsumed_backlog(stats: &QueueStats, now_ms: u64) -> Option<String> {
+    let age_ms = now_ms.saturating_sub(stats.oldest_ready_ms?);
+    let idle_ms = stats.idle_since_ms.map_or(0, |since| now_ms.saturating_sub(since));
+    let is_growing = stats.counters.publish > 0 && idle_ms < MAX_BACKLOG_IDLE_MS;
+    (stats.consumers == 0
+        && stats.ready >= MIN_BACKLOG
+        && age_ms >= MIN_BACKLOG_AGE_MS
+        && is_growing)
+        .then(|| format!("{} ready, the oldest for {}", stats.ready, format_duration(age_ms)))
+}
+
+/// Describes the unacknowledged messages of a queue if one has been held for too long.
+pub(super) fn stuck_delivery(
+    stats: &QueueStats,
+    consumers: &[ConsumerInfo],
+    now_ms: u64,
+) -> Option<String> {
+    let age_ms = now_ms.saturating_sub(stats.oldest_unsettled_ms.unwrap_or(now_ms));
+    let timeouts = consumers.iter().filter_map(|consumer| consumer.timeout_ms);
+    if age_ms >= timeouts.fold(MAX_UNSETTLED_AGE_MS, u64::max) {
+        let age = format_duration(age_ms);
+        return Some(format!("{} unacknowledged, the oldest for {age}", stats.unsettled));
+    }
+    let suspended =
+        consumers.iter().find(|consumer| consumer.activity == ConsumerActivity::TimedOut)?;
+    Some(format!("consumer '{}' is suspended after a timeout", suspended.tag))
+}
+
+fn format_duration(millis: u64) -> String {
+    match millis / MINUTE_MS {
+        minutes @ 0..120 => format!("{minutes} min"),
+        minutes @ 120..2880 => format!("{} hours", minutes / 60),
+        _ => format!("{} days", millis / DAY_MS),
+    }
+}

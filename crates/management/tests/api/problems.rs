@@ -1,0 +1,228 @@
+//! The problem list, the stop check and the replica overview.
+
+use admin_api::view::counters::MessageCounters;
+use admin_api::view::node::NodeStats;
+use admin_api::view::queue::QueueStats;
+use admin_api::view::raft::{RaftMember, RaftRole};
+use admin_api::view::report::{NodeReport, QueueReport, ReplicaReport};
+use metadata::command::{Command, PutNode};
+use metadata::objects::node::NodeRole;
+use model::id::{NodeId, QueueId};
+use serde_json::{Value, json};
+
+use crate::fake::{LOCAL_ID, LOCAL_NAME};
+use crate::support::{TestApi, test_api};
+
+const B: NodeId = NodeId(200);
+const C: NodeId = NodeId(300);
+const ALL: [NodeId; 3] = [LOCAL_ID, B, C];
+
+/// Registers three nodes. The test decides which peers respond.
+fn setup_cluster() -> TestApi {
+    let api = test_api();
+    for (id, name) in [(LOCAL_ID, "test"), (B, "b"), (C, "c")] {
+        let put = PutNode {
+            id: id.0,
+            name: name.into(),
+            address: String::new(),
+            role: NodeRole::Full,
+            boot: 1,
+            boot_nonces: Vec::new(),
+            zone: None,
+        };
+        api.node.apply(Command::PutNode(put)).unwrap();
+    }
+    api
+}
+
+/// Declares a quorum queue with a running local member.
+fn declare(api: &TestApi, name: &str, members: &[NodeId], role: RaftRole) -> QueueId {
+    let queue = api.node.declare_quorum_queue(name, members);
+    api.node.add_member(RaftMember {
+        queue,
+        role,
+        has_leader: role == RaftRole::Leader,
+        term: 1,
+        last_index: 0,
+        commit_index: 0,
+        applied_index: 0,
+        snapshot_index: 0,
+        log_bytes: 0,
+        hibernated: true,
+        damaged: false,
+        machine_version: None,
+    });
+    queue
+}
+
+/// The report of a peer with running members of `queues`.
+fn peer_report(id: NodeId, queues: &[QueueId]) -> NodeReport {
+    let member = |queue: &QueueId| ReplicaReport { queue: *queue, term: 1, leader: LOCAL_ID };
+    NodeReport { members: queues.iter().map(member).collect(), ..NodeReport::empty(id) }
+}
+
+fn kinds(problems: &Value) -> Vec<&str> {
+    problems.as_array().unwrap().iter().map(|problem| problem["kind"].as_str().unwrap()).collect()
+}
+
+async fn problems(api: &TestApi) -> Value {
+    api.get("problems").await.json["problems"].take()
+}
+
+#[tokio::test(start_paused = true)]
+async fn healthy_single_node_has_no_problems() {
+    let api = test_api();
+    api.node.register_node(LOCAL_ID, LOCAL_NAME);
+    declare(&api, "q", &[LOCAL_ID], RaftRole::Leader);
+    assert_eq!(problems(&api).await, json!([]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn dead_node_with_many_queues_gives_a_short_list_that_is_reused() {
+    let api = setup_cluster();
+    let queues: Vec<QueueId> = (0..1000)
+        .map(|number| declare(&api, &format!("q{number}"), &ALL, RaftRole::Leader))
+        .collect();
+    api.node.add_node("leveret@b", peer_report(B, &queues));
+    api.node.add_unreachable(C, "leveret@c");
+    let list = problems(&api).await;
+    assert_eq!(kinds(&list), ["node_unreachable", "queue_member_down"]);
+    assert_eq!(list[0]["object"], json!({"type": "node", "vhost": null, "name": "leveret@c"}));
+    assert_eq!(list[1]["count"], 1000);
+    assert_eq!(list[1]["command"], "leveretctl quorum_status --vhost=/ q0");
+
+    api.node.stall_disk(B);
+    assert_eq!(problems(&api).await, list);
+    assert_eq!(api.get("problems?fresh=true").await.json["problems"][0]["kind"], "disk_stalled");
+    // An alarm needs no query to be noticed, so it ends the reuse.
+    api.node.add_remote_alarm("leveret@b");
+    assert_eq!(problems(&api).await[0]["kind"], "disk_alarm");
+}
+
+#[tokio::test(start_paused = true)]
+async fn users_see_only_the_problems_that_their_access_allows() {
+    let api = setup_cluster();
+    declare(&api, "secret", &ALL, RaftRole::Follower);
+    api.node.add_unreachable(B, "leveret@b");
+    api.node.add_unreachable(C, "leveret@c");
+    api.node.set_alarm(true);
+    let all = [
+        "memory_alarm",
+        "disk_alarm",
+        "node_unreachable",
+        "node_unreachable",
+        "metadata_no_majority",
+        "queue_no_majority",
+    ];
+    for (name, tag, in_vhost, expected) in [
+        ("admin", "administrator", true, all.to_vec()),
+        ("monitor", "monitoring", false, all.to_vec()),
+        ("member", "management", true, vec!["publishers_blocked", "queue_no_majority"]),
+        ("outsider", "management", false, vec!["publishers_blocked"]),
+    ] {
+        let list = problems(&api.create_user(name, tag, in_vhost).await).await;
+        assert_eq!(kinds(&list), expected, "{name}");
+        assert_eq!(list.to_string().contains("secret"), in_vhost, "{name}");
+        assert!(tag != "management" || !list.to_string().contains(LOCAL_NAME), "{list}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replication_problems_name_their_queues() {
+    let api = setup_cluster();
+    let leaderless = declare(&api, "leaderless", &ALL, RaftRole::Follower);
+    let [lost, damaged, failed, lagging] = ["lost", "damaged", "failed", "lagging"]
+        .map(|name| declare(&api, name, &ALL, RaftRole::Leader));
+    declare(&api, "small", &[LOCAL_ID], RaftRole::Leader);
+    api.node.add_node("leveret@b", peer_report(B, &[leaderless, lost, damaged, failed, lagging]));
+    let damaged_queues = [damaged.0].into();
+    let node = Some(NodeStats { name: "leveret@c".into(), damaged_queues, ..NodeStats::default() });
+    api.node.add_node("leveret@c", NodeReport { node, ..peer_report(C, &[damaged, lagging]) });
+    api.node.set_lost_members(&[lost]);
+    api.node.mark_lagging(C);
+    let list = problems(&api).await;
+    let summarize = |problem: &Value| json!([problem["kind"], problem["object"]["name"]]);
+    assert_eq!(
+        list.as_array().unwrap().iter().map(summarize).collect::<Value>(),
+        json!([
+            ["queue_no_leader", "leaderless"],
+            ["queue_member_lost", "lost"],
+            ["queue_member_damaged", "damaged"],
+            ["queue_member_down", "failed"],
+            ["queue_member_lagging", "lagging"],
+            ["queue_below_target", "small"],
+        ])
+    );
+
+    let replicas = api.get("replicas").await.json;
+    let expected = json!({
+        "node": "leveret@c", "running": true, "leaders": 0, "members": 5, "lagging": 2,
+        "max_lag": 100,
+    });
+    assert_eq!(replicas["nodes"][1], expected);
+    assert_eq!(replicas["most_lagging"][1]["name"], "lagging");
+    assert_eq!(replicas["to_reconcile"][1]["name"], "small");
+    let redacted = api.create_user("monitor", "monitoring", false).await.get("replicas").await.json;
+    assert_eq!((&redacted["nodes"][1], &redacted["to_reconcile_count"]), (&expected, &json!(2)));
+    assert_eq!((&redacted["most_lagging"], &redacted["to_reconcile"]), (&json!([]), &json!([])));
+}
+
+#[tokio::test(start_paused = true)]
+async fn delay_queue_may_have_a_backlog_without_consumers() {
+    let api = setup_cluster();
+    let queue = declare(&api, "q", &ALL, RaftRole::Follower);
+    let stats = QueueStats {
+        ready: 50,
+        oldest_ready_ms: Some(1),
+        counters: MessageCounters { publish: 50, ..MessageCounters::default() },
+        ..QueueStats::default()
+    };
+    let mut leader = peer_report(B, &[queue]);
+    leader.queues.push(QueueReport {
+        id: queue,
+        term: 1,
+        stats,
+        voters: ALL.to_vec(),
+        learners: Vec::new(),
+        consumers: Vec::new(),
+    });
+    api.node.add_node("leveret@b", leader);
+    api.node.add_node("leveret@c", peer_report(C, &[queue]));
+    assert_eq!(kinds(&problems(&api).await), ["queue_without_consumers"]);
+    let definition = json!({"message-ttl": 600_000, "dead-letter-exchange": "retry"});
+    let policy = json!({"pattern": "^q$", "apply-to": "queues", "definition": definition});
+    assert_eq!(api.put("policies/%2F/delay", policy).await.status, 201);
+    assert_eq!(problems(&api).await, json!([]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn stop_check_works_for_any_node() {
+    let api = setup_cluster();
+    let queue = declare(&api, "q", &ALL, RaftRole::Leader);
+    api.put("queues/%2F/classic", json!({})).await;
+    api.node.add_connection(5001);
+    api.node.add_node("leveret@b", peer_report(B, &[queue]));
+    api.node.add_node("leveret@c", peer_report(C, &[queue]));
+    let check = api.get(&format!("nodes/{LOCAL_NAME}/stop-check")).await.json;
+    assert_eq!(check["safe"], true);
+    assert_eq!(kinds(&check["reasons"]), ["stop_interrupts_queue", "stop_closes_connections"]);
+    let check = api.get("nodes/leveret@b/stop-check").await.json;
+    assert_eq!(check, json!({"node": "leveret@b", "safe": true, "reasons": []}));
+
+    api.node.mark_lagging(C);
+    let check = api.get("nodes/leveret@b/stop-check").await.json;
+    assert_eq!(check["safe"], false);
+    assert_eq!(
+        kinds(&check["reasons"]),
+        ["stop_loses_metadata_majority", "stop_loses_queue_majority"]
+    );
+    assert_eq!(
+        check["reasons"][1]["cause"],
+        "1 of 3 voters could still acknowledge writes. leveret@c is not counted (lagging)."
+    );
+
+    api.node.add_unreachable(NodeId(400), "leveret@d");
+    let check = api.get("nodes/leveret@d/stop-check").await.json;
+    assert_eq!(check["safe"], false);
+    assert_eq!(kinds(&check["reasons"]), ["stop_not_assessed"]);
+}
