@@ -71,6 +71,8 @@ pub enum Command {
     Status,
     /// Lists the cluster's nodes and whether they are running.
     ClusterStatus,
+    /// Lists what needs attention, with cause and remedy. Fails if a problem is critical.
+    Doctor,
     /// Lists active resource alarms.
     Alarms,
     /// Fails if any node has an active alarm.

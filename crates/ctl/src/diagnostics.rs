@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use crate::cli::{Command, Formatter};
 use crate::client::{Client, elements, encode_segment, error_for_status};
+use crate::doctor;
 use crate::exit::{CommandError, Exit, Result};
 use crate::members::{queue_response_body, quorum_queue_path};
 use crate::run::CommandContext;
@@ -27,6 +28,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
         }
         Command::Status => print_status(cx)?,
         Command::ClusterStatus => cluster_status(cx)?,
+        Command::Doctor => doctor::run(cx)?,
         Command::Alarms => print_alarms(cx)?,
         Command::CheckAlarms => {
             run_health_check(cx, "alarms", "no alarms are in effect in the cluster")?;

@@ -16,6 +16,7 @@ mod backup;
 mod browse;
 mod copy_state;
 mod diagnostics;
+mod doctor;
 mod journals;
 mod list;
 mod manage;

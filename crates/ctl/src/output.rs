@@ -62,7 +62,7 @@ impl Table {
 
 /// Formats a value on one line: strings with control characters escaped, string arrays as in
 /// `rabbitmqctl` (`[administrator, management]`), and anything else as JSON.
-fn format_cell(value: &Value) -> String {
+pub(crate) fn format_cell(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
         Value::String(text) => text

@@ -41,6 +41,7 @@ mod pair_repair;
 mod pairs;
 mod partitions;
 mod permissions;
+mod problems;
 mod protocol;
 mod queues;
 mod quorum_queues;

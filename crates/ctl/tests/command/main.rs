@@ -2,6 +2,7 @@
 
 mod activation;
 mod browse;
+mod doctor;
 mod fixtures;
 mod members;
 mod mock_node;

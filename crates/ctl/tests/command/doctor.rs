@@ -1,0 +1,53 @@
+//! The `doctor` command.
+
+use ctl::exit::Exit;
+use serde_json::Value;
+
+use crate::run_ctl;
+
+const CRITICAL: &str = r#"{"omitted":2,"problems":[
+    {"kind":"memory_alarm","severity":"critical","count":1,"summary":"Alarm","cause":"Low.",
+     "remedy":"Purge.","command":null,"examples":[{"vhost":null,"name":"a","detail":null}]},
+    {"kind":"consumer_stuck","severity":"warning","count":2,"summary":"Stuck","cause":"Held.",
+     "remedy":"Close.","command":"leveretctl list_consumers",
+     "examples":[{"vhost":"/","name":"q\u001b[2J\n","detail":"3 unacknowledged"}]}]}"#;
+
+#[test]
+fn critical_problem_fails_and_names_are_escaped() {
+    let (exit, out, err, requests) = run_ctl(&["doctor"], &[(200, CRITICAL)]);
+    assert_eq!(requests, ["GET /api/problems?fresh=true"]);
+    assert_eq!((exit, err.as_str()), (Exit::Unavailable, "Error:\ncritical problems found: 1\n"));
+    let expected = [
+        "CRITICAL: Alarm",
+        "  Cause:  Low.",
+        "  Remedy: Purge.",
+        "",
+        "WARNING: Stuck",
+        "  Cause:  Held.",
+        "  Remedy: Close.",
+        "  Run:    leveretctl list_consumers",
+        r"  - q\u{1b}[2J\n in vhost /: 3 unacknowledged",
+        "",
+        "2 more problems are not shown",
+    ];
+    assert_eq!(out.lines().collect::<Vec<_>>(), expected);
+}
+
+#[test]
+fn json_output_is_the_response() {
+    let (exit, out, ..) = run_ctl(&["doctor", "--formatter", "json"], &[(200, CRITICAL)]);
+    let parse = |text: &str| serde_json::from_str::<Value>(text).expect("valid JSON");
+    assert_eq!((exit, parse(&out)), (Exit::Unavailable, parse(CRITICAL)));
+}
+
+#[test]
+fn only_a_list_without_critical_problems_succeeds() {
+    for (response, expected) in [
+        ((200, r#"{"problems":[]}"#), Exit::Success),
+        ((200, r#"{"problems":[{"severity":"warning"}]}"#), Exit::Success),
+        ((200, "<html>"), Exit::Data),
+        ((404, "{}"), Exit::Data),
+    ] {
+        assert_eq!(run_ctl(&["doctor"], &[response]).0, expected, "{response:?}");
+    }
+}

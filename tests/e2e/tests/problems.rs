@@ -1,0 +1,74 @@
+//! `leveretctl doctor`, the stop check and the replica overview on a real cluster.
+
+use e2e::client::topology::DURABLE;
+use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
+use e2e::ctl::leveretctl;
+use e2e::hibernation::HibernationStats;
+use e2e::table;
+use e2e::wait::{until, until_equal};
+use serde_json::{Value, json};
+
+/// Waits until node 0 reports exactly these kinds, then runs `doctor` and each suggested command.
+/// Returns the exit code of `doctor`.
+fn await_problems(cluster: &Cluster, expected: &[&str]) -> i32 {
+    let api = cluster.api(0);
+    let (mut code, mut problems) = (0, Vec::new());
+    until_equal("the problems are reported", &json!(expected), || {
+        let output = leveretctl(&api, &["doctor", "--formatter", "json"]);
+        let response: Value = serde_json::from_str(&output.stdout).unwrap();
+        code = output.code;
+        problems.clone_from(response["problems"].as_array().unwrap());
+        problems.iter().map(|problem| problem["kind"].clone()).collect::<Value>()
+    });
+    for command in problems.iter().filter_map(|problem| problem["command"].as_str()) {
+        let args: Vec<&str> = command.split(' ').skip(1).collect();
+        let output = leveretctl(&api, &args);
+        assert_eq!(output.code, 0, "{command}: {output:?}");
+    }
+    code
+}
+
+#[test]
+fn doctor_and_stop_check_follow_node_failures_without_waking_queues() {
+    let mut cluster = ClusterBuilder::new().set("quorum_queue.hibernate_after", "1s").start();
+    let api = cluster.api(0);
+    let mut client = cluster.channel(0);
+    client.declare_queue(1, "quorum", DURABLE, &quorum_arguments()).unwrap();
+    client.confirm_select(1).unwrap();
+    client.publish_to_queue(1, "quorum", "m").unwrap();
+    client.collect_confirms(1, 1).unwrap();
+    drop(client);
+    cluster.channel(2).declare_queue(1, "classic", DURABLE, &table! {}).unwrap();
+    let stop_check = |node: &str| api.get_json(&format!("nodes/leveret@{node}/stop-check"));
+    until("n1 can be stopped", || stop_check("n1")["safe"] == true);
+
+    until("the queue hibernates", || HibernationStats::scrape(&cluster).all_hibernating(3));
+    let before = HibernationStats::scrape(&cluster);
+    assert_eq!(await_problems(&cluster, &[]), 0);
+    assert_eq!(stop_check("n2")["reasons"][0]["object"]["name"], "classic");
+    let replicas = api.get_json("replicas");
+    let counts = |node: &Value| json!([node["leaders"], node["members"], node["max_lag"]]);
+    let counts: Value = replicas["nodes"].as_array().unwrap().iter().map(counts).collect();
+    assert_eq!(counts, json!([[1, 1, 0], [0, 1, 0], [0, 1, 0]]));
+    assert_eq!(HibernationStats::scrape(&cluster), before);
+
+    // The suggested command revives the node.
+    assert_eq!(api.post("nodes/leveret@n1/drain", &json!({})).status, 200);
+    assert_eq!(await_problems(&cluster, &["node_drained"]), 0);
+    await_problems(&cluster, &[]);
+
+    cluster.pause(2);
+    let expected = ["node_unreachable", "queue_unavailable", "queue_member_down"];
+    assert_eq!(await_problems(&cluster, &expected), 69);
+    assert_eq!(stop_check("n1")["safe"], false);
+
+    cluster.kill(1);
+    let expected = [
+        "node_unreachable",
+        "node_unreachable",
+        "metadata_no_majority",
+        "queue_no_majority",
+        "queue_unavailable",
+    ];
+    assert_eq!(await_problems(&cluster, &expected), 69);
+}
