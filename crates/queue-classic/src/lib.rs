@@ -21,6 +21,7 @@ mod delivery;
 mod effects;
 mod gaps;
 pub mod local_queues;
+mod moves;
 pub mod outgoing;
 pub mod persistence;
 mod remote_clients;
@@ -89,7 +90,7 @@ pub struct ClassicQueue {
     last_consumer_gone: bool,
     /// Cancelled consumers that may still hold unsettled messages.
     cancelled_holders: Vec<(ConsumerId, ConnectionId)>,
-    /// The connection that holds each unsettled `basic.get` message, by sequence number.
+    /// The connection that holds each fetched or acquired message, by sequence number.
     get_holders: BTreeMap<u64, ConnectionId>,
     active_consumer: Option<ConsumerId>,
     /// The highest sequence number that a previous boot may have delivered.
@@ -270,7 +271,10 @@ impl ClassicQueue {
         }
         if !self.get_holders.is_empty() {
             for delivery in unsettled.iter().filter(|delivery| delivery.consumer.is_none()) {
-                self.get_holders.remove(&delivery.seq.0);
+                // After a failover or a broken link a move may have acquired the message.
+                if !self.state_machine.is_acquired(delivery.seq) {
+                    self.get_holders.remove(&delivery.seq.0);
+                }
             }
         }
         tracing::trace!(target: "message_path", "settle");

@@ -10,8 +10,8 @@ use model::id::{ConnectionId, QueueId, Seq};
 use queue_core::command::Command as CoreCommand;
 use queue_rpc::transport::QueueTransport;
 use queue_shard::command::{
-    ConsumeResult, DeleteConditions, DeleteResult, Enqueue, GetResult, InternalEvent, QueueCounts,
-    QueueOp, ShardEvent, send_reply,
+    ConsumeResult, DeleteConditions, DeleteResult, Enqueue, GetResult, InternalEvent, MoveResult,
+    QueueCounts, QueueOp, ShardEvent, send_reply,
 };
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
@@ -226,6 +226,10 @@ impl QueueType for ClassicQueues {
                 queue.get(cx, connection, no_ack, max_bytes, reply_tx);
             }
             (QueueOp::Get { reply_tx, .. }, None) => send_reply(reply_tx, GetResult::NoQueue),
+            (QueueOp::Move { command, reply_tx }, queue) => {
+                let applied = queue.map(|queue| MoveResult::Applied(queue.apply_move(cx, command)));
+                send_reply(reply_tx, applied.unwrap_or(MoveResult::Unavailable));
+            }
             (QueueOp::Purge { reply_tx }, queue) => {
                 send_reply(reply_tx, queue.map(|queue| queue.purge(cx)));
             }

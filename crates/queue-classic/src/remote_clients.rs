@@ -21,7 +21,7 @@ use queue_rpc::response::{QueueEvent, QueueResponse, Reply};
 use queue_rpc::transport::QueueTransport;
 use queue_shard::command::{
     ConfirmTarget, ConsumeRequest, ConsumeResult, Content, DeleteResult, Enqueue, GetResult,
-    QueueOp,
+    MoveResult, QueueOp,
 };
 use queue_shard::confirms::{PendingConfirms, RemoteResponse};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
@@ -37,7 +37,7 @@ use crate::local_queues::ClassicQueues;
 /// State kept for each remote node that uses a local queue.
 #[derive(Debug, Default)]
 pub(super) struct RemoteClients {
-    /// The [`ConnectionId::node`] of the node's connections, recorded on the first consume or get.
+    /// The [`ConnectionId::node`] of the node's connections, recorded on a consume, get or move.
     connection_prefixes: BTreeMap<(QueueId, NodeId), u16>,
     /// The number of the last command that was applied, or that the sender no longer waits for.
     last_applied: BTreeMap<(QueueId, NodeBoot), u64>,
@@ -283,6 +283,14 @@ impl ClassicQueues {
                     GetResult::Empty | GetResult::NoQueue => Reply::Empty,
                 });
                 QueueOp::Get { connection, no_ack, max_bytes, reply_tx }
+            }
+            QueueCommand::Move(command) => {
+                self.remote_clients.register(node, queue, command.connection);
+                let reply_tx = remote_reply_sender(sink, number, |result| match result {
+                    MoveResult::Applied(seqs) => Reply::Moved(seqs),
+                    MoveResult::Unavailable | MoveResult::Unsupported => Reply::Empty,
+                });
+                QueueOp::Move { command, reply_tx }
             }
             QueueCommand::ConnectionLost { connection } => {
                 if let Some(classic) = self.mark_dirty(cx, queue) {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use client_api::mailbox::Mailbox;
 use client_api::request::Event;
 use journal_activation::file::JournalUid;
-use model::id::{ConnectionId, NodeId, QueueId};
+use model::id::{ConnectionId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
@@ -15,7 +15,9 @@ use queue_rpc::queues::RpcQueues;
 use queue_rpc::response::QueueResponse;
 use queue_rpc::transport::QueueTransport;
 use queue_shard::cluster_status::ClusterStatus;
-use queue_shard::command::{ConfirmTarget, Content, Enqueue, QueueOp, ShardEvent};
+use queue_shard::command::{
+    ConfirmTarget, Content, Enqueue, MoveCommand, MoveStep, QueueOp, ShardEvent,
+};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::ShardContext;
 use queue_shard::event_sink::EventSink;
@@ -167,6 +169,28 @@ async fn a_dropped_first_batch_is_resent_before_it_is_confirmed() {
     fixture.publish(2);
     fixture.exchange();
     assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![1, 2], 2));
+}
+
+#[tokio::test]
+async fn only_the_move_that_holds_a_message_removes_it() {
+    let mut fixture = Fixture::new(QUEUE);
+    for number in 1..=3 {
+        fixture.publish(number);
+    }
+    let mut apply = |counter, step, seqs: &[u64]| {
+        let seqs = seqs.iter().copied().map(Seq).collect();
+        let command = MoveCommand { connection: ConnectionId::new(2, 1, counter), step, seqs };
+        let (reply_tx, _reply_rx) = tokio::sync::oneshot::channel();
+        fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Move { command, reply_tx });
+        fixture.exchange();
+    };
+    apply(1, MoveStep::Acquire, &[2, 3]);
+    apply(2, MoveStep::Acquire, &[2]);
+    apply(2, MoveStep::Remove, &[1, 2]);
+    apply(1, MoveStep::Remove, &[3]);
+    assert_eq!(fixture.stored(), 1);
+    fixture.home.on_shard_event(&mut fixture.cx, ShardEvent::NodeLost(NodeId(2)));
+    assert_eq!(fixture.stored(), 2, "the message of the lost node is put back");
 }
 
 #[tokio::test]

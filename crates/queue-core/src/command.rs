@@ -53,6 +53,14 @@ pub enum Command {
         /// the body before performing the effects.
         no_ack: bool,
     },
+    /// Holds a ready message, wherever it is in the queue, while it is copied to another queue.
+    /// Replies [`Reply::Acquired`], or [`Reply::Empty`] if the message is not ready or has expired.
+    ///
+    /// The message counts as unsettled, but this is not a delivery: [`Command::Settle`] ignores it,
+    /// and [`Command::Detach`] puts it back unchanged.
+    Acquire { seq: Seq },
+    /// Releases an acquired message. No-op for any other message.
+    RemoveAcquired { seq: Seq },
     /// Settles a range of messages. Messages that the holder does not hold are skipped, since
     /// sessions validate delivery tags themselves.
     Settle {
@@ -97,7 +105,7 @@ pub enum Command {
 pub struct Detach {
     /// The consumers, including cancelled ones that still hold messages.
     pub consumers: BTreeSet<ConsumerId>,
-    /// Unsettled messages that were fetched by [`Command::Get`].
+    /// Unsettled messages that were fetched by [`Command::Get`] or held by [`Command::Acquire`].
     pub gets: BTreeSet<Seq>,
     /// Whether the deliveries count as failed: true if the client went away, false if its node was
     /// lost or the broker cancelled the consumer. If false, the next consumer may be about to
@@ -219,7 +227,9 @@ pub enum Reply {
         /// Number of messages that are still ready.
         remaining: u64,
     },
-    /// No message is ready for `basic.get`.
+    /// The message is held until it is removed or detached.
+    Acquired,
+    /// No message is ready for `basic.get`, or the message cannot be acquired.
     Empty,
     /// `basic.get` is refused on a quorum queue with `x-single-active-consumer`.
     SingleActiveConsumer,

@@ -23,8 +23,10 @@
 //! - If a message is ready, no consumer can receive one (except after a settlement with `more`).
 //! - No message at the head of its priority level has expired.
 //! - With `DropHead`, the queue is within its length limits or no message is ready.
-//! - Every unsettled message is held by a known consumer or was fetched by `basic.get`.
+//! - Every unsettled message is held by a known consumer, was fetched by `basic.get` or is
+//!   acquired for a move.
 
+mod acquire;
 pub mod browse;
 mod flow;
 mod lifecycle;
@@ -69,6 +71,8 @@ pub struct Queue {
     consumers: Consumers,
     /// Unsettled messages fetched by `basic.get`.
     unsettled_gets: Unsettled,
+    /// Messages held by [`Command::Acquire`].
+    acquired: Unsettled,
     unsettled_count: u64,
     unsettled_bytes: u64,
     /// The highest sequence number enqueued so far.
@@ -102,6 +106,7 @@ impl Queue {
             settings,
             consumers,
             unsettled_gets: Unsettled::default(),
+            acquired: Unsettled::default(),
             unsettled_count: 0,
             unsettled_bytes: 0,
             last_seq: None,
@@ -169,6 +174,8 @@ impl Queue {
             Command::RequireGrants { consumer } => self.require_grants(now, consumer, effects),
             Command::Grant { consumer, count } => self.grant(now, consumer, count, effects),
             Command::Get { no_ack } => return self.get(now, no_ack, effects),
+            Command::Acquire { seq } => return self.acquire(now, seq, effects),
+            Command::RemoveAcquired { seq } => self.remove_acquired(now, seq, effects),
             Command::Consume(subscription) => return self.consume(now, subscription, effects),
             Command::Cancel { consumer } => self.cancel(now, consumer, effects),
             Command::Detach(detach) => self.detach(now, &detach, effects),
@@ -203,9 +210,7 @@ impl Queue {
     /// Looks up a message in any state, including pending dead letters. May scan all consumers.
     pub fn message_meta(&self, seq: Seq) -> Option<MessageMeta> {
         let unsettled = || {
-            let by_consumer =
-                || self.consumers.iter().find_map(|consumer| consumer.unsettled.find(seq));
-            let message = self.unsettled_gets.find(seq).or_else(by_consumer)?;
+            let message = self.holders().find_map(|holder| holder.find(seq))?;
             Some(Message { delivered: true, ..message })
         };
         let assigned =
@@ -349,7 +354,8 @@ impl Queue {
     }
 
     fn holders(&self) -> impl Iterator<Item = &Unsettled> {
-        self.consumers.iter().map(|consumer| &consumer.unsettled).chain([&self.unsettled_gets])
+        let consumers = self.consumers.iter().map(|consumer| &consumer.unsettled);
+        consumers.chain([&self.unsettled_gets, &self.acquired])
     }
 
     /// The lowest sequence number among the ready messages.
@@ -382,6 +388,7 @@ impl Queue {
         self.ready.shrink();
         self.consumers.shrink();
         self.unsettled_gets.shrink();
+        self.acquired.shrink();
         self.requeue_buffer = Vec::new();
     }
 
@@ -481,6 +488,7 @@ impl Queue {
     fn detach(&mut self, now: Timestamp, detach: &Detach, effects: &mut Vec<Effect>) {
         let slots: Vec<ConsumerSlot> =
             detach.consumers.iter().filter_map(|id| self.consumers.find(*id)).collect();
+        self.put_back_acquired(now, &detach.gets);
         self.requeue_detached(now, &slots, detach, effects);
         self.unsubscribe(now, &slots, effects);
     }

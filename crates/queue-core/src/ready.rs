@@ -10,7 +10,8 @@
 //!
 //! A backlog is a FIFO in `Seq` order, so every message popped from it is older than those that
 //! remain. A requeued message therefore regains its position through the small ordered map in front
-//! of the backlog and never has to be inserted into a chunk.
+//! of the backlog. Only a move removes messages from the middle of a backlog or puts them back
+//! there, which rewrites one chunk.
 //!
 //! A ready message takes 8 bytes. If any message in a chunk has a TTL or a delivery count, every
 //! message in that chunk takes 16 more.
@@ -102,11 +103,13 @@ impl ReadyMessages {
         }
     }
 
-    /// Requeues a popped message at its original position.
+    /// Requeues a popped or removed message at its original position.
     pub(crate) fn requeue_in_place(&mut self, message: Message) {
         self.track(&message);
         let level = self.level_mut(message.priority);
-        debug_assert!(level.backlog.front_seq().is_none_or(|front| message.seq < front));
+        if level.backlog.front_seq().is_some_and(|front| front < message.seq) {
+            return level.backlog.insert(&message);
+        }
         let previous = level.requeued.insert(message.seq, message);
         debug_assert!(previous.is_none(), "message requeued twice");
     }
@@ -116,6 +119,16 @@ impl ReadyMessages {
         let message = match self.requeued.pop() {
             Some(message) => message,
             None => self.levels.iter_mut().find_map(PriorityLevel::pop)?,
+        };
+        self.untrack(&message);
+        Some(message)
+    }
+
+    /// Removes a message from any position.
+    pub(crate) fn remove(&mut self, seq: Seq) -> Option<Message> {
+        let message = match self.requeued.remove(seq) {
+            Some(message) => message,
+            None => self.levels.iter_mut().find_map(|level| level.remove(seq))?,
         };
         self.untrack(&message);
         Some(message)
@@ -283,6 +296,10 @@ impl PriorityLevel {
     fn find(&self, seq: Seq) -> Option<Message> {
         self.requeued.get(&seq).copied().or_else(|| self.backlog.find(seq, self.priority))
     }
+
+    fn remove(&mut self, seq: Seq) -> Option<Message> {
+        self.requeued.remove(&seq).or_else(|| self.backlog.remove(seq, self.priority))
+    }
 }
 
 /// A chunked FIFO of messages in sequence number order.
@@ -295,7 +312,7 @@ struct Backlog {
 
 #[derive(Debug, Clone)]
 struct Chunk {
-    /// Sequence number of the first message. Slot offsets are relative to it.
+    /// Sequence number of the first message that was pushed. Slot offsets are relative to it.
     base: u64,
     /// Number of leading slots that were already popped.
     consumed: usize,
@@ -320,14 +337,15 @@ const MAX_OFFSET: u64 = OFFSET_MASK as u64;
 const _: () = assert!(size_of::<PackedMessage>() == 8);
 
 /// Fields that are stored only in chunks that need them.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ExtraFields {
     expires_at: Timestamp,
     delivery_count: u32,
+    acquired_count: u32,
 }
 
 impl ExtraFields {
-    const NONE: Self = Self { expires_at: NEVER, delivery_count: 0 };
+    const NONE: Self = Self { expires_at: NEVER, delivery_count: 0, acquired_count: 0 };
 }
 
 impl Backlog {
@@ -343,7 +361,6 @@ impl Backlog {
     }
 
     fn pop(&mut self, priority: u8) -> Option<Message> {
-        let is_only_chunk = self.chunks.len() == 1;
         let chunk = self.chunks.front_mut()?;
         if chunk.consumed == chunk.slots.len() {
             return None;
@@ -351,15 +368,55 @@ impl Backlog {
         let message = chunk.message(chunk.consumed, priority);
         chunk.consumed += 1;
         if chunk.consumed == chunk.slots.len() {
-            if is_only_chunk {
-                chunk.slots.clear();
-                chunk.extras.clear();
-                chunk.consumed = 0;
-            } else {
-                self.chunks.pop_front();
-            }
+            self.recycle(0);
         }
         Some(message)
+    }
+
+    fn remove(&mut self, seq: Seq, priority: u8) -> Option<Message> {
+        let (index, slot) = self.locate(seq)?;
+        let chunk = &mut self.chunks[index];
+        let message = chunk.message(slot, priority);
+        chunk.slots.remove(slot);
+        if !chunk.extras.is_empty() {
+            chunk.extras.remove(slot);
+        }
+        if chunk.consumed == chunk.slots.len() {
+            self.recycle(index);
+        }
+        Some(message)
+    }
+
+    /// Drops the chunk at `index`, which has no messages left, or resets it if it is the only one.
+    fn recycle(&mut self, index: usize) {
+        if self.chunks.len() > 1 {
+            self.chunks.remove(index);
+        } else {
+            let chunk = &mut self.chunks[index];
+            chunk.slots.clear();
+            chunk.extras.clear();
+            chunk.consumed = 0;
+        }
+    }
+
+    /// Inserts a message that is newer than the first one. Its chunk is split if it overflows.
+    fn insert(&mut self, message: &Message) {
+        let index = self.chunks.partition_point(|chunk| chunk.base <= message.seq.0) - 1;
+        let chunk = &self.chunks[index];
+        let slots = chunk.consumed..chunk.slots.len();
+        let mut messages: Vec<Message> =
+            slots.map(|slot| chunk.message(slot, message.priority)).collect();
+        let position = messages.partition_point(|other| other.seq < message.seq);
+        messages.insert(position, *message);
+        let mut rebuilt = Self::default();
+        for message in &messages {
+            rebuilt.push(message);
+        }
+        let mut parts = rebuilt.chunks.into_iter();
+        self.chunks[index] = parts.next().expect("a message was pushed");
+        for part in parts.rev() {
+            self.chunks.insert(index + 1, part);
+        }
     }
 
     fn front_seq(&self) -> Option<Seq> {
@@ -402,12 +459,18 @@ impl Backlog {
     }
 
     fn find(&self, seq: Seq, priority: u8) -> Option<Message> {
-        let after = self.chunks.partition_point(|chunk| chunk.base <= seq.0);
-        let chunk = self.chunks.get(after.checked_sub(1)?)?;
+        let (index, slot) = self.locate(seq)?;
+        Some(self.chunks[index].message(slot, priority))
+    }
+
+    /// The index of the chunk that contains `seq`, and of its slot.
+    fn locate(&self, seq: Seq) -> Option<(usize, usize)> {
+        let index = self.chunks.partition_point(|chunk| chunk.base <= seq.0).checked_sub(1)?;
+        let chunk = &self.chunks[index];
         let remaining = &chunk.slots[chunk.consumed..];
         let offset = seq.0 - chunk.base;
-        let index = remaining.binary_search_by_key(&offset, |slot| slot.offset().into()).ok()?;
-        Some(chunk.message(chunk.consumed + index, priority))
+        let found = remaining.binary_search_by_key(&offset, |slot| slot.offset().into()).ok()?;
+        Some((index, chunk.consumed + found))
     }
 
     fn shrink(&mut self) {
@@ -436,11 +499,11 @@ impl Chunk {
         let offset =
             u32::try_from(message.seq.0 - self.base).expect("checked by Chunk::can_append");
         let flag = if message.delivered { DELIVERED } else { 0 };
-        let extra =
-            ExtraFields { expires_at: message.expires_at, delivery_count: message.delivery_count };
+        let Message { expires_at, delivery_count, acquired_count, .. } = *message;
+        let extra = ExtraFields { expires_at, delivery_count, acquired_count };
         if !self.extras.is_empty() {
             self.extras.push(extra);
-        } else if extra.expires_at != NEVER || extra.delivery_count != 0 {
+        } else if extra != ExtraFields::NONE {
             // Reserve for the whole chunk, since all later messages will need an entry too.
             self.extras.reserve_exact(self.slots.capacity().max(self.slots.len() + 1));
             self.extras.resize(self.slots.len(), ExtraFields::NONE);
@@ -463,7 +526,7 @@ impl Chunk {
             bytes: slot.bytes,
             properties: SizeClass(((slot.offset >> CLASS_SHIFT) & 31) as u8),
             delivery_count: extra.delivery_count,
-            acquired_count: 0,
+            acquired_count: extra.acquired_count,
             priority,
             delivered: slot.offset & DELIVERED != 0,
         }
@@ -523,6 +586,33 @@ mod tests {
         assert_eq!(backlog.front_seq(), None);
         backlog.push(&message(u64::MAX));
         assert_eq!(backlog.pop(0), Some(message(u64::MAX)));
+    }
+
+    #[test]
+    fn messages_removed_from_the_middle_regain_their_positions() {
+        let to_message = |index: u64| Message {
+            acquired_count: u32::from(index % 300 == 7),
+            ..message(index * 3 + (index / 700) * (1 << 33))
+        };
+        let messages: Vec<Message> = (0..2_000).map(to_message).collect();
+        let mut ready = ReadyMessages::new(Semantics::Classic);
+        for message in &messages {
+            ready.push(*message);
+        }
+        assert_eq!(ready.pop(), Some(messages[0]));
+        // Empties whole chunks, including the last, so that their neighbours must be split.
+        let selected = || (1..2_000_usize).filter(|index| index % 3 == 1 || index % 1_000 > 400);
+        for index in selected() {
+            assert_eq!(ready.remove(messages[index].seq), Some(messages[index]));
+            assert_eq!(ready.remove(messages[index].seq), None);
+        }
+        assert_eq!(ready.len(), 1_999 - selected().count() as u64);
+        let (odd, even): (Vec<usize>, Vec<usize>) = selected().partition(|index| index % 2 == 1);
+        for index in even.into_iter().rev().chain(odd) {
+            ready.requeue_in_place(messages[index]);
+        }
+        assert!(messages[1..].iter().all(|message| ready.find(message.seq) == Some(*message)));
+        assert_eq!(std::iter::from_fn(|| ready.pop()).collect::<Vec<_>>(), &messages[1..]);
     }
 
     #[test]

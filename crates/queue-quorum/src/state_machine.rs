@@ -12,6 +12,7 @@
 //! numbers map directly to locations in the log.
 
 mod codec;
+mod moves;
 pub mod stats;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,7 +111,7 @@ pub struct QueueStateMachine {
     subscriptions: BTreeMap<ConsumerId, ConsumerSpec>,
     /// Cancelled consumers that still have unsettled messages, with their connections.
     cancelled: BTreeMap<ConsumerId, (NodeBoot, ConnectionId)>,
-    /// Unsettled messages fetched with `basic.get`.
+    /// Unsettled messages that were fetched with `basic.get` or acquired for a move.
     gets: BTreeMap<Seq, GetDelivery>,
     /// Reusable buffer for the effects of `queue-core`; empty between commands.
     effects: Vec<Effect>,
@@ -349,6 +350,9 @@ impl QueueStateMachine {
             }
             QueueCommand::Consume(_) => Reply::Consumed(ConsumeResult::ExclusiveUse),
             QueueCommand::Invalid { is_publish: false, .. } => Reply::Lost,
+            QueueCommand::Move(_) if self.version < version::MOVES => Reply::Lost,
+            // The result is not kept. The sender repeats the step under a new number.
+            QueueCommand::Move(_) => Reply::Empty,
             QueueCommand::Cancel { .. } => Reply::Cancelled(false),
             QueueCommand::Count => self.count_reply(),
             QueueCommand::Purge => Reply::Purged(0),
@@ -429,6 +433,13 @@ impl QueueStateMachine {
                     return reply(outputs, Reply::TooLarge(size));
                 }
                 self.get(sender, number, connection, acks, outputs);
+            }
+            // Replicas that run release 0.2.0 reject the unknown command with the same reply.
+            QueueCommand::Move(_) if self.version < version::MOVES => reply(outputs, Reply::Lost),
+            QueueCommand::Move(_) if self.is_deleted => reply(outputs, Reply::Empty),
+            QueueCommand::Move(command) => {
+                let seqs = self.apply_move(sender, command, outputs);
+                reply(outputs, Reply::Moved(seqs));
             }
             QueueCommand::ConnectionLost { connection } => {
                 let is_lost = |boot, owner| boot == sender && owner == connection;
@@ -596,7 +607,9 @@ impl QueueStateMachine {
         outputs: &mut Vec<Output>,
     ) {
         let held = self.gets.range(range.first..).take_while(|(seq, _)| **seq <= range.last);
-        let is_owner = |get: &GetDelivery| sender == LEADER_SENDER || get.sender == sender;
+        let is_owner = |get: &GetDelivery| {
+            !get.is_acquired() && (sender == LEADER_SENDER || get.sender == sender)
+        };
         let owned: Vec<Seq> = held.filter(|(_, get)| is_owner(get)).map(|(seq, _)| *seq).collect();
         for (index, &seq) in owned.iter().enumerate() {
             self.gets.remove(&seq);
@@ -793,7 +806,7 @@ impl QueueStateMachine {
                 delivery_count: held.delivery_count,
             }));
         }
-        let gets = self.gets.values().filter(|get| get.sender == sender);
+        let gets = self.gets.values().filter(|get| get.sender == sender && !get.is_acquired());
         outputs.extend(gets.copied().map(Output::GetDelivery));
         let unknown = consumers.into_iter().filter(|id| !self.subscriptions.contains_key(id));
         outputs.push(Output::Attached { sender, number, unknown: unknown.collect() });

@@ -22,7 +22,7 @@ use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::sequencing::{NodeBoot, ResendBuffer};
 use model::time::Timestamp;
 use queue_shard::command::{
-    ConfirmTarget, ConsumeResult, DeleteResult, GetResult, Settlement, send_reply,
+    ConfirmTarget, ConsumeResult, DeleteResult, GetResult, MoveResult, Settlement, send_reply,
 };
 use queue_shard::confirms::PendingConfirms;
 use queue_shard::connection_handle::ConnectionHandle;
@@ -644,6 +644,10 @@ impl QueueClient {
             }
             (waiter @ Waiter::Get { .. }, Reply::Lost) => self.retry(now, waiter),
             (Waiter::Get { reply_to, .. }, _) => send_reply(reply_to, GetResult::Empty),
+            (Waiter::Move(to), Reply::Moved(seqs)) => send_reply(to, MoveResult::Applied(seqs)),
+            // This is how release 0.2.0 answers a command that it does not know.
+            (Waiter::Move(to), Reply::Lost) => send_reply(to, MoveResult::Unsupported),
+            (Waiter::Move(to), _) => send_reply(to, MoveResult::Unavailable),
             (Waiter::Purge(to), Reply::Purged(count)) => send_reply(to, Some(count)),
             (Waiter::Delete(_, to), Reply::Deleted(deleted)) => send_reply(to, deleted),
             // Mismatched reply. Dropping the waiter closes its reply channel.
@@ -777,6 +781,7 @@ impl QueueClient {
             }
             Waiter::Cancel(_, to) => send_reply(to, false),
             Waiter::Get { reply_to, .. } => send_reply(reply_to, GetResult::NoQueue),
+            Waiter::Move(to) => send_reply(to, MoveResult::Unavailable),
             Waiter::Count(to) => send_reply(to, None),
             Waiter::Purge(to) => send_reply(to, None),
             Waiter::Delete(_, to) => send_reply(to, DeleteResult::NoQueue),

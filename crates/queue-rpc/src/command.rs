@@ -22,7 +22,7 @@ use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Detach, RestoredState};
 use queue_core::effect::DeadLetterReason;
-use queue_shard::command::{DeleteConditions, Settlement};
+use queue_shard::command::{DeleteConditions, MoveCommand, MoveStep, Settlement};
 
 use crate::version::{self, FormatError};
 
@@ -57,6 +57,9 @@ pub enum QueueCommand {
     Cancel { consumer: ConsumerId },
     /// `basic.get`, for a message of at most `max_bytes`.
     Get { connection: ConnectionId, acks: AckMode, max_bytes: u64 },
+    /// Acquires or removes messages by sequence number. A quorum queue rejects it before
+    /// [`version::MOVES`].
+    Move(MoveCommand),
     /// A connection ended abruptly: removes its consumers and requeues its messages.
     ConnectionLost { connection: ConnectionId },
     /// Requests the message and consumer counts.
@@ -346,6 +349,7 @@ mod kind {
     pub(super) const VERSION: u8 = 24;
     pub(super) const ATTACH: u8 = 25;
     pub(super) const CREDIT: u8 = 26;
+    pub(super) const MOVE: u8 = 27;
 }
 
 const LEADER_ONLY_KINDS: [u8; 6] = [
@@ -374,6 +378,7 @@ impl QueueCommand {
             Self::Settle { ranges, .. } => 32 + ranges.len() * 24,
             Self::Attach { consumers, received } => 32 + consumers.len() * 8 + received.len() * 24,
             Self::Detach { detach, .. } => 32 + (detach.consumers.len() + detach.gets.len()) * 8,
+            Self::Move(command) => 32 + command.seqs.len() * 8,
             _ => 64,
         }
     }
@@ -449,6 +454,14 @@ impl QueueCommand {
                 out.put_u8(acks.bits());
                 out.put_u64_le(*max_bytes);
             }
+            Self::Move(MoveCommand { connection, step, seqs }) => {
+                put_header(out, kind::MOVE, connection.0);
+                out.put_u8(match step {
+                    MoveStep::Acquire => 0,
+                    MoveStep::Remove => 1,
+                });
+                put_seqs(out, seqs);
+            }
             Self::Count => out.put_u8(kind::COUNT),
             Self::Purge => out.put_u8(kind::PURGE),
             Self::Touch => out.put_u8(kind::TOUCH),
@@ -482,9 +495,7 @@ impl QueueCommand {
             Self::NodeLost { node } => put_header(out, kind::NODE_LOST, node.0),
             Self::AckDeadLetters { seqs } => {
                 out.put_u8(kind::ACK_DEAD_LETTERS);
-                for seq in seqs {
-                    out.put_u64_le(seq.0);
-                }
+                put_seqs(out, seqs);
             }
             Self::Version(version) => out.put_slice(&[kind::VERSION, *version]),
         }
@@ -549,6 +560,15 @@ impl QueueCommand {
                 acks: AckMode::from_bits(bytes.try_get_u8()?),
                 max_bytes: bytes.try_get_u64_le()?,
             },
+            kind::MOVE => Self::Move(MoveCommand {
+                connection: ConnectionId(bytes.try_get_u64_le()?),
+                step: match bytes.try_get_u8()? {
+                    0 => MoveStep::Acquire,
+                    1 => MoveStep::Remove,
+                    _ => return Err(DecodeError("unknown move step")),
+                },
+                seqs: take_seqs(&mut bytes)?,
+            }),
             kind::COUNT => Self::Count,
             kind::PURGE => Self::Purge,
             kind::TOUCH => Self::Touch,
@@ -570,13 +590,7 @@ impl QueueCommand {
             kind::TICK => Self::Tick,
             kind::NODE_RESTARTED => Self::NodeRestarted { current: take_sender(&mut bytes)? },
             kind::NODE_LOST => Self::NodeLost { node: NodeId(bytes.try_get_u64_le()?) },
-            kind::ACK_DEAD_LETTERS => {
-                let mut seqs = Vec::with_capacity(bytes.len() / 8);
-                while bytes.has_remaining() {
-                    seqs.push(Seq(bytes.try_get_u64_le()?));
-                }
-                Self::AckDeadLetters { seqs }
-            }
+            kind::ACK_DEAD_LETTERS => Self::AckDeadLetters { seqs: take_seqs(&mut bytes)? },
             kind::VERSION => Self::Version(bytes.try_get_u8()?),
             _ => return Err(DecodeError("unknown command kind")),
         };
@@ -703,6 +717,21 @@ fn take_ranges(bytes: &mut Bytes) -> Result<Vec<SeqRange>, DecodeError> {
         });
     }
     Ok(ranges)
+}
+
+pub(crate) fn put_seqs(out: &mut BytesMut, seqs: &[Seq]) {
+    for seq in seqs {
+        out.put_u64_le(seq.0);
+    }
+}
+
+/// Consumes the rest of `bytes`.
+pub(crate) fn take_seqs(bytes: &mut Bytes) -> Result<Vec<Seq>, DecodeError> {
+    let mut seqs = Vec::with_capacity(bytes.len() / 8);
+    while bytes.has_remaining() {
+        seqs.push(Seq(bytes.try_get_u64_le()?));
+    }
+    Ok(seqs)
 }
 
 fn put_detach(out: &mut BytesMut, detach: &Detach) {

@@ -106,6 +106,10 @@ impl QueueProxy {
                 let waiter = Waiter::Get { connection, acks, max_bytes, reply_to: reply_tx };
                 (QueueCommand::get(connection, acks, max_bytes), waiter)
             }
+            QueueOp::Move { command, reply_tx } => {
+                self.used_at = cx.now;
+                (QueueCommand::Move(command), Waiter::Move(reply_tx))
+            }
             QueueOp::Purge { reply_tx } => (QueueCommand::Purge, Waiter::Purge(reply_tx)),
             QueueOp::Count { reply_tx } => (QueueCommand::Count, Waiter::Count(reply_tx)),
             QueueOp::Delete { conditions, reply_tx } => {

@@ -11,7 +11,9 @@ use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use queue_shard::command::{ConsumeResult, DeleteResult, InternalEvent, QueueCounts};
 
-use crate::command::{put_bytes, put_frame, put_header, take_bytes, take_string};
+use crate::command::{
+    put_bytes, put_frame, put_header, put_seqs, take_bytes, take_seqs, take_string,
+};
 
 /// A message from a queue's leader to the client on one node.
 #[derive(Debug, Clone)]
@@ -76,6 +78,8 @@ pub enum Reply {
     Lost,
     /// `basic.get` was refused because the queue has a single active consumer.
     SingleActive,
+    /// The messages that a move step acquired or removed.
+    Moved(Vec<Seq>),
     Purged(u64),
     Deleted(DeleteResult),
 }
@@ -102,6 +106,7 @@ mod kind {
     pub(super) const COUNTED: u8 = 23;
     pub(super) const LOST: u8 = 24;
     pub(super) const TOO_LARGE: u8 = 25;
+    pub(super) const MOVED: u8 = 26;
 }
 
 impl InternalEvent for QueueResponse {}
@@ -183,6 +188,7 @@ impl QueueEvent {
         match self {
             Self::Deliver { message, .. }
             | Self::Reply { reply: Reply::GetOk { message, .. }, .. } => message.encoded_len() + 40,
+            Self::Reply { reply: Reply::Moved(seqs), .. } => 40 + seqs.len() * 8,
             _ => 40,
         }
     }
@@ -246,6 +252,10 @@ impl QueueEvent {
                 }
                 Reply::Lost => put_header(out, kind::LOST, *number),
                 Reply::SingleActive => put_header(out, kind::SINGLE_ACTIVE, *number),
+                Reply::Moved(seqs) => {
+                    put_header(out, kind::MOVED, *number);
+                    put_seqs(out, seqs);
+                }
                 Reply::Purged(count) => {
                     put_header(out, kind::PURGED, *number);
                     out.put_u64_le(*count);
@@ -315,6 +325,7 @@ impl QueueEvent {
             kind::TOO_LARGE => reply(Reply::TooLarge(bytes.try_get_u64_le()?)),
             kind::LOST => reply(Reply::Lost),
             kind::SINGLE_ACTIVE => reply(Reply::SingleActive),
+            kind::MOVED => reply(Reply::Moved(take_seqs(&mut bytes)?)),
             kind::PURGED => reply(Reply::Purged(bytes.try_get_u64_le()?)),
             kind::DELETED => {
                 let (status, count) = (bytes.try_get_u8()?, bytes.try_get_u64_le()?);
@@ -460,9 +471,18 @@ mod tests {
     }
 
     #[test]
+    fn moved_reply_encoding_is_stable() {
+        let event = QueueEvent::Reply { number: 3, reply: Reply::Moved(vec![Seq(9)]) };
+        let bytes = golden::capture(|out| event.encode(out));
+        assert_eq!(bytes[..], [26, 3, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
+        assert_eq!(format!("{:?}", QueueEvent::decode(bytes).unwrap()), format!("{event:?}"));
+    }
+
+    #[test]
     fn responses_match_golden() {
         use QueueEvent as E;
         let mut response = sample_response();
+        // `Moved` is newer than the golden file.
         golden::assert_covers! { response.events;
             E::Refused { .. }, E::Deliver { .. }, E::Attaching { .. }, E::Attached { .. },
             E::Cancelled { .. }, E::TimedOut { .. }, E::Demand { .. }, E::CreditRequest { .. },
@@ -471,7 +491,8 @@ mod tests {
             E::Reply { reply: Reply::Counted(..), .. }, E::Reply { reply: Reply::GetOk { .. }, .. },
             E::Reply { reply: Reply::Empty, .. }, E::Reply { reply: Reply::TooLarge(..), .. },
             E::Reply { reply: Reply::Lost, .. }, E::Reply { reply: Reply::SingleActive, .. },
-            E::Reply { reply: Reply::Purged(..), .. }, E::Reply { reply: Reply::Deleted(..), .. },
+            E::Reply { reply: Reply::Purged(..) | Reply::Moved(..), .. },
+            E::Reply { reply: Reply::Deleted(..), .. },
         };
         golden::assert_values(
             "queue-events",

@@ -20,8 +20,12 @@ use model::DecodeError;
 /// The version of a new group.
 pub const INITIAL: u8 = 1;
 
+/// The version that adds [`QueueCommand::Move`](crate::command::QueueCommand::Move), and acquired
+/// messages in snapshots.
+pub const MOVES: u8 = 2;
+
 /// The newest version that this node supports.
-pub const LATEST: u8 = 1;
+pub const LATEST: u8 = MOVES;
 
 /// The reason a log entry or snapshot cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -101,6 +101,8 @@ pub enum QueueOp {
         max_bytes: u64,
         reply_tx: oneshot::Sender<GetResult>,
     },
+    /// Acquires or removes messages that are being moved to another queue.
+    Move { command: MoveCommand, reply_tx: oneshot::Sender<MoveResult> },
     /// `queue.purge`. Replies with the number of messages removed, or `None` if the queue does not
     /// exist.
     Purge { reply_tx: oneshot::Sender<Option<u64>> },
@@ -218,7 +220,8 @@ pub enum ConfirmTarget {
     Confirm { channel: ChannelId, number: u64 },
     /// A confirm that combines the results of all target queues.
     Fanout(Arc<FanoutConfirm>),
-    /// The source queue of a dead letter.
+    /// The source queue of a dead letter, or the task that moves a message. Unlike a publisher,
+    /// neither is told that a deleted queue has accepted the message.
     DeadLetter(Box<ForwardReceipt>),
 }
 
@@ -291,6 +294,36 @@ pub enum GetResult {
     /// Queues with a single active consumer do not serve `basic.get`.
     SingleActive,
     NoQueue,
+}
+
+/// One step of moving messages out of a queue. Repeating a step is harmless.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MoveCommand {
+    /// Holds the acquired messages. They are put back when they are listed in a
+    /// [`QueueOp::Detach`] of this connection, or when its node is lost.
+    pub connection: ConnectionId,
+    pub step: MoveStep,
+    pub seqs: Vec<Seq>,
+}
+
+/// What a [`MoveCommand`] does with its messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MoveStep {
+    /// Holds those that are ready.
+    Acquire,
+    /// Removes those that the connection holds.
+    Remove,
+}
+
+/// The result of [`QueueOp::Move`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MoveResult {
+    /// The listed messages that the connection now holds, or that were removed, in their order.
+    Applied(Vec<Seq>),
+    /// The queue is deleted or unavailable, or the result was lost. The step may have been applied.
+    Unavailable,
+    /// The queue's node or state machine version predates moves.
+    Unsupported,
 }
 
 /// Preconditions for deleting a queue. All conditions that are set must hold.

@@ -6,6 +6,8 @@
 //!
 //! Headers are edited in encoded form, because a parsed table does not keep its field order.
 
+pub mod replay;
+
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable};
 use amqp_codec::properties::Properties;
 use amqp_codec::table::{self, Value};
@@ -16,6 +18,9 @@ use crate::cc_bcc::{self, ExtraRoutingKeys};
 
 /// Size of the length prefix of an encoded table, in bytes.
 const TABLE_PREFIX_LEN: usize = 4;
+
+/// The field that marks an `x-death` entry as older than the message's last move.
+const MOVED_FIELD: &str = "moved";
 
 /// Where, why and when a message was dead-lettered.
 #[derive(Debug, Clone, Copy)]
@@ -56,7 +61,7 @@ pub(crate) fn build_dead_letter(
 
     let earlier = || death_entries(old_headers).filter(|_| message.is_dead_lettered());
     let newest = match earlier().find(|entry| matches_death(entry, death)) {
-        Some(entry) => increment_count(entry),
+        Some(entry) => increment_count(&table::without_key(entry, MOVED_FIELD)),
         None => new_entry(message, &original_keys, &properties, death),
     };
     let mut entries = Vec::new();
@@ -94,12 +99,17 @@ fn truncate_short_string(text: &str) -> &str {
 }
 
 /// Whether routing a dead letter to `queue` would form a cycle: that queue has dead-lettered the
-/// message before, with no rejection since. A loop that includes a rejection is driven by a client
-/// and is allowed.
+/// message before, with no rejection or move since. A loop that includes either is driven by a
+/// client and is allowed.
 pub(crate) fn is_cycle(message: &Message, queue: &str) -> bool {
     death_entries(Properties::find_headers(message.properties()).unwrap_or_default())
-        .take_while(|entry| string_field(entry, "reason") != b"rejected")
+        .take_while(|entry| counts_towards_cycle(entry))
         .any(|entry| string_field(entry, "queue") == queue.as_bytes())
+}
+
+/// Whether cycle detection considers an `x-death` entry, and continues with the older ones.
+fn counts_towards_cycle(entry: &[u8]) -> bool {
+    string_field(entry, "reason") != b"rejected" && table::get(entry, MOVED_FIELD).is_none()
 }
 
 /// A new `x-death` entry, with its fields in RabbitMQ's order.

@@ -26,11 +26,12 @@ use model::settings::Overflow;
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;
+use tokio::sync::oneshot;
 
 use self::lane::Lane;
 use self::route::{RoutedLetter, RoutingVersion};
 use crate::body_cache::BodyCache;
-use crate::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp};
+use crate::command::{Batch, Command, ConfirmTarget, Enqueue, QueueOp, send_reply};
 use crate::context::ShardContext;
 use crate::discards::DiscardReason;
 use crate::inbox::Inbox;
@@ -76,17 +77,29 @@ pub struct ForwardResult {
     accepted: Option<bool>,
 }
 
-/// Accompanies a dead letter and reports the result to the source queue on drop, so that no failure
+/// Accompanies a dead letter or a moved message and reports the result on drop, so that no failure
 /// path can lose the result or leak the memory reservation.
 #[derive(Debug)]
 pub struct ForwardReceipt {
-    inbox: Arc<Inbox>,
-    source: QueueId,
+    recipient: Recipient,
     result: ForwardResult,
-    _memory: Reservation,
+}
+
+#[derive(Debug)]
+enum Recipient {
+    Queue { inbox: Arc<Inbox>, source: QueueId, _memory: Reservation },
+    Task(Option<oneshot::Sender<bool>>),
 }
 
 impl ForwardReceipt {
+    /// Creates a receipt whose receiver yields whether `target` accepted the message. The receiver
+    /// fails if the target is deleted or unavailable; it may then have the message or not.
+    pub fn channel(seq: Seq, target: QueueId) -> (Self, oneshot::Receiver<bool>) {
+        let (sender, receiver) = oneshot::channel();
+        let result = ForwardResult { seq, target, accepted: None };
+        (Self { recipient: Recipient::Task(Some(sender)), result }, receiver)
+    }
+
     /// Reports the decision of the target. Without this call the target counts as unavailable.
     pub fn complete(mut self, accepted: bool) {
         self.result.accepted = Some(accepted);
@@ -95,8 +108,18 @@ impl ForwardReceipt {
 
 impl Drop for ForwardReceipt {
     fn drop(&mut self) {
-        let command = Command::Queue(self.source, QueueOp::DeadLettered { result: self.result });
-        self.inbox.post(Batch::single(command));
+        let result = self.result;
+        match &mut self.recipient {
+            Recipient::Queue { inbox, source, .. } => {
+                let command = Command::Queue(*source, QueueOp::DeadLettered { result });
+                inbox.post(Batch::single(command));
+            }
+            Recipient::Task(sender) => {
+                if let Some((sender, accepted)) = sender.take().zip(result.accepted) {
+                    send_reply(sender, accepted);
+                }
+            }
+        }
     }
 }
 
@@ -498,10 +521,12 @@ fn publish(
     let bytes = (routed.content.message().encoded_len() + Enqueue::OVERHEAD) as u64;
     lane.on_sent(letter, bytes);
     let receipt = ForwardReceipt {
-        inbox: Arc::clone(&cx.inbox),
-        source: source.spec.id,
+        recipient: Recipient::Queue {
+            inbox: Arc::clone(&cx.inbox),
+            source: source.spec.id,
+            _memory: cx.memory.budget.dead_letters.charge(bytes),
+        },
         result: ForwardResult { seq: letter.seq, target, accepted: None },
-        _memory: cx.memory.budget.dead_letters.charge(bytes),
     };
     let enqueue = Enqueue {
         queue: target,

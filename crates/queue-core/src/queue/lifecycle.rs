@@ -66,6 +66,7 @@ impl Queue {
         self.consumers = Consumers::default();
         self.consumers.set_single_active(Self::single_active_policy(&self.settings));
         self.unsettled_gets = Unsettled::default();
+        self.acquired = Unsettled::default();
         self.unsettled_count = 0;
         self.unsettled_bytes = 0;
         self.next_timeout = NEVER;
@@ -123,7 +124,11 @@ impl Queue {
         self.dead_letters.is_empty()
             && match self.settings.semantics {
                 Semantics::Classic => self.consumers.live_count() == 0,
-                Semantics::Quorum => self.consumers.is_empty() && self.unsettled_gets.is_empty(),
+                Semantics::Quorum => {
+                    self.consumers.is_empty()
+                        && self.unsettled_gets.is_empty()
+                        && self.acquired.is_empty()
+                }
             }
     }
 }

@@ -3,7 +3,7 @@
 //! ```text
 //!  version · flags · settings · [last seq] · [highest delivered] · last used at · [next timeout]
 //!  unsettled count · arrival times · ready messages · delayed messages · consumers
-//!  unsettled `basic.get` messages · [pending dead letters]
+//!  unsettled `basic.get` messages · [pending dead letters] · [acquired messages]
 //! ```
 //!
 //! Fields in brackets are present only if their flag is set.
@@ -33,7 +33,9 @@ const DISPATCH_DEFERRED: u8 = 1 << 2;
 const EXPIRED: u8 = 1 << 3;
 const TIMEOUT: u8 = 1 << 4;
 const DEAD_LETTERS: u8 = 1 << 5;
-const KNOWN_FLAGS: u8 = (1 << 6) - 1;
+/// Unknown to release 0.2.0. Quorum queues acquire messages only from state machine version 2 on.
+const ACQUIRED: u8 = 1 << 6;
+const KNOWN_FLAGS: u8 = (1 << 7) - 1;
 
 impl Queue {
     /// Appends a snapshot to `out`. The bytes depend only on the command history, even if the queue
@@ -50,7 +52,8 @@ impl Queue {
                 | flag(self.dispatch_deferred, DISPATCH_DEFERRED)
                 | flag(self.expired, EXPIRED)
                 | flag(self.next_timeout != NEVER, TIMEOUT)
-                | flag(!self.dead_letters.is_empty(), DEAD_LETTERS),
+                | flag(!self.dead_letters.is_empty(), DEAD_LETTERS)
+                | flag(!self.acquired.is_empty(), ACQUIRED),
         );
         let settings = self.settings.encode();
         varint::put_len(out, settings.len());
@@ -70,6 +73,9 @@ impl Queue {
         self.unsettled_gets.encode(out);
         if !self.dead_letters.is_empty() {
             self.dead_letters.encode(out);
+        }
+        if !self.acquired.is_empty() {
+            self.acquired.encode(out);
         }
     }
 
@@ -109,6 +115,8 @@ impl Queue {
         if has(DEAD_LETTERS) && dead_letters.is_empty() {
             return Err(DecodeError::Value("empty dead letter section"));
         }
+        let acquired = has(ACQUIRED).then(|| Unsettled::decode(unsettled_count, reader));
+        let acquired = acquired.transpose()?.unwrap_or_default();
         reader.finish()?;
         let mut queue = Self {
             last_seq,
@@ -122,6 +130,7 @@ impl Queue {
             dead_letters,
             consumers,
             unsettled_gets,
+            acquired,
             unsettled_count,
             ..Self::new(settings, last_used_at)
         };

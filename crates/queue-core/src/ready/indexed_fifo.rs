@@ -10,7 +10,8 @@ use crate::message::Message;
 /// credit.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct IndexedFifo {
-    messages: VecDeque<Message>,
+    /// `None` is a hole left by [`Self::remove`]. Never starts with a hole.
+    messages: VecDeque<Option<Message>>,
     /// Position of each message, counted from the first push.
     positions: BTreeMap<Seq, u64>,
     front_position: u64,
@@ -18,7 +19,7 @@ pub(crate) struct IndexedFifo {
 
 impl IndexedFifo {
     pub(crate) fn len(&self) -> usize {
-        self.messages.len()
+        self.positions.len()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -29,18 +30,26 @@ impl IndexedFifo {
         let position = self.front_position + self.messages.len() as u64;
         let previous = self.positions.insert(message.seq, position);
         debug_assert!(previous.is_none(), "message pushed twice");
-        self.messages.push_back(message);
+        self.messages.push_back(Some(message));
     }
 
     pub(crate) fn front(&self) -> Option<&Message> {
-        self.messages.front()
+        self.messages.front()?.as_ref()
     }
 
     pub(crate) fn pop(&mut self) -> Option<Message> {
-        let message = self.messages.pop_front()?;
-        self.positions.remove(&message.seq);
-        self.front_position += 1;
-        Some(message)
+        let seq = self.front()?.seq;
+        self.remove(seq)
+    }
+
+    pub(crate) fn remove(&mut self, seq: Seq) -> Option<Message> {
+        let index = self.positions.remove(&seq)? - self.front_position;
+        let message = self.messages.get_mut(usize::try_from(index).ok()?)?.take();
+        while self.messages.front().is_some_and(Option::is_none) {
+            self.messages.pop_front();
+            self.front_position += 1;
+        }
+        message
     }
 
     pub(crate) fn oldest(&self) -> Option<Seq> {
@@ -49,12 +58,12 @@ impl IndexedFifo {
 
     pub(crate) fn find(&self, seq: Seq) -> Option<Message> {
         let index = self.positions.get(&seq)? - self.front_position;
-        self.messages.get(usize::try_from(index).ok()?).copied()
+        self.messages.get(usize::try_from(index).ok()?).copied().flatten()
     }
 
     /// Iterates in insertion order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Message> {
-        self.messages.iter()
+        self.messages.iter().flatten()
     }
 
     /// Iterates in sequence number order, starting at `first`.

@@ -6,8 +6,7 @@
 //! ```
 //!
 //! Runs are defined in `crate::run_length`. Requeued messages stay separate from the others (the
-//! backlog), as in memory, because a backlog can only be appended to. Empty levels, chunk
-//! boundaries and spare capacity are omitted.
+//! backlog), as in memory. Empty levels, chunk boundaries and spare capacity are omitted.
 
 use model::id::Seq;
 
@@ -100,7 +99,7 @@ impl ReadyMessages {
     }
 
     /// Checks the ready messages against `not_ready`, which must be sorted. Every message must
-    /// occur once, be no newer than `last_seq` and be requeueable at its original position.
+    /// occur once and be no newer than `last_seq`.
     pub(crate) fn validate(
         &self,
         not_ready: &[Message],
@@ -109,13 +108,8 @@ impl ReadyMessages {
         if not_ready.windows(2).any(|pair| pair[0].seq >= pair[1].seq) {
             return Err(DUPLICATE_MESSAGE);
         }
-        for message in not_ready {
-            let level = self.levels.iter().find(|level| level.priority == message.priority);
-            let front = level.and_then(|level| level.backlog.front_seq());
-            let is_newer = self.semantics == Semantics::Classic && front < Some(message.seq);
-            if (front.is_some() && is_newer) || self.find(message.seq).is_some() {
-                return Err(DUPLICATE_MESSAGE);
-            }
+        if not_ready.iter().any(|message| self.find(message.seq).is_some()) {
+            return Err(DUPLICATE_MESSAGE);
         }
         let last = not_ready.last().map(|message| message.seq);
         let last = last.max(self.requeued.seqs().last());

@@ -2,6 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod acquire;
 mod backup;
 mod credit;
 mod dead_letters;

@@ -21,6 +21,8 @@ pub(crate) enum MessageState {
     Delayed(Timestamp),
     /// Delivered, with the holder and the delivery time.
     Unsettled(Option<ConsumerId>, Timestamp),
+    /// Held for a move.
+    Acquired,
 }
 
 #[derive(Debug, Clone)]
@@ -109,7 +111,13 @@ impl Model {
     }
 
     pub(crate) fn unsettled(&self) -> impl Iterator<Item = &Message> {
-        self.messages.iter().filter(|message| matches!(message.state, MessageState::Unsettled(..)))
+        let is_held = |state| matches!(state, MessageState::Unsettled(..) | MessageState::Acquired);
+        self.messages.iter().filter(move |message| is_held(message.state))
+    }
+
+    fn is_acquired(&self, seq: Seq) -> bool {
+        self.unsettled()
+            .any(|message| message.seq == seq && message.state == MessageState::Acquired)
     }
 
     pub(crate) fn held_by(&self, holder: Option<ConsumerId>) -> impl Iterator<Item = &Message> {
@@ -508,6 +516,15 @@ impl Model {
             }
             Command::Credit { .. } => Reply::Done,
             Command::Get { no_ack } => self.get(no_ack),
+            Command::Acquire { seq } => self.acquire(seq),
+            Command::RemoveAcquired { seq } => {
+                if self.is_acquired(seq) {
+                    self.remove(seq);
+                    self.effects.push(Effect::Release { first: seq, last: seq });
+                    self.mark_used();
+                }
+                Reply::Done
+            }
             Command::Settle { consumer, first, last, outcome, more } => {
                 self.settle(consumer, first, last, outcome, more)
             }
@@ -622,6 +639,14 @@ impl Model {
     }
 
     fn detach(&mut self, detach: &Detach) -> Reply {
+        for &seq in &detach.gets {
+            if self.is_acquired(seq) {
+                let message = self.message(seq);
+                message.meta.delivered = message.delivery.1;
+                message.state = MessageState::Ready;
+                self.mark_used();
+            }
+        }
         let mut requeued = false;
         loop {
             let next_of = |holder: Option<ConsumerId>| {
@@ -714,6 +739,20 @@ impl Model {
         self.expire();
         let remaining = self.ready().count() as u64;
         Reply::GetOk { seq, redelivered, delivery_count, remaining }
+    }
+
+    fn acquire(&mut self, seq: Seq) -> Reply {
+        self.mark_used();
+        let is_live = |message: &Message| message.meta.expires_at.is_none_or(|at| at > self.now);
+        if !self.ready().any(|message| message.seq == seq && is_live(message)) {
+            return Reply::Empty;
+        }
+        let message = self.message(seq);
+        // Like every unsettled message, it is reported as delivered while it is held.
+        message.delivery.1 = std::mem::replace(&mut message.meta.delivered, true);
+        message.state = MessageState::Acquired;
+        self.expire();
+        Reply::Acquired
     }
 
     fn settle(

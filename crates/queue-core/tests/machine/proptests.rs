@@ -29,6 +29,8 @@ enum Step {
     Grant(usize, u32),
     Sent(usize, u32, u64),
     Get { no_ack: bool },
+    Acquire(usize),
+    RemoveAcquired(usize),
     Settle { holder: usize, start: usize, span: usize, outcome: Outcome, more: bool },
     SettleAll { holder: usize, outcome: Outcome },
     AckDeadLetter(usize),
@@ -142,6 +144,8 @@ fn step(semantics: Semantics) -> impl Strategy<Value = Step> {
         5 => (any::<usize>(), 0..4_u32, 0..90_u64)
             .prop_map(|(pick, messages, bytes)| Step::Sent(pick, messages, bytes)),
         5 => any::<bool>().prop_map(|no_ack| Step::Get { no_ack }),
+        8 => any::<usize>().prop_map(Step::Acquire),
+        3 => any::<usize>().prop_map(Step::RemoveAcquired),
         25 => (settle, proptest::bool::weighted(0.2)).prop_map(|(settle, more)| {
             let (holder, start, span, outcome) = settle;
             Step::Settle { holder, start, span, outcome, more }
@@ -232,6 +236,15 @@ impl Harness {
                 Command::Sent { consumer: self.consumer(pick), messages, bytes }
             }
             Step::Get { no_ack } => Command::Get { no_ack },
+            Step::Acquire(pick) => {
+                let seq = self.present.iter().nth(pick % self.present.len().max(1));
+                Command::Acquire { seq: seq.copied().unwrap_or(Seq(1)) }
+            }
+            Step::RemoveAcquired(pick) => {
+                let count = self.model.unsettled().count().max(1);
+                let held = self.model.unsettled().nth(pick % count);
+                Command::RemoveAcquired { seq: held.map_or(Seq(1), |message| message.seq) }
+            }
             Step::Settle { holder, start, span, outcome, more } => {
                 let consumer = self.holder(holder);
                 let unsettled: Vec<Seq> =

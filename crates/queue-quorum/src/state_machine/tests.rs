@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 use model::message::Message;
 use queue_rpc::version::{INITIAL, LATEST};
+use queue_shard::command::{MoveCommand, MoveStep};
 
 use super::*;
 use crate::golden;
@@ -22,8 +23,12 @@ impl Fixture {
     }
 
     fn with_settings(settings: &Settings) -> Self {
+        Self::at_version(LATEST, settings)
+    }
+
+    fn at_version(version: u8, settings: &Settings) -> Self {
         let mut fixture = Self { machine: QueueStateMachine::new(LATEST), last: BTreeMap::new() };
-        fixture.apply_internal(QueueCommand::Version(LATEST));
+        fixture.apply_internal(QueueCommand::Version(version));
         fixture.apply_internal(QueueCommand::Configure(settings.encode().into()));
         fixture
     }
@@ -132,6 +137,57 @@ fn late_detach_ignores_message_fetched_by_another_node() {
     let detach = Box::new(Detach { gets: [Seq(1)].into(), ..Detach::default() });
     fixture.apply_next(A, &[QueueCommand::Detach { connection, detach }]);
     assert_eq!(fixture.machine.queue().unsettled_count(), 1);
+}
+
+fn move_step(connection: u64, step: MoveStep, seqs: &[u64]) -> QueueCommand {
+    let seqs = seqs.iter().copied().map(Seq).collect();
+    QueueCommand::Move(MoveCommand { connection: ConnectionId(connection), step, seqs })
+}
+
+/// The replies among `outputs`, in debug format.
+fn replies(outputs: &[Output]) -> Vec<String> {
+    let format = |output: &Output| match output {
+        Output::Reply { reply, .. } => Some(format!("{reply:?}")),
+        _ => None,
+    };
+    outputs.iter().filter_map(format).collect()
+}
+
+#[test]
+fn only_the_move_that_holds_a_message_removes_it() {
+    let mut fixture = Fixture::new();
+    fixture.apply_next(A, &vec![publish(); 3]);
+    let commands = [
+        move_step(7, MoveStep::Acquire, &[2, 9]),
+        move_step(7, MoveStep::Acquire, &[2]),
+        move_step(8, MoveStep::Acquire, &[2, 3]),
+        settle(None, 2, Outcome::Accept),
+        move_step(8, MoveStep::Remove, &[1, 2, 3]),
+        QueueCommand::Attach { consumers: Vec::new(), received: Vec::new() },
+    ];
+    let outputs = fixture.apply_next(A, &commands);
+    assert_eq!(replies(&outputs), [2, 2, 3, 3].map(|seq| format!("Moved([Seq({seq})])")));
+    assert!(!outputs.iter().any(|output| matches!(output, Output::GetDelivery(_))));
+    assert_eq!(replies(&fixture.apply(A, 4, &commands)), ["Empty"; 4], "duplicates change nothing");
+
+    fixture.machine = QueueStateMachine::decode(fixture.machine.encode().into(), LATEST).unwrap();
+    fixture.apply_internal(QueueCommand::NodeLost { node: A.node });
+    let late = fixture.apply_next(A, &[move_step(7, MoveStep::Remove, &[2])]);
+    assert_eq!(replies(&late), ["Moved([])"]);
+    let ready = (0..).map_while(|position| fixture.machine.queue().peek(position));
+    let ready: Vec<_> = ready.map(|(seq, meta)| (seq.0, meta.delivered)).collect();
+    assert_eq!(ready, [(1, false), (2, false)]);
+}
+
+#[test]
+fn move_is_rejected_until_the_group_is_upgraded() {
+    let mut fixture = Fixture::at_version(INITIAL, &Settings::new(Semantics::Quorum));
+    let commands = [publish(), move_step(7, MoveStep::Acquire, &[1])];
+    assert_eq!(replies(&fixture.apply_next(A, &commands)), ["Lost"]);
+    assert_eq!(replies(&fixture.apply(A, 1, &commands)), ["Lost"]);
+    assert_eq!(fixture.machine.queue().ready_count(), 1);
+    fixture.apply_internal(QueueCommand::Version(version::MOVES));
+    assert_eq!(replies(&fixture.apply_next(A, &commands[1..])), ["Moved([Seq(1)])"]);
 }
 
 #[test]
@@ -471,7 +527,7 @@ fn initial_version_rejects_later_command_kinds_with_a_reply() {
 
 #[test]
 fn snapshot_matches_golden() {
-    let mut fixture = Fixture::new();
+    let mut fixture = Fixture::at_version(INITIAL, &Settings::new(Semantics::Quorum));
     fixture.apply_next(A, &[consume(A, 1, 1), publish(), publish(), publish()]);
     fixture.apply_next(B, &[QueueCommand::get(ConnectionId(9), AckMode::Client, u64::MAX)]);
     let state = Bytes::from(fixture.machine.encode());

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use client_api::request::Event;
 use model::id::{ConnectionId, ConsumerId};
 use queue_shard::command::{
-    ConfirmTarget, ConsumeResult, DeleteConditions, DeleteResult, GetResult, QueueCounts,
+    ConfirmTarget, ConsumeResult, DeleteConditions, DeleteResult, GetResult, MoveResult,
+    QueueCounts,
 };
 use queue_shard::connection_handle::ConnectionHandle;
 use queue_shard::discards::DiscardReason;
@@ -33,6 +34,8 @@ pub enum Waiter {
         max_bytes: u64,
         reply_to: oneshot::Sender<GetResult>,
     },
+    /// Dropped if the reply is lost, so that the caller repeats the step.
+    Move(oneshot::Sender<MoveResult>),
     Count(oneshot::Sender<Option<QueueCounts>>),
     Purge(oneshot::Sender<Option<u64>>),
     Delete(DeleteConditions, oneshot::Sender<DeleteResult>),
@@ -51,6 +54,7 @@ impl Waiter {
             | Self::Publisher { .. }
             | Self::Consume(..)
             | Self::Resubscribe(_)
+            | Self::Move(_)
             | Self::Cancel(..) => false,
         }
     }

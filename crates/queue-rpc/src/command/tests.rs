@@ -232,13 +232,13 @@ fn commands_match_golden() {
             message: golden::sample_message(),
         }));
     }
-    // `Invalid` has no encoding of its own.
+    // `Invalid` has no encoding of its own, and `Move` is newer than the golden file.
     golden::assert_covers! { commands;
         C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },
         C::Credit { .. }, C::Detach { .. }, C::Consume(..), C::Cancel { .. }, C::Get { .. },
         C::ConnectionLost { .. }, C::Count, C::Purge, C::Touch, C::Delete(..), C::Hello,
         C::Attach { .. }, C::Configure(..), C::Tick, C::NodeRestarted { .. }, C::NodeLost { .. },
-        C::AckDeadLetters { .. }, C::Version(..), C::Noop | C::Invalid { .. },
+        C::AckDeadLetters { .. }, C::Version(..), C::Noop | C::Invalid { .. } | C::Move(..),
     };
     golden::assert_values(
         "queue-commands",
@@ -246,6 +246,17 @@ fn commands_match_golden() {
         |command| golden::capture(|out| command.encode_body(out)),
         |bytes| C::decode(bytes).unwrap(),
     );
+}
+
+#[test]
+fn move_encoding_is_stable() {
+    for (step, code) in [(MoveStep::Acquire, 0), (MoveStep::Remove, 1)] {
+        let command = MoveCommand { connection: ConnectionId(2), step, seqs: vec![Seq(9)] };
+        let bytes = golden::capture(|out| QueueCommand::Move(command.clone()).encode_body(out));
+        assert_eq!(bytes[..], [27, 2, 0, 0, 0, 0, 0, 0, 0, code, 9, 0, 0, 0, 0, 0, 0, 0]);
+        let decoded = QueueCommand::decode(bytes).unwrap();
+        assert!(matches!(decoded, QueueCommand::Move(decoded) if decoded == command));
+    }
 }
 
 #[test]

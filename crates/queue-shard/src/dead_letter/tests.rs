@@ -162,6 +162,37 @@ fn cycle_is_detected_unless_it_includes_a_rejection() {
 }
 
 #[test]
+fn replay_restores_the_route_of_the_last_death_but_not_the_expiration() {
+    let keyed = DeathInfo { routing_key: Some("dl"), ..death("q", DeadLetterReason::Rejected) };
+    let dead = build_dead_letter(&message(vec![], Some("50")), "dlx", keyed).message;
+    let origin = replay::origin(&dead);
+    assert_eq!(origin, Some(replay::Origin { queue: "q", exchange: "source", routing_key: "key" }));
+    let copy = replay::moved_copy(&dead, origin);
+    assert_eq!((copy.exchange(), copy.routing_key(), copy.body()), ("source", "key", &b"body"[..]));
+    assert_eq!(headers(&copy), headers(&dead));
+    assert_eq!(Properties::parse(copy.properties()).unwrap().expiration, None);
+    assert!(copy.is_dead_lettered());
+
+    let republished = Message::from_parts("dlx", "dl", dead.properties(), b"forged");
+    assert_eq!(replay::origin(&republished), None);
+    assert!(!replay::moved_copy(&republished, None).is_dead_lettered());
+}
+
+#[test]
+fn move_restarts_cycle_detection() {
+    let expire = |message: &Message, queue: &str| {
+        build_dead_letter(message, "", death(queue, DeadLetterReason::Expired)).message
+    };
+    let parked = expire(&expire(&message(vec![], None), "work"), "retry");
+    assert!(is_cycle(&expire(&parked, "work"), "retry"));
+    let again = expire(&replay::moved_copy(&parked, None), "work");
+    assert!(!is_cycle(&again, "retry"));
+    assert!(is_cycle(&expire(&again, "retry"), "work"), "later deaths count");
+    let deaths = tables(headers(&again).inner().get("x-death"));
+    assert_eq!(deaths[0].inner().get("count"), Some(&AMQPValue::LongLongInt(2)));
+}
+
+#[test]
 fn long_exchange_and_routing_key_are_truncated() {
     let key = "\u{fc}".repeat(200);
     let death = DeathInfo { routing_key: Some(&key), ..death("q", DeadLetterReason::Expired) };

@@ -1,0 +1,39 @@
+//! Acquires and removes the messages that are moved out of a classic queue.
+
+use model::id::Seq;
+use queue_core::command::{Command as CoreCommand, Reply};
+use queue_shard::command::{MoveCommand, MoveStep};
+use queue_shard::context::ShardContext;
+
+use super::ClassicQueue;
+
+impl ClassicQueue {
+    /// Returns the listed messages that the connection now holds, or that were removed.
+    pub(crate) fn apply_move(&mut self, cx: &mut ShardContext, command: MoveCommand) -> Vec<Seq> {
+        let MoveCommand { connection, step, mut seqs } = command;
+        self.last_used_at = cx.now;
+        seqs.retain(|&seq| {
+            let is_held = self.get_holders.get(&seq.0) == Some(&connection)
+                && self.state_machine.is_acquired(seq);
+            match step {
+                MoveStep::Acquire if !is_held => {
+                    let acquire = CoreCommand::Acquire { seq };
+                    let reply = self.state_machine.apply(cx.now, acquire, &mut cx.effects);
+                    if reply == Reply::Acquired {
+                        self.get_holders.insert(seq.0, connection);
+                    }
+                    reply == Reply::Acquired
+                }
+                MoveStep::Remove if is_held => {
+                    self.get_holders.remove(&seq.0);
+                    let remove = CoreCommand::RemoveAcquired { seq };
+                    self.state_machine.apply(cx.now, remove, &mut cx.effects);
+                    true
+                }
+                _ => is_held,
+            }
+        });
+        self.apply_effects(cx, None);
+        seqs
+    }
+}

@@ -1,0 +1,53 @@
+//! Messages that are held by sequence number while they are moved to another queue.
+
+use std::collections::BTreeSet;
+
+use model::id::Seq;
+use model::time::Timestamp;
+
+use super::{Queue, release};
+use crate::command::Reply;
+use crate::effect::Effect;
+use crate::message::Message;
+
+impl Queue {
+    /// Whether `seq` is held by [`crate::command::Command::Acquire`].
+    pub fn is_acquired(&self, seq: Seq) -> bool {
+        self.acquired.find(seq).is_some()
+    }
+
+    pub(super) fn acquire(&mut self, now: Timestamp, seq: Seq, effects: &mut Vec<Effect>) -> Reply {
+        self.mark_used(now);
+        // An expired message stays ready until it reaches the head, but nobody may receive it.
+        let live = self.ready.find(seq).filter(|message| message.expires_at > now);
+        let Some(message) = live.and_then(|_| self.ready.remove(seq)) else { return Reply::Empty };
+        self.unsettled_count += 1;
+        self.unsettled_bytes += u64::from(message.bytes);
+        self.acquired.insert(message, now);
+        self.expire(now, effects);
+        Reply::Acquired
+    }
+
+    pub(super) fn remove_acquired(&mut self, now: Timestamp, seq: Seq, effects: &mut Vec<Effect>) {
+        if self.take_acquired(now, seq).is_some() {
+            release(effects, seq);
+        }
+    }
+
+    /// Makes the acquired messages among `seqs` ready again, in order of arrival.
+    pub(super) fn put_back_acquired(&mut self, now: Timestamp, seqs: &BTreeSet<Seq>) {
+        for &seq in seqs {
+            if let Some(message) = self.take_acquired(now, seq) {
+                self.ready.requeue_in_place(message);
+            }
+        }
+    }
+
+    fn take_acquired(&mut self, now: Timestamp, seq: Seq) -> Option<Message> {
+        let message = self.acquired.find(seq)?;
+        self.acquired.take(seq, seq, |_| {});
+        self.untrack_unsettled(&message);
+        self.mark_used(now);
+        Some(message)
+    }
+}

@@ -1,0 +1,54 @@
+//! Messages that are held by sequence number for a move.
+
+use model::id::Seq;
+use queue_core::command::{Command, Outcome, Reply};
+use queue_core::queue::Queue;
+use queue_core::settings::Settings;
+
+use crate::fixture::{Fixture, classic, deliver, detach, quorum, release, subscription};
+
+fn acquire(fixture: &mut Fixture, seq: u64) -> bool {
+    assert_eq!(fixture.apply(Command::Acquire { seq: Seq(seq) }), []);
+    fixture.reply == Reply::Acquired
+}
+
+#[test]
+fn acquired_message_is_withheld_from_consumers_and_other_moves() {
+    for settings in [classic(), quorum()] {
+        let mut fixture = Fixture::new(Settings { single_active_consumer: true, ..settings });
+        fixture.publish_many(3);
+        assert!(acquire(&mut fixture, 2));
+        assert!(!acquire(&mut fixture, 2));
+        assert_eq!(fixture.queue.highest_delivered(), None);
+        assert!(fixture.consume(subscription(1)).ends_with(&[deliver(1, 1), deliver(1, 3)]));
+        assert!(!acquire(&mut fixture, 3), "a consumer holds it");
+        assert_eq!(fixture.apply(Command::RemoveAcquired { seq: Seq(3) }), []);
+        assert_eq!(fixture.settle_command(None, 2, 2, Outcome::Accept, false), []);
+        assert_eq!(fixture.apply(Command::RemoveAcquired { seq: Seq(2) }), [release(2, 2)]);
+        assert_eq!(fixture.counts(), (0, 2));
+    }
+}
+
+#[test]
+fn detached_message_returns_unchanged_after_a_snapshot() {
+    for settings in [classic(), quorum()] {
+        let mut fixture = Fixture::new(Settings { delivery_limit: Some(0), ..settings });
+        fixture.publish_many(3);
+        assert!(acquire(&mut fixture, 2));
+        let mut snapshot = Vec::new();
+        fixture.queue.encode(&mut snapshot);
+        fixture.queue = Queue::decode(&snapshot).unwrap();
+        assert_eq!(fixture.apply(detach(&[], &[2], true)), []);
+        assert_eq!(fixture.consume(subscription(1)), [1, 2, 3].map(|seq| deliver(1, seq)));
+    }
+}
+
+#[test]
+fn expired_message_behind_the_head_is_not_acquired() {
+    let mut fixture = Fixture::new(classic());
+    fixture.publish();
+    fixture.publish_ttl(5);
+    fixture.advance(5);
+    assert!(!acquire(&mut fixture, 2));
+    assert_eq!(fixture.apply(Command::Acquire { seq: Seq(1) }), [release(2, 2)]);
+}

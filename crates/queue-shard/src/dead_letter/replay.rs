@@ -1,0 +1,63 @@
+//! Prepares dead letters for a move or a replay.
+
+use amq_protocol_types::AMQPValue;
+use amqp_codec::properties::Properties;
+use amqp_codec::table;
+use model::message::Message;
+
+use super::{MOVED_FIELD, counts_towards_cycle, death_entries, put_field, put_nested};
+
+/// Where a dead letter came from, according to its most recent `x-death` entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Origin<'a> {
+    pub queue: &'a str,
+    pub exchange: &'a str,
+    pub routing_key: &'a str,
+}
+
+/// Returns `None` unless the broker has dead-lettered the message. An `x-death` header from a
+/// publisher would otherwise choose the queue that a replay writes to.
+pub fn origin(message: &Message) -> Option<Origin<'_>> {
+    let headers = Properties::find_headers(message.properties())?;
+    let entry = death_entries(headers).next().filter(|_| message.is_dead_lettered())?;
+    Some(Origin {
+        queue: short_string(table::get(entry, "queue")?)?,
+        exchange: short_string(table::get(entry, "exchange")?)?,
+        routing_key: short_string(table::get(entry, "routing-keys")?.items()?.next()?)?,
+    })
+}
+
+fn short_string(value: table::Value<'_>) -> Option<&str> {
+    std::str::from_utf8(value.as_string()?).ok().filter(|text| text.len() <= 255)
+}
+
+/// Copies a message for another queue, with the exchange and routing key of `origin` if given.
+///
+/// The deaths so far are excluded from cycle detection. The message would otherwise be dropped
+/// when it next dies on its way to a queue that it had left before the move.
+pub fn moved_copy(message: &Message, origin: Option<Origin<'_>>) -> Message {
+    let (exchange, key) = match origin {
+        Some(origin) => (origin.exchange, origin.routing_key),
+        None => (message.exchange(), message.routing_key()),
+    };
+    if !message.is_dead_lettered() {
+        return Message::from_parts(exchange, key, message.properties(), message.body());
+    }
+    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let old_headers = properties.headers.unwrap_or_default();
+    let counted =
+        death_entries(old_headers).take_while(|entry| counts_towards_cycle(entry)).count();
+    let mut entries = Vec::new();
+    for (index, entry) in death_entries(old_headers).enumerate() {
+        let mut entry = entry.to_vec();
+        if index < counted {
+            put_field(&mut entry, MOVED_FIELD, AMQPValue::Boolean(true));
+        }
+        put_nested(&mut entries, b'F', &entry);
+    }
+    let mut headers = table::without_key(old_headers, "x-death");
+    headers.extend_from_slice(b"\x07x-death");
+    put_nested(&mut headers, b'A', &entries);
+    let properties = Properties { headers: Some(&headers), ..properties }.encode();
+    Message::from_parts(exchange, key, &properties, message.body()).mark_dead_lettered()
+}
