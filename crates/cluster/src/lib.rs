@@ -67,6 +67,7 @@ use raft::watermark::Watermark;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use crate::admission::HandshakeInfo;
 use crate::alarms::Alarms;
 use crate::channel::ChannelHandler;
 use crate::discovered_peers::{DiscoveredPeers, peer_addresses};
@@ -116,6 +117,8 @@ pub struct Cluster {
     journal: Arc<Journal>,
     /// Highest version of the quorum queue state machine that this node supports.
     machine_version: u8,
+    /// The same for each peer that has connected since this node started.
+    peer_machine_versions: Mutex<BTreeMap<NodeId, u8>>,
     /// Indexed by channel. Handlers and the observer are held weakly because they own the cluster.
     handlers: [OnceLock<Weak<dyn ChannelHandler>>; channel::COUNT],
     observer: OnceLock<Weak<dyn PeerObserver>>,
@@ -196,6 +199,7 @@ impl Cluster {
             discovered_peers: Mutex::default(),
             journal: deps.journal,
             machine_version: deps.machine_version,
+            peer_machine_versions: Mutex::default(),
             handlers: Default::default(),
             observer: OnceLock::new(),
         }
@@ -350,6 +354,15 @@ impl Cluster {
         self.peers.lock().values().cloned().collect()
     }
 
+    /// The highest version of the quorum queue state machine that `node` last announced. It is
+    /// remembered while the node is down, so that queues can still upgrade.
+    pub fn max_machine_version(&self, node: NodeId) -> Option<u8> {
+        if node == self.local.node {
+            return Some(self.machine_version);
+        }
+        self.peer_machine_versions.lock().get(&node).copied()
+    }
+
     /// Returns the boot of `node` if it is connected or is the local node.
     pub fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
         if node == self.local.node {
@@ -371,6 +384,9 @@ impl Cluster {
 
     fn on_up(&self, peer: &Identity) {
         tracing::info!(node = %peer.name, id = %peer.id, boot = peer.boot, "peer connected");
+        if let Some(info) = HandshakeInfo::decode(&peer.handshake_info) {
+            self.peer_machine_versions.lock().insert(peer.id, info.machine_version);
+        }
         self.peers.lock().insert(peer.id, peer.clone());
         self.refused_as_foreign.store(false, Ordering::Relaxed);
         self.host.on_up(peer.id);

@@ -11,7 +11,6 @@ use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use cluster::Cluster;
-use cluster::admission::HandshakeInfo;
 use cluster::channel::{self, ChannelHandler};
 use journal_activation::file::JournalUid;
 use metadata::access::Right;
@@ -23,7 +22,6 @@ use peer::responder::Responder;
 use queue_rpc::client::Leader;
 use queue_rpc::response::QueueResponse;
 use queue_rpc::transport::QueueTransport;
-use queue_rpc::version;
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{Command, InternalEvent, QueueOp};
 use queue_shard::shards::Shards;
@@ -138,11 +136,7 @@ impl ReplicaHost for NodeClusterHandle {
     }
 
     fn max_machine_version(&self, node: NodeId) -> Option<u8> {
-        if node == self.cluster.local.node {
-            return Some(version::LATEST);
-        }
-        let info = HandshakeInfo::decode(&self.cluster.peers.lock().get(&node)?.handshake_info)?;
-        Some(info.machine_version)
+        self.cluster.max_machine_version(node)
     }
 
     fn halt_replica(&self, queue: QueueId) {

@@ -21,7 +21,7 @@ pub trait ReplicaHost: QueueTransport {
     /// Whether a disconnected node is known to have stopped, or its grace period has ended.
     fn is_presumed_down(&self, node: NodeId) -> bool;
 
-    /// The newest queue state machine version that a connected node supports.
+    /// The newest queue state machine version that a node supported when it last connected.
     fn max_machine_version(&self, node: NodeId) -> Option<u8>;
 
     /// Stops the local replica of a queue at an entry that needs a newer release. The replica keeps

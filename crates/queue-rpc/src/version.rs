@@ -9,7 +9,7 @@
 //!
 //! The effective version is part of the replicated state. It starts at [`INITIAL`] and is increased
 //! by a log entry, so that all replicas change behaviour at the same index. The leader proposes the
-//! upgrade once all members are connected and support it.
+//! upgrade once every member has announced that it supports it.
 //!
 //! Entries and snapshots start with their version. A replica that encounters an unsupported one
 //! (its node was downgraded, or joined with an older release) logs an error, stops and produces no
