@@ -58,6 +58,12 @@ pub enum AdminRequest {
     /// Lists unacknowledged messages of a queue that the node leads or hosts. Response: an optional
     /// [`UnacknowledgedPage`](crate::unacknowledged::UnacknowledgedPage). Unknown to 0.2.0.
     Unacknowledged(UnacknowledgedQuery),
+    /// Lists the moves that the node runs or remembers. Response: a list of
+    /// [`MoveStatus`](crate::moves::MoveStatus).
+    Moves,
+    /// Reads one of the node's moves, after cancelling it if requested. Response: an optional
+    /// [`MoveStatus`](crate::moves::MoveStatus).
+    Move { id: u64, cancel: bool },
     /// Waits until the node has applied all committed metadata. Response: [`AdminResult`].
     SyncMetadata,
     /// Enters maintenance mode. Response: [`DrainReport`](crate::members::DrainReport) or an error.

@@ -23,6 +23,7 @@ use crate::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use crate::cluster_stats::{self, ClusterStats, NodeNames};
 use crate::member_health::ClusterHealth;
 use crate::members::DrainReport;
+use crate::moves::{MoveRequest, MoveStatus};
 use crate::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use crate::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use crate::view::counters::GlobalCounters;
@@ -241,6 +242,27 @@ pub trait AdminApi: Send + Sync + 'static {
         queue: QueueId,
         messages: Vec<BrowsedMessage>,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
+
+    /// Starts moving or replaying messages in the background on this node.
+    ///
+    /// # Errors
+    /// Fails if the user lacks permission, a queue does not exist, too many moves are running, or a
+    /// node of the cluster does not support moves.
+    fn start_move(&self, request: MoveRequest) -> Result<MoveStatus, Refusal>;
+
+    /// Collects the running and recently finished moves of all nodes that respond.
+    fn moves(&self) -> impl Future<Output = Vec<MoveStatus>> + Send;
+
+    /// Asks the node that runs a move for its status, after cancelling it if `cancel` is set.
+    /// Returns `None` if that node does not know the move.
+    ///
+    /// # Errors
+    /// Fails if that node does not respond.
+    fn move_status(
+        &self,
+        id: u64,
+        cancel: bool,
+    ) -> impl Future<Output = Result<Option<MoveStatus>, Refusal>> + Send;
 
     /// Runs [`Self::sync_metadata`] on every other connected node.
     fn sync_peer_metadata(&self) -> impl Future<Output = Result<(), Refusal>> + Send;

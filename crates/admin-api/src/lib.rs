@@ -9,6 +9,7 @@ pub mod browse;
 pub mod cluster_stats;
 pub mod member_health;
 pub mod members;
+pub mod moves;
 pub mod unacknowledged;
 pub mod view;
 

@@ -6,6 +6,7 @@
 mod browse;
 mod journals;
 mod member_health;
+mod moves;
 mod rebalance_lock;
 mod reconciliation;
 mod report;
@@ -22,6 +23,7 @@ use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
 use admin_api::member_health::ClusterHealth;
 use admin_api::members::DrainReport;
+use admin_api::moves::{MoveRequest, MoveStatus};
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use admin_api::view::counters::GlobalCounters;
@@ -407,6 +409,18 @@ impl admin_api::AdminApi for AdminBackend {
         messages: Vec<BrowsedMessage>,
     ) -> Result<(), Refusal> {
         browse::restore(&self.node, queue, messages).await
+    }
+
+    fn start_move(&self, request: MoveRequest) -> Result<MoveStatus, Refusal> {
+        moves::start(&self.node, request)
+    }
+
+    async fn moves(&self) -> Vec<MoveStatus> {
+        moves::list(&self.node).await
+    }
+
+    async fn move_status(&self, id: u64, cancel: bool) -> Result<Option<MoveStatus>, Refusal> {
+        moves::status(&self.node, id, cancel).await
     }
 
     async fn sync_peer_metadata(&self) -> Result<(), Refusal> {

@@ -12,6 +12,7 @@ use journal::journal::Journal;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
 use model::address::qualified_node_name;
+use mover::Mover;
 use queue_shard::command::{Batch, Command};
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
@@ -56,6 +57,8 @@ pub(crate) struct Node {
     pub(crate) members: Arc<MembershipService>,
     /// Keeps quorum queues at their target group size.
     pub(crate) reconciler: Arc<Reconciler>,
+    /// Moves and replays messages.
+    pub(crate) mover: Mover,
     /// The node number assigned by the cluster: `None` until the node has joined.
     pub(crate) number: watch::Receiver<Option<u16>>,
     pub(crate) journal: Arc<Journal>,

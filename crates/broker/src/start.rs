@@ -38,9 +38,11 @@ use journal_pair::active::PairContext;
 use journal_pair::registry::PairRegistry;
 use metadata::state::State;
 use metadata::store::{CALLER_KEY_PREFIX, KvStore};
+use model::address::qualified_node_name;
 use model::id::{QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
+use mover::Mover;
 use queue_classic::ClassicQueue;
 use queue_rpc::version;
 use queue_shard::body_cache::MemoryUsage;
@@ -470,6 +472,7 @@ impl OpenedStorage {
         let node = Arc::new(Node {
             members: Arc::clone(&members),
             reconciler: Arc::clone(&reconciler),
+            mover: Mover::new(qualified_node_name(&config.node.name)),
             gateway: Arc::clone(&gateway),
             config_file: self.config_file,
             sockets: SocketBudget::new(resource_limits.open_files, memory.handshakes.clone()),
@@ -753,6 +756,7 @@ impl RunningNode {
             node, kv, shard_tasks, queue_reaper, tasks, pair_supervisor, stop_pairs, ..
         } = self;
         node.gateway.stopping.store(true, Ordering::Release);
+        node.mover.stop().await;
         let reason = "broker forced connection closure with reason 'shutdown'";
         node.gateway.connections.close(reason, |_| true);
         if tokio::time::timeout(timeout, wait_until_disconnected(&node)).await.is_err() {

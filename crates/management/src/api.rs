@@ -28,6 +28,7 @@ mod health;
 mod journals;
 mod limits;
 mod messages;
+mod moves;
 mod nodes;
 mod openapi;
 mod overview;

@@ -12,7 +12,7 @@ const LAYERS: &[&[&str]] = &[
     &["journal", "journal-replication", "peer", "queue-core", "reconciler-planner"],
     &["raft"],
     &["cluster", "queue-shard"],
-    &["gateway", "queue-rpc"],
+    &["gateway", "mover", "queue-rpc"],
     &["queue-classic", "queue-quorum"],
     &["journal-pair", "reconciler"],
     FRONT_ENDS,

@@ -13,7 +13,7 @@ use admin_api::view::report::NodeReport;
 use bytes::Bytes;
 use cluster::channel::{self, ChannelHandler};
 use metadata::refusal::Refusal;
-use model::id::{NodeId, QueueId};
+use model::id::{ConnectionId, NodeId, QueueId};
 use parking_lot::Mutex;
 use peer::frame::MAX_PAYLOAD_BYTES;
 use peer::responder::Responder;
@@ -323,6 +323,8 @@ async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
         AdminRequest::Unacknowledged(query) => {
             encode(&browse::unacknowledged_local(node, query).await)
         }
+        AdminRequest::Moves => encode(&node.mover.list()),
+        AdminRequest::Move { id, cancel } => encode(&node.mover.status(ConnectionId(id), cancel)),
         AdminRequest::SyncMetadata => encode(&super::sync_metadata(node).await.map_err(to_text)),
         AdminRequest::Drain => encode(&maintenance::drain(node).await.map_err(to_text)),
         AdminRequest::Revive => encode(&maintenance::revive(node).await.map_err(to_text)),

@@ -97,6 +97,7 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         ("journals", super::journals::routes()),
         ("limits", super::limits::routes()),
         ("messages", super::messages::routes()),
+        ("moves", super::moves::routes()),
         ("nodes", super::nodes::routes()),
         ("openapi", openapi::routes()),
         ("overview", super::overview::routes()),

@@ -11,6 +11,7 @@ use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
+use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::connection::ConnectionInfo;
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
@@ -68,6 +69,8 @@ pub(crate) struct FakeNode {
 struct Inner {
     state: State,
     queues: BTreeMap<QueueId, VecDeque<(Message, bool)>>,
+    /// The ID of a move is its index.
+    moves: Vec<MoveStatus>,
     connections: Vec<ConnectionInfo>,
     peers: Vec<(String, NodeReport)>,
     unreachable: BTreeMap<NodeId, String>,
@@ -672,6 +675,30 @@ impl AdminApi for FakeNode {
 
     async fn restore_messages(&self, _: QueueId, _: Vec<BrowsedMessage>) -> Result<(), Refusal> {
         Ok(())
+    }
+
+    fn start_move(&self, request: MoveRequest) -> Result<MoveStatus, Refusal> {
+        let MoveRequest { user, vhost, source, destination, ids, .. } = request;
+        let mut inner = self.inner.lock();
+        let (id, total) = (inner.moves.len().to_string(), ids.map(|ids| ids.len() as u64));
+        let status =
+            MoveStatus { id, vhost, source, destination, total, user, ..MoveStatus::default() };
+        inner.moves.push(status.clone());
+        Ok(status)
+    }
+
+    async fn moves(&self) -> Vec<MoveStatus> {
+        self.inner.lock().moves.clone()
+    }
+
+    async fn move_status(&self, id: u64, cancel: bool) -> Result<Option<MoveStatus>, Refusal> {
+        let mut inner = self.inner.lock();
+        Ok(inner.moves.get_mut(usize::try_from(id).unwrap()).map(|status| {
+            if cancel {
+                status.state = MoveState::Cancelled;
+            }
+            status.clone()
+        }))
     }
 
     async fn sync_peer_metadata(&self) -> Result<(), Refusal> {

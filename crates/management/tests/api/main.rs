@@ -14,6 +14,7 @@ mod input_limits;
 mod lists;
 mod messages;
 mod metrics;
+mod moves;
 mod node;
 mod paths;
 mod problems;

@@ -1,0 +1,82 @@
+//! Connects the mover to this node, and finds the moves of other nodes.
+
+use std::sync::Arc;
+
+use admin_api::admin_request::{self, AdminRequest};
+use admin_api::browse::{BrowseError, BrowseQuery, Page};
+use admin_api::moves::{MoveRequest, MoveStatus};
+use metadata::refusal::Refusal;
+use metadata::state::State;
+use model::address::qualified_node_name;
+use model::id::{ConnectionId, NodeId, QueueId};
+use mover::MoveHost;
+use queue_rpc::version;
+use queue_shard::command::{Batch, Command};
+
+use crate::admin::{browse, rpc};
+use crate::node::Node;
+
+impl MoveHost for Node {
+    fn state(&self) -> Arc<State> {
+        self.router.state()
+    }
+
+    fn has_alarm(&self) -> bool {
+        self.resource_alarms.is_blocked()
+    }
+
+    fn post(&self, queue: QueueId, commands: Vec<Command>) {
+        self.shards.post(queue, Batch { connection: None, bytes: 0, commands });
+    }
+
+    async fn browse(&self, query: BrowseQuery) -> Result<Page, BrowseError> {
+        browse::browse(self, query).await
+    }
+}
+
+/// See [`admin_api::AdminApi::start_move`].
+pub(super) fn start(node: &Arc<Node>, request: MoveRequest) -> Result<MoveStatus, Refusal> {
+    // The ID of a move must contain the node number.
+    if !node.is_joined() {
+        return Err(Refusal::unavailable("this node has not joined its cluster yet; try again"));
+    }
+    let state = node.router.state();
+    let is_outdated =
+        |id: NodeId| node.cluster.max_machine_version(id).is_some_and(|max| max < version::MOVES);
+    if let Some(outdated) = state.nodes().find(|peer| !peer.lost && is_outdated(peer.id)) {
+        return Err(Refusal::unavailable(format!(
+            "node '{}' runs a release that cannot move messages; upgrade all nodes first",
+            qualified_node_name(&outdated.name)
+        )));
+    }
+    node.mover.start(Arc::clone(node), node.gateway.connections.internal().id, request)
+}
+
+/// See [`admin_api::AdminApi::moves`].
+pub(super) async fn list(node: &Node) -> Vec<MoveStatus> {
+    let remote: Vec<Vec<MoveStatus>> = rpc::broadcast_and_decode(node, &AdminRequest::Moves).await;
+    remote.into_iter().flatten().chain(node.mover.list()).collect()
+}
+
+/// See [`admin_api::AdminApi::move_status`].
+pub(super) async fn status(
+    node: &Node,
+    id: u64,
+    cancel: bool,
+) -> Result<Option<MoveStatus>, Refusal> {
+    let state = node.router.state();
+    let owner = state.nodes().find(|peer| !peer.lost && peer.number == ConnectionId(id).node());
+    let Some(owner) = owner else { return Ok(None) };
+    if owner.id == node.cluster.local.node {
+        return Ok(node.mover.status(ConnectionId(id), cancel));
+    }
+    let request = AdminRequest::Move { id, cancel };
+    let response = rpc::send(node, owner.id, request, rpc::QUERY_TIMEOUT).await;
+    response.and_then(|bytes| admin_request::decode(&bytes).ok()).ok_or_else(|| {
+        Refusal::unavailable(format!(
+            "node '{}', which runs this move, is down or did not respond; a move ends with its \
+             node and leaves the remaining messages in the source, so it can be started again",
+            qualified_node_name(&owner.name)
+        ))
+    })
+}

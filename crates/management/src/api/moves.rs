@@ -1,0 +1,143 @@
+//! `/moves`: moving messages to another queue and replaying dead letters.
+
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::num::NonZeroU64;
+
+use admin_api::AdminApi;
+use admin_api::moves::{MoveRequest, MoveStatus};
+use axum::http::StatusCode;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::access::Access;
+use super::context::RequestContext;
+use super::router::Route;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::response::ApiResponse;
+
+const MAX_IDS: usize = 10_000;
+
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Management, routes!(list)).alias("/moves/{vhost}"),
+        Route::new(Access::VhostPermission, routes!(start)),
+        Route::new(Access::Management, routes!(status)),
+        Route::new(Access::Management, routes!(cancel)),
+    ]
+}
+
+/// The messages to move. Needs either `destination` or `replay`.
+// A misspelled `ids` or `limit` must not select every message.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewMove {
+    /// The queue that the messages leave.
+    source: String,
+    /// The queue that the messages go to.
+    destination: Option<String>,
+    /// Sends each message to the queue that dead-lettered it last.
+    #[serde(default)]
+    replay: bool,
+    /// Up to 10,000 message IDs, as decimal strings. By default, all ready messages are moved.
+    ids: Option<Vec<String>>,
+    /// Maximum number of messages to move, oldest first.
+    #[schema(value_type = Option<u64>, minimum = 1)]
+    limit: Option<NonZeroU64>,
+}
+
+/// Lists running and recently finished moves, newest first. Moves of nodes that are down are
+/// omitted. Users without the `monitoring` tag see only their own.
+#[utoipa::path(get, path = "/moves", responses((status = 200, body = Vec<MoveStatus>)))]
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let vhost = cx.param("vhost");
+    if let Some(vhost) = vhost {
+        cx.require_vhost_visible(vhost)?;
+    }
+    let mut moves = cx.node.moves().await;
+    moves.retain(|entry| vhost.is_none_or(|vhost| vhost == entry.vhost) && can_view(&cx, entry));
+    moves.sort_by_key(|entry| Reverse(entry.started_at));
+    Ok(ApiResponse::Json(json!(moves)))
+}
+
+/// Starts moving messages to another queue, or replaying dead letters, in the background.
+///
+/// Needs read permission on the source and write permission on `amq.default`.
+#[utoipa::path(post, path = "/moves/{vhost}", request_body = NewMove,
+    responses((status = 201, body = MoveStatus), (status = 503, body = ApiError)))]
+async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let [vhost] = cx.params();
+    let NewMove { source, destination, replay, ids, limit } =
+        serde_json::from_value(Value::Object(cx.body.fields().clone()))
+            .map_err(|error| ApiError::bad_request(error.to_string()))?;
+    if destination.is_some() == replay {
+        return Err(ApiError::bad_request("give either a destination or \"replay\": true"));
+    }
+    let started = cx.node.start_move(MoveRequest {
+        user: cx.username().to_owned(),
+        vhost: vhost.to_owned(),
+        source,
+        destination,
+        ids: ids.as_deref().map(parse_ids).transpose()?,
+        limit: limit.map(NonZeroU64::get),
+    })?;
+    tracing::info!(
+        target: "audit", by = cx.username(), id = started.id.as_str(), vhost,
+        queue = started.source.as_str(), destination = started.destination.as_deref(),
+        "start move"
+    );
+    Ok(ApiResponse::Status(StatusCode::CREATED, json!(started)))
+}
+
+fn parse_ids(ids: &[String]) -> ApiResult<BTreeSet<u64>> {
+    if !(1..=MAX_IDS).contains(&ids.len()) {
+        return Err(ApiError::bad_request(format!("ids must list 1 to {MAX_IDS} messages")));
+    }
+    let parsed: Result<BTreeSet<u64>, _> = ids.iter().map(|id| id.parse::<u64>()).collect();
+    parsed.map_err(|_| ApiError::bad_request("ids must be decimal numbers in strings"))
+}
+
+/// Returns the progress of a move. The status is 503 while its node is down, and 404 once that
+/// node has restarted.
+#[utoipa::path(get, path = "/moves/{vhost}/{id}",
+    responses((status = 200, body = MoveStatus), (status = 503, body = ApiError)))]
+async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let (_, found) = find(&cx).await?;
+    Ok(ApiResponse::Json(json!(found)))
+}
+
+/// Cancels a move. Messages that were already moved stay in their targets.
+///
+/// Only administrators may cancel the moves of other users. A finished move is left unchanged.
+#[utoipa::path(delete, path = "/moves/{vhost}/{id}",
+    responses((status = 200, body = MoveStatus), (status = 503, body = ApiError)))]
+async fn cancel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let (id, found) = find(&cx).await?;
+    if found.user != cx.username() {
+        cx.require_administrator()?;
+    }
+    tracing::info!(target: "audit", by = cx.username(), id, "cancel move");
+    let cancelled = cx.node.move_status(id, true).await?.ok_or_else(move_not_found)?;
+    Ok(ApiResponse::Json(json!(cancelled)))
+}
+
+async fn find<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<(u64, MoveStatus)> {
+    let [vhost, id] = cx.params();
+    cx.require_vhost_visible(vhost)?;
+    let id: u64 = id.parse().map_err(|_| move_not_found())?;
+    let found = cx.node.move_status(id, false).await?;
+    let visible = found.filter(|found| found.vhost == vhost && can_view(cx, found));
+    Ok((id, visible.ok_or_else(move_not_found)?))
+}
+
+fn can_view<N: AdminApi>(cx: &RequestContext<N>, entry: &MoveStatus) -> bool {
+    cx.can_view_vhost(&entry.vhost) && cx.can_view_user(&entry.user)
+}
+
+fn move_not_found() -> ApiError {
+    let reason = "no such move; a move ends when its node restarts and leaves the remaining \
+                  messages in the source, so it can be started again";
+    ApiError::new(StatusCode::NOT_FOUND, "not_found", reason)
+}

@@ -1,0 +1,162 @@
+//! Moves messages to another queue, or replays dead letters to the queues that they came from.
+//!
+//! ```text
+//!  browse a page ─► acquire in the source ─► enqueue in the targets ─► remove the confirmed
+//!        ▲                                                                     │
+//!        └─────────────────────────── put back the rest ◄──────────────────────┘
+//! ```
+//!
+//! A move is a task on the node that accepted the request. It uses the queues as a client does, so
+//! their types and nodes do not matter, and it stores nothing: if it stops for any reason, every
+//! message is in its source, its target or both.
+
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::browse::{BrowseError, BrowseQuery, Page};
+use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
+use metadata::refusal::Refusal;
+use metadata::state::State;
+use model::id::{ConnectionId, QueueId};
+use parking_lot::Mutex;
+use queue_shard::command::Command;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
+
+use crate::transfer::{Plan, Transfer};
+
+/// Maximum moves that run on a node at once. Each has one page of messages in memory.
+const MAX_RUNNING: usize = 8;
+/// Finished moves that a node remembers.
+const MAX_FINISHED: usize = 100;
+/// How long a shutdown waits for the messages in flight, which may otherwise be duplicated.
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The services of a node that a move uses.
+pub trait MoveHost: Send + Sync + 'static {
+    /// A snapshot of the local metadata state.
+    fn state(&self) -> Arc<State>;
+
+    /// Whether a resource alarm blocks publishers.
+    fn has_alarm(&self) -> bool;
+
+    /// Posts commands for one queue to its local shard.
+    fn post(&self, queue: QueueId, commands: Vec<Command>);
+
+    /// See [`admin_api::AdminApi::browse`].
+    fn browse(&self, query: BrowseQuery) -> impl Future<Output = Result<Page, BrowseError>> + Send;
+}
+
+#[derive(Debug)]
+struct Entry {
+    id: ConnectionId,
+    status: watch::Sender<MoveStatus>,
+    task: JoinHandle<()>,
+}
+
+impl Entry {
+    fn is_finished(&self) -> bool {
+        self.status.borrow().finished_at.is_some()
+    }
+
+    fn cancel(&self) {
+        self.status.send_modify(|status| {
+            if status.state == MoveState::Running {
+                status.state = MoveState::Cancelling;
+            }
+        });
+    }
+}
+
+/// The running and recently finished moves of one node.
+#[derive(Debug)]
+pub struct Mover {
+    node_name: String,
+    runtime: Handle,
+    /// Oldest first.
+    entries: Mutex<Vec<Entry>>,
+}
+
+impl Mover {
+    /// Creates a mover whose tasks run on the current runtime.
+    pub fn new(node_name: String) -> Self {
+        Self { node_name, runtime: Handle::current(), entries: Mutex::default() }
+    }
+
+    /// Starts a move. `id` must be unused: it identifies the move and holds its messages.
+    ///
+    /// # Errors
+    /// Fails if the user lacks permission, a queue does not exist, the source is exclusive or is
+    /// also the destination, or too many moves are running.
+    pub fn start<H: MoveHost>(
+        &self,
+        host: Arc<H>,
+        id: ConnectionId,
+        request: MoveRequest,
+    ) -> Result<MoveStatus, Refusal> {
+        let initial = MoveStatus {
+            id: id.0.to_string(),
+            vhost: request.vhost.clone(),
+            source: request.source.clone(),
+            destination: request.destination.clone(),
+            replay: request.destination.is_none(),
+            user: request.user.clone(),
+            node: self.node_name.clone(),
+            started_at: runtime::clock::system_time_ms(),
+            ..MoveStatus::default()
+        };
+        let plan = Plan::new(&host.state(), request)?;
+        let mut entries = self.entries.lock();
+        let running = entries.iter().filter(|entry| !entry.is_finished()).count();
+        if running >= MAX_RUNNING {
+            return Err(Refusal::unavailable(format!(
+                "{MAX_RUNNING} moves are already running on node '{}'; wait for one or cancel it",
+                self.node_name
+            )));
+        }
+        let excess = (entries.len() - running).saturating_sub(MAX_FINISHED);
+        entries.extract_if(.., |entry| entry.is_finished()).take(excess).for_each(drop);
+        let status = watch::Sender::new(initial.clone());
+        // The caller may run on the thread of the HTTP listener, which large listings block.
+        let _runtime = self.runtime.enter();
+        let task = runtime::task::spawn(Transfer::new(host, id, plan, status.clone()).run());
+        entries.push(Entry { id, status, task });
+        Ok(initial)
+    }
+
+    /// The status of every move, oldest first.
+    pub fn list(&self) -> Vec<MoveStatus> {
+        self.entries.lock().iter().map(|entry| entry.status.borrow().clone()).collect()
+    }
+
+    /// The status of one move, after cancelling it if `cancel` is set.
+    pub fn status(&self, id: ConnectionId, cancel: bool) -> Option<MoveStatus> {
+        let entries = self.entries.lock();
+        let entry = entries.iter().find(|entry| entry.id == id)?;
+        if cancel {
+            entry.cancel();
+        }
+        Some(entry.status.borrow().clone())
+    }
+
+    /// Cancels all moves and waits until their tasks have ended. Call before the shards stop.
+    pub async fn stop(&self) {
+        let entries = std::mem::take(&mut *self.entries.lock());
+        for entry in &entries {
+            entry.cancel();
+        }
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        for Entry { mut task, .. } in entries {
+            if timeout_at(deadline, &mut task).await.is_err() {
+                task.abort();
+                drop(task.await);
+            }
+        }
+    }
+}

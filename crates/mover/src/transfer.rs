@@ -1,0 +1,529 @@
+//! The task that performs one move.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Cursor, Page, SeqRange};
+use admin_api::moves::{MoveRequest, MoveState, MoveStatus, SkipReasons};
+use metadata::access::{Access, Right};
+use metadata::objects::queue::{Queue, QueueKind};
+use metadata::refusal::Refusal;
+use metadata::state::State;
+use model::id::{ConnectionId, QueueId, Seq};
+use model::message::Message;
+use model::settings::Overflow;
+use queue_core::command::Detach;
+use queue_shard::command::{
+    Command, ConfirmTarget, Content, Enqueue, MoveCommand, MoveResult, MoveStep, QueueOp,
+};
+use queue_shard::dead_letter::replay;
+use queue_shard::forwarder::ForwardReceipt;
+use queue_shard::router::Router;
+use tokio::sync::{oneshot, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::MoveHost;
+
+/// Maximum messages in a batch, and thus the most that one failure can duplicate. A batch also ends
+/// at [`Page::TARGET_BYTES`].
+pub(crate) const BATCH_MESSAGES: usize = 1024;
+/// How long the source may take to respond before a request is repeated.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// A move fails after this long without progress if a queue is unavailable.
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_mins(5);
+/// A move fails after this long without progress if a target is full.
+const FULL_TIMEOUT: Duration = Duration::from_secs(30);
+const MIN_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+
+/// An authorised request, with its queues resolved.
+#[derive(Debug)]
+pub(crate) struct Plan {
+    access: Access,
+    source: Arc<Queue>,
+    /// `None` for a replay.
+    destination: Option<Arc<Queue>>,
+    ids: Option<BTreeSet<u64>>,
+    limit: u64,
+}
+
+impl Plan {
+    pub(crate) fn new(state: &State, request: MoveRequest) -> Result<Self, Refusal> {
+        let MoveRequest { user, vhost, source, destination, ids, limit } = request;
+        let access = state.access(&user, &vhost)?;
+        check_permissions(&access, &source)?;
+        if destination.as_ref() == Some(&source) {
+            return Err(Refusal::invalid(
+                "the source and the destination must be different queues",
+            ));
+        }
+        let source = state.check_use_queue(&vhost, &source, None, None)?;
+        let find = |name: String| {
+            let missing = || Refusal::not_found(format!("no queue '{name}' in vhost '{vhost}'"));
+            state.queue(&vhost, &name).cloned().ok_or_else(missing)
+        };
+        let destination = destination.map(find).transpose()?;
+        Ok(Self { access, source, destination, ids, limit: limit.unwrap_or(u64::MAX) })
+    }
+
+    /// Checks that the user may still perform the move, and that its queues still exist.
+    fn check(&mut self, state: &State) -> Result<(), Stop> {
+        check_exists(state, &self.source, "source")?;
+        if let Some(destination) = &self.destination {
+            check_exists(state, destination, "destination")?;
+        }
+        self.access.refresh(state);
+        check_permissions(&self.access, &self.source.name)
+            .map_err(|refusal| Stop::Failed(refusal.text))
+    }
+
+    /// The part of `rest` to browse next; `None` if it has no selected message.
+    fn next_range(&self, rest: SeqRange) -> Option<SeqRange> {
+        let Some(ids) = &self.ids else { return Some(rest) };
+        let first = *ids.range(rest.first..).next()?;
+        // Reading the messages between distant IDs would take longer than another request.
+        let last = *ids.range(first..=first.saturating_add(BATCH_MESSAGES as u64)).next_back()?;
+        Some(SeqRange { first, last })
+    }
+
+    /// Chooses up to `room` messages from a page of `range`.
+    fn select(&self, state: &State, range: SeqRange, page: &Page, room: u64) -> Batch {
+        let mut batch = Batch { rest: page.next, ..Batch::default() };
+        let mut found = 0;
+        for BrowsedMessage { seq, message, .. } in &page.messages {
+            if batch.copies.len() as u64 == room {
+                let newest = page.messages.last().map_or(seq.0, |newest| newest.seq.0);
+                let last = page.next.map_or(newest, |next| next.last);
+                batch.rest = Some(SeqRange { first: seq.0, last });
+                break;
+            }
+            if self.ids.as_ref().is_none_or(|ids| ids.contains(&seq.0)) {
+                found += 1;
+                batch.copies.extend(self.address(state, *seq, message, &mut batch.skipped));
+            }
+        }
+        if let Some(ids) = &self.ids {
+            let next = batch.rest.map(|rest| rest.first).or(range.last.checked_add(1));
+            let examined =
+                ids.range(range.first..).take_while(|id| next.is_none_or(|at| **id < at));
+            batch.skipped.not_found = examined.count() as u64 - found;
+            batch.rest = next.map(|first| SeqRange { first, ..SeqRange::ALL });
+        }
+        batch
+    }
+
+    /// Builds the copy of a message, or counts why the message is skipped.
+    fn address(
+        &self,
+        state: &State,
+        seq: Seq,
+        message: &Message,
+        skipped: &mut SkipReasons,
+    ) -> Option<MessageCopy> {
+        let copy = |target: &Arc<Queue>, origin| {
+            let message = replay::moved_copy(message, origin);
+            Some(MessageCopy { seq, target: Arc::clone(target), message })
+        };
+        if let Some(destination) = &self.destination {
+            return copy(destination, None);
+        }
+        let Some(origin) = replay::origin(message) else {
+            skipped.not_dead_lettered += 1;
+            return None;
+        };
+        match state.queue(&self.source.vhost, origin.queue) {
+            None => skipped.queue_deleted += 1,
+            Some(target) if target.id == self.source.id => skipped.same_queue += 1,
+            Some(target) => return copy(target, Some(origin)),
+        }
+        None
+    }
+}
+
+/// Requires what consuming from the source and publishing through the default exchange require.
+/// The latter permission covers every queue of the virtual host.
+fn check_permissions(access: &Access, source: &str) -> Result<(), Refusal> {
+    access.check_queue(Right::Read, source)?;
+    access.check_exchange(Right::Write, "")?;
+    if access.user.is_management() {
+        return Ok(());
+    }
+    Err(Refusal::access_refused(format!("user '{}' has no management tag", access.user.name)))
+}
+
+fn check_exists(state: &State, queue: &Queue, role: &str) -> Result<(), Stop> {
+    let deleted = || Stop::Failed(format!("{role} queue '{}' was deleted", queue.name));
+    state.queue_by_id(queue.id).map(drop).ok_or_else(deleted)
+}
+
+/// Whether a queue dead-letters the messages that it refuses. Such a message has been taken over,
+/// and every retry would add another copy.
+fn dead_letters_refusals(state: &State, queue: &Queue) -> bool {
+    let settings = state.effective_queue(queue);
+    queue.kind == QueueKind::Classic
+        && settings.overflow == Overflow::RejectPublishDlx
+        && settings.dead_letter_exchange.is_some()
+}
+
+/// A message of the source as its target will store it.
+#[derive(Debug)]
+struct MessageCopy {
+    seq: Seq,
+    target: Arc<Queue>,
+    message: Message,
+}
+
+/// The messages chosen from one page.
+#[derive(Debug, Default)]
+struct Batch {
+    copies: VecDeque<MessageCopy>,
+    skipped: SkipReasons,
+    /// Where to continue; `None` after the last batch.
+    rest: Option<SeqRange>,
+}
+
+/// Why a move ends early.
+#[derive(Debug)]
+enum Stop {
+    Cancelled,
+    Failed(String),
+}
+
+/// A condition that may pass, and how long to wait for that.
+#[derive(Debug)]
+struct Stall {
+    reason: String,
+    timeout: Duration,
+}
+
+/// The retries since the last progress.
+#[derive(Debug)]
+struct Backoff {
+    since: Instant,
+    delay: Duration,
+}
+
+impl Backoff {
+    fn new() -> Self {
+        Self { since: Instant::now(), delay: MIN_BACKOFF }
+    }
+}
+
+/// A running move. However it ends, dropping it puts its messages back and publishes the result.
+pub(crate) struct Transfer<H: MoveHost> {
+    host: Arc<H>,
+    connection: ConnectionId,
+    plan: Plan,
+    status: watch::Sender<MoveStatus>,
+    /// The messages that may be acquired in the source.
+    held: BTreeSet<Seq>,
+    result: Result<(), Stop>,
+}
+
+impl<H: MoveHost> Transfer<H> {
+    pub(crate) fn new(
+        host: Arc<H>,
+        connection: ConnectionId,
+        plan: Plan,
+        status: watch::Sender<MoveStatus>,
+    ) -> Self {
+        let result = Err(Stop::Failed("the move was interrupted; start it again".to_owned()));
+        Self { host, connection, plan, status, held: BTreeSet::new(), result }
+    }
+
+    pub(crate) async fn run(mut self) {
+        self.result = self.move_all().await;
+        if self.put_back() {
+            // A move that is started right after this one must find the messages ready.
+            drop(timeout(MAX_BACKOFF, self.count_ready()).await);
+        }
+    }
+
+    async fn move_all(&mut self) -> Result<(), Stop> {
+        let (mut rest, mut backoff) = (Some(SeqRange::ALL), Backoff::new());
+        while let Some(range) = rest.and_then(|rest| self.plan.next_range(rest))
+            && self.room() > 0
+        {
+            self.wait_until_allowed(&mut backoff).await?;
+            // After a failure the page is read again, because a queue that has lost its newest
+            // messages may give their sequence numbers to others.
+            match self.acquire_batch(range).await? {
+                Ok(batch) => {
+                    rest = batch.rest;
+                    self.on_progress(0, batch.skipped);
+                    self.deliver(batch.copies).await?;
+                    self.put_back();
+                    backoff = Backoff::new();
+                }
+                Err(stall) => self.pause(&mut backoff, stall).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// The number of messages that the limit still allows.
+    fn room(&self) -> u64 {
+        self.plan.limit.saturating_sub(self.status.borrow().moved)
+    }
+
+    /// Reads the next page of `range` and acquires its selected messages.
+    async fn acquire_batch(&mut self, range: SeqRange) -> Result<Result<Batch, Stall>, Stop> {
+        if self.status.borrow().total.is_none() {
+            let selected = match &self.plan.ids {
+                Some(ids) => Some(ids.len() as u64),
+                None => self.unless_cancelled(self.count_ready()).await?,
+            };
+            let Some(selected) = selected else { return Ok(Err(self.source_unavailable())) };
+            self.status.send_modify(|status| status.total = Some(selected.min(self.plan.limit)));
+        }
+        let query = BrowseQuery {
+            queue: self.plan.source.id,
+            cursor: Cursor::Range(range),
+            max_messages: BATCH_MESSAGES,
+            max_body_bytes: None,
+        };
+        let page = match self.unless_cancelled(Box::pin(self.host.browse(query))).await? {
+            Ok(page) => page,
+            Err(error @ BrowseError::Unreadable { .. }) => {
+                return Err(Stop::Failed(error.to_string()));
+            }
+            Err(error) => {
+                let stall = self.source_unavailable();
+                return Ok(Err(Stall { reason: format!("{}: {error}", stall.reason), ..stall }));
+            }
+        };
+        let mut batch = self.plan.select(&self.host.state(), range, &page, self.room());
+        drop(page);
+        if batch.copies.is_empty() {
+            return Ok(Ok(batch));
+        }
+        let seqs: Vec<Seq> = batch.copies.iter().map(|copy| copy.seq).collect();
+        self.held.extend(&seqs);
+        let acquired = match self.unless_cancelled(self.request(MoveStep::Acquire, &seqs)).await? {
+            MoveResult::Applied(acquired) => acquired,
+            MoveResult::Unavailable => return Ok(Err(self.source_unavailable())),
+            MoveResult::Unsupported => {
+                return Err(Stop::Failed(format!(
+                    "source queue '{}' does not support moves yet; upgrade and start all nodes \
+                     that store it",
+                    self.plan.source.name
+                )));
+            }
+        };
+        batch.copies.retain(|copy| acquired.binary_search(&copy.seq).is_ok());
+        batch.skipped.not_ready = (seqs.len() - batch.copies.len()) as u64;
+        Ok(Ok(batch))
+    }
+
+    /// Enqueues acquired messages in their targets, and removes each from the source once its
+    /// target has confirmed it.
+    async fn deliver(&mut self, mut pending: VecDeque<MessageCopy>) -> Result<(), Stop> {
+        let (mut window, mut backoff) = (pending.len(), Backoff::new());
+        while !pending.is_empty() {
+            let state = self.wait_until_allowed(&mut backoff).await?;
+            let count = pending.len();
+            pending.retain(|copy| state.queue_by_id(copy.target.id).is_some());
+            let queue_deleted = (count - pending.len()) as u64;
+            let round: Vec<MessageCopy> = pending.drain(..window.min(pending.len())).collect();
+            let receipts = self.enqueue(&round);
+            let (mut confirmed, mut failed, mut stall) = (Vec::new(), Vec::new(), None);
+            // Cancellation does not interrupt this: a message whose confirm is ignored would be
+            // duplicated.
+            for (copy, receipt) in round.into_iter().zip(receipts) {
+                let is_taken_over = |state: &State| dead_letters_refusals(state, &copy.target);
+                let (problem, timeout) = match receipt.await {
+                    Ok(false) if !(is_taken_over(&state) && is_taken_over(&self.host.state())) => {
+                        ("is full", FULL_TIMEOUT)
+                    }
+                    Err(_) => ("is unavailable", UNAVAILABLE_TIMEOUT),
+                    Ok(_) => {
+                        confirmed.push(copy.seq);
+                        continue;
+                    }
+                };
+                stall.get_or_insert_with(|| {
+                    let reason = format!("target queue '{}' {problem}", copy.target.name);
+                    Stall { reason, timeout }
+                });
+                failed.push(copy);
+            }
+            if !confirmed.is_empty() || queue_deleted > 0 {
+                let skipped = SkipReasons { queue_deleted, ..SkipReasons::default() };
+                self.on_progress(confirmed.len() as u64, skipped);
+                self.remove(&confirmed).await?;
+                backoff = Backoff::new();
+            }
+            // A failing target is probed with as many messages as it has just accepted.
+            window = (confirmed.len() * if failed.is_empty() { 2 } else { 1 }).max(1);
+            for copy in failed.into_iter().rev() {
+                pending.push_front(copy);
+            }
+            if let Some(stall) = stall {
+                self.pause(&mut backoff, stall).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Posts the copies to their targets, and returns one receipt for each.
+    fn enqueue(&self, copies: &[MessageCopy]) -> Vec<oneshot::Receiver<bool>> {
+        let mut commands: BTreeMap<QueueId, Vec<Command>> = BTreeMap::new();
+        let mut receivers = Vec::with_capacity(copies.len());
+        for MessageCopy { seq, target, message } in copies {
+            let (receipt, receiver) = ForwardReceipt::channel(*seq, target.id);
+            let options = Router::delivery_options(message);
+            receivers.push(receiver);
+            commands.entry(target.id).or_default().push(Command::Publish(Enqueue {
+                queue: target.id,
+                content: Content::Owned(message.clone()),
+                // A quorum queue, a restore or a move may have stored the message durably whatever
+                // its delivery mode.
+                persistent: true,
+                priority: options.priority,
+                ttl: options.ttl,
+                restored: None,
+                confirm_target: ConfirmTarget::DeadLetter(Box::new(receipt)),
+            }));
+        }
+        for (target, commands) in commands {
+            self.host.post(target, commands);
+        }
+        receivers
+    }
+
+    /// Removes confirmed messages from the source. Those that the source has put back after a
+    /// failure stay there as duplicates.
+    async fn remove(&mut self, seqs: &[Seq]) -> Result<(), Stop> {
+        let mut backoff = Backoff::new();
+        loop {
+            // A journal pair forgets the holders even in a planned handover. It never reuses a
+            // sequence number, so the same messages can be acquired again.
+            if self.plan.source.journal.is_some() {
+                drop(self.post_step(MoveStep::Acquire, seqs));
+            }
+            if let MoveResult::Applied(_) = self.request(MoveStep::Remove, seqs).await {
+                break;
+            }
+            check_exists(&self.host.state(), &self.plan.source, "source")?;
+            self.pause(&mut backoff, self.source_unavailable()).await?;
+        }
+        for seq in seqs {
+            self.held.remove(seq);
+        }
+        Ok(())
+    }
+
+    /// Makes the messages that are still acquired ready again. Returns whether there may be any.
+    fn put_back(&mut self) -> bool {
+        if self.held.is_empty() {
+            return false;
+        }
+        let detach = Box::new(Detach { gets: std::mem::take(&mut self.held), ..Detach::default() });
+        self.post_to_source(QueueOp::Detach { connection: self.connection, detach });
+        true
+    }
+
+    fn post_to_source(&self, op: QueueOp) {
+        let source = self.plan.source.id;
+        self.host.post(source, vec![Command::Queue(source, op)]);
+    }
+
+    fn post_step(&self, step: MoveStep, seqs: &[Seq]) -> oneshot::Receiver<MoveResult> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        let command = MoveCommand { connection: self.connection, step, seqs: seqs.to_vec() };
+        self.post_to_source(QueueOp::Move { command, reply_tx });
+        reply_rx
+    }
+
+    async fn request(&self, step: MoveStep, seqs: &[Seq]) -> MoveResult {
+        match timeout(REQUEST_TIMEOUT, self.post_step(step, seqs)).await {
+            Ok(Ok(result)) => result,
+            _ => MoveResult::Unavailable,
+        }
+    }
+
+    /// The number of ready messages in the source; `None` if it is unavailable.
+    async fn count_ready(&self) -> Option<u64> {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.post_to_source(QueueOp::Count { reply_tx });
+        let counts = timeout(REQUEST_TIMEOUT, reply_rx).await.ok()?.ok()??;
+        Some(counts.ready)
+    }
+
+    fn source_unavailable(&self) -> Stall {
+        let reason = format!("source queue '{}' is unavailable", self.plan.source.name);
+        Stall { reason, timeout: UNAVAILABLE_TIMEOUT }
+    }
+
+    fn on_progress(&self, moved: u64, skipped: SkipReasons) {
+        self.status.send_modify(|status| {
+            status.moved += moved;
+            status.add_skipped(skipped);
+            status.waiting = None;
+        });
+    }
+
+    /// Checks that the move may continue, and waits for as long as a resource alarm lasts. Returns
+    /// the state that was checked.
+    async fn wait_until_allowed(&mut self, backoff: &mut Backoff) -> Result<Arc<State>, Stop> {
+        loop {
+            if self.status.borrow().state != MoveState::Running {
+                return Err(Stop::Cancelled);
+            }
+            let state = self.host.state();
+            self.plan.check(&state)?;
+            if !self.host.has_alarm() {
+                return Ok(state);
+            }
+            let reason = "a memory or disk alarm is in effect".to_owned();
+            self.pause(backoff, Stall { reason, timeout: Duration::MAX }).await?;
+            backoff.since = Instant::now();
+        }
+    }
+
+    /// Waits before a retry, or fails the move if the stall has lasted too long.
+    async fn pause(&self, backoff: &mut Backoff, stall: Stall) -> Result<(), Stop> {
+        let Stall { reason, timeout } = stall;
+        if backoff.since.elapsed() >= timeout {
+            let seconds = timeout.as_secs();
+            return Err(Stop::Failed(format!("{reason}; gave up after {seconds} seconds")));
+        }
+        self.status.send_modify(|status| status.waiting = Some(reason));
+        let delay = backoff.delay;
+        backoff.delay = (delay * 2).min(MAX_BACKOFF);
+        self.unless_cancelled(sleep(delay)).await
+    }
+
+    async fn unless_cancelled<T>(&self, step: impl Future<Output = T>) -> Result<T, Stop> {
+        tokio::select! {
+            biased;
+            output = step => Ok(output),
+            () = cancelled(self.status.subscribe()) => Err(Stop::Cancelled),
+        }
+    }
+}
+
+async fn cancelled(mut status: watch::Receiver<MoveStatus>) {
+    drop(status.wait_for(|status| status.state != MoveState::Running).await);
+}
+
+impl<H: MoveHost> Drop for Transfer<H> {
+    fn drop(&mut self) {
+        self.put_back();
+        let (state, error) = match std::mem::replace(&mut self.result, Ok(())) {
+            Ok(()) => (MoveState::Completed, None),
+            Err(Stop::Cancelled) => (MoveState::Cancelled, None),
+            Err(Stop::Failed(error)) => (MoveState::Failed, Some(error)),
+        };
+        self.status.send_modify(|status| {
+            tracing::info!(
+                id = %status.id, vhost = %status.vhost, queue = %status.source, result = ?state,
+                moved = status.moved, skipped = status.skipped, error = error.as_deref(),
+                "move ended"
+            );
+            (status.state, status.error, status.waiting) = (state, error, None);
+            status.finished_at = Some(runtime::clock::system_time_ms());
+        });
+    }
+}
