@@ -406,6 +406,29 @@ pub enum Command {
         #[arg(long)]
         timestamp: Option<u64>,
     },
+    /// Moves ready messages to another queue and prints the progress.
+    MoveMessages {
+        /// Queue that the messages leave.
+        source: String,
+        /// Queue that the messages go to.
+        destination: String,
+        #[command(flatten)]
+        options: MoveOptions,
+    },
+    /// Moves dead letters back to the queues that they came from and prints the progress.
+    ReplayDeadLetters {
+        /// Queue that holds the dead letters.
+        source: String,
+        #[command(flatten)]
+        options: MoveOptions,
+    },
+    /// Lists running and recently finished moves and replays of a virtual host.
+    ListMoves,
+    /// Cancels a move or replay. Messages that were already moved stay in their targets.
+    CancelMove {
+        /// ID of the move, as printed by `list_moves`.
+        id: String,
+    },
     /// Prints the Raft status of each member of a quorum queue.
     QuorumStatus {
         /// Queue name.
@@ -772,6 +795,20 @@ pub struct GrowOptions {
     /// Print only queues for which the operation failed.
     #[arg(long = "errors-only")]
     pub errors_only: bool,
+}
+
+/// Options of a move or replay.
+#[derive(Debug, Args)]
+pub struct MoveOptions {
+    /// Comma-separated IDs of the messages. Defaults to all ready messages.
+    #[arg(long, value_delimiter = ',')]
+    pub ids: Vec<u64>,
+    /// Maximum number of messages to move, oldest first.
+    #[arg(long)]
+    pub limit: Option<u64>,
+    /// Return once the move has started, instead of waiting for its end.
+    #[arg(long = "no-wait")]
+    pub no_wait: bool,
 }
 
 /// Continuous membership reconciliation.

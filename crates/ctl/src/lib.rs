@@ -21,6 +21,7 @@ mod journals;
 mod list;
 mod manage;
 mod members;
+mod moves;
 mod nodes;
 mod offline;
 mod parameters;

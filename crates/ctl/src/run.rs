@@ -11,7 +11,7 @@ use crate::exit::{Exit, Result};
 use crate::output::{Table, to_json_text};
 use crate::{
     activation_offline, activation_online, backup, browse, diagnostics, journals, list, manage,
-    members, nodes, offline, parameters, reconcile,
+    members, moves, nodes, offline, parameters, reconcile,
 };
 
 /// The client, arguments and output stream of one invocation.
@@ -45,6 +45,7 @@ impl CommandContext<'_> {
             || browse::execute(self)?
             || diagnostics::execute(self)?
             || members::execute(self)?
+            || moves::execute(self)?
             || nodes::execute(self)?
             || parameters::execute(self)?
             || reconcile::execute(self)?

@@ -6,6 +6,7 @@ mod doctor;
 mod fixtures;
 mod members;
 mod mock_node;
+mod moves;
 mod nodes;
 
 use clap::Parser as _;
