@@ -57,7 +57,7 @@ impl Subscription {
 /// The deliveries that must arrive in the order of publication.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// None: dead letters may be reordered and duplicated.
+    /// None: dead letters and moved messages may be reordered and duplicated.
     Any,
     FirstDeliveries,
 }

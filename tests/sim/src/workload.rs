@@ -26,6 +26,8 @@ pub(crate) struct Flow {
     pub(crate) bound: Vec<QueueKind>,
     /// Queues whose consumer rejects every message into the next queue.
     relays: Vec<String>,
+    /// Requests that move the messages of a queue into the next queue.
+    moves: Vec<Value>,
     sinks: Vec<Sink>,
     /// The longest pause between bursts of messages, in milliseconds.
     max_pause: u64,
@@ -50,6 +52,7 @@ impl Flow {
             )
             .await;
         let (mut bound, mut relays, mut sinks) = (Vec::new(), Vec::new(), Vec::new());
+        let mut moves = Vec::new();
         for branch in 0..pick(&[1, 1, 1, 2, 3]) {
             let queue = |hop| format!("{name}.{branch}.{hop}");
             bound.push(kind);
@@ -58,6 +61,8 @@ impl Flow {
                 let mut arguments = json!({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": queue(hop + 1)});
                 if one_in(3) {
                     relays.push(queue(hop));
+                } else if one_in(3) {
+                    moves.push(json!({"source": queue(hop), "destination": queue(hop + 1)}));
                 } else {
                     arguments["x-message-ttl"] = pick(&[1, 300, 3000]).into();
                 }
@@ -84,6 +89,7 @@ impl Flow {
             name,
             bound,
             relays,
+            moves,
             sinks,
             max_pause: pick(&[100, 500, 500, 3000]),
             is_publishing,
@@ -102,7 +108,10 @@ impl Flow {
         let relays = self.relays.iter().map(|queue| {
             repeat(operator, &self.is_consuming, async |node| reject_all(node, queue).await)
         });
-        join(publisher, join(join_all(consumers), join_all(relays))).await;
+        let moves = self.moves.iter().map(|request| {
+            repeat(operator, &self.is_consuming, async |node| move_all(node, request).await)
+        });
+        join(join(publisher, join_all(moves)), join(join_all(consumers), join_all(relays))).await;
     }
 
     /// Publishes up to `bursts` bursts through `node`, with confirms or in transactions. Succeeds if
@@ -204,6 +213,22 @@ async fn reject_all(node: usize, queue: &str) -> Result<()> {
     loop {
         let tag = client.next_delivery().await?.tag;
         client.reject(tag, false).await?;
+    }
+}
+
+/// Starts a move and waits for its end, or sometimes cancels it. A move outlives this future, so
+/// several may compete for the same messages.
+async fn move_all(node: usize, request: &Value) -> Result<()> {
+    let started = http::request(node, "POST", "moves/%2F", request).await?;
+    let path = format!("moves/%2F/{}", started["id"].as_str().unwrap_or_default());
+    loop {
+        sleep_up_to(1000).await;
+        let method = if one_in(5) { "DELETE" } else { "GET" };
+        let status = http::request(node, method, &path, &Value::Null).await?;
+        if !status["finished_at"].is_null() {
+            trace::count("moves finished");
+            return Ok(());
+        }
     }
 }
 
