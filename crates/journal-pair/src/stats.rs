@@ -54,6 +54,9 @@ fn add_io(total: &mut JournalStats, stats: &Stats) {
     total.written_bytes += stats.written_bytes;
     total.syncs += stats.syncs;
     total.sync_micros += stats.sync_us;
+    total.sync_latency.add(&stats.sync_latency);
+    total.write_micros += stats.write_us;
+    total.read_micros += stats.read_us;
     total.reads += stats.reads;
     total.read_bytes += stats.read_bytes;
     total.scrubbed_bytes += stats.scrubbed_bytes;

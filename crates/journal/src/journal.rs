@@ -54,6 +54,7 @@ struct SharedState {
     is_stalled: AtomicBool,
     reads: AtomicU64,
     read_bytes: AtomicU64,
+    read_us: AtomicU64,
     index: Arc<Mutex<Index>>,
     stats: Arc<Mutex<Stats>>,
     listener: Arc<dyn Listener>,
@@ -84,6 +85,7 @@ impl Journal {
             is_stalled: AtomicBool::new(false),
             reads: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
+            read_us: AtomicU64::new(0),
             index,
             stats,
             listener,
@@ -151,7 +153,9 @@ impl Journal {
     /// A record is readable from the time its put is durable until it is released. Adjacent records
     /// are fetched with one read and share a buffer of at most 256 KiB.
     pub fn read(&self, stream: StreamId, seqs: &[Seq], out: &mut Vec<Result<Bytes, ReadError>>) {
+        let started = Instant::now();
         let read_stats = read::read(&self.shared.index, stream, seqs, out);
+        self.shared.read_us.fetch_add(started.elapsed().as_micros() as u64, Ordering::Relaxed);
         self.shared.reads.fetch_add(read_stats.preads, Ordering::Relaxed);
         self.shared.read_bytes.fetch_add(read_stats.bytes, Ordering::Relaxed);
         for (seq, result) in seqs.iter().zip(&out[out.len() - seqs.len()..]) {
@@ -181,6 +185,7 @@ impl Journal {
         stats.pending_ops = submitted - self.durable().0.min(submitted);
         stats.reads = self.shared.reads.load(Ordering::Relaxed);
         stats.read_bytes = self.shared.read_bytes.load(Ordering::Relaxed);
+        stats.read_us = self.shared.read_us.load(Ordering::Relaxed);
         stats
     }
 

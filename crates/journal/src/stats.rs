@@ -1,5 +1,7 @@
 //! Counters of a running journal.
 
+use model::latency::LatencyHistogram;
+
 use crate::index::Index;
 
 /// A snapshot of journal statistics. Counters start at zero when the journal is opened.
@@ -37,6 +39,12 @@ pub struct Stats {
     pub read_bytes: u64,
     /// Total time that the writer spent in `fdatasync`, in microseconds.
     pub sync_us: u64,
+    /// The durations that add up to `sync_us`.
+    pub sync_latency: LatencyHistogram,
+    /// Total time that the writer spent in `pwrite`, in microseconds.
+    pub write_us: u64,
+    /// Total time spent reading and verifying payloads, in microseconds.
+    pub read_us: u64,
     /// Records relocated by compaction.
     pub relocated_records: u64,
     /// Bytes relocated by compaction.

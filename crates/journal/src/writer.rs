@@ -649,7 +649,9 @@ impl Writer {
         Encoder { out: &mut mark, seed: current.seed }.write_sync_mark(current.synced, end);
         self.buffer[..SYNC_MARK_LEN].copy_from_slice(&mark);
         current.ensure_header(&self.manifest)?;
+        let started = Instant::now();
         current.file.write_at(&self.buffer, current.end.into())?;
+        let micros = started.elapsed().as_micros() as u64;
         current.end = end;
         self.written += 1;
         self.unsynced_since.get_or_insert(now);
@@ -659,6 +661,7 @@ impl Writer {
         drop(index);
         let mut stats = self.stats.lock();
         stats.writes += 1;
+        stats.write_us += micros;
         stats.written_bytes += self.buffer.len() as u64;
         drop(stats);
         self.buffer.clear();
@@ -679,9 +682,11 @@ impl Writer {
         current.synced = current.end;
         self.synced = self.written;
         self.unsynced_since = None;
+        let micros = started.elapsed().as_micros() as u64;
         let mut stats = self.stats.lock();
         stats.syncs += 1;
-        stats.sync_us += started.elapsed().as_micros() as u64;
+        stats.sync_us += micros;
+        stats.sync_latency.record(micros);
         Ok(())
     }
 
@@ -728,7 +733,9 @@ impl Writer {
         self.sync()?;
         let Some(mut current) = self.current.take() else { return Ok(()) };
         current.ensure_header(&self.manifest)?;
+        let started = Instant::now();
         let trailer = current.seal(clean)?;
+        let micros = started.elapsed().as_micros() as u64;
         if clean {
             current.file.sync()?;
             self.manifest.sync()?;
@@ -738,6 +745,7 @@ impl Writer {
         self.index.lock().segments[current.slot as usize].state = SegmentState::Sealed;
         let mut stats = self.stats.lock();
         stats.writes += 1;
+        stats.write_us += micros;
         stats.written_bytes += u64::from(trailer.index_bytes);
         drop(stats);
         self.reclaim.mark_changed();

@@ -4,6 +4,7 @@
 
 pub mod address;
 pub mod id;
+pub mod latency;
 pub mod message;
 pub mod sequencing;
 pub mod settings;

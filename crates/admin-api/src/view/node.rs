@@ -2,7 +2,9 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
+use std::time::Duration;
 
+use model::latency::LatencyHistogram;
 use serde::{Deserialize, Serialize};
 
 use super::counters::AuthCounters;
@@ -17,6 +19,9 @@ pub struct NodeStats {
     pub pid: u32,
     /// The number of CPUs available to the process.
     pub processors: usize,
+    /// User and system CPU time of the process. Not sent to other nodes.
+    #[serde(skip)]
+    pub cpu_time: Duration,
     pub started_at_ms: u64,
     /// False until recovery is complete.
     pub serving: bool,
@@ -134,6 +139,15 @@ pub struct JournalStats {
     pub syncs: u64,
     /// Total time spent in syncs, in microseconds.
     pub sync_micros: u64,
+    /// The durations that add up to `sync_micros`. Not sent to other nodes.
+    #[serde(skip)]
+    pub sync_latency: LatencyHistogram,
+    /// Total time spent in writes, in microseconds.
+    #[serde(default)]
+    pub write_micros: u64,
+    /// Total time spent in reads, in microseconds.
+    #[serde(default)]
+    pub read_micros: u64,
     pub reads: u64,
     pub read_bytes: u64,
     pub scrubbed_bytes: u64,

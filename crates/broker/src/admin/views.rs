@@ -272,6 +272,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         cluster_name: node.cluster_name(),
         pid: std::process::id(),
         processors: node.resource_limits.processors,
+        cpu_time: usage::cpu_time(),
         started_at_ms: node.started_at_ms,
         serving: !stopping && node.is_joined(),
         draining: stopping || *node.maintenance.borrow(),

@@ -1,9 +1,11 @@
 //! Samples the current resource usage of the process.
 
 use std::path::Path;
+use std::time::Duration;
 use std::{fs, io};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::time::{ClockId, clock_gettime};
 
 /// A sample of memory and disk usage, in bytes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,6 +37,11 @@ fn resident_bytes() -> io::Result<u64> {
             io::Error::other("failed to parse the resident size in /proc/self/statm")
         })?;
     Ok(pages * rustix::param::page_size() as u64)
+}
+
+/// The user and system CPU time of all threads of this process.
+pub fn cpu_time() -> Duration {
+    Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default()
 }
 
 /// Counts the open file descriptors. Lists `/proc/self/fd`, so avoid calling it often.

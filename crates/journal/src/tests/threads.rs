@@ -72,6 +72,8 @@ fn puts_become_durable_and_survive_close_and_drop() {
         let stats = journal.stats();
         assert_eq!(stats.live_records, (round + 1) * count);
         assert_eq!((stats.pending_ops, stats.pending_bytes), (0, 0));
+        assert!(stats.write_us > 0 && stats.read_us > 0);
+        assert_eq!(stats.sync_latency.buckets.iter().sum::<u64>(), stats.syncs);
         if round % 2 == 0 {
             drop(journal);
         } else {

@@ -337,6 +337,8 @@ fn to_json(stats: &NodeStats, rates: &Rates) -> Value {
         "product_name": version::PRODUCT_NAME,
         "product_version": version::PRODUCT_VERSION,
         "io_sync_avg_time": mean_millis(journal.sync_micros, journal.syncs),
+        "io_write_avg_time": mean_millis(journal.write_micros, journal.writes),
+        "io_read_avg_time": mean_millis(journal.read_micros, journal.reads),
         "gc_num": 0,
         "gc_bytes_reclaimed": 0,
         "context_switches": 0,

@@ -8,7 +8,7 @@ use admin_api::view::report::NodeReport;
 use metadata::state::State;
 
 use super::detailed::{DELIVERY_COUNTERS, age_seconds};
-use super::family::{MetricFamilies, to_f64};
+use super::family::{MetricFamilies, to_f64, to_seconds};
 
 /// The label of the only protocol.
 const PROTOCOL: (&str, &str) = ("protocol", "amqp091");
@@ -58,13 +58,15 @@ pub fn write_object_counts(families: &mut MetricFamilies, state: &State, report:
     families.gauge("rabbitmq_exchanges", "Exchanges available", exchanges);
 }
 
-/// Writes uptime, memory, disk, file descriptor and alarm metrics.
+/// Writes uptime, CPU, memory, disk, file descriptor and alarm metrics.
 pub fn write_node(families: &mut MetricFamilies, node: &NodeStats, now_ms: u64) {
     let uptime_ms = now_ms.saturating_sub(node.started_at_ms);
     let help = "Node uptime";
     families.float_gauge("rabbitmq_erlang_uptime_seconds", help, to_f64(uptime_ms) / 1000.0);
     let help = "Start time of the process since unix epoch in seconds";
     families.float_gauge("process_start_time_seconds", help, to_f64(node.started_at_ms) / 1000.0);
+    let help = "User and system CPU time of the process in seconds";
+    families.float_counter("process_cpu_seconds_total", help, node.cpu_time.as_secs_f64());
     let help = "Memory used in bytes";
     families.gauge("rabbitmq_process_resident_memory_bytes", help, node.memory_used);
     let help = "Memory high watermark in bytes";
@@ -96,10 +98,20 @@ pub fn write_journal(families: &mut MetricFamilies, node: &NodeStats) {
     families.counter("rabbitmq_io_read_ops_total", help, journal.reads);
     let help = "Total number of I/O sync operations";
     families.counter("rabbitmq_io_sync_ops_total", help, journal.syncs);
-    families.float_counter(
-        "rabbitmq_io_sync_time_seconds_total",
-        "Total I/O sync time",
-        to_f64(journal.sync_micros) / 1e6,
+    let times = [
+        ("read", journal.read_micros),
+        ("write", journal.write_micros),
+        ("sync", journal.sync_micros),
+    ];
+    for (operation, micros) in times {
+        let name = format!("rabbitmq_io_{operation}_time_seconds_total");
+        families.float_counter(&name, &format!("Total I/O {operation} time"), to_seconds(micros));
+    }
+    families.latencies(
+        "leveret_journal_sync_duration_seconds",
+        "Duration of journal syncs",
+        &journal.sync_latency,
+        journal.sync_micros,
     );
     let help = "Journal bytes verified by the scrub";
     families.counter("leveret_journal_scrubbed_bytes_total", help, journal.scrubbed_bytes);

@@ -3,6 +3,7 @@
 use std::fmt::Write as _;
 
 use admin_api::view::counters::{MESSAGE_SIZE_BOUNDS, MessageSizes};
+use model::latency::{LATENCY_BOUNDS_MICROS, LatencyHistogram};
 use prometheus::TextEncoder;
 use prometheus::proto::{Counter, Gauge, LabelPair, Metric, MetricFamily, MetricType};
 
@@ -87,27 +88,49 @@ impl MetricFamilies {
         self.push(name, help, MetricType::COUNTER, metrics.collect());
     }
 
-    /// Adds the histogram of message sizes. Written by hand, since `le` has to be spelled as
-    /// RabbitMQ does.
+    /// Adds the histogram of message sizes.
     pub fn message_sizes(&mut self, labels: Labels<'_>, sizes: &MessageSizes) {
-        const NAME: &str = "rabbitmq_message_size_bytes";
+        let help = "Size of messages received from publishers";
+        let buckets = SIZE_LABELS.into_iter().zip(sizes.buckets);
+        self.histogram("rabbitmq_message_size_bytes", help, labels, buckets, to_f64(sizes.sum));
+    }
+
+    /// Adds a histogram in seconds, without labels.
+    pub fn latencies(
+        &mut self,
+        name: &str,
+        help: &str,
+        counts: &LatencyHistogram,
+        sum_micros: u64,
+    ) {
+        let bounds = LATENCY_BOUNDS_MICROS.map(|micros| to_seconds(micros).to_string());
+        let buckets = bounds.iter().map(String::as_str).chain(["+Inf"]).zip(counts.buckets);
+        self.histogram(name, help, &[], buckets, to_seconds(sum_micros));
+    }
+
+    /// Written by hand, since `le` has to be spelled as RabbitMQ does. Labels are not escaped.
+    fn histogram<'a>(
+        &mut self,
+        name: &str,
+        help: &str,
+        labels: Labels<'_>,
+        buckets: impl Iterator<Item = (&'a str, u64)>,
+        sum: f64,
+    ) {
         let mut formatted = String::new();
-        for (name, value) in labels {
-            let _ = write!(formatted, "{name}=\"{value}\",");
+        for (label, value) in labels {
+            let _ = write!(formatted, "{label}=\"{value}\",");
         }
-        let labels = formatted;
-        let mut text = format!(
-            "# HELP {NAME} Size of messages received from publishers\n# TYPE {NAME} histogram\n"
-        );
+        let text = &mut self.text;
+        let _ = writeln!(text, "# HELP {name} {help}\n# TYPE {name} histogram");
         let mut count = 0;
-        for (bucket, bound) in sizes.buckets.iter().zip(SIZE_LABELS) {
+        for (bound, bucket) in buckets {
             count += bucket;
-            let _ = writeln!(text, "{NAME}_bucket{{{labels}le=\"{bound}\"}} {count}");
+            let _ = writeln!(text, "{name}_bucket{{{formatted}le=\"{bound}\"}} {count}");
         }
-        let labels = labels.trim_end_matches(',');
-        let _ = writeln!(text, "{NAME}_count{{{labels}}} {count}");
-        let _ = writeln!(text, "{NAME}_sum{{{labels}}} {}", sizes.sum);
-        self.text.push_str(&text);
+        let braced = formatted.strip_suffix(',').map(|labels| format!("{{{labels}}}"));
+        let braced = braced.unwrap_or_default();
+        let _ = writeln!(text, "{name}_count{braced} {count}\n{name}_sum{braced} {sum}");
     }
 
     /// Encodes the families in text format 0.0.4.
@@ -151,6 +174,11 @@ pub fn to_f64(value: u64) -> f64 {
     value as f64
 }
 
+/// Converts microseconds to a Prometheus sample value.
+pub fn to_seconds(micros: u64) -> f64 {
+    to_f64(micros) / 1e6
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -168,6 +196,17 @@ mod tests {
              rabbitmq_queues 3\n# HELP a_total A\n# TYPE a_total counter\n\
              a_total{protocol=\"amqp091\"} 7\n"
         );
+    }
+
+    #[test]
+    fn latencies_are_in_seconds() {
+        let (mut families, mut counts) = (MetricFamilies::default(), LatencyHistogram::default());
+        counts.record(200);
+        counts.record(20_000_000);
+        families.latencies("a", "A", &counts, 20_000_200);
+        let text = families.encode();
+        assert!(text.contains("a_bucket{le=\"0.0001\"} 0\na_bucket{le=\"0.00025\"} 1\n"));
+        assert!(text.ends_with("a_bucket{le=\"+Inf\"} 2\na_count 2\na_sum 20.0002\n"), "{text}");
     }
 
     #[test]
