@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -11,6 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 
 use crate::frame::{Frame, FrameKind, FrameStatus, Reassembler, lane_of, peek_frame};
 use crate::outbox::Outbox;
+use crate::shared::PeerTraffic;
 
 #[cfg(test)]
 mod tests;
@@ -64,6 +66,7 @@ pub(crate) struct Connection {
     staged_bytes: [usize; 2],
     scratch: BytesMut,
     needs_flush: bool,
+    traffic: Arc<PeerTraffic>,
 }
 
 impl Connection {
@@ -74,6 +77,7 @@ impl Connection {
         outbox: Arc<Outbox>,
         input: BytesMut,
         output: BytesMut,
+        traffic: Arc<PeerTraffic>,
     ) -> Self {
         let mut staged = VecDeque::new();
         if !output.is_empty() {
@@ -91,6 +95,7 @@ impl Connection {
             staged_bytes: [0; 2],
             scratch: BytesMut::new(),
             needs_flush: false,
+            traffic,
         }
     }
 
@@ -159,6 +164,7 @@ impl Connection {
             if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
+            self.traffic.sent.fetch_add(written as u64, Ordering::Relaxed);
             self.advance(written);
             self.needs_flush = true;
         }
@@ -193,7 +199,10 @@ impl Connection {
         match reading.poll(context)? {
             Poll::Pending => Poll::Pending,
             Poll::Ready(0) => Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into())),
-            Poll::Ready(_) => Poll::Ready(Ok(())),
+            Poll::Ready(read) => {
+                self.traffic.received.fetch_add(read as u64, Ordering::Relaxed);
+                Poll::Ready(Ok(()))
+            }
         }
     }
 }

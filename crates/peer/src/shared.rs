@@ -70,7 +70,7 @@ struct TaskHandle {
 pub(crate) type SharedPeerState = Arc<Mutex<PeerState>>;
 
 /// The addresses and link status of a peer.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub struct PeerState {
     pub name: Arc<str>,
     /// The configured address.
@@ -81,6 +81,14 @@ pub struct PeerState {
     pub up: Option<Identity>,
     /// The last dial error. Cleared by a successful dial.
     pub error: Option<String>,
+    pub traffic: Arc<PeerTraffic>,
+}
+
+/// Bytes exchanged with a peer over all its connections so far, without the overhead of TLS.
+#[derive(Debug, Default)]
+pub struct PeerTraffic {
+    pub received: AtomicU64,
+    pub sent: AtomicU64,
 }
 
 impl std::fmt::Debug for Shared {

@@ -287,8 +287,9 @@ impl PeerTask {
             acceptor.welcome(self.link.session(), &mut welcome);
         }
         let outbox = Outbox::new(Arc::clone(&self.writer_wakeup), self.shared.max_queue_bytes);
-        let connection =
-            Connection::new(authenticated.stream, Arc::new(outbox), authenticated.input, welcome);
+        let traffic = Arc::clone(&self.state.lock().traffic);
+        let Authenticated { stream, input, .. } = authenticated;
+        let connection = Connection::new(stream, Arc::new(outbox), input, welcome, traffic);
         let slot = self.connection_mut(side);
         debug_assert!(slot.is_none());
         *slot = Some(connection);

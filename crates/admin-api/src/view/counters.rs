@@ -106,6 +106,21 @@ impl ClientCounters {
     }
 }
 
+/// Bytes that this node has received and sent over the network.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ByteCounters {
+    pub received: u64,
+    pub sent: u64,
+}
+
+impl ByteCounters {
+    pub fn add(&mut self, other: &Self) {
+        self.received += other.received;
+        self.sent += other.sent;
+    }
+}
+
 /// Message counters of an exchange.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use model::latency::LatencyHistogram;
 use serde::{Deserialize, Serialize};
 
-use super::counters::AuthCounters;
+use super::counters::{AuthCounters, ByteCounters};
 
 /// The current resource usage, limits and listeners of a node.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -59,6 +59,9 @@ pub struct NodeStats {
     /// should not parse them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub certificates: Vec<ListenerCertificates>,
+    /// The links to other nodes that are up.
+    #[serde(default)]
+    pub links: Vec<ClusterLink>,
     /// Offered SASL mechanisms.
     pub auth_mechanisms: Vec<String>,
     /// Registered exchange types.
@@ -92,6 +95,18 @@ pub struct RemoteNodeStatus {
     pub memory_alarm: bool,
     /// As last reported by the node.
     pub disk_alarm: bool,
+}
+
+/// The connections between a node and one of its peers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterLink {
+    /// The name of the peer, such as `leveret@host`.
+    pub name: String,
+    /// The advertised `HOST:PORT` of the node's own peer listener.
+    pub local_address: String,
+    /// The advertised `HOST:PORT` of the peer.
+    pub peer_address: String,
+    pub bytes: ByteCounters,
 }
 
 /// An open listener.

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState, TlsInfo};
 use admin_api::view::counters::{
-    AuthCounters, ChurnCounters, ExchangeCounters, GlobalCounters, MessageCounters, MessageSizes,
+    AuthCounters, ByteCounters, ChurnCounters, ExchangeCounters, GlobalCounters, MessageCounters,
+    MessageSizes,
 };
 use admin_api::view::node::{
-    CertificateFile, Listener, ListenerCertificates, NodeStats, RemoteNodeStatus,
+    CertificateFile, ClusterLink, Listener, ListenerCertificates, NodeStats, RemoteNodeStatus,
 };
 use admin_api::view::queue::{QueueState, QueueStats};
 use admin_api::view::report::ExchangeReport;
@@ -292,6 +293,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         log_files: vec!["<stderr>".to_owned()],
         listeners: node.listeners.lock().iter().map(|bound| listener_info(node, bound)).collect(),
         certificates: Vec::new(),
+        links: cluster_links(node),
         auth_mechanisms: mechanisms.map(|mechanism| mechanism.name().to_owned()).collect(),
         exchange_types: [
             "direct",
@@ -313,6 +315,22 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         http_auth,
         journal: node.subsystems.pairs.journals.total_with(&node.journal),
     }
+}
+
+fn cluster_links(node: &Node) -> Vec<ClusterLink> {
+    let Some(links) = node.cluster.transport.links() else { return Vec::new() };
+    let up = links.peers().into_iter().filter_map(|peer| {
+        Some(ClusterLink {
+            name: qualified_node_name(&peer.name),
+            local_address: links.local_identity().address.clone(),
+            peer_address: peer.up?.address,
+            bytes: ByteCounters {
+                received: peer.traffic.received.load(Ordering::Relaxed),
+                sent: peer.traffic.sent.load(Ordering::Relaxed),
+            },
+        })
+    });
+    up.collect()
 }
 
 fn listener_info(node: &Node, bound: &BoundListener) -> Listener {

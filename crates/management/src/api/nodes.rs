@@ -1,9 +1,12 @@
 //! `/nodes`, `/cluster-name`.
 
+mod links;
+
 use std::collections::BTreeMap;
 
 use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
+use admin_api::view::counters::ChurnCounters;
 use admin_api::view::node::{Listener, NodeStats, RemoteNodeStatus};
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
@@ -13,6 +16,7 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::overview::CHURN_FIELDS;
 use super::router::Route;
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
@@ -39,7 +43,8 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 #[utoipa::path(get, path = "/nodes", params(list::ListParams))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let reachable = fetch_node_stats(&cx).await;
-    let mut nodes: Vec<Value> = reachable.values().map(|node| to_json(node, &cx.rates)).collect();
+    let mut nodes: Vec<Value> =
+        reachable.values().map(|(stats, churn)| to_json(stats, churn, &cx.rates)).collect();
     let unreachable = cx.node.other_nodes();
     let unreachable = unreachable.iter().filter(|other| !reachable.contains_key(&other.name));
     nodes.extend(unreachable.map(unreachable_to_json));
@@ -52,7 +57,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let item = match find_node(&cx, name).await? {
-        NodeLookup::Reachable(stats) => to_json(&stats, &cx.rates),
+        NodeLookup::Reachable(stats, churn) => to_json(&stats, &churn, &cx.rates),
         NodeLookup::Unreachable(other) => unreachable_to_json(&other),
     };
     Ok(list::respond_one(item, &cx.query))
@@ -73,7 +78,7 @@ async fn memory_percent<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 async fn memory<N: AdminApi>(cx: &RequestContext<N>, name: &str, relative: bool) -> ApiResult {
-    let NodeLookup::Reachable(stats) = find_node(cx, name).await? else {
+    let NodeLookup::Reachable(stats, _) = find_node(cx, name).await? else {
         return Ok(list::respond_one(json!({ "memory": "not_available" }), &cx.query));
     };
     let is_local = cx.node.stats().name == name;
@@ -166,7 +171,7 @@ async fn delete_cluster_name() -> ApiError {
 #[utoipa::path(get, path = "/auth/attempts/{node}")]
 async fn auth_attempts<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let NodeLookup::Reachable(stats) = find_node(&cx, name).await? else {
+    let NodeLookup::Reachable(stats, _) = find_node(&cx, name).await? else {
         return Err(ApiError::unavailable(format!("node {name} did not respond")));
     };
     let rows = [("amqp091", stats.auth), ("http", stats.http_auth)].map(|(protocol, auth)| {
@@ -182,29 +187,31 @@ async fn auth_attempts<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// The result of looking up a cluster node by name.
 enum NodeLookup {
-    Reachable(Box<NodeStats>),
+    Reachable(Box<NodeStats>, ChurnCounters),
     Unreachable(RemoteNodeStatus),
 }
 
 async fn find_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeLookup> {
     let local = cx.node.stats();
     if local.name == name {
-        return Ok(NodeLookup::Reachable(Box::new(local)));
+        return Ok(NodeLookup::Reachable(Box::new(local), cx.node.counters().churn));
     }
     let other = cx.node.other_nodes().into_iter().find(|other| other.name == name);
     let other = other.ok_or_else(ApiError::not_found)?;
     Ok(match fetch_node_stats(cx).await.remove(name) {
-        Some(stats) => NodeLookup::Reachable(Box::new(stats)),
+        Some((stats, churn)) => NodeLookup::Reachable(Box::new(stats), churn),
         None => NodeLookup::Unreachable(other),
     })
 }
 
 /// Returns the statistics of the nodes that respond, by node name.
-async fn fetch_node_stats<N: AdminApi>(cx: &RequestContext<N>) -> BTreeMap<String, NodeStats> {
+async fn fetch_node_stats<N: AdminApi>(
+    cx: &RequestContext<N>,
+) -> BTreeMap<String, (NodeStats, ChurnCounters)> {
     let nodes = cx.node.cluster_stats(StatsQuery::NODES).await.nodes;
     // Use the name that the node reports: the metadata has none for a node that has yet to register.
-    let stats = nodes.into_values().filter_map(|info| info.stats);
-    stats.map(|stats| (stats.name.clone(), stats)).collect()
+    let stats = nodes.into_values().filter_map(|info| Some((info.stats?, info.churn)));
+    stats.map(|(stats, churn)| (stats.name.clone(), (stats, churn))).collect()
 }
 
 pub(super) fn listeners_to_json(nodes: &[&NodeStats]) -> Value {
@@ -284,7 +291,7 @@ fn unreachable_to_json(other: &RemoteNodeStatus) -> Value {
     item
 }
 
-fn to_json(stats: &NodeStats, rates: &Rates) -> Value {
+fn to_json(stats: &NodeStats, churn: &ChurnCounters, rates: &Rates) -> Value {
     let data_dir = stats.data_dir.to_string_lossy();
     let config_files: Vec<_> =
         stats.config_files.iter().map(|file| file.to_string_lossy()).collect();
@@ -314,7 +321,7 @@ fn to_json(stats: &NodeStats, rates: &Rates) -> Value {
         "rates_mode": "basic",
         "net_ticktime": 60,
         "partitions": [],
-        "cluster_links": [],
+        "cluster_links": links::to_json(stats, rates),
         "log_files": stats.log_files,
         "config_files": config_files,
         "db_dir": data_dir,
@@ -349,6 +356,12 @@ fn to_json(stats: &NodeStats, rates: &Rates) -> Value {
             let rate = rates
                 .signed_rate(|sample| Some(value(sample.nodes.get(&stats.name)?.stats.as_ref()?)));
             item.insert(name.to_owned(), json!(value(stats)));
+            item.insert(format!("{name}_details"), rate_details(rate));
+        }
+        for (name, value) in CHURN_FIELDS {
+            let rate =
+                rates.counter_rate(|sample| Some(value(&sample.nodes.get(&stats.name)?.churn)));
+            item.insert(name.to_owned(), json!(value(churn)));
             item.insert(format!("{name}_details"), rate_details(rate));
         }
     }

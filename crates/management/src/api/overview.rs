@@ -22,8 +22,8 @@ use crate::version;
 /// A JSON field name and the accessor for its value.
 type ChurnField = (&'static str, fn(&ChurnCounters) -> u64);
 
-/// The fields of `churn_rates`, named as in RabbitMQ.
-const CHURN_FIELDS: [ChurnField; 7] = [
+/// The fields of `churn_rates` and of each node, named as in RabbitMQ.
+pub(super) const CHURN_FIELDS: [ChurnField; 7] = [
     ("connection_created", |churn| churn.connection_created),
     ("connection_closed", |churn| churn.connection_closed),
     ("channel_created", |churn| churn.channel_created),

@@ -10,7 +10,8 @@ use crate::frame::{HEADER_LEN, PRIORITY, split_frame};
 fn connection(capacity: usize) -> (Connection, DuplexStream) {
     let (local, remote) = duplex(capacity);
     let outbox = Arc::new(Outbox::new(Arc::new(Notify::new()), 1_000_000));
-    (Connection::new(Box::new(local), outbox, BytesMut::new(), BytesMut::new()), remote)
+    let (input, output) = (BytesMut::new(), BytesMut::new());
+    (Connection::new(Box::new(local), outbox, input, output, Arc::default()), remote)
 }
 
 /// Drives the connection until `count` frames have been read at the remote end.

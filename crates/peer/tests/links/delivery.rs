@@ -1,6 +1,7 @@
 //! Delivery, ordering and backpressure.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -63,6 +64,18 @@ async fn a_hundred_thousand_messages_arrive_in_order() {
         }
     }
     sender.await.unwrap();
+}
+
+#[tokio::test]
+async fn bytes_are_counted_in_each_direction() {
+    let (a, b) = connected_nodes(|options| options).await;
+    a.links.send(B, 0, numbered_payload(0, 300_000)).unwrap();
+    assert!(matches!(b.handler.next().await, PeerEvent::Messages(..)));
+    let rounded = [a, b].map(|node| {
+        let traffic = node.links.peers().remove(0).traffic;
+        [&traffic.sent, &traffic.received].map(|bytes| bytes.load(Ordering::Relaxed) / 100_000)
+    });
+    assert_eq!(rounded, [[3, 0], [0, 3]]);
 }
 
 #[tokio::test]

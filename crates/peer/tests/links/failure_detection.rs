@@ -287,7 +287,7 @@ async fn removed_peer_is_down_until_added_again() {
         (a.local_identity().clone(), DisconnectReason::Unreachable)
     );
     wait_for_dial_error(&b, "a", "not admitted: removed").await;
-    assert_eq!(a.peers(), []);
+    assert!(a.peers().is_empty());
     *a.handler.refuse_with.lock().unwrap() = None;
     let add_again = || a.add_peer(&"b".into(), &b.local_addr().to_string());
     add_again();
