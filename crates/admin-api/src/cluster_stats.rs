@@ -15,7 +15,7 @@ use smallvec::{SmallVec, smallvec};
 use crate::admin_request::StatsQuery;
 use crate::view::connection::{ChannelInfo, ConnectionInfo};
 use crate::view::consumer::{ConsumerActivity, ConsumerInfo};
-use crate::view::counters::{ChurnCounters, ExchangeCounters, MessageCounters};
+use crate::view::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
 use crate::view::node::NodeStats;
 use crate::view::queue::{QueueState, QueueStats};
 use crate::view::report::{ClientReport, ConsumerReport, NodeReport, QueueReport, ReplicaReport};
@@ -39,6 +39,8 @@ pub struct NodeInfo {
     pub messages: MessageCounters,
     /// Client message counters by virtual host.
     pub vhosts: BTreeMap<String, MessageCounters>,
+    /// Bytes of client connections by virtual host.
+    pub vhost_bytes: BTreeMap<String, ByteCounters>,
     pub churn: ChurnCounters,
     /// Present if node statistics were requested.
     pub stats: Option<NodeStats>,
@@ -189,7 +191,8 @@ pub fn merge(
     let mut connection_nodes = BTreeMap::new();
     for report in &reports {
         let (messages, churn, stats) = (report.messages, report.churn, report.node.clone());
-        let info = NodeInfo { messages, vhosts: report.vhosts.clone(), churn, stats };
+        let (vhosts, vhost_bytes) = (report.vhosts.clone(), report.vhost_bytes.clone());
+        let info = NodeInfo { messages, vhosts, vhost_bytes, churn, stats };
         cluster_stats.nodes.insert(names.name_of(report.id).to_owned(), info);
 
         for client in &report.clients {

@@ -66,9 +66,10 @@ fn responses_match_golden() {
 #[test]
 fn statistics_ignore_unknown_fields() {
     let known = examples::examples::<NodeReport>()[0].encode();
-    // The added value is also a valid entry of the map of virtual hosts.
+    // The added value is also a valid entry of the maps of virtual hosts.
     let extended = String::from_utf8_lossy(&known).replace("{\"", "{\"added\":{},\"");
     let mut report = NodeReport::decode(extended.as_bytes()).unwrap();
     report.vhosts.remove("added");
+    report.vhost_bytes.remove("added");
     assert_eq!(report.encode(), known);
 }

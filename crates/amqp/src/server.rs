@@ -200,6 +200,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
                 request => self.broker.cast(request),
             }
         }
+        self.broker.on_transferred(self.read_total, self.socket.written_total);
         self.broker.end_of_batch();
         self.broker.wait_until_durable().await;
         for failure in self.session.take_channel_failures() {
@@ -439,6 +440,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
                 self.broker.cast(request);
             }
         }
+        self.broker.on_transferred(self.read_total, self.socket.written_total);
         self.broker.end_of_batch();
         self.broker.on_disconnected().await;
         let summary = CloseSummary {

@@ -45,6 +45,9 @@ pub trait ClientSession: Send {
     /// Records a publisher confirm in the statistics.
     fn on_confirm_sent(&mut self) {}
 
+    /// Records the bytes received and sent since the connection was accepted in the statistics.
+    fn on_transferred(&mut self, _received: u64, _sent: u64) {}
+
     /// The number of messages published on an open channel that were dropped as unroutable.
     fn dropped_unroutable(&self, _: ChannelId) -> u64 {
         0

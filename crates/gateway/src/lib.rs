@@ -37,7 +37,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use admin_api::view::counters::MessageCounters;
+use admin_api::view::counters::{ByteCounters, MessageCounters};
 use client_api::error::code;
 use client_api::request::{
     ChannelId, CreditRequest, Delivery, Error, Event, MethodFailure, Outcome, Publish, Reply,
@@ -496,6 +496,10 @@ impl client_api::session::ClientSession for Gateway {
 
     fn on_confirm_sent(&mut self) {
         self.meter.publishes().confirm += 1;
+    }
+
+    fn on_transferred(&mut self, received: u64, sent: u64) {
+        self.meter.set_transferred(ByteCounters { received, sent });
     }
 
     fn dropped_unroutable(&self, channel: ChannelId) -> u64 {

@@ -85,7 +85,8 @@ impl Sample {
                 channels.map(|channel| ((channel.connection, channel.number), channel.counters)),
             );
             let (messages, churn, stats) = (report.messages, report.churn, report.node);
-            let info = NodeInfo { messages, vhosts: report.vhosts, churn, stats };
+            let (vhosts, vhost_bytes) = (report.vhosts, report.vhost_bytes);
+            let info = NodeInfo { messages, vhosts, vhost_bytes, churn, stats };
             sample.nodes.insert(names.name_of(report.id).to_owned(), info);
         }
         entries.sort_unstable_by_key(|(key, _)| *key);

@@ -1,11 +1,11 @@
-//! Message counters of this node's clients, by virtual host and queue type.
+//! Message and byte counters of this node's clients, by virtual host and queue type.
 //!
 //! As in RabbitMQ, deliveries and acknowledgements count on the node that the client is connected
 //! to, wherever the queue is. The counters outlive channels and queues.
 
 use std::collections::BTreeMap;
 
-use admin_api::view::counters::{ClientCounters, MessageCounters};
+use admin_api::view::counters::{ByteCounters, ClientCounters, MessageCounters};
 use metadata::objects::Name;
 use metadata::objects::queue::QueueKind;
 use metadata::state::State;
@@ -19,7 +19,7 @@ pub struct Traffic(Mutex<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     node: ClientCounters,
-    vhosts: BTreeMap<Name, MessageCounters>,
+    vhosts: BTreeMap<Name, (MessageCounters, ByteCounters)>,
 }
 
 impl Traffic {
@@ -28,7 +28,11 @@ impl Traffic {
     }
 
     pub fn by_vhost(&self) -> BTreeMap<String, MessageCounters> {
-        self.0.lock().vhosts.iter().map(|(name, total)| (name.to_string(), *total)).collect()
+        self.0.lock().vhosts.iter().map(|(name, (total, _))| (name.to_string(), *total)).collect()
+    }
+
+    pub fn bytes_by_vhost(&self) -> BTreeMap<String, ByteCounters> {
+        self.0.lock().vhosts.iter().map(|(name, (_, total))| (name.to_string(), *total)).collect()
     }
 
     /// Drops the counters of deleted virtual hosts.
@@ -42,6 +46,10 @@ impl Traffic {
 pub struct TrafficMeter {
     vhost: Option<Name>,
     pending: Option<ClientCounters>,
+    /// The bytes of the connection so far.
+    transferred: ByteCounters,
+    /// The part of `transferred` that has been added to the totals.
+    flushed: ByteCounters,
     /// Saves a lookup for consecutive messages of one queue.
     last_queue: Option<(QueueId, QueueKind)>,
 }
@@ -81,13 +89,47 @@ impl TrafficMeter {
         }
     }
 
+    /// Sets the bytes of the connection so far, which must not decrease.
+    pub fn set_transferred(&mut self, total: ByteCounters) {
+        self.transferred = total;
+    }
+
     pub fn flush(&mut self, traffic: &Traffic) {
-        let (Some(vhost), Some(pending)) = (&self.vhost, self.pending.take()) else { return };
+        let pending = self.pending.take();
+        let Some(vhost) = &self.vhost else { return };
+        if pending.is_none() && self.transferred == self.flushed {
+            return;
+        }
+        let pending = pending.unwrap_or_default();
         let total = pending.total();
+        let before = std::mem::replace(&mut self.flushed, self.transferred);
         let mut traffic = traffic.0.lock();
         traffic.node.add(&pending);
-        if let Some(counters) = traffic.vhosts.get_mut(vhost) {
-            counters.add(&total);
+        if let Some((messages, bytes)) = traffic.vhosts.get_mut(vhost) {
+            messages.add(&total);
+            bytes.received += self.transferred.received - before.received;
+            bytes.sent += self.transferred.sent - before.sent;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_include_the_handshake_and_closed_connections() {
+        let traffic = Traffic::default();
+        for _ in 0..2 {
+            let mut meter = TrafficMeter::default();
+            meter.set_transferred(ByteCounters { received: 8, sent: 500 });
+            meter.flush(&traffic);
+            meter.open(&traffic, "v");
+            for received in [100, 100, 150] {
+                meter.set_transferred(ByteCounters { received, sent: 600 });
+                meter.flush(&traffic);
+            }
+        }
+        assert_eq!(traffic.bytes_by_vhost()["v"], ByteCounters { received: 300, sent: 1200 });
     }
 }

@@ -9,7 +9,7 @@ use model::id::{ConnectionId, NodeId, QueueId};
 use serde::{Deserialize, Serialize};
 
 use super::connection::{ChannelInfo, ConnectionInfo};
-use super::counters::{ChurnCounters, ExchangeCounters, MessageCounters};
+use super::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
 use super::node::NodeStats;
 use super::queue::QueueStats;
 
@@ -34,6 +34,9 @@ pub struct NodeReport {
     pub messages: MessageCounters,
     /// Client message counters by virtual host. Empty unless clients were requested.
     pub vhosts: BTreeMap<String, MessageCounters>,
+    /// Bytes of open and closed connections by virtual host. Empty unless clients were requested.
+    #[serde(default)]
+    pub vhost_bytes: BTreeMap<String, ByteCounters>,
     pub churn: ChurnCounters,
     /// Present if node statistics were requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -130,6 +133,7 @@ impl NodeReport {
             queues: Vec::new(),
             leaderless: Vec::new(),
             vhosts: BTreeMap::new(),
+            vhost_bytes: BTreeMap::new(),
             members: Vec::new(),
             connections: Vec::new(),
             channels: Vec::new(),

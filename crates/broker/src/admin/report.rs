@@ -51,6 +51,7 @@ pub(super) async fn node_report(node: &Node, query: StatsQuery) -> NodeReport {
     let leaderless = queues.extract_if(.., |view| view.is_leaderless && view.term.is_none());
     let leaderless = leaderless.map(queue_report).collect();
     let totals = views::counters(node);
+    let traffic = &node.totals.traffic;
     NodeReport {
         id: node.cluster.local.node,
         queues: queues.into_iter().map(queue_report).collect(),
@@ -61,7 +62,8 @@ pub(super) async fn node_report(node: &Node, query: StatsQuery) -> NodeReport {
         clients: if query.queues && !query.clients { client_summaries(node) } else { Vec::new() },
         exchanges: if query.exchanges { views::exchanges(node) } else { Vec::new() },
         messages: totals.messages(),
-        vhosts: if query.clients { node.totals.traffic.by_vhost() } else { BTreeMap::new() },
+        vhosts: if query.clients { traffic.by_vhost() } else { BTreeMap::new() },
+        vhost_bytes: if query.clients { traffic.bytes_by_vhost() } else { BTreeMap::new() },
         churn: totals.churn,
         node: query.nodes.then(|| NodeStats {
             certificates: views::certificates(node),

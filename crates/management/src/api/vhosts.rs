@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
 use admin_api::cluster_stats::NodeInfo;
-use admin_api::view::counters::MessageCounters;
+use admin_api::view::counters::{ByteCounters, MessageCounters};
 use metadata::command::Command;
 use metadata::objects::permission::Permission;
 use metadata::objects::vhost::Vhost;
@@ -186,8 +186,7 @@ fn find<'a, N: AdminApi>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct VhostTotals {
     pub(super) depth: QueueDepth,
-    received_bytes: u64,
-    sent_bytes: u64,
+    bytes: ByteCounters,
     pub(super) messages: MessageCounters,
 }
 
@@ -201,13 +200,13 @@ impl VhostTotals {
             let total = totals.entry(entry.vhost.to_string()).or_default();
             total.add_queue(&queue.counters, QueueDepth::from_stats(&queue));
         }
-        for (vhost, counters) in cluster_stats.nodes.into_values().flat_map(|node| node.vhosts) {
-            totals.entry(vhost).or_default().messages.add(&counters);
-        }
-        for connection in cluster_stats.connections {
-            let total = totals.entry(connection.vhost).or_default();
-            total.received_bytes += connection.received_bytes;
-            total.sent_bytes += connection.sent_bytes;
+        for node in cluster_stats.nodes.into_values() {
+            for (vhost, counters) in node.vhosts {
+                totals.entry(vhost).or_default().messages.add(&counters);
+            }
+            for (vhost, bytes) in node.vhost_bytes {
+                totals.entry(vhost).or_default().bytes.add(&bytes);
+            }
         }
         totals
     }
@@ -239,11 +238,14 @@ impl VhostTotals {
         self.messages.disk_writes += counters.disk_writes;
     }
 
-    /// Adds the client message counters of `vhosts`.
+    /// Adds the client message and byte counters of `vhosts`.
     pub(super) fn add_clients(&mut self, nodes: &BTreeMap<String, NodeInfo>, vhosts: &[&Vhost]) {
         for node in nodes.values() {
             for counters in vhosts.iter().filter_map(|vhost| node.vhosts.get(&*vhost.name)) {
                 self.messages.add(counters);
+            }
+            for bytes in vhosts.iter().filter_map(|vhost| node.vhost_bytes.get(&*vhost.name)) {
+                self.bytes.add(bytes);
             }
         }
     }
@@ -265,8 +267,10 @@ fn to_json<N: AdminApi>(
     let sums = cx.rates.map(|sample| VhostTotals::sampled_for_vhosts(cx, &[vhost], sample));
     let mut item = definition_to_json(vhost);
     item["cluster_state"] = cluster_state(cx);
-    item["recv_oct"] = json!(total.received_bytes);
-    item["send_oct"] = json!(total.sent_bytes);
+    item["recv_oct"] = json!(total.bytes.received);
+    item["recv_oct_details"] = rate_details(sums.signed_rate(|sum| sum.bytes.received).max(0.0));
+    item["send_oct"] = json!(total.bytes.sent);
+    item["send_oct_details"] = rate_details(sums.signed_rate(|sum| sum.bytes.sent).max(0.0));
     item["message_stats"] = stats::for_totals(&total.messages, &sums, |sum| &sum.messages);
     for (name, details_key, value) in stats::DEPTH_FIELDS {
         item[name] = json!(value(&total.depth));

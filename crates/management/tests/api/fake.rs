@@ -279,6 +279,7 @@ impl FakeNode {
             churn: inner.counters.churn,
             leaderless: Vec::new(),
             vhosts: BTreeMap::new(),
+            vhost_bytes: BTreeMap::new(),
             node: None,
         }
     }
