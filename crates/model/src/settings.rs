@@ -74,4 +74,13 @@ impl RetryType {
             _ => None,
         }
     }
+
+    /// The name that [`Self::parse`] accepts.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Failed => "failed",
+            Self::Returned => "returned",
+            Self::All => "all",
+        }
+    }
 }

@@ -226,6 +226,12 @@ impl Queue {
         self.ready.len()
     }
 
+    /// Number of ready messages of each priority that has any, highest first. Excludes the requeued
+    /// messages of a quorum queue, which are delivered first whatever their priority.
+    pub fn ready_by_priority(&self) -> impl Iterator<Item = (u8, u64)> {
+        self.ready.level_lengths()
+    }
+
     /// Total body size of the ready messages.
     pub fn ready_bytes(&self) -> u64 {
         self.ready.bytes()

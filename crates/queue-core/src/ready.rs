@@ -71,6 +71,12 @@ impl ReadyMessages {
         self.len == 0
     }
 
+    /// The non-empty levels and their lengths, highest priority first.
+    pub(crate) fn level_lengths(&self) -> impl Iterator<Item = (u8, u64)> {
+        let levels = self.levels.iter().filter(|level| level.oldest().is_some());
+        levels.map(|level| (level.priority, level.requeued.len() as u64 + level.backlog.len))
+    }
+
     /// Whether any message has a TTL.
     pub(crate) fn has_deadlines(&self) -> bool {
         self.expiring > 0
@@ -308,6 +314,7 @@ struct Backlog {
     /// A chunk may be empty only if it is the only one. It is kept so that a queue that repeatedly
     /// fills and drains does not allocate.
     chunks: VecDeque<Chunk>,
+    len: u64,
 }
 
 #[derive(Debug, Clone)]
@@ -350,6 +357,7 @@ impl ExtraFields {
 
 impl Backlog {
     fn push(&mut self, message: &Message) {
+        self.len += 1;
         match self.chunks.back_mut() {
             Some(chunk) if chunk.can_append(message.seq) => chunk.push(message),
             last => {
@@ -367,6 +375,7 @@ impl Backlog {
         }
         let message = chunk.message(chunk.consumed, priority);
         chunk.consumed += 1;
+        self.len -= 1;
         if chunk.consumed == chunk.slots.len() {
             self.recycle(0);
         }
@@ -635,6 +644,22 @@ mod tests {
             ready.clear(|_| ());
             assert_eq!(ready.nth(0), None);
         }
+    }
+
+    #[test]
+    fn level_lengths_exclude_the_requeued_messages_of_a_quorum_queue() {
+        let mut ready = ReadyMessages::new(Semantics::Quorum);
+        ready.push(Message { priority: 9, ..message(0) });
+        for seq in 1..=1000 {
+            ready.push(Message { priority: (seq % 2) as u8, ..message(seq) });
+        }
+        assert!(ready.level_lengths().eq([(9, 1), (1, 500), (0, 500)]));
+        let taken: Vec<Message> = (0..301).map_while(|_| ready.pop()).collect();
+        ready.requeue(taken[0]);
+        ready.requeue_in_place(taken[300]);
+        assert!(ready.level_lengths().eq([(1, 201), (0, 500)]));
+        ready.clear(|_| ());
+        assert_eq!(ready.level_lengths().count(), 0);
     }
 
     #[test]

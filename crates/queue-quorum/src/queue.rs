@@ -616,6 +616,7 @@ impl RpcQueue for QuorumQueue {
             in_memory,
             in_memory_bytes,
             capacity: self.capacity,
+            ready_by_priority: queue.ready_by_priority().collect(),
             is_leaderless: self.is_leaderless(),
             machine_version: Some(machine.version()),
             commit_latency: replica.commit_latency(),

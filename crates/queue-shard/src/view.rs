@@ -17,6 +17,8 @@ pub struct QueueView {
     pub unsettled: u64,
     pub ready_bytes: u64,
     pub unsettled_bytes: u64,
+    /// See [`Queue::ready_by_priority`]. Empty for a classic queue.
+    pub ready_by_priority: Vec<(u8, u64)>,
     /// Requeued messages of a quorum queue that are waiting for delayed redelivery.
     pub delayed: u64,
     pub delayed_bytes: u64,

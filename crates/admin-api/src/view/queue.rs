@@ -23,6 +23,10 @@ pub struct QueueStats {
     /// Body bytes of `unsettled`.
     #[serde(skip_serializing_if = "is_zero")]
     pub unsettled_bytes: u64,
+    /// The priorities of a quorum queue that have ready messages, and their number. Excludes
+    /// requeued messages.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub ready_by_priority: Vec<(u8, u64)>,
     /// Requeued messages waiting for their redelivery delay.
     #[serde(skip_serializing_if = "is_zero")]
     pub delayed: u64,

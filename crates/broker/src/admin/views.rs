@@ -44,6 +44,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         unsettled: view.unsettled,
         ready_bytes: view.ready_bytes,
         unsettled_bytes: view.unsettled_bytes,
+        ready_by_priority: view.ready_by_priority.clone(),
         delayed: view.delayed,
         delayed_bytes: view.delayed_bytes,
         dead_letters: view.dead_letters,

@@ -3,6 +3,7 @@
 //! Tools poll listings of ten thousand queues every few seconds, so rows are written directly as
 //! text instead of allocating a `Value` for each of about a hundred fields.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use admin_api::cluster_stats::{ClusterStats, QueuePlacement};
@@ -10,9 +11,10 @@ use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
 use admin_api::view::counters::MessageCounters;
 use admin_api::view::queue::QueueStats;
 use amq_protocol_types::FieldTable;
-use metadata::effective::QueuePolicies;
+use metadata::effective::QueueSettings;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
+use model::settings::DelayedRetry;
 use serde::{Serialize, Serializer};
 
 use crate::api::{overview, stats};
@@ -44,7 +46,7 @@ struct CommonFields<'a> {
     exclusive: bool,
     arguments: &'a FieldTable,
     user: &'a str,
-    policies: QueuePolicies,
+    settings: QueueSettings,
     placement: Arc<QueuePlacement>,
 }
 
@@ -61,6 +63,7 @@ pub(super) struct Row<'a> {
 /// The statistics of a queue. Excludes the idle time, so that idle queues compare equal.
 #[derive(PartialEq)]
 struct StatsFields {
+    kind: QueueKind,
     stats: QueueStats,
     has_stats: bool,
     sampled: SamplePair<QueueSample>,
@@ -98,6 +101,7 @@ impl RowBuilder {
         Some(Row {
             definition: DefinitionRow::new(&self.state, queue, Arc::clone(&info.placement)),
             stats: StatsFields {
+                kind: queue.kind,
                 stats: QueueStats { idle_since_ms: None, ..info.stats.clone() },
                 has_stats: info.has_stats,
                 sampled: sampled.both_or_default(),
@@ -143,7 +147,7 @@ impl<'a> DefinitionRow<'a> {
             exclusive: queue.exclusive_owner.is_some(),
             arguments: &queue.arguments,
             user: &queue.user_who_performed_action,
-            policies: state.queue_policies(queue),
+            settings: state.effective_queue(queue),
             placement,
         };
         Self { name: &queue.name, common }
@@ -161,16 +165,30 @@ impl<'a> DefinitionRow<'a> {
 
 impl CommonFields<'_> {
     fn write_fields(&self, writer: &mut ObjectWriter<'_>) {
-        let Self { policies, placement, .. } = self;
+        let Self { settings, placement, .. } = self;
         writer.field("vhost", self.vhost);
         writer.field("type", self.kind.as_str());
         writer.field("durable", &self.durable);
         writer.field("auto_delete", &self.auto_delete);
         writer.field("exclusive", &self.exclusive);
         writer.field("arguments", &Arguments(self.arguments));
-        writer.field("policy", &policies.policy);
-        writer.field("operator_policy", &policies.operator_policy);
-        writer.field("effective_policy_definition", &policies.definition);
+        writer.field("policy", &settings.policy);
+        writer.field("operator_policy", &settings.operator_policy);
+        writer.field("effective_policy_definition", &settings.effective_policy_definition);
+        let capabilities = self.kind.capabilities();
+        match settings.delivery_limit {
+            _ if !capabilities.default_delivery_limit => {}
+            Some(limit) => writer.field("delivery_limit", &limit),
+            None => writer.field("delivery_limit", "unlimited"),
+        }
+        match settings.delayed_retry {
+            _ if !capabilities.delayed_retry => {}
+            Some(DelayedRetry { retry_type, min, max }) => {
+                let text = format!("{} (min: {}ms, max: {}ms)", retry_type.as_str(), min.0, max.0);
+                writer.field("delayed_retry", &text);
+            }
+            None => writer.field("delayed_retry", "disabled"),
+        }
         writer.field("node", &placement.node);
         writer.field("leader", &placement.leader);
         writer.field("members", &placement.members);
@@ -204,6 +222,13 @@ impl StatsFields {
         writer.field("messages_persistent", &stats.persistent);
         writer.field("messages_delayed", &stats.delayed);
         writer.field("messages_dlx", &stats.dead_letters);
+        match self.kind {
+            QueueKind::Classic => {}
+            QueueKind::Quorum => {
+                let counts: BTreeMap<u8, u64> = stats.ready_by_priority.iter().copied().collect();
+                writer.field("messages_by_priority", &counts);
+            }
+        }
         writer.field("messages_paged_out", &messages.saturating_sub(stats.in_memory));
         writer.field("message_bytes", &bytes);
         writer.field("message_bytes_ready", &stats.ready_bytes);
