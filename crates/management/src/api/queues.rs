@@ -26,7 +26,8 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(list))
             .alias("/queues/detailed")
-            .alias("/queues/{vhost}"),
+            .alias("/queues/{vhost}")
+            .alias("/users/{user}/queues"),
         Route::new(Access::Management, routes!(get)),
         Route::new(Access::VhostPermission, routes!(put)),
         Route::new(Access::VhostPermission, routes!(delete)),
@@ -36,11 +37,16 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 }
 
 /// Lists queues.
+///
+/// With a `user` in the path, lists only the queues that this user declared.
 #[utoipa::path(get, path = "/queues", params(list::ListParams,
     ("disable_stats" = Option<bool>, Query), ("enable_queue_totals" = Option<bool>, Query)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let queues = vhosts.iter().flat_map(|vhost| cx.state.queues(&vhost.name));
+    let user = cx.param("user");
+    let queues =
+        queues.filter(|queue| user.is_none_or(|user| *queue.user_who_performed_action == *user));
     if cx.query.is_true("disable_stats") && !cx.query.is_true("enable_queue_totals") {
         // The metadata does not record which node leads a queue or which members are online.
         let query = StatsQuery { head_timestamps: false, ..StatsQuery::QUEUES };
