@@ -26,7 +26,7 @@ use crate::members::DrainReport;
 use crate::moves::{MoveRequest, MoveStatus};
 use crate::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use crate::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
-use crate::view::counters::GlobalCounters;
+use crate::view::counters::{GlobalCounters, QueueExchangeCounter};
 use crate::view::declaration::{
     BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
 };
@@ -371,6 +371,9 @@ pub trait AdminApi: Send + Sync + 'static {
     fn close_connection(&self, name: &str, reason: &str) -> impl Future<Output = bool> + Send;
 
     fn counters(&self) -> GlobalCounters;
+
+    /// The publishes of this node's clients, by exchange and target queue.
+    fn queue_exchange_counters(&self) -> Vec<QueueExchangeCounter>;
 
     /// The resource usage, limits and listeners of this node.
     fn stats(&self) -> NodeStats;

@@ -26,7 +26,7 @@ use admin_api::members::DrainReport;
 use admin_api::moves::{MoveRequest, MoveStatus};
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
-use admin_api::view::counters::GlobalCounters;
+use admin_api::view::counters::{GlobalCounters, QueueExchangeCounter};
 use admin_api::view::declaration::{
     BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
 };
@@ -561,6 +561,10 @@ impl admin_api::AdminApi for AdminBackend {
 
     fn counters(&self) -> GlobalCounters {
         views::counters(&self.node)
+    }
+
+    fn queue_exchange_counters(&self) -> Vec<QueueExchangeCounter> {
+        views::queue_exchange_counters(&self.node)
     }
 
     fn stats(&self) -> NodeStats {

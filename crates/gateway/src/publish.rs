@@ -240,8 +240,7 @@ impl Gateway {
         targets: &[Target],
         mode: &mut ConfirmMode,
     ) {
-        self.exchange_meter.published_in += 1;
-        self.exchange_meter.published_out += targets.len() as u64;
+        self.exchange_meter.count_publish(targets);
         self.exchange_meter.confirm_requested += u64::from(publish.confirm.is_some());
         self.trace_publish(&publish, targets);
         if targets.is_empty() {
@@ -258,6 +257,7 @@ impl Gateway {
             return;
         }
         self.pending_counters.routed += 1;
+        self.pending_counters.routed_copies += targets.len() as u64;
         let confirm_target = self.confirm_target(mode, targets.len());
         self.stage_enqueues(publish.message, options, targets, confirm_target);
     }

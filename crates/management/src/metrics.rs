@@ -5,6 +5,7 @@
 pub mod aggregated;
 pub mod clients;
 pub mod detailed;
+pub mod exchanges;
 pub mod family;
 pub mod identity;
 pub mod journals;

@@ -18,17 +18,23 @@ use crate::http::uri::Query;
 use crate::metrics::aggregated::{self, QueueSums};
 use crate::metrics::detailed::{self, Selection};
 use crate::metrics::family::{MetricFamilies, to_f64};
-use crate::metrics::{clients, identity, journals, memory, raft, reconciliation};
+use crate::metrics::{clients, exchanges, identity, journals, memory, raft, reconciliation};
 
-const PER_OBJECT_FAMILIES: [&str; 7] = [
+const PER_OBJECT_FAMILIES: [&str; 9] = [
     "queue_coarse_metrics",
     "queue_metrics",
     "queue_consumer_count",
     "queue_delivery_metrics",
+    "queue_exchange_metrics",
+    "exchange_metrics",
     "connection_coarse_metrics",
     "channel_metrics",
     "ra_metrics",
 ];
+
+/// The families that describe individual queues and therefore include `rabbitmq_queue_info`.
+const QUEUE_INFO_FAMILIES: [&str; 3] =
+    ["queue_coarse_metrics", "queue_metrics", "queue_consumer_count"];
 
 /// Handles a scrape request. No authentication is required.
 pub async fn handle<N: AdminApi>(node: Arc<N>, request: Request) -> Response {
@@ -108,6 +114,7 @@ async fn write_common<N: AdminApi>(node: &N, families: &mut MetricFamilies, with
         let mut sums = QueueSums::default();
         report.queues.iter().for_each(|queue| sums.add(&queue.stats));
         aggregated::write_queues(families, &sums, &counters.queues, now_ms);
+        exchanges::write_routed_sum(families, counters.routed_copies);
         clients::write_sums(families, &report.connections, &report.channels, &counters.messages());
     }
     let members = node.raft_members();
@@ -163,6 +170,17 @@ async fn write_object_families<N: AdminApi>(
         let queues = cluster_stats.queues.into_iter();
         let stats = queues.map(|(id, queue)| (id, queue.stats)).collect();
         detailed::write_queues(families, &state, &stats, selection);
+        if QUEUE_INFO_FAMILIES.into_iter().any(is_requested) {
+            detailed::write_queue_info(families, &state, &stats, &node.raft_members(), selection);
+        }
+    }
+    if is_requested("exchange_metrics") {
+        for report in node.collect_reports(StatsQuery::EXCHANGES.local_only()).await {
+            exchanges::write_exchanges(families, &report.exchanges, selection);
+        }
+    }
+    if is_requested("queue_exchange_metrics") {
+        exchanges::write_routed(families, &state, &node.queue_exchange_counters(), selection);
     }
     if is_requested("connection_coarse_metrics") || is_requested("connection_metrics") {
         clients::write_connections(families, &cluster_stats.connections);

@@ -52,6 +52,8 @@ counters! {
     published_confirm,
     /// Messages routed to at least one queue.
     routed,
+    /// Routed messages, counted once per target queue.
+    routed_copies,
     /// Messages accepted by a queue, counted once per queue.
     enqueued,
     /// Publishes that a queue refused.

@@ -1,5 +1,6 @@
 //! Counters, grouped and named as in RabbitMQ.
 
+use model::id::QueueId;
 use serde::{Deserialize, Serialize};
 
 use super::discards::DiscardCounters;
@@ -147,6 +148,15 @@ impl ExchangeCounters {
     }
 }
 
+/// The messages that the clients of a node have published to a queue through one exchange.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct QueueExchangeCounter {
+    pub queue: QueueId,
+    /// In the queue's virtual host.
+    pub exchange: String,
+    pub published: u64,
+}
+
 /// Connection, channel and queue churn on a node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -208,6 +218,8 @@ pub struct GlobalCounters {
     pub received_confirm: u64,
     /// Published messages routed to at least one queue.
     pub routed: u64,
+    /// Published messages, counted once per target queue.
+    pub routed_copies: u64,
     /// Discarded and dead-lettered messages.
     pub discards: DiscardCounters,
     pub churn: ChurnCounters,

@@ -8,7 +8,7 @@ use std::time::Duration;
 use admin_api::view::connection::{ChannelInfo, ConnectionInfo, ConnectionState, TlsInfo};
 use admin_api::view::counters::{
     AuthCounters, ByteCounters, ChurnCounters, ExchangeCounters, GlobalCounters, MessageCounters,
-    MessageSizes,
+    MessageSizes, QueueExchangeCounter,
 };
 use admin_api::view::node::{
     CertificateFile, ClusterLink, Listener, ListenerCertificates, NodeStats, RemoteNodeStatus,
@@ -96,6 +96,19 @@ pub(super) fn exchanges(node: &Node) -> Vec<ExchangeReport> {
         reports.push(ExchangeReport { vhost: vhost.to_string(), name: name.to_string(), counters });
     }
     reports
+}
+
+pub(super) fn queue_exchange_counters(node: &Node) -> Vec<QueueExchangeCounter> {
+    let mut counters = Vec::new();
+    for ((_, name), totals) in node.gateway.exchange_counts.all() {
+        // An older snapshot could lack a queue that has already been published to.
+        for (queue, published) in
+            totals.by_queue(|id| node.router.state().queue_by_id(id).is_some())
+        {
+            counters.push(QueueExchangeCounter { queue, exchange: name.to_string(), published });
+        }
+    }
+    counters
 }
 
 /// Collects the status of all open connections, omitting those that close or time out.
@@ -224,6 +237,7 @@ pub(super) fn counters(node: &Node) -> GlobalCounters {
         queues: queue_counters(&counters),
         received_confirm: counters.published_confirm,
         routed: counters.routed,
+        routed_copies: counters.routed_copies,
         discards: node.totals.discards.get(),
         churn: ChurnCounters {
             connection_created: counters.connections_opened,

@@ -40,6 +40,7 @@ impl QueueSums {
         sum.in_memory += queue.in_memory;
         sum.in_memory_bytes += queue.in_memory_bytes;
         sum.consumers += queue.consumers;
+        sum.consumer_capacity += queue.consumer_capacity;
         sum.memory += queue.memory;
         let oldest = |a: Option<u64>, b: Option<u64>| [a, b].into_iter().flatten().min();
         self.oldest_ready_ms = oldest(self.oldest_ready_ms, queue.oldest_ready_ms);
@@ -169,6 +170,8 @@ pub fn write_queues(
     for (name, help, value) in gauges {
         families.gauge(&format!("rabbitmq_queue_{name}"), help, value);
     }
+    let help = "Sum of the consumer capacity of all queues";
+    families.float_gauge("rabbitmq_queue_consumer_utilisation", help, sum.consumer_capacity);
     for (name, help, value) in DELIVERY_COUNTERS {
         families.counter(&format!("rabbitmq_queue_{name}"), help, value(sum));
     }

@@ -30,23 +30,33 @@ const CONNECTION_GAUGES: [MetricDef<ConnectionInfo>; 2] = [
     }),
 ];
 
-const CHANNEL_GAUGES: [MetricDef<ChannelInfo>; 6] = [
-    ("consumers", "Consumers on a channel", |stats| u64::from(stats.consumers)),
-    ("messages_unacked", "Delivered but not yet acknowledged messages", |stats| {
+/// The names lack only `rabbitmq_`.
+const CHANNEL_GAUGES: [MetricDef<ChannelInfo>; 7] = [
+    ("channel_consumers", "Consumers on a channel", |stats| u64::from(stats.consumers)),
+    ("channel_messages_unacked", "Delivered but not yet acknowledged messages", |stats| {
         stats.unacknowledged
     }),
-    ("messages_unconfirmed", "Published but not yet confirmed messages", |stats| stats.unconfirmed),
-    ("messages_uncommitted", "Messages received in a transaction but not yet committed", |stats| {
-        stats.uncommitted
-    }),
-    ("acks_uncommitted", "Message acknowledgements in a transaction not yet committed", |stats| {
-        stats.acks_uncommitted
+    ("channel_messages_unconfirmed", "Published but not yet confirmed messages", |stats| {
+        stats.unconfirmed
     }),
     (
-        "prefetch",
+        "channel_messages_uncommitted",
+        "Messages received in a transaction but not yet committed",
+        |stats| stats.uncommitted,
+    ),
+    (
+        "channel_acks_uncommitted",
+        "Message acknowledgements in a transaction not yet committed",
+        |stats| stats.acks_uncommitted,
+    ),
+    (
+        "channel_prefetch",
         "Total limit of unacknowledged messages for all consumers on a channel",
         |stats| u64::from(stats.global_prefetch_count),
     ),
+    ("consumer_prefetch", "Prefetch limit of each new consumer on a channel", |stats| {
+        u64::from(stats.prefetch_count)
+    }),
 ];
 
 /// Used both per channel and for node-wide totals.
@@ -122,7 +132,7 @@ pub fn write_channels(families: &mut MetricFamilies, channels: &[ChannelInfo]) {
     for (name, help, value) in CHANNEL_GAUGES {
         let series =
             labelled().map(|(stats, name)| (vec![("channel", &**name)], to_f64(value(stats))));
-        families.gauges(&format!("rabbitmq_channel_{name}"), help, series);
+        families.gauges(&format!("rabbitmq_{name}"), help, series);
     }
     for (name, help, value) in CHANNEL_TOTALS {
         let series =
@@ -149,7 +159,7 @@ pub fn write_sums(
     }
     for (name, help, value) in CHANNEL_GAUGES {
         let sum = channels.iter().map(value).sum();
-        families.gauge(&format!("rabbitmq_channel_{name}"), help, sum);
+        families.gauge(&format!("rabbitmq_{name}"), help, sum);
     }
     for (name, help, value) in CHANNEL_TOTALS {
         families.counter(&format!("rabbitmq_channel_{name}"), help, value(messages));

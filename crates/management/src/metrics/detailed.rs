@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::view::queue::QueueStats;
+use admin_api::view::raft::{RaftMember, RaftRole};
+use metadata::objects::queue::QueueKind;
 use metadata::pattern::Matcher;
 use metadata::state::State;
 use model::id::QueueId;
@@ -19,15 +21,19 @@ pub(super) type QueueMetric = (&'static str, &'static str, fn(&QueueStats) -> u6
 pub struct Selection {
     /// The requested metric groups, such as `queue_coarse_metrics`.
     pub families: BTreeSet<String>,
-    /// Only queues of these virtual hosts; all if empty.
+    /// Only queues and exchanges of these virtual hosts; all if empty.
     pub vhosts: Vec<String>,
     /// Only queues whose name matches.
     pub queue: Option<Matcher>,
 }
 
 impl Selection {
+    pub fn includes_vhost(&self, vhost: &str) -> bool {
+        self.vhosts.is_empty() || self.vhosts.iter().any(|name| name == vhost)
+    }
+
     pub fn includes_queue(&self, vhost: &str, queue: &str) -> bool {
-        (self.vhosts.is_empty() || self.vhosts.iter().any(|name| name == vhost))
+        self.includes_vhost(vhost)
             && self.queue.as_ref().is_none_or(|pattern| pattern.matches(queue))
     }
 }
@@ -207,4 +213,35 @@ pub fn write_queues(
     if is_requested("queue_delivery_metrics") {
         counters(&DELIVERY_COUNTERS);
     }
+}
+
+/// Writes `rabbitmq_queue_info` for the selected queues that this node hosts or is a member of.
+pub fn write_queue_info(
+    families: &mut MetricFamilies,
+    state: &State,
+    hosted: &BTreeMap<QueueId, QueueStats>,
+    members: &[RaftMember],
+    selection: &Selection,
+) {
+    let mut roles: BTreeMap<_, _> = hosted.keys().map(|id| (*id, RaftRole::Leader)).collect();
+    roles.extend(members.iter().map(|member| (member.queue, member.role)));
+    let series = roles.into_iter().filter_map(|(id, role)| {
+        let queue = state.queue_by_id(id)?;
+        let queue_type = match queue.kind {
+            QueueKind::Classic => "rabbit_classic_queue",
+            QueueKind::Quorum => "rabbit_quorum_queue",
+        };
+        let labels = vec![
+            ("vhost", &*queue.vhost),
+            ("queue", &*queue.name),
+            ("queue_type", queue_type),
+            ("membership", role.state()),
+        ];
+        selection.includes_queue(&queue.vhost, &queue.name).then_some((labels, 1.0))
+    });
+    families.gauges(
+        "rabbitmq_queue_info",
+        "The type of a queue and this node's role in it",
+        series,
+    );
 }

@@ -15,7 +15,7 @@ use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::connection::ConnectionInfo;
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
-use admin_api::view::counters::GlobalCounters;
+use admin_api::view::counters::{GlobalCounters, QueueExchangeCounter};
 use admin_api::view::declaration::{
     BindingRequest, ExchangeDeclaration, ExchangeDeletion, QueueDeclaration, QueueDeletion,
 };
@@ -889,6 +889,16 @@ impl AdminApi for FakeNode {
 
     fn counters(&self) -> GlobalCounters {
         self.inner.lock().counters
+    }
+
+    fn queue_exchange_counters(&self) -> Vec<QueueExchangeCounter> {
+        let inner = self.inner.lock();
+        let counters = inner.queues.iter().map(|(queue, messages)| QueueExchangeCounter {
+            queue: *queue,
+            exchange: String::new(),
+            published: messages.len() as u64,
+        });
+        counters.collect()
     }
 
     fn certificates(&self) -> Vec<ListenerCertificates> {
