@@ -142,6 +142,19 @@ fn messages_are_counted_once_for_every_queue_type() {
         });
     }
 
+    // Exchanges count on the client's node, too.
+    let routed = "rabbitmq_queue_exchange_messages_published_total";
+    for queue in QUEUES {
+        let labels = format!("vhost=\"/\",exchange=\"\",queue=\"{queue}\"");
+        assert_eq!([0, 1, 2].map(|node| metric(&cluster, node, routed, &labels)), [0, 9, 0]);
+    }
+    let outcomes = ["published", "confirmed", "unroutable_returned", "unroutable_dropped"];
+    let family = |outcome| format!("rabbitmq_exchange_messages_{outcome}_total");
+    assert_eq!(outcomes.map(|outcome| metric(&cluster, 1, &family(outcome), "")), [38, 38, 1, 1]);
+    // Node 1 hosts `local` and follows `quorum`.
+    let roles = ["classic_queue\",membership=\"leader", "quorum_queue\",membership=\"follower"];
+    assert_eq!(roles.map(|role| metric(&cluster, 1, "rabbitmq_queue_info", role)), [1, 1]);
+
     let moved =
         cluster.api(0).put("queues/quorum/%2F/quorum/leader", &json!({ "node": "leveret@n2" }));
     assert!(moved.status < 300, "{}", moved.text());
@@ -151,6 +164,32 @@ fn messages_are_counted_once_for_every_queue_type() {
     });
     let listed = cluster.api(0).get_json("queues?disable_stats=true&page=1&name=quorum");
     assert_eq!(listed["items"][0]["leader"], "leveret@n2");
+}
+
+#[test]
+fn priorities_and_bytes_are_reported_through_other_nodes() {
+    let cluster = ClusterBuilder::new().start();
+    let mut client = cluster.channel(0);
+    client.declare_queue(1, "q", DURABLE, &e2e::cluster::quorum_arguments()).unwrap();
+    for priority in [None, Some(9), Some(9)] {
+        let properties = Properties { priority, ..Properties::default() };
+        client.publish(1, "", "q", &properties, vec![0; 1 << 20]).unwrap();
+    }
+    let expected = json!({ "messages_by_priority": { "4": 1, "9": 2 } });
+    await_fields("priorities", &expected, || cluster.queue_info(2, "q"));
+    client.await_get(1, "q");
+    client.close().unwrap();
+
+    let api = cluster.api(2);
+    let mebibytes = |bytes: &Value| bytes.as_u64().unwrap() >> 20;
+    until("the connection has closed", || api.get_json("connections") == json!([]));
+    let vhost = api.get_json("vhosts/%2F");
+    assert_eq!([&vhost["recv_oct"], &vhost["send_oct"]].map(mebibytes), [3, 1]);
+    until("the leader has sent the messages over both links", || {
+        let links = api.get_json("nodes/leveret@n0")["cluster_links"].take();
+        let links = links.as_array().unwrap();
+        links.iter().filter(|link| mebibytes(&link["send_bytes"]) >= 3).count() == 2
+    });
 }
 
 #[test]

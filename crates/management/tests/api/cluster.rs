@@ -1,7 +1,7 @@
 //! Cluster-wide listings and checks, as served by one of three nodes.
 
-use admin_api::view::counters::ExchangeCounters;
-use admin_api::view::node::{Listener, NodeStats};
+use admin_api::view::counters::{ByteCounters, ExchangeCounters};
+use admin_api::view::node::{ClusterLink, Listener, NodeStats};
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use admin_api::view::report::{ExchangeReport, NodeReport, QueueReport, ReplicaReport};
@@ -88,6 +88,60 @@ async fn exchange_counters_are_summed_over_nodes() {
         found["message_stats"]["publish_in"].clone()
     };
     assert_eq!((sum("amq.topic"), sum("amq.direct")), (json!(42), json!(0)));
+}
+
+#[tokio::test]
+async fn byte_and_churn_counters_have_rates() {
+    let api = test_api();
+    for (at_ms, count) in [(1_000, 10), (3_000, 50)] {
+        let bytes = ByteCounters { received: count, sent: 2 * count };
+        let links = vec![ClusterLink {
+            name: LOCAL_NAME.into(),
+            local_address: "second:25672".into(),
+            peer_address: "[::1]:25673".into(),
+            bytes,
+        }];
+        let mut report = NodeReport::empty(SECOND);
+        report.node = Some(NodeStats { name: "second".into(), links, ..NodeStats::default() });
+        report.vhost_bytes.insert("/".into(), bytes);
+        report.churn.channel_closed = count;
+        api.node.set_node("second", report);
+        api.sample_at(at_ms).await;
+    }
+    let (received, sent) = (json!({"rate": 20.0}), json!({"rate": 40.0}));
+    let node = api.get("nodes/second").await.json;
+    assert_eq!((&node["channel_closed"], &node["channel_closed_details"]), (&json!(50), &received));
+    let link = json!({
+        "name": LOCAL_NAME, "sock_addr": "second", "sock_port": 25_672,
+        "peer_addr": "::1", "peer_port": 25_673, "recv_bytes": 50, "send_bytes": 100,
+        "stats": {
+            "recv_bytes": 50, "recv_bytes_details": received,
+            "send_bytes": 100, "send_bytes_details": sent,
+        },
+    });
+    assert_eq!(node["cluster_links"], json!([link]));
+    let vhost = api.get("vhosts/%2F").await.json;
+    assert_eq!((&vhost["recv_oct"], &vhost["recv_oct_details"]), (&json!(50), &received));
+    assert_eq!((&vhost["send_oct"], &vhost["send_oct_details"]), (&json!(100), &sent));
+}
+
+#[tokio::test]
+async fn only_quorum_queues_report_delivery_limit_and_delayed_retry() {
+    let (api, _) = setup_cluster();
+    let settings = async |name: &str| {
+        let queue = api.get(&format!("queues/%2F/{name}")).await.json;
+        json!([queue["delivery_limit"], queue["delayed_retry"]])
+    };
+    assert_eq!(settings("q").await, json!([20, "disabled"]));
+    let definition = json!({
+        "delivery-limit": -1, "delayed-retry-type": "failed",
+        "delayed-retry-min": 1000, "delayed-retry-max": 5000,
+    });
+    let policy = json!({"pattern": "", "apply-to": "quorum_queues", "definition": definition});
+    assert_eq!(api.put("policies/%2F/p", policy).await.status, 201);
+    assert_eq!(settings("q").await, json!(["unlimited", "failed (min: 1000ms, max: 5000ms)"]));
+    assert_eq!(api.put("queues/%2F/classic", json!({})).await.status, 201);
+    assert_eq!(settings("classic").await, json!([null, null]));
 }
 
 #[tokio::test]

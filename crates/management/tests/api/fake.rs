@@ -137,6 +137,12 @@ impl FakeNode {
         self.inner.lock().peers.push((name.to_owned(), report));
     }
 
+    /// Like [`Self::add_node`], but replaces the peer's previous report.
+    pub(crate) fn set_node(&self, name: &str, report: NodeReport) {
+        self.inner.lock().peers.retain(|(peer, _)| peer != name);
+        self.add_node(name, report);
+    }
+
     /// Adds a peer that does not respond.
     pub(crate) fn add_unreachable(&self, id: NodeId, name: &str) {
         self.inner.lock().unreachable.insert(id, name.to_owned());

@@ -108,6 +108,9 @@ async fn detailed_endpoint_filters_by_family() {
     let text = scrape(&api, "/metrics/detailed?family=queue_coarse_metrics&queue=^o").await;
     assert!(text.contains("rabbitmq_detailed_queue_messages{vhost=\"/\",queue=\"one\"} 0"));
     assert!(!text.contains("two") && !text.contains("queue_consumers"));
+    let text = scrape(&api, "/metrics/detailed?family=queue_exchange_metrics&queue=^o").await;
+    let series = "queue_exchange_messages_published_total{vhost=\"/\",exchange=\"\",queue=\"one\"}";
+    assert!(text.contains(series) && !text.contains("two") && !text.contains("queue_info"));
     let text = scrape(&api, "/metrics/detailed?family=vhost_status&family=exchange_names").await;
     assert!(text.contains("rabbitmq_cluster_vhost_status{vhost=\"/\"} 1"));
     let families =

@@ -123,6 +123,21 @@ async fn bindings_are_listed_by_vhost_source_and_destination() {
 }
 
 #[tokio::test]
+async fn queues_of_a_user_are_those_it_declared_in_visible_vhosts() {
+    let api = test_api();
+    let other = api.create_user("other", "management", true).await;
+    api.put("vhosts/hidden", json!({})).await;
+    api.put("queues/%2F/a", json!({})).await;
+    api.put("queues/hidden/b", json!({})).await;
+    other.put("queues/%2F/c", json!({})).await;
+    assert_eq!(api.get("users/guest/queues").await.names(), ["a", "b"]);
+    assert_eq!(api.get("users/other/queues?disable_stats=true").await.names(), ["c"]);
+    assert_eq!(api.get("users/other/queues?page=1").await.json["total_count"], 1);
+    assert_eq!(other.get("users/guest/queues").await.names(), ["a"]);
+    assert!(api.get("users/absent/queues").await.names().is_empty());
+}
+
+#[tokio::test]
 async fn vhosts_are_created_and_deleted() {
     let api = test_api();
     let body = json!({
