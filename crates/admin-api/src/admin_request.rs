@@ -111,7 +111,7 @@ pub type AdminResult = Result<(), String>;
 pub type MemberChangeResult = Result<MemberChangeOutcome, MemberError>;
 
 /// Selects the statistics to collect.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "independent selection flags")]
 pub struct StatsQuery {
     /// Query all nodes instead of only the local node.
@@ -123,6 +123,12 @@ pub struct StatsQuery {
     pub members: bool,
     /// Only this queue.
     pub only_queue: Option<u64>,
+    /// Only these queues. Version 0.2.0 ignores this and reports all queues.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub only_queues: Option<Vec<u64>>,
+    /// [`NodeReport::queue_sums`](crate::view::report::NodeReport::queue_sums).
+    #[serde(default)]
+    pub queue_sums: bool,
     /// Connections and channels.
     pub clients: bool,
     /// Node statistics.
@@ -134,12 +140,14 @@ pub struct StatsQuery {
 }
 
 impl StatsQuery {
-    /// Everything except exchange counters and `head_timestamps`.
+    /// Everything except exchange counters, `queue_sums` and `head_timestamps`.
     pub const ALL: Self = Self {
         cluster_wide: true,
         queues: true,
         members: true,
         only_queue: None,
+        only_queues: None,
+        queue_sums: false,
         clients: true,
         nodes: true,
         exchanges: false,
@@ -167,8 +175,12 @@ impl StatsQuery {
         Self { cluster_wide: false, ..self }
     }
 
-    pub fn includes_queue(&self, queue: QueueId) -> bool {
-        self.queues && self.only_queue.is_none_or(|only_queue| only_queue == queue.0)
+    /// The queues to which the query is restricted, in ascending order; `None` means all queues.
+    pub fn selected_queues(&self) -> Option<Vec<QueueId>> {
+        let ids = self.only_queue.map(|id| vec![id]).or_else(|| self.only_queues.clone())?;
+        let mut ids: Vec<QueueId> = ids.into_iter().map(QueueId).collect();
+        ids.sort_unstable();
+        Some(ids)
     }
 }
 

@@ -36,7 +36,7 @@ use crate::view::message::{
 use crate::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use crate::view::raft::{MemberReport, RaftMember};
 use crate::view::reconciliation::{PlanReport, ReconciliationReport};
-use crate::view::report::NodeReport;
+use crate::view::report::{NodeReport, QueueSum};
 
 /// Management operations on a running node.
 ///
@@ -142,7 +142,27 @@ pub trait AdminApi: Send + Sync + 'static {
     fn cluster_stats(&self, query: StatsQuery) -> impl Future<Output = ClusterStats> + Send {
         async move {
             let (state, names) = (self.state(), self.node_names());
-            cluster_stats::merge(&state, &names, &query, self.collect_reports(query).await)
+            let reports = self.collect_reports(query.clone()).await;
+            cluster_stats::merge(&state, &names, &query, reports)
+        }
+    }
+
+    /// Like [`AdminApi::cluster_stats`] for [`StatsQuery::ALL`], but with sums instead of
+    /// individual queues, which is much cheaper. A virtual host can have several sums.
+    fn cluster_totals(&self) -> impl Future<Output = (ClusterStats, Vec<QueueSum>)> + Send {
+        async move {
+            let query = StatsQuery { queues: false, queue_sums: true, ..StatsQuery::ALL };
+            let reports = self.collect_reports(query.clone()).await;
+            let state = self.state();
+            let reported = cluster_stats::reported_queue_sums(&state, &reports);
+            let sums = if let Some(sums) = reported {
+                sums
+            } else {
+                let query = StatsQuery { head_timestamps: false, ..StatsQuery::QUEUES };
+                let queues = self.cluster_stats(query).await.queues.into_iter();
+                cluster_stats::sum_queues(&state, queues.map(|(id, queue)| (id, queue.stats)))
+            };
+            (cluster_stats::merge(&state, &self.node_names(), &query, reports), sums)
         }
     }
 
@@ -266,6 +286,9 @@ pub trait AdminApi: Send + Sync + 'static {
 
     /// Runs [`Self::sync_metadata`] on every other connected node.
     fn sync_peer_metadata(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
+
+    /// The memory budget for the history of statistics.
+    fn sample_history_bytes(&self) -> usize;
 
     /// Whether members of quorum queues may be changed over HTTP.
     fn allows_replica_operations(&self) -> bool {

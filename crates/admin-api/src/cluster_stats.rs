@@ -18,7 +18,9 @@ use crate::view::consumer::{ConsumerActivity, ConsumerInfo};
 use crate::view::counters::{ByteCounters, ChurnCounters, ExchangeCounters, MessageCounters};
 use crate::view::node::NodeStats;
 use crate::view::queue::{QueueState, QueueStats};
-use crate::view::report::{ClientReport, ConsumerReport, NodeReport, QueueReport, ReplicaReport};
+use crate::view::report::{
+    ClientReport, ConsumerReport, NodeReport, QueueReport, QueueSum, ReplicaReport,
+};
 
 /// The merged reports of the nodes that responded to a [`StatsQuery`].
 #[derive(Debug, Clone, Default)]
@@ -262,14 +264,44 @@ pub fn sum_exchange_counters(
     sums
 }
 
+/// Sums queue statistics by virtual host, skipping queues that are not in `state`.
+pub fn sum_queues(
+    state: &State,
+    queues: impl IntoIterator<Item = (QueueId, QueueStats)>,
+) -> Vec<QueueSum> {
+    let mut sums: BTreeMap<&str, QueueSum> = BTreeMap::new();
+    for (id, stats) in queues {
+        let Some(queue) = state.queue_by_id(id) else { continue };
+        let sum = sums.entry(&*queue.vhost).or_default();
+        sum.queues += 1;
+        sum.messages += stats.messages();
+        sum.ready += stats.ready;
+        sum.unsettled += stats.unsettled;
+        sum.counters.add(&stats.counters);
+    }
+    sums.into_iter().map(|(vhost, sum)| QueueSum { vhost: vhost.to_owned(), ..sum }).collect()
+}
+
+/// Concatenates the queue sums of all nodes. Returns `None` if a node sent none, or if they cover
+/// more queues than exist, as happens while a deposed leader still reports its queues.
+pub fn reported_queue_sums(state: &State, reports: &[NodeReport]) -> Option<Vec<QueueSum>> {
+    let mut sums = Vec::new();
+    for report in reports {
+        sums.extend_from_slice(report.queue_sums.as_deref()?);
+    }
+    let reported: usize = sums.iter().map(|sum| sum.queues).sum();
+    let declared: usize = state.vhosts().map(|vhost| state.queue_count(&vhost.name)).sum();
+    (reported <= declared).then_some(sums)
+}
+
 /// The queues selected by `query`, sorted by ID.
 fn requested_queues<'a>(
     state: &'a State,
     query: &StatsQuery,
 ) -> Box<dyn Iterator<Item = &'a Arc<Queue>> + 'a> {
-    match query.only_queue {
+    match query.selected_queues() {
         _ if !query.queues => Box::new(std::iter::empty()),
-        Some(queue) => Box::new(state.queue_by_id(QueueId(queue)).into_iter()),
+        Some(ids) => Box::new(ids.into_iter().filter_map(move |id| state.queue_by_id(id))),
         None => Box::new(state.all_queues()),
     }
 }

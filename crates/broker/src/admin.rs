@@ -330,12 +330,12 @@ impl admin_api::AdminApi for AdminBackend {
     async fn collect_reports(&self, query: StatsQuery) -> Vec<NodeReport> {
         let remote = async {
             if query.cluster_wide {
-                self.reports.fetch_reports(&self.node, query).await
+                self.reports.fetch_reports(&self.node, query.clone()).await
             } else {
                 Vec::new()
             }
         };
-        let (local, remote) = tokio::join!(report::node_report(&self.node, query), remote);
+        let (local, remote) = tokio::join!(report::node_report(&self.node, &query), remote);
         [local].into_iter().chain(remote).collect()
     }
 
@@ -479,6 +479,10 @@ impl admin_api::AdminApi for AdminBackend {
         }
         let request = AdminRequest::Forget(node);
         rpc::call(&self.node, leader, request).await?.map_err(Refusal::unavailable)
+    }
+
+    fn sample_history_bytes(&self) -> usize {
+        usize::try_from(self.node.config.memory.sample_history).unwrap_or(usize::MAX)
     }
 
     fn allows_replica_operations(&self) -> bool {

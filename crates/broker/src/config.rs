@@ -146,6 +146,8 @@ pub struct Memory {
     /// Size in bytes of the cache for message bodies that are also in the journal.
     /// `limits::ResourceLimits` may lower it.
     pub message_cache: u64,
+    /// Budget in bytes for the history of statistics in the HTTP API.
+    pub sample_history: u64,
 }
 
 /// An absolute or relative memory limit.
@@ -516,6 +518,7 @@ impl EffectiveConfig {
                 other => unreachable!("memory.limit holds {other}"),
             },
             message_cache: self.size("memory.message_cache"),
+            sample_history: self.size("memory.sample_history"),
         };
         let mut journal = JournalConfig {
             segment_size: self.size("journal.segment_size"),

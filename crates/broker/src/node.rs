@@ -12,6 +12,7 @@ use journal::journal::Journal;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
 use model::address::qualified_node_name;
+use model::id::QueueId;
 use mover::Mover;
 use queue_shard::command::{Batch, Command};
 use queue_shard::router::Router;
@@ -83,19 +84,13 @@ impl Node {
     }
 
     /// Returns statistics (views) of the queues that this node hosts or leads, and of its
-    /// leaderless replicas.
-    pub(crate) async fn local_queue_views(&self) -> Vec<QueueView> {
-        self.collect_queue_views(false).await
-    }
-
-    /// Collects queue views from all shards, skipping those that are stopping. `include_followers`
-    /// adds queues that other nodes lead.
-    pub(crate) async fn collect_queue_views(&self, include_followers: bool) -> Vec<QueueView> {
+    /// leaderless replicas, sorted by ID. Shards that are stopping are skipped.
+    pub(crate) async fn local_queue_views(&self, only: Option<Arc<[QueueId]>>) -> Vec<QueueView> {
         let mut receivers = Vec::with_capacity(self.shards.len());
         let inboxes = (0..self.shards.len()).map(|index| Arc::clone(self.shards.inbox(index)));
         for inbox in inboxes.chain(self.subsystems.pairs.inboxes()) {
             let (reply_tx, reply_rx) = oneshot::channel();
-            inbox.post(Batch::single(Command::ViewAll { include_followers, reply_tx }));
+            inbox.post(Batch::single(Command::ViewAll { only: only.clone(), reply_tx }));
             receivers.push(reply_rx);
         }
         let mut views = Vec::new();

@@ -4,6 +4,7 @@
 mod fixture;
 mod replicated_metadata;
 mod revocation;
+mod statistics;
 
 use std::sync::Arc;
 use std::time::Duration;

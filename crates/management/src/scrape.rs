@@ -164,7 +164,7 @@ async fn write_object_families<N: AdminApi>(
             || is_requested("channel_"),
         ..StatsQuery::QUEUES.local_only()
     };
-    let cluster_stats = node.cluster_stats(query).await;
+    let cluster_stats = node.cluster_stats(query.clone()).await;
     let state = node.state();
     if query.queues {
         let queues = cluster_stats.queues.into_iter();

@@ -324,7 +324,7 @@ impl QueueType for ClassicQueues {
         self.queues.len()
     }
 
-    fn queue_ids(&self, _include_followers: bool) -> Vec<QueueId> {
+    fn queue_ids(&self) -> Vec<QueueId> {
         self.queues.keys().copied().collect()
     }
 

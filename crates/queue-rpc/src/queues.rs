@@ -137,7 +137,7 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
     }
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
-        let mut ids = self.queue_ids(true);
+        let mut ids: Vec<QueueId> = self.queues.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
             if let Some(queue) = self.mark_dirty(cx, id) {
@@ -171,14 +171,13 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         self.queues.len()
     }
 
-    fn queue_ids(&self, include_followers: bool) -> Vec<QueueId> {
-        let listed =
-            self.queues.iter().filter(|(_, queue)| include_followers || queue.reports_stats());
+    fn queue_ids(&self) -> Vec<QueueId> {
+        let listed = self.queues.iter().filter(|(_, queue)| queue.reports_stats());
         listed.map(|(id, _)| *id).collect()
     }
 
     fn view(&self, _: &ShardContext, id: QueueId) -> Option<QueueView> {
-        self.queues.get(&id).map(|queue| queue.view())
+        self.queues.get(&id).filter(|queue| queue.reports_stats()).map(|queue| queue.view())
     }
 
     fn highest_delivered(&self) -> Vec<(QueueId, Seq)> {

@@ -48,8 +48,9 @@ pub enum Command {
     Open(Box<QueueSpec>),
     /// Notifies all queues.
     Event(ShardEvent),
-    /// Requests the statistics of all queues, optionally including queues led by other nodes.
-    ViewAll { include_followers: bool, reply_tx: oneshot::Sender<ShardView> },
+    /// Requests the statistics of the queues that this node hosts or leads, and of its leaderless
+    /// replicas. With `only`, the cost does not depend on the number of other queues.
+    ViewAll { only: Option<Arc<[QueueId]>>, reply_tx: oneshot::Sender<ShardView> },
     /// Stops the shard after the current batch; submitted journal writes are unaffected. Replies
     /// with the highest sequence number that each durable classic queue may have delivered.
     Stop { reply_tx: oneshot::Sender<Vec<(QueueId, Seq)>> },

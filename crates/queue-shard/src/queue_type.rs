@@ -53,10 +53,10 @@ pub trait QueueType: fmt::Debug + Send {
     /// The number of running queues.
     fn queue_count(&self) -> usize;
 
-    /// The queues whose statistics this node reports, or with `include_followers` all queues.
-    fn queue_ids(&self, include_followers: bool) -> Vec<QueueId>;
+    /// The queues whose statistics this node reports.
+    fn queue_ids(&self) -> Vec<QueueId>;
 
-    /// The statistics of a queue, or `None` if it does not exist.
+    /// The statistics of a queue, or `None` if it is not among [`QueueType::queue_ids`].
     fn view(&self, cx: &ShardContext, id: QueueId) -> Option<QueueView>;
 
     /// The highest sequence number that each queue may have delivered, for queues that need it to

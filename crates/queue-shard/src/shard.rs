@@ -150,8 +150,8 @@ impl Shard {
                 Command::Queue(id, op) => self.handle(id, op),
                 Command::Open(spec) => self.open(*spec),
                 Command::Event(event) => self.broadcast(event),
-                Command::ViewAll { include_followers, reply_tx } => {
-                    command::send_reply(reply_tx, self.view(include_followers));
+                Command::ViewAll { only, reply_tx } => {
+                    command::send_reply(reply_tx, self.view(only.as_deref()));
                 }
                 Command::Stop { reply_tx } => self.stop_reply = Some(reply_tx),
             }
@@ -200,10 +200,12 @@ impl Shard {
         self.cx.dirty[already_dirty..].sort_unstable();
     }
 
-    fn view(&self, include_followers: bool) -> ShardView {
+    fn view(&self, only: Option<&[QueueId]>) -> ShardView {
+        let mut ids: Vec<QueueId> = match only {
+            Some(ids) => ids.to_vec(),
+            None => self.types.iter().flat_map(|queues| queues.queue_ids()).collect(),
+        };
         // Views are large, so sort the IDs instead.
-        let mut ids: Vec<QueueId> =
-            self.types.iter().flat_map(|queues| queues.queue_ids(include_followers)).collect();
         ids.sort_unstable();
         let mut queues = Vec::with_capacity(ids.len());
         let view = |id| self.types[self.type_index(id)].view(&self.cx, id);

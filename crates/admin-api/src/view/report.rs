@@ -22,6 +22,10 @@ pub struct NodeReport {
     pub queues: Vec<QueueReport>,
     /// The last known state of local quorum queue replicas that have no leader, sorted by ID.
     pub leaderless: Vec<QueueReport>,
+    /// The sums over the queues that the node hosts or leads. `None` unless requested, from version
+    /// 0.2.0, and if a local replica has no leader, because only a merge can account for that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub queue_sums: Option<Vec<QueueSum>>,
     /// The local quorum queue members, sorted by queue ID.
     pub members: Vec<ReplicaReport>,
     pub connections: Vec<ConnectionInfo>,
@@ -60,6 +64,20 @@ pub struct QueueReport {
     pub learners: Vec<NodeId>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub consumers: Vec<ConsumerReport>,
+}
+
+/// Statistics summed over queues of one virtual host.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct QueueSum {
+    pub vhost: String,
+    /// The number of queues in the sum.
+    pub queues: usize,
+    /// Messages in any state.
+    pub messages: u64,
+    pub ready: u64,
+    pub unsettled: u64,
+    pub counters: MessageCounters,
 }
 
 /// A consumer, as reported by its queue.
@@ -132,6 +150,7 @@ impl NodeReport {
             id,
             queues: Vec::new(),
             leaderless: Vec::new(),
+            queue_sums: None,
             vhosts: BTreeMap::new(),
             vhost_bytes: BTreeMap::new(),
             members: Vec::new(),

@@ -4,21 +4,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use admin_api::admin_request::StatsQuery;
-use admin_api::cluster_stats::NodeNames;
+use admin_api::cluster_stats::{self, NodeNames};
 use admin_api::view::node::NodeStats;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use admin_api::view::report::{
-    ClientReport, ConsumerReport, NodeReport, QueueReport, ReplicaReport,
+    ClientReport, ConsumerReport, NodeReport, QueueReport, QueueSum, ReplicaReport,
 };
-use metadata::objects::queue::QueueKind;
 use model::address::qualified_node_name;
 use model::id::{NodeId, QueueId};
-use queue_shard::command::{Batch, Command, QueueOp};
+use queue_shard::command::{Command, QueueOp};
 use queue_shard::view::{ConsumerView, QueueView};
 use raft::api::Role;
 use raft::group::GroupId;
 use raft::status::GroupStatus;
-use tokio::sync::oneshot;
 
 use crate::admin::views;
 use crate::node::Node;
@@ -28,17 +26,21 @@ use crate::node::Node;
 const DETAILS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Collects the local statistics selected by `query`.
-pub(super) async fn node_report(node: &Node, query: StatsQuery) -> NodeReport {
+pub(super) async fn node_report(node: &Node, query: &StatsQuery) -> NodeReport {
     let queues = async {
-        match query.only_queue.map(QueueId) {
-            _ if !query.queues => Vec::new(),
-            Some(queue) => local_queue_view(node, queue).await.into_iter().collect(),
-            None => node.local_queue_views().await,
+        if query.queues || query.queue_sums {
+            node.local_queue_views(query.selected_queues().map(Into::into)).await
+        } else {
+            Vec::new()
         }
     };
     let clients =
         async { if query.clients { views::clients(node).await } else { (Vec::new(), Vec::new()) } };
     let (mut queues, (connections, channels)) = tokio::join!(queues, clients);
+    let queue_sums = if query.queue_sums { sum_views(node, &queues) } else { None };
+    if !query.queues {
+        queues.clear();
+    }
     if query.head_timestamps {
         let load = async {
             for view in &mut queues {
@@ -48,7 +50,7 @@ pub(super) async fn node_report(node: &Node, query: StatsQuery) -> NodeReport {
         // Results are cached, so the next request continues where this one stops.
         drop(tokio::time::timeout(DETAILS_TIMEOUT, load).await);
     }
-    let leaderless = queues.extract_if(.., |view| view.is_leaderless && view.term.is_none());
+    let leaderless = queues.extract_if(.., |view| is_leaderless(view));
     let leaderless = leaderless.map(queue_report).collect();
     let totals = views::counters(node);
     let traffic = &node.totals.traffic;
@@ -56,6 +58,7 @@ pub(super) async fn node_report(node: &Node, query: StatsQuery) -> NodeReport {
         id: node.cluster.local.node,
         queues: queues.into_iter().map(queue_report).collect(),
         leaderless,
+        queue_sums,
         members: member_reports(node, query),
         connections,
         channels,
@@ -72,28 +75,15 @@ pub(super) async fn node_report(node: &Node, query: StatsQuery) -> NodeReport {
     }
 }
 
-/// Returns the entry of [`Node::local_queue_views`] for one queue.
-async fn local_queue_view(node: &Node, queue: QueueId) -> Option<QueueView> {
+/// Sums `views` by virtual host, unless one of them is a leaderless replica.
+fn sum_views(node: &Node, views: &[QueueView]) -> Option<Vec<QueueSum>> {
+    let stats = views.iter().map(|view| (view.id, views::queue_stats(view)));
     let state = node.router.state();
-    let record = state.queue_by_id(queue)?;
-    if record.journal.is_some() {
-        // The queue lives on its journal's shard; the regular shard only has a proxy for it.
-        for inbox in node.subsystems.pairs.inboxes() {
-            let (reply_tx, reply_rx) = oneshot::channel();
-            inbox.post(Batch::single(Command::Queue(queue, QueueOp::View { reply_tx })));
-            if let Ok(Some(view)) = reply_rx.await {
-                return Some(view);
-            }
-        }
-        return None;
-    }
-    let command = |reply_tx| Command::Queue(queue, QueueOp::View { reply_tx });
-    let view = node.gateway.call_shard(queue, command).await??;
-    let is_local = match record.kind {
-        QueueKind::Quorum => view.term.is_some() || view.is_leaderless,
-        QueueKind::Classic => record.home == node.cluster.local.node,
-    };
-    is_local.then_some(view)
+    (!views.iter().any(is_leaderless)).then(|| cluster_stats::sum_queues(&state, stats))
+}
+
+fn is_leaderless(view: &QueueView) -> bool {
+    view.is_leaderless && view.term.is_none()
 }
 
 fn queue_report(view: QueueView) -> QueueReport {
@@ -135,23 +125,25 @@ fn client_summaries(node: &Node) -> Vec<ClientReport> {
     summaries.collect()
 }
 
-fn member_reports(node: &Node, query: StatsQuery) -> Vec<ReplicaReport> {
+fn member_reports(node: &Node, query: &StatsQuery) -> Vec<ReplicaReport> {
     let report = |queue, term, leader: Option<NodeId>| ReplicaReport {
         queue,
         term,
         leader: leader.unwrap_or(NodeId(0)),
     };
-    match query.only_queue.map(QueueId) {
+    match query.selected_queues() {
         _ if !query.queues || !query.members => Vec::new(),
         None => {
             let leaders = node.cluster.host.leaders();
             let queues = leaders.iter().filter(|info| info.group != cluster::METADATA_GROUP);
             queues.map(|info| report(QueueId(info.group.0), info.term, info.leader)).collect()
         }
-        Some(queue) => {
-            let status = node.cluster.host.status(GroupId::from(queue));
-            let healthy = status.filter(|status| !status.has_failed);
-            healthy.map(|status| report(queue, status.term, status.leader)).into_iter().collect()
+        Some(queues) => {
+            let member = |queue: QueueId| {
+                let status = node.cluster.host.status(GroupId::from(queue))?;
+                (!status.has_failed).then(|| report(queue, status.term, status.leader))
+            };
+            queues.into_iter().filter_map(member).collect()
         }
     }
 }

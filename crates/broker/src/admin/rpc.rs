@@ -294,7 +294,7 @@ async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
     let to_text = |refusal: Refusal| refusal.text;
     match request {
         AdminRequest::Report(query) => {
-            let report = report::node_report(node, query).await;
+            let report = report::node_report(node, &query).await;
             // Encoding thousands of queues would block the runtime.
             runtime::task::spawn_blocking(move || report.encode()).await.unwrap_or_default()
         }

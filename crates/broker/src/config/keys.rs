@@ -347,6 +347,13 @@ pub const KEYS: &[Key] = &[
          bodies are read from the journal before delivery. Capped at a quarter of memory.limit.",
     ),
     key(
+        "memory.sample_history",
+        size(MIB, GIB),
+        "\"16MiB\"",
+        "Memory for the history of statistics that charts show. When it is full, the objects\n\
+         with the most changes lose their oldest samples.",
+    ),
+    key(
         "disk.free_limit",
         size(0, 1024 * TIB),
         "\"256MiB\"",

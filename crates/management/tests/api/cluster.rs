@@ -1,5 +1,7 @@
 //! Cluster-wide listings and checks, as served by one of three nodes.
 
+use admin_api::AdminApi as _;
+use admin_api::cluster_stats::{reported_queue_sums, sum_queues};
 use admin_api::view::counters::{ByteCounters, ExchangeCounters};
 use admin_api::view::node::{ClusterLink, Listener, NodeStats};
 use admin_api::view::queue::QueueStats;
@@ -164,6 +166,23 @@ async fn quorum_queue_stats_come_from_current_leader() {
     api.node.add_node("leveret@third", stale);
     let item = api.get("queues/%2F/q").await.json;
     assert_eq!((&item["leader"], &item["messages"]), (&json!("leveret@second"), &json!(5)));
+}
+
+#[tokio::test]
+async fn queue_sums_are_used_only_if_complete_and_disjoint() {
+    let (api, queue) = setup_cluster();
+    let state = api.node.state();
+    let report = |queues: &[QueueId]| {
+        let stats = queues.iter().map(|id| (*id, QueueStats::default()));
+        NodeReport { queue_sums: Some(sum_queues(&state, stats)), ..NodeReport::empty(SECOND) }
+    };
+    let is_used =
+        |other: NodeReport| reported_queue_sums(&state, &[report(&[queue]), other]).is_some();
+    assert!(is_used(report(&[])));
+    assert!(!is_used(report(&[queue])), "two nodes claim the queue");
+    assert!(!is_used(NodeReport::empty(THIRD)), "a node runs version 0.2.0");
+    // No node of the fake cluster sends sums.
+    assert_eq!(api.get("overview").await.json["queue_totals"]["messages"], 5);
 }
 
 #[tokio::test]

@@ -80,6 +80,7 @@ struct Inner {
     forget_refusal: Option<String>,
     members: Vec<RaftMember>,
     closed_connections: Vec<(String, String)>,
+    stats_queries: Vec<StatsQuery>,
     copies: Vec<NodeCopies>,
     amendments: Vec<(NodeId, CopyAmendment)>,
     /// Applied once, right after the journal copies are next read.
@@ -141,6 +142,12 @@ impl FakeNode {
     pub(crate) fn set_node(&self, name: &str, report: NodeReport) {
         self.inner.lock().peers.retain(|(peer, _)| peer != name);
         self.add_node(name, report);
+    }
+
+    /// Returns the statistics queries since the last call. Like version 0.2.0, this node answers
+    /// them with all its queues and without sums.
+    pub(crate) fn take_stats_queries(&self) -> Vec<StatsQuery> {
+        std::mem::take(&mut self.inner.lock().stats_queries)
     }
 
     /// Adds a peer that does not respond.
@@ -284,6 +291,7 @@ impl FakeNode {
             messages: inner.counters.messages(),
             churn: inner.counters.churn,
             leaderless: Vec::new(),
+            queue_sums: None,
             vhosts: BTreeMap::new(),
             vhost_bytes: BTreeMap::new(),
             node: None,
@@ -531,6 +539,7 @@ impl AdminApi for FakeNode {
         if request.cluster_wide {
             parts.extend(self.inner.lock().peers.iter().map(|(_, report)| report.clone()));
         }
+        self.inner.lock().stats_queries.push(request);
         // Round-trip through the wire encoding, as reports from peers do.
         let round_trip = |report: NodeReport| NodeReport::decode(&report.encode()).unwrap();
         parts.into_iter().map(round_trip).collect()
@@ -777,6 +786,10 @@ impl AdminApi for FakeNode {
 
     async fn forget(&self, node: NodeId) -> Result<(), Refusal> {
         self.apply(Command::ForgetNode { id: node.0 }).map(drop)
+    }
+
+    fn sample_history_bytes(&self) -> usize {
+        1 << 20
     }
 
     fn allows_replica_operations(&self) -> bool {
