@@ -9,6 +9,7 @@
 //! `/api/openapi.json`.
 
 pub mod context;
+pub(crate) mod history;
 pub(crate) mod router;
 
 mod access;

@@ -8,6 +8,7 @@ pub mod list;
 pub mod name;
 pub mod object;
 pub mod properties;
+pub mod range;
 pub(crate) mod reserved;
 pub mod response;
 pub mod streaming;

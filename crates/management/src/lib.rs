@@ -3,7 +3,7 @@
 //! ```text
 //!   server ─┬─ api ──── http        requests, responses, listings
 //!           │    ├───── problems    what needs attention
-//!           │    ├───── sampler     rates
+//!           │    ├───── sampler     rates, history
 //!           │    └───── session     login cookies
 //!           ├─ scrape ─ metrics     Prometheus
 //!           └─ console              files of the web console
@@ -14,6 +14,7 @@
 
 pub mod api;
 pub mod config;
+pub mod history;
 pub mod http;
 pub mod journals;
 pub mod metrics;

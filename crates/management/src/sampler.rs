@@ -6,48 +6,44 @@
 //!   rate        10       0        20          (finite, never negative)
 //! ```
 //!
-//! The server takes a sample every [`MIN_INTERVAL`], or less often if sampling is slow. In a
-//! cluster, sampling pauses while the API is unused. An object that is missing from either sample
-//! has a rate of 0.
+//! The server takes a sample every [`MIN_INTERVAL`], or less often if there are many objects. An
+//! object that is missing from either sample has a rate of 0.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use admin_api::cluster_stats::{self, NodeInfo, NodeNames};
 use admin_api::view::counters::{ChurnCounters, ExchangeCounters, MessageCounters};
 use admin_api::view::queue::QueueStats;
-use admin_api::view::report::{NodeReport, QueueReport};
+use admin_api::view::report::{NodeReport, QueueReport, QueueSum};
 use model::id::{ConnectionId, QueueId};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 
-use crate::clock::now_ms;
+use crate::history::History;
+use crate::history::readings::Readings;
 
 pub const MIN_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Ratio of the interval to the duration of a sample. Bounds the overhead, since sampling ten
-/// thousand queues is expensive for every node.
-const INTERVAL_FACTOR: u32 = 1500;
+/// Bounds the overhead, since sampling ten thousand queues is expensive for every node.
+const INTERVAL_PER_OBJECT: Duration = Duration::from_millis(5);
 
 const MAX_INTERVAL: Duration = Duration::from_mins(1);
 
-/// In a cluster, sampling pauses this long after the last API request.
-const IDLE_TIMEOUT: Duration = Duration::from_mins(5);
-
-/// The number of cluster-wide samples kept for charts: ten minutes at the minimum interval.
-const HISTORY_LEN: usize = 120;
-
-/// The delay before the next sample, given the duration of the last sample.
-pub fn interval(sample_duration: Duration) -> Duration {
-    sample_duration.saturating_mul(INTERVAL_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL)
+/// The delay after a sample of `objects` objects. It does not depend on how long the sample took,
+/// so that all nodes have the same resolution, and keep it while one of them is slow.
+pub fn interval(objects: usize) -> Duration {
+    let objects = u32::try_from(objects).unwrap_or(u32::MAX);
+    INTERVAL_PER_OBJECT.saturating_mul(objects).clamp(MIN_INTERVAL, MAX_INTERVAL)
 }
 
 /// All counters at one point in time.
 #[derive(Debug, Clone, Default)]
 pub struct Sample {
     pub at_ms: u64,
+    /// The values for the history, which [`SharedRates::push`] takes.
+    pub readings: Readings,
     /// Each node of the cluster, by name.
     pub nodes: BTreeMap<String, NodeInfo>,
     /// The sum over `nodes`, computed by [`Rates::push`].
@@ -66,6 +62,10 @@ pub struct Sample {
 }
 
 impl Sample {
+    pub fn object_count(&self) -> usize {
+        self.queues.len() + self.exchanges.len() + self.connections.len() + self.channels.len()
+    }
+
     /// Builds a sample. If two nodes claim to lead a queue, the higher term wins.
     pub fn from_reports(at_ms: u64, reports: Vec<NodeReport>, names: &NodeNames) -> Self {
         let exchanges = cluster_stats::sum_exchange_counters(&reports);
@@ -113,6 +113,10 @@ impl QueueDepth {
         Self { ready: stats.ready, unsettled: stats.unsettled, total: stats.messages() }
     }
 
+    pub fn from_sum(sum: &QueueSum) -> Self {
+        Self { ready: sum.ready, unsettled: sum.unsettled, total: sum.messages }
+    }
+
     /// Adds the depth of another queue.
     pub fn add(&mut self, other: Self) {
         self.ready += other.ready;
@@ -121,20 +125,10 @@ impl QueueDepth {
     }
 }
 
-/// The totals at one moment, for charts.
-#[derive(Debug, Clone, Copy)]
-struct HistoryPoint {
-    at_ms: u64,
-    messages: MessageCounters,
-    depth: QueueDepth,
-}
-
 /// The latest rates. Readers get an immutable snapshot that later samples do not affect.
 #[derive(Debug, Default)]
 pub struct SharedRates {
     rates: Mutex<Arc<Rates>>,
-    /// In milliseconds since the Unix epoch.
-    last_access_ms: AtomicU64,
 }
 
 impl SharedRates {
@@ -143,33 +137,21 @@ impl SharedRates {
         Arc::clone(&self.rates.lock())
     }
 
-    /// Returns the rates and records the access, which keeps the sampler running.
-    pub fn read_and_touch(&self) -> Arc<Rates> {
-        self.last_access_ms.store(now_ms(), Ordering::Relaxed);
-        self.read()
-    }
-
-    /// Whether the rates were accessed recently. Sampling loads every node of a cluster, so it
-    /// pauses otherwise.
-    pub fn is_recently_used(&self) -> bool {
-        let last_access = Duration::from_millis(self.last_access_ms.load(Ordering::Relaxed));
-        Duration::from_millis(now_ms()).saturating_sub(last_access) <= IDLE_TIMEOUT
-    }
-
-    /// Adds a sample and publishes the new rates.
-    pub fn push(&self, sample: Sample) {
+    /// Adds a sample and publishes the new rates. The history may use `history_bytes` of memory.
+    pub fn push(&self, mut sample: Sample, history_bytes: usize) {
         let mut rates = Rates::clone(&self.read());
+        rates.history().record(sample.at_ms, std::mem::take(&mut sample.readings), history_bytes);
         rates.push(sample);
         *self.rates.lock() = Arc::new(rates);
     }
 }
 
-/// The last two samples, and a history of cluster-wide totals.
+/// The last two samples, and the history.
 #[derive(Debug, Clone, Default)]
 pub struct Rates {
     previous: Arc<Sample>,
     latest: Arc<Sample>,
-    history: VecDeque<HistoryPoint>,
+    history: Arc<Mutex<History>>,
 }
 
 impl Rates {
@@ -186,14 +168,6 @@ impl Rates {
             sample.messages.add(&node.messages);
             sample.churn.add(&node.churn);
         }
-        if self.history.len() == HISTORY_LEN {
-            self.history.pop_front();
-        }
-        self.history.push_back(HistoryPoint {
-            at_ms: sample.at_ms,
-            messages: sample.messages,
-            depth: sample.depth,
-        });
         self.previous = std::mem::replace(&mut self.latest, Arc::new(sample));
     }
 
@@ -216,15 +190,9 @@ impl Rates {
         SamplePair { before: extract(&self.previous), after: extract(&self.latest), elapsed_ms }
     }
 
-    /// Returns `(timestamp_ms, value)` for the last `age_s` seconds, oldest first.
-    pub fn history(
-        &self,
-        age_s: u64,
-        value: impl Fn(&MessageCounters, &QueueDepth) -> u64,
-    ) -> Vec<(u64, u64)> {
-        let from = self.latest.at_ms.saturating_sub(age_s.saturating_mul(1000));
-        let points = self.history.iter().filter(|point| point.at_ms >= from);
-        points.map(|point| (point.at_ms, value(&point.messages, &point.depth))).collect()
+    /// The history of all objects. Unlike the rates, it includes later samples.
+    pub fn history(&self) -> MutexGuard<'_, History> {
+        self.history.lock()
     }
 }
 
@@ -317,7 +285,6 @@ mod tests {
         assert!(rates.counter_rate(publish) == 0.0, "one sample gives no rate");
         rates.push(sample(6_000, 100));
         assert!((rates.counter_rate(publish) - 10.0).abs() < 1e-9);
-        assert_eq!(rates.history(60, |messages, _| messages.publish), [(1_000, 50), (6_000, 100)]);
     }
 
     #[test]
@@ -349,10 +316,10 @@ mod tests {
     }
 
     #[test]
-    fn interval_grows_with_sample_duration() {
-        assert_eq!(interval(Duration::from_millis(3)), MIN_INTERVAL);
-        assert_eq!(interval(Duration::from_millis(10)), Duration::from_secs(15));
-        assert_eq!(interval(Duration::from_hours(1)), MAX_INTERVAL);
+    fn interval_grows_with_the_number_of_objects() {
+        assert_eq!(interval(1000), MIN_INTERVAL);
+        assert_eq!(interval(3000), Duration::from_secs(15));
+        assert_eq!(interval(usize::MAX), MAX_INTERVAL);
     }
 
     #[test]

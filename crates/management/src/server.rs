@@ -25,7 +25,6 @@ use runtime::net::TcpListener;
 use sockets::{Protocol, SocketBudget};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::Instant;
 use tower::ServiceExt as _;
 use tower_http::compression::predicate::{NotForContentType, Predicate as _, SizeAbove};
 use tower_http::compression::{CompressionLayer, CompressionLevel};
@@ -251,17 +250,19 @@ fn console_file(name: &str) -> Response {
 
 async fn run_sampler<N: AdminApi>(node: Arc<N>, rates: Arc<SharedRates>) {
     loop {
-        let started = Instant::now();
-        if rates.is_recently_used() || node.other_nodes().is_empty() {
-            rates.push(take_sample(node.as_ref()).await);
-        }
+        let sample = take_sample(node.as_ref()).await;
+        let interval = sampler::interval(sample.object_count());
+        rates.push(sample, node.sample_history_bytes());
         // Sleep from the end of the sample: closely spaced samples would give erratic rates.
-        tokio::time::sleep(sampler::interval(started.elapsed())).await;
+        tokio::time::sleep(interval).await;
     }
 }
 
 /// Collects the current counters of all nodes.
 pub async fn take_sample<N: AdminApi>(node: &N) -> Sample {
+    // Nodes that respond do so at once; the rest of the time is spent waiting for the others.
+    let at_ms = now_ms();
     let reports = node.collect_reports(StatsQuery::TOTALS).await;
-    Sample::from_reports(now_ms(), reports, &node.node_names())
+    let readings = crate::api::history::read(&node.state(), &reports);
+    Sample { readings, ..Sample::from_reports(at_ms, reports, &node.node_names()) }
 }

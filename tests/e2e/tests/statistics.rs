@@ -1,6 +1,7 @@
 //! API fields, metrics and health checks report what happened, for every queue type and through
 //! every node.
 
+mod history;
 mod value_coverage;
 
 use e2e::client::Client;

@@ -8,9 +8,12 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::history::HistoryWriter;
 use super::router::Route;
 use super::{consumers, stats};
+use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
+use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::http::{list, table};
 use crate::sampler::{Rates, rate_details};
@@ -31,7 +34,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 }
 
 /// Lists connections.
-#[utoipa::path(get, path = "/connections", params(list::ListParams))]
+#[utoipa::path(get, path = "/connections", params(list::ListParams, RangeParams))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
@@ -41,25 +44,26 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     connections.retain(|connection| {
         cx.can_view_user(&connection.user) && vhost.is_none_or(|name| connection.vhost == name)
     });
-    list::respond(connections.iter().map(|connection| to_json(connection, &cx.rates)), &cx.query)
+    respond_with_connections(&cx, connections)
 }
 
 /// Lists the connections of a user.
-#[utoipa::path(get, path = "/connections/username/{user}", params(list::ListParams))]
+#[utoipa::path(get, path = "/connections/username/{user}", params(list::ListParams, RangeParams))]
 async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
     cx.require_user_visible(user)?;
     let mut connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
     connections.retain(|connection| connection.user == user);
-    list::respond(connections.iter().map(|connection| to_json(connection, &cx.rates)), &cx.query)
+    respond_with_connections(&cx, connections)
 }
 
 /// Returns a connection.
-#[utoipa::path(get, path = "/connections/{name}")]
+#[utoipa::path(get, path = "/connections/{name}", params(RangeParams))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
-    Ok(list::respond_one(to_json(&connection, &cx.rates), &cx.query))
+    let item = to_json(&connection, &cx.rates);
+    HistoryWriter::new(&cx)?.respond_one(item, &[Object::Connection(connection.id)])
 }
 
 /// Closes a connection. The `X-Reason` header sets the reply text of `connection.close`.
@@ -90,17 +94,17 @@ async fn close_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// Lists the channels of a connection.
-#[utoipa::path(get, path = "/connections/{name}/channels", params(list::ListParams))]
+#[utoipa::path(get, path = "/connections/{name}/channels", params(list::ListParams, RangeParams))]
 async fn list_connection_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
     let mut channels = cx.node.cluster_stats(StatsQuery::CLIENTS).await.channels;
     channels.retain(|channel| channel.connection == connection.id);
-    list::respond(channels.iter().map(|channel| channel_to_json(channel, &cx.rates)), &cx.query)
+    respond_with_channels(&cx, channels)
 }
 
 /// Lists channels.
-#[utoipa::path(get, path = "/channels", params(list::ListParams))]
+#[utoipa::path(get, path = "/channels", params(list::ListParams, RangeParams))]
 async fn list_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
@@ -110,11 +114,11 @@ async fn list_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     channels.retain(|channel| {
         cx.can_view_user(&channel.user) && vhost.is_none_or(|name| channel.vhost == name)
     });
-    list::respond(channels.iter().map(|channel| channel_to_json(channel, &cx.rates)), &cx.query)
+    respond_with_channels(&cx, channels)
 }
 
 /// Returns a channel with its consumers.
-#[utoipa::path(get, path = "/channels/{name}")]
+#[utoipa::path(get, path = "/channels/{name}", params(RangeParams))]
 async fn get_channel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
@@ -129,7 +133,24 @@ async fn get_channel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     item["consumer_details"] = consumer_details;
     item["publishes"] = json!([]);
     item["deliveries"] = json!([]);
-    Ok(list::respond_one(item, &cx.query))
+    let object = Object::Channel(channel.connection, channel.number);
+    HistoryWriter::new(&cx)?.respond_one(item, &[object])
+}
+
+fn respond_with_connections<N>(cx: &RequestContext<N>, items: Vec<ConnectionInfo>) -> ApiResult {
+    HistoryWriter::new(cx)?.respond(
+        items,
+        |connection| to_json(connection, &cx.rates),
+        |connection| Object::Connection(connection.id),
+    )
+}
+
+fn respond_with_channels<N>(cx: &RequestContext<N>, items: Vec<ChannelInfo>) -> ApiResult {
+    HistoryWriter::new(cx)?.respond(
+        items,
+        |channel| channel_to_json(channel, &cx.rates),
+        |channel| Object::Channel(channel.connection, channel.number),
+    )
 }
 
 fn close_reason<N>(cx: &RequestContext<N>) -> &str {

@@ -169,13 +169,14 @@ pub(super) async fn guard<N: AdminApi>(
     if let Some(permit) = parts.extensions.get::<Permit>() {
         permit.mark_authenticated();
     }
-    // Health checks do not use rates and must not keep the sampler running.
-    let is_check = template.starts_with("/health/checks/");
-    let path = api.config.strip_path_prefix(uri.path());
     let mut cx = RequestContext {
         node: api.node,
-        rates: if is_check { api.rates.read() } else { api.rates.read_and_touch() },
-        params: resolve_params(&state, &template, split_path(path)?),
+        rates: api.rates.read(),
+        params: resolve_params(
+            &state,
+            &template,
+            split_path(api.config.strip_path_prefix(uri.path()))?,
+        ),
         state,
         user,
         query: Query::parse(uri.query().unwrap_or_default()),

@@ -12,9 +12,12 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::history::HistoryWriter;
 use super::router::Route;
 use super::stats;
+use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
+use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
 
@@ -29,23 +32,30 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 
 /// Lists exchanges.
 #[utoipa::path(get, path = "/exchanges",
-    params(list::ListParams, ("disable_stats" = Option<bool>, Query)))]
+    params(list::ListParams, RangeParams, ("disable_stats" = Option<bool>, Query)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
     let exchanges = vhosts.iter().flat_map(|vhost| cx.state.exchanges(&vhost.name));
     let items = to_json(&cx, exchanges.map(AsRef::as_ref)).await;
-    list::respond(items, &cx.query)
+    HistoryWriter::new(&cx)?.respond(items, Value::clone, |item| history_object(&cx, item))
 }
 
 /// Returns an exchange.
-#[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}")]
+#[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}", params(RangeParams))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let exchange = find(&cx, vhost, name)?;
     let mut item = to_json(&cx, [exchange]).await.remove(0);
     item["incoming"] = json!([]);
     item["outgoing"] = json!([]);
-    Ok(list::respond_one(item, &cx.query))
+    let object = history_object(&cx, &item);
+    HistoryWriter::new(&cx)?.respond_one(item, &[object])
+}
+
+/// The exchange that `item` describes.
+fn history_object<N>(cx: &RequestContext<N>, item: &Value) -> Object {
+    let [vhost, name] = ["vhost", "name"].map(|key| item[key].as_str().unwrap_or_default());
+    Object::Exchange(cx.state.vhost(vhost).map_or(0, |vhost| vhost.incarnation), name.into())
 }
 
 /// Declares an exchange with `type`, `durable`, `auto_delete`, `internal` and `arguments`.

@@ -16,11 +16,14 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::history::HistoryWriter;
 use super::overview::CHURN_FIELDS;
 use super::router::Route;
 use crate::clock::now_ms;
+use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
+use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::sampler::{Rates, rate_details};
 use crate::version;
@@ -40,7 +43,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 }
 
 /// Lists the nodes of the cluster.
-#[utoipa::path(get, path = "/nodes", params(list::ListParams))]
+#[utoipa::path(get, path = "/nodes", params(list::ListParams, RangeParams))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let reachable = fetch_node_stats(&cx).await;
     let mut nodes: Vec<Value> =
@@ -49,18 +52,19 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let unreachable = unreachable.iter().filter(|other| !reachable.contains_key(&other.name));
     nodes.extend(unreachable.map(unreachable_to_json));
     nodes.sort_by(|a, b| a["name"].as_str().cmp(&b["name"].as_str()));
-    list::respond(nodes, &cx.query)
+    let object = |node: &Value| Object::Node(node["name"].as_str().unwrap_or_default().into());
+    HistoryWriter::new(&cx)?.respond(nodes, Value::clone, object)
 }
 
 /// Returns a node.
-#[utoipa::path(get, path = "/nodes/{node}")]
+#[utoipa::path(get, path = "/nodes/{node}", params(RangeParams))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let item = match find_node(&cx, name).await? {
         NodeLookup::Reachable(stats, churn) => to_json(&stats, &churn, &cx.rates),
         NodeLookup::Unreachable(other) => unreachable_to_json(&other),
     };
-    Ok(list::respond_one(item, &cx.query))
+    HistoryWriter::new(&cx)?.respond_one(item, &[Object::Node(name.into())])
 }
 
 /// Returns the memory usage of a node in bytes.
@@ -269,7 +273,7 @@ pub(super) fn exchange_types(stats: &NodeStats) -> Value {
 /// A JSON field name and the accessor for its value.
 type StatField = (&'static str, fn(&NodeStats) -> u64);
 
-const FIELDS_WITH_RATES: [StatField; 9] = [
+pub(super) const FIELDS_WITH_RATES: [StatField; 9] = [
     ("mem_used", |node| node.memory_used),
     ("fd_used", |node| node.fd_used),
     ("sockets_used", |node| node.sockets_used),

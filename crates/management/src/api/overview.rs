@@ -1,7 +1,6 @@
 //! `/overview`.
 
 use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
 use admin_api::view::counters::{ChurnCounters, MessageCounters};
 use admin_api::view::node::NodeStats;
 use chrono::{DateTime, SecondsFormat, Utc};
@@ -10,11 +9,14 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::history::HistoryWriter;
 use super::router::Route;
 use super::vhosts::VhostTotals;
 use super::{nodes, stats};
+use crate::history::RETENTION;
+use crate::history::readings::Object;
 use crate::http::error::ApiResult;
-use crate::http::list;
+use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::sampler::{QueueDepth, Rates, SamplePair, rate_details};
 use crate::version;
@@ -43,18 +45,18 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Returns cluster-wide totals and rates.
 ///
 /// Users without monitoring access get the totals of their own virtual hosts and no node details.
-#[utoipa::path(get, path = "/overview",
-    params(("lengths_age" = Option<u64>, Query), ("msg_rates_age" = Option<u64>, Query)))]
+#[utoipa::path(get, path = "/overview", params(RangeParams))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let is_monitor = cx.user.is_monitor();
     let node = cx.node.stats();
     let vhosts = cx.monitored_vhosts();
-    let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
+    let (cluster_stats, queue_sums) = cx.node.cluster_totals().await;
     let connections = cluster_stats.connections.iter();
     let connections = connections.filter(|connection| cx.can_view_user(&connection.user)).count();
     let channels =
         cluster_stats.channels.iter().filter(|channel| cx.can_view_user(&channel.user)).count();
-    let consumers = cluster_stats.consumers().count();
+    let consumers: u64 =
+        cluster_stats.channels.iter().map(|channel| u64::from(channel.consumers)).sum();
     let queues: usize = vhosts.iter().map(|vhost| cx.state.queue_count(&vhost.name)).sum();
     let exchanges: usize = vhosts.iter().map(|vhost| cx.state.exchanges(&vhost.name).count()).sum();
     let mut churn_totals = ChurnCounters::default();
@@ -65,12 +67,8 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     }
     let mut totals = VhostTotals::default();
     totals.add_clients(&cluster_stats.nodes, &vhosts);
-    for (id, queue) in cluster_stats.queues {
-        let queue = queue.stats;
-        let Some(entry) = cx.state.queue_by_id(id) else { continue };
-        if cx.can_monitor_vhost(&entry.vhost) {
-            totals.add_queue(&queue.counters, QueueDepth::from_stats(&queue));
-        }
+    for sum in queue_sums.iter().filter(|sum| cx.can_monitor_vhost(&sum.vhost)) {
+        totals.add_queue(&sum.counters, QueueDepth::from_sum(sum));
     }
     if is_monitor {
         // Node-wide counters also cover deleted queues and unroutable messages.
@@ -84,15 +82,8 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             VhostTotals::sampled_for_vhosts(&cx, &vhosts, sample)
         }
     });
-    let mut message_stats = stats::for_totals(&totals.messages, &sampled, |sum| &sum.messages);
-    // The history is cluster-wide, so it requires monitoring access.
-    let age = |key: &str| {
-        let age = cx.query.get(key).filter(|_| is_monitor);
-        age.and_then(|age| age.parse::<u64>().ok())
-    };
-    if let Some(age_s) = age("msg_rates_age") {
-        stats::add_history(&mut message_stats, rates, age_s);
-    }
+    let message_stats = stats::for_totals(&totals.messages, &sampled, |sum| &sum.messages);
+    let ages = RETENTION.map(|(age, _)| age);
     let mut item = json!({
         "management_version": version::RABBITMQ_VERSION,
         "rabbitmq_version": version::RABBITMQ_VERSION,
@@ -102,7 +93,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         "product_name": version::PRODUCT_NAME,
         "product_version": version::PRODUCT_VERSION,
         "rates_mode": "basic",
-        "sample_retention_policies": {"global": [600], "basic": [], "detailed": []},
+        "sample_retention_policies": {"global": ages, "basic": ages, "detailed": []},
         "cluster_name": node.cluster_name,
         "cluster_tags": cluster_tags(&cx),
         "node_tags": {},
@@ -119,7 +110,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             "queues": queues,
             "exchanges": exchanges,
         },
-        "queue_totals": queue_totals(totals.depth, &sampled, rates, age("lengths_age")),
+        "queue_totals": queue_totals(totals.depth, &sampled),
         "message_stats": message_stats,
         "churn_rates": churn(&churn_totals, rates),
     });
@@ -131,7 +122,12 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         item["contexts"] = nodes::contexts_to_json(&node_stats, true);
         item["object_totals"]["consumers"] = json!(consumers);
     }
-    Ok(list::respond_one(item, &cx.query))
+    let objects: Vec<Object> = if is_monitor {
+        vec![Object::Cluster]
+    } else {
+        vhosts.iter().map(|vhost| Object::Vhost(vhost.incarnation)).collect()
+    };
+    HistoryWriter::new(&cx)?.respond_one(item, &objects)
 }
 
 /// Returns the RabbitMQ version that the node is compatible with.
@@ -148,18 +144,10 @@ fn cluster_tags<N: AdminApi>(cx: &RequestContext<N>) -> Value {
     }
 }
 
-fn queue_totals(
-    depth: QueueDepth,
-    sampled: &SamplePair<VhostTotals>,
-    rates: &Rates,
-    age_s: Option<u64>,
-) -> Value {
+fn queue_totals(depth: QueueDepth, sampled: &SamplePair<VhostTotals>) -> Value {
     let mut totals = Map::new();
     for (name, details_key, value) in stats::DEPTH_FIELDS {
-        let mut details = rate_details(sampled.signed_rate(|sum| value(&sum.depth)));
-        if let Some(age_s) = age_s {
-            stats::add_samples(&mut details, &rates.history(age_s, |_, depth| value(depth)));
-        }
+        let details = rate_details(sampled.signed_rate(|sum| value(&sum.depth)));
         totals.insert(name.to_owned(), json!(value(&depth)));
         totals.insert(details_key.to_owned(), details);
     }

@@ -16,9 +16,12 @@ use self::row::{DefinitionRow, RowBuilder};
 use super::access::Access;
 use super::consumers;
 use super::context::RequestContext;
+use super::history::HistoryWriter;
 use super::router::Route;
+use crate::history::readings::Object;
 use crate::http::error::{ApiError, ApiResult};
-use crate::http::object::ListItem;
+use crate::http::object::{JsonText, ListItem};
+use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::http::{self, list, table};
 
@@ -39,29 +42,50 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Lists queues.
 ///
 /// With a `user` in the path, lists only the queues that this user declared.
-#[utoipa::path(get, path = "/queues", params(list::ListParams,
+#[utoipa::path(get, path = "/queues", params(list::ListParams, RangeParams,
     ("disable_stats" = Option<bool>, Query), ("enable_queue_totals" = Option<bool>, Query)))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
-    let queues = vhosts.iter().flat_map(|vhost| cx.state.queues(&vhost.name));
-    let user = cx.param("user");
-    let queues =
-        queues.filter(|queue| user.is_none_or(|user| *queue.user_who_performed_action == *user));
-    if cx.query.is_true("disable_stats") && !cx.query.is_true("enable_queue_totals") {
-        // The metadata does not record which node leads a queue or which members are online.
-        let query = StatsQuery { head_timestamps: false, ..StatsQuery::QUEUES };
-        let cluster_stats = cx.node.cluster_stats(query).await;
-        let items = queues.filter_map(|queue| {
-            let placement = Arc::clone(&cluster_stats.queues.get(&queue.id)?.placement);
-            Some(DefinitionRow::new(&cx.state, queue, placement))
-        });
-        return list::respond(items, &cx.query);
+    let mut history = HistoryWriter::new(&cx)?;
+    let with_stats = !cx.query.is_true("disable_stats") || cx.query.is_true("enable_queue_totals");
+    let mut queues: Vec<&Arc<Queue>> = Vec::new();
+    for vhost in &vhosts {
+        queues.extend(cx.state.queues(&vhost.name));
     }
-    let builder = row_builder(&cx, StatsQuery::QUEUES).await;
-    if list::is_plain_query(&cx.query) {
-        return Ok(list::respond_streaming(builder.stream_rows(queues.cloned().collect())));
+    if let Some(user) = cx.param("user") {
+        queues.retain(|queue| *queue.user_who_performed_action == *user);
     }
-    list::respond(queues.filter_map(|queue| builder.row(queue)), &cx.query)
+    // Statistics cost far more than names, so they are fetched only for the page if possible.
+    let page = if list::is_page_by_name(&cx.query) {
+        let named = queues.iter().map(|&queue| (&*queue.name, queue)).collect();
+        Some(list::select_by_name(named, &cx.query)?)
+    } else {
+        None
+    };
+    let only_queues = page.as_ref().map(|(page, _)| page.iter().map(|queue| queue.id.0).collect());
+    // Needed even without statistics: the metadata does not record which node leads a queue or
+    // which members are online.
+    let query = StatsQuery { only_queues, head_timestamps: with_stats, ..StatsQuery::QUEUES };
+    let builder = row_builder(&cx, query).await;
+    if with_stats && list::is_plain_query(&cx.query) && !history.is_requested() {
+        let queues = queues.into_iter().cloned().collect();
+        return Ok(list::respond_streaming(builder.stream_rows(queues)));
+    }
+    let row = |queue: &Queue| {
+        if with_stats {
+            return builder.row(queue).map(JsonText::new);
+        }
+        let placement = Arc::clone(&builder.cluster_stats.queues.get(&queue.id)?.placement);
+        Some(JsonText::new(DefinitionRow::new(&cx.state, queue, placement)))
+    };
+    let (queues, envelope) = match page {
+        Some(page) => page,
+        None => list::select(queues, &cx.query, |queue| {
+            row(queue).map_or(Value::Null, ListItem::into_value)
+        })?,
+    };
+    let rows = queues.into_iter().filter_map(|queue| Some((row(queue)?, queue.id)));
+    envelope.respond(rows.map(|(text, id)| history.serialize(text, Object::Queue(id))))
 }
 
 async fn row_builder<N: AdminApi>(cx: &RequestContext<N>, query: StatsQuery) -> RowBuilder {
@@ -70,7 +94,7 @@ async fn row_builder<N: AdminApi>(cx: &RequestContext<N>, query: StatsQuery) -> 
 }
 
 /// Returns a queue with its consumers.
-#[utoipa::path(get, path = "/queues/{vhost}/{name}")]
+#[utoipa::path(get, path = "/queues/{vhost}/{name}", params(RangeParams))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     let queue = find(&cx, vhost, name)?;
@@ -81,7 +105,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     item["consumer_details"] = consumer_details;
     item["incoming"] = json!([]);
     item["deliveries"] = json!([]);
-    Ok(list::respond_one(item, &cx.query))
+    HistoryWriter::new(&cx)?.respond_one(item, &[Object::Queue(queue.id)])
 }
 
 /// Declares a queue with `durable`, `auto_delete` and `arguments`.

@@ -2,7 +2,7 @@
 
 use admin_api::view::counters::{ExchangeCounters, MessageCounters};
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use crate::sampler::{QueueDepth, Rates, Sample, SamplePair, rate_details};
 
@@ -36,7 +36,7 @@ pub(super) const QUEUE_FIELD_GROUPS: [&[Field<MessageCounters>]; 3] = {
 };
 
 /// Exchange counters, named as in RabbitMQ.
-const EXCHANGE_FIELDS: [Field<ExchangeCounters>; 5] = [
+pub(super) const EXCHANGE_FIELDS: [Field<ExchangeCounters>; 5] = [
     ("publish_in", "publish_in_details", |counters| counters.publish_in),
     ("publish_out", "publish_out_details", |counters| counters.publish_out),
     ("confirm", "confirm_details", |counters| counters.confirm),
@@ -116,33 +116,4 @@ fn fields<T>(
         object.insert((*details_key).to_owned(), rate_details(rate));
     }
     Value::Object(object)
-}
-
-/// Adds the samples of the last `age_s` seconds to the overview's `message_stats`.
-pub(super) fn add_history(stats: &mut Value, rates: &Rates, age_s: u64) {
-    for (_, details_key, value) in MESSAGE_FIELDS {
-        let samples = rates.history(age_s, |counters, _| value(counters));
-        add_samples(&mut stats[details_key], &samples);
-    }
-}
-
-/// Adds `samples` (newest first), `avg` and `avg_rate` to a `*_details` object. The input is
-/// `(timestamp_ms, value)`, oldest first.
-#[expect(clippy::cast_precision_loss, reason = "rates are shown with a few digits")]
-pub(super) fn add_samples(details: &mut Value, samples: &[(u64, u64)]) {
-    let sum: u64 = samples.iter().map(|(_, value)| value).sum();
-    let average = if samples.is_empty() { 0.0 } else { sum as f64 / samples.len() as f64 };
-    let average_rate = match (samples.first(), samples.last()) {
-        (Some((from, before)), Some((to, after))) if to > from => {
-            (*after as f64 - *before as f64) * 1000.0 / (to - from) as f64
-        }
-        _ => 0.0,
-    };
-    details["samples"] = samples
-        .iter()
-        .rev()
-        .map(|(timestamp, sample)| json!({"sample": sample, "timestamp": timestamp}))
-        .collect();
-    details["avg"] = json!(average);
-    details["avg_rate"] = json!(average_rate);
 }

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use admin_api::AdminApi;
-use admin_api::admin_request::StatsQuery;
 use admin_api::cluster_stats::NodeInfo;
 use admin_api::view::counters::{ByteCounters, MessageCounters};
 use metadata::command::Command;
@@ -14,11 +13,14 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::history::HistoryWriter;
 use super::router::Route;
 use super::stats;
+use crate::history::readings::Object;
 use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
+use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::sampler::{QueueDepth, Sample, rate_details};
 
@@ -38,20 +40,25 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 }
 
 /// Lists the virtual hosts that the user may monitor.
-#[utoipa::path(get, path = "/vhosts", params(list::ListParams))]
+#[utoipa::path(get, path = "/vhosts", params(list::ListParams, RangeParams))]
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let totals = VhostTotals::by_vhost(&cx).await;
-    let items = cx.monitored_vhosts().into_iter().map(|vhost| to_json(&cx, vhost, &totals));
-    list::respond(items, &cx.query)
+    let nodes = cluster_state(&cx);
+    HistoryWriter::new(&cx)?.respond(
+        cx.monitored_vhosts(),
+        |vhost| to_json(&cx, vhost, &totals, &nodes),
+        |vhost| Object::Vhost(vhost.incarnation),
+    )
 }
 
 /// Returns a virtual host.
-#[utoipa::path(get, path = "/vhosts/{vhost}")]
+#[utoipa::path(get, path = "/vhosts/{vhost}", params(RangeParams))]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let vhost = find(&cx, name)?;
     let totals = VhostTotals::by_vhost(&cx).await;
-    Ok(list::respond_one(to_json(&cx, vhost, &totals), &cx.query))
+    let item = to_json(&cx, vhost, &totals, &cluster_state(&cx));
+    HistoryWriter::new(&cx)?.respond_one(item, &[Object::Vhost(vhost.incarnation)])
 }
 
 /// Creates or updates a virtual host with `description`, `tags` and `default_queue_type`.
@@ -193,12 +200,10 @@ pub(super) struct VhostTotals {
 impl VhostTotals {
     async fn by_vhost<N: AdminApi>(cx: &RequestContext<N>) -> BTreeMap<String, Self> {
         let mut totals: BTreeMap<String, Self> = BTreeMap::new();
-        let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
-        for (id, queue) in cluster_stats.queues {
-            let Some(entry) = cx.state.queue_by_id(id) else { continue };
-            let queue = queue.stats;
-            let total = totals.entry(entry.vhost.to_string()).or_default();
-            total.add_queue(&queue.counters, QueueDepth::from_stats(&queue));
+        let (cluster_stats, queue_sums) = cx.node.cluster_totals().await;
+        for sum in queue_sums {
+            let depth = QueueDepth::from_sum(&sum);
+            totals.entry(sum.vhost).or_default().add_queue(&sum.counters, depth);
         }
         for node in cluster_stats.nodes.into_values() {
             for (vhost, counters) in node.vhosts {
@@ -262,11 +267,12 @@ fn to_json<N: AdminApi>(
     cx: &RequestContext<N>,
     vhost: &Vhost,
     totals: &BTreeMap<String, VhostTotals>,
+    cluster_state: &Value,
 ) -> Value {
     let total = totals.get(&*vhost.name).copied().unwrap_or_default();
     let sums = cx.rates.map(|sample| VhostTotals::sampled_for_vhosts(cx, &[vhost], sample));
     let mut item = definition_to_json(vhost);
-    item["cluster_state"] = cluster_state(cx);
+    item["cluster_state"] = cluster_state.clone();
     item["recv_oct"] = json!(total.bytes.received);
     item["recv_oct_details"] = rate_details(sums.signed_rate(|sum| sum.bytes.received).max(0.0));
     item["send_oct"] = json!(total.bytes.sent);

@@ -11,7 +11,7 @@ use metadata::pattern::{Matcher, escape};
 use serde_json::{Map, Value};
 
 use super::error::{ApiError, ApiResult};
-use super::object::ListItem;
+use super::object::{JsonText, ListItem};
 use super::response::ApiResponse;
 use super::streaming::JsonArrayStream;
 use super::uri::Query;
@@ -40,78 +40,136 @@ const DEFAULT_PAGE_SIZE: usize = 100;
 const MAX_PAGE_SIZE: usize = 500;
 const MAX_FILTER_BYTES: usize = 1_000;
 
-/// A serialized item. A `Value` is about ten times larger than its text, so items are serialized
-/// one by one and only converted to a `Value` if the query inspects their fields.
-struct Row {
-    sort_key: Value,
-    text: Vec<u8>,
-}
-
 /// Builds a listing as specified by `query`. Without `sort`, the order of `items` is preserved.
 ///
 /// # Errors
 /// Returns 400 for an invalid page number, page size or name filter, or a page past the end.
 pub fn respond<T: ListItem>(items: impl IntoIterator<Item = T>, query: &Query) -> ApiResult {
+    let (items, envelope) = select(items.into_iter().map(JsonText::new), query, JsonText::parse)?;
+    envelope.respond(items.into_iter().map(Ok))
+}
+
+/// Filters, sorts and paginates `items`. Calls `to_value` only if `query` inspects their fields.
+///
+/// # Errors
+/// See [`respond`].
+pub fn select<T>(
+    items: impl IntoIterator<Item = T>,
+    query: &Query,
+    to_value: impl Fn(&T) -> Value,
+) -> ApiResult<(Vec<T>, Envelope<'_>)> {
     let page = Page::from_query(query)?;
     let pattern = if page.is_some() { name_filter(query)? } else { None };
-    let sort: Option<Vec<&str>> =
-        query.get("sort").filter(|path| !path.is_empty()).map(|path| path.split('.').collect());
-    let is_plain = pattern.is_none() && sort.is_none() && query.get("columns").is_none();
-    if is_plain && page.is_none() {
-        return Ok(ApiResponse::RawJson(serialize_all(items)));
-    }
+    let sort: Option<Vec<&str>> = sort_field(query).map(|path| path.split('.').collect());
     let mut total_count = 0;
     let mut rows = Vec::new();
     for item in items {
         total_count += 1;
-        if is_plain {
-            let mut text = Vec::new();
-            item.write_json(&mut text);
-            rows.push(Row { sort_key: Value::Null, text });
-            continue;
+        let value = if pattern.is_some() || sort.is_some() { to_value(&item) } else { Value::Null };
+        if pattern.as_ref().is_none_or(|pattern| name_matches(&value, pattern)) {
+            let key = sort.as_ref().map_or(Value::Null, |path| value_at(&value, path).clone());
+            rows.push((key, item));
         }
-        let item = item.into_value();
-        if !pattern.as_ref().is_none_or(|pattern| name_matches(&item, pattern)) {
-            continue;
-        }
-        let sort_key = sort.as_ref().map_or(Value::Null, |path| value_at(&item, path).clone());
-        rows.push(Row { sort_key, text: select_columns(item, query).to_string().into() });
     }
-    if sort.is_some() {
-        rows.sort_by(|a, b| compare_values(&a.sort_key, &b.sort_key));
-        if query.is_true("sort_reverse") {
+    rows.sort_by(|a, b| compare_values(&a.0, &b.0));
+    Envelope { query, page, total_count, filtered_count: rows.len() }.paginate(rows)
+}
+
+/// Like [`select`], for a query that satisfies [`is_page_by_name`]. It needs only the name of each
+/// item, so that the caller can fetch the other fields for the selected items alone.
+///
+/// # Errors
+/// See [`respond`].
+pub fn select_by_name<'q, T>(
+    mut rows: Vec<(&str, T)>,
+    query: &'q Query,
+) -> ApiResult<(Vec<T>, Envelope<'q>)> {
+    let page = Page::from_query(query)?;
+    let total_count = rows.len();
+    if let Some(pattern) = name_filter(query)? {
+        rows.retain(|(name, _)| pattern.matches(name));
+    }
+    if sort_field(query).is_some() {
+        rows.sort_by_key(|row| row.0);
+    }
+    Envelope { query, page, total_count, filtered_count: rows.len() }.paginate(rows)
+}
+
+/// The part of a listing that surrounds the selected items.
+#[derive(Debug)]
+pub struct Envelope<'q> {
+    query: &'q Query,
+    page: Option<Page>,
+    total_count: usize,
+    filtered_count: usize,
+}
+
+impl Envelope<'_> {
+    /// Returns the items on the requested page, given all items with their sort keys.
+    fn paginate<K, T>(self, mut rows: Vec<(K, T)>) -> ApiResult<(Vec<T>, Self)> {
+        if self.query.is_true("sort_reverse") {
             rows.reverse();
         }
+        let Page { number, size } = self.page.unwrap_or(Page { number: 1, size: usize::MAX });
+        if number > rows.len().div_ceil(size).max(1) {
+            let reason =
+                format!("Page out of range, page: {number} page size: {size}, len: {}", rows.len());
+            return Err(ApiError::new(StatusCode::BAD_REQUEST, "page_out_of_range", reason));
+        }
+        let on_page = rows.into_iter().skip((number - 1) * size).take(size);
+        Ok((on_page.map(|(_, item)| item).collect(), self))
     }
-    let Some(page) = page else { return Ok(ApiResponse::RawJson(join_rows(&rows))) };
-    let filtered_count = rows.len();
-    let page_count = filtered_count.div_ceil(page.size);
-    if page.number > page_count.max(1) {
-        let reason = format!(
-            "Page out of range, page: {} page size: {}, len: {filtered_count}",
-            page.number, page.size
-        );
-        return Err(ApiError::new(StatusCode::BAD_REQUEST, "page_out_of_range", reason));
+
+    /// Responds with `items`, reduced to the requested columns.
+    ///
+    /// # Errors
+    /// Returns the first error among `items`.
+    pub fn respond<T: ListItem>(self, items: impl IntoIterator<Item = ApiResult<T>>) -> ApiResult {
+        let Self { query, page, total_count, filtered_count } = self;
+        let mut text = Vec::from(if page.is_some() { "{\"items\":[" } else { "[" });
+        let mut item_count = 0_usize;
+        for item in items {
+            if item_count > 0 {
+                text.push(b',');
+            }
+            item_count += 1;
+            if query.get("columns").is_some() {
+                select_columns(item?.into_value(), query).write_json(&mut text);
+            } else {
+                item?.write_json(&mut text);
+            }
+        }
+        text.push(b']');
+        if let Some(Page { number, size }) = page {
+            let page_count = filtered_count.div_ceil(size);
+            let counts = format!(
+                ",\"filtered_count\":{filtered_count},\"item_count\":{item_count},\
+                 \"page\":{number},\"page_count\":{page_count},\"page_size\":{size},\
+                 \"total_count\":{total_count}}}"
+            );
+            text.extend_from_slice(counts.as_bytes());
+        }
+        Ok(ApiResponse::RawJson(text))
     }
-    let start = ((page.number - 1) * page.size).min(filtered_count);
-    let on_page = &rows[start..filtered_count.min(start + page.size)];
-    let mut text = format!(
-        "{{\"filtered_count\":{filtered_count},\"item_count\":{},\"items\":",
-        on_page.len()
-    )
-    .into_bytes();
-    text.extend(join_rows(on_page));
-    let rest = format!(
-        ",\"page\":{},\"page_count\":{page_count},\"page_size\":{},\"total_count\":{total_count}}}",
-        page.number, page.size
-    );
-    text.extend(rest.into_bytes());
-    Ok(ApiResponse::RawJson(text))
 }
 
 /// Whether the query has no pagination, sorting or column selection.
 pub fn is_plain_query(query: &Query) -> bool {
     ["page", "pagination", "sort", "columns"].iter().all(|key| query.get(key).is_none())
+        && !query.is_true("sort_reverse")
+}
+
+/// Whether the query asks for a page, in the default order or sorted by name.
+pub fn is_page_by_name(query: &Query) -> bool {
+    is_paginated(query) && sort_field(query).is_none_or(|field| field == "name")
+}
+
+fn is_paginated(query: &Query) -> bool {
+    query.get("page").is_some() || query.is_true("pagination")
+}
+
+fn sort_field(query: &Query) -> Option<&str> {
+    query.get("sort").filter(|path| !path.is_empty())
 }
 
 /// Streams the listing, unless it fits in one chunk.
@@ -121,38 +179,13 @@ pub fn respond_streaming(stream: JsonArrayStream) -> ApiResponse {
         .map_or_else(|stream| ApiResponse::Stream(stream.into_body()), ApiResponse::RawJson)
 }
 
-fn serialize_all<T: ListItem>(items: impl IntoIterator<Item = T>) -> Vec<u8> {
-    let mut text = vec![b'['];
-    for (index, item) in items.into_iter().enumerate() {
-        if index > 0 {
-            text.push(b',');
-        }
-        item.write_json(&mut text);
-    }
-    text.push(b']');
-    text
-}
-
-fn join_rows(rows: &[Row]) -> Vec<u8> {
-    let length: usize = rows.iter().map(|row| row.text.len() + 1).sum();
-    let mut text = Vec::with_capacity(length + 2);
-    text.push(b'[');
-    for (index, row) in rows.iter().enumerate() {
-        if index > 0 {
-            text.push(b',');
-        }
-        text.extend_from_slice(&row.text);
-    }
-    text.push(b']');
-    text
-}
-
 /// Responds with a single object, reduced to the requested columns.
 pub fn respond_one(item: Value, query: &Query) -> ApiResponse {
     ApiResponse::Json(select_columns(item, query))
 }
 
 /// Pagination parameters. Page numbers start at 1.
+#[derive(Debug, Clone, Copy)]
 struct Page {
     number: usize,
     size: usize,
@@ -160,7 +193,7 @@ struct Page {
 
 impl Page {
     fn from_query(query: &Query) -> ApiResult<Option<Self>> {
-        if query.get("page").is_none() && !query.is_true("pagination") {
+        if !is_paginated(query) {
             return Ok(None);
         }
         let parse_param = |key: &str| match query.get(key).filter(|text| !text.is_empty()) {

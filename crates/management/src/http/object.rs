@@ -16,9 +16,7 @@ pub trait ListItem: Sized {
 
     /// Converts the item for filtering, sorting or column selection.
     fn into_value(self) -> Value {
-        let mut text = Vec::new();
-        self.write_json(&mut text);
-        serde_json::from_slice(&text).expect("items are valid JSON")
+        JsonText::new(self).parse()
     }
 }
 
@@ -29,6 +27,29 @@ impl<T: Serialize> ListItem for T {
 
     fn into_value(self) -> Value {
         serde_json::to_value(self).expect(STRING_KEYS_INVARIANT)
+    }
+}
+
+/// A serialized item. A `Value` is about ten times larger than its text, so listings hold items in
+/// this form.
+#[derive(Debug)]
+pub struct JsonText(Vec<u8>);
+
+impl JsonText {
+    pub fn new(item: impl ListItem) -> Self {
+        let mut text = Vec::new();
+        item.write_json(&mut text);
+        Self(text)
+    }
+
+    pub fn parse(&self) -> Value {
+        serde_json::from_slice(&self.0).expect("items are valid JSON")
+    }
+}
+
+impl ListItem for JsonText {
+    fn write_json(self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.0);
     }
 }
 

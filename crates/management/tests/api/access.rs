@@ -160,7 +160,7 @@ async fn overview_counts_only_visible_objects() {
     api.node.add_connection(5000);
     let management = api.create_user("management", "management", true).await;
     let monitoring = api.create_user("monitoring", "monitoring", false).await;
-    let restricted = management.get("overview?lengths_age=60").await.json;
+    let restricted = management.get("overview").await.json;
     let all = monitoring.get("overview").await.json;
     assert_eq!(
         (&restricted["object_totals"]["queues"], &all["object_totals"]["queues"]),

@@ -44,6 +44,34 @@ async fn lists_support_column_selection_and_sorting() {
 }
 
 #[tokio::test]
+async fn page_by_name_fetches_the_statistics_of_its_queues_only() {
+    let api = test_api();
+    api.put("vhosts/other", json!({})).await;
+    for queue in ["%2F/d", "%2F/b1", "%2F/c", "other/b2", "other/a"] {
+        api.put(&format!("queues/{queue}"), json!({})).await;
+    }
+    for (path, expected, filtered_count) in [
+        ("queues?page=1", ["b1", "c"], 5),
+        ("queues?page=2", ["d", "a"], 5),
+        ("queues?page=1&sort_reverse=true", ["b2", "a"], 5),
+        ("queues?page=1&sort=name", ["a", "b1"], 5),
+        ("queues?page=1&sort=name&sort_reverse=true", ["d", "c"], 5),
+        ("queues?page=1&name=B&disable_stats=true", ["b1", "b2"], 2),
+        ("queues/other?page=1", ["a", "b2"], 2),
+    ] {
+        let page = api.get(&format!("{path}&page_size=2")).await.json;
+        let items = page["items"].as_array().unwrap();
+        let names: Vec<&str> = items.iter().map(|item| item["name"].as_str().unwrap()).collect();
+        assert_eq!(names, expected, "{path}");
+        assert_eq!(page["filtered_count"], filtered_count, "{path}");
+        let queries = api.node.take_stats_queries();
+        let counts: Vec<_> =
+            queries.iter().map(|query| Some(query.selected_queues()?.len())).collect();
+        assert_eq!(counts, [Some(2)], "{path}");
+    }
+}
+
+#[tokio::test]
 async fn disable_stats_keeps_definition_fields() {
     let api = test_api();
     api.put("queues/%2F/q", json!({"arguments": {"x-max-length": 5}})).await;

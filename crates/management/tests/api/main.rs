@@ -10,6 +10,7 @@ mod cluster;
 mod definitions;
 mod description;
 mod fake;
+mod history;
 mod input_limits;
 mod lists;
 mod messages;

@@ -158,12 +158,3 @@ async fn names_may_contain_slashes_or_resemble_fixed_segments() {
     assert_eq!(api.get("vhosts/a%2Bb").await.status, 404);
     assert_eq!(api.get("cluster%2Dname").await.status, 200);
 }
-
-#[tokio::test]
-async fn health_checks_do_not_keep_the_sampler_running() {
-    let api = test_api();
-    api.get("health/checks/alarms").await;
-    assert!(!api.rates.is_recently_used());
-    api.get("overview").await;
-    assert!(api.rates.is_recently_used());
-}

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::AdminApi as _;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Request};
@@ -102,7 +103,7 @@ impl TestApi {
     pub(crate) async fn sample_at(&self, at_ms: u64) {
         let mut sample = take_sample(self.node.as_ref()).await;
         sample.at_ms = at_ms;
-        self.rates.push(sample);
+        self.rates.push(sample, self.node.sample_history_bytes());
     }
 
     pub(crate) async fn get(&self, path: &str) -> TestResponse {
