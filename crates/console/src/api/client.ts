@@ -1,0 +1,69 @@
+import { parseExact } from "../lib/json";
+import { Store } from "../lib/store";
+import type { User } from "./types";
+
+/** The current user: `null` if logged out, `undefined` until that is known. */
+export const session = new Store<User | null | undefined>(undefined);
+
+export class ApiError extends Error {
+  /** `status` is 0 if there was no response. `code` is the `error` field of the response. */
+  constructor(
+    readonly status: number,
+    readonly code: string,
+    reason: string,
+  ) {
+    super(reason);
+  }
+
+  get isForbidden() {
+    return this.code === "not_authorised" || this.status === 403;
+  }
+}
+
+/** Sends a request to a path below `api/`. Throws an `ApiError` unless it succeeds. */
+export async function request(url: string, init: RequestInit = {}): Promise<Response> {
+  // The browser would resolve these segments and address a different object.
+  if (/^[^?]*\/\.\.?(\/|\?|$)/.test(url)) {
+    throw new ApiError(
+      400,
+      "unaddressable",
+      'Browsers cannot address objects named "." or "..". Use leveretctl or an AMQP client.',
+    );
+  }
+  const headers = { ...init.headers, "X-Requested-With": "leveret" };
+  const response = await fetch(`api/${url}`, { ...init, headers, cache: "no-store" }).catch(() => {
+    throw new ApiError(0, "unreachable", "The broker did not respond.");
+  });
+  if (response.ok) return response;
+  const { error = "", reason } = await response.json().catch(() => ({}));
+  if (response.status === 401 && error === "not_authorized") session.set(null);
+  throw new ApiError(
+    response.status,
+    error,
+    String(reason ?? `The request failed with status ${response.status}.`),
+  );
+}
+
+/** Sends a JSON body, given as a value or a file, and returns the JSON response, if any. */
+export async function send<T = void>(
+  method: "PUT" | "POST" | "DELETE",
+  url: string,
+  body?: object,
+): Promise<T> {
+  const response = await request(url, {
+    method,
+    headers: { "Content-Type": "application/json" },
+    body: body instanceof Blob ? body : JSON.stringify(body),
+  });
+  const text = await response.text();
+  return (text ? parseExact(text) : undefined) as T;
+}
+
+/** Saves a response as a file. A plain link would lack the `X-Requested-With` header. */
+export async function download(url: string, fileName: string) {
+  const link = document.createElement("a");
+  link.href = URL.createObjectURL(await (await request(url)).blob());
+  link.download = fileName;
+  link.click();
+  setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
+}

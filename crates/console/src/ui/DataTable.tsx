@@ -1,0 +1,71 @@
+import type { ComponentChildren } from "preact";
+import { Empty } from "./layout";
+
+export interface Column<T> {
+  title: string;
+  cell: (row: T) => ComponentChildren;
+  /** The field by which the broker sorts this column. */
+  sort?: string;
+  /** `actions` hides the title, and `prose` lets the text wrap. */
+  kind?: "number" | "actions" | "prose";
+}
+
+/** `false` omits a column. */
+export type Columns<T> = (Column<T> | false)[];
+
+export function numeric<T>(title: string, cell: Column<T>["cell"], sort?: string): Column<T> {
+  return { title, cell, sort, kind: "number" };
+}
+
+export function rowActions<T>(cell: Column<T>["cell"]): Column<T> {
+  return { title: "Actions", cell, kind: "actions" };
+}
+
+interface Props<T> {
+  /** What the rows are, in the plural and in lower case. */
+  label: string;
+  rows: T[];
+  columns: Columns<T>;
+  /** Explains an empty table. */
+  hint?: string;
+  order?: { field: string; reverse: boolean; change: (column: Column<T>) => void };
+}
+
+export function DataTable<T>({ label, rows, columns, hint, order }: Props<T>) {
+  if (rows.length === 0) return <Empty title={`No ${label}`}>{hint}</Empty>;
+  const shown = columns.filter((column): column is Column<T> => column !== false);
+  const heading = (column: Column<T>) => {
+    if (column.kind === "actions") return <span class="visually-hidden">{column.title}</span>;
+    if (!order || !column.sort) return column.title;
+    return <button onClick={() => order.change(column)}>{column.title}</button>;
+  };
+  const direction = order?.reverse ? "descending" : "ascending";
+  return (
+    <div class="card table" role="group" aria-label={label} tabIndex={0}>
+      <table>
+        <thead>
+          <tr>
+            {shown.map((column) => (
+              <th
+                scope="col"
+                class={column.kind}
+                aria-sort={order && order.field === column.sort ? direction : undefined}
+              >
+                {heading(column)}
+              </th>
+            ))}
+          </tr>
+        </thead>
+        <tbody>
+          {rows.map((row) => (
+            <tr>
+              {shown.map((column) => (
+                <td class={column.kind}>{column.cell(row)}</td>
+              ))}
+            </tr>
+          ))}
+        </tbody>
+      </table>
+    </div>
+  );
+}

@@ -1,0 +1,144 @@
+import { useEffect, useRef, useState } from "preact/hooks";
+import { useResource } from "../api/resource";
+import type { Paged } from "../api/types";
+import { count } from "../lib/format";
+import { setParams, useParam, withQuery } from "../lib/router";
+import { DataTable, type Column, type Columns } from "./DataTable";
+import { Options } from "./fields";
+import { Loaded } from "./Loaded";
+
+const PAGE_SIZES = ["25", "50", "100", "500"];
+const DEFAULT_PAGE_SIZE = "50";
+const TYPING_DELAY_MS = 200;
+
+interface Props<T> {
+  url: string;
+  label: string;
+  columns: Columns<T>;
+  hint?: string;
+  /** The fields to request; all by default. */
+  fields?: string[];
+  /** Whether the rows have a `name`, by which they are filtered and initially sorted. */
+  named?: boolean;
+}
+
+/** A table that the broker filters, sorts and pages. Its state is in the URL. */
+export function Listing<T>({ url, fields, named = true, hint, ...table }: Props<T>) {
+  const filter = useParam("q");
+  const regex = useParam("regex") !== "";
+  const field = useParam("sort") || (named ? "name" : "");
+  const reverse = useParam("reverse") !== "";
+  const size = useParam("size") || DEFAULT_PAGE_SIZE;
+  const page = useParam("page") || 1;
+  const listing = useResource<Paged<T>>(
+    withQuery(url, {
+      page,
+      page_size: size,
+      name: named && filter,
+      use_regex: regex,
+      sort: field,
+      sort_reverse: reverse,
+      columns: fields?.join(),
+    }),
+  );
+  useEffect(() => {
+    if (listing.error?.code === "page_out_of_range") setParams({ page: "" });
+  }, [listing.error]);
+
+  const change = ({ sort, kind }: Column<T>) =>
+    setParams({ sort, reverse: sort === field ? !reverse : kind === "number", page: "" });
+
+  return (
+    <div class="listing">
+      {named && (
+        <div class="toolbar">
+          <Filter label={`Filter ${table.label}`} />
+          <label class="check">
+            <input
+              type="checkbox"
+              checked={regex}
+              onChange={() => setParams({ regex: !regex, page: "" })}
+            />
+            Regular expression
+          </label>
+        </div>
+      )}
+      <Loaded from={listing}>
+        {(data) => (
+          <>
+            <DataTable
+              {...table}
+              rows={data.items}
+              order={{ field, reverse, change }}
+              hint={filter ? "No name matches the filter." : hint}
+            />
+            {data.filtered_count > 0 && <Pager {...data} size={size} />}
+          </>
+        )}
+      </Loaded>
+    </div>
+  );
+}
+
+/** Edits the `q` parameter. The `/` key focuses it. */
+export function Filter({ label }: { label: string }) {
+  const applied = useParam("q");
+  const [draft, setDraft] = useState<string>();
+  const timer = useRef<number>();
+  useEffect(() => () => clearTimeout(timer.current), []);
+  const edit = (q: string) => {
+    setDraft(q);
+    clearTimeout(timer.current);
+    timer.current = setTimeout(() => {
+      setParams({ q, page: "" });
+      setDraft(undefined);
+    }, TYPING_DELAY_MS);
+  };
+  return (
+    <div class="filter">
+      <input
+        type="search"
+        aria-label={label}
+        aria-keyshortcuts="/"
+        placeholder={label}
+        value={draft ?? applied}
+        onInput={(event) => edit(event.currentTarget.value)}
+      />
+      <kbd aria-hidden="true">/</kbd>
+    </div>
+  );
+}
+
+function Pager({
+  page,
+  page_count,
+  filtered_count,
+  items,
+  size,
+}: Paged<unknown> & { size: string }) {
+  const skipped = (page - 1) * Number(size);
+  return (
+    <div class="pager">
+      <span>
+        {count(skipped + 1)}–{count(skipped + items.length)} of {count(filtered_count)}
+      </span>
+      {(page_count > 1 || filtered_count > Number(PAGE_SIZES[0])) && (
+        <div class="actions">
+          <select
+            aria-label="Rows per page"
+            value={size}
+            onChange={(event) => setParams({ size: event.currentTarget.value, page: "" })}
+          >
+            <Options of={PAGE_SIZES.map((rows) => [rows, `${rows} rows`])} />
+          </select>
+          <button disabled={page <= 1} onClick={() => setParams({ page: page - 1 })}>
+            Previous
+          </button>
+          <button disabled={page >= page_count} onClick={() => setParams({ page: page + 1 })}>
+            Next
+          </button>
+        </div>
+      )}
+    </div>
+  );
+}
