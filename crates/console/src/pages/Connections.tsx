@@ -1,0 +1,154 @@
+import { request } from "../api/client";
+import type { Channel, Connection } from "../api/types";
+import { age, byteRate, bytes, count, dateTime } from "../lib/format";
+import { navigate, path } from "../lib/router";
+import { Activity, TrafficChart, useHistory } from "../parts/charts";
+import { NodeLink, State, UserLink, useScope, VhostLink } from "../parts/links";
+import { numeric } from "../ui/DataTable";
+import { Confirm } from "../ui/dialog";
+import { Input } from "../ui/fields";
+import type { Values } from "../ui/Form";
+import { Facts, Page, Section } from "../ui/layout";
+import { Listing } from "../ui/Listing";
+import { Loaded } from "../ui/Loaded";
+import { Name, Pairs } from "../ui/text";
+import { CHANNEL_COLUMNS } from "./Channels";
+
+export function Connections() {
+  const { url, vhostColumn } = useScope("connections");
+  return (
+    <Page title="Connections">
+      <Listing<Connection>
+        url={url}
+        label="connections"
+        hint="Clients appear here while they are connected."
+        columns={[
+          {
+            title: "Name",
+            sort: "name",
+            cell: (row) => (
+              <>
+                <Name of={row.name} to={path`connections/${row.name}`} />
+                {row.user_provided_name && (
+                  <small>
+                    <Name of={row.user_provided_name} />
+                  </small>
+                )}
+              </>
+            ),
+          },
+          vhostColumn,
+          { title: "User", sort: "user", cell: (row) => <UserLink name={row.user} /> },
+          { title: "State", sort: "state", cell: (row) => <State of={row.state} /> },
+          { title: "Node", sort: "node", cell: (row) => <NodeLink name={row.node} /> },
+          numeric("Channels", (row) => count(row.channels), "channels"),
+          numeric(
+            "From client",
+            (row) => byteRate(row.recv_oct_details?.rate),
+            "recv_oct_details.rate",
+          ),
+          numeric(
+            "To client",
+            (row) => byteRate(row.send_oct_details?.rate),
+            "send_oct_details.rate",
+          ),
+          numeric("Age", (row) => age(row.connected_at)),
+        ]}
+      />
+    </Page>
+  );
+}
+
+export function ConnectionPage({ name }: { name: string }) {
+  const url = path`connections/${name}`;
+  const resource = useHistory<Connection>(url, "data_rates");
+  const { data } = resource;
+  return (
+    <Page
+      title={data?.user_provided_name || name}
+      parent={["Connections", "connections"]}
+      subtitle={
+        data && (
+          <>
+            <State of={data.state} />
+            {data.user_provided_name && <Name of={name} />}
+          </>
+        )
+      }
+      actions={data && <Close name={name} />}
+    >
+      <Loaded from={resource}>
+        {(connection) => (
+          <>
+            <Activity>
+              <TrafficChart of={connection} />
+            </Activity>
+            <Section title="Channels">
+              <Listing<Channel>
+                url={`${url}/channels`}
+                label="channels"
+                named={false}
+                columns={CHANNEL_COLUMNS}
+              />
+            </Section>
+            <Section title="Details">
+              <Facts
+                of={{
+                  User: <UserLink name={connection.user} />,
+                  "Virtual host": <VhostLink name={connection.vhost} />,
+                  Node: <NodeLink name={connection.node} />,
+                  Connected: dateTime(connection.connected_at),
+                  Authentication: connection.auth_mechanism,
+                  TLS: connection.ssl ? (connection.ssl_protocol ?? "On") : "Off",
+                  "Client certificate": connection.ssl && (
+                    <Name of={connection.peer_cert_subject} />
+                  ),
+                  Heartbeat: connection.timeout ? `${connection.timeout} s` : "Off",
+                  "Frame limit": bytes(connection.frame_max),
+                  "Channel limit": count(connection.channel_max),
+                }}
+              />
+            </Section>
+            <Section title="Client properties">
+              <div class="card padded">
+                <Pairs of={connection.client_properties} />
+              </div>
+            </Section>
+          </>
+        )}
+      </Loaded>
+    </Page>
+  );
+}
+
+function Close({ name }: { name: string }) {
+  const close = async (values: Values) => {
+    await request(path`connections/${name}`, {
+      method: "DELETE",
+      headers: { "X-Reason": values.text("reason") },
+    });
+    navigate("connections");
+  };
+  return (
+    <Confirm
+      label="Close connection"
+      title="Close this connection?"
+      done="Connection closed"
+      onSubmit={close}
+    >
+      <p>
+        Its unacknowledged messages will be requeued. Its exclusive queues will be deleted with
+        their messages.
+      </p>
+      <Input
+        label="Reason"
+        name="reason"
+        hint="Sent to the client. ASCII only."
+        pattern="[ -~]*"
+        maxLength={200}
+        defaultValue="Closed from the console"
+        required
+      />
+    </Confirm>
+  );
+}

@@ -1,0 +1,59 @@
+import type { Consumer } from "../api/types";
+import { count } from "../lib/format";
+import { ChannelLink, QueueLink, useScope } from "../parts/links";
+import { DataTable, numeric, type Columns } from "../ui/DataTable";
+import { Page } from "../ui/layout";
+import { Listing } from "../ui/Listing";
+import { Badges, Name, Status } from "../ui/text";
+
+export const prefetch = (limit: number) => (limit === 0 ? "Unlimited" : count(limit));
+
+const COLUMNS: Columns<Consumer> = [
+  { title: "Queue", sort: "queue.name", cell: (row) => <QueueLink {...row.queue} /> },
+  { title: "Tag", sort: "consumer_tag", cell: (row) => <Name of={row.consumer_tag} /> },
+  {
+    title: "Channel",
+    sort: "channel_details.name",
+    cell: (row) => <ChannelLink name={row.channel_details.name} />,
+  },
+  {
+    title: "State",
+    sort: "active",
+    cell: (row) =>
+      row.active ? <Status tone="good">Active</Status> : <Status tone="idle">Waiting</Status>,
+  },
+  {
+    title: "Mode",
+    cell: (row) => (
+      <Badges
+        of={[
+          row.ack_required ? "manual ack" : "auto ack",
+          row.exclusive && "exclusive",
+          ...Object.entries(row.arguments).map(
+            ([key, value]) => `${key}: ${JSON.stringify(value)}`,
+          ),
+        ]}
+      />
+    ),
+  },
+  numeric("Prefetch", (row) => prefetch(row.prefetch_count), "prefetch_count"),
+];
+
+export function Consumers() {
+  const { url } = useScope("consumers");
+  return (
+    <Page title="Consumers">
+      <Listing
+        url={url}
+        label="consumers"
+        named={false}
+        hint="Clients appear here while they consume from a queue."
+        columns={COLUMNS}
+      />
+    </Page>
+  );
+}
+
+export function ConsumerTable({ consumers = [] }: { consumers?: Consumer[] }) {
+  return <DataTable label="consumers" rows={consumers} columns={COLUMNS} />;
+}

@@ -1,0 +1,252 @@
+import { send } from "../api/client";
+import { useResource } from "../api/resource";
+import type { Binding, Exchange, Overview, Paged, Scoped } from "../api/types";
+import { rate } from "../lib/format";
+import { navigate } from "../lib/router";
+import { BindingDiagram } from "../parts/BindingDiagram";
+import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";
+import { Activity, counter, History, useHistory } from "../parts/charts";
+import { DEFAULT_EXCHANGE, ExchangeLink, exchangePath, useScope, VhostLink } from "../parts/links";
+import { Publish } from "../parts/Publish";
+import { VhostSelect } from "../parts/selects";
+import { EXCHANGE_ARGUMENTS } from "../parts/suggestions";
+import { numeric } from "../ui/DataTable";
+import { Action, Confirm, FormDialog } from "../ui/dialog";
+import { Check, Input, Row, Select } from "../ui/fields";
+import type { Values } from "../ui/Form";
+import { Facts, Notice, Page, Section, Tabs } from "../ui/layout";
+import { Listing } from "../ui/Listing";
+import { Loaded } from "../ui/Loaded";
+import { readTable, TableEditor } from "../ui/TableEditor";
+import { Badges, Name, Pairs } from "../ui/text";
+
+const DIAGRAM_BINDINGS = 20;
+
+const features = (exchange: Exchange) => [
+  exchange.type,
+  !exchange.durable && "transient",
+  exchange.auto_delete && "auto-delete",
+  exchange.internal && "internal",
+];
+
+export function Exchanges() {
+  const { url, vhostColumn } = useScope("exchanges");
+  return (
+    <Page
+      title="Exchanges"
+      actions={<Action label="Declare exchange" kind="primary" dialog={<Declare />} />}
+    >
+      <Listing<Exchange>
+        url={url}
+        label="exchanges"
+        columns={[
+          { title: "Name", sort: "name", cell: (row) => <ExchangeLink {...row} /> },
+          vhostColumn,
+          { title: "Type", sort: "type", cell: (row) => <Badges of={features(row)} /> },
+          { title: "Policy", sort: "policy", cell: (row) => <Name of={row.policy} /> },
+          numeric(
+            "In",
+            (row) => rate(row.message_stats?.publish_in_details?.rate),
+            "message_stats.publish_in_details.rate",
+          ),
+          numeric(
+            "Out",
+            (row) => rate(row.message_stats?.publish_out_details?.rate),
+            "message_stats.publish_out_details.rate",
+          ),
+        ]}
+      />
+    </Page>
+  );
+}
+
+export function ExchangePage({ vhost, name }: Scoped) {
+  const url = exchangePath({ vhost, name });
+  const resource = useHistory<Exchange>(url, "msg_rates");
+  const exchange = resource.data;
+  const isDefault = name === DEFAULT_EXCHANGE;
+  const bindings = (end: string) => (
+    <Listing<Binding>
+      url={`${url}/bindings/${end}`}
+      label="bindings"
+      named={false}
+      columns={BINDING_COLUMNS}
+    />
+  );
+  return (
+    <Page
+      title={isDefault ? "Default exchange" : name}
+      parent={["Exchanges", "exchanges"]}
+      subtitle={exchange && <Badges of={features(exchange)} />}
+      actions={
+        exchange && (
+          <>
+            {!name.startsWith("amq.") && <Delete exchange={exchange} />}
+            {!isDefault && <AddBinding vhost={vhost} source={name} />}
+            {!exchange.internal && <Publish exchange={exchange} />}
+          </>
+        )
+      }
+    >
+      <Loaded from={resource}>
+        {(exchange) => (
+          <Tabs
+            tabs={[
+              {
+                id: "overview",
+                label: "Overview",
+                content: (
+                  <>
+                    {isDefault ? (
+                      <Notice tone="idle">
+                        This exchange routes each message to the queue that its routing key names.
+                        It has no other bindings.
+                      </Notice>
+                    ) : (
+                      <Routing exchange={exchange} />
+                    )}
+                    <Summary exchange={exchange} />
+                  </>
+                ),
+              },
+              !isDefault && { id: "bindings", label: "Bindings", content: bindings("source") },
+              !isDefault && {
+                id: "sources",
+                label: "Source exchanges",
+                content: bindings("destination"),
+              },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Page>
+  );
+}
+
+function Routing({ exchange }: { exchange: Exchange }) {
+  const url = (end: string) =>
+    `${exchangePath(exchange)}/bindings/${end}?page=1&page_size=${DIAGRAM_BINDINGS}`;
+  const outgoing = useResource<Paged<Binding>>(url("source"));
+  const incoming = useResource<Paged<Binding>>(url("destination"));
+  return (
+    <Section title="Routing">
+      <Loaded from={outgoing}>
+        {(outgoing) => (
+          <Loaded from={incoming}>
+            {(incoming) => (
+              <>
+                {outgoing.items.length === 0 && (
+                  <Notice tone="idle">
+                    Nothing is bound to this exchange, so its messages are unroutable.
+                  </Notice>
+                )}
+                <BindingDiagram
+                  exchange={exchange}
+                  incoming={incoming.items}
+                  outgoing={outgoing.items}
+                />
+                {(outgoing.page_count > 1 || incoming.page_count > 1) && (
+                  <small>
+                    The diagram shows the first {DIAGRAM_BINDINGS} bindings on each side. The other
+                    tabs list all of them.
+                  </small>
+                )}
+              </>
+            )}
+          </Loaded>
+        )}
+      </Loaded>
+    </Section>
+  );
+}
+
+function Summary({ exchange }: { exchange: Exchange }) {
+  const stats = exchange.message_stats;
+  return (
+    <>
+      <Activity>
+        <History
+          title="Message rates"
+          unit="rate"
+          series={[
+            counter("In", stats?.publish_in_details),
+            counter("Out", stats?.publish_out_details),
+          ]}
+        />
+        <History
+          title="Unroutable messages"
+          unit="rate"
+          series={[
+            counter("Dropped", stats?.drop_unroutable_details),
+            counter("Returned", stats?.return_unroutable_details),
+          ]}
+        />
+      </Activity>
+      <Section title="Details">
+        <Facts
+          of={{
+            "Virtual host": <VhostLink name={exchange.vhost} />,
+            Policy: <Name of={exchange.policy} to="policies" />,
+            Arguments: <Pairs of={exchange.arguments} />,
+          }}
+        />
+      </Section>
+    </>
+  );
+}
+
+function Declare() {
+  const { data } = useResource<Overview>("overview?columns=exchange_types", { poll: false });
+  const declare = (values: Values) =>
+    send("PUT", exchangePath({ vhost: values.text("vhost"), name: values.text("name") }), {
+      type: values.text("type"),
+      durable: values.has("durable"),
+      auto_delete: values.has("auto_delete"),
+      internal: values.has("internal"),
+      arguments: readTable(values, "arguments"),
+    });
+  return (
+    <FormDialog
+      title="Declare an exchange"
+      submit="Declare"
+      done="Exchange declared"
+      onSubmit={declare}
+    >
+      <Input label="Name" name="name" required />
+      <Row>
+        <VhostSelect />
+        <Select
+          label="Type"
+          name="type"
+          required
+          choices={data?.exchange_types.map((type) => type.name) ?? []}
+        />
+      </Row>
+      <Row>
+        <Check label="Durable" name="durable" initial />
+        <Check label="Auto-delete" name="auto_delete" />
+        <Check label="Internal" name="internal" />
+      </Row>
+      <TableEditor label="Arguments" name="arguments" suggestions={EXCHANGE_ARGUMENTS} />
+    </FormDialog>
+  );
+}
+
+function Delete({ exchange }: { exchange: Exchange }) {
+  return (
+    <Confirm
+      label="Delete"
+      title="Delete this exchange?"
+      done="Exchange deleted"
+      onSubmit={() => send("DELETE", exchangePath(exchange)).then(() => navigate("exchanges"))}
+    >
+      <p>
+        <strong>
+          <Name of={exchange.name} />
+        </strong>{" "}
+        and all its bindings will be deleted, and publishing to it will fail. Messages that are
+        already in queues remain.
+      </p>
+    </Confirm>
+  );
+}

@@ -1,0 +1,202 @@
+import { send } from "../api/client";
+import { useResource } from "../api/resource";
+import { can } from "../api/session";
+import { count, plural, visible, yesNo } from "../lib/format";
+import { path } from "../lib/router";
+import { NodeLink } from "../parts/links";
+import { NodeSelect, useNames } from "../parts/selects";
+import { DataTable, numeric } from "../ui/DataTable";
+import { Action, Confirm, FormDialog } from "../ui/dialog";
+import { Input, Row, Select } from "../ui/fields";
+import type { Values } from "../ui/Form";
+import { Empty, Notice, Page, Section } from "../ui/layout";
+import { Loaded } from "../ui/Loaded";
+import { Name, Status } from "../ui/text";
+
+interface Journal {
+  name: string;
+  nodes: string[];
+  backup: string | null;
+  queues: number;
+  coordinated_sequence: number | null;
+}
+
+interface Copy {
+  node: string;
+  running: boolean;
+  serves: boolean;
+  may_start: boolean;
+  local_sequence: number | null;
+  class: string | null;
+  state: string | null;
+  waits_for: string | null;
+}
+
+interface Activation {
+  journal: string;
+  summary: string;
+  claim_open: boolean;
+  lock: { node: string } | null;
+  copies: Copy[];
+}
+
+export function Journals() {
+  const journals = useResource<Journal[]>("journals");
+  // Unlike the list of journals, this needs a majority of the cluster.
+  const activations = useResource<Activation[]>("activation");
+  return (
+    <Page
+      title="Journals"
+      subtitle="A journal stores classic queues on one node, or as a pair on two. A copy may serve only if its activation sequence shows that it is current."
+      actions={
+        can("administrator") && <Action label="Create journal" kind="primary" dialog={<Create />} />
+      }
+    >
+      {activations.error && !journals.error && (
+        <Notice tone="warn">
+          The current state of the copies is unknown: {visible(activations.error.message)}
+        </Notice>
+      )}
+      <Loaded from={journals}>
+        {(journals) =>
+          journals.length === 0 ? (
+            <Empty title="No named journals">
+              Create one, then declare queues with its name as the argument x-journal.
+            </Empty>
+          ) : (
+            journals.map((journal) => (
+              <JournalView
+                key={journal.name}
+                journal={journal}
+                activation={activations.data?.find((item) => item.journal === journal.name)}
+              />
+            ))
+          )
+        }
+      </Loaded>
+    </Page>
+  );
+}
+
+function JournalView({ journal, activation }: { journal: Journal; activation?: Activation }) {
+  return (
+    <Section
+      title={visible(journal.name)}
+      actions={can("administrator") && <Actions journal={journal} />}
+    >
+      <div class="subtitle">
+        {activation && (
+          <Status tone={activation.copies.some((copy) => copy.serves) ? "good" : "bad"}>
+            {activation.summary}
+          </Status>
+        )}
+        <span>{plural(journal.queues, "queue")}</span>
+        {journal.coordinated_sequence !== null && (
+          <span>Coordinated sequence {journal.coordinated_sequence}</span>
+        )}
+        {activation?.claim_open && <span>Activation in progress</span>}
+        {activation?.lock && (
+          <span>
+            Lock held by <Name of={activation.lock.node} />
+          </span>
+        )}
+      </div>
+      {activation && (
+        <DataTable<Copy>
+          label="copies"
+          rows={activation.copies}
+          columns={[
+            { title: "Node", cell: (copy) => <NodeLink name={copy.node} /> },
+            { title: "Role", cell: (copy) => <Role copy={copy} /> },
+            { title: "State", cell: (copy) => <Name of={copy.state} /> },
+            numeric("Local sequence", (copy) => count(copy.local_sequence)),
+            { title: "Data", cell: (copy) => <Name of={copy.class} /> },
+            { title: "May serve", cell: (copy) => yesNo(copy.may_start) },
+            { title: "Why not", kind: "prose", cell: (copy) => !copy.may_start && copy.waits_for },
+          ]}
+        />
+      )}
+    </Section>
+  );
+}
+
+function Role({ copy }: { copy: Copy }) {
+  if (!copy.running) return <Status tone="bad">Unreachable</Status>;
+  if (copy.serves) return <Status tone="good">Active</Status>;
+  return copy.may_start ? (
+    <Status tone="idle">Standby</Status>
+  ) : (
+    <Status tone="warn">Not eligible</Status>
+  );
+}
+
+function Actions({ journal }: { journal: Journal }) {
+  const url = path`journals/${journal.name}`;
+  return (
+    <>
+      {journal.backup ? (
+        <Confirm
+          label="Remove backup"
+          title="Remove the backup?"
+          done="Backup removed"
+          onSubmit={() => send("DELETE", `${url}/backup`)}
+        >
+          <p>
+            <Name of={journal.backup} /> will stop replicating{" "}
+            <strong>
+              <Name of={journal.name} />
+            </strong>
+            . Its {plural(journal.queues, "queue")} will depend on a single node and disk.
+          </p>
+        </Confirm>
+      ) : (
+        <Action
+          label="Add backup"
+          dialog={
+            <FormDialog
+              title="Add a backup"
+              submit="Add backup"
+              done="Backup added"
+              onSubmit={(values) => send("PUT", `${url}/backup`, { node: values.text("node") })}
+            >
+              <NodeSelect except={journal.nodes} />
+            </FormDialog>
+          }
+        />
+      )}
+      {journal.queues === 0 && (
+        <Confirm
+          label="Delete"
+          title="Delete this journal?"
+          done="Journal deleted"
+          onSubmit={() => send("DELETE", url)}
+        >
+          <p>
+            <strong>
+              <Name of={journal.name} />
+            </strong>{" "}
+            has no queues. Declarations that name it will fail.
+          </p>
+        </Confirm>
+      )}
+    </>
+  );
+}
+
+function Create() {
+  const nodes = useNames("nodes");
+  const create = (values: Values) =>
+    send("PUT", path`journals/${values.text("name")}`, {
+      node: values.text("node"),
+      backup: values.text("backup"),
+    });
+  return (
+    <FormDialog title="Create a journal" submit="Create" done="Journal created" onSubmit={create}>
+      <Input label="Name" name="name" required />
+      <Row>
+        <Select label="Node" name="node" required choices={nodes} />
+        <Select label="Backup" name="backup" choices={[["", "None"], ...nodes]} />
+      </Row>
+    </FormDialog>
+  );
+}

@@ -1,0 +1,173 @@
+import { send } from "../api/client";
+import { can } from "../api/session";
+import type { Scoped, Table } from "../api/types";
+import { path, useParam } from "../lib/router";
+import { useScope } from "../parts/links";
+import { VhostSelect } from "../parts/selects";
+import { OPERATOR_POLICY_KEYS, POLICY_KEYS } from "../parts/suggestions";
+import { numeric, rowActions } from "../ui/DataTable";
+import { Action, Confirm, FormDialog } from "../ui/dialog";
+import { Input, Row, Select } from "../ui/fields";
+import type { Values } from "../ui/Form";
+import { Page, Tabs } from "../ui/layout";
+import { Listing } from "../ui/Listing";
+import { readTable, TableEditor } from "../ui/TableEditor";
+import { Badges, Name, Pairs } from "../ui/text";
+
+interface Policy extends Scoped {
+  pattern: string;
+  priority: number;
+  "apply-to": string;
+  definition: Table;
+}
+
+const QUEUE_TARGETS = ["queues", "classic_queues", "quorum_queues"];
+
+const KINDS = [
+  {
+    id: "policies",
+    label: "Policies",
+    noun: "policy",
+    tag: "policymaker",
+    keys: POLICY_KEYS,
+    targets: [...QUEUE_TARGETS, "exchanges", "all"],
+    hint: "A policy configures the queues and exchanges whose names match its pattern.",
+  },
+  {
+    id: "operator-policies",
+    label: "Operator policies",
+    noun: "operator policy",
+    tag: "administrator",
+    keys: OPERATOR_POLICY_KEYS,
+    targets: QUEUE_TARGETS,
+    hint: "An operator policy sets limits that arguments and policies cannot exceed.",
+  },
+] as const;
+
+type Kind = (typeof KINDS)[number];
+
+export function Policies() {
+  const tab = useParam("tab");
+  const kind = KINDS.find(({ id }) => id === tab) ?? KINDS[0];
+  return (
+    <Page
+      title="Policies"
+      actions={
+        can(kind.tag) && (
+          <Action label={`Add ${kind.noun}`} kind="primary" dialog={<Edit kind={kind} />} />
+        )
+      }
+    >
+      <Tabs tabs={KINDS.map((kind) => ({ ...kind, content: <PolicyTable kind={kind} /> }))} />
+    </Page>
+  );
+}
+
+function PolicyTable({ kind }: { kind: Kind }) {
+  const { url, vhostColumn } = useScope(kind.id);
+  return (
+    <Listing<Policy>
+      url={url}
+      label={kind.label.toLowerCase()}
+      hint={kind.hint}
+      columns={[
+        { title: "Name", sort: "name", cell: (row) => <Name of={row.name} /> },
+        vhostColumn,
+        {
+          title: "Pattern",
+          cell: (row) => (
+            <code>
+              <Name of={row.pattern} />
+            </code>
+          ),
+        },
+        { title: "Applies to", sort: "apply-to", cell: (row) => <Badges of={[row["apply-to"]]} /> },
+        { title: "Definition", cell: (row) => <Pairs of={row.definition} /> },
+        numeric("Priority", (row) => row.priority, "priority"),
+        can(kind.tag) &&
+          rowActions((row) => (
+            <>
+              <Action label="Edit" kind="quiet" dialog={<Edit kind={kind} policy={row} />} />
+              <Delete kind={kind} policy={row} />
+            </>
+          )),
+      ]}
+    />
+  );
+}
+
+function Edit({ kind, policy }: { kind: Kind; policy?: Policy }) {
+  const save = (values: Values) => {
+    const { vhost, name } = policy ?? { vhost: values.text("vhost"), name: values.text("name") };
+    return send("PUT", path`${kind.id}/${vhost}/${name}`, {
+      pattern: values.text("pattern"),
+      priority: Number(values.text("priority")),
+      "apply-to": values.text("target"),
+      definition: readTable(values, "definition"),
+    });
+  };
+  const targets = new Set([...kind.targets, policy?.["apply-to"] ?? "queues"]);
+  return (
+    <FormDialog
+      title={`${policy ? "Edit" : "Add"} ${kind.noun}`}
+      submit="Save"
+      done="Policy saved"
+      onSubmit={save}
+    >
+      {!policy && (
+        <Row>
+          <Input label="Name" name="name" required hint="Replaces a policy of the same name." />
+          <VhostSelect />
+        </Row>
+      )}
+      <Input
+        label="Pattern"
+        name="pattern"
+        defaultValue={policy?.pattern}
+        hint="A regular expression for names. Lower limits can drop messages from matching queues at once."
+      />
+      <Row>
+        <Select
+          label="Applies to"
+          name="target"
+          choices={[...targets]}
+          initial={policy?.["apply-to"]}
+        />
+        <Input
+          label="Priority"
+          name="priority"
+          type="number"
+          defaultValue={String(policy?.priority ?? 0)}
+          hint="The highest matching one applies."
+        />
+      </Row>
+      <TableEditor
+        label="Definition"
+        name="definition"
+        initial={policy?.definition}
+        suggestions={kind.keys}
+      />
+    </FormDialog>
+  );
+}
+
+function Delete({ kind, policy }: { kind: Kind; policy: Policy }) {
+  return (
+    <Confirm
+      inRow
+      label="Delete"
+      title={`Delete this ${kind.noun}?`}
+      done="Policy deleted"
+      onSubmit={() => send("DELETE", path`${kind.id}/${policy.vhost}/${policy.name}`)}
+    >
+      <p>
+        The objects that{" "}
+        <strong>
+          <Name of={policy.name} />
+        </strong>{" "}
+        applies to will lose these settings, and the next matching policy will apply:
+      </p>
+      <Pairs of={policy.definition} />
+    </Confirm>
+  );
+}

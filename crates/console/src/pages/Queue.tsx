@@ -1,0 +1,183 @@
+import { send } from "../api/client";
+import type { Binding, Queue, Scoped } from "../api/types";
+import { age, bytes, count, percent, plural } from "../lib/format";
+import { navigate, withQuery } from "../lib/router";
+import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";
+import { Activity, DepthChart, RateChart, useHistory } from "../parts/charts";
+import { GetMessages } from "../parts/GetMessages";
+import { NodeLink, queuePath, State, VhostLink } from "../parts/links";
+import { Members } from "../parts/Members";
+import { Publish } from "../parts/Publish";
+import { Confirm } from "../ui/dialog";
+import { Check } from "../ui/fields";
+import type { Values } from "../ui/Form";
+import { Facts, Page, Section, Stats, Tabs } from "../ui/layout";
+import { Listing } from "../ui/Listing";
+import { Loaded } from "../ui/Loaded";
+import { Name, Pairs } from "../ui/text";
+import { ConsumerTable } from "./Consumers";
+import { QueueBadges } from "./Queues";
+
+export function QueuePage({ vhost, name }: Scoped) {
+  const url = queuePath({ vhost, name });
+  const resource = useHistory<Queue>(url, "lengths", "msg_rates");
+  const queue = resource.data;
+  return (
+    <Page
+      title={name}
+      parent={["Queues", "queues"]}
+      subtitle={
+        queue && (
+          <>
+            <State of={queue.state} />
+            <QueueBadges queue={queue} />
+          </>
+        )
+      }
+      actions={
+        queue && (
+          <>
+            <Purge queue={queue} />
+            <Delete queue={queue} />
+            <Publish exchange={{ vhost, name: "" }} routingKey={name} />
+          </>
+        )
+      }
+    >
+      <Loaded from={resource}>
+        {(queue) => (
+          <Tabs
+            tabs={[
+              { id: "overview", label: "Overview", content: <Summary queue={queue} /> },
+              { id: "get", label: "Get messages", content: <GetMessages queue={queue} /> },
+              {
+                id: "consumers",
+                label: "Consumers",
+                content: <ConsumerTable consumers={queue.consumer_details} />,
+              },
+              {
+                id: "bindings",
+                label: "Bindings",
+                content: (
+                  <Section
+                    title="Bindings"
+                    actions={
+                      <AddBinding vhost={vhost} destination={name} destination_type="queue" />
+                    }
+                  >
+                    <Listing<Binding>
+                      url={`${url}/bindings`}
+                      label="bindings"
+                      named={false}
+                      columns={BINDING_COLUMNS}
+                    />
+                  </Section>
+                ),
+              },
+              queue.type === "quorum" && {
+                id: "members",
+                label: "Members",
+                content: <Members queue={queue} />,
+              },
+            ]}
+          />
+        )}
+      </Loaded>
+    </Page>
+  );
+}
+
+function Summary({ queue }: { queue: Queue }) {
+  const isQuorum = queue.type === "quorum";
+  return (
+    <>
+      <Stats
+        of={{
+          Ready: count(queue.messages_ready),
+          Unacknowledged: count(queue.messages_unacknowledged),
+          Consumers: count(queue.consumers),
+          "Oldest ready": age(queue.oldest_ready_at),
+          "Oldest unacked": age(queue.oldest_unacknowledged_at),
+          "Message bodies": bytes(queue.message_bytes),
+        }}
+      />
+      <Activity>
+        <DepthChart of={queue} />
+        <RateChart of={queue.message_stats} />
+      </Activity>
+      <Section title="Details">
+        <Facts
+          of={{
+            "Virtual host": <VhostLink name={queue.vhost} />,
+            [isQuorum ? "Leader" : "Node"]: <NodeLink name={queue.node} />,
+            "Members online":
+              isQuorum && `${count(queue.online?.length)} of ${count(queue.members?.length)}`,
+            "Consumer capacity": percent(queue.consumer_capacity),
+            Memory: bytes(queue.memory),
+            Policy: <Name of={queue.policy} to="policies" />,
+            "Operator policy": (
+              <Name of={queue.operator_policy} to="policies?tab=operator-policies" />
+            ),
+            "Effective policy": <Pairs of={queue.effective_policy_definition} />,
+            Arguments: <Pairs of={queue.arguments} />,
+          }}
+        />
+      </Section>
+    </>
+  );
+}
+
+/** A queue that is down reports no counts, but may hold messages. */
+const amount = (messages: number | undefined, noun: string) =>
+  messages === undefined ? `all ${noun}s` : plural(messages, noun);
+
+function Purge({ queue }: { queue: Queue }) {
+  return (
+    <Confirm
+      label="Purge"
+      title="Purge this queue?"
+      done="Queue purged"
+      onSubmit={() => send("DELETE", `${queuePath(queue)}/contents`)}
+    >
+      <p>
+        <strong>
+          <Name of={queue.name} />
+        </strong>{" "}
+        will permanently lose <strong>{amount(queue.messages_ready, "ready message")}</strong> and
+        any that arrive until you confirm. They are not dead-lettered. Unacknowledged messages
+        remain.
+      </p>
+    </Confirm>
+  );
+}
+
+function Delete({ queue }: { queue: Queue }) {
+  const remove = async (values: Values) => {
+    await send(
+      "DELETE",
+      withQuery(queuePath(queue), {
+        "if-empty": values.has("empty"),
+        "if-unused": values.has("unused"),
+      }),
+    );
+    navigate("queues");
+  };
+  return (
+    <Confirm label="Delete" title="Delete this queue?" done="Queue deleted" onSubmit={remove}>
+      <p>
+        <strong>
+          <Name of={queue.name} />
+        </strong>{" "}
+        will be permanently deleted with its bindings and{" "}
+        <strong>{amount(queue.messages, "message")}</strong>. This cancels{" "}
+        {amount(queue.consumers, "consumer")}.
+      </p>
+      {queue.type === "classic" && (
+        <div>
+          <Check label="Only if it is empty" name="empty" />
+          <Check label="Only if it has no consumers" name="unused" />
+        </div>
+      )}
+    </Confirm>
+  );
+}

@@ -1,0 +1,125 @@
+import { useState } from "preact/hooks";
+import { send } from "../api/client";
+import type { Queue } from "../api/types";
+import { count, rate } from "../lib/format";
+import { NodeLink, QueueLink, queuePath, State, useScope } from "../parts/links";
+import { VhostSelect } from "../parts/selects";
+import { CLASSIC_ARGUMENTS, QUORUM_ARGUMENTS } from "../parts/suggestions";
+import { numeric } from "../ui/DataTable";
+import { Action, FormDialog } from "../ui/dialog";
+import { Check, Input, Row, Select } from "../ui/fields";
+import type { Values } from "../ui/Form";
+import { Page } from "../ui/layout";
+import { Listing } from "../ui/Listing";
+import { readTable, TableEditor } from "../ui/TableEditor";
+import { Badges } from "../ui/text";
+
+const PUBLISH_RATE = "message_stats.publish_details.rate";
+const DELIVER_RATE = "message_stats.deliver_get_details.rate";
+const FIELDS = [
+  "name",
+  "vhost",
+  "type",
+  "state",
+  "node",
+  "durable",
+  "auto_delete",
+  "exclusive",
+  "arguments.x-journal",
+  "consumers",
+  "messages_ready",
+  "messages_unacknowledged",
+  PUBLISH_RATE,
+  DELIVER_RATE,
+];
+
+export function Queues() {
+  const { url, vhostColumn } = useScope("queues");
+  return (
+    <Page
+      title="Queues"
+      actions={<Action label="Declare queue" kind="primary" dialog={<Declare />} />}
+    >
+      <Listing<Queue>
+        url={url}
+        label="queues"
+        fields={FIELDS}
+        hint="Declare a queue here or from a client."
+        columns={[
+          { title: "Name", sort: "name", cell: (queue) => <QueueLink {...queue} /> },
+          vhostColumn,
+          { title: "Type", sort: "type", cell: (queue) => <QueueBadges queue={queue} /> },
+          { title: "State", sort: "state", cell: (queue) => <State of={queue.state} /> },
+          { title: "Node", sort: "node", cell: (queue) => <NodeLink name={queue.node} /> },
+          numeric("Ready", (queue) => count(queue.messages_ready), "messages_ready"),
+          numeric(
+            "Unacked",
+            (queue) => count(queue.messages_unacknowledged),
+            "messages_unacknowledged",
+          ),
+          numeric("Consumers", (queue) => count(queue.consumers), "consumers"),
+          numeric(
+            "Publish",
+            (queue) => rate(queue.message_stats?.publish_details?.rate),
+            PUBLISH_RATE,
+          ),
+          numeric(
+            "Deliver",
+            (queue) => rate(queue.message_stats?.deliver_get_details?.rate),
+            DELIVER_RATE,
+          ),
+        ]}
+      />
+    </Page>
+  );
+}
+
+export function QueueBadges({ queue }: { queue: Queue }) {
+  return (
+    <Badges
+      of={[
+        queue.type,
+        !!queue.arguments?.["x-journal"] && "journal",
+        !queue.durable && "transient",
+        queue.exclusive && "exclusive",
+        queue.auto_delete && "auto-delete",
+      ]}
+    />
+  );
+}
+
+function Declare() {
+  const [type, setType] = useState("");
+  const isQuorum = type === "quorum";
+  const declare = (values: Values) =>
+    send("PUT", queuePath({ vhost: values.text("vhost"), name: values.text("name") }), {
+      durable: isQuorum || values.has("durable"),
+      auto_delete: values.has("auto_delete"),
+      arguments: { ...(type && { "x-queue-type": type }), ...readTable(values, "arguments") },
+    });
+  return (
+    <FormDialog title="Declare a queue" submit="Declare" done="Queue declared" onSubmit={declare}>
+      <Input label="Name" name="name" required />
+      <Row>
+        <VhostSelect />
+        <Select
+          label="Type"
+          name="type"
+          choices={[["", "Virtual host default"], "classic", "quorum"]}
+          onChange={setType}
+        />
+      </Row>
+      {!isQuorum && (
+        <Row>
+          <Check label="Durable" name="durable" initial />
+          <Check label="Delete after the last consumer" name="auto_delete" />
+        </Row>
+      )}
+      <TableEditor
+        label="Arguments"
+        name="arguments"
+        suggestions={isQuorum ? QUORUM_ARGUMENTS : CLASSIC_ARGUMENTS}
+      />
+    </FormDialog>
+  );
+}

@@ -1,0 +1,92 @@
+import { send } from "../api/client";
+import { refreshAll, useResource } from "../api/resource";
+import { can } from "../api/session";
+import { count, duration, MISSING } from "../lib/format";
+import { NodeLink } from "../parts/links";
+import { DataTable, numeric } from "../ui/DataTable";
+import { Page, Section } from "../ui/layout";
+import { Loaded } from "../ui/Loaded";
+import { Pairs, Status } from "../ui/text";
+import { toast, toastError } from "../ui/toast";
+
+interface Report extends Record<"blocked" | "done" | "failed", Record<string, number>> {
+  node: string;
+  now: number;
+  enabled: boolean;
+  queues: number;
+  below_target: number;
+  running: number;
+  waiting: number;
+  last_pass: number | null;
+  next_pass: number | null;
+}
+
+async function reconcile() {
+  const results = await send<{ node: string; reason?: string }[]>("POST", "reconciliation/now");
+  const failed = results.find((result) => result.reason);
+  refreshAll();
+  if (failed) throw new Error(`${failed.node}: ${failed.reason}`);
+  toast("Reconciliation started");
+}
+
+export function Reconciliation() {
+  const reports = useResource<Report[]>("reconciliation?sort=node");
+  const node = { title: "Node", cell: (row: Report) => <NodeLink name={row.node} /> };
+  return (
+    <Page
+      title="Reconciliation"
+      subtitle="Each node restores the members of the quorum queues that it leads. The plan for a queue is on its Members tab."
+      actions={
+        can("administrator") && (
+          <button onClick={() => reconcile().catch(toastError)}>Reconcile now</button>
+        )
+      }
+    >
+      <Loaded from={reports}>
+        {(rows) => (
+          <>
+            <DataTable<Report>
+              label="reconcilers"
+              rows={rows}
+              hint="Reconciliation runs only in a cluster."
+              columns={[
+                node,
+                {
+                  title: "State",
+                  cell: (row) =>
+                    row.enabled ? (
+                      <Status tone="good">Enabled</Status>
+                    ) : (
+                      <Status tone="idle">Disabled</Status>
+                    ),
+                },
+                numeric("Queues led", (row) => count(row.queues)),
+                numeric("Below target", (row) => count(row.below_target)),
+                numeric("Steps running", (row) => count(row.running)),
+                numeric("To examine", (row) => count(row.waiting)),
+                numeric("Last pass", (row) =>
+                  row.last_pass ? `${duration(row.now - row.last_pass)} ago` : MISSING,
+                ),
+                numeric("Next pass", (row) =>
+                  row.next_pass ? `in ${duration(row.next_pass - row.now)}` : MISSING,
+                ),
+              ]}
+            />
+            <Section title="Progress">
+              <DataTable
+                label="steps"
+                rows={rows}
+                columns={[
+                  node,
+                  { title: "Blocked queues", cell: (row) => <Pairs of={row.blocked} /> },
+                  { title: "Steps done since start", cell: (row) => <Pairs of={row.done} /> },
+                  { title: "Steps failed since start", cell: (row) => <Pairs of={row.failed} /> },
+                ]}
+              />
+            </Section>
+          </>
+        )}
+      </Loaded>
+    </Page>
+  );
+}

@@ -1,0 +1,122 @@
+import { request, send, session } from "../api/client";
+import { useResource } from "../api/resource";
+import type { User } from "../api/types";
+import { yesNo } from "../lib/format";
+import { navigate, path } from "../lib/router";
+import { UserLink } from "../parts/links";
+import { Permissions } from "../parts/Permissions";
+import { Action, Confirm, FormDialog } from "../ui/dialog";
+import { Input } from "../ui/fields";
+import type { Values } from "../ui/Form";
+import { Page } from "../ui/layout";
+import { Listing } from "../ui/Listing";
+import { Loaded } from "../ui/Loaded";
+import { Badges, Name } from "../ui/text";
+
+interface Account extends User {
+  password_hash: string;
+  hashing_algorithm: string;
+}
+
+export function Users() {
+  return (
+    <Page title="Users" actions={<Action label="Add user" kind="primary" dialog={<Edit />} />}>
+      <Listing<Account>
+        url="users"
+        label="users"
+        columns={[
+          { title: "Name", sort: "name", cell: (user) => <UserLink name={user.name} /> },
+          { title: "Tags", cell: (user) => <Badges of={user.tags} /> },
+          { title: "Has a password", cell: (user) => yesNo(user.password_hash !== "") },
+        ]}
+      />
+    </Page>
+  );
+}
+
+export function UserPage({ name }: { name: string }) {
+  const resource = useResource<Account>(path`users/${name}`);
+  const user = resource.data;
+  return (
+    <Page
+      title={name}
+      parent={["Users", "users"]}
+      subtitle={user && <Badges of={user.tags} />}
+      actions={
+        user && (
+          <>
+            <Delete name={name} />
+            <Action label="Edit user" dialog={<Edit user={user} />} />
+          </>
+        )
+      }
+    >
+      <Loaded from={resource}>{() => <Permissions user={name} />}</Loaded>
+    </Page>
+  );
+}
+
+function Edit({ user }: { user?: Account }) {
+  const save = async (values: Values) => {
+    const url = path`users/${user?.name ?? values.text("name")}`;
+    // PUT would silently replace the password and tags of an existing user.
+    if (!user && (await request(url).catch(() => undefined)))
+      throw new Error("A user with this name already exists.");
+    const password = values.text("password");
+    if (password !== values.text("repeated")) throw new Error("The passwords differ.");
+    const credentials =
+      user && !password
+        ? { password_hash: user.password_hash, hashing_algorithm: user.hashing_algorithm }
+        : { password };
+    await send("PUT", url, { ...credentials, tags: values.list("tags") });
+  };
+  return (
+    <FormDialog
+      title={user ? "Edit user" : "Add a user"}
+      submit="Save"
+      done="User saved"
+      onSubmit={save}
+    >
+      {!user && <Input label="Name" name="name" required />}
+      <Input
+        label="Password"
+        name="password"
+        type="password"
+        autocomplete="new-password"
+        hint={
+          user
+            ? "Leave empty to keep the current password."
+            : "Leave empty to disable password login."
+        }
+      />
+      <Input label="Repeat password" name="repeated" type="password" autocomplete="new-password" />
+      <Input
+        label="Tags"
+        name="tags"
+        defaultValue={user?.tags.join(", ")}
+        hint="Comma-separated: management, policymaker, monitoring, administrator. The console needs one of them."
+      />
+    </FormDialog>
+  );
+}
+
+function Delete({ name }: { name: string }) {
+  return (
+    <Confirm
+      label="Delete"
+      title="Delete this user?"
+      done="User deleted"
+      onSubmit={() => send("DELETE", path`users/${name}`).then(() => navigate("users"))}
+    >
+      <p>
+        <strong>
+          <Name of={name} />
+        </strong>{" "}
+        will be deleted with all permissions and limits, and the user's connections will be closed.
+        {name === session.value?.name && (
+          <strong> This is your own account. You will be logged out.</strong>
+        )}
+      </p>
+    </Confirm>
+  );
+}

@@ -1,0 +1,75 @@
+import type { Suggestion } from "../ui/TableEditor";
+
+/** Policy keys that are also queue arguments, with the prefix `x-`. */
+const QUEUE_SETTINGS: Suggestion[] = [
+  ["message-ttl", "number", "Milliseconds until a message expires"],
+  ["expires", "number", "Milliseconds unused until deletion"],
+  ["max-length", "number", "Ready messages"],
+  ["max-length-bytes", "number", "Bytes of ready messages"],
+  [
+    "overflow",
+    "string",
+    "What a full queue does",
+    ["drop-head", "reject-publish", "reject-publish-dlx"],
+  ],
+  ["dead-letter-exchange", "string", "Exchange name"],
+  ["dead-letter-routing-key", "string", "Replaces the routing key"],
+  ["consumer-timeout", "number", "Milliseconds to acknowledge"],
+];
+const QUORUM_SETTINGS: Suggestion[] = [
+  ["delivery-limit", "number", "Redeliveries before dead-lettering"],
+  ["dead-letter-strategy", "string", "Delivery guarantee", ["at-most-once", "at-least-once"]],
+  ["queue-leader-locator", "string", "Leader placement", ["client-local", "balanced"]],
+];
+const JOURNAL: Suggestion = ["x-journal", "string", "Name of a journal or journal pair"];
+const ALTERNATE_EXCHANGE: Suggestion = [
+  "alternate-exchange",
+  "string",
+  "Receives unroutable messages",
+];
+
+const asArgument = ([key, ...rest]: Suggestion): Suggestion => [`x-${key}`, ...rest];
+
+const COMMON: Suggestion[] = [
+  ...QUEUE_SETTINGS.map(asArgument),
+  ["x-single-active-consumer", "boolean", "One consumer at a time"],
+];
+
+export const CLASSIC_ARGUMENTS: Suggestion[] = [
+  ...COMMON,
+  ["x-max-priority", "number", "Highest priority"],
+  JOURNAL,
+];
+export const QUORUM_ARGUMENTS: Suggestion[] = [
+  ...COMMON,
+  ...QUORUM_SETTINGS.map(asArgument),
+  ["x-quorum-initial-group-size", "number", "Members"],
+];
+export const EXCHANGE_ARGUMENTS = [ALTERNATE_EXCHANGE];
+export const BINDING_ARGUMENTS: Suggestion[] = [
+  ["x-match", "string", "For headers exchanges", ["all", "any", "all-with-x", "any-with-x"]],
+];
+
+const TARGET_SIZE: Suggestion = ["target-group-size", "number", "Members of a quorum queue"];
+
+export const POLICY_KEYS = [
+  ...QUEUE_SETTINGS,
+  ...QUORUM_SETTINGS,
+  TARGET_SIZE,
+  JOURNAL,
+  ALTERNATE_EXCHANGE,
+];
+export const OPERATOR_POLICY_KEYS = POLICY_KEYS.filter(
+  ([key, type]) => type === "number" && key !== "consumer-timeout",
+);
+
+export const MESSAGE_PROPERTIES: Suggestion[] = [
+  ["content_type", "string", "MIME type", ["application/json", "text/plain"]],
+  ["correlation_id", "string", "Identifies the request"],
+  ["message_id", "string", "Identifies the message"],
+  ["reply_to", "string", "Queue name"],
+  ["expiration", "string", "Milliseconds"],
+  ["priority", "number", "0 to 255"],
+  ["timestamp", "number", "Unix seconds"],
+  ["type", "string", "Message type"],
+];
