@@ -52,4 +52,5 @@ pub enum Holder {
     Consumer { connection: u64, channel: u16, tag: String, user: String },
     CancelledConsumer { connection: Option<u64> },
     Get { connection: Option<u64> },
+    Move,
 }

@@ -248,7 +248,7 @@ impl QueueType for ClassicQueues {
             (QueueOp::View { reply_tx }, _) => send_reply(reply_tx, self.view(cx, id)),
             (QueueOp::Browse(request), Some(queue)) => queue.browse(cx, *request),
             (QueueOp::Unacknowledged(request), Some(queue)) => {
-                queue.list_unacknowledged(cx, *request)
+                queue.list_unacknowledged(cx, *request);
             }
             (QueueOp::RemoteCommands { batch }, _) => self.on_remote_commands(cx, id, batch),
             (QueueOp::DeadLettered { result }, _) => {

@@ -211,7 +211,7 @@ impl Queue {
     pub fn message_meta(&self, seq: Seq) -> Option<MessageMeta> {
         let unsettled = || {
             let message = self.holders().find_map(|holder| holder.find(seq))?;
-            Some(Message { delivered: true, ..message })
+            Some(Message { delivered: message.delivered || !self.is_acquired(seq), ..message })
         };
         let assigned =
             || self.consumers.iter().find_map(|consumer| consumer.credit.waiting().find(seq));

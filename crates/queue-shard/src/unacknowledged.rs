@@ -39,7 +39,11 @@ impl UnacknowledgedRequest {
                 redelivered: meta.delivered,
                 delivery_count: meta.delivery_count,
                 delivered_at: queue.delivered_at(consumer, seq).map(|at| at.0),
-                holder: find_holder(consumer, seq),
+                holder: if queue.is_acquired(seq) {
+                    Holder::Move
+                } else {
+                    find_holder(consumer, seq)
+                },
             })
             .collect();
         let next = unsettled.next().map(|(seq, ..)| SeqRange { first: seq.0, last });

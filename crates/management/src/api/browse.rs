@@ -20,7 +20,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize, Serializer};
 use serde_json::Value;
 use tokio::time::Instant;
-use utoipa::{IntoParams, ToSchema};
+use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -58,7 +58,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 }
 
 /// The query of a message listing. A message must match all filters, which are case-sensitive.
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 struct BrowseParams {
     /// The `next` value of the previous page, or the ID of the first message to examine.
@@ -81,7 +81,7 @@ struct BrowseParams {
 }
 
 /// The query for a single message.
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 struct MessageParams {
     /// Maximum bytes of the payload: 1 MiB by default, at most 4 MiB.

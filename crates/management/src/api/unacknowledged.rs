@@ -8,7 +8,7 @@ use admin_api::unacknowledged::{Holder, UnacknowledgedQuery};
 use admin_api::view::connection::ConnectionInfo;
 use axum::extract::OriginalUri;
 use serde::{Deserialize, Serialize};
-use utoipa::{IntoParams, ToSchema};
+use utoipa::ToSchema;
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -28,7 +28,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 }
 
 /// The query of a listing of unacknowledged messages.
-#[derive(Debug, Deserialize, IntoParams)]
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 struct UnacknowledgedParams {
     /// The `next` value of the previous page, or the ID of the first message.
@@ -79,13 +79,14 @@ struct MessageHolder {
     node: Option<String>,
 }
 
-/// How the client received the message. `get` is `basic.get`.
+/// How the client received the message. `get` is `basic.get`; `move` is a move or replay.
 #[derive(Debug, Clone, Copy, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum MessageHolderKind {
     Consumer,
     CancelledConsumer,
     Get,
+    Move,
 }
 
 /// Lists the unacknowledged messages of a queue with their holders, without their content.
@@ -152,5 +153,6 @@ fn describe_holder<N: AdminApi>(
             describe(MessageHolderKind::CancelledConsumer, connection)
         }
         Holder::Get { connection } => describe(MessageHolderKind::Get, connection),
+        Holder::Move => describe(MessageHolderKind::Move, None),
     }
 }

@@ -13,7 +13,7 @@ use crate::meta::MessageMeta;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stage {
     Ready,
-    /// Delivered, or assigned to a consumer and waiting for credit.
+    /// Delivered, assigned to a consumer and waiting for credit, or acquired for a move.
     Unsettled,
     Delayed,
     DeadLetter,
@@ -21,6 +21,9 @@ pub enum Stage {
 
 /// Messages in ascending order, each with a label such as its stage.
 type Source<'a, T> = Box<dyn Iterator<Item = (Seq, MessageMeta, T)> + 'a>;
+
+/// The next message of a source, and the rest of the source.
+type Head<'a, T> = (MessageMeta, T, Source<'a, T>);
 
 impl Queue {
     /// The highest sequence number enqueued so far.
@@ -39,10 +42,17 @@ impl Queue {
         for run in self.ready.runs_from(first) {
             sources.push(to_source(run, Stage::Ready, false));
         }
-        for run in self.holders().flat_map(|holder| holder.runs_from(first)) {
+        for run in self.unsettled_gets.runs_from(first) {
             sources.push(to_source(run, Stage::Unsettled, true));
         }
+        // Acquiring a message does not deliver it.
+        for run in self.acquired.runs_from(first) {
+            sources.push(to_source(run, Stage::Unsettled, false));
+        }
         for consumer in self.consumers.iter() {
+            for run in consumer.unsettled.runs_from(first) {
+                sources.push(to_source(run, Stage::Unsettled, true));
+            }
             let assigned = consumer.credit.waiting().iter_from(first);
             sources.push(to_source(Box::new(assigned), Stage::Unsettled, false));
         }
@@ -50,13 +60,15 @@ impl Queue {
     }
 
     /// Like [`Queue::browse`], but visits only unsettled messages and yields their holders: `None`
-    /// for `basic.get`. [`MessageMeta::delivered`] does not count the current delivery.
+    /// for `basic.get` or a move. [`MessageMeta::delivered`] does not count the current delivery.
     pub fn browse_unsettled(
         &self,
         first: Seq,
     ) -> impl Iterator<Item = (Seq, MessageMeta, Option<ConsumerId>)> {
         let mut sources = Vec::new();
-        for run in self.unsettled_gets.runs_from(first) {
+        for run in
+            self.unsettled_gets.runs_from(first).into_iter().chain(self.acquired.runs_from(first))
+        {
             sources.push(to_source(run, None, false));
         }
         for consumer in self.consumers.iter() {
@@ -74,7 +86,9 @@ impl Queue {
     pub fn delivered_at(&self, holder: Option<ConsumerId>, seq: Seq) -> Option<Timestamp> {
         match holder {
             Some(id) => self.consumers.get(id)?.unsettled.delivered_at(seq),
-            None => self.unsettled_gets.delivered_at(seq),
+            None => {
+                self.unsettled_gets.delivered_at(seq).or_else(|| self.acquired.delivered_at(seq))
+            }
         }
     }
 }
@@ -95,7 +109,7 @@ fn to_source<T: Copy + 'static>(run: SortedRun<'_>, label: T, is_delivered: bool
     }))
 }
 
-fn take_head<T>(mut source: Source<'_, T>) -> Option<(Seq, (MessageMeta, T, Source<'_, T>))> {
+fn take_head<T>(mut source: Source<'_, T>) -> Option<(Seq, Head<'_, T>)> {
     let (seq, meta, label) = source.next()?;
     Some((seq, (meta, label, source)))
 }

@@ -3,6 +3,7 @@
 use model::id::Seq;
 use queue_core::command::{Command, Outcome, Reply};
 use queue_core::queue::Queue;
+use queue_core::queue::browse::Stage;
 use queue_core::settings::Settings;
 
 use crate::fixture::{Fixture, classic, deliver, detach, quorum, release, subscription};
@@ -27,6 +28,18 @@ fn acquired_message_is_withheld_from_consumers_and_other_moves() {
         assert_eq!(fixture.apply(Command::RemoveAcquired { seq: Seq(2) }), [release(2, 2)]);
         assert_eq!(fixture.counts(), (0, 2));
     }
+}
+
+#[test]
+fn acquired_message_is_listed_as_unsettled_but_not_as_delivered() {
+    let mut fixture = Fixture::new(classic());
+    fixture.publish_many(2);
+    assert!(acquire(&mut fixture, 2));
+    let queue = &fixture.queue;
+    let browsed = queue.browse(Seq(1)).map(|(_, meta, stage)| (meta.delivered, stage));
+    assert!(browsed.eq([(false, Stage::Ready), (false, Stage::Unsettled)]));
+    assert!(queue.browse_unsettled(Seq(1)).map(|(seq, ..)| seq).eq([Seq(2)]));
+    assert!(queue.delivered_at(None, Seq(2)).is_some());
 }
 
 #[test]

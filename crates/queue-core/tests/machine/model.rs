@@ -641,9 +641,7 @@ impl Model {
     fn detach(&mut self, detach: &Detach) -> Reply {
         for &seq in &detach.gets {
             if self.is_acquired(seq) {
-                let message = self.message(seq);
-                message.meta.delivered = message.delivery.1;
-                message.state = MessageState::Ready;
+                self.message(seq).state = MessageState::Ready;
                 self.mark_used();
             }
         }
@@ -747,10 +745,7 @@ impl Model {
         if !self.ready().any(|message| message.seq == seq && is_live(message)) {
             return Reply::Empty;
         }
-        let message = self.message(seq);
-        // Like every unsettled message, it is reported as delivered while it is held.
-        message.delivery.1 = std::mem::replace(&mut message.meta.delivered, true);
-        message.state = MessageState::Acquired;
+        self.message(seq).state = MessageState::Acquired;
         self.expire();
         Reply::Acquired
     }
