@@ -66,7 +66,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 ///
 /// Needs read permission on the source and write permission on `amq.default`.
 #[utoipa::path(post, path = "/moves/{vhost}", request_body = NewMove,
-    responses((status = 201, body = MoveStatus), (status = 503, body = ApiError)))]
+    responses((status = 201, body = MoveStatus)))]
 async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost] = cx.params();
     let NewMove { source, destination, replay, ids, limit } =
@@ -102,7 +102,7 @@ fn parse_ids(ids: &[String]) -> ApiResult<BTreeSet<u64>> {
 /// Returns the progress of a move. The status is 503 while its node is down, and 404 once that
 /// node has restarted.
 #[utoipa::path(get, path = "/moves/{vhost}/{id}",
-    responses((status = 200, body = MoveStatus), (status = 503, body = ApiError)))]
+    responses((status = 200, body = MoveStatus)))]
 async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let (_, found) = find(&cx).await?;
     Ok(ApiResponse::Json(json!(found)))
@@ -112,7 +112,7 @@ async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 ///
 /// Only administrators may cancel the moves of other users. A finished move is left unchanged.
 #[utoipa::path(delete, path = "/moves/{vhost}/{id}",
-    responses((status = 200, body = MoveStatus), (status = 503, body = ApiError)))]
+    responses((status = 200, body = MoveStatus)))]
 async fn cancel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let (id, found) = find(&cx).await?;
     if found.user != cx.username() {
