@@ -59,6 +59,7 @@ impl<N> Clone for Api<N> {
 #[derive(Debug)]
 pub struct RequestContext<N> {
     pub node: Arc<N>,
+    pub config: Arc<ManagementConfig>,
     /// Snapshot of the rates when the request arrived.
     pub rates: Arc<Rates>,
     /// Snapshot of the metadata, refreshed after the body has been read.
@@ -171,6 +172,7 @@ pub(super) async fn guard<N: AdminApi>(
     }
     let mut cx = RequestContext {
         node: api.node,
+        config: Arc::clone(&api.config),
         rates: api.rates.read(),
         params: resolve_params(
             &state,

@@ -25,7 +25,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
-use crate::sampler::{Rates, rate_details};
+use crate::sampler::rate_details;
 use crate::version;
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
@@ -47,7 +47,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let reachable = fetch_node_stats(&cx).await;
     let mut nodes: Vec<Value> =
-        reachable.values().map(|(stats, churn)| to_json(stats, churn, &cx.rates)).collect();
+        reachable.values().map(|(stats, churn)| to_json(&cx, stats, churn)).collect();
     let unreachable = cx.node.other_nodes();
     let unreachable = unreachable.iter().filter(|other| !reachable.contains_key(&other.name));
     nodes.extend(unreachable.map(unreachable_to_json));
@@ -61,7 +61,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let item = match find_node(&cx, name).await? {
-        NodeLookup::Reachable(stats, churn) => to_json(&stats, &churn, &cx.rates),
+        NodeLookup::Reachable(stats, churn) => to_json(&cx, &stats, &churn),
         NodeLookup::Unreachable(other) => unreachable_to_json(&other),
     };
     HistoryWriter::new(&cx)?.respond_one(item, &[Object::Node(name.into())])
@@ -238,17 +238,18 @@ fn all_listeners<'a>(
     nodes.iter().flat_map(|stats| stats.listeners.iter().map(|listener| (*stats, listener)))
 }
 
-/// The HTTP listeners, in the format of RabbitMQ's `contexts` field.
-pub(super) fn contexts_to_json(nodes: &[&NodeStats], with_node: bool) -> Value {
+/// The HTTP listeners, in the format of RabbitMQ's `contexts` field. Nodes do not report their
+/// path prefix, so `path_prefix` is assumed for all of them.
+pub(super) fn contexts_to_json(nodes: &[&NodeStats], path_prefix: &str, with_node: bool) -> Value {
     let to_json = |(stats, listener): (&NodeStats, &Listener)| {
-        let description = match listener.protocol.as_str() {
-            "http" => "RabbitMQ Management",
-            "http/prometheus" => "RabbitMQ Prometheus",
+        let (description, path) = match listener.protocol.as_str() {
+            "http" => ("RabbitMQ Management", path_prefix),
+            "http/prometheus" => ("RabbitMQ Prometheus", ""),
             _ => return None,
         };
         let mut context = json!({
             "description": description,
-            "path": "/",
+            "path": if path.is_empty() { "/" } else { path },
             "port": listener.port.to_string(),
             "ip": listener.address,
             "cowboy_opts": "[]",
@@ -295,7 +296,8 @@ fn unreachable_to_json(other: &RemoteNodeStatus) -> Value {
     item
 }
 
-fn to_json(stats: &NodeStats, churn: &ChurnCounters, rates: &Rates) -> Value {
+fn to_json<N>(cx: &RequestContext<N>, stats: &NodeStats, churn: &ChurnCounters) -> Value {
+    let rates = &cx.rates;
     let data_dir = stats.data_dir.to_string_lossy();
     let config_files: Vec<_> =
         stats.config_files.iter().map(|file| file.to_string_lossy()).collect();
@@ -335,7 +337,7 @@ fn to_json(stats: &NodeStats, churn: &ChurnCounters, rates: &Rates) -> Value {
         "applications": [{
             "name": "leveret", "description": version::PRODUCT_NAME, "version": version::PRODUCT_VERSION,
         }],
-        "contexts": contexts_to_json(&[stats], false),
+        "contexts": contexts_to_json(&[stats], &cx.config.path_prefix, false),
         "ra_open_file_metrics": {},
         "metrics_gc_queue_length": {},
     });

@@ -119,7 +119,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             cluster_stats.nodes.values().filter_map(|info| info.stats.as_ref()).collect();
         item["node"] = json!(node.name);
         item["listeners"] = nodes::listeners_to_json(&node_stats);
-        item["contexts"] = nodes::contexts_to_json(&node_stats, true);
+        item["contexts"] = nodes::contexts_to_json(&node_stats, &cx.config.path_prefix, true);
         item["object_totals"]["consumers"] = json!(consumers);
     }
     let objects: Vec<Object> = if is_monitor {

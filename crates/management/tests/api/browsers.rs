@@ -60,6 +60,8 @@ async fn everything_is_served_below_the_path_prefix() {
     assert_eq!(api.fetch("GET", "/tools/mq", &[]).await.headers["location"], "/tools/mq/");
     let exchange = api.fetch("GET", "/tools/mq/api/exchanges/%2F/amq.direct", &[]).await;
     assert_eq!(exchange.json["name"], "amq.direct");
+    let overview = api.fetch("GET", "/tools/mq/api/overview", &[]).await;
+    assert_eq!(overview.json["contexts"][0]["path"], "/tools/mq");
     let description = api.fetch("GET", "/tools/mq/api/openapi.json", &[]).await;
     assert_eq!(description.json["servers"][0]["url"], "/tools/mq/api");
     let form = Body::from("username=guest&password=guest");
