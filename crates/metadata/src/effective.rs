@@ -54,12 +54,12 @@ pub struct QueueSettings {
 }
 
 /// The policies that apply to a queue.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct QueuePolicies {
-    pub policy: Option<Name>,
-    pub operator_policy: Option<Name>,
+#[derive(Debug)]
+struct QueuePolicies {
+    policy: Option<Name>,
+    operator_policy: Option<Name>,
     /// The policy merged with the operator policy.
-    pub definition: Map<String, Value>,
+    definition: Map<String, Value>,
 }
 
 /// The target group size of a quorum queue according to each source; see [`State::target_size`].
@@ -81,11 +81,6 @@ impl State {
         let Some(vhost) = self.vhosts.get(&queue.vhost) else { return QueueSettings::default() };
         let policies = vhost.queue_policies(queue);
         resolve_settings(queue.kind, &queue.arguments, policies)
-    }
-
-    /// The policies that apply to a queue, for listings.
-    pub fn queue_policies(&self, queue: &Queue) -> QueuePolicies {
-        self.vhosts.get(&queue.vhost).map(|vhost| vhost.queue_policies(queue)).unwrap_or_default()
     }
 
     /// Returns the target group sizes currently configured for a quorum queue.
