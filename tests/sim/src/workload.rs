@@ -59,12 +59,10 @@ impl Flow {
             let hops = pick(&[0, 0, 0, 1, 2]);
             for hop in 0..hops {
                 let mut arguments = json!({"x-dead-letter-exchange": "", "x-dead-letter-routing-key": queue(hop + 1)});
-                if one_in(3) {
-                    relays.push(queue(hop));
-                } else if one_in(3) {
-                    moves.push(json!({"source": queue(hop), "destination": queue(hop + 1)}));
-                } else {
-                    arguments["x-message-ttl"] = pick(&[1, 300, 3000]).into();
+                match pick(&[0, 0, 0, 1, 1, 2, 2, 2, 2]) {
+                    0 => relays.push(queue(hop)),
+                    1 => moves.push(json!({"source": queue(hop), "destination": queue(hop + 1)})),
+                    _ => arguments["x-message-ttl"] = pick(&[1, 300, 3000]).into(),
                 }
                 if kind == QueueKind::Quorum && one_in(2) {
                     arguments["x-dead-letter-strategy"] = "at-least-once".into();
