@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use ureq::http::Method;
 
 use crate::cli::{Command, Formatter, MessageSearch, Paging};
-use crate::client::{Client, Response, elements, encode_segment, error_for_status};
+use crate::client::{Client, elements, encode_segment, error_for_status};
 use crate::exit::{CommandError, Exit, Result};
 use crate::list::select_columns;
 use crate::manage::parse_object;
@@ -107,10 +107,7 @@ fn list_pages(
 }
 
 fn fetch_page(client: &Client, path: &str) -> Result<Value> {
-    let (status, body) = client.send_bytes(Method::GET, path, &[], &[])?;
-    // `serde_json` reserves such keys, so one header could make the whole page unreadable.
-    let text = String::from_utf8_lossy(&body).replace(r#"{"$serde_json::"#, r#"{"\\$serde_json::"#);
-    let page = error_for_status(Response::parse(status, text.as_bytes()))?.body;
+    let page = error_for_status(client.get_response(path)?)?.body;
     if !page["items"].is_array() {
         let reason = "unexpected response from the node: expected a page of messages";
         return Err(CommandError::new(Exit::Software, reason));

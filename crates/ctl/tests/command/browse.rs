@@ -7,7 +7,7 @@ use crate::run_ctl;
 
 const HOSTILE_PAGE: &str = r#"{"next":null,"items":[{"id":"7","state":"ready","exchange":"",
     "routing_key":"\u001b[2J","payload":"a\nb\u009b","payload_bytes":5,"payload_encoding":"string",
-    "properties":{"headers":{"$serde_json::private::RawValue":"\u009b2J\u007f"}}}]}"#;
+    "properties":{"headers":{"h":"\u009b2J\u007f"}}}]}"#;
 
 #[test]
 fn browse_messages_follows_cursors() {

@@ -8,11 +8,23 @@ use super::error::{ApiError, ApiResult};
 /// Maximum nesting depth of a table from a client.
 const MAX_DEPTH: usize = 32;
 
+/// `serde_json` fails to parse an object whose first key is one of its own markers.
+pub const RESERVED_KEY_PREFIX: &str = "$serde_json::private::";
+
 /// Converts a table to JSON. Invalid UTF-8 is replaced.
 pub fn to_json(table: &FieldTable) -> Value {
     Value::Object(
-        table.into_iter().map(|(key, value)| (key.to_string(), value_to_json(value))).collect(),
+        table
+            .into_iter()
+            .map(|(key, value)| (escape_key(key.as_str()), value_to_json(value)))
+            .collect(),
     )
+}
+
+/// Prefixes a reserved key with a backslash. Listings and `leveretctl` parse this JSON, and one
+/// client must not be able to make them fail.
+pub fn escape_key(key: &str) -> String {
+    if key.starts_with(RESERVED_KEY_PREFIX) { format!("\\{key}") } else { key.to_owned() }
 }
 
 pub fn value_to_json(value: &AMQPValue) -> Value {
@@ -97,6 +109,14 @@ mod tests {
         });
         let table = from_json(json.as_object().unwrap()).unwrap();
         assert_eq!(to_json(&table), json);
+    }
+
+    #[test]
+    fn table_with_a_reserved_key_can_be_parsed_as_json() {
+        let hostile = json!({"$serde_json::private::RawValue": 1});
+        let table = from_json(hostile.as_object().unwrap()).unwrap();
+        let parsed: Value = serde_json::from_str(&to_json(&table).to_string()).unwrap();
+        assert_eq!(parsed, json!({"\\$serde_json::private::RawValue": 1}));
     }
 
     #[test]

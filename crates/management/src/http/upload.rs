@@ -171,7 +171,7 @@ impl<'de> Visitor<'de> for StructureSize {
         while let Some((key, Self(value))) = fields.next_entry::<String, Self>()? {
             // `serde_json` parses the string under such a key as JSON again, which would bypass
             // both this estimate and its recursion limit.
-            if key.starts_with("$serde_json::private::") {
+            if key.starts_with(super::table::RESERVED_KEY_PREFIX) {
                 return Err(A::Error::custom("reserved key"));
             }
             bytes += VALUE_BYTES / 2 + value;

@@ -302,7 +302,9 @@ struct Arguments<'a>(&'a FieldTable);
 impl Serialize for Arguments<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(
-            self.0.into_iter().map(|(key, value)| (key.as_str(), table::value_to_json(value))),
+            self.0
+                .into_iter()
+                .map(|(key, value)| (table::escape_key(key.as_str()), table::value_to_json(value))),
         )
     }
 }
