@@ -124,12 +124,16 @@ impl<'s> JournalInfo<'s> {
         }
     }
 
-    /// Whether `node` has a copy eligible for activation, and no other node has both such a copy
-    /// and a working disk.
+    /// Whether `node` has a copy eligible for activation, and no other node could take over.
     pub fn depends_on(&self, node: NodeId, health: &ClusterHealth) -> bool {
-        let eligible = || self.members.iter().filter(|member| self.can_activate(member));
-        eligible().any(|member| member.node == node)
-            && !eligible().any(|member| member.node != node && health.is_node_ready(member.node))
+        self.members.iter().any(|member| member.node == node && self.can_activate(member))
+            && !self.can_serve_without(node, health)
+    }
+
+    /// Whether a node other than `node` has a copy eligible for activation and a working disk.
+    pub fn can_serve_without(&self, node: NodeId, health: &ClusterHealth) -> bool {
+        let mut others = self.members.iter().filter(|member| member.node != node);
+        others.any(|member| self.can_activate(member) && health.is_node_ready(member.node))
     }
 
     /// Explains why `member` is not serving the journal. Returns `None` if it is.

@@ -48,7 +48,13 @@ pub(crate) fn evaluate(
         let Some(peer) = journal.peer_of(node).map(|peer| names.name_of(peer)) else { continue };
         let info = JournalInfo::new(state, names, copies, journal);
         let object = ProblemExample::named(&journal.name).with_detail(info.summary());
-        if info.depends_on(node, health) {
+        // The node may be serving even if its report is missing or disagrees with the local
+        // metadata, which can be out of date.
+        let may_serve = info.members.iter().any(|member| {
+            member.node == node
+                && (member.copy.is_none() || member.is_serving() || info.can_activate(member))
+        });
+        if may_serve && !info.can_serve_without(node, health) {
             let cause =
                 format!("{peer} is down, has no copy in sync, or cannot write to its disk.");
             findings.add(ProblemKind::StopInterruptsJournal, cause, object);

@@ -226,3 +226,15 @@ async fn stop_check_works_for_any_node() {
     assert_eq!(check["safe"], false);
     assert_eq!(kinds(&check["reasons"]), ["stop_not_assessed"]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn stop_is_unsafe_if_the_copies_of_a_journal_pair_are_unknown() {
+    let api = setup_cluster();
+    api.node.add_node("leveret@b", peer_report(B, &[]));
+    api.node.add_node("leveret@c", peer_report(C, &[]));
+    let pair = json!({"node": "leveret@b", "backup": "leveret@c"});
+    assert_eq!(api.put("journals/orders", pair).await.status, 201);
+    let check = api.get("nodes/leveret@b/stop-check").await.json;
+    assert_eq!(kinds(&check["reasons"]), ["stop_interrupts_journal"]);
+    assert_eq!(check["safe"], false);
+}
