@@ -132,6 +132,7 @@ struct Assessment {
     findings: Findings,
     replicas: ReplicaOverview,
     collected_at_ms: u64,
+    started_at: Instant,
     finished_at: Instant,
     reusable_for: Duration,
     /// The [`node_flags`] before the round.
@@ -156,7 +157,7 @@ impl AssessmentCache {
             return Ok(Arc::clone(previous));
         }
         // A task, so that a slow round continues after the response and serves the next request.
-        let refresh = tokio::spawn(self.clone().refresh(Arc::clone(node), Instant::now()));
+        let refresh = tokio::spawn(self.clone().refresh(Arc::clone(node), Instant::now(), fresh));
         let result = match previous {
             Some(previous) => timeout(REFRESH_TIMEOUT, refresh).await.unwrap_or(Ok(previous)),
             None => refresh.await,
@@ -168,17 +169,26 @@ impl AssessmentCache {
         self.latest.lock().clone()
     }
 
-    async fn refresh<N: AdminApi>(self, node: Arc<N>, requested_at: Instant) -> Arc<Assessment> {
+    async fn refresh<N: AdminApi>(
+        self,
+        node: Arc<N>,
+        requested_at: Instant,
+        fresh: bool,
+    ) -> Arc<Assessment> {
         let _refreshing = self.refreshing.lock().await;
-        if let Some(latest) = self.latest().filter(|latest| latest.finished_at > requested_at) {
+        // A round that was already running can miss a change that preceded the request.
+        if let Some(latest) = self.latest()
+            && requested_at < (if fresh { latest.started_at } else { latest.finished_at })
+        {
             return latest;
         }
-        let flags = node_flags(node.as_ref());
+        let (started_at, flags) = (Instant::now(), node_flags(node.as_ref()));
         let facts = collect_facts(node.as_ref()).await;
         let assessment = Arc::new(Assessment {
             findings: rules::evaluate(&facts),
             replicas: ReplicaOverview::new(&facts),
             collected_at_ms: facts.now_ms,
+            started_at,
             finished_at: Instant::now(),
             reusable_for: Duration::from_secs(
                 facts.queues.len() as u64 / QUEUES_PER_SECOND_OF_REUSE,

@@ -100,6 +100,18 @@ async fn dead_node_with_many_queues_gives_a_short_list_that_is_reused() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn fresh_request_does_not_share_a_round_that_started_earlier() {
+    let api = setup_cluster();
+    let later = async {
+        tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        declare(&api, "small", &[LOCAL_ID], RaftRole::Leader);
+        api.get("problems?fresh=true").await.json
+    };
+    let (_, fresh) = tokio::join!(problems(&api), later);
+    assert!(kinds(&fresh["problems"]).contains(&"queue_below_target"), "{fresh}");
+}
+
+#[tokio::test(start_paused = true)]
 async fn users_see_only_the_problems_that_their_access_allows() {
     let api = setup_cluster();
     declare(&api, "secret", &ALL, RaftRole::Follower);
