@@ -387,6 +387,7 @@ impl Backlog {
         let chunk = &mut self.chunks[index];
         let message = chunk.message(slot, priority);
         chunk.slots.remove(slot);
+        self.len -= 1;
         if !chunk.extras.is_empty() {
             chunk.extras.remove(slot);
         }
@@ -417,6 +418,7 @@ impl Backlog {
             slots.map(|slot| chunk.message(slot, message.priority)).collect();
         let position = messages.partition_point(|other| other.seq < message.seq);
         messages.insert(position, *message);
+        self.len += 1;
         let mut rebuilt = Self::default();
         for message in &messages {
             rebuilt.push(message);
@@ -660,6 +662,18 @@ mod tests {
         assert!(ready.level_lengths().eq([(1, 201), (0, 500)]));
         ready.clear(|_| ());
         assert_eq!(ready.level_lengths().count(), 0);
+    }
+
+    #[test]
+    fn level_lengths_follow_removal_from_and_return_to_the_middle() {
+        let mut ready = ReadyMessages::new(Semantics::Classic);
+        for seq in 0..3 {
+            ready.push(message(seq));
+        }
+        assert_eq!(ready.remove(Seq(1)), Some(message(1)));
+        assert!(ready.level_lengths().eq([(0, 2)]));
+        ready.requeue_in_place(message(1));
+        assert!(ready.level_lengths().eq([(0, 3)]));
     }
 
     #[test]
