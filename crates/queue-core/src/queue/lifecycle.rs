@@ -51,7 +51,8 @@ impl Queue {
         effects: &mut Vec<Effect>,
     ) -> Reply {
         let count = self.ready.len() + self.delayed.len();
-        if if_empty && count > 0 {
+        // No client has received an acquired message, and its move may still put it back.
+        if if_empty && (count > 0 || !self.acquired.is_empty()) {
             return Reply::NotEmpty;
         }
         if if_unused && self.consumers.live_count() > 0 {
@@ -118,17 +119,14 @@ impl Queue {
         }
     }
 
-    /// Whether the queue has no consumers, no pending dead letters and, for a quorum queue, no
-    /// unsettled messages.
+    /// Whether the queue has no consumers, no pending dead letters, no acquired messages and, for a
+    /// quorum queue, no unsettled messages.
     fn is_unused(&self) -> bool {
         self.dead_letters.is_empty()
+            && self.acquired.is_empty()
             && match self.settings.semantics {
                 Semantics::Classic => self.consumers.live_count() == 0,
-                Semantics::Quorum => {
-                    self.consumers.is_empty()
-                        && self.unsettled_gets.is_empty()
-                        && self.acquired.is_empty()
-                }
+                Semantics::Quorum => self.consumers.is_empty() && self.unsettled_gets.is_empty(),
             }
     }
 }

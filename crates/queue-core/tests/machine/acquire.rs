@@ -1,7 +1,9 @@
 //! Messages that are held by sequence number for a move.
 
 use model::id::Seq;
+use model::time::Millis;
 use queue_core::command::{Command, Outcome, Reply};
+use queue_core::effect::Effect;
 use queue_core::queue::Queue;
 use queue_core::queue::browse::Stage;
 use queue_core::settings::Settings;
@@ -64,4 +66,18 @@ fn expired_message_behind_the_head_is_not_acquired() {
     fixture.advance(5);
     assert!(!acquire(&mut fixture, 2));
     assert_eq!(fixture.apply(Command::Acquire { seq: Seq(1) }), [release(2, 2)]);
+}
+
+#[test]
+fn queue_with_an_acquired_message_is_neither_empty_nor_idle() {
+    for settings in [classic(), quorum()] {
+        let mut fixture = Fixture::new(Settings { expires: Some(Millis(100)), ..settings });
+        fixture.publish();
+        assert!(acquire(&mut fixture, 1));
+        fixture.apply(Command::Delete { if_unused: false, if_empty: true });
+        assert_eq!(fixture.reply, Reply::NotEmpty);
+        assert_eq!(fixture.advance(1_000), []);
+        fixture.apply(Command::RemoveAcquired { seq: Seq(1) });
+        assert_eq!(fixture.advance(100), [Effect::Expired]);
+    }
 }

@@ -115,6 +115,10 @@ impl Model {
         self.messages.iter().filter(move |message| is_held(message.state))
     }
 
+    fn has_acquired(&self) -> bool {
+        self.messages.iter().any(|message| message.state == MessageState::Acquired)
+    }
+
     fn is_acquired(&self, seq: Seq) -> bool {
         self.unsettled()
             .any(|message| message.seq == seq && message.state == MessageState::Acquired)
@@ -424,11 +428,12 @@ impl Model {
         }
     }
 
-    /// No consumers, no pending dead letters and, for a quorum queue, no unsettled messages.
+    /// No consumers, pending dead letters or acquired messages; in a quorum queue, none unsettled.
     fn is_unused(&self) -> bool {
         let quorum = self.settings.semantics == Semantics::Quorum;
         self.dead_letters.is_empty()
             && self.live_count() == 0
+            && !self.has_acquired()
             && !(quorum && self.unsettled().next().is_some())
     }
 
@@ -790,7 +795,7 @@ impl Model {
 
     fn delete(&mut self, if_unused: bool, if_empty: bool) -> Reply {
         let count = (self.ready().count() + self.delayed().count()) as u64;
-        if if_empty && count > 0 {
+        if if_empty && (count > 0 || self.has_acquired()) {
             return Reply::NotEmpty;
         }
         if if_unused && self.live_count() > 0 {
