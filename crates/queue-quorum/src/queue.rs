@@ -13,7 +13,7 @@ use queue_rpc::client::{Leader, Waiter};
 use queue_rpc::command::{AckMode, QueueCommand};
 use queue_rpc::proxy::QueueProxy;
 use queue_rpc::queues::RpcQueue;
-use queue_rpc::version::FormatError;
+use queue_rpc::version::{self, FormatError};
 use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, QueueOp, ShardEvent};
@@ -274,11 +274,9 @@ impl QuorumQueue {
             return;
         };
         let members = self.voters.iter().chain(&self.learners);
-        let versions: Option<Vec<u8>> =
-            members.map(|node| self.host.max_machine_version(*node)).collect();
-        if let Some(common_version) = versions.and_then(|versions| versions.into_iter().min()) {
-            replica.upgrade_machine_version(common_version);
-        }
+        // `None`, for a member that has not announced a version, is the minimum.
+        let lowest = members.map(|node| self.host.max_machine_version(*node)).min();
+        replica.upgrade_machine_version(lowest.flatten().unwrap_or(version::INITIAL));
     }
 
     /// Handles an event from the Raft host. If this node has just become leader, returns the leader

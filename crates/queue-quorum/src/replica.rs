@@ -316,14 +316,13 @@ impl Replica {
         }
     }
 
-    /// On the leader, schedules an upgrade to `common_version`, which all members support.
+    /// On the leader, schedules an upgrade to `common_version`, which all members support. Replaces
+    /// an upgrade that is not proposed yet, since a member may have been added or downgraded.
     pub(crate) fn upgrade_machine_version(&mut self, common_version: u8) {
         let next = common_version.min(self.machine.max_version());
         let Some(leader) = &mut self.leader else { return };
-        if next > self.machine.version() && leader.proposed_version < next {
-            leader.proposed_version = next;
-            leader.pending_version = Some(next);
-        }
+        let current = self.machine.version().max(leader.proposed_version);
+        leader.pending_version = (next > current).then_some(next);
     }
 
     /// When the state machine needs its next tick, by the local clock.
@@ -357,6 +356,7 @@ impl Replica {
         if leader.pending_batches.is_empty() && leader.internal_commands.is_empty() {
             return None;
         }
+        leader.proposed_version = leader.pending_version.unwrap_or(leader.proposed_version);
         let version = leader.pending_version.take().map(QueueCommand::Version);
         let deferred = leader.initial_configure.take().into_iter().chain(version);
         leader.internal_commands.splice(0..0, deferred);

@@ -224,7 +224,7 @@ fn leader_proposes_common_version_once() {
     replica.upgrade_machine_version(3);
     replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "a follower schedules no upgrade");
-    for common_version in [1, 2, 2, 1] {
+    for common_version in [1, 2, 2] {
         replica.upgrade_machine_version(common_version);
     }
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "the upgrade waits for the next command");
@@ -243,6 +243,22 @@ fn leader_proposes_common_version_once() {
     assert_eq!(entry[0], 2);
     replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
     assert_eq!(replica.machine.version(), 3);
+}
+
+#[test]
+fn scheduled_upgrade_is_withdrawn_when_a_member_lacks_the_version() {
+    let mut replica = Replica::new(StreamId(1), Arc::default());
+    replica.machine = QueueStateMachine::new(2);
+    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    for common_version in [1, 2] {
+        replica.upgrade_machine_version(2);
+        replica.upgrade_machine_version(common_version);
+        replica.submit_internal(QueueCommand::Touch);
+        let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
+        replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
+        assert_eq!(replica.machine.version(), common_version);
+        replica.leader.as_mut().expect("the replica is leader").in_flight.clear();
+    }
 }
 
 #[test]
