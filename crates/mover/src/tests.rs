@@ -34,6 +34,10 @@ struct Queues {
     /// Which of the next move steps are applied without a reply.
     lost_replies: VecDeque<bool>,
     is_outdated: bool,
+    /// The routing key of the messages in the source.
+    routing_key: &'static str,
+    /// Replaces the messages of the source, under the same numbers, just before the next move step.
+    next_routing_key: Option<&'static str>,
 }
 
 impl Queues {
@@ -42,6 +46,7 @@ impl Queues {
             panic!("no receipt")
         };
         assert!(enqueue.persistent);
+        assert_eq!(enqueue.content.message().routing_key(), self.routing_key);
         if self.lost_publishes.pop_front() != Some(true) {
             let fits = self.capacity.is_none_or(|capacity| self.target.len() < capacity);
             let seq = u64::from_le_bytes(enqueue.content.message().body().try_into().unwrap());
@@ -57,6 +62,7 @@ impl Queues {
         if self.is_outdated {
             return MoveResult::Unsupported;
         }
+        self.routing_key = self.next_routing_key.take().unwrap_or(self.routing_key);
         seqs.retain(|seq| match (step, self.source.get_mut(&seq.0)) {
             (MoveStep::Acquire, Some(holder)) => *holder.get_or_insert(connection) == connection,
             (MoveStep::Remove, Some(holder)) => *holder == Some(connection),
@@ -122,7 +128,7 @@ impl MoveHost for Mutex<Queues> {
             delivery_count: 0,
             ttl: None,
             body_bytes: 8,
-            message: Message::from_parts("", "source", &[0, 0], &seq.to_le_bytes()),
+            message: Message::from_parts("", queues.routing_key, &[0, 0], &seq.to_le_bytes()),
         };
         let messages: Vec<BrowsedMessage> = seqs.take(query.max_messages).map(to_message).collect();
         let newest = messages.last().filter(|_| messages.len() == query.max_messages);
@@ -204,6 +210,14 @@ impl Fixture {
         let queues = self.queues.lock();
         (queues.ready(), queues.target.clone())
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reused_sequence_numbers_are_read_again() {
+    let fixture = Fixture::new(3);
+    fixture.queues.lock().next_routing_key = Some("published after a restart");
+    assert_eq!(fixture.run(request()).await.moved, 3);
+    assert_eq!(fixture.contents(), (vec![], vec![1, 2, 3]));
 }
 
 #[tokio::test(start_paused = true)]

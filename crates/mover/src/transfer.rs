@@ -25,8 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::MoveHost;
 
-/// Maximum messages in a batch, and thus the most that one failure can duplicate. A batch also ends
-/// at [`Page::TARGET_BYTES`].
+/// Maximum messages in a batch. A batch also ends at [`Page::TARGET_BYTES`].
 pub(crate) const BATCH_MESSAGES: usize = 1024;
 /// How long the source may take to respond before a request is repeated.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -166,6 +165,13 @@ fn dead_letters_refusals(state: &State, queue: &Queue) -> bool {
         && settings.dead_letter_exchange.is_some()
 }
 
+/// The exchange, routing key, properties and body of a message in `page`.
+fn content(page: &Page, seq: Seq) -> Option<(&str, &str, &[u8], &[u8])> {
+    let index = page.messages.binary_search_by_key(&seq, |entry| entry.seq).ok()?;
+    let message = &page.messages[index].message;
+    Some((message.exchange(), message.routing_key(), message.properties(), message.body()))
+}
+
 /// A message of the source as its target will store it.
 #[derive(Debug)]
 struct MessageCopy {
@@ -294,7 +300,6 @@ impl<H: MoveHost> Transfer<H> {
             }
         };
         let mut batch = self.plan.select(&self.host.state(), range, &page, self.room());
-        drop(page);
         if batch.copies.is_empty() {
             return Ok(Ok(batch));
         }
@@ -313,7 +318,21 @@ impl<H: MoveHost> Transfer<H> {
         };
         batch.copies.retain(|copy| acquired.binary_search(&copy.seq).is_ok());
         batch.skipped.not_ready = (seqs.len() - batch.copies.len()) as u64;
+        if !self.unless_cancelled(self.is_unchanged(query, &page, &acquired)).await? {
+            self.put_back();
+            return Ok(Err(self.source_unavailable()));
+        }
         Ok(Ok(batch))
+    }
+
+    /// Whether the acquired messages are the ones in `page`. A classic queue that restarted after
+    /// the page was read may have given the numbers of unstored messages to new ones.
+    async fn is_unchanged(&self, query: BrowseQuery, page: &Page, acquired: &[Seq]) -> bool {
+        if self.plan.source.kind == QueueKind::Quorum {
+            return true;
+        }
+        let Ok(current) = Box::pin(self.host.browse(query)).await else { return false };
+        acquired.iter().all(|seq| content(page, *seq) == content(&current, *seq))
     }
 
     /// Enqueues acquired messages in their targets, and removes each from the source once its
