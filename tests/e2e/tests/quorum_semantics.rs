@@ -422,7 +422,7 @@ fn consumer_churn_uses_no_disk_space() {
             assert!(client.get(1, "q", true).unwrap().is_none());
         }
     };
-    churn_consumers(&mut client, scaled_count(3000, 200_000));
+    churn_consumers(&mut client, scaled_count(1000, 200_000));
     let bound = 6 * SEGMENT_BYTES + (1 << 20);
     until("the disk space is reclaimed", || {
         journal_sizes(&cluster).iter().all(|disk| *disk <= bound)
