@@ -38,6 +38,9 @@ pub struct MoveStatus {
     pub total: Option<u64>,
     /// Messages that a target has confirmed.
     pub moved: u64,
+    /// Copies whose confirm was lost, plus confirmed messages that may have stayed in the source.
+    /// Nonzero only after a failure or restart.
+    pub possible_duplicates: u64,
     /// Selected messages that were not moved; the sum of `skip_reasons`.
     pub skipped: u64,
     pub skip_reasons: SkipReasons,

@@ -103,8 +103,10 @@ fn print_result(cx: &mut CommandContext<'_>, status: &Value) -> Result<()> {
     }
     let totals = ["id", "state", "moved", "skipped"].map(|name| (name, status[name].clone()));
     let reasons = status["skip_reasons"].as_object().into_iter().flatten();
-    let reasons = reasons.filter(|(_, count)| count.as_u64() != Some(0));
-    let reasons = reasons.map(|(name, count)| (name.as_str(), count.clone()));
-    let pairs: Vec<(&str, Value)> = totals.into_iter().chain(reasons).collect();
+    let counts = reasons
+        .map(|(name, count)| (name.as_str(), count.clone()))
+        .chain([("possible_duplicates", status["possible_duplicates"].clone())])
+        .filter(|(_, count)| count.as_u64() > Some(0));
+    let pairs: Vec<(&str, Value)> = totals.into_iter().chain(counts).collect();
     cx.print_pairs(&pairs)
 }

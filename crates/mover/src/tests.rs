@@ -216,7 +216,8 @@ impl Fixture {
 async fn reused_sequence_numbers_are_read_again() {
     let fixture = Fixture::new(3);
     fixture.queues.lock().next_routing_key = Some("published after a restart");
-    assert_eq!(fixture.run(request()).await.moved, 3);
+    let status = fixture.run(request()).await;
+    assert_eq!((status.moved, status.possible_duplicates), (3, 0));
     assert_eq!(fixture.contents(), (vec![], vec![1, 2, 3]));
 }
 
@@ -266,6 +267,7 @@ async fn lost_replies_and_an_unavailable_target_are_retried() {
     fixture.queues.lock().lost_publishes = [false, true, true, true, true].into();
     let status = fixture.run(request()).await;
     assert_eq!((status.state, status.moved, status.skipped), (MoveState::Completed, 4, 0));
+    assert_eq!(status.possible_duplicates, 5, "four lost confirms and one lost removal reply");
     assert_eq!(fixture.contents(), (vec![], vec![1, 2, 3, 4]));
     assert!(fixture.queues.lock().source.is_empty());
 }

@@ -355,7 +355,10 @@ impl<H: MoveHost> Transfer<H> {
                     Ok(false) if !(is_taken_over(&state) && is_taken_over(&self.host.state())) => {
                         ("is full", FULL_TIMEOUT)
                     }
-                    Err(_) => ("is unavailable", UNAVAILABLE_TIMEOUT),
+                    Err(_) => {
+                        self.count_possible_duplicates(1);
+                        ("is unavailable", UNAVAILABLE_TIMEOUT)
+                    }
                     Ok(_) => {
                         confirmed.push(copy.seq);
                         continue;
@@ -370,7 +373,9 @@ impl<H: MoveHost> Transfer<H> {
             if !confirmed.is_empty() || queue_deleted > 0 {
                 let skipped = SkipReasons { queue_deleted, ..SkipReasons::default() };
                 self.on_progress(confirmed.len() as u64, skipped);
-                self.remove(&confirmed).await?;
+                let removed = self.remove(&confirmed).await;
+                self.count_possible_duplicates(confirmed.len() - removed.as_ref().unwrap_or(&0));
+                removed?;
                 backoff = Backoff::new();
             }
             // A failing target is probed with as many messages as it has just accepted.
@@ -411,26 +416,26 @@ impl<H: MoveHost> Transfer<H> {
         receivers
     }
 
-    /// Removes confirmed messages from the source. Those that the source has put back after a
-    /// failure stay there as duplicates.
-    async fn remove(&mut self, seqs: &[Seq]) -> Result<(), Stop> {
+    /// Removes confirmed messages from the source, and returns how many are known to be removed.
+    /// Those that the source has put back after a failure stay there as duplicates.
+    async fn remove(&mut self, seqs: &[Seq]) -> Result<usize, Stop> {
         let mut backoff = Backoff::new();
-        loop {
+        let removed = loop {
             // A journal pair forgets the holders even in a planned handover. It never reuses a
             // sequence number, so the same messages can be acquired again.
             if self.plan.source.journal.is_some() {
                 drop(self.post_step(MoveStep::Acquire, seqs));
             }
-            if let MoveResult::Applied(_) = self.request(MoveStep::Remove, seqs).await {
-                break;
+            if let MoveResult::Applied(removed) = self.request(MoveStep::Remove, seqs).await {
+                break removed.len();
             }
             check_exists(&self.host.state(), &self.plan.source, "source")?;
             self.pause(&mut backoff, self.source_unavailable()).await?;
-        }
+        };
         for seq in seqs {
             self.held.remove(seq);
         }
-        Ok(())
+        Ok(removed)
     }
 
     /// Makes the messages that are still acquired ready again. Returns whether there may be any.
@@ -473,6 +478,10 @@ impl<H: MoveHost> Transfer<H> {
     fn source_unavailable(&self) -> Stall {
         let reason = format!("source queue '{}' is unavailable", self.plan.source.name);
         Stall { reason, timeout: UNAVAILABLE_TIMEOUT }
+    }
+
+    fn count_possible_duplicates(&self, count: usize) {
+        self.status.send_modify(|status| status.possible_duplicates += count as u64);
     }
 
     fn on_progress(&self, moved: u64, skipped: SkipReasons) {
