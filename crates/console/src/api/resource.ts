@@ -1,4 +1,5 @@
 import { useEffect, useState } from "preact/hooks";
+import { parseExact } from "../lib/json";
 import { paused, refreshSeconds } from "../lib/preferences";
 import { Store } from "../lib/store";
 import { ApiError, request } from "./client";
@@ -10,6 +11,16 @@ export interface Resource<T> {
   data?: T;
   error?: ApiError;
   loadedAt?: number;
+  /** Whether the result still belongs to the previous query string. */
+  pending?: boolean;
+}
+
+interface Options {
+  poll?: boolean;
+  /** Overrides the user's refresh interval. */
+  seconds?: number;
+  /** Keeps large integers exact, as message headers require. */
+  exact?: boolean;
 }
 
 const revision = new Store(0);
@@ -22,9 +33,12 @@ export const refreshAll = () => revision.set(revision.value + 1);
  * when a response arrives, so requests never overlap. The previous data stays on screen while only
  * the query string changes.
  */
-export function useResource<T>(url: string | undefined, { poll = true } = {}): Resource<T> {
+export function useResource<T>(
+  url: string | undefined,
+  { poll = true, seconds, exact }: Options = {},
+): Resource<T> {
   const object = url?.split("?")[0];
-  const [state, setState] = useState<Resource<T> & { object?: string }>({});
+  const [state, setState] = useState<Resource<T> & { object?: string; url?: string }>({});
 
   useEffect(() => {
     if (url === undefined) return;
@@ -41,13 +55,18 @@ export function useResource<T>(url: string | undefined, { poll = true } = {}): R
       cancel();
       const controller = (inFlight = new AbortController());
       const deadline = setTimeout(() => controller.abort(), TIMEOUT_MS);
-      const result = await read<T>(url, controller.signal);
+      const result = await read<T>(url, controller.signal, exact);
       clearTimeout(deadline);
       if (inFlight !== controller) return;
       inFlight = undefined;
       const isOutage = result.error && (result.error.status === 0 || result.error.status >= 500);
-      setState((old) => ({ ...(isOutage && old.object === object && old), ...result, object }));
-      timer = setTimeout(resume, Number(refreshSeconds.value) * 1000);
+      setState((old) => ({
+        ...(isOutage && old.object === object && old),
+        ...result,
+        object,
+        url,
+      }));
+      timer = setTimeout(resume, (seconds ?? Number(refreshSeconds.value)) * 1000);
     };
     const resume = () => {
       if (isPolling() && !inFlight) void load();
@@ -67,12 +86,13 @@ export function useResource<T>(url: string | undefined, { poll = true } = {}): R
     };
   }, [url, poll]);
 
-  return state.object === object ? state : {};
+  return state.object === object ? { ...state, pending: state.url !== url } : {};
 }
 
-async function read<T>(url: string, signal: AbortSignal): Promise<Resource<T>> {
+async function read<T>(url: string, signal: AbortSignal, exact = false): Promise<Resource<T>> {
   try {
-    return { data: await (await request(url, { signal })).json(), loadedAt: Date.now() };
+    const text = await (await request(url, { signal })).text();
+    return { data: (exact ? parseExact : JSON.parse)(text), loadedAt: Date.now() };
   } catch (error) {
     if (error instanceof ApiError) return { error };
     return { error: new ApiError(0, "invalid", "The response was incomplete or invalid.") };

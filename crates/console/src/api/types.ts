@@ -69,6 +69,12 @@ export interface ClusterNode extends Measured<
   os_pid?: string;
   db_dir?: string;
   config_files?: string[];
+  cluster_links?: {
+    name: string;
+    peer_addr: string | null;
+    peer_port: number | null;
+    stats: Measured<"recv_bytes" | "send_bytes">;
+  }[];
 }
 
 export interface Queue extends Scoped, Depths {
@@ -87,6 +93,9 @@ export interface Queue extends Scoped, Depths {
   consumers?: number;
   consumer_capacity?: number;
   consumer_details?: Consumer[];
+  delivery_limit?: number | "unlimited";
+  delayed_retry?: string;
+  messages_by_priority?: Record<string, number>;
   memory?: number;
   message_bytes?: number;
   message_stats?: MessageStats;

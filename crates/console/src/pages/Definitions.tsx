@@ -1,11 +1,13 @@
+import { useState } from "preact/hooks";
 import { download, send } from "../api/client";
-import { refreshAll } from "../api/resource";
 import { path, useParam } from "../lib/router";
+import { ImportPreview, type DryRun } from "../parts/ImportPreview";
 import { useNames } from "../parts/selects";
+import { Action, FormDialog } from "../ui/dialog";
 import { Input, Select } from "../ui/fields";
 import { Form, type Values } from "../ui/Form";
 import { Page, Section } from "../ui/layout";
-import { toast } from "../ui/toast";
+import { Name } from "../ui/text";
 
 function definitionsPath(values: Values) {
   const vhost = values.text("vhost");
@@ -15,15 +17,56 @@ function definitionsPath(values: Values) {
 const exportFile = (values: Values) =>
   download(definitionsPath(values), `definitions-${new Date().toISOString().slice(0, 10)}.json`);
 
-async function importFile(values: Values) {
-  // A failed import may have been applied in part.
-  await send("POST", definitionsPath(values), values.get("file") as File).finally(refreshAll);
-  toast("Definitions imported");
+interface Preview {
+  url: string;
+  fileName: string;
+  vhost: string;
+  /** A copy, so that the import sends what was previewed even if the file changes. */
+  body: Blob;
+  dryRun: DryRun;
+}
+
+async function previewFile(values: Values): Promise<Preview> {
+  const [url, file] = [definitionsPath(values), values.get("file") as File];
+  const body = new Blob([await file.arrayBuffer()]);
+  const dryRun = await send<DryRun>("POST", `dry-run/${url}`, body);
+  return { url, fileName: file.name, vhost: values.text("vhost"), body, dryRun };
+}
+
+function Import({ preview, onDone }: { preview: Preview; onDone: () => void }) {
+  const dialog = (
+    <FormDialog
+      title="Import these definitions?"
+      submit="Import"
+      done="Definitions imported"
+      onSubmit={() => send("POST", preview.url, preview.body).then(onDone)}
+    >
+      <p>
+        <strong>
+          <Name of={preview.fileName} />
+        </strong>{" "}
+        will be imported into <Name of={preview.vhost || "all virtual hosts"} />. Changed objects
+        lose their current settings. If the import fails, it may be applied in part.
+      </p>
+    </FormDialog>
+  );
+  return (
+    <Section
+      title="Preview"
+      actions={
+        preview.dryRun.would_succeed && <Action label="Import" kind="primary" dialog={dialog} />
+      }
+    >
+      <ImportPreview dryRun={preview.dryRun} />
+    </Section>
+  );
 }
 
 export function Definitions() {
   const vhosts = useNames("vhosts");
   const selected = useParam("vhost");
+  const [preview, setPreview] = useState<Preview>();
+  const discard = () => setPreview(undefined);
   const scope = (label: string) => (
     <Select
       key={selected}
@@ -47,11 +90,11 @@ export function Definitions() {
         </div>
       </Section>
       <Section title="Import">
-        <div class="card padded">
-          <Form submit="Import" onSubmit={importFile}>
+        <div class="card padded" onChange={discard}>
+          <Form submit="Preview import" onSubmit={(values) => previewFile(values).then(setPreview)}>
             <p>
               Users, permissions and policies in the file replace those of the same name, including
-              their passwords. Nothing else is removed.
+              their passwords. Nothing else is removed. The preview changes nothing.
             </p>
             {scope("Import into")}
             <Input
@@ -64,6 +107,7 @@ export function Definitions() {
           </Form>
         </div>
       </Section>
+      {preview && <Import preview={preview} onDone={discard} />}
     </Page>
   );
 }

@@ -1,3 +1,4 @@
+import { useState } from "preact/hooks";
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
 import type { Binding, Exchange, Overview, Paged, Scoped } from "../api/types";
@@ -8,6 +9,7 @@ import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";
 import { Activity, counter, History, useHistory } from "../parts/charts";
 import { DEFAULT_EXCHANGE, ExchangeLink, exchangePath, useScope, VhostLink } from "../parts/links";
 import { Publish } from "../parts/Publish";
+import { RouteForm, RouteResult, type Trace } from "../parts/RouteTester";
 import { VhostSelect } from "../parts/selects";
 import { EXCHANGE_ARGUMENTS } from "../parts/suggestions";
 import { numeric } from "../ui/DataTable";
@@ -109,6 +111,7 @@ export function ExchangePage({ vhost, name }: Scoped) {
                   </>
                 ),
               },
+              { id: "test", label: "Test routing", content: <Tester exchange={exchange} /> },
               !isDefault && { id: "bindings", label: "Bindings", content: bindings("source") },
               !isDefault && {
                 id: "sources",
@@ -123,7 +126,18 @@ export function ExchangePage({ vhost, name }: Scoped) {
   );
 }
 
-function Routing({ exchange }: { exchange: Exchange }) {
+function Tester({ exchange }: { exchange: Exchange }) {
+  const [trace, setTrace] = useState<Trace>();
+  return (
+    <>
+      <RouteForm exchange={exchange} onResult={setTrace} />
+      {trace && <RouteResult vhost={exchange.vhost} trace={trace} />}
+      {exchange.name !== "" && <Routing exchange={exchange} trace={trace} />}
+    </>
+  );
+}
+
+function Routing({ exchange, trace }: { exchange: Exchange; trace?: Trace }) {
   const url = (end: string) =>
     `${exchangePath(exchange)}/bindings/${end}?page=1&page_size=${DIAGRAM_BINDINGS}`;
   const outgoing = useResource<Paged<Binding>>(url("source"));
@@ -144,6 +158,7 @@ function Routing({ exchange }: { exchange: Exchange }) {
                   exchange={exchange}
                   incoming={incoming.items}
                   outgoing={outgoing.items}
+                  taken={trace?.steps[0]}
                 />
                 {(outgoing.page_count > 1 || incoming.page_count > 1) && (
                   <small>

@@ -1,15 +1,16 @@
+import { useState } from "preact/hooks";
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
 import { can } from "../api/session";
-import { count, plural, visible, yesNo } from "../lib/format";
+import { bytes, count, duration, plural, visible, yesNo } from "../lib/format";
 import { path } from "../lib/router";
 import { NodeLink } from "../parts/links";
 import { NodeSelect, useNames } from "../parts/selects";
-import { DataTable, numeric } from "../ui/DataTable";
+import { DataTable, Disclosure, numeric } from "../ui/DataTable";
 import { Action, Confirm, FormDialog } from "../ui/dialog";
 import { Input, Row, Select } from "../ui/fields";
 import type { Values } from "../ui/Form";
-import { Empty, Notice, Page, Section } from "../ui/layout";
+import { Empty, Facts, Notice, Page, Section } from "../ui/layout";
 import { Loaded } from "../ui/Loaded";
 import { Name, Status } from "../ui/text";
 
@@ -30,20 +31,36 @@ interface Copy {
   class: string | null;
   state: string | null;
   waits_for: string | null;
+  details: {
+    standing: string;
+    held: number;
+    unanswered_bytes: number;
+    unanswered_ms: number;
+    counts: { activations: number; takeovers: number };
+    saved: { name: string; bytes: number }[];
+  } | null;
 }
 
 interface Activation {
   journal: string;
+  health: keyof typeof HEALTH;
   summary: string;
   claim_open: boolean;
   lock: { node: string } | null;
   copies: Copy[];
 }
 
+const HEALTH = {
+  healthy: ["good", "Healthy"],
+  degraded: ["warn", "Degraded"],
+  starting: ["warn", "Starting"],
+  down: ["bad", "Down"],
+} as const;
+
 export function Journals() {
   const journals = useResource<Journal[]>("journals");
-  // Unlike the list of journals, this needs a majority of the cluster.
-  const activations = useResource<Activation[]>("activation");
+  // Without `stale`, each poll would need a majority and commit a metadata entry.
+  const activations = useResource<Activation[]>("activation?stale=true");
   return (
     <Page
       title="Journals"
@@ -79,6 +96,7 @@ export function Journals() {
 }
 
 function JournalView({ journal, activation }: { journal: Journal; activation?: Activation }) {
+  const [open, setOpen] = useState<string>();
   return (
     <Section
       title={visible(journal.name)}
@@ -86,9 +104,10 @@ function JournalView({ journal, activation }: { journal: Journal; activation?: A
     >
       <div class="subtitle">
         {activation && (
-          <Status tone={activation.copies.some((copy) => copy.serves) ? "good" : "bad"}>
-            {activation.summary}
-          </Status>
+          <>
+            <Status tone={HEALTH[activation.health][0]}>{HEALTH[activation.health][1]}</Status>
+            <span>{visible(activation.summary)}</span>
+          </>
         )}
         <span>{plural(journal.queues, "queue")}</span>
         {journal.coordinated_sequence !== null && (
@@ -105,6 +124,7 @@ function JournalView({ journal, activation }: { journal: Journal; activation?: A
         <DataTable<Copy>
           label="copies"
           rows={activation.copies}
+          detail={(copy) => copy.node === open && copy.details && <Details {...copy.details} />}
           columns={[
             { title: "Node", cell: (copy) => <NodeLink name={copy.node} /> },
             { title: "Role", cell: (copy) => <Role copy={copy} /> },
@@ -113,10 +133,36 @@ function JournalView({ journal, activation }: { journal: Journal; activation?: A
             { title: "Data", cell: (copy) => <Name of={copy.class} /> },
             { title: "May serve", cell: (copy) => yesNo(copy.may_start) },
             { title: "Why not", kind: "prose", cell: (copy) => !copy.may_start && copy.waits_for },
+            {
+              title: "Details",
+              cell: (copy) =>
+                copy.details && (
+                  <Disclosure id={copy.node} open={open} setOpen={setOpen}>
+                    Details
+                  </Disclosure>
+                ),
+            },
           ]}
         />
       )}
     </Section>
+  );
+}
+
+function Details(details: NonNullable<Copy["details"]>) {
+  return (
+    <Facts
+      of={{
+        "State file": details.standing,
+        "Operations awaiting confirmation": count(details.held),
+        "Not acknowledged by the backup": bytes(details.unanswered_bytes),
+        "Oldest unacknowledged request": duration(details.unanswered_ms || undefined),
+        Activations: count(details.counts.activations),
+        Takeovers: count(details.counts.takeovers),
+        "Saved copies":
+          details.saved.map((copy) => `${copy.name} (${bytes(copy.bytes)})`).join(", ") || "None",
+      }}
+    />
   );
 }
 

@@ -2,10 +2,13 @@ import { send } from "../api/client";
 import { useResource } from "../api/resource";
 import { can } from "../api/session";
 import type { ClusterNode, Overview } from "../api/types";
-import { bytes, count, duration, plural, visible, yesNo } from "../lib/format";
+import { byteRate, bytes, count, duration, plural, visible, yesNo } from "../lib/format";
 import { path } from "../lib/router";
 import { Activity, counter, gauge, History, useHistory } from "../parts/charts";
+import { NodeLink } from "../parts/links";
 import { NodeState, NodeTable } from "../parts/NodeTable";
+import { StopCheck } from "../parts/Problems";
+import { Replicas } from "../parts/Replicas";
 import { DataTable, numeric } from "../ui/DataTable";
 import { Action, Confirm, FormDialog } from "../ui/dialog";
 import { Facts, Notice, Page, Section, Stats, Tabs } from "../ui/layout";
@@ -16,6 +19,7 @@ export function Nodes() {
   return (
     <Page title="Nodes" actions={can("administrator") && <Rebalance />}>
       <NodeTable />
+      <Replicas />
     </Page>
   );
 }
@@ -40,6 +44,8 @@ export function NodePage({ name }: { name: string }) {
             <Tabs
               tabs={[
                 { id: "overview", label: "Overview", content: <Summary node={node} /> },
+                { id: "stop", label: "Safe to stop?", content: <StopCheck node={name} /> },
+                { id: "links", label: "Cluster links", content: <Links node={node} /> },
                 { id: "memory", label: "Memory", content: <Memory name={name} /> },
                 { id: "listeners", label: "Listeners", content: <Listeners name={node.name} /> },
               ]}
@@ -106,6 +112,25 @@ function Summary({ node }: { node: ClusterNode }) {
         />
       </Section>
     </>
+  );
+}
+
+function Links({ node: { cluster_links = [] } }: { node: ClusterNode }) {
+  return (
+    <DataTable<(typeof cluster_links)[number]>
+      label="cluster links"
+      rows={cluster_links}
+      hint="This node is not connected to another node."
+      columns={[
+        { title: "Peer", cell: (link) => <NodeLink name={link.name} /> },
+        { title: "Address", cell: (link) => <Name of={link.peer_addr} /> },
+        { title: "Port", cell: (link) => link.peer_port },
+        numeric("Sending", ({ stats }) => byteRate(stats.send_bytes_details?.rate)),
+        numeric("Receiving", ({ stats }) => byteRate(stats.recv_bytes_details?.rate)),
+        numeric("Sent", ({ stats }) => bytes(stats.send_bytes)),
+        numeric("Received", ({ stats }) => bytes(stats.recv_bytes)),
+      ]}
+    />
   );
 }
 
@@ -211,6 +236,7 @@ function Drain({ name }: { name: string }) {
         of these clients will be deleted. Quorum queue leaders and journal pairs move to other
         nodes.
       </p>
+      <StopCheck node={name} />
     </Confirm>
   );
 }

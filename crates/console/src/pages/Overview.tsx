@@ -5,6 +5,7 @@ import { count, rate } from "../lib/format";
 import { href, useParam } from "../lib/router";
 import { Activity, DepthChart, RateChart, useHistory } from "../parts/charts";
 import { NodeTable } from "../parts/NodeTable";
+import { Problems } from "../parts/Problems";
 import { Action, FormDialog } from "../ui/dialog";
 import { Input } from "../ui/fields";
 import { Page, Section, Stats } from "../ui/layout";
@@ -29,6 +30,7 @@ export function OverviewPage() {
       }
       actions={data && can("administrator") && <Rename name={data.cluster_name} />}
     >
+      <Problems />
       <Loaded from={overview}>
         {(data) => (
           <>

@@ -7,7 +7,10 @@ import { Activity, DepthChart, RateChart, useHistory } from "../parts/charts";
 import { GetMessages } from "../parts/GetMessages";
 import { NodeLink, queuePath, State, VhostLink } from "../parts/links";
 import { Members } from "../parts/Members";
+import { Messages } from "../parts/Messages";
+import { StartedMoves } from "../parts/moves";
 import { Publish } from "../parts/Publish";
+import { Unacknowledged } from "../parts/Unacknowledged";
 import { Confirm } from "../ui/dialog";
 import { Check } from "../ui/fields";
 import type { Values } from "../ui/Form";
@@ -44,11 +47,22 @@ export function QueuePage({ vhost, name }: Scoped) {
         )
       }
     >
+      <StartedMoves source={{ vhost, name }} />
       <Loaded from={resource}>
         {(queue) => (
           <Tabs
             tabs={[
               { id: "overview", label: "Overview", content: <Summary queue={queue} /> },
+              !queue.exclusive && {
+                id: "messages",
+                label: "Messages",
+                content: <Messages queue={queue} />,
+              },
+              {
+                id: "unacknowledged",
+                label: "Unacknowledged",
+                content: <Unacknowledged queue={queue} />,
+              },
               { id: "get", label: "Get messages", content: <GetMessages queue={queue} /> },
               {
                 id: "consumers",
@@ -113,6 +127,11 @@ function Summary({ queue }: { queue: Queue }) {
             "Members online":
               isQuorum && `${count(queue.online?.length)} of ${count(queue.members?.length)}`,
             "Consumer capacity": percent(queue.consumer_capacity),
+            "Delivery limit": queue.delivery_limit ?? false,
+            "Delayed retry": queue.delayed_retry ?? false,
+            "Ready by priority": Object.keys(queue.messages_by_priority ?? {}).length > 1 && (
+              <Pairs of={queue.messages_by_priority} />
+            ),
             Memory: bytes(queue.memory),
             Policy: <Name of={queue.policy} to="policies" />,
             "Operator policy": (

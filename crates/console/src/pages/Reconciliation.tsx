@@ -3,6 +3,7 @@ import { refreshAll, useResource } from "../api/resource";
 import { can } from "../api/session";
 import { count, duration, MISSING } from "../lib/format";
 import { NodeLink } from "../parts/links";
+import { QueuesToReconcile } from "../parts/Replicas";
 import { DataTable, numeric } from "../ui/DataTable";
 import { Page, Section } from "../ui/layout";
 import { Loaded } from "../ui/Loaded";
@@ -35,7 +36,7 @@ export function Reconciliation() {
   return (
     <Page
       title="Reconciliation"
-      subtitle="Each node restores the members of the quorum queues that it leads. The plan for a queue is on its Members tab."
+      subtitle="Each node restores the members of the quorum queues that it leads."
       actions={
         can("administrator") && (
           <button onClick={() => reconcile().catch(toastError)}>Reconcile now</button>
@@ -87,6 +88,7 @@ export function Reconciliation() {
           </>
         )}
       </Loaded>
+      <QueuesToReconcile />
     </Page>
   );
 }

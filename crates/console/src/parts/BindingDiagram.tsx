@@ -2,6 +2,7 @@ import type { Binding, Exchange } from "../api/types";
 import { visible } from "../lib/format";
 import { href } from "../lib/router";
 import { exchangePath, queuePath } from "./links";
+import type { Step } from "./RouteTester";
 
 const BOX = { width: 160, height: 30 };
 const ROW_HEIGHT = 42;
@@ -33,10 +34,13 @@ export function BindingDiagram({
   exchange,
   incoming,
   outgoing,
+  taken,
 }: {
   exchange: Exchange;
   incoming: Binding[];
   outgoing: Binding[];
+  /** Highlights where the exchange sends a tested message. */
+  taken?: Step;
 }) {
   const sources = neighbors(incoming, "source");
   const destinations = neighbors(outgoing, "destination");
@@ -56,8 +60,15 @@ export function BindingDiagram({
       const x = (offset: number) => side * (BOX.width / 2 + offset);
       const tip = side === 1 ? `${x(CURVE + LINE)} ${y}` : `${x(0)} 0`;
       const page = (isQueue ? queuePath : exchangePath)({ vhost: exchange.vhost, name });
+      const isTaken =
+        side === 1 &&
+        ((!isQueue && taken?.alternate_exchange === name) ||
+          taken?.bindings.some(
+            (binding) =>
+              binding.destination === name && (binding.destination_type === "queue") === isQueue,
+          ));
       return (
-        <g>
+        <g class={isTaken ? "taken" : undefined}>
           <path
             d={`M${x(0)} 0C${x(CURVE / 2)} 0 ${x(CURVE / 2)} ${y} ${x(CURVE)} ${y}h${side * LINE}M${tip}m-6-4l5 4-5 4`}
           />

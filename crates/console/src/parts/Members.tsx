@@ -1,7 +1,7 @@
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
 import { can } from "../api/session";
-import type { Queue } from "../api/types";
+import type { Queue, Scoped } from "../api/types";
 import { count, plural } from "../lib/format";
 import { path } from "../lib/router";
 import { DataTable, numeric, rowActions } from "../ui/DataTable";
@@ -37,9 +37,11 @@ interface Plan {
   members: { node: string; behind: number | null }[];
 }
 
+const quorumPath = ({ vhost, name }: Scoped) => path`queues/quorum/${vhost}/${name}`;
+
 /** The Raft members of a quorum queue, and what the reconciler will do about them. */
 export function Members({ queue }: { queue: Queue }) {
-  const url = path`queues/quorum/${queue.vhost}/${queue.name}`;
+  const url = quorumPath(queue);
   const status = useResource<Member[]>(`${url}/status`);
   const plan = useResource<Plan>(`${url}/plan`);
   const lag = (member: Member) =>
@@ -134,6 +136,15 @@ function MemberActions({ url, member }: { url: string; member: Member }) {
         </p>
       </Confirm>
     </>
+  );
+}
+
+export function QueuePlan({ queue }: { queue: Scoped }) {
+  const plan = useResource<Plan>(`${quorumPath(queue)}/plan`);
+  return (
+    <div class="section">
+      <Loaded from={plan}>{(plan) => <PlanView plan={plan} />}</Loaded>
+    </div>
   );
 }
 

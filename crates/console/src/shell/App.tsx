@@ -2,6 +2,7 @@ import { useEffect, useErrorBoundary, useRef, useState } from "preact/hooks";
 import { session } from "../api/client";
 import { can, loadSession } from "../api/session";
 import { match, route } from "../lib/router";
+import { ProblemsProvider } from "../parts/Problems";
 import { DialogOutlet } from "../ui/dialog";
 import { Empty, Notice, Page } from "../ui/layout";
 import { Forbidden } from "../ui/Loaded";
@@ -15,7 +16,13 @@ export function App() {
   const user = session.use();
   useEffect(() => void loadSession().catch(() => session.set(null)), []);
   if (user === undefined) return null;
-  return user ? <Shell /> : <Login />;
+  return user ? (
+    <ProblemsProvider>
+      <Shell />
+    </ProblemsProvider>
+  ) : (
+    <Login />
+  );
 }
 
 function Shell() {

@@ -1,6 +1,7 @@
 import { refreshAll } from "../api/resource";
 import { paused, REFRESH_SECONDS, refreshSeconds } from "../lib/preferences";
 import { setParams, useParam } from "../lib/router";
+import { ProblemCount } from "../parts/Problems";
 import { useNames } from "../parts/selects";
 import { Options } from "../ui/fields";
 import { Icon, IconButton } from "../ui/Icon";
@@ -29,6 +30,7 @@ export function TopBar({ menuOpen, toggleMenu }: { menuOpen: boolean; toggleMenu
       >
         <Options of={[["", "All virtual hosts"], ...vhosts]} />
       </select>
+      <ProblemCount />
       <div class="actions">
         {isPaused ? (
           <Status tone="warn">Paused</Status>

@@ -9,6 +9,7 @@ import { Definitions } from "../pages/Definitions";
 import { ExchangePage, Exchanges } from "../pages/Exchanges";
 import { Journals } from "../pages/Journals";
 import { Limits } from "../pages/Limits";
+import { Moves } from "../pages/Moves";
 import { NodePage, Nodes } from "../pages/Nodes";
 import { OverviewPage } from "../pages/Overview";
 import { Policies } from "../pages/Policies";
@@ -41,6 +42,7 @@ export const NAVIGATION: { title?: string; items: Item[] }[] = [
       item("Queues", "queue", "queues", Queues),
       item("Exchanges", "exchange", "exchanges", Exchanges),
       item("Bindings", "binding", "bindings", Bindings),
+      item("Moves", "move", "moves", Moves),
     ],
   },
   {

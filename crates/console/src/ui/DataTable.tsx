@@ -21,6 +21,29 @@ export function rowActions<T>(cell: Column<T>["cell"]): Column<T> {
   return { title: "Actions", cell, kind: "actions" };
 }
 
+/** A button that expands the row `id`. One row is `open` at a time. */
+export function Disclosure({
+  id,
+  open,
+  setOpen,
+  children,
+}: {
+  id: string;
+  open?: string;
+  setOpen: (id?: string) => void;
+  children: ComponentChildren;
+}) {
+  return (
+    <button
+      class="quiet disclosure"
+      aria-expanded={id === open}
+      onClick={() => setOpen(id === open ? undefined : id)}
+    >
+      {children}
+    </button>
+  );
+}
+
 interface Props<T> {
   /** What the rows are, in the plural and in lower case. */
   label: string;
@@ -28,10 +51,12 @@ interface Props<T> {
   columns: Columns<T>;
   /** Explains an empty table. */
   hint?: string;
+  /** Content to show below a row, if it is expanded. */
+  detail?: (row: T) => ComponentChildren;
   order?: { field: string; reverse: boolean; change: (column: Column<T>) => void };
 }
 
-export function DataTable<T>({ label, rows, columns, hint, order }: Props<T>) {
+export function DataTable<T>({ label, rows, columns, hint, detail, order }: Props<T>) {
   if (rows.length === 0) return <Empty title={`No ${label}`}>{hint}</Empty>;
   const shown = columns.filter((column): column is Column<T> => column !== false);
   const heading = (column: Column<T>) => {
@@ -57,13 +82,23 @@ export function DataTable<T>({ label, rows, columns, hint, order }: Props<T>) {
           </tr>
         </thead>
         <tbody>
-          {rows.map((row) => (
-            <tr>
-              {shown.map((column) => (
-                <td class={column.kind}>{column.cell(row)}</td>
-              ))}
-            </tr>
-          ))}
+          {rows.map((row) => {
+            const expanded = detail?.(row);
+            return (
+              <>
+                <tr>
+                  {shown.map((column) => (
+                    <td class={column.kind}>{column.cell(row)}</td>
+                  ))}
+                </tr>
+                {expanded && (
+                  <tr class="detail">
+                    <td colSpan={shown.length}>{expanded}</td>
+                  </tr>
+                )}
+              </>
+            );
+          })}
         </tbody>
       </table>
     </div>

@@ -1,0 +1,257 @@
+import { useState } from "preact/hooks";
+import { useResource } from "../api/resource";
+import type { Message, Queue } from "../api/types";
+import { bytes, count, duration, plural } from "../lib/format";
+import { route, setParams, withQuery } from "../lib/router";
+import { CursorPager, useCursor } from "../ui/cursor";
+import { DataTable, Disclosure, numeric } from "../ui/DataTable";
+import { Input, Row, Select } from "../ui/fields";
+import { Values } from "../ui/Form";
+import { Notice } from "../ui/layout";
+import { Loaded } from "../ui/Loaded";
+import { Badges, Name } from "../ui/text";
+import { queuePath } from "./links";
+import { MessageView } from "./MessageView";
+import { StartMove } from "./moves";
+
+const FILTERS = ["body", "routing_key", "header", "header_value", "state"] as const;
+type Filters = Record<string, string>;
+/** The most that the broker returns of one body. */
+const MAX_BODY_BYTES = 4 << 20;
+const PREVIEW_CHARACTERS = 100;
+
+const STATES = new Map([
+  ["ready", "Ready"],
+  ["unacknowledged", "Unacknowledged"],
+  ["delayed", "Delayed"],
+  ["dead_letter", "Being dead-lettered"],
+]);
+
+interface Queued extends Message {
+  id: string;
+  state: string;
+  dead_letter_reason: string | null;
+  delivery_count: number;
+  expires_in_ms: number | null;
+  headers_omitted: boolean;
+  payload_truncated: boolean;
+}
+
+interface Scan {
+  items: Queued[];
+  scanned: number;
+  next: string | null;
+}
+
+/** Browses a queue. It is not polled, because browsing wakes a hibernating queue. */
+export function Messages({ queue }: { queue: Queue }) {
+  const { params } = route.use();
+  const filters = Object.fromEntries(FILTERS.map((key) => [key, params.get(key) ?? ""]));
+  const isSearch = Object.values(filters).some(Boolean);
+  const paging = useCursor();
+  const url = `${queuePath(queue)}/messages`;
+  const scan = useResource<Scan>(withQuery(url, { ...filters, cursor: paging.cursor }), {
+    poll: false,
+    exact: true,
+  });
+  const [open, setOpen] = useState<string>();
+  const [selected, setSelected] = useState<string[]>([]);
+  const select = (ids: string[], checked: boolean) =>
+    setSelected([...selected.filter((id) => !ids.includes(id)), ...(checked ? ids : [])]);
+  const clear = () => setSelected([]);
+
+  const page = ({ items, scanned, next }: Scan) => {
+    const ready = items.filter(({ state }) => state === "ready").map(({ id }) => id);
+    return (
+      <div class="listing">
+        <div class="pager">
+          <div class="toolbar">
+            <label class="check">
+              <input
+                type="checkbox"
+                disabled={ready.length === 0}
+                checked={ready.length > 0 && ready.every((id) => selected.includes(id))}
+                onChange={(event) => select(ready, event.currentTarget.checked)}
+              />
+              Select page
+            </label>
+            {selected.length > 0 && (
+              <button class="quiet" onClick={clear}>
+                Clear {count(selected.length)} selected
+              </button>
+            )}
+          </div>
+          <div class="actions">
+            <StartMove queue={queue} ids={selected} onStart={clear} />
+            <StartMove queue={queue} ids={selected} onStart={clear} replay />
+          </div>
+        </div>
+        <DataTable<Queued>
+          label={isSearch ? "matching messages" : "messages"}
+          rows={items}
+          hint={next ? "Continue the search to scan the rest of the queue." : undefined}
+          detail={(message) =>
+            message.id === open && (
+              <Expanded key={message.id} url={url} vhost={queue.vhost} listed={message} />
+            )
+          }
+          columns={[
+            {
+              title: "Select",
+              kind: "actions",
+              cell: ({ id, state }) => (
+                <input
+                  type="checkbox"
+                  aria-label={`Select message ${id}`}
+                  disabled={state !== "ready"}
+                  checked={selected.includes(id)}
+                  onChange={(event) => select([id], event.currentTarget.checked)}
+                />
+              ),
+            },
+            {
+              title: "ID",
+              cell: ({ id }) => (
+                <Disclosure id={id} open={open} setOpen={setOpen}>
+                  <span class="visually-hidden">Message </span>
+                  {id}
+                </Disclosure>
+              ),
+            },
+            { title: "State", cell: (message) => <MessageState message={message} /> },
+            { title: "Routing key", cell: (message) => <Name of={message.routing_key} /> },
+            {
+              title: "Body",
+              cell: ({ payload, payload_encoding }) =>
+                payload_encoding === "base64" ? (
+                  <span class="muted">Binary</span>
+                ) : (
+                  <code class="preview">
+                    <Name of={payload.slice(0, PREVIEW_CHARACTERS).replace(/\s+/g, " ")} />
+                  </code>
+                ),
+            },
+            numeric("Size", (message) => bytes(message.payload_bytes)),
+          ]}
+        />
+        <CursorPager
+          paging={paging}
+          next={next}
+          nextLabel={isSearch ? "Continue search" : "Next"}
+          pending={scan.pending}
+        >
+          {isSearch
+            ? `Scanned ${plural(scanned, paging.cursor ? "more message" : "message")} and found ${count(items.length)}.`
+            : `${plural(items.length, "message")} in order of arrival. Browsing does not change them.`}
+          {isSearch && !next && " Reached the end of the queue."}
+        </CursorPager>
+      </div>
+    );
+  };
+  return (
+    <>
+      <Search
+        key={JSON.stringify(filters)}
+        filters={filters}
+        isSearch={isSearch}
+        onChange={clear}
+      />
+      <Loaded from={scan}>{page}</Loaded>
+    </>
+  );
+}
+
+function Search({
+  filters,
+  isSearch,
+  onChange,
+}: {
+  filters: Filters;
+  isSearch: boolean;
+  onChange: () => void;
+}) {
+  const [needsHeader, setNeedsHeader] = useState(!!filters.header_value);
+  const apply = (values: Values) => {
+    onChange();
+    setParams({ ...Object.fromEntries(FILTERS.map((key) => [key, values.text(key)])), cursor: "" });
+  };
+  const field = (name: string) => ({ name, defaultValue: filters[name] });
+  return (
+    <form
+      class="search"
+      role="search"
+      onSubmit={(event) => {
+        event.preventDefault();
+        apply(new Values(event.currentTarget));
+      }}
+    >
+      <Row>
+        <Input label="Body contains" type="search" {...field("body")} />
+        <Input label="Routing key contains" {...field("routing_key")} />
+        <Input label="Header name" required={needsHeader} {...field("header")} />
+        <Input
+          label="Header contains"
+          onInput={(event) => setNeedsHeader(event.currentTarget.value !== "")}
+          {...field("header_value")}
+        />
+        <Select
+          label="State"
+          name="state"
+          initial={filters.state}
+          choices={[["", "Any"], ...STATES]}
+        />
+      </Row>
+      <div class="actions">
+        <button>Search</button>
+        {isSearch && (
+          <button type="button" class="quiet" onClick={() => apply(new Values())}>
+            Reset
+          </button>
+        )}
+      </div>
+    </form>
+  );
+}
+
+function MessageState({ message }: { message: Queued }) {
+  return (
+    <>
+      {STATES.get(message.state) ?? message.state}{" "}
+      <Badges
+        of={[
+          message.dead_letter_reason,
+          message.state === "ready" && message.redelivered && "redelivered",
+          message.delivery_count > 0 && plural(message.delivery_count, "failure"),
+          message.expires_in_ms !== null && `expires in ${duration(message.expires_in_ms)}`,
+        ]}
+      />
+    </>
+  );
+}
+
+function Expanded({ url, vhost, listed }: { url: string; vhost: string; listed: Queued }) {
+  const [wantsBody, setWantsBody] = useState(false);
+  const { data, error } = useResource<Queued>(
+    wantsBody ? `${url}/${listed.id}?truncate=${MAX_BODY_BYTES}` : undefined,
+    { poll: false, exact: true },
+  );
+  const load = (
+    <button aria-disabled={wantsBody} onClick={() => setWantsBody(true)}>
+      {listed.payload_bytes > MAX_BODY_BYTES
+        ? `Load the first ${bytes(MAX_BODY_BYTES)}`
+        : "Load full body"}
+    </button>
+  );
+  return (
+    <div class="section">
+      {error && <Loaded from={{ error }}>{() => null}</Loaded>}
+      {listed.headers_omitted && <Notice tone="warn">The headers are too large to show.</Notice>}
+      <MessageView
+        vhost={vhost}
+        title={`Message ${listed.id}`}
+        message={data ?? listed}
+        actions={listed.payload_truncated && !data && load}
+      />
+    </div>
+  );
+}

@@ -1,0 +1,191 @@
+import { createContext, type ComponentChildren } from "preact";
+import { useContext, useRef } from "preact/hooks";
+import { refreshAll, useResource, type Resource } from "../api/resource";
+import { can } from "../api/session";
+import { count, dateTime, plural, visible } from "../lib/format";
+import { href, path } from "../lib/router";
+import { Notice, Section } from "../ui/layout";
+import { Loaded } from "../ui/Loaded";
+import { Name, Status } from "../ui/text";
+import { toast } from "../ui/toast";
+import { NodeLink, queuePath } from "./links";
+
+interface Example {
+  vhost: string | null;
+  name: string;
+  detail: string | null;
+}
+
+interface Problem {
+  kind: string;
+  severity: "critical" | "warning";
+  object: { type: string };
+  count: number;
+  examples: Example[];
+  summary: string;
+  cause: string;
+  remedy: string;
+  command: string | null;
+}
+
+interface Report {
+  problems: Problem[];
+  omitted: number;
+}
+
+const Current = createContext<Resource<Report>>({});
+
+/** Polls the problems once for all components below it. */
+export function ProblemsProvider({ children }: { children: ComponentChildren }) {
+  return <Current.Provider value={useResource<Report>("problems")}>{children}</Current.Provider>;
+}
+
+const toneOf = (problem: Problem) => (problem.severity === "critical" ? "bad" : "warn");
+
+/** A link to the problems, in the colour of the most severe one. */
+export function ProblemCount() {
+  const { data, error } = useContext(Current);
+  if (!data && !error) return null;
+  const worst = data?.problems[0];
+  return (
+    <a class="health" href={href("")}>
+      {error || !data ? (
+        <Status tone="warn">Health unknown</Status>
+      ) : worst ? (
+        <Status tone={toneOf(worst)}>
+          {plural(data.problems.length + data.omitted, "problem")}
+        </Status>
+      ) : (
+        <Status tone="good">No problems</Status>
+      )}
+    </a>
+  );
+}
+
+export function Problems() {
+  const report = useContext(Current);
+  return (
+    <Loaded from={report}>
+      {({ problems, omitted }) =>
+        problems.length > 0 ? (
+          <Section title="Needs attention">
+            <ProblemList problems={problems} />
+            {omitted > 0 && <small>{plural(omitted, "further problem")} not shown.</small>}
+          </Section>
+        ) : (
+          !report.error && (
+            <div class="card all-clear">
+              <Status tone="good">
+                <strong>Nothing needs attention</strong>
+              </Status>
+              <span class="muted">
+                {can("monitoring")
+                  ? "No problems were found in nodes, queues, journals, consumers or certificates."
+                  : "No problems were found in the queues of your virtual hosts."}
+              </span>
+            </div>
+          )
+        )
+      }
+    </Loaded>
+  );
+}
+
+/** What stopping a node would affect. It is not polled, because each check queries every queue. */
+export function StopCheck({ node }: { node: string }) {
+  const check = useResource<{ safe: boolean; reasons: Problem[] }>(path`nodes/${node}/stop-check`, {
+    poll: false,
+  });
+  return (
+    <Section
+      title="Is it safe to stop this node?"
+      actions={
+        <button type="button" onClick={refreshAll}>
+          Check again
+        </button>
+      }
+    >
+      <Loaded from={check}>
+        {({ safe, reasons }) => (
+          <>
+            <Notice tone={!safe ? "bad" : reasons.length > 0 ? "warn" : "good"}>
+              <strong>{safe ? "Safe to stop." : "Not safe to stop."}</strong>{" "}
+              {safe && "The metadata, quorum queues and journal pairs would stay available. "}
+              {safe && reasons.length > 0 && "Note the effects below. "}
+              Checked on {dateTime(check.loadedAt)}.
+            </Notice>
+            {reasons.length > 0 && <ProblemList problems={reasons} />}
+          </>
+        )}
+      </Loaded>
+    </Section>
+  );
+}
+
+function ProblemList({ problems }: { problems: Problem[] }) {
+  return (
+    <div class="card">
+      {problems.map((problem) => (
+        <article class="problem">
+          <header>
+            <Status tone={toneOf(problem)}>
+              {problem.severity === "critical" ? "Critical" : "Warning"}
+            </Status>
+            <h3>{visible(problem.summary)}</h3>
+          </header>
+          <dl>
+            <dt>Cause</dt>
+            <dd>{visible(problem.cause)}</dd>
+            <dt>Remedy</dt>
+            <dd>
+              {problem.remedy} {problem.command && <Command text={problem.command} />}
+            </dd>
+            {problem.examples.length > 0 && (
+              <>
+                <dt>Affects</dt>
+                <dd class="examples">
+                  {problem.examples.map((example) => (
+                    <span>
+                      <ExampleLink type={problem.object.type} example={example} />{" "}
+                      {example.detail && <span class="muted">({visible(example.detail)})</span>}
+                    </span>
+                  ))}
+                  {problem.count > problem.examples.length && (
+                    <span class="muted">
+                      and {count(problem.count - problem.examples.length)} more
+                    </span>
+                  )}
+                </dd>
+              </>
+            )}
+          </dl>
+        </article>
+      ))}
+    </div>
+  );
+}
+
+function ExampleLink({ type, example: { vhost, name } }: { type: string; example: Example }) {
+  if (vhost !== null) return <Name of={name} to={queuePath({ vhost, name })} />;
+  if (type === "node") return <NodeLink name={name} />;
+  if (type === "connection") return <Name of={name} to={path`connections/${name}`} />;
+  return <Name of={name} to={type === "journal" ? "journals" : undefined} />;
+}
+
+/** Copies the text as shown, so that control characters in a name never reach a terminal. */
+function Command({ text }: { text: string }) {
+  const code = useRef<HTMLElement>(null);
+  const copy = () => {
+    getSelection()?.selectAllChildren(code.current!);
+    // `navigator.clipboard` is not available over plain HTTP.
+    if (document.execCommand("copy")) toast("Command copied");
+  };
+  return (
+    <div class="command">
+      <code ref={code}>{visible(text)}</code>
+      <button type="button" class="quiet" onClick={copy}>
+        Copy
+      </button>
+    </div>
+  );
+}

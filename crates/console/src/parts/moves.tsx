@@ -1,0 +1,276 @@
+import { useEffect, useState } from "preact/hooks";
+import { send, session } from "../api/client";
+import { refreshAll, useResource } from "../api/resource";
+import { can } from "../api/session";
+import type { Paged, Queue, Scoped } from "../api/types";
+import { count, plural, visible } from "../lib/format";
+import { path, withQuery } from "../lib/router";
+import { Store } from "../lib/store";
+import { Action, FormDialog } from "../ui/dialog";
+import { Input, Options } from "../ui/fields";
+import type { Values } from "../ui/Form";
+import { IconButton } from "../ui/Icon";
+import { Notice } from "../ui/layout";
+import { Meter, Name, Status } from "../ui/text";
+import { toastError } from "../ui/toast";
+import { QueueLink } from "./links";
+
+export interface Move {
+  id: string;
+  vhost: string;
+  source: string;
+  destination: string | null;
+  state: keyof typeof STATES;
+  total: number | null;
+  moved: number;
+  skipped: number;
+  skip_reasons: Record<string, number>;
+  waiting: string | null;
+  error: string | null;
+  user: string;
+  node: string;
+  started_at: number;
+  finished_at: number | null;
+}
+
+interface MoveRequest {
+  source: string;
+  destination?: string;
+  replay: boolean;
+  ids?: string[];
+  limit?: number;
+}
+
+const STATES = {
+  running: ["good", "Running"],
+  cancelling: ["warn", "Cancelling"],
+  completed: ["good", "Completed"],
+  cancelled: ["idle", "Cancelled"],
+  failed: ["bad", "Failed"],
+} as const;
+
+const SKIP_REASONS = new Map([
+  ["not_found", "no longer in the queue"],
+  ["not_ready", "held by a consumer or otherwise not ready"],
+  ["not_dead_lettered", "not dead-lettered by the broker"],
+  ["queue_deleted", "the original queue no longer exists"],
+  ["same_queue", "dead-lettered by this queue itself"],
+]);
+
+/** A move of this browser tab. The broker forgets a move with its node, so the request is kept. */
+interface Started {
+  request: MoveRequest;
+  latest: Move;
+}
+
+const started = new Store<Started[]>([]);
+session.subscribe(() => started.set([]));
+
+const movePath = ({ vhost, id }: Move) => path`moves/${vhost}/${id}`;
+const dismiss = (entry: Started) => started.set(started.value.filter((other) => other !== entry));
+
+async function start(vhost: string, request: MoveRequest) {
+  const latest = await send<Move>("POST", path`moves/${vhost}`, request);
+  const unfinished = started.value.filter((entry) => entry.latest.finished_at === null);
+  started.set([{ request, latest }, ...unfinished]);
+}
+
+interface StartProps {
+  queue: Queue;
+  /** The selected messages. Without any, all ready messages are moved. */
+  ids: string[];
+  replay?: boolean;
+  onStart: () => void;
+}
+
+export function StartMove(props: StartProps) {
+  const label = `${props.replay ? "Replay" : "Move"} ${props.ids.length > 0 ? "selected" : "all"}`;
+  return <Action label={label} dialog={<MoveDialog {...props} />} />;
+}
+
+function MoveDialog({ queue, ids, replay = false, onStart }: StartProps) {
+  const isAll = ids.length === 0;
+  const verb = replay ? "Replay" : "Move";
+  const submit = async (values: Values) => {
+    await start(queue.vhost, {
+      source: queue.name,
+      destination: replay ? undefined : values.text("destination"),
+      replay,
+      ids: isAll ? undefined : ids,
+      limit: Number(values.text("limit")) || undefined,
+    });
+    onStart();
+  };
+  return (
+    <FormDialog
+      title={replay ? "Replay dead letters" : "Move messages"}
+      submit={verb}
+      onSubmit={submit}
+    >
+      <p>
+        <strong>{isAll ? "All ready messages" : plural(ids.length, "selected message")}</strong>
+        {isAll && ` (now ${count(queue.messages_ready)}, regardless of any search)`} will leave{" "}
+        <strong>
+          <Name of={queue.name} />
+        </strong>
+        .{" "}
+        {replay
+          ? "Each returns to the queue that dead-lettered it last. Other messages are skipped and stay here."
+          : "They go directly to the end of the destination queue."}
+      </p>
+      {!replay && <Destination source={queue} />}
+      {isAll && (
+        <Input
+          label="Limit"
+          name="limit"
+          type="number"
+          min={1}
+          hint="Optional. The oldest messages go first."
+        />
+      )}
+      <Notice tone="idle">
+        A message is removed only after its target has confirmed it, so a failure can duplicate
+        messages but not lose them. A target that reaches its length limit may drop its oldest
+        messages.
+      </Notice>
+    </FormDialog>
+  );
+}
+
+function Destination({ source }: { source: Scoped }) {
+  const [name, setName] = useState("");
+  const { data } = useResource<Paged<Scoped>>(
+    withQuery(path`queues/${source.vhost}`, { page: 1, page_size: 20, columns: "name", name }),
+    { poll: false },
+  );
+  const names = data?.items.map((queue) => queue.name) ?? [];
+  return (
+    <>
+      <Input
+        label="Destination queue"
+        name="destination"
+        list="destinations"
+        required
+        onInput={(event) => setName(event.currentTarget.value)}
+      />
+      <datalist id="destinations">
+        <Options of={names.filter((name) => name !== source.name)} />
+      </datalist>
+    </>
+  );
+}
+
+/** The live progress of the moves that this browser tab has started, from one queue or from all. */
+export function StartedMoves({ source }: { source?: Scoped }) {
+  const isShown = ({ latest }: Started) =>
+    !source || (latest.vhost === source.vhost && latest.source === source.name);
+  return (
+    <>
+      {started
+        .use()
+        .filter(isShown)
+        .map((entry) => (
+          <StartedMove key={entry.latest.id} entry={entry} />
+        ))}
+    </>
+  );
+}
+
+function StartedMove({ entry }: { entry: Started }) {
+  const url = entry.latest.finished_at === null ? movePath(entry.latest) : undefined;
+  const { data, error } = useResource<Move>(url, { seconds: 1 });
+  const move = (entry.latest = data ?? entry.latest);
+  const isFinished = move.finished_at !== null;
+  const isLost = !isFinished && (error?.status === 404 || error?.status === 503);
+  useEffect(() => {
+    if (isFinished && url) refreshAll();
+  }, [isFinished]);
+
+  const { limit } = entry.request;
+  const remaining = limit && limit - move.moved;
+  const restart = (
+    <FormDialog
+      title="Start again?"
+      submit="Start again"
+      onSubmit={() =>
+        start(move.vhost, { ...entry.request, limit: remaining }).then(() => dismiss(entry))
+      }
+    >
+      <p>
+        This repeats the request for the messages that are now in <Name of={move.source} />
+        {remaining && `, up to ${count(remaining)}`}. Messages that were in flight may arrive twice.
+        If a quorum queue still shows them as unacknowledged, move them once they are ready again.
+      </p>
+    </FormDialog>
+  );
+  return (
+    <section class="card padded message" aria-label="Move progress">
+      <header>
+        <strong>
+          {move.destination === null ? "Replay" : "Move"} from{" "}
+          <QueueLink vhost={move.vhost} name={move.source} /> to <MoveTarget move={move} />
+        </strong>
+        <span role="status">
+          {isLost ? <Status tone="bad">Interrupted</Status> : <MoveState move={move} />}
+        </span>
+        <div class="actions">
+          {(isLost || move.state === "failed") && remaining !== 0 && (
+            <Action label="Start again" kind="primary" dialog={restart} />
+          )}
+          {isLost || isFinished ? (
+            <IconButton icon="close" label="Dismiss" onClick={() => dismiss(entry)} />
+          ) : (
+            <CancelMove move={move} />
+          )}
+        </div>
+      </header>
+      <MoveProgress move={move} />
+      <MoveNotes move={move} />
+      {error && !isFinished && (
+        <Notice tone="warn">
+          {isLost
+            ? `${visible(move.node)}, which ran this move, is unreachable or has restarted. The remaining messages are still in the source queue.`
+            : `The progress is unknown. ${visible(error.message)}`}
+        </Notice>
+      )}
+    </section>
+  );
+}
+
+export const MoveTarget = ({ move: { vhost, destination } }: { move: Move }) =>
+  destination === null ? <>the original queues</> : <QueueLink vhost={vhost} name={destination} />;
+
+export function MoveState({ move }: { move: Move }) {
+  if (move.state === "running" && move.waiting) return <Status tone="warn">Waiting</Status>;
+  const [tone, label] = STATES[move.state];
+  return <Status tone={tone}>{label}</Status>;
+}
+
+export function MoveProgress({ move: { moved, skipped, total } }: { move: Move }) {
+  return (
+    <Meter value={moved + skipped} max={total ?? undefined}>
+      {count(moved)} {total !== null && `of ${count(Math.max(total, moved))} `}moved
+    </Meter>
+  );
+}
+
+/** Why a move waits, failed or skipped messages. */
+export function MoveNotes({ move }: { move: Move }) {
+  const skips = Object.entries(move.skip_reasons)
+    .filter(([, amount]) => amount > 0)
+    .map(([reason, amount]) => `${count(amount)} skipped: ${SKIP_REASONS.get(reason) ?? reason}`);
+  return <>{[move.error, move.waiting, ...skips].map((note) => note && <p>{visible(note)}</p>)}</>;
+}
+
+export function CancelMove({ move }: { move: Move }) {
+  const isAllowed = move.user === session.value?.name || can("administrator");
+  if (move.state !== "running" || !isAllowed) return null;
+  return (
+    <button
+      title="Messages that were already moved stay in their targets"
+      onClick={() => send("DELETE", movePath(move)).then(refreshAll, toastError)}
+    >
+      Cancel move
+    </button>
+  );
+}
