@@ -2,11 +2,13 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help deps build-deps console run cluster build check fix test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench fuzz api-fuzz doc image image-base docker-test clean
+.PHONY: help deps build-deps console run cluster demo build check fix test console-test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench fuzz api-fuzz doc image image-base docker-test clean
 
 scripts := crates/xtask/scripts
 console := crates/console
 console_packages := $(console)/node_modules/.package-lock.json
+console_tests := tests/console
+console_test_packages := $(console_tests)/node_modules/.package-lock.json
 # Directories are listed so that deleting a source file also triggers a build.
 console_sources := $(filter-out %.rs %.toml,$(wildcard $(console)/*.*)) $(shell find $(console)/src ! -name '*.rs')
 target := $(abspath $(or $(CARGO_TARGET_DIR),target))
@@ -22,8 +24,8 @@ build-deps:
 
 console: $(console)/dist/index.html ## build the web console in crates/console/dist, if its sources changed
 
-$(console_packages): $(console)/package-lock.json | build-deps
-	cd $(console) && npm ci --include=dev --no-audit --no-fund
+%/node_modules/.package-lock.json: %/package-lock.json | build-deps
+	cd $* && npm ci --include=dev --no-audit --no-fund
 	@touch $@
 
 $(console)/dist/index.html: $(console_packages) $(console_sources)
@@ -38,14 +40,19 @@ cluster: build-deps console ## start three nodes in the foreground with data in 
 	cargo build --release --locked --bin leveret
 	exec $(scripts)/cluster.sh $(target)/release/leveret $(ARGS)
 
+demo: build-deps console ## start three nodes with temporary data and sample traffic, to look at the web console
+	$(if $(LEVERET_BIN),,cargo build --release --locked --bin leveret)
+	exec $(scripts)/demo.sh $(or $(LEVERET_BIN),$(target)/release/leveret)
+
 build: build-deps console ## build leveret, leveretctl and leveret-perf in target/release
 	cargo build --release --locked --bin leveret --bin leveretctl --bin leveret-perf
 	@ls -lh $(target)/release/leveret{,ctl,-perf}
 
-check: build-deps $(console_packages) ## check formatting, lints and API documentation
+check: build-deps $(console_packages) $(console_test_packages) ## check formatting, lints and API documentation
 	cargo fmt --all --check
 	$(scripts)/mutations.sh --check
 	cd $(console) && npm run check
+	cd $(console_tests) && npm run check
 	cargo clippy --workspace --all-targets --locked -- -D warnings
 	RUSTDOCFLAGS='-D warnings' cargo doc --workspace --no-deps --locked --quiet
 
@@ -59,7 +66,12 @@ ifdef CRATE
 	cargo nextest run --locked -p $(CRATE) $(ARGS)
 else
 	LEVERET_BIN=$(target)/debug/leveret cargo nextest run --locked --workspace --tests $(ARGS)
+	$(if $(ARGS),,$(MAKE) console-test LEVERET_BIN=$(target)/debug/leveret)
 endif
+
+console-test: deps console $(console_test_packages) ## test the web console in Chromium: make console-test ARGS='-g replay'
+	$(if $(LEVERET_BIN),,cargo build --locked --bin leveret)
+	cd $(console_tests) && LEVERET_BIN=$(abspath $(or $(LEVERET_BIN),$(target)/debug/leveret)) npm test -- $(ARGS)
 
 test-full: deps build ## run the end-to-end tests at full scale against the release build
 	CASES=full LEVERET_BIN=$(target)/release/leveret cargo nextest run --locked -p e2e --profile full --run-ignored all $(ARGS)
@@ -109,4 +121,4 @@ docker-test: ## test failover and restart of three containers (SKIP_BUILD=1 uses
 
 clean: ## remove build output and ./data; the cached RocksDB library is kept
 	cargo clean
-	rm -rf data $(console)/dist $(console)/node_modules
+	rm -rf data $(console)/dist $(console)/node_modules $(console_tests)/{node_modules,test-results}

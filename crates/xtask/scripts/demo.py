@@ -1,0 +1,153 @@
+"""Simulates a web shop on the cluster of config/three-node, for `make demo`."""
+
+import base64
+import itertools
+import json
+import math
+import random
+import threading
+import time
+import urllib.request
+import uuid
+
+import pika
+
+CONSOLE = "http://127.0.0.1:15672/"
+AMQP_PORTS = itertools.cycle([5672, 5673, 5674])
+QUORUM = {"x-queue-type": "quorum", "x-queue-leader-locator": "balanced"}
+# Name, arguments, and the exchange and keys to bind.
+QUEUES = [
+    ("orders.fulfilment", QUORUM, "shop", ["order.created.*"]),
+    ("payments.capture", {**QUORUM, "x-dead-letter-exchange": "dead-letters"}, "shop", ["payment.*"]),
+    ("payments.dead", QUORUM, "dead-letters", ["#"]),
+    ("invoices.render", {"x-journal": "billing"}, "shop", ["order.created.eu"]),
+    ("emails.outbound", QUORUM, "notifications", ["#"]),
+    ("search.index", {"x-message-ttl": 600_000}, "shop", ["product.*", "stock.*"]),
+]
+
+
+def put(path, body):
+    headers = {
+        "Authorization": "Basic " + base64.b64encode(b"guest:guest").decode(),
+        "Content-Type": "application/json",
+    }
+    data = json.dumps(body).encode()
+    request = urllib.request.Request(f"{CONSOLE}api/{path}", data, headers, method="PUT")
+    # Ignores proxy settings, which do not apply to a local cluster.
+    urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30).close()
+
+
+def connect(name, port):
+    parameters = pika.ConnectionParameters(
+        "127.0.0.1", port, client_properties={"connection_name": name}
+    )
+    return pika.BlockingConnection(parameters)
+
+
+def declare():
+    put("cluster-name", {"name": "shop-demo"})
+    put("journals/billing", {"node": "a", "backup": "b"})
+    limit = {"pattern": ".*", "apply-to": "queues", "definition": {"max-length": 50_000}}
+    put("policies/%2F/length-limit", limit)
+    put("users/support", {"password": "support", "tags": "management"})
+    put("permissions/%2F/support", {"configure": "^$", "write": "^$", "read": r"\.dead$"})
+    with connect("setup", 5672) as connection:
+        channel = connection.channel()
+        for exchange in ["shop", "notifications", "dead-letters"]:
+            channel.exchange_declare(exchange, "topic", durable=True)
+        channel.exchange_bind("notifications", "shop", "order.#")
+        for queue, arguments, exchange, keys in QUEUES:
+            channel.queue_declare(queue, durable=True, arguments=arguments)
+            for key in keys:
+                channel.queue_bind(queue, exchange, key)
+
+
+def event():
+    return {
+        "order_id": f"ord-{random.randrange(100_000, 999_999)}",
+        "customer": random.choice(["ada", "grace", "linus", "margaret"]) + "@example.com",
+        "total": {"amount": round(random.uniform(5, 400), 2), "currency": "EUR"},
+        "items": [{"sku": f"SKU-{random.randrange(9000):04}", "quantity": random.randint(1, 3)}],
+    }
+
+
+def publish(connection, exchange, keys, rate):
+    """Publishes `rate(seconds since the start)` messages per second."""
+    channel = connection.channel()
+    started = time.monotonic()
+    while True:
+        for _ in range(round(rate(time.monotonic() - started) * random.uniform(0.9, 1.1))):
+            properties = pika.BasicProperties(
+                content_type="application/json",
+                delivery_mode=2,
+                message_id=str(uuid.uuid4()),
+                timestamp=int(time.time()),
+                headers={"tenant": random.choice(["acme", "globex", "initech"])},
+            )
+            channel.basic_publish(exchange, random.choice(keys), json.dumps(event()), properties)
+        connection.sleep(1)
+
+
+def consume(connection, queue, seconds_each, failure_rate):
+    channel = connection.channel()
+    channel.basic_qos(prefetch_count=20)
+    for delivery, _, _ in channel.consume(queue):
+        time.sleep(seconds_each)
+        if random.random() < failure_rate:
+            channel.basic_reject(delivery.delivery_tag, requeue=False)
+        else:
+            channel.basic_ack(delivery.delivery_tag)
+
+
+def run_client(name, work, *arguments):
+    """Reconnects to the next node, so that nodes can be drained from the console."""
+    while True:
+        try:
+            with connect(name, next(AMQP_PORTS)) as connection:
+                work(connection, *arguments)
+        except (pika.exceptions.AMQPError, OSError):
+            pass
+        time.sleep(2)
+
+
+def wave(mean):
+    return lambda seconds: mean * (1 + 0.4 * math.sin(seconds / 15))
+
+
+def bursts(seconds):
+    return 60 if seconds % 60 < 10 else 0
+
+
+CLIENTS = [
+    ("storefront", publish, "shop", ["order.created.eu", "order.created.us"], wave(12)),
+    ("checkout", publish, "shop", ["payment.authorized"], wave(10)),
+    ("catalog-import", publish, "shop", ["product.updated", "stock.changed"], bursts),
+    ("warehouse-1", consume, "orders.fulfilment", 0.02, 0),
+    ("warehouse-2", consume, "orders.fulfilment", 0.02, 0),
+    ("payment-gateway", consume, "payments.capture", 0.02, 0.05),
+    ("mailer", consume, "emails.outbound", 0.03, 0),
+    ("indexer", consume, "search.index", 0.05, 0),
+    # Slower than its publisher, so its queue grows.
+    ("pdf-renderer", consume, "invoices.render", 0.25, 0),
+]
+
+
+def main():
+    deadline = time.monotonic() + 120
+    while True:
+        try:
+            declare()
+            break
+        except (pika.exceptions.AMQPError, OSError):
+            # The cluster is still forming.
+            if time.monotonic() > deadline:
+                raise
+            time.sleep(0.5)
+    for client in CLIENTS:
+        threading.Thread(target=run_client, args=client, daemon=True).start()
+    print(f"Open {CONSOLE} and log in as guest, password guest. Ctrl-C stops the demo.", flush=True)
+    threading.Event().wait()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,79 @@
+import { expect, QUORUM, test } from "./fixtures";
+
+test("a killed node is reported until it returns", async ({ ui, page, cluster, amqp }) => {
+  const node = cluster.nodes[2];
+  await amqp.assertQueue("replicated", QUORUM);
+  await ui.logIn();
+  await ui.open("nodes/leveret%40a?tab=stop");
+  await expect(async () => {
+    await ui.click("Check again");
+    await expect(ui.main).toContainText("Safe to stop.", { timeout: 5000 });
+  }).toPass();
+
+  await node.kill();
+  await ui.click("Drain");
+  await expect(ui.dialog).toContainText("Not safe to stop.");
+  await ui.audit();
+  await ui.click("Cancel");
+  await page.getByRole("link", { name: /^\d+ problems?$/ }).click();
+  const problem = page
+    .getByRole("article")
+    .filter({ hasText: "No connection to node 'leveret@c'" });
+  await expect(problem).toContainText(/Critical.*Cause.*Remedy.*leveretctl cluster_status/);
+  await ui.audit();
+  await ui.click("Copy", problem);
+  await page.context().grantPermissions(["clipboard-read"]);
+  expect(await page.evaluate(() => navigator.clipboard.readText())).toBe(
+    "leveretctl cluster_status",
+  );
+  await problem.getByRole("link", { name: "leveret@c" }).click();
+  await expect(ui.main).toContainText("This node is stopped");
+
+  await ui.open("");
+  await node.start();
+  await expect(ui.rows("nodes")).toHaveText([/Running/, /Running/, /Running/]);
+  await expect(page.getByRole("article").filter({ hasText: "leveret@c" })).toHaveCount(0);
+});
+
+test("an alarm is reported, and moves wait until it clears", async ({
+  ui,
+  page,
+  cluster,
+  amqp,
+}) => {
+  const node = cluster.nodes[2];
+  await amqp.assertQueue("waiting");
+  await amqp.assertQueue("target");
+  amqp.sendToQueue("waiting", Buffer.from("message"));
+  await amqp.waitForConfirms();
+  await node.start("disk.free_limit=1000000GiB");
+  await ui.logIn();
+  const alarm = page.getByRole("article").filter({ hasText: "Disk alarm on node 'leveret@c'" });
+  await expect(alarm).toBeVisible();
+
+  const progress = page.getByLabel("Move progress");
+  const move = async () => {
+    await ui.click("Move all");
+    await ui.submit("Move", { "Destination queue": "target" });
+    await expect(progress).toContainText(/Waiting.*alarm/);
+  };
+  await ui.open("queues/%2F/waiting?tab=messages");
+  await move();
+  await ui.click("Cancel move");
+  await expect(progress).toContainText("Cancelled");
+
+  // The node with the alarm runs the next move, which its restart interrupts.
+
+  await page.goto("about:blank");
+  ui.url = node.url;
+  await ui.open("queues/%2F/waiting?tab=messages");
+  await move();
+  await node.start();
+  await expect(progress).toContainText("Interrupted");
+  await ui.click("Start again");
+  await ui.submit("Start again");
+  await expect(progress).toContainText(/Completed.*1 of 1 moved/);
+  await ui.open("");
+  await expect(ui.rows("nodes")).toHaveText([/Running/, /Running/, /Running/]);
+  await expect(alarm).toBeHidden();
+});
