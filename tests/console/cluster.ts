@@ -107,7 +107,8 @@ export class Cluster {
   }
 
   async stop() {
-    this.balancer.close().closeAllConnections();
+    this.balancer.close();
+    this.balancer.closeAllConnections();
     await Promise.all(this.nodes.map((node) => node.kill()));
     rmSync(this.directory, { recursive: true, force: true });
   }

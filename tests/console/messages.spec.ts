@@ -68,7 +68,12 @@ test("page through, search and move messages", async ({ ui, page, amqp }) => {
   await ui.fill({ "Body contains": "event 57." });
   await ui.click("Search");
   await expect(found).toHaveText([/event 57\./]);
-  await ui.fill({ "Body contains": "", "Header name": "tenant", "Header contains": "acme" });
+  await page.getByLabel("State").selectOption("unacknowledged");
+  await ui.click("Search");
+  await expect(ui.main).toContainText("Scanned 60 messages and found 0.");
+  await ui.click("Reset");
+  await expect(ui.rows("messages")).toHaveCount(50);
+  await ui.fill({ "Header name": "tenant", "Header contains": "acme" });
   await ui.click("Search");
   await page.reload();
   await expect(found).toHaveText([/event 0\./, /event 20\./, /event 40\./]);

@@ -16,6 +16,10 @@ test("every page shows hostile text literally and is accessible", async ({
   await cluster.api("PUT", "journals/pair", { node: "a", backup: "b" });
   await amqp.assertExchange(HOSTILE, "topic");
   await amqp.assertQueue(HOSTILE, QUORUM);
+  // Its target exceeds the size of the cluster, so the reconciler always lists it.
+  await amqp.assertQueue("undersized", {
+    arguments: { ...QUORUM.arguments, "x-quorum-target-group-size": 5 },
+  });
   await amqp.bindQueue(HOSTILE, HOSTILE, HOSTILE, { [HOSTILE]: HOSTILE });
   amqp.publish(HOSTILE, HOSTILE, Buffer.from(HOSTILE), {
     messageId: HOSTILE,
@@ -59,12 +63,18 @@ test("every page shows hostile text literally and is accessible", async ({
     ["nodes", "Quorum queue replicas"],
     ["nodes/leveret%40a", "Data directory"],
     ["nodes/leveret%40a?tab=links", "Receiving"],
+    ["nodes/leveret%40a?tab=memory", "Category"],
     ["journals", "Healthy"],
-    ["reconciliation", "Queues led"],
     ["limits", "Limits"],
     ["api?q=moves", "/moves/{vhost}"],
   ])
     await visit(view, text);
+
+  await ui.open("reconciliation");
+  await ui.click("Plan");
+  await expect(ui.main).toContainText("5 members");
+  await ui.audit();
+  await cluster.api("DELETE", "queues/%2F/undersized");
 
   await ui.open(`${queue}?tab=unacknowledged`);
   await expect(ui.rows("unacknowledged messages")).toContainText([HOSTILE]);

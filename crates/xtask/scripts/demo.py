@@ -14,11 +14,12 @@ import pika
 
 CONSOLE = "http://127.0.0.1:15672/"
 AMQP_PORTS = itertools.cycle([5672, 5673, 5674])
-QUORUM = {"x-queue-type": "quorum", "x-queue-leader-locator": "balanced"}
+QUORUM = {"x-queue-type": "quorum"}
+DEAD_LETTERING = {**QUORUM, "x-dead-letter-exchange": "dead-letters"}
 # Name, arguments, and the exchange and keys to bind.
 QUEUES = [
     ("orders.fulfilment", QUORUM, "shop", ["order.created.*"]),
-    ("payments.capture", {**QUORUM, "x-dead-letter-exchange": "dead-letters"}, "shop", ["payment.*"]),
+    ("payments.capture", DEAD_LETTERING, "shop", ["payment.*"]),
     ("payments.dead", QUORUM, "dead-letters", ["#"]),
     ("invoices.render", {"x-journal": "billing"}, "shop", ["order.created.eu"]),
     ("emails.outbound", QUORUM, "notifications", ["#"]),
@@ -56,7 +57,10 @@ def declare():
         for exchange in ["shop", "notifications", "dead-letters"]:
             channel.exchange_declare(exchange, "topic", durable=True)
         channel.exchange_bind("notifications", "shop", "order.#")
-        for queue, arguments, exchange, keys in QUEUES:
+    for queue, arguments, exchange, keys in QUEUES:
+        # The node that declares a queue becomes its leader.
+        with connect("setup", next(AMQP_PORTS)) as connection:
+            channel = connection.channel()
             channel.queue_declare(queue, durable=True, arguments=arguments)
             for key in keys:
                 channel.queue_bind(queue, exchange, key)
@@ -91,12 +95,16 @@ def publish(connection, exchange, keys, rate):
 def consume(connection, queue, seconds_each, failure_rate):
     channel = connection.channel()
     channel.basic_qos(prefetch_count=20)
-    for delivery, _, _ in channel.consume(queue):
+
+    def handle(_channel, delivery, _properties, _body):
         time.sleep(seconds_each)
         if random.random() < failure_rate:
             channel.basic_reject(delivery.delivery_tag, requeue=False)
         else:
             channel.basic_ack(delivery.delivery_tag)
+
+    channel.basic_consume(queue, handle, consumer_tag=threading.current_thread().name)
+    channel.start_consuming()
 
 
 def run_client(name, work, *arguments):
@@ -144,7 +152,7 @@ def main():
                 raise
             time.sleep(0.5)
     for client in CLIENTS:
-        threading.Thread(target=run_client, args=client, daemon=True).start()
+        threading.Thread(target=run_client, name=client[0], args=client, daemon=True).start()
     print(f"Open {CONSOLE} and log in as guest, password guest. Ctrl-C stops the demo.", flush=True)
     threading.Event().wait()
 

@@ -25,6 +25,6 @@ stop() {
 trap stop EXIT
 trap 'exit 0' INT TERM
 
-DATA_DIR=$data "$scripts/cluster.sh" "$leveret" --set log.level=warn --set shutdown_timeout=2s &
+DATA_DIR=$data "$scripts/cluster.sh" "$leveret" --set log.level=error --set shutdown_timeout=2s &
 "$python" "$scripts/demo.py" &
 wait -n

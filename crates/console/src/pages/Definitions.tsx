@@ -33,6 +33,11 @@ async function previewFile(values: Values): Promise<Preview> {
   return { url, fileName: file.name, vhost: values.text("vhost"), body, dryRun };
 }
 
+function reveal(element: HTMLElement | null) {
+  // Preact sets references before a new subtree is attached.
+  queueMicrotask(() => element?.parentElement?.scrollIntoView({ block: "nearest" }));
+}
+
 function Import({ preview, onDone }: { preview: Preview; onDone: () => void }) {
   const dialog = (
     <FormDialog
@@ -57,7 +62,9 @@ function Import({ preview, onDone }: { preview: Preview; onDone: () => void }) {
         preview.dryRun.would_succeed && <Action label="Import" kind="primary" dialog={dialog} />
       }
     >
-      <ImportPreview dryRun={preview.dryRun} />
+      <div class="section" ref={reveal}>
+        <ImportPreview dryRun={preview.dryRun} />
+      </div>
     </Section>
   );
 }

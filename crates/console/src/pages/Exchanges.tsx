@@ -130,14 +130,26 @@ function Tester({ exchange }: { exchange: Exchange }) {
   const [trace, setTrace] = useState<Trace>();
   return (
     <>
-      <RouteForm exchange={exchange} onResult={setTrace} />
+      <div class="columns">
+        <Section title="Message">
+          <RouteForm exchange={exchange} onResult={setTrace} />
+        </Section>
+        {exchange.name !== "" && <Routing exchange={exchange} trace={trace} outgoingOnly />}
+      </div>
       {trace && <RouteResult vhost={exchange.vhost} trace={trace} />}
-      {exchange.name !== "" && <Routing exchange={exchange} trace={trace} />}
     </>
   );
 }
 
-function Routing({ exchange, trace }: { exchange: Exchange; trace?: Trace }) {
+function Routing({
+  exchange,
+  trace,
+  outgoingOnly,
+}: {
+  exchange: Exchange;
+  trace?: Trace;
+  outgoingOnly?: boolean;
+}) {
   const url = (end: string) =>
     `${exchangePath(exchange)}/bindings/${end}?page=1&page_size=${DIAGRAM_BINDINGS}`;
   const outgoing = useResource<Paged<Binding>>(url("source"));
@@ -156,7 +168,7 @@ function Routing({ exchange, trace }: { exchange: Exchange; trace?: Trace }) {
                 )}
                 <BindingDiagram
                   exchange={exchange}
-                  incoming={incoming.items}
+                  incoming={outgoingOnly ? [] : incoming.items}
                   outgoing={outgoing.items}
                   taken={trace?.steps[0]}
                 />
