@@ -106,7 +106,7 @@ function options(
     width: element.clientWidth,
     height: HEIGHT,
     ms: 1,
-    padding: [10, 16, 0, 0],
+    padding: [10, 26, 0, 0],
     legend: { show: false },
     cursor: { y: false, drag: { x: false } },
     hooks: { setCursor: [({ cursor, data }) => onHover(data[0][cursor.idx ?? -1])] },
