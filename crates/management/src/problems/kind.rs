@@ -250,16 +250,16 @@ impl ProblemKind {
                 Warning,
                 Queue,
                 "Too few members in",
-                "Add members with grow_to_count or enable reconciliation. To accept the size, set \
-                 target-group-size in a policy.",
+                "Check the plan. Start or add nodes if there are too few, and use grow_to_count if \
+                 reconciliation is disabled. To accept the size, lower the target.",
                 RECONCILE_PLAN,
             ),
             Self::QueueWithoutConsumers => (
                 Warning,
                 Queue,
                 "Growing backlog without consumers in",
-                "Start the consumers. If the messages are not needed, delete the queue or limit \
-                 it with a max-length or message-ttl policy.",
+                "Start the consumers, or replay the messages if they are dead letters. If they are \
+                 not needed, purge the queue or limit it with a max-length or message-ttl policy.",
                 "list_queues --vhost={vhost} name messages consumers",
             ),
             Self::ConsumerStuck => (
