@@ -23,6 +23,7 @@ export interface Move {
   state: keyof typeof STATES;
   total: number | null;
   moved: number;
+  possible_duplicates: number;
   skipped: number;
   skip_reasons: Record<string, number>;
   waiting: string | null;
@@ -254,12 +255,16 @@ export function MoveProgress({ move: { moved, skipped, total } }: { move: Move }
   );
 }
 
-/** Why a move waits, failed or skipped messages. */
+/** Why a move waits, failed or skipped messages, and whether it may have duplicated any. */
 export function MoveNotes({ move }: { move: Move }) {
   const skips = Object.entries(move.skip_reasons)
     .filter(([, amount]) => amount > 0)
     .map(([reason, amount]) => `${count(amount)} skipped: ${SKIP_REASONS.get(reason) ?? reason}`);
-  return <>{[move.error, move.waiting, ...skips].map((note) => note && <p>{visible(note)}</p>)}</>;
+  const duplicates = move.possible_duplicates
+    ? `${count(move.possible_duplicates)} may have been duplicated by a failure or restart`
+    : null;
+  const notes = [move.error, move.waiting, duplicates, ...skips];
+  return <>{notes.map((note) => note && <p>{visible(note)}</p>)}</>;
 }
 
 export function CancelMove({ move }: { move: Move }) {
