@@ -59,6 +59,17 @@ export async function send<T = void>(
   return (text ? parseExact(text) : undefined) as T;
 }
 
+/** Whether an object exists. Throws if that is unknown, so that a `PUT` cannot replace it unseen. */
+export async function exists(url: string): Promise<boolean> {
+  try {
+    await request(url);
+    return true;
+  } catch (error) {
+    if (error instanceof ApiError && error.status === 404) return false;
+    throw error;
+  }
+}
+
 /** Saves a response as a file. A plain link would lack the `X-Requested-With` header. */
 export async function download(url: string, fileName: string) {
   const link = document.createElement("a");

@@ -124,7 +124,8 @@ export interface Binding {
 }
 
 export interface Connection extends Scoped, Traffic {
-  user_provided_name?: string | null;
+  /** Set by the client, to a value of any type. */
+  user_provided_name?: unknown;
   user: string;
   node: string;
   state?: string;

@@ -1,6 +1,6 @@
 import { request } from "../api/client";
 import type { Channel, Connection } from "../api/types";
-import { age, byteRate, bytes, count, dateTime } from "../lib/format";
+import { age, byteRate, bytes, count, dateTime, valueText } from "../lib/format";
 import { navigate, path } from "../lib/router";
 import { Activity, TrafficChart, useHistory } from "../parts/charts";
 import { NodeLink, State, UserLink, useScope, VhostLink } from "../parts/links";
@@ -13,6 +13,8 @@ import { Listing } from "../ui/Listing";
 import { Loaded } from "../ui/Loaded";
 import { Name, Pairs } from "../ui/text";
 import { CHANNEL_COLUMNS } from "./Channels";
+
+const clientName = (connection?: Connection) => valueText(connection?.user_provided_name ?? "");
 
 export function Connections() {
   const { url, vhostColumn } = useScope("connections");
@@ -29,9 +31,9 @@ export function Connections() {
             cell: (row) => (
               <>
                 <Name of={row.name} to={path`connections/${row.name}`} />
-                {row.user_provided_name && (
+                {clientName(row) && (
                   <small>
-                    <Name of={row.user_provided_name} />
+                    <Name of={clientName(row)} />
                   </small>
                 )}
               </>
@@ -65,13 +67,13 @@ export function ConnectionPage({ name }: { name: string }) {
   const { data } = resource;
   return (
     <Page
-      title={data?.user_provided_name || name}
+      title={clientName(data) || name}
       parent={["Connections", "connections"]}
       subtitle={
         data && (
           <>
             <State of={data.state} />
-            {data.user_provided_name && <Name of={name} />}
+            {clientName(data) && <Name of={name} />}
           </>
         )
       }
@@ -137,8 +139,11 @@ function Close({ name }: { name: string }) {
       onSubmit={close}
     >
       <p>
-        Its unacknowledged messages will be requeued. Its exclusive queues will be deleted with
-        their messages.
+        <strong>
+          <Name of={name} />
+        </strong>{" "}
+        will be closed, and its unacknowledged messages requeued. Its exclusive queues will be
+        deleted with their messages.
       </p>
       <Input
         label="Reason"

@@ -192,7 +192,8 @@ function Actions({ journal }: { journal: Journal }) {
             <strong>
               <Name of={journal.name} />
             </strong>
-            . Its {plural(journal.queues, "queue")} will depend on a single node and disk.
+            . Its {plural(journal.queues, "queue")} will depend on a single node and disk. Messages
+            that are intact only on the backup will be lost.
           </p>
         </Confirm>
       ) : (

@@ -123,8 +123,9 @@ function Edit({ kind, policy }: { kind: Kind; policy?: Policy }) {
       <Input
         label="Pattern"
         name="pattern"
+        required={!policy}
         defaultValue={policy?.pattern}
-        hint="A regular expression for names. Lower limits can drop messages from matching queues at once."
+        hint="A regular expression for names; .* matches all. Lower limits can drop messages from matching queues at once."
       />
       <Row>
         <Select

@@ -1,4 +1,4 @@
-import { request, send, session } from "../api/client";
+import { exists, request, send, session } from "../api/client";
 import { useResource } from "../api/resource";
 import type { User } from "../api/types";
 import { yesNo } from "../lib/format";
@@ -60,14 +60,15 @@ function Edit({ user }: { user?: Account }) {
   const save = async (values: Values) => {
     const url = path`users/${user?.name ?? values.text("name")}`;
     // PUT would silently replace the password and tags of an existing user.
-    if (!user && (await request(url).catch(() => undefined)))
-      throw new Error("A user with this name already exists.");
+    if (!user && (await exists(url))) throw new Error("A user with this name already exists.");
     const password = values.text("password");
     if (password !== values.text("repeated")) throw new Error("The passwords differ.");
-    const credentials =
-      user && !password
-        ? { password_hash: user.password_hash, hashing_algorithm: user.hashing_algorithm }
-        : { password };
+    // The hash is read again, because the password may have changed since the page was loaded.
+    const kept: Account | undefined =
+      user && !password ? await (await request(url)).json() : undefined;
+    const credentials = kept
+      ? { password_hash: kept.password_hash, hashing_algorithm: kept.hashing_algorithm }
+      : { password };
     await send("PUT", url, { ...credentials, tags: values.list("tags") });
   };
   return (

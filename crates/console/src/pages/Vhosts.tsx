@@ -1,4 +1,4 @@
-import { send } from "../api/client";
+import { exists, send } from "../api/client";
 import { can } from "../api/session";
 import type { Vhost } from "../api/types";
 import { count, plural, rate } from "../lib/format";
@@ -96,6 +96,9 @@ export function VhostPage({ name }: { name: string }) {
 function Edit({ vhost }: { vhost?: Vhost }) {
   const save = async (values: Values) => {
     const url = path`vhosts/${vhost?.name ?? values.text("name")}`;
+    // PUT would silently replace the settings of an existing virtual host.
+    if (!vhost && (await exists(url)))
+      throw new Error("A virtual host with this name already exists.");
     await send("PUT", url, {
       description: values.text("description"),
       tags: values.list("tags"),

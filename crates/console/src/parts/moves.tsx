@@ -202,6 +202,12 @@ function StartedMove({ entry }: { entry: Started }) {
         {remaining && `, up to ${count(remaining)}`}. Messages that were in flight may arrive twice.
         If a quorum queue still shows them as unacknowledged, move them once they are ready again.
       </p>
+      {entry.request.ids && (
+        <Notice tone="warn">
+          If the source is a classic queue that has restarted, or was declared again, the selected
+          IDs can now belong to other messages. In that case, select the messages again instead.
+        </Notice>
+      )}
     </FormDialog>
   );
   return (
