@@ -503,6 +503,8 @@ impl TestCluster {
             .expect("the node exists");
         victim.dead.store(true, Ordering::Relaxed);
         victim.shard.abort();
+        // Unprocessed events can refer to the journal, whose listener in turn owns the inbox.
+        victim.shards.inbox(0).close();
         let queues = self.queues.lock().clone();
         for id in queues.keys() {
             victim.host.stop((*id).into()).await;
