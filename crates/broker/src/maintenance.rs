@@ -24,6 +24,8 @@ const CLOSE_REASON: &str = "Node was put into maintenance mode";
 /// # Errors
 /// Fails without draining anything if the metadata cannot be updated.
 pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
+    // Taken first, because the recovery loop starts its own transfers once it sees the flag.
+    let guard = node.members.drain_lock.lock().await;
     set_maintenance(node, true).await?;
     tracing::warn!(
         "entering maintenance mode: closing client connections and transferring leadership"
@@ -31,6 +33,7 @@ pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
     node.maintenance.send_replace(true);
     let connections = node.gateway.connections.close(CLOSE_REASON, |_| true);
     let (leaders_moved, failed_transfers) = node.members.transfer_all_leadership().await;
+    drop(guard);
     let journals = node.subsystems.pairs.switch_over_all().await;
     node.cluster.transfer_metadata_leadership().await;
     let state = node.router.state();

@@ -181,7 +181,9 @@ pub async fn scan<S: MembershipBackend>(
 /// Transfers any queue leadership that this node has gained while in maintenance mode.
 async fn drain_if_in_maintenance(members: &Arc<MembershipService>) {
     let state = members.metadata.state();
-    if state.node(members.cluster.local.node).is_some_and(|node| node.maintenance) {
+    if state.node(members.cluster.local.node).is_some_and(|node| node.maintenance)
+        && let Ok(_guard) = members.drain_lock.try_lock()
+    {
         let (moved, _) = members.transfer_all_leadership().await;
         if moved > 0 {
             tracing::info!(

@@ -66,6 +66,9 @@ pub struct MembershipService {
     pub(super) queues: Arc<NodeClusterHandle>,
     pub(super) triggers: Arc<Triggers>,
     pub(super) executor: ChangeExecutor<NodeBackend>,
+    /// Held around [`Self::transfer_all_leadership`], since concurrent calls would report each
+    /// other's transfers as failures.
+    pub drain_lock: tokio::sync::Mutex<()>,
 }
 
 impl MembershipService {
@@ -80,7 +83,15 @@ impl MembershipService {
             metadata: Arc::clone(&metadata),
             replicas: queues.replicas.clone(),
         };
-        Self { cluster, metadata, queues, triggers, executor: ChangeExecutor::new(backend) }
+        let executor = ChangeExecutor::new(backend);
+        Self {
+            cluster,
+            metadata,
+            queues,
+            triggers,
+            executor,
+            drain_lock: tokio::sync::Mutex::new(()),
+        }
     }
 
     /// Adds a voter on `node` to `queue`.
