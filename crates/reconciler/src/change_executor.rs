@@ -354,12 +354,13 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
     }
 
-    /// Returns the member on `node` if it was started and has lost its data.
+    /// Returns the member on `node` if it has lost data. The members of a queue that has never been
+    /// used are still initial, but they vote and have records that can be damaged.
     async fn find_lost_member(&self, view: &GroupView, node: NodeId) -> Option<Member> {
         let member = view.queue.member(node).copied()?;
         match member.stage {
             MemberStage::Lost => Some(member),
-            MemberStage::Started if view.contains(node) => {
+            MemberStage::Started | MemberStage::Initial if view.contains(node) => {
                 self.backend.is_replica_lost(view.queue.id, node).await.then_some(member)
             }
             MemberStage::Started

@@ -200,7 +200,7 @@ async fn repair_member(
         match step {
             RepairStep::TransferLeadership(to) => drop(host.transfer_leadership(group, to).await),
             RepairStep::Replace => {
-                // The leader checks only started members for damage, so record the loss here.
+                // The leader does not check unstarted members for damage, so record the loss here.
                 if role.is_none() && member.stage != MemberStage::Started {
                     let lost = Command::MemberLost(MemberRef::new(queue.id, member));
                     return members.metadata.submit(lost).await.is_ok();

@@ -231,7 +231,8 @@ impl MembershipBackend for FakeBackend {
             // An unstarted member starts empty, so it must not inherit its predecessor's vote.
             let is_voter = |member: &&Member| fixture.group.get(&member.node) == Some(&true);
             let voters = fixture.queue().members.iter().filter(is_voter);
-            assert!(voters.copied().all(|member| !is_unstarted(member.stage)));
+            let mut added = voters.filter(|member| member.stream.0 != fixture.queue.0);
+            assert!(added.all(|member| !is_unstarted(member.stage)));
             Ok(outcome)
         })
         .await
@@ -285,6 +286,15 @@ fn put_node(state: &mut State, id: u64, name: &str) {
 
 /// Nodes 1 to 4, and a queue with members 1, 2 and 3 led by node 1.
 fn fixture() -> Fixture {
+    let mut fixture = with_unused_queue();
+    let members = fixture.queue().members.iter();
+    let started = members.map(|member| MemberRef::new(fixture.queue, member)).collect();
+    fixture.state.apply(Command::MembersStarted(started)).expect("record members as started");
+    fixture
+}
+
+/// Like [`fixture`], but the members are still in the initial stage.
+fn with_unused_queue() -> Fixture {
     let mut state = State::new();
     let user = DefaultUser { name: "guest".into(), password_hash: String::new(), tags: Vec::new() };
     for command in boot::commands("/", user) {
@@ -315,10 +325,6 @@ fn fixture() -> Fixture {
         .expect("declare queue")
         .queue
         .expect("outcome has a queue");
-    let id = SerdeQueueId(queue.id);
-    let names =
-        members.iter().map(|node| MemberRef { queue: id, node: node.0, stream: queue.id.0 });
-    state.apply(Command::MembersStarted(names.collect())).expect("record members as started");
     Fixture {
         state,
         queue: queue.id,
@@ -721,6 +727,17 @@ async fn running_member_is_replaced_only_if_the_others_have_its_data() {
         assert_eq!(result.is_ok_and(|outcome| outcome.changed), case == "healthy", "{case}");
         assert_eq!(executor.backend.fixture.lock().stage(2), Some(MemberStage::Started), "{case}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn damaged_member_of_an_unused_queue_is_replaced() {
+    let fixture = Fixture { damaged: [NodeId(2)].into(), ..with_unused_queue() };
+    let (queue, crashed) = (fixture.queue, watch::channel(false).0);
+    let executor = ChangeExecutor::new(FakeBackend { fixture: Mutex::new(fixture), crashed });
+    assert!(executor.execute(queue, NodeId(2), MemberChange::Add).await.unwrap().changed);
+    let fixture = executor.backend.fixture.lock();
+    assert_ne!(fixture.queue().member(NodeId(2)).unwrap().stream.0, queue.0);
+    assert_eq!(fixture.voters_by_health(), (vec![1, 2, 3], vec![]));
 }
 
 #[tokio::test(start_paused = true)]
