@@ -29,6 +29,8 @@ pub struct MemoryBudget {
     pub reads: Pool,
     /// Dead letters in flight to their target queues: 1/16.
     pub dead_letters: Pool,
+    /// Messages that are being moved to another queue: 1/16.
+    pub moves: Pool,
 }
 
 impl MemoryBudget {
@@ -44,11 +46,12 @@ impl MemoryBudget {
             overflow: share(16),
             reads: share(16),
             dead_letters: share(16),
+            moves: share(16),
         }
     }
 
     /// Every pool with its metric label.
-    pub fn pools(&self) -> [(&'static str, &Pool); 8] {
+    pub fn pools(&self) -> [(&'static str, &Pool); 9] {
         [
             ("handshakes", &self.handshakes),
             ("http", &self.http),
@@ -58,6 +61,7 @@ impl MemoryBudget {
             ("overflow", &self.overflow),
             ("reads", &self.reads),
             ("dead_letters", &self.dead_letters),
+            ("moves", &self.moves),
         ]
     }
 }

@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
+use memory_budget::Pool;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{ConnectionId, QueueId};
@@ -31,7 +32,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::transfer::{Plan, Transfer};
 
-/// Maximum moves that run on a node at once. Each has one page of messages in memory.
+/// Maximum moves that run on a node at once.
 const MAX_RUNNING: usize = 8;
 /// Finished moves that a node remembers.
 const MAX_FINISHED: usize = 100;
@@ -45,6 +46,12 @@ pub trait MoveHost: Send + Sync + 'static {
 
     /// Whether a resource alarm blocks publishers.
     fn has_alarm(&self) -> bool;
+
+    /// The pool that the messages of all moves on this node are charged to.
+    fn memory_pool(&self) -> Pool;
+
+    /// The largest message body that a publisher may send, in bytes.
+    fn max_message_bytes(&self) -> u64;
 
     /// Posts commands for one queue to its local shard.
     fn post(&self, queue: QueueId, commands: Vec<Command>);

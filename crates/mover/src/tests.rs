@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use admin_api::browse::{BrowsedMessage, Cursor, MessageState, SeqRange};
 use admin_api::moves::SkipReasons;
 use amq_protocol_types::{AMQPValue, FieldTable};
+use memory_budget::MemoryBudget;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use model::id::{NodeId, Seq};
@@ -24,6 +25,7 @@ const ID: ConnectionId = ConnectionId(7);
 struct Queues {
     state: State,
     has_alarm: bool,
+    memory: MemoryBudget,
     /// The messages of the source, and who holds them.
     source: BTreeMap<u64, Option<ConnectionId>>,
     target: Vec<u64>,
@@ -88,6 +90,14 @@ impl MoveHost for Mutex<Queues> {
 
     fn has_alarm(&self) -> bool {
         self.lock().has_alarm
+    }
+
+    fn memory_pool(&self) -> Pool {
+        self.lock().memory.moves.clone()
+    }
+
+    fn max_message_bytes(&self) -> u64 {
+        16 << 20
     }
 
     fn post(&self, _: QueueId, commands: Vec<Command>) {
@@ -326,6 +336,27 @@ async fn move_waits_for_as_long_as_an_alarm_lasts() {
     assert_eq!(fixture.contents(), (vec![1], vec![]));
     fixture.queues.lock().has_alarm = false;
     assert_eq!(fixture.finished().await.state, MoveState::Completed);
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_is_charged_to_the_memory_budget_until_the_move_ends() {
+    let fixture = Fixture::new(1);
+    fixture.queues.lock().capacity = Some(0);
+    let pool = fixture.queues.memory_pool();
+    let other_moves = pool.charge(pool.capacity());
+    fixture.start(ID, request()).unwrap();
+    sleep(Duration::from_mins(10)).await;
+    let waiting = fixture.mover.status(ID, false).unwrap().waiting;
+    assert_eq!(waiting.as_deref(), Some("other moves are using the memory budget"));
+
+    drop(other_moves);
+    assert!(pool.used() > 16 << 20, "the unread page may contain the largest message");
+    let full = Some("target queue 'target' is full");
+    fixture.wait_until(|status| status.waiting.as_deref() == full).await;
+    assert!((1..1024).contains(&pool.used()), "{} bytes for one small message", pool.used());
+
+    fixture.queues.lock().capacity = None;
+    assert_eq!((fixture.finished().await.moved, pool.used()), (1, 0));
 }
 
 #[tokio::test(start_paused = true)]

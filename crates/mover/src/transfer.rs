@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Cursor, Page, SeqRange};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus, SkipReasons};
+use memory_budget::Reservation;
 use metadata::access::{Access, Right};
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::refusal::Refusal;
@@ -27,6 +28,9 @@ use crate::MoveHost;
 
 /// Maximum messages in a batch. A batch also ends at [`Page::TARGET_BYTES`].
 pub(crate) const BATCH_MESSAGES: usize = 1024;
+/// How many times a batch can be in memory: its page, the copies, and either the second page of a
+/// classic queue or the commands for a remote target.
+const BATCH_MEMORY_FACTOR: u64 = 3;
 /// How long the source may take to respond before a request is repeated.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// A move fails after this long without progress if a queue is unavailable.
@@ -252,20 +256,39 @@ impl<H: MoveHost> Transfer<H> {
             && self.room() > 0
         {
             self.wait_until_allowed(&mut backoff).await?;
+            let mut memory = self.reserve_memory().await?;
             // After a failure the page is read again, because a queue that has lost its newest
             // messages may give their sequence numbers to others.
             match self.acquire_batch(range).await? {
                 Ok(batch) => {
+                    let bytes: usize =
+                        batch.copies.iter().map(|copy| copy.message.encoded_len()).sum();
+                    memory.resize(BATCH_MEMORY_FACTOR * bytes as u64);
                     rest = batch.rest;
                     self.on_progress(0, batch.skipped);
                     self.deliver(batch.copies).await?;
                     self.put_back();
                     backoff = Backoff::new();
                 }
-                Err(stall) => self.pause(&mut backoff, stall).await?,
+                Err(stall) => {
+                    drop(memory);
+                    self.pause(&mut backoff, stall).await?;
+                }
             }
         }
         Ok(())
+    }
+
+    /// Reserves memory for the largest possible batch, because the size of a page is unknown until
+    /// it has been read.
+    async fn reserve_memory(&self) -> Result<Reservation, Stop> {
+        let pool = self.host.memory_pool();
+        if pool.available() == 0 {
+            let reason = "other moves are using the memory budget".to_owned();
+            self.status.send_modify(|status| status.waiting = Some(reason));
+        }
+        let page_bytes = Page::TARGET_BYTES as u64 + self.host.max_message_bytes();
+        self.unless_cancelled(pool.reserve(BATCH_MEMORY_FACTOR * page_bytes)).await
     }
 
     /// The number of messages that the limit still allows.

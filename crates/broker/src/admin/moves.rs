@@ -5,6 +5,7 @@ use std::sync::Arc;
 use admin_api::admin_request::{self, AdminRequest};
 use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveStatus};
+use memory_budget::Pool;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::qualified_node_name;
@@ -23,6 +24,14 @@ impl MoveHost for Node {
 
     fn has_alarm(&self) -> bool {
         self.resource_alarms.is_blocked()
+    }
+
+    fn memory_pool(&self) -> Pool {
+        self.memory.moves.clone()
+    }
+
+    fn max_message_bytes(&self) -> u64 {
+        self.config.limits.message_size
     }
 
     fn post(&self, queue: QueueId, commands: Vec<Command>) {
