@@ -85,6 +85,29 @@ fn concurrent_moves_between_all_queue_types_duplicate_nothing() {
 }
 
 #[test]
+fn message_of_the_maximum_size_is_browsed_and_moved() {
+    let cluster = ClusterBuilder::new().start();
+    declare(&cluster, 0, "classic", &table! {});
+    declare(&cluster, 1, "quorum", &quorum_arguments());
+    let body = "0123456789abcdef".repeat(1 << 20);
+    let mut client = cluster.channel(0);
+    client.confirm_select(1).unwrap();
+    client.publish(1, "", "classic", &Properties::persistent(), &body).unwrap();
+    assert_eq!(client.collect_confirms(1, 1).unwrap().acked().len(), 1);
+    // Node 2 serves neither queue, so every page and every copy crosses a link.
+    for (source, destination) in [("classic", "quorum"), ("quorum", "classic")] {
+        let page = cluster.api(2).get_json(&format!("queues/%2F/{source}/messages?truncate=16"));
+        assert_eq!(page["items"][0]["payload"], "0123456789abcdef", "in {source}");
+        assert_eq!(page["items"][0]["payload_bytes"], body.len(), "in {source}");
+        let path = start(&cluster, 2, &json!({ "source": source, "destination": destination }));
+        assert_eq!(await_end(&cluster, 2, &path, "completed")["moved"], 1);
+        assert_eq!(ready(&mut client, source), 0);
+    }
+    let is_intact = client.await_get(1, "classic").body == body.as_bytes();
+    assert!(is_intact, "the moves changed the body");
+}
+
+#[test]
 fn selected_and_cancelled_moves_leave_other_messages_untouched() {
     let cluster = ClusterBuilder::new().start();
     declare(&cluster, 0, "source", &table! {});
