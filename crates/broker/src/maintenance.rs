@@ -25,7 +25,7 @@ const CLOSE_REASON: &str = "Node was put into maintenance mode";
 /// Fails without draining anything if the metadata cannot be updated.
 pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
     // Taken first, because the recovery loop starts its own transfers once it sees the flag.
-    let guard = node.members.drain_lock.lock().await;
+    let guard = node.members.lock_drain().await;
     set_maintenance(node, true).await?;
     tracing::warn!(
         "entering maintenance mode: closing client connections and transferring leadership"

@@ -182,7 +182,7 @@ pub async fn scan<S: MembershipBackend>(
 async fn drain_if_in_maintenance(members: &Arc<MembershipService>) {
     let state = members.metadata.state();
     if state.node(members.cluster.local.node).is_some_and(|node| node.maintenance)
-        && let Ok(_guard) = members.drain_lock.try_lock()
+        && let Some(_guard) = members.try_lock_drain()
     {
         let (moved, _) = members.transfer_all_leadership().await;
         if moved > 0 {

@@ -66,9 +66,7 @@ pub struct MembershipService {
     pub(super) queues: Arc<NodeClusterHandle>,
     pub(super) triggers: Arc<Triggers>,
     pub(super) executor: ChangeExecutor<NodeBackend>,
-    /// Held around [`Self::transfer_all_leadership`], since concurrent calls would report each
-    /// other's transfers as failures.
-    pub drain_lock: tokio::sync::Mutex<()>,
+    drain_lock: tokio::sync::Mutex<()>,
 }
 
 impl MembershipService {
@@ -92,6 +90,18 @@ impl MembershipService {
             executor,
             drain_lock: tokio::sync::Mutex::new(()),
         }
+    }
+
+    /// Waits until no other drain is running. Hold the guard around
+    /// [`Self::transfer_all_leadership`], since concurrent calls would report each other's
+    /// transfers as failures.
+    pub async fn lock_drain(&self) -> tokio::sync::MutexGuard<'_, ()> {
+        self.drain_lock.lock().await
+    }
+
+    /// Like [`Self::lock_drain`], but returns `None` if a drain is running.
+    pub(super) fn try_lock_drain(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+        self.drain_lock.try_lock().ok()
     }
 
     /// Adds a voter on `node` to `queue`.
