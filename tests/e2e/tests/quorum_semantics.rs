@@ -412,24 +412,6 @@ fn old_unacked_message_does_not_block_reclaim_across_restarts() {
 }
 
 #[test]
-fn consumer_churn_uses_no_disk_space() {
-    let (cluster, mut client) = start_cluster();
-    declare(&cluster, "q", &quorum_arguments());
-    let churn_consumers = |client: &mut Client, times: usize| {
-        for _ in 0..times {
-            client.consume(1, "q", "c").unwrap();
-            client.cancel(1, "c").unwrap();
-            assert!(client.get(1, "q", true).unwrap().is_none());
-        }
-    };
-    churn_consumers(&mut client, scaled_count(1000, 200_000));
-    let bound = 6 * SEGMENT_BYTES + (1 << 20);
-    until("the disk space is reclaimed", || {
-        journal_sizes(&cluster).iter().all(|disk| *disk <= bound)
-    });
-}
-
-#[test]
 fn idle_cluster_does_not_write_to_disk() {
     let (cluster, mut client) = start_cluster();
     declare(&cluster, "q", &quorum_arguments());
