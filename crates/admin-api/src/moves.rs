@@ -44,7 +44,7 @@ pub struct MoveStatus {
     /// Selected messages that were not moved; the sum of `skip_reasons`.
     pub skipped: u64,
     pub skip_reasons: SkipReasons,
-    /// What an unfinished move is waiting for; null while it makes progress.
+    /// The reason that an unfinished move is waiting; null while it makes progress.
     pub waiting: Option<String>,
     /// Why the move failed.
     pub error: Option<String>,

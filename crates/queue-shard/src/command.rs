@@ -307,12 +307,12 @@ pub struct MoveCommand {
     pub seqs: Vec<Seq>,
 }
 
-/// What a [`MoveCommand`] does with its messages.
+/// The operation that a [`MoveCommand`] applies to its messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MoveStep {
-    /// Holds those that are ready.
+    /// Acquires the ready messages for the connection, which hides them from consumers.
     Acquire,
-    /// Removes those that the connection holds.
+    /// Removes the messages that the connection has acquired.
     Remove,
 }
 

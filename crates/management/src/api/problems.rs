@@ -47,7 +47,7 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     ]
 }
 
-/// What needs attention.
+/// The problems detected in the cluster.
 #[derive(Serialize, ToSchema)]
 struct ProblemList {
     /// When the facts were collected, in milliseconds since the Unix epoch.

@@ -67,7 +67,7 @@ struct RouteTestKey {
     source: String,
 }
 
-/// What one exchange does with the message.
+/// The routing result of one exchange.
 #[derive(Debug, Serialize, ToSchema)]
 struct RouteTestStep {
     exchange: String,

@@ -35,7 +35,7 @@ pub struct Trace {
     pub result: RouteResult,
 }
 
-/// What one exchange did with the message.
+/// The routing result of one exchange.
 #[derive(Debug)]
 pub struct Step {
     pub exchange: Arc<Exchange>,

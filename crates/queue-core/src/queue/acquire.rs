@@ -18,7 +18,7 @@ impl Queue {
 
     pub(super) fn acquire(&mut self, now: Timestamp, seq: Seq, effects: &mut Vec<Effect>) -> Reply {
         self.mark_used(now);
-        // An expired message stays ready until it reaches the head, but nobody may receive it.
+        // Expiry only removes messages at the head, so `ready` can contain expired messages.
         let live = self.ready.find(seq).filter(|message| message.expires_at > now);
         let Some(message) = live.and_then(|_| self.ready.remove(seq)) else { return Reply::Empty };
         self.unsettled_count += 1;

@@ -24,7 +24,7 @@ pub(super) fn route<N: AdminApi>() -> Route<N> {
         .alias("/dry-run/definitions/{vhost}")
 }
 
-/// What an import would do.
+/// The predicted result of a definitions import.
 #[derive(Debug, Serialize, ToSchema)]
 struct ImportDryRun {
     /// False if an object is `refused`. The import would then apply the objects before the first
@@ -34,7 +34,7 @@ struct ImportDryRun {
     objects: Vec<ImportDryRunObject>,
 }
 
-/// What an import would do with one object.
+/// The predicted result of importing one object.
 #[derive(Debug, Serialize, ToSchema)]
 struct ImportDryRunObject {
     /// The type and name, such as `queue 'orders'`.

@@ -24,7 +24,7 @@ struct Supplement {
     schemas: Map<String, Value>,
 }
 
-/// What the attribute of a handler leaves out. Bodies are given as schema names.
+/// Operation details that the handler's `utoipa::path` attribute omits. Bodies are schema names.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Entry {
