@@ -454,8 +454,9 @@ impl<H: MoveHost> Transfer<H> {
     async fn remove(&mut self, seqs: &[Seq]) -> Result<usize, Stop> {
         let mut backoff = Backoff::new();
         let removed = loop {
-            // A journal pair forgets the holders even in a planned handover. It never reuses a
-            // sequence number, so the same messages can be acquired again.
+            // A journal pair forgets the holders even in a planned handover. Acquiring again is
+            // safe: each activation numbers new messages in the range of its own term, so these
+            // numbers cannot refer to other messages.
             if self.plan.source.journal.is_some() {
                 drop(self.post_step(MoveStep::Acquire, seqs));
             }
