@@ -292,8 +292,7 @@ impl MetadataStore {
                 self.local_node.default_group_size,
                 is_reachable,
             );
-            declare.offline_members =
-                declare.members.iter().copied().filter(|node| !is_reachable(*node)).collect();
+            declare.offline_members = placement::late_members(&declare.members, is_reachable);
         }
         declare.home = match kind {
             QueueKind::Classic => placement::choose_home(state, local_id, declare, is_reachable),

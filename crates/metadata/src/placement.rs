@@ -49,7 +49,7 @@ pub fn choose_home(
 /// accept new queues. The other nodes are chosen by preferring online nodes, then the least used
 /// zone, then a per-queue hash order. The member count is odd and at most
 /// `x-quorum-initial-group-size`, which defaults to `size`. Nodes in maintenance mode are used only
-/// if there are no others.
+/// if no other node is online.
 pub fn choose_members(
     state: &State,
     declaring_node: NodeId,
@@ -62,7 +62,7 @@ pub fn choose_members(
     let queue_hosts = || state.nodes().filter(|node| node.can_host_queues());
     let mut nodes: Vec<&Node> =
         queue_hosts().filter(|node| node.accepts_new_queues()).map(AsRef::as_ref).collect();
-    if nodes.is_empty() {
+    if !nodes.iter().any(|node| is_up(node.id)) {
         nodes = queue_hosts().map(AsRef::as_ref).collect();
     }
     if nodes.is_empty() {
@@ -75,6 +75,13 @@ pub fn choose_members(
     });
     let size = usize::try_from(declared_size(table, size)).unwrap_or(usize::MAX).min(nodes.len());
     spread_across_zones(nodes, size - usize::from(size % 2 == 0), is_up)
+}
+
+/// Returns the `members` that join the group later because their nodes are offline. If all are
+/// offline, they all bootstrap the group when they return: otherwise it would never have a voter.
+pub fn late_members(members: &[NodeId], is_up: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
+    let offline: Vec<NodeId> = members.iter().copied().filter(|node| !is_up(*node)).collect();
+    if offline.len() < members.len() { offline } else { Vec::new() }
 }
 
 /// Returns the group size that a quorum queue's arguments request: `x-quorum-initial-group-size`,
@@ -206,10 +213,21 @@ mod tests {
         let found = place(&state);
         assert!(!found.contains(&2) && found.len() == 3, "{found:?}");
         assert!([1, 3].contains(&found[0]), "the leader must be online: {found:?}");
-        for id in [1, 3, 4, 5] {
+        for id in [1, 3] {
+            state.apply(Command::SetMaintenance { id, enabled: true }).unwrap();
+        }
+        assert!(place(&state).iter().all(|node| *node <= 3), "the other nodes are offline");
+        for id in [4, 5] {
             state.apply(Command::SetMaintenance { id, enabled: true }).unwrap();
         }
         assert_eq!(place(&state)[0], 2, "drained nodes are used as a last resort");
+    }
+
+    #[test]
+    fn group_has_an_initial_member_even_if_all_nodes_are_offline() {
+        let members = [NodeId(1), NodeId(2)];
+        assert_eq!(late_members(&members, |node| node == NodeId(1)), [NodeId(2)]);
+        assert_eq!(late_members(&members, |_| false), []);
     }
 
     #[test]
