@@ -178,10 +178,12 @@ pub async fn scan<S: MembershipBackend>(
     pending
 }
 
-/// Transfers any queue leadership that this node has gained while in maintenance mode.
+/// Transfers any queue leadership that this node has gained while in maintenance mode, unless all
+/// running nodes are drained and would only pass it around.
 async fn drain_if_in_maintenance(members: &Arc<MembershipService>) {
     let state = members.metadata.state();
     if state.node(members.cluster.local.node).is_some_and(|node| node.maintenance)
+        && !members.eligible_nodes().is_empty()
         && let Some(_guard) = members.try_lock_drain()
     {
         let (moved, _) = members.transfer_all_leadership().await;
