@@ -80,6 +80,8 @@ struct State {
     vote: Option<(Vote, Seq)>,
     purged: Option<(LogId, Seq)>,
     committed: Option<(LogId, Seq)>,
+    /// The record of `committed` is outdated, and is updated together with the next operation.
+    is_commit_unsaved: bool,
     snapshot: Option<(LogId, Seq)>,
     /// Size of the last snapshot stored since the group was started.
     snapshot_bytes: u64,
@@ -285,11 +287,25 @@ impl GroupLog {
         }
     }
 
-    /// Submits `ops` to the journal, preceded by any pending bootstrap records.
+    /// Submits the commit index if its record is outdated.
+    pub(crate) fn flush_commit(&self) {
+        let mut state = self.state.lock();
+        if state.is_commit_unsaved {
+            self.submit(&mut state, Vec::new());
+        }
+    }
+
+    /// Submits `ops` to the journal, preceded by any pending bootstrap records and commit index.
     fn submit(&self, state: &mut State, mut ops: Vec<Op>) -> Lsn {
         if state.deleted {
             // LSN 0 is always durable, so remaining waiters complete immediately.
             return Lsn(0);
+        }
+        if std::mem::take(&mut state.is_commit_unsaved)
+            && let Some((id, seq)) = state.committed
+        {
+            let meta = RecordHeader::Committed(id).encode();
+            ops.insert(0, Op::UpdateMeta { stream: self.stream, seq, meta });
         }
         let has_bootstrap_ops = !state.bootstrap_ops.is_empty();
         if has_bootstrap_ops {
@@ -608,18 +624,22 @@ impl GroupLog {
     }
 
     /// Updates the saved commit index without waiting for a sync.
+    ///
+    /// The saved index only determines how much is applied before the first election after a
+    /// restart. Queues commit too often to write and sync it separately, so they leave it to the
+    /// next operation.
     fn save_committed(&self, id: LogId) {
         let mut state = self.state.lock();
-        let header = RecordHeader::Committed(id);
-        if let Some((old, position)) = &mut state.committed {
+        if let Some((old, _)) = &mut state.committed {
             *old = id;
-            let update =
-                Op::UpdateMeta { stream: self.stream, seq: *position, meta: header.encode() };
-            self.submit(&mut state, vec![update]);
+            state.is_commit_unsaved = true;
+            if self.class == PutClass::Reserved {
+                self.submit(&mut state, Vec::new());
+            }
         } else {
             let position = state.allocate_position();
             state.committed = Some((id, position));
-            self.replace_record(&mut state, &header, position, None);
+            self.replace_record(&mut state, &RecordHeader::Committed(id), position, None);
         }
     }
 

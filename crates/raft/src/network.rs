@@ -36,6 +36,8 @@ pub(crate) struct NetworkFactory {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) links: Arc<Links>,
     pub(crate) sessions: Arc<AppendSessions>,
+    /// See [`Route::delays_commits`].
+    pub(crate) delays_commits: bool,
     pub(crate) state_machine: Arc<StateMachineHandle>,
     pub(crate) snapshot_sender: SnapshotSender,
 }
@@ -57,6 +59,7 @@ impl RaftNetworkFactory<Types> for NetworkFactory {
             transport: Arc::clone(&self.transport),
             links: Arc::clone(&self.links),
             sessions: Arc::clone(&self.sessions),
+            delays_commits: self.delays_commits,
         };
         PeerClient {
             route,

@@ -9,12 +9,17 @@
 //!
 //! While the follower is down, the session waits and takes no requests from openraft. Failing
 //! immediately would make openraft open new sessions in a busy loop.
+//!
+//! openraft announces every new commit index with an empty append, which doubles the messages per
+//! entry. The session withholds that append for a while, because the next entry carries the same
+//! information.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use std::{fmt, io};
 
 use futures_util::{Stream, StreamExt};
@@ -23,20 +28,25 @@ use openraft::async_runtime::Select2;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, Sleep};
 
 use crate::api::{BoxedFuture, Transport};
 use crate::group::GroupAddress;
 use crate::group_log::storage::strip_placeholder;
 use crate::links::{Link, Links};
 use crate::rpc::Message;
-use crate::types::{AppendRequest, AppendResult, LogId, Payload, Types, Vote};
-use tokio::sync::watch;
+use crate::types::{AppendRequest, AppendResult, Entry, LogId, Payload, Types, Vote};
 
 /// Limits on unacknowledged appends per follower. The window only needs to cover one journal sync
 /// plus a round trip.
 const MAX_IN_FLIGHT: usize = 32;
 const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
+/// How long a new commit index waits for an entry to carry it.
+pub(crate) const COMMIT_DELAY: Duration = Duration::from_millis(250);
+/// The commit of a larger append is announced at once, because the follower keeps entries in memory
+/// until it has applied them.
+const MAX_DELAYED_BYTES: usize = 64 << 10;
 
 /// A follower's message to an append session.
 #[derive(Debug)]
@@ -129,6 +139,8 @@ pub(crate) struct Route {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) links: Arc<Links>,
     pub(crate) sessions: Arc<AppendSessions>,
+    /// Whether the follower may learn of commits up to [`COMMIT_DELAY`] late.
+    pub(crate) delays_commits: bool,
 }
 
 impl fmt::Debug for Route {
@@ -167,6 +179,19 @@ pub(crate) struct AppendSession<S> {
     next_seq: u64,
     capacity: Option<BoxedFuture<()>>,
     link: Link,
+    /// The last entry that was sent, and the commit index that was sent with it.
+    sent: Option<SentPosition>,
+    /// The last entry whose commit must be announced without delay.
+    urgent_entry: Option<LogId>,
+    /// An empty append that is sent when `commit_timer` expires, unless another append replaces it.
+    delayed_commit: Option<AppendRequest>,
+    commit_timer: Pin<Box<Sleep>>,
+}
+
+#[derive(Clone, Copy)]
+struct SentPosition {
+    last: Option<LogId>,
+    commit: Option<LogId>,
 }
 
 type Item = Result<AppendResult, RPCError<Types>>;
@@ -189,6 +214,10 @@ impl<S> AppendSession<S> {
             next_seq: 0,
             capacity: None,
             link: Link::default(),
+            sent: None,
+            urgent_entry: None,
+            delayed_commit: None,
+            commit_timer: Box::pin(tokio::time::sleep(COMMIT_DELAY)),
         }
     }
 
@@ -214,7 +243,28 @@ impl<S> AppendSession<S> {
         Some(result)
     }
 
+    /// Sends `request`, unless it only advances the commit index and that can wait.
+    fn send_or_delay(&mut self, request: AppendRequest) {
+        let can_wait = self.route.delays_commits
+            && request.entries.is_empty()
+            && self.sent.is_some_and(|sent| {
+                sent.last == request.prev_log_id && sent.commit >= self.urgent_entry
+            });
+        if !can_wait {
+            self.send(request);
+        } else if self.delayed_commit.replace(request).is_none() {
+            self.commit_timer.as_mut().reset(Instant::now() + COMMIT_DELAY);
+        }
+    }
+
+    fn send_delayed_commit(&mut self) {
+        if let Some(request) = self.delayed_commit.take() {
+            self.send(request);
+        }
+    }
+
     fn send(&mut self, mut request: AppendRequest) {
+        self.delayed_commit = None;
         strip_placeholder(&mut request);
         let bytes = request.entries.iter().map(|entry| match &entry.payload {
             Payload::Normal(data) => data.0.len(),
@@ -223,6 +273,12 @@ impl<S> AppendSession<S> {
         let bytes = bytes.sum();
         let group = self.route.address.get();
         let (session, seq, commit) = (self.id, self.next_seq, request.leader_commit);
+        let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+        let is_proposal = |entry: &Entry| matches!(entry.payload, Payload::Normal(_));
+        if bytes > MAX_DELAYED_BYTES || !request.entries.iter().all(is_proposal) {
+            self.urgent_entry = last;
+        }
+        self.sent = Some(SentPosition { last, commit });
         let message = Message::Append { group, session, seq, request }.encode();
         self.next_seq += 1;
         self.in_flight.push_back(InFlightAppend { bytes, commit });
@@ -284,9 +340,17 @@ impl<S: Stream<Item = AppendRequest> + Unpin> AppendSession<S> {
                 self.capacity = Some(self.route.transport.wait_for_capacity(self.route.to));
                 continue;
             }
-            match ready!(self.input.poll_next_unpin(context)) {
-                Some(request) => self.send(request),
-                None => self.input_ended = true,
+            match self.input.poll_next_unpin(context) {
+                Poll::Ready(Some(request)) => self.send_or_delay(request),
+                Poll::Ready(None) => {
+                    self.input_ended = true;
+                    self.send_delayed_commit();
+                }
+                Poll::Pending if self.delayed_commit.is_some() => {
+                    ready!(self.commit_timer.as_mut().poll(context));
+                    self.send_delayed_commit();
+                }
+                Poll::Pending => return Poll::Pending,
             }
         }
     }
@@ -335,7 +399,12 @@ impl<S> Drop for AppendSession<S> {
             let (group, session) = (self.route.address.get(), self.id);
             let hibernating = self.route.sessions.hibernating.lock().clone();
             let message = match hibernating {
-                None => Message::LeaderClosed { group, session },
+                None => {
+                    if !is_finished {
+                        self.send_delayed_commit();
+                    }
+                    Message::LeaderClosed { group, session }
+                }
                 Some(HibernatingLeader { vote, last }) => {
                     // The commit index normally travels with the next append, but none will follow.
                     let acked =

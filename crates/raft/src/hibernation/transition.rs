@@ -153,6 +153,8 @@ impl Group {
             transport: Arc::clone(&transport),
             links: Arc::clone(&shared.links),
             sessions: Arc::clone(&sessions),
+            // Nodes read the state of the groups with heartbeats from their own replica.
+            delays_commits: self.detection == FailureDetection::Supervised,
             state_machine: Arc::clone(&state_machine),
             snapshot_sender: SnapshotSender {
                 address,
@@ -292,6 +294,7 @@ impl Group {
         let mut synced = Ok(());
         if is_supervised {
             synced = self.log.wait_synced().await;
+            self.log.flush_commit();
             self.log.trim_cache();
         }
         let mut phase = self.hibernation.phase.lock();
@@ -352,6 +355,7 @@ impl Group {
             // Already stopped by another caller.
             Phase::Waking(..) | Phase::Suspending(..) | Phase::Stopped(..) => {}
         }
+        self.log.flush_commit();
         self.state_machine.close();
     }
 

@@ -1,4 +1,4 @@
-//! The messages that an append session sends when it ends.
+//! When an append session announces the commit index, and what it sends when it ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use crate::api::{BoxedFuture, NotConnected, RequestError, Transport};
 use crate::group::{GroupAddress, GroupId};
 use crate::links::Links;
 use crate::rpc::Message;
-use crate::session::{AppendSession, AppendSessions, FollowerResponse, HibernatingLeader, Route};
+use crate::session::{AppendSession, COMMIT_DELAY, FollowerResponse, HibernatingLeader, Route};
 use crate::tests::support::node;
-use crate::types::{AppendRequest, LogId, log_id, vote};
+use crate::types::{AppendRequest, Entry, LogId, Payload, ProposalData, log_id, vote};
 
 #[derive(Default)]
 struct RecordingTransport(Mutex<Vec<Bytes>>);
@@ -44,6 +44,19 @@ impl Transport for RecordingTransport {
     }
 }
 
+fn route(transport: &Arc<RecordingTransport>, delays_commits: bool) -> Route {
+    let links = Arc::new(Links::default());
+    links.on_up(node(2));
+    Route {
+        address: GroupAddress::new(GroupId(7)),
+        to: node(2),
+        transport: Arc::clone(transport) as _,
+        links,
+        sessions: Arc::default(),
+        delays_commits,
+    }
+}
+
 /// Sends one empty append per commit index, acknowledges the first `acked`, and returns the
 /// messages that the leader sends on shutdown.
 fn final_messages(
@@ -62,15 +75,8 @@ fn final_messages_with_match(
     hibernating: Option<HibernatingLeader>,
 ) -> Vec<String> {
     let transport = Arc::new(RecordingTransport::default());
-    let (links, sessions) = (Arc::new(Links::default()), Arc::new(AppendSessions::default()));
-    links.on_up(node(2));
-    let route = Route {
-        address: GroupAddress::new(GroupId(7)),
-        to: node(2),
-        transport: Arc::clone(&transport) as _,
-        links,
-        sessions: Arc::clone(&sessions),
-    };
+    let route = route(&transport, false);
+    let sessions = Arc::clone(&route.sessions);
     let (sender, mut requests) = mpsc::unbounded_channel();
     let input = futures_util::stream::poll_fn(move |context| requests.poll_recv(context));
     let mut session = AppendSession::new(route.clone(), input);
@@ -95,6 +101,10 @@ fn final_messages_with_match(
     assert!(session.next().now_or_never().is_none());
     sessions.set_hibernating(hibernating);
     drop(session);
+    take_messages(&transport)
+}
+
+fn take_messages(transport: &RecordingTransport) -> Vec<String> {
     let describe = |message: Message| match message {
         Message::Append { seq, request, .. } => {
             let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
@@ -105,15 +115,15 @@ fn final_messages_with_match(
         Message::LeaderClosed { .. } => "closed".into(),
         other => format!("{other:?}"),
     };
-    transport.0.lock().iter().map(|bytes| describe(decode(bytes))).collect()
+    transport.0.lock().drain(..).map(|bytes| describe(decode(&bytes))).collect()
 }
 
 fn decode(bytes: &Bytes) -> Message {
     Message::decode(bytes.clone()).expect("the message is well-formed")
 }
 
-#[test]
-fn hibernating_leader_sends_commit_index_unless_acknowledged() {
+#[tokio::test]
+async fn hibernating_leader_sends_commit_index_unless_acknowledged() {
     let (before, last) = (Some(log_id(4, 8)), Some(log_id(4, 9)));
     let hibernating = || Some(HibernatingLeader { vote: vote(4, 1, true), last });
     let with_commit = ["0: after 9, 9 is committed", "hibernated in term 4"];
@@ -132,4 +142,49 @@ fn hibernating_leader_sends_commit_index_unless_acknowledged() {
         "the follower lacked the last entry when it received the commit index"
     );
     assert_eq!(final_messages(&[before], 1, None), ["closed"], "the leader is not hibernating");
+}
+
+/// An append after entry `prev`, with an entry of `bytes` if given.
+fn append(prev: u64, commit: u64, bytes: Option<usize>) -> AppendRequest {
+    let entry = |bytes| Entry {
+        log_id: log_id(4, prev + 1),
+        payload: Payload::Normal(ProposalData(vec![0; bytes].into())),
+    };
+    AppendRequest {
+        vote: vote(4, 1, true),
+        prev_log_id: Some(log_id(4, prev)),
+        entries: bytes.map(entry).into_iter().collect(),
+        leader_commit: Some(log_id(4, commit)),
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn commit_index_waits_for_the_next_entry() {
+    let transport = Arc::new(RecordingTransport::default());
+    let (sender, mut requests) = mpsc::unbounded_channel();
+    let input = futures_util::stream::poll_fn(move |context| requests.poll_recv(context));
+    let mut session = AppendSession::new(route(&transport, true), input);
+    let mut send = |request: Option<AppendRequest>| {
+        request.into_iter().for_each(|request| sender.send(request).expect("the session is open"));
+        assert!(session.next().now_or_never().is_none());
+        take_messages(&transport)
+    };
+    assert_eq!(send(Some(append(1, 1, None))), ["0: after 1, 1 is committed"], "a probe");
+    assert_eq!(send(Some(append(1, 1, Some(10)))).len(), 1);
+    assert!(send(Some(append(2, 2, None))).is_empty());
+    assert_eq!(send(Some(append(2, 2, Some(10)))), ["2: after 2, 2 is committed"]);
+    tokio::time::sleep(COMMIT_DELAY).await;
+    assert!(send(None).is_empty(), "the entry has replaced the empty append");
+
+    assert!(send(Some(append(3, 3, None))).is_empty());
+    tokio::time::sleep(COMMIT_DELAY).await;
+    assert_eq!(send(None), ["3: after 3, 3 is committed"]);
+
+    assert_eq!(send(Some(append(3, 3, Some(1 << 20)))).len(), 1);
+    assert_eq!(send(Some(append(4, 4, None))), ["5: after 4, 4 is committed"], "a large entry");
+
+    assert_eq!(send(Some(append(4, 4, Some(10)))).len(), 1);
+    assert!(send(Some(append(5, 5, None))).is_empty());
+    drop(session);
+    assert_eq!(take_messages(&transport), ["7: after 5, 5 is committed", "closed"]);
 }
