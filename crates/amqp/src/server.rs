@@ -37,6 +37,9 @@ use crate::session::Session;
 const MIN_READ_BYTES: usize = 4 * 1024;
 /// The read size under load.
 const MAX_READ_BYTES: usize = 128 * 1024;
+/// Input after which a connection lets other tasks run. Being smaller than a consumer's window, it
+/// gives deliveries priority when the node is the bottleneck.
+const YIELD_BYTES: u64 = 64 * 1024;
 const MAX_WRITE_SLICES: usize = 64;
 /// How often buffer capacity left over from a burst is released.
 const TRIM_INTERVAL_MS: u64 = 10_000;
@@ -95,6 +98,7 @@ where
         backpressured: false,
         read_size: MIN_READ_BYTES,
         read_total: 0,
+        read_total_at_yield: 0,
         events: Vec::new(),
         status_requests: Vec::new(),
         started_at: Instant::now(),
@@ -119,6 +123,7 @@ struct Driver<S, B> {
     backpressured: bool,
     read_size: usize,
     read_total: u64,
+    read_total_at_yield: u64,
     events: Vec<Event>,
     status_requests: Vec<oneshot::Sender<ConnectionStatus>>,
     started_at: Instant,
@@ -316,8 +321,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
     /// Performs socket I/O until there is work for the next batch.
     async fn wait(&mut self, mut timer: Pin<&mut Sleep>) -> io::Result<WakeReason> {
         if self.broker.has_capacity() {
-            if self.backpressured {
-                // Let other tasks use the freed capacity first.
+            if self.backpressured || self.read_total - self.read_total_at_yield >= YIELD_BYTES {
+                self.read_total_at_yield = self.read_total;
                 tokio::task::yield_now().await;
             }
             return poll_fn(|cx| self.poll_wait(cx, timer.as_mut())).await;
