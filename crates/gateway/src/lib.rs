@@ -27,6 +27,7 @@ pub mod id_generator;
 mod lifecycle;
 pub mod login;
 pub mod message_sizes;
+mod pacing;
 mod publish;
 mod queue_reaper;
 pub mod reply_to;
@@ -64,6 +65,7 @@ use tokio::sync::oneshot;
 use crate::connection_limits::Permit;
 use crate::connections::ConnectionRecord;
 use crate::context::GatewayContext;
+use crate::pacing::PacedCommands;
 
 /// The addresses and TLS identity of a connection, as reported by its listener.
 #[derive(Debug, Clone)]
@@ -116,6 +118,8 @@ pub struct Gateway {
     staged: Vec<StagedCommands>,
     /// Total size of the staged publishes.
     staged_bytes: usize,
+    /// Follows the staged commands. No input is read until it is empty.
+    paced: PacedCommands,
     /// Routing work since the end of the last batch.
     routing_steps: usize,
     /// Consumers and fetched messages of closed channels. Collected before staging, so that all
@@ -177,6 +181,7 @@ impl Gateway {
             session: None,
             staged,
             staged_bytes: 0,
+            paced: PacedCommands::default(),
             routing_steps: 0,
             detached: BTreeMap::new(),
             unsubscribed: BTreeSet::new(),
@@ -225,8 +230,50 @@ impl Gateway {
     }
 
     fn stage(&mut self, queue: QueueId, op: QueueOp) {
-        let index = self.cx.shards.index_of(queue);
-        self.staged[index].commands.push(Command::Queue(queue, op));
+        self.stage_command(queue, 0, Command::Queue(queue, op));
+    }
+
+    /// Stages a command that counts `bytes` against the publish window.
+    #[inline]
+    fn stage_command(&mut self, queue: QueueId, bytes: usize, command: Command) {
+        if !self.paced.is_empty() {
+            return self.paced.push(queue, command);
+        }
+        let staged = &mut self.staged[self.cx.shards.index_of(queue)];
+        staged.commands.push(command);
+        staged.bytes += bytes;
+        self.staged_bytes += bytes;
+    }
+
+    /// Posts the paced commands that are due while fewer than `window` bytes are in flight.
+    fn post_paced(&mut self, window: usize) {
+        while let Some((queue, command)) = self.paced.pop(self.handle.in_flight.bytes() < window) {
+            let bytes = match &command {
+                Command::Publish(enqueue) => enqueue.in_flight_bytes(),
+                _ => 0,
+            };
+            self.handle.in_flight.add(bytes);
+            let connection = Some(Arc::clone(&self.handle));
+            self.cx.shards.post(queue, Batch { connection, bytes, commands: vec![command] });
+        }
+    }
+
+    /// Like [`Self::flush`], and waits until the paced commands have been posted too.
+    async fn flush_all(&mut self) {
+        self.flush();
+        while !self.paced.is_empty() {
+            self.wait_for_window().await;
+            self.flush();
+        }
+    }
+
+    /// Waits until the publish window has room or a paced command is due.
+    async fn wait_for_window(&mut self) {
+        let has_room = self.handle.in_flight.wait_below(self.cx.config.publish_window);
+        match self.paced.deadline() {
+            Some(deadline) => drop(tokio::time::timeout_at(deadline, has_room).await),
+            None => has_room.await,
+        }
     }
 
     fn delivery_counters(&mut self, queue: QueueId) -> &mut MessageCounters {
@@ -319,6 +366,9 @@ impl Gateway {
             let connection = Some(Arc::clone(&self.handle));
             self.cx.shards.inbox(index).post(Batch { connection, bytes, commands });
         }
+        if !self.paced.is_empty() {
+            self.post_paced(self.cx.config.publish_window);
+        }
         if !self.events.is_empty() {
             self.handle.sink.post(&mut self.events);
         }
@@ -351,7 +401,7 @@ impl Gateway {
         queue: QueueId,
         op: impl FnOnce(oneshot::Sender<T>) -> QueueOp,
     ) -> Result<ShardReply<T>, Error> {
-        self.flush();
+        self.flush_all().await;
         let (reply_tx, mut reply_rx) = oneshot::channel();
         let commands = vec![Command::Queue(queue, op(reply_tx))];
         let connection = Some(Arc::clone(&self.handle));
@@ -433,7 +483,7 @@ impl client_api::session::ClientSession for Gateway {
     }
 
     async fn call(&mut self, request: Request) -> Reply {
-        self.flush();
+        self.flush_all().await;
         self.auto_delete().await;
         self.refresh_metadata();
         self.dispatch_call(request).await.unwrap_or_else(Reply::Refused)
@@ -521,15 +571,16 @@ impl client_api::session::ClientSession for Gateway {
     /// Resource alarms are handled by the session, which notifies the client when it stops reading.
     fn has_capacity(&self) -> bool {
         self.handle.in_flight.bytes() + self.staged_bytes < self.cx.config.publish_window
+            && self.paced.is_empty()
             && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
     }
 
     async fn wait_for_capacity(&mut self) {
-        self.handle.in_flight.wait_below(self.cx.config.publish_window).await;
+        self.wait_for_window().await;
     }
 
     async fn on_disconnected(&mut self) {
-        self.flush();
+        self.flush_all().await;
         self.on_close().await;
         self.disconnected = true;
     }
@@ -548,6 +599,7 @@ impl Drop for Gateway {
             self.cx.reply_to.unregister(name);
         }
         self.flush();
+        self.post_paced(usize::MAX);
         if self.pending_requests > 0 || !(self.internal || self.disconnected) {
             self.clean_up_after_abort();
         }

@@ -9,8 +9,10 @@ use client_api::error::code;
 use client_api::request::{ChannelId, Error, Event, Outcome, Publish, Unsettled};
 use metadata::access::Right;
 use metadata::objects::exchange::ExchangeKind;
+use metadata::objects::queue::QueueKind;
 use metadata::routes::exchange::ExchangeRoutes;
 use metadata::routes::targets::Target;
+use model::id::QueueId;
 use model::message::Message;
 use model::time::Millis;
 use queue_shard::cc_bcc;
@@ -20,6 +22,7 @@ use queue_shard::discards::DiscardReason;
 use queue_shard::router::{DeliveryOptions, MessageContent, parse_expiration};
 use tokio::sync::oneshot;
 
+use crate::pacing::PacedCommands;
 use crate::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, reply_to, to_amqp_error};
 
 /// How the outcome of a publish is reported.
@@ -271,7 +274,6 @@ impl Gateway {
         confirm_target: ConfirmTarget,
     ) {
         let bytes = message.encoded_len() + Enqueue::OVERHEAD;
-        self.staged_bytes += bytes * targets.len();
         let enqueue = |queue, content, confirm_target| Enqueue {
             queue,
             content,
@@ -284,25 +286,37 @@ impl Gateway {
         if let ([target], ConfirmTarget::Confirm { .. } | ConfirmTarget::None) =
             (targets, &confirm_target)
         {
-            let index = self.cx.shards.index_of(target.id);
-            let staged = &mut self.staged[index];
-            staged.bytes += bytes;
-            let content = Content::Owned(message);
-            staged.commands.push(Command::Publish(enqueue(target.id, content, confirm_target)));
-            return;
+            let enqueue = enqueue(target.id, Content::Owned(message), confirm_target);
+            return self.stage_command(target.id, bytes, Command::Publish(enqueue));
         }
+        let exceeds_window = bytes * targets.len() > self.cx.config.publish_window;
+        let mut paced = Vec::new();
         let content = Content::for_targets(message, targets.len());
         for target in targets {
             let confirm_target = match &confirm_target {
                 ConfirmTarget::Fanout(fanout) => ConfirmTarget::Fanout(Arc::clone(fanout)),
                 _ => ConfirmTarget::None,
             };
-            let index = self.cx.shards.index_of(target.id);
-            let staged = &mut self.staged[index];
-            staged.bytes += bytes;
-            let enqueue = enqueue(target.id, content.clone(), confirm_target);
-            staged.commands.push(Command::Publish(enqueue));
+            let command = Command::Publish(enqueue(target.id, content.clone(), confirm_target));
+            if exceeds_window && !self.shares_bodies(target.id) {
+                paced.push((target.id, command));
+            } else {
+                self.stage_command(target.id, bytes, command);
+            }
         }
+        for (queue, command) in paced {
+            self.paced.push(queue, command);
+        }
+    }
+
+    /// Whether `queue` is stored directly in this node's journal, which writes a body only once.
+    fn shares_bodies(&self, queue: QueueId) -> bool {
+        let queue = self.session.as_ref().and_then(|session| session.state.queue_by_id(queue));
+        queue.is_some_and(|queue| {
+            queue.kind == QueueKind::Classic
+                && queue.journal.is_none()
+                && queue.home == self.cx.cluster.local.node
+        })
     }
 
     fn confirm_target(&self, mode: &mut ConfirmMode, targets: usize) -> ConfirmTarget {
@@ -350,7 +364,7 @@ impl Gateway {
         let publish = Publish { channel: 0, confirm: None, mandatory: true, message };
         self.publish_with_mode(publish, &mut mode)?;
         let routed = self.pending_counters.routed > before;
-        self.flush();
+        self.flush_all().await;
         Ok((routed, wait_all_accepted(mode).await))
     }
 
@@ -373,6 +387,7 @@ impl Gateway {
                 // messages.
                 self.staged.fill_with(StagedCommands::default);
                 self.staged_bytes = 0;
+                self.paced = PacedCommands::default();
                 self.events.clear();
                 let settled = settlements.into_iter().flat_map(|(unsettled, _)| unsettled);
                 self.detach_holders(settled);
@@ -382,7 +397,7 @@ impl Gateway {
         for (unsettled, outcome) in settlements {
             self.settle(unsettled, outcome);
         }
-        self.flush();
+        self.flush_all().await;
         if wait_all_accepted(mode).await {
             Ok(())
         } else {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use e2e::client::Client;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
+use e2e::content::Properties;
 use e2e::http::Api;
 use e2e::pair::start_pair;
 use e2e::table;
@@ -81,4 +82,29 @@ fn deliveries_that_wait_for_credit_survive_a_leader_change() {
     cluster.kill(0);
     cluster.await_depth(1, "q", 0);
     receive_all(consumer);
+}
+
+#[test]
+fn fan_out_beyond_the_publish_window_keeps_the_order_of_each_queue() {
+    let cluster = setup().set("limits.publish_window", "64KiB").start();
+    let (classic, quorum) = (table! {}, quorum_arguments());
+    let queues =
+        [("local", 0, &classic), ("remote", 1, &classic), ("a", 0, &quorum), ("b", 1, &quorum)];
+    for (queue, node, arguments) in queues {
+        let mut client = cluster.channel(node);
+        client.declare_queue(1, queue, DURABLE, arguments).unwrap();
+        client.bind(1, queue, "amq.fanout", "", &table! {}).unwrap();
+    }
+    let mut client = cluster.channel(0);
+    for (queue, ..) in queues {
+        cluster.await_available(0, queue);
+    }
+    client.publish(1, "amq.fanout", "", &Properties::persistent(), vec![1; MESSAGE_BYTES]).unwrap();
+    for (queue, ..) in queues {
+        client.publish_to_queue(1, queue, vec![2]).unwrap();
+    }
+    for (queue, ..) in queues {
+        assert_eq!(client.await_get(1, queue).body.len(), MESSAGE_BYTES, "{queue}");
+        assert_eq!(client.await_get(1, queue).body.len(), 1, "{queue}");
+    }
 }

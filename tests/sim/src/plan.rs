@@ -47,6 +47,8 @@ impl Plan {
             format!("quorum_queue.hibernate_after={}", pick(&["none", "1s", "10s"])),
             format!("quorum_queue.consumer_disconnected_timeout={}s", pick(&[2, 10])),
             format!("quorum_queue.publish_timeout={}s", pick(&[3, 30])),
+            // The small window paces the fan-out of the larger messages.
+            format!("limits.publish_window={}", pick(&["64KiB", "4MiB"])),
             format!("journal.allow_failback={}", one_in(3)),
             format!("journal.scrub_interval={}", pick(&["3s", "24h"])),
             format!("{reconciliation}.enabled=true"),
