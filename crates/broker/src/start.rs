@@ -130,7 +130,7 @@ impl Listener for NodeJournalListener {
     fn on_durable(&self, lsn: Lsn) {
         tracing::trace!(target: "message_path", "sync");
         self.watermark.advance(lsn);
-        self.shards.wake_all();
+        self.shards.on_sync();
     }
 
     fn on_damage(&self, records: &[(StreamId, Seq)]) {
@@ -529,6 +529,7 @@ impl OpenedStorage {
                 router: Arc::clone(&node.router),
                 cluster: Arc::clone(&subsystems.queues) as _,
                 publish_timeout: Millis::from(node.config.quorum_queues.publish_timeout),
+                ack_delay: Millis::from(node.config.journal.sync_delay),
                 delete_requests: delete_tx.clone(),
             });
             let shard =

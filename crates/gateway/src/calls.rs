@@ -3,8 +3,11 @@
 use std::sync::Arc;
 
 use client_api::error::code;
-use client_api::request::{ChannelId, Consume, Delivery, Error, FetchedMessage, Reply, Request};
+use client_api::request::{
+    ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Reply, Request,
+};
 use metadata::arguments;
+use metadata::objects::queue::QueueKind;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 use queue_shard::command::{ConsumeRequest, ConsumeResult, GetResult, QueueOp};
@@ -178,7 +181,11 @@ impl Gateway {
         let name = consume.queue;
         let window = self.cx.config.consumer_window;
         let pool = &self.cx.memory.consumer_credit;
-        let credit = StandingCredit::reserve(pool, &self.consumer_credit, window);
+        // Without a prefetch limit, a larger window would let a slow consumer hoard messages.
+        let is_replicated = !consume.no_ack
+            && matches!(consume.flow, Flow::Prefetch(1..))
+            && session.state.queue_by_id(id).is_some_and(|queue| queue.kind == QueueKind::Quorum);
+        let credit = StandingCredit::reserve(pool, &self.consumer_credit, window, is_replicated);
         let priority =
             i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
         let subscribe = |reply_tx| {

@@ -242,6 +242,7 @@ impl ActiveJournal {
             router: Arc::clone(&cx.router),
             cluster: Arc::clone(&cluster) as _,
             publish_timeout: cx.publish_timeout,
+            ack_delay: Millis::from(cx.settings.sync_delay),
             delete_requests: cx.delete_requests.clone(),
         });
         let mut queues = std::mem::take(&mut self.queues);

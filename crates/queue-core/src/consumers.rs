@@ -91,7 +91,7 @@ impl Consumer {
         self.unsent_bytes + self.credit.unsent_properties()
     }
 
-    fn is_window_full(&self) -> bool {
+    pub(crate) fn is_window_full(&self) -> bool {
         let window = u64::from(self.subscription.window_bytes);
         window > 0 && self.in_flight_bytes() + self.credit.waiting_bytes() >= window
     }

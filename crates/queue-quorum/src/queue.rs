@@ -131,7 +131,7 @@ impl QuorumQueue {
             body_index: Arc::clone(&body_index),
         };
         self.host.start_replica(id, Arc::new(adapter), spec);
-        self.replica = Some(Replica::new(stream, body_index));
+        self.replica = Some(Replica::new(stream, body_index).with_ack_delay(cx.ack_delay));
     }
 
     fn on_event(&mut self, cx: &mut ShardContext, event: QuorumEvent) {
@@ -406,7 +406,9 @@ impl QuorumQueue {
         let reconnect_deadlines = self.reconnect_deadlines.values().copied();
         let client = self.proxy.next_deadline(cx);
         let replica_retry = self.replica.as_ref().and_then(Replica::retry_deadline);
-        let deadlines = [machine, replica_retry, proposal_retry, client].into_iter().flatten();
+        let flush = self.replica.as_ref().and_then(Replica::flush_deadline);
+        let deadlines =
+            [machine, replica_retry, proposal_retry, flush, client].into_iter().flatten();
         deadlines.chain(reconnect_deadlines).min()
     }
 
@@ -543,7 +545,7 @@ impl RpcQueue for QuorumQueue {
                         break;
                     }
                 }
-                for (sender, response) in replica.take_responses() {
+                for (sender, response) in replica.take_responses(cx.now) {
                     progressed = true;
                     if sender == local {
                         self.proxy.client.on_response(cx.now, &mut cx.outboxes, response);

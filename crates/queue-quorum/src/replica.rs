@@ -9,11 +9,14 @@
 //! ```
 //!
 //! At most `MAX_IN_FLIGHT_ENTRIES` proposals are uncommitted at a time. Commands that arrive
-//! meanwhile are batched into the next entry.
+//! meanwhile are batched into the next entry. `deferral` lets acknowledgements wait for that
+//! entry, and `delivery_priority` lets confirms wait for deliveries.
 
 mod browse;
 pub mod compaction;
 mod dead_letter;
+mod deferral;
+mod delivery_priority;
 mod fetch;
 pub mod read;
 pub(crate) mod snapshot;
@@ -50,6 +53,8 @@ use queue_shard::totals::Counters;
 use raft::api::CommittedEntry;
 use tokio::time::Instant;
 
+use self::deferral::Deferral;
+use self::delivery_priority::{DeliveryPriority, Progress};
 use crate::body_index::{BodyIndex, BodyLocation};
 use crate::entry_span::EntrySpan;
 use crate::replica_host::ReplicaHost;
@@ -92,6 +97,10 @@ struct LeaderState {
     rejected_entry: Option<Bytes>,
     /// Encoded batches for the next entry.
     pending_batches: VecDeque<Bytes>,
+    deferral: Deferral,
+    priority: DeliveryPriority,
+    /// When the confirms that are being held must be sent, by the local clock.
+    confirms_due_at: Option<Timestamp>,
     /// The leader's internal commands for the next entry.
     internal_commands: Vec<QueueCommand>,
     /// The settings of an unused queue, deferred until the first command.
@@ -126,6 +135,8 @@ pub(crate) struct Replica {
     body_index: Arc<Mutex<BodyIndex>>,
     bodies: BodyCache,
     leader: Option<LeaderState>,
+    /// How long acknowledgements may wait for another command.
+    ack_delay: Millis,
     /// The last term in which this replica was leader since the node booted.
     last_leader_term: Option<u64>,
     outputs: Vec<Output>,
@@ -159,6 +170,7 @@ impl Replica {
             body_index,
             bodies: BodyCache::default(),
             leader: None,
+            ack_delay: Millis(0),
             last_leader_term: None,
             outputs: Vec::new(),
             removed_consumers: BTreeMap::new(),
@@ -173,6 +185,11 @@ impl Replica {
             counters: Counters::default(),
             reported: Counters::default(),
         }
+    }
+
+    /// Lets acknowledgements wait up to `ack_delay` to share an entry. By default they do not wait.
+    pub(crate) fn with_ack_delay(self, ack_delay: Millis) -> Self {
+        Self { ack_delay, ..self }
     }
 
     pub(crate) fn stream(&self) -> StreamId {
@@ -260,6 +277,7 @@ impl Replica {
     pub(crate) fn on_commands(&mut self, batches: Bytes) -> Result<(), DecodeError> {
         if let Some(leader) = &mut self.leader {
             command::check_batches(&batches)?;
+            leader.deferral.add(&self.machine, &batches);
             leader.pending_batches.push_back(batches);
         }
         Ok(())
@@ -277,7 +295,9 @@ impl Replica {
         if let Some(leader) = &mut self.leader {
             let mut batch = BytesMut::new();
             command::write_batch(&mut batch, LEADER_SENDER, 0, std::iter::once(command));
-            leader.pending_batches.push_back(batch.freeze());
+            let batch = batch.freeze();
+            leader.deferral.add(&self.machine, &batch);
+            leader.pending_batches.push_back(batch);
         }
     }
 
@@ -342,7 +362,13 @@ impl Replica {
         }
     }
 
-    /// Builds the next entry, if commands are pending and the in-flight limit allows it.
+    /// When deferred commands or held confirms are due.
+    pub(crate) fn flush_deadline(&self) -> Option<Timestamp> {
+        let leader = self.leader.as_ref().filter(|_| self.stop_reason.is_none())?;
+        leader.deferral.deadline().into_iter().chain(leader.confirms_due_at).min()
+    }
+
+    /// Builds the next entry, if commands are due and the in-flight limit allows it.
     pub(crate) fn next_proposal(&mut self, now: Timestamp) -> Option<Bytes> {
         let leader = self.leader.as_mut()?;
         if leader.in_flight.len() >= MAX_IN_FLIGHT_ENTRIES || self.stop_reason.is_some() {
@@ -353,7 +379,11 @@ impl Replica {
             return Some(rejected_entry);
         }
         leader.ack_dead_letters();
-        if leader.pending_batches.is_empty() && leader.internal_commands.is_empty() {
+        let is_busy = !leader.in_flight.is_empty();
+        if leader.internal_commands.is_empty()
+            && (leader.pending_batches.is_empty()
+                || leader.deferral.can_wait(&self.machine, is_busy, now, self.ack_delay))
+        {
             return None;
         }
         leader.proposed_version = leader.pending_version.unwrap_or(leader.proposed_version);
@@ -373,6 +403,9 @@ impl Replica {
             && let Some(batch) = leader.pending_batches.pop_front()
         {
             entry.put_slice(&batch);
+        }
+        if leader.pending_batches.is_empty() {
+            leader.deferral = Deferral::default();
         }
         leader.in_flight.push_back(Instant::now());
         Some(entry.freeze())
@@ -427,6 +460,18 @@ impl Replica {
                 && self.last_leader_term == Some(term)
             {
                 cx.discards.add_removals(self.machine.queue().settings(), &removals);
+            }
+            if let Some(leader) = &mut self.leader
+                && let Some(latency) = leader.commit_latency
+            {
+                let (counters, queue) = (self.machine.stats(), self.machine.queue());
+                let progress = Progress {
+                    enqueued: counters.enqueued,
+                    delivered: counters.delivered,
+                    ready: queue.ready_count(),
+                    unsettled: queue.unsettled_count(),
+                };
+                leader.priority.on_commit(Instant::now(), latency, progress);
             }
             self.execute_outputs(cx, spec, &mut outputs);
             self.outputs = outputs;
@@ -634,8 +679,20 @@ impl Replica {
         }
     }
 
-    pub(crate) fn take_responses(&mut self) -> BTreeMap<NodeBoot, QueueResponse> {
-        self.leader.as_mut().map(|leader| std::mem::take(&mut leader.responses)).unwrap_or_default()
+    /// Takes the responses to send, without the confirms that must wait for deliveries.
+    pub(crate) fn take_responses(&mut self, now: Timestamp) -> BTreeMap<NodeBoot, QueueResponse> {
+        let Some(leader) = &mut self.leader else { return BTreeMap::new() };
+        let mut responses = std::mem::take(&mut leader.responses);
+        let hold = leader.priority.remaining_hold(Instant::now());
+        leader.confirms_due_at = hold.map(|hold| now + Millis::from(hold) + Millis(1));
+        if hold.is_some() {
+            responses.retain(|sender, response| {
+                let Some(applied) = response.split_off_applied() else { return true };
+                leader.responses.insert(*sender, applied);
+                !response.events.is_empty()
+            });
+        }
+        responses
     }
 
     /// Sends an event after those already queued.

@@ -156,7 +156,7 @@ impl QueueProxy {
             priority: consume.priority,
             timeout: consume.timeout,
             flow: consume.flow,
-            window: cx.consumer_window,
+            window: consume.credit.window(cx.consumer_window),
             credit: consume.credit.bytes,
             arguments: consume.arguments.clone(),
             user: consume.user.to_string(),

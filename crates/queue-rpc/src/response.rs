@@ -148,6 +148,20 @@ impl QueueResponse {
         }
     }
 
+    /// Moves the report of applied commands, which confirms publishes, to a response of its own.
+    /// Returns `None` if there is no report, or if other parts of the response depend on it.
+    pub fn split_off_applied(&mut self) -> Option<Self> {
+        let is_for_consumer = |event: &QueueEvent| {
+            matches!(event, QueueEvent::Deliver { .. } | QueueEvent::CreditRequest { .. })
+        };
+        if self.up_to == 0 || self.expected > 0 || !self.events.iter().all(is_for_consumer) {
+            return None;
+        }
+        let applied = Self { events: Vec::new(), ..*self };
+        (self.first, self.up_to) = (0, 0);
+        Some(applied)
+    }
+
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(48 + self.size_hint());
         let Self { queue, term, boot, first, up_to, expected, .. } = *self;

@@ -81,6 +81,10 @@ impl ConfirmQueue {
         self.waiting.push_back((lsn, pending));
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
     /// Sends the confirms up to `durable_lsn`.
     pub fn on_durable(&mut self, durable_lsn: Lsn) {
         while let Some((_, pending)) = self.waiting.pop_front_if(|(lsn, _)| *lsn <= durable_lsn) {

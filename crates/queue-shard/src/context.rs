@@ -64,6 +64,8 @@ pub struct ShardContext {
     pub cluster: Arc<dyn ClusterStatus>,
     /// How long a publish may wait for the leader of a quorum or remote classic queue.
     pub publish_timeout: Millis,
+    /// How long a quorum queue may wait before it replicates consumer acknowledgements.
+    pub ack_delay: Millis,
     pub delete_requests: UnboundedSender<DeleteRequest>,
     pub totals: Arc<Totals>,
     /// The confirms of the current batch, each with whether it must wait for a journal sync.
@@ -90,6 +92,7 @@ pub struct ShardConfig {
     pub router: Arc<Router>,
     pub cluster: Arc<dyn ClusterStatus>,
     pub publish_timeout: Millis,
+    pub ack_delay: Millis,
     pub delete_requests: UnboundedSender<DeleteRequest>,
 }
 
@@ -114,6 +117,7 @@ impl ShardContext {
             router: config.router,
             cluster: config.cluster,
             publish_timeout: config.publish_timeout,
+            ack_delay: config.ack_delay,
             delete_requests: config.delete_requests,
             totals: config.totals,
             batch_confirms: Vec::new(),

@@ -5,6 +5,10 @@
 use memory_budget::{Pool, Reservation};
 
 const MIN_CREDIT_BYTES: u64 = 4 << 10;
+/// The largest standing credit, in consumer windows.
+const MAX_WINDOWS: u32 = 4;
+/// The same for a consumer whose window is replenished through a Raft log.
+const MAX_REPLICATED_WINDOWS: u32 = 16;
 
 /// The standing credit of one consumer, returned on drop. The default is unlimited.
 #[derive(Debug, Default)]
@@ -20,15 +24,25 @@ impl StandingCredit {
         Self { bytes, _reservations: None }
     }
 
-    /// Takes a fraction of what the node and the connection have left, up to four windows.
-    pub fn reserve(node: &Pool, connection: &Pool, window: u32) -> Self {
+    /// Takes a fraction of what the node and the connection have left. With `is_replicated`, the
+    /// consumer may take more while the node has plenty; see [`Self::window`].
+    pub fn reserve(node: &Pool, connection: &Pool, window: u32, is_replicated: bool) -> Self {
+        let has_plenty = node.available() > node.capacity() / 2;
+        let windows =
+            if is_replicated && has_plenty { MAX_REPLICATED_WINDOWS } else { MAX_WINDOWS };
         let share = (node.available() / 16).min(connection.available() / 4);
-        let bytes =
-            share.max(node.capacity() / 4096).min(4 * u64::from(window)).max(MIN_CREDIT_BYTES);
+        let limit = u64::from(windows) * u64::from(window);
+        let bytes = share.max(node.capacity() / 4096).min(limit).max(MIN_CREDIT_BYTES);
         Self {
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
             _reservations: Some([node.charge(bytes), connection.charge(bytes)]),
         }
+    }
+
+    /// Returns the consumer's window: the `configured` one, plus any credit beyond the usual limit.
+    /// A window that is replenished once per Raft round would otherwise cap the delivery rate.
+    pub fn window(&self, configured: u32) -> u32 {
+        configured + self.bytes.saturating_sub(configured.saturating_mul(MAX_WINDOWS))
     }
 }
 
@@ -37,9 +51,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn window_of_a_replicated_queue_grows_only_while_the_node_has_plenty_of_credit() {
+        let (node, connection, window) = (Pool::new(1 << 30), Pool::new(1 << 28), 512 << 10);
+        let reserve = |is_replicated| {
+            StandingCredit::reserve(&node, &connection, window, is_replicated).window(window)
+        };
+        assert_eq!((reserve(false), reserve(true)), (window, 13 * window));
+        let _others = node.charge(1 << 29);
+        assert_eq!(reserve(true), window);
+    }
+
+    #[test]
     fn one_connection_leaves_standing_credit_for_others() {
         let (node, greedy, other) = (Pool::new(16 << 20), Pool::new(4 << 20), Pool::new(4 << 20));
-        let reserve = |connection| StandingCredit::reserve(&node, connection, 512 << 10);
+        let reserve = |connection| StandingCredit::reserve(&node, connection, 512 << 10, false);
         let held: Vec<_> = (0..200).map(|_| reserve(&greedy)).collect();
         assert!(node.used() < 5 << 20);
         assert!(reserve(&other).bytes >= 512 << 10);

@@ -25,6 +25,8 @@ struct InboxState {
     batches: VecDeque<Batch>,
     /// The shard has stopped.
     closed: bool,
+    /// The shard has work to do after the next journal sync.
+    awaits_sync: bool,
 }
 
 impl Inbox {
@@ -44,7 +46,20 @@ impl Inbox {
         }
     }
 
-    /// Wakes the shard without a command, for example when the durable watermark advances.
+    /// Makes the next [`Self::on_sync`] wake the shard. The caller must check the durable watermark
+    /// afterwards, because it may just have advanced.
+    pub(crate) fn await_sync(&self) {
+        self.state.lock().expect("inbox lock poisoned").awaits_sync = true;
+    }
+
+    /// Wakes the shard if it waits for a sync. Call after advancing the durable watermark.
+    pub(crate) fn on_sync(&self) {
+        if std::mem::take(&mut self.state.lock().expect("inbox lock poisoned").awaits_sync) {
+            self.wake();
+        }
+    }
+
+    /// Wakes the shard without a command.
     pub fn wake(&self) {
         if !self.woken.swap(true, Ordering::AcqRel) {
             self.notify.notify_one();

@@ -1,6 +1,7 @@
 //! The batch loop of a shard.
 
 use std::collections::{HashMap, VecDeque};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use client_api::request::Event;
 use journal::op::Lsn;
 use model::id::{QueueId, Seq};
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use crate::command::{self, Batch, Command, ConfirmTarget, QueueOp, ShardEvent};
 use crate::confirms::{ConfirmQueue, PendingConfirms};
@@ -58,6 +60,7 @@ impl Shard {
     pub async fn run(mut self) {
         let (mut batches, mut processed) = (VecDeque::new(), 0);
         let inbox = Arc::clone(&self.cx.inbox);
+        let (mut timer, mut timer_at) = (pin!(tokio::time::sleep(Duration::ZERO)), None);
         loop {
             inbox.drain_into(&mut batches);
             processed += self.process_batch(&mut batches);
@@ -78,14 +81,25 @@ impl Shard {
             if !batches.is_empty() {
                 continue;
             }
-            match self.cx.deadlines.first() {
-                None => inbox.notified().await,
-                Some((deadline, _)) => {
-                    let wait =
-                        Duration::from_millis(deadline.0.saturating_sub(self.cx.journal.now().0));
-                    // The next batch checks both the inbox and the deadlines.
-                    drop(tokio::time::timeout(wait, inbox.notified()).await);
+            if !self.confirms.is_empty() || self.cx.should_evict() {
+                inbox.await_sync();
+                if self.cx.journal.durable() != self.cx.durable_lsn {
+                    continue;
                 }
+            }
+            // Setting a timer can cost a system call, so an earlier one is left to expire.
+            if let Some(&(deadline, _)) = self.cx.deadlines.first()
+                && timer_at.is_none_or(|at| deadline < at || at <= self.cx.now)
+            {
+                let wait = deadline.0.saturating_sub(self.cx.journal.now().0);
+                timer.as_mut().reset(Instant::now() + Duration::from_millis(wait));
+                timer_at = Some(deadline);
+            }
+            // The next batch checks both the inbox and the deadlines.
+            tokio::select! {
+                biased;
+                () = inbox.notified() => {}
+                () = &mut timer, if timer_at.is_some() => timer_at = None,
             }
         }
     }

@@ -58,9 +58,10 @@ impl Shards {
         self.accepts_peers.store(true, Ordering::Release);
     }
 
-    pub fn wake_all(&self) {
+    /// Wakes the shards that wait for the node's journal. Call after its durable watermark advances.
+    pub fn on_sync(&self) {
         for inbox in &self.inboxes {
-            inbox.wake();
+            inbox.on_sync();
         }
     }
 }

@@ -425,7 +425,8 @@ pub const KEYS: &[Key] = &[
         "\"512KiB\"",
         "Maximum bytes per consumer that have been dispatched but not yet written to the\n\
          socket. At this limit the queue pauses deliveries to the consumer. A single message\n\
-         may exceed the limit.",
+         may exceed the limit. Quorum queue consumers with a prefetch count get up to 13 times\n\
+         as much while memory allows.",
     ),
     key(
         "heartbeat",
@@ -476,7 +477,8 @@ pub const KEYS: &[Key] = &[
         "\"20ms\"",
         "Maximum delay before consumer acknowledgements are synced to disk (fdatasync). After a\n\
          power failure, messages acknowledged within this time may be redelivered. Publishes\n\
-         are synced without this delay.",
+         are synced without this delay. Quorum queues also wait up to this long to replicate an\n\
+         acknowledgement together with a publish.",
     ),
     key(
         "journal.write_delay",

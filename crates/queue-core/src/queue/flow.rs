@@ -25,6 +25,19 @@ impl Queue {
         Some(Effect::CreditRequest { consumer, last, bytes })
     }
 
+    /// Whether a consumer would receive the next message at once.
+    pub fn has_available_consumer(&self) -> bool {
+        self.consumers.next().is_some()
+    }
+
+    /// Whether further deliveries to `consumer` depend on a [`Command::Sent`].
+    ///
+    /// [`Command::Sent`]: crate::command::Command::Sent
+    pub fn is_waiting_for_socket(&self, consumer: ConsumerId) -> bool {
+        let consumer = self.consumers.get(consumer);
+        consumer.is_some_and(|state| state.is_window_full() || !state.credit.waiting().is_empty())
+    }
+
     /// Gives `message` to a consumer, and delivers it if the consumer has credit.
     #[inline]
     pub(super) fn assign(

@@ -340,3 +340,115 @@ fn empty_batch_skips_lost_commands() {
         assert_eq!(machine.subscriptions().len(), usize::from(skips));
     }
 }
+
+/// A leader that applies its proposals at once and lets acknowledgements wait for 20 ms.
+struct DeferringLeader {
+    replica: Replica,
+    next_number: u64,
+}
+
+impl DeferringLeader {
+    /// Consumer 1, with a prefetch of 1, holds the first of `count` messages.
+    fn with_messages(count: usize) -> Self {
+        let mut replica = Replica::new(StreamId(1), Arc::default()).with_ack_delay(Millis(20));
+        replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+        let mut leader = Self { replica, next_number: 1 };
+        leader.submit(&consume(LOST_BOOT, 1));
+        (0..count).for_each(|_| leader.publish(1));
+        assert!(leader.commit(0));
+        leader
+    }
+
+    fn submit(&mut self, command: &QueueCommand) {
+        let mut out = BytesMut::new();
+        command::write_batch(&mut out, LOST_BOOT, self.next_number, std::iter::once(command));
+        self.next_number += 1;
+        self.replica.on_commands(out.freeze()).expect("valid batch");
+    }
+
+    fn publish(&mut self, bytes: usize) {
+        let message = Message::from_parts("", "q", &[0, 0], &vec![0; bytes]);
+        let (priority, ttl, restored) = (None, None, None);
+        let publish = PublishedMessage { persistent: true, priority, ttl, restored, message };
+        self.submit(&QueueCommand::Publish(publish));
+    }
+
+    fn report_sent(&mut self, bytes: u64) {
+        self.submit(&QueueCommand::Sent { consumer: ConsumerId(1), messages: 1, bytes });
+    }
+
+    fn settle_first(&mut self, outcome: client_api::request::Outcome) {
+        let ranges = vec![SeqRange { holder: Some(ConsumerId(1)), first: Seq(1), last: Seq(1) }];
+        self.submit(&QueueCommand::Settle { ranges, outcome: Settlement::Client(outcome) });
+    }
+
+    fn ack_first(&mut self) {
+        self.settle_first(client_api::request::Outcome::Accept);
+    }
+
+    /// Returns whether an entry was due at `now`.
+    fn commit(&mut self, now: u64) -> bool {
+        let Some(entry) = self.replica.next_proposal(Timestamp(now)) else { return false };
+        self.replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
+        self.replica.leader.as_mut().expect("is the leader").in_flight.pop_front();
+        true
+    }
+}
+
+#[test]
+fn acknowledgement_shares_an_entry_with_the_next_publish() {
+    let mut leader = DeferringLeader::with_messages(1);
+    leader.report_sent(1);
+    leader.ack_first();
+    assert!(!leader.commit(1));
+    leader.publish(1);
+    assert!(leader.commit(2));
+    let queue = leader.replica.machine.queue();
+    assert_eq!((queue.ready_count(), queue.unsettled_count()), (0, 1));
+    assert_eq!(leader.replica.flush_deadline(), None);
+}
+
+#[test]
+fn acknowledgement_is_proposed_after_the_delay() {
+    let mut leader = DeferringLeader::with_messages(1);
+    leader.ack_first();
+    assert!(!leader.commit(5));
+    assert_eq!(leader.replica.flush_deadline(), Some(Timestamp(25)));
+    assert!(!leader.commit(24));
+    assert!(leader.commit(25));
+    assert_eq!(leader.replica.machine.queue().unsettled_count(), 0);
+}
+
+#[test]
+fn commands_that_a_delivery_depends_on_are_not_deferred() {
+    let mut backlog = DeferringLeader::with_messages(2);
+    backlog.report_sent(1);
+    assert!(!backlog.commit(1), "the consumer is limited by its prefetch, not by its window");
+    backlog.ack_first();
+    assert!(backlog.commit(1));
+
+    let mut in_flight = DeferringLeader::with_messages(1);
+    in_flight.publish(1);
+    assert!(in_flight.replica.next_proposal(Timestamp(1)).is_some());
+    in_flight.ack_first();
+    assert!(in_flight.replica.next_proposal(Timestamp(1)).is_some());
+
+    let mut full_window = DeferringLeader::with_messages(0);
+    full_window.publish(1 << 20);
+    assert!(full_window.commit(1));
+    full_window.report_sent(1 << 20);
+    assert!(full_window.commit(1));
+
+    let mut requeue = DeferringLeader::with_messages(1);
+    requeue.settle_first(client_api::request::Outcome::Return);
+    assert!(requeue.commit(1));
+}
+
+#[test]
+fn acknowledgement_of_a_cancelled_consumer_is_not_deferred() {
+    let mut leader = DeferringLeader::with_messages(1);
+    leader.submit(&QueueCommand::Cancel { consumer: ConsumerId(1) });
+    assert!(leader.commit(1));
+    leader.ack_first();
+    assert!(leader.commit(1));
+}

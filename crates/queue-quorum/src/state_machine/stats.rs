@@ -7,8 +7,8 @@ use queue_shard::totals::Counters;
 /// Counts since the queue was created. See [`Counters`] for the fields.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Stats {
-    pub(super) enqueued: u64,
-    pub(super) delivered: u64,
+    pub(crate) enqueued: u64,
+    pub(crate) delivered: u64,
     pub(super) delivered_no_ack: u64,
     pub(super) gets: u64,
     pub(super) gets_no_ack: u64,

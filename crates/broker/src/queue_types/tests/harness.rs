@@ -293,7 +293,7 @@ struct TestJournalListener {
 impl Listener for TestJournalListener {
     fn on_durable(&self, lsn: Lsn) {
         self.watermark.advance(lsn);
-        self.shards.wake_all();
+        self.shards.on_sync();
     }
 
     fn on_full(&self, _: bool) {}
@@ -622,6 +622,7 @@ impl TestNode {
             router: Arc::new(Router::new(metadata::state::State::new())),
             cluster: Arc::clone(&cluster) as _,
             publish_timeout: Millis(8000),
+            ack_delay: Millis(20),
             delete_requests,
         });
         let shard = tokio::spawn(new_shard(cx, cluster, Vec::new()).run());

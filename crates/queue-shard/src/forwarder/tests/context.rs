@@ -75,6 +75,7 @@ pub(super) fn test_context() -> ShardContext {
         router: Arc::new(Router::new(state)),
         cluster: Arc::new(NoopBackend),
         publish_timeout: Millis(1),
+        ack_delay: Millis(0),
         delete_requests: tokio::sync::mpsc::unbounded_channel().0,
     })
 }

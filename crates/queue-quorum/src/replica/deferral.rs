@@ -1,0 +1,85 @@
+//! Lets acknowledgements share a log entry with the next publish.
+//!
+//! Every delivery is followed by a report that it has reached the socket, and usually by an
+//! acknowledgement. An entry for each would triple the syncs per message. The leader therefore
+//! defers both until it has another command to propose, a delivery depends on them, or the
+//! acknowledgement delay has passed.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use client_api::request::Outcome;
+use model::id::ConsumerId;
+use model::time::{Millis, Timestamp};
+use queue_rpc::command::{self, QueueCommand, SeqRange};
+use queue_shard::command::Settlement;
+
+use crate::state_machine::QueueStateMachine;
+
+/// Batches beyond this total size are worth an entry of their own.
+const MAX_DEFERRED_BYTES: usize = 4096;
+
+/// Decides whether the batches that are pending for the next entry can wait.
+#[derive(Debug, Default)]
+pub(super) struct Deferral {
+    /// A pending command is neither a report nor an acknowledgement.
+    is_urgent: bool,
+    bytes: usize,
+    has_acks: bool,
+    /// The consumers with a pending report of sent deliveries.
+    reporters: BTreeSet<ConsumerId>,
+    /// Set when the batches are first deferred.
+    deadline: Option<Timestamp>,
+}
+
+impl Deferral {
+    /// Classifies batches that have been added to the pending ones.
+    pub(super) fn add(&mut self, machine: &QueueStateMachine, batches: &Bytes) {
+        self.bytes += batches.len();
+        self.is_urgent |= self.bytes > MAX_DEFERRED_BYTES;
+        if self.is_urgent {
+            return;
+        }
+        // Closing the channel of a subscribed consumer is a command, which flushes its
+        // acknowledgements. Other holders could close first and see their messages again.
+        let is_subscribed = |range: &SeqRange| {
+            range.holder.is_some_and(|consumer| machine.subscriptions().contains_key(&consumer))
+        };
+        for mut batch in command::read_batches(batches.clone()).unwrap_or_default() {
+            while let Some(command) = batch.next_command() {
+                match command {
+                    QueueCommand::Sent { consumer, .. } => _ = self.reporters.insert(consumer),
+                    QueueCommand::Settle {
+                        ranges,
+                        outcome: Settlement::Client(Outcome::Accept) | Settlement::AutoAck,
+                    } if ranges.iter().all(is_subscribed) => self.has_acks = true,
+                    _ => return self.is_urgent = true,
+                }
+            }
+        }
+    }
+
+    /// Returns whether the pending batches can still wait. `has_uncommitted` says whether entries
+    /// are in flight, which may add messages.
+    pub(super) fn can_wait(
+        &mut self,
+        machine: &QueueStateMachine,
+        has_uncommitted: bool,
+        now: Timestamp,
+        delay: Millis,
+    ) -> bool {
+        let queue = machine.queue();
+        let needs_acks =
+            !queue.has_available_consumer() && (queue.ready_count() > 0 || has_uncommitted);
+        self.is_urgent = self.is_urgent
+            || now >= *self.deadline.get_or_insert(now + delay)
+            || (self.has_acks && needs_acks)
+            || self.reporters.iter().any(|consumer| queue.is_waiting_for_socket(*consumer));
+        !self.is_urgent
+    }
+
+    /// When the deferred batches must be proposed.
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        self.deadline.filter(|_| !self.is_urgent)
+    }
+}
