@@ -12,21 +12,24 @@ use amq_protocol::protocol::basic::AMQPMethod as Basic;
 use amq_protocol::protocol::channel::{self, AMQPMethod as Channel};
 use amq_protocol::protocol::connection::{self, AMQPMethod as Connection};
 use amq_protocol::types::{AMQPValue, FieldTable};
-use amq_protocol::uri::{AMQPScheme, AMQPUri};
+use amq_protocol::uri::AMQPUri;
 use amqp_codec::frame::{self, Frame, FrameKind};
 use amqp_codec::method;
 use anyhow::{Context as _, Result, anyhow, bail};
 use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::time::Sleep;
+
+use crate::options::Options;
+use crate::transport::{self, Stream};
 
 /// Holds several maximum-size frames, or a full socket buffer.
 const READ_BUFFER_BYTES: usize = 1 << 20;
 /// The largest frame size to negotiate.
 const FRAME_MAX: u32 = 131_072;
-/// How often an idle client wakes up to check heartbeats and stop flags.
-const TICK_INTERVAL: Duration = Duration::from_millis(10);
+/// How often an idle client wakes up to check heartbeats and stop flags. With hundreds of clients,
+/// a shorter interval takes significant CPU time away from the broker.
+const TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for connecting and for each synchronous method.
 const RPC_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -36,7 +39,7 @@ pub const CHANNEL: u16 = 1;
 /// An AMQP connection with one channel.
 #[derive(Debug)]
 pub struct Client {
-    stream: TcpStream,
+    stream: Box<dyn Stream>,
     input: Vec<u8>,
     start: usize,
     end: usize,
@@ -66,24 +69,17 @@ pub enum BrokerEvent {
 }
 
 impl Client {
-    /// Connects, authenticates and opens [`CHANNEL`]. `heartbeat` is in seconds and defaults to the
-    /// broker's proposal.
+    /// Connects, authenticates and opens [`CHANNEL`].
     ///
     /// # Errors
-    /// Returns an error if the URI is invalid or uses TLS, or if connecting or the handshake fails.
-    pub async fn connect(uri: &str, name: &str, heartbeat: Option<u16>) -> Result<Self> {
+    /// Returns an error if the URI is invalid, or if connecting or the handshake fails.
+    pub async fn connect(uri: &str, name: &str, options: &Options) -> Result<Self> {
         let uri: AMQPUri = uri.parse().map_err(|error| anyhow!("bad URI {uri:?}: {error}"))?;
-        if uri.scheme == AMQPScheme::AMQPS {
-            bail!("amqps is not supported: measure without TLS");
-        }
-        let address = (uri.authority.host.as_str(), uri.authority.port);
-        let stream = tokio::time::timeout(RPC_TIMEOUT, TcpStream::connect(address)).await;
-        let stream = stream
-            .map_err(anyhow::Error::from)
-            .and_then(|stream| Ok(stream?))
-            .with_context(|| format!("cannot connect to {}:{}", address.0, address.1))?;
-        // Do not set socket buffer sizes: on Linux that disables autotuning and has a lower limit.
-        stream.set_nodelay(true)?;
+        let (host, port) = (&uri.authority.host, uri.authority.port);
+        let stream = tokio::time::timeout(RPC_TIMEOUT, transport::connect(&uri, options.insecure))
+            .await
+            .unwrap_or_else(|elapsed| Err(elapsed.into()))
+            .with_context(|| format!("cannot connect to {host}:{port}"))?;
         let mut client = Self {
             stream,
             input: vec![0; READ_BUFFER_BYTES],
@@ -99,7 +95,7 @@ impl Client {
             blocked: None,
         };
         client.output.extend_from_slice(&frame::PROTOCOL_HEADER);
-        client.handshake(&uri, name, heartbeat).await?;
+        client.handshake(&uri, name, options.heartbeat).await?;
         client.call(CHANNEL, AMQPClass::Channel(Channel::Open(channel::Open {}))).await?;
         Ok(client)
     }
@@ -173,7 +169,7 @@ impl Client {
             if Instant::now() > deadline {
                 bail!("no response from the broker within {} s", RPC_TIMEOUT.as_secs());
             }
-            self.drive_io(None).await?;
+            self.drive_io().await?;
         }
     }
 
@@ -225,21 +221,16 @@ impl Client {
         self.start += count;
     }
 
-    /// Waits until bytes are sent or received, `deadline` passes or the next tick is due.
+    /// Waits until bytes are sent or received, or the next tick is due. Cancel safe.
     ///
     /// # Errors
     /// Returns an error if the connection is lost or the broker misses two heartbeats.
-    pub async fn drive_io(&mut self, deadline: Option<Instant>) -> Result<()> {
+    pub async fn drive_io(&mut self) -> Result<()> {
         if self.start == self.end {
             (self.start, self.end) = (0, 0);
         } else if self.end == self.input.len() {
             self.input.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);
-        }
-        if let Some(deadline) = deadline
-            && self.tick.deadline().into_std() > deadline
-        {
-            self.tick.as_mut().reset(deadline.into());
         }
         let (mut sent, mut received, mut ticked) = (0, None, false);
         std::future::poll_fn(|context| {
@@ -248,6 +239,10 @@ impl Client {
                 if let Poll::Ready(count) = stream.poll_write(context, &self.output) {
                     sent = count?;
                 }
+            }
+            // TLS buffers the records that did not fit the socket.
+            if let Poll::Ready(flushed) = Pin::new(&mut self.stream).poll_flush(context) {
+                flushed?;
             }
             let mut free = ReadBuf::new(&mut self.input[self.end..]);
             if let Poll::Ready(read) = Pin::new(&mut self.stream).poll_read(context, &mut free) {
@@ -315,7 +310,7 @@ impl Client {
                     _ => {}
                 }
             }
-            if self.drive_io(None).await.is_err() {
+            if self.drive_io().await.is_err() {
                 break;
             }
         }

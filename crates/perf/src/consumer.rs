@@ -32,14 +32,21 @@ pub struct ConsumerStats {
     pub latency: Histogram<u64>,
 }
 
+impl Default for ConsumerStats {
+    fn default() -> Self {
+        let latency = latency_histogram();
+        Self { count: 0, redelivered: 0, foreign: 0, last_delivery_at: None, latency }
+    }
+}
+
 /// Runs consumer `index` until `stop_consuming` is set.
 pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
     let options = &state.options;
     let name = format!("leveret-perf consumer {}", index + 1);
-    let mut client = Client::connect(&options.uri, &name, options.heartbeat).await?;
-    let queue = state.queue_for(index);
+    let mut client = Client::connect(&options.uri, &name, options).await?;
+    let queues = state.queues_for(index, options.consumers);
     if options.exclusive {
-        crate::run::declare(&mut client, state, queue).await?;
+        crate::run::declare(&mut client, state, queues[0]).await?;
     }
     if let Some(prefetch) = options.prefetch()
         && prefetch > 0
@@ -47,13 +54,15 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
         let qos = Qos { prefetch_count: prefetch, global: false };
         client.call(CHANNEL, AMQPClass::Basic(Basic::Qos(qos))).await?;
     }
-    let consume = Consume {
-        queue: queue.into(),
-        consumer_tag: "perf".into(),
-        no_ack: options.ack_every.is_none(),
-        ..Consume::default()
-    };
-    client.call(CHANNEL, AMQPClass::Basic(Basic::Consume(consume))).await?;
+    for (number, queue) in queues.into_iter().enumerate() {
+        let consume = Consume {
+            queue: queue.into(),
+            consumer_tag: format!("p{number}").into(),
+            no_ack: options.ack_every.is_none(),
+            ..Consume::default()
+        };
+        client.call(CHANNEL, AMQPClass::Basic(Basic::Consume(consume))).await?;
+    }
     state.ready.fetch_add(1, Ordering::AcqRel);
     let mut consumer = Consumer {
         state,
@@ -62,17 +71,12 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
         cursors: BTreeMap::new(),
         last_tag: 0,
         last_acked_tag: 0,
-        stats: ConsumerStats {
-            count: 0,
-            redelivered: 0,
-            foreign: 0,
-            last_delivery_at: None,
-            latency: latency_histogram(),
-        },
+        stats: ConsumerStats::default(),
     };
     while !state.stop_consuming.load(Ordering::Acquire) {
-        client.drive_io(None).await?;
+        // Deliveries may have arrived together with `consume-ok`.
         consumer.process_input(&mut client)?;
+        client.drive_io().await?;
     }
     if options.ack_every.is_some() && consumer.last_tag > consumer.last_acked_tag {
         let ack_all = Settlement::Ack { delivery_tag: consumer.last_tag, multiple: true };

@@ -1,7 +1,7 @@
 //! `leveret-perf`, a load generator for any AMQP 0.9.1 broker.
 //!
 //! ```text
-//!  run ──┬── control connection: declares, binds and deletes queues
+//!  run ──┬── control connections: declare, bind and delete queues
 //!        ├── publisher 1…P   one thread and connection each   ┐ share the counters and delivery
 //!        ├── consumer 1…C    one thread and connection each   ┘ trackers in state::RunState
 //!        └── calling thread: progress output, termination, resource sampling
@@ -16,11 +16,13 @@
 )]
 
 pub mod arguments;
+pub mod bench;
+pub mod churn;
 pub mod client;
-pub mod compare;
 pub mod confirms;
 pub mod consumer;
 pub mod options;
+pub mod pacing;
 pub mod process;
 pub mod publisher;
 pub mod report;
@@ -28,3 +30,4 @@ pub mod run;
 pub mod stamp;
 pub mod state;
 pub mod tracker;
+pub mod transport;

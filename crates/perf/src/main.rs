@@ -13,7 +13,10 @@ use perf::report::Report;
 fn main() -> ExitCode {
     let cli = CommandLine::parse();
     let result = match cli.command {
-        Some(Command::Compare(compare)) => perf::compare::run(&compare).map(|()| true),
+        Some(Command::Compare(compare)) => perf::bench::compare(&compare),
+        Some(Command::Render { results, out }) => {
+            perf::bench::render(&results, &out).map(|()| true)
+        }
         None => {
             if let Err(error) = cli.options.validate() {
                 drop(writeln!(std::io::stderr(), "leveret-perf: {error}"));

@@ -4,6 +4,8 @@ use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
 
+use crate::bench::CompareOptions;
+
 /// A load generator for any AMQP 0.9.1 broker.
 #[derive(Debug, Parser)]
 #[command(name = "leveret-perf", version, args_conflicts_with_subcommands = true)]
@@ -19,8 +21,16 @@ pub struct CommandLine {
 /// Subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run the standard workloads against two brokers and write a Markdown report
-    Compare(CompareOptions),
+    /// Run the standard workloads against two brokers and save the results as JSON
+    Compare(Box<CompareOptions>),
+    /// Write benchmarks.md and its plots from the results of `compare`
+    Render {
+        /// The file written by `compare`
+        results: PathBuf,
+        /// Output directory
+        #[arg(long, value_name = "DIR")]
+        out: PathBuf,
+    },
 }
 
 // The derived `Default` is all zeros and empty values, not the command-line defaults.
@@ -31,6 +41,12 @@ pub struct Options {
     /// AMQP URI of the broker
     #[arg(long, default_value = "amqp://guest:guest@127.0.0.1:5672/%2f")]
     pub uri: String,
+    /// Declare and delete the queues through this node instead of --uri
+    #[arg(long, value_name = "URI")]
+    pub declare_uri: Option<String>,
+    /// Accept any server certificate. Required for amqps, because verification is not supported
+    #[arg(long)]
+    pub insecure: bool,
     /// Number of publishers, each with its own connection and thread
     #[arg(long, default_value_t = 1)]
     pub publishers: u16,
@@ -63,6 +79,14 @@ pub struct Options {
     /// Use N queues, NAME-1 to NAME-N, assigned to publishers and consumers round-robin
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..))]
     pub queues: Option<u16>,
+    /// Divide all queues among the publishers and among the consumers, instead of using one each
+    #[arg(long, requires = "queues", conflicts_with_all = ["verify", "exclusive", "no_declare"])]
+    pub all_queues: bool,
+    /// Instead of receiving messages, each consumer repeatedly declares an exclusive queue, binds
+    /// it, consumes, cancels and deletes it. A cycle is reported as one consumed message. Needs
+    /// --publishers 0
+    #[arg(long, conflicts_with_all = ["verify", "queues"])]
+    pub churn: bool,
     /// Arguments of the queues, such as {"x-queue-type":"quorum"}
     #[arg(long, value_name = "JSON")]
     pub queue_args: Option<String>,
@@ -90,7 +114,7 @@ pub struct Options {
     /// Publish with the mandatory flag; returned messages are counted
     #[arg(long)]
     pub mandatory: bool,
-    /// Rate limit per publisher, in messages per second
+    /// Messages per second per publisher. Latency is then measured from the intended send time
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub rate: Option<u64>,
     /// At most N messages per write to the socket: 1 is how most client libraries publish.
@@ -134,38 +158,6 @@ pub struct Options {
     pub quiet: bool,
 }
 
-/// Options of the `compare` subcommand.
-#[derive(Debug, Clone, Args)]
-pub struct CompareOptions {
-    /// AMQP URI of the broker under test
-    #[arg(long)]
-    pub uri: String,
-    /// Process IDs of the broker under test
-    #[arg(long, value_delimiter = ',', required = true)]
-    pub pid: Vec<u32>,
-    /// AMQP URI of the baseline broker
-    #[arg(long)]
-    pub peer_uri: Option<String>,
-    /// Process IDs of the baseline broker
-    #[arg(long, value_delimiter = ',', requires = "peer_uri")]
-    pub peer_pid: Vec<u32>,
-    /// Runs per workload and broker; the median is reported
-    #[arg(long, default_value_t = 3)]
-    pub rounds: u32,
-    /// Seconds of publishing per run
-    #[arg(long, default_value_t = 5.0)]
-    pub seconds: f64,
-    /// Run the quorum queue workloads; pass the process IDs of all nodes
-    #[arg(long)]
-    pub quorum: bool,
-    /// Run only workloads whose name contains this text
-    #[arg(long)]
-    pub only: Option<String>,
-    /// Report file. Default: standard output
-    #[arg(long)]
-    pub out: Option<PathBuf>,
-}
-
 impl Options {
     pub fn queue_names(&self) -> Vec<String> {
         match self.queues {
@@ -193,6 +185,13 @@ impl Options {
         }
         if self.publishers > 4096 {
             return Err(format!("--publishers {} is more than 4096", self.publishers));
+        }
+        if self.churn && self.publishers > 0 {
+            return Err("--churn needs --publishers 0".to_owned());
+        }
+        // A delivery from one queue would interrupt subscribing to the next.
+        if self.all_queues && self.publishers == 0 {
+            return Err("--all-queues needs a publisher, so that the queues are purged".to_owned());
         }
         if self.verify && self.size < 8 {
             return Err(format!("--verify needs --size 8 or more, not {}", self.size));

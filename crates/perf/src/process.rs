@@ -1,76 +1,99 @@
 //! Reads process resource usage from `/proc`.
 
-use std::ops::Sub;
+use std::time::{Duration, Instant};
 
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 /// Resource usage summed over one or more processes.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceUsage {
     /// User and system time of all threads in microseconds, with 10 ms resolution.
     pub cpu_us: u64,
     /// Resident memory in bytes.
     pub rss: u64,
-    /// Peak resident memory in bytes.
+    /// The highest resident memory sampled during the run, in bytes.
     pub rss_peak: u64,
     /// Voluntary context switches of all live threads.
     pub voluntary_switches: u64,
-    /// Bytes written to storage, or 0 if `/proc/PID/io` is unreadable.
-    pub disk_bytes: u64,
 }
 
 /// `/proc` reports times in `USER_HZ` ticks, regardless of the kernel's timer frequency.
 const TICK_US: u64 = 10_000;
 
+const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
+
 impl ResourceUsage {
-    /// Reads the current usage of `pids`.
+    /// Reads the usage of `pids` since they started. The peak is the current resident memory.
     pub fn sample(pids: &[u32]) -> Result<Self, String> {
-        let mut sum = Self::default();
+        let rss = resident_bytes(pids);
+        let mut sum = Self { rss, rss_peak: rss, ..Self::default() };
         for pid in pids {
-            let sample = Self::from_proc(&pid.to_string())
+            sum.cpu_us += parse_cpu_us(&read(format!("/proc/{pid}/stat")))
                 .ok_or_else(|| format!("cannot read /proc/{pid}: no such process?"))?;
-            sum.cpu_us += sample.cpu_us;
-            sum.rss += sample.rss;
-            sum.rss_peak += sample.rss_peak;
-            sum.voluntary_switches += sample.voluntary_switches;
-            sum.disk_bytes += sample.disk_bytes;
+            sum.voluntary_switches += count_voluntary_switches(*pid);
         }
         Ok(sum)
     }
+}
 
-    pub fn current_process() -> Self {
-        Self::from_proc("self").unwrap_or_default()
+/// Measures the usage of some processes over a period.
+#[derive(Debug)]
+pub struct UsageMeter {
+    pids: Vec<u32>,
+    initial: ResourceUsage,
+    rss_peak: u64,
+    sampled_at: Instant,
+}
+
+impl UsageMeter {
+    pub fn start(pids: &[u32]) -> Result<Self, String> {
+        let initial = ResourceUsage::sample(pids)?;
+        Ok(Self { pids: pids.to_vec(), initial, rss_peak: initial.rss, sampled_at: Instant::now() })
     }
 
-    fn from_proc(pid: &str) -> Option<Self> {
-        let read = |name: &str| std::fs::read_to_string(format!("/proc/{pid}/{name}")).ok();
-        let cpu_us = parse_cpu_us(&read("stat")?)?;
-        let status = read("status")?;
-        let kib = |key| parse_field(&status, key).map_or(0, |kib| kib * 1024);
-        let io = read("io").unwrap_or_default();
-        let count = |key| parse_field(&io, key).unwrap_or_default();
-        Some(Self {
-            cpu_us,
-            rss: kib("VmRSS:"),
-            rss_peak: kib("VmHWM:"),
-            voluntary_switches: count_voluntary_switches(pid),
-            disk_bytes: count("write_bytes:"),
+    /// Samples resident memory if due. The kernel's own peak covers the life of the process.
+    pub fn poll(&mut self) {
+        if self.sampled_at.elapsed() >= MEMORY_SAMPLE_INTERVAL {
+            self.rss_peak = self.rss_peak.max(resident_bytes(&self.pids));
+            self.sampled_at = Instant::now();
+        }
+    }
+
+    /// Returns the usage since the start, or `None` if there are no processes or one has exited.
+    pub fn finish(self) -> Option<ResourceUsage> {
+        let (now, initial) = (ResourceUsage::sample(&self.pids).ok()?, self.initial);
+        (!self.pids.is_empty()).then_some(ResourceUsage {
+            cpu_us: now.cpu_us.saturating_sub(initial.cpu_us),
+            rss: now.rss,
+            rss_peak: self.rss_peak.max(now.rss),
+            voluntary_switches: now.voluntary_switches.saturating_sub(initial.voluntary_switches),
         })
     }
 }
 
-/// Subtracts the counters and keeps the memory values of the later sample.
-impl Sub for ResourceUsage {
-    type Output = Self;
+/// Bytes written to the machine's block devices since boot, by all processes.
+///
+/// `write_bytes` in `/proc/PID/io` is no substitute: it counts a whole large folio each time a
+/// small write dirties it.
+pub fn device_bytes_written() -> u64 {
+    let Ok(devices) = std::fs::read_dir("/sys/block") else { return 0 };
+    let sectors = devices
+        .flatten()
+        // Loop, RAID and device-mapper devices have no such link and would count writes twice.
+        .filter(|device| device.path().join("device").exists())
+        .filter_map(|device| {
+            read(device.path().join("stat")).split_whitespace().nth(6)?.parse::<u64>().ok()
+        });
+    sectors.sum::<u64>() * 512
+}
 
-    fn sub(self, before: Self) -> Self {
-        Self {
-            cpu_us: self.cpu_us.saturating_sub(before.cpu_us),
-            voluntary_switches: self.voluntary_switches.saturating_sub(before.voluntary_switches),
-            disk_bytes: self.disk_bytes.saturating_sub(before.disk_bytes),
-            ..self
-        }
-    }
+fn read(path: impl AsRef<std::path::Path>) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
+}
+
+fn resident_bytes(pids: &[u32]) -> u64 {
+    let kib = |pid| parse_field(&read(format!("/proc/{pid}/status")), "VmRSS:");
+    pids.iter().filter_map(kib).sum::<u64>() * 1024
 }
 
 /// Sums fields 14 and 15 of `/proc/PID/stat`. The name in field 2 may contain spaces and
@@ -88,7 +111,7 @@ fn parse_field(text: &str, key: &str) -> Option<u64> {
     line.split_whitespace().next()?.parse().ok()
 }
 
-fn count_voluntary_switches(pid: &str) -> u64 {
+fn count_voluntary_switches(pid: u32) -> u64 {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return 0 };
     threads
         .flatten()
@@ -99,7 +122,6 @@ fn count_voluntary_switches(pid: &str) -> u64 {
 
 /// Describes the host's CPU, memory, kernel and load as label-value pairs.
 pub fn host_info() -> Vec<(&'static str, String)> {
-    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let cpu = read("/proc/cpuinfo");
     let model = cpu.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or("unknown");
     let model = model.trim_start_matches(['\t', ' ', ':']).to_owned();
@@ -132,6 +154,13 @@ mod tests {
         assert_eq!(parse_field(status, "VmHWM:"), Some(2048));
         assert_eq!(parse_field(status, "voluntary_ctxt_switches:"), Some(5));
         assert_eq!(parse_field(status, "VmRSS:"), None);
+    }
+
+    #[test]
+    fn the_peak_excludes_memory_freed_before_the_start() {
+        drop(std::hint::black_box(vec![1_u8; 256 << 20]));
+        let usage = UsageMeter::start(&[std::process::id()]).unwrap().finish().unwrap();
+        assert!((1..256 << 20).contains(&usage.rss_peak), "{usage:?}");
     }
 
     #[test]

@@ -13,12 +13,16 @@ use hdrhistogram::Histogram;
 
 use crate::client::{BrokerEvent, CHANNEL, Client};
 use crate::confirms::ConfirmTracker;
+use crate::options::Options;
+use crate::pacing::{Schedule, Timer};
 use crate::stamp::{self, MessageId};
 use crate::state::{RunState, latency_histogram};
 
 /// Large enough to amortize the system call and small enough to stay in the CPU cache.
 const WRITE_BATCH_BYTES: usize = 64 * 1024;
 const MESSAGES_PER_TIMESTAMP: u64 = 16;
+/// How often a waiting publisher checks whether the run has started.
+const START_POLL: Duration = Duration::from_millis(10);
 
 /// The results of one publisher.
 #[derive(Debug)]
@@ -44,7 +48,7 @@ pub struct PublisherStats {
 pub async fn run(state: &RunState, index: u16) -> Result<PublisherStats> {
     let options = &state.options;
     let name = format!("leveret-perf publisher {}", index + 1);
-    let mut client = Client::connect(&options.uri, &name, options.heartbeat).await?;
+    let mut client = Client::connect(&options.uri, &name, options).await?;
     if options.confirms.is_some() {
         let select = AMQPClass::Confirm(Confirm::Select(Select { nowait: false }));
         client.call(CHANNEL, select).await?;
@@ -52,17 +56,50 @@ pub async fn run(state: &RunState, index: u16) -> Result<PublisherStats> {
     let mut publisher = Publisher::new(state, index, client)?;
     state.ready.fetch_add(1, Ordering::AcqRel);
     while !state.started.load(Ordering::Acquire) && !state.stop_publishing.load(Ordering::Acquire) {
-        publisher.client.drive_io(None).await?;
+        if let Ok(result) = tokio::time::timeout(START_POLL, publisher.client.drive_io()).await {
+            result?;
+        }
         publisher.process_input()?;
     }
     publisher.publish().await
 }
 
+/// An encoded message for one queue.
+struct Template {
+    frames: BytesMut,
+    body_offset: usize,
+}
+
+impl Template {
+    fn new(options: &Options, queue: &str, frame_max: u32) -> Result<Self> {
+        let mut frames = BytesMut::new();
+        let properties: &[u8] = if options.persistent { &[0x10, 0, 2] } else { &[0, 0] };
+        publish::write(
+            &mut frames,
+            CHANNEL,
+            &options.exchange,
+            options.routing_key.as_deref().unwrap_or(queue),
+            options.mandatory,
+            properties,
+            &vec![b'x'; options.size as usize],
+            frame_max,
+        );
+        let length = |offset: usize| -> Result<usize> {
+            let frame = frame::peek(&frames[offset..], 0)?;
+            Ok(frame.ok_or_else(|| anyhow!("incomplete frame in the message template"))?.len())
+        };
+        let header_offset = length(0)?;
+        let body_offset = header_offset + length(header_offset)? + frame::HEADER_LEN;
+        Ok(Self { frames, body_offset })
+    }
+}
+
 struct Publisher<'a> {
     state: &'a RunState,
     client: Client,
-    template: BytesMut,
-    body_offset: usize,
+    /// One per queue, used in turn.
+    templates: Vec<Template>,
+    next_template: usize,
     base_id: u64,
     sent: u64,
     limit: u64,
@@ -77,29 +114,16 @@ struct Publisher<'a> {
 impl<'a> Publisher<'a> {
     fn new(state: &'a RunState, index: u16, client: Client) -> Result<Self> {
         let options = &state.options;
-        let mut template = BytesMut::new();
-        let properties: &[u8] = if options.persistent { &[0x10, 0, 2] } else { &[0, 0] };
-        publish::write(
-            &mut template,
-            CHANNEL,
-            &options.exchange,
-            options.routing_key.as_deref().unwrap_or(state.queue_for(index)),
-            options.mandatory,
-            properties,
-            &vec![b'x'; options.size as usize],
-            client.frame_max,
-        );
-        let length = |offset: usize| -> Result<usize> {
-            let frame = frame::peek(&template[offset..], 0)?;
-            Ok(frame.ok_or_else(|| anyhow!("incomplete frame in the message template"))?.len())
-        };
-        let header_offset = length(0)?;
-        let body_offset = header_offset + length(header_offset)? + frame::HEADER_LEN;
+        let templates = state
+            .queues_for(index, options.publishers)
+            .into_iter()
+            .map(|queue| Template::new(options, queue, client.frame_max))
+            .collect::<Result<_>>()?;
         Ok(Self {
             state,
             client,
-            template,
-            body_offset,
+            templates,
+            next_template: 0,
             base_id: MessageId { run_id: state.run_id, publisher: index, seq: 0 }.pack(),
             sent: 0,
             limit: state.message_quota(index).unwrap_or(u64::MAX),
@@ -113,18 +137,23 @@ impl<'a> Publisher<'a> {
     }
 
     async fn publish(mut self) -> Result<PublisherStats> {
-        let start = Instant::now();
+        let timer = Timer::new()?;
+        let schedule = self.state.options.rate.map(|rate| Schedule { start: stamp::now(), rate });
         let mut last_progress = Instant::now();
         let stall_timeout = Duration::try_from_secs_f64(self.state.options.stall)?;
         loop {
             let stopped = self.state.stop_publishing.load(Ordering::Acquire);
             let before = (self.sent, self.confirms.outstanding(), self.client.output.len());
-            let due = if stopped { None } else { self.fill_output(start) };
+            let due = if stopped { None } else { self.fill_output(schedule) };
             let finished = stopped || self.sent >= self.limit;
             if finished && self.client.output.is_empty() && self.confirms.outstanding() == 0 {
                 break;
             }
-            self.client.drive_io(due).await?;
+            tokio::select! {
+                biased;
+                result = self.client.drive_io() => result?,
+                result = timer.sleep_until(due.unwrap_or_default()), if due.is_some() => result?,
+            }
             self.process_input()?;
             let after = (self.sent, self.confirms.outstanding(), self.client.output.len());
             if !finished || before != after {
@@ -135,7 +164,7 @@ impl<'a> Publisher<'a> {
         }
         let finished_at = Instant::now();
         // Messages that were not fully written do not count as published.
-        let unsent = self.client.output.len().div_ceil(self.template.len()) as u64;
+        let unsent = self.client.output.len().div_ceil(self.templates[0].frames.len()) as u64;
         // The leftover bytes may be just a heartbeat.
         let unsent = unsent.min(self.sent);
         self.sent -= unsent;
@@ -164,7 +193,7 @@ impl<'a> Publisher<'a> {
 
     /// Appends as many messages as the limits allow. If rate-limited, returns when the next message
     /// is due.
-    fn fill_output(&mut self, start: Instant) -> Option<Instant> {
+    fn fill_output(&mut self, schedule: Option<Schedule>) -> Option<u64> {
         if self.client.blocked.is_some() {
             return None;
         }
@@ -173,15 +202,12 @@ impl<'a> Publisher<'a> {
             quota = quota.min(window.saturating_sub(self.confirms.outstanding() as u64));
         }
         let mut due = None;
-        if let Some(rate) = self.state.options.rate {
-            let micros = start.elapsed().as_micros();
-            let allowed = u64::try_from(micros * u128::from(rate) / 1_000_000).unwrap_or(u64::MAX);
-            quota = quota.min((allowed + 1).saturating_sub(self.sent));
-            let next = u128::from(self.sent + quota) * 1_000_000 / u128::from(rate);
-            // A due time in the past means that another limit applies.
-            if next > micros {
-                let next = Duration::from_micros(u64::try_from(next).unwrap_or(u64::MAX));
-                due = start.checked_add(next);
+        if let Some(schedule) = schedule {
+            let overdue = schedule.count_due(stamp::now()).saturating_sub(self.sent);
+            // Otherwise another limit applies, and only I/O can lift it.
+            if overdue <= quota {
+                quota = overdue;
+                due = Some(schedule.due_at(self.sent + overdue));
             }
         }
         let output = &mut self.client.output;
@@ -194,15 +220,22 @@ impl<'a> Publisher<'a> {
             let count = quota.min(MESSAGES_PER_TIMESTAMP);
             quota -= count;
             for _ in 0..count {
-                let offset = output.len() + self.body_offset;
-                output.extend_from_slice(&self.template);
+                // Using the intended time includes the wait behind a slow broker in the latency.
+                let sent_at = schedule.map_or(now, |schedule| schedule.due_at(self.sent));
+                let template = &self.templates[self.next_template];
+                self.next_template += 1;
+                if self.next_template == self.templates.len() {
+                    self.next_template = 0;
+                }
+                let offset = output.len() + template.body_offset;
+                output.extend_from_slice(&template.frames);
                 if self.state.options.size >= 8 {
                     let frame_end = output.len() - 1;
-                    stamp::write(&mut output[offset..frame_end], now, self.base_id + self.sent);
+                    stamp::write(&mut output[offset..frame_end], sent_at, self.base_id + self.sent);
                 }
                 self.sent += 1;
                 if self.window.is_some() {
-                    self.confirms.record_publish(now);
+                    self.confirms.record_publish(sent_at);
                 }
             }
         }

@@ -4,13 +4,13 @@ use std::fmt;
 use std::time::Duration;
 
 use hdrhistogram::Histogram;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 
 use crate::process::ResourceUsage;
 use crate::run::Outcome;
 
 /// The results of a run. Rates are per second, latencies in milliseconds and memory in bytes.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Report {
     /// Product and version of the broker, if this run had publishers.
     pub broker_version: String,
@@ -44,10 +44,12 @@ pub struct Report {
     pub broker: Option<CostReport>,
     /// The load generator's own usage.
     pub client: CostReport,
+    /// Bytes written to block devices during the run by all processes of this machine.
+    pub machine_disk_bytes: u64,
 }
 
 /// Publisher confirm results.
-#[derive(Debug, Clone, Serialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ConfirmReport {
     pub acked: u64,
     pub nacked: u64,
@@ -58,7 +60,7 @@ pub struct ConfirmReport {
 }
 
 /// Delivery verification results.
-#[derive(Debug, Clone, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct VerifyReport {
     /// Published messages that were never delivered, excluding nacked, returned and unconfirmed
     /// messages.
@@ -74,7 +76,7 @@ pub struct VerifyReport {
 }
 
 /// Latency percentiles in milliseconds.
-#[derive(Debug, Clone, Copy, Serialize)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Percentiles {
     pub p50: f64,
     pub p95: f64,
@@ -84,7 +86,7 @@ pub struct Percentiles {
 }
 
 /// Resource usage during the run.
-#[derive(Debug, Clone, Copy, Serialize)]
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
 pub struct CostReport {
     /// Microseconds of CPU per consumed message (published, without consumers).
     pub cpu_us_per_message: f64,
@@ -145,6 +147,7 @@ impl Report {
                     && options.messages.is_some_and(|messages| published < messages),
             broker: outcome.broker.map(cost),
             client: cost(outcome.client),
+            machine_disk_bytes: outcome.machine_disk_bytes,
         }
     }
 
@@ -224,6 +227,7 @@ impl fmt::Display for Percentiles {
 impl fmt::Display for Report {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = |number: u64| format_thousands(number as f64);
+        let mib = |bytes: u64| bytes as f64 / 1_048_576.0;
         let rate = |rate: f64| format!("{}/s", format_thousands(rate));
         if self.published > 0 {
             let (published, rate) = (count(self.published), rate(self.publish_rate));
@@ -277,16 +281,18 @@ impl fmt::Display for Report {
         }
         for (name, cost) in [("broker", self.broker.as_ref()), ("client", Some(&self.client))] {
             let Some(CostReport { cpu_us_per_message, cores, sample }) = cost else { continue };
-            let mib = |bytes: u64| bytes as f64 / 1_048_576.0;
             writeln!(
                 out,
                 "{name:<12} {cpu_us_per_message:.2} µs CPU per message, {cores:.2} cores, \
-                 {:.0} MiB resident (peak {:.0}), {} waits, {:.1} MiB to disk",
+                 {:.0} MiB resident (peak {:.0}), {} waits",
                 mib(sample.rss),
                 mib(sample.rss_peak),
                 count(sample.voluntary_switches),
-                mib(sample.disk_bytes),
             )?;
+        }
+        if self.broker.is_some() {
+            let written = mib(self.machine_disk_bytes);
+            writeln!(out, "disk         {written:.1} MiB written, machine-wide")?;
         }
         Ok(())
     }

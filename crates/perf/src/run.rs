@@ -13,10 +13,13 @@ use anyhow::{Context as _, Result, anyhow};
 use crate::client::{CHANNEL, Client};
 use crate::consumer::{self, ConsumerStats};
 use crate::options::Options;
-use crate::process::ResourceUsage;
+use crate::process::{ResourceUsage, UsageMeter, device_bytes_written};
 use crate::publisher::{self, PublisherStats};
 use crate::state::RunState;
-use crate::{arguments, stamp};
+use crate::{arguments, churn, stamp};
+
+/// Connections that declare and delete queues in parallel, which matters for thousands of queues.
+const CONTROL_CONNECTIONS: usize = 16;
 
 /// The raw results of a run.
 #[derive(Debug)]
@@ -34,6 +37,8 @@ pub struct Outcome {
     pub broker: Option<ResourceUsage>,
     /// This process's usage during the run.
     pub client: ResourceUsage,
+    /// Bytes written to the machine's block devices during the run.
+    pub machine_disk_bytes: u64,
 }
 
 /// Runs the workload, blocking until it finishes.
@@ -48,11 +53,17 @@ pub fn run(options: Options) -> Result<Outcome> {
     let run_id = options.run_id.unwrap_or(default_run_id);
     let state = RunState::new(options, arguments, run_id);
     ResourceUsage::sample(&state.options.broker_pid).map_err(anyhow::Error::msg)?;
-    block_on(set_up(&state))?;
+    set_up(&state)?;
     let (summary, publishers, consumers) = std::thread::scope(|scope| {
         let state = &state;
         let spawn_consumer = |index| {
-            scope.spawn(move || run_worker(state, "consumer", index, consumer::run(state, index)))
+            scope.spawn(move || {
+                if state.options.churn {
+                    run_worker(state, "consumer", index, churn::run(state, index))
+                } else {
+                    run_worker(state, "consumer", index, consumer::run(state, index))
+                }
+            })
         };
         let spawn_publisher = |index| {
             scope.spawn(move || {
@@ -72,12 +83,22 @@ pub fn run(options: Options) -> Result<Outcome> {
     if let Some(failure) = state.failure() {
         return Err(anyhow!(failure));
     }
-    block_on(tear_down(&state))?;
-    let MonitorSummary { start, end, stalled, broker, client } = summary?;
-    Ok(Outcome { state, publishers, consumers, start, end, stalled, broker, client })
+    tear_down(&state)?;
+    let MonitorSummary { start, end, stalled, broker, client, machine_disk_bytes } = summary?;
+    Ok(Outcome {
+        state,
+        publishers,
+        consumers,
+        start,
+        end,
+        stalled,
+        broker,
+        client,
+        machine_disk_bytes,
+    })
 }
 
-fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
+pub(crate) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.context("cannot start a runtime")?.block_on(future)
 }
@@ -124,16 +145,15 @@ struct MonitorSummary {
     stalled: bool,
     broker: Option<ResourceUsage>,
     client: ResourceUsage,
+    machine_disk_bytes: u64,
 }
 
 /// Starts the publishers and prints progress until the run ends.
 fn monitor(state: &RunState) -> Result<MonitorSummary> {
     let options = &state.options;
-    let sample = || match &options.broker_pid[..] {
-        [] => Ok(None),
-        pids => ResourceUsage::sample(pids).map(Some).map_err(anyhow::Error::msg),
-    };
-    let (broker, client) = (sample()?, ResourceUsage::current_process());
+    let mut broker = UsageMeter::start(&options.broker_pid).map_err(anyhow::Error::msg)?;
+    let mut client = UsageMeter::start(&[std::process::id()]).map_err(anyhow::Error::msg)?;
+    let disk_before = device_bytes_written();
     let start = Instant::now();
     state.started.store(true, Ordering::Release);
     let duration = match (options.duration, options.messages) {
@@ -149,6 +169,8 @@ fn monitor(state: &RunState) -> Result<MonitorSummary> {
         std::thread::sleep(pause);
         pause = Duration::from_millis(5);
         progress.print_if_due(start);
+        broker.poll();
+        client.poll();
         let now = Instant::now();
         if duration.is_some_and(|duration| now >= start + duration) {
             state.stop_publishing.store(true, Ordering::Release);
@@ -172,7 +194,7 @@ fn monitor(state: &RunState) -> Result<MonitorSummary> {
             0 => options.messages.unwrap_or(u64::MAX),
             _ => published.saturating_sub(state.refused.load(Ordering::Relaxed)),
         };
-        if !options.should_drain() {
+        if options.publishers > 0 && !options.should_drain() {
             break;
         }
         if received >= expected {
@@ -187,12 +209,9 @@ fn monitor(state: &RunState) -> Result<MonitorSummary> {
         }
     }
     let end = completed_at.unwrap_or_else(Instant::now);
-    let broker = match (broker, sample()) {
-        (Some(before), Ok(Some(after))) => Some(after - before),
-        _ => None,
-    };
-    let client = ResourceUsage::current_process() - client;
-    Ok(MonitorSummary { start, end, stalled, broker, client })
+    let (broker, client) = (broker.finish(), client.finish().unwrap_or_default());
+    let machine_disk_bytes = device_bytes_written().saturating_sub(disk_before);
+    Ok(MonitorSummary { start, end, stalled, broker, client, machine_disk_bytes })
 }
 
 struct Progress<'a> {
@@ -263,31 +282,48 @@ pub(crate) async fn declare(client: &mut Client, state: &RunState, queue: &str) 
     Ok(())
 }
 
-async fn set_up(state: &RunState) -> Result<()> {
+fn set_up(state: &RunState) -> Result<()> {
     let options = &state.options;
-    if options.no_declare || options.exclusive {
+    if options.no_declare || options.exclusive || options.churn {
         return Ok(());
     }
-    let name = "leveret-perf control";
-    let mut client = Client::connect(&options.uri, name, options.heartbeat).await?;
-    for queue in &state.queues {
-        declare(&mut client, state, queue).await?;
-    }
-    client.close().await
+    for_each_queue(state, async |client, queue| declare(client, state, queue).await)
 }
 
 /// Deletes the queues, unless another run may want to consume what this one published.
-async fn tear_down(state: &RunState) -> Result<()> {
+fn tear_down(state: &RunState) -> Result<()> {
     let options = &state.options;
     let both = options.publishers > 0 && options.consumers > 0;
     if options.no_declare || options.exclusive || options.keep || !both {
         return Ok(());
     }
-    let name = "leveret-perf control";
-    let mut client = Client::connect(&options.uri, name, options.heartbeat).await?;
-    for queue in &state.queues {
-        let delete = Delete { queue: queue.as_str().into(), ..Delete::default() };
-        client.call(CHANNEL, AMQPClass::Queue(Queue::Delete(delete))).await?;
-    }
-    client.close().await
+    for_each_queue(state, async |client, queue| {
+        let delete = Delete { queue: queue.into(), ..Delete::default() };
+        client.call(CHANNEL, AMQPClass::Queue(Queue::Delete(delete))).await.map(drop)
+    })
+}
+
+/// Applies `operation` to every queue, using the control connections.
+fn for_each_queue(
+    state: &RunState,
+    operation: impl AsyncFn(&mut Client, &str) -> Result<()> + Sync,
+) -> Result<()> {
+    let options = &state.options;
+    let uri = options.declare_uri.as_ref().unwrap_or(&options.uri);
+    let apply = |queues: &[String]| {
+        block_on(async {
+            let mut client = Client::connect(uri, "leveret-perf control", options).await?;
+            for queue in queues {
+                operation(&mut client, queue).await?;
+            }
+            client.close().await
+        })
+    };
+    std::thread::scope(|scope| {
+        let shares = state.queues.chunks(state.queues.len().div_ceil(CONTROL_CONNECTIONS));
+        let threads: Vec<_> = shares.map(|queues| scope.spawn(|| apply(queues))).collect();
+        threads.into_iter().try_for_each(|thread| {
+            thread.join().map_err(|panic| anyhow!("a thread failed: {panic:?}"))?
+        })
+    })
 }

@@ -58,9 +58,17 @@ impl RunState {
         }
     }
 
-    /// The queue assigned to publisher or consumer `index`, round-robin.
-    pub fn queue_for(&self, index: u16) -> &str {
-        &self.queues[usize::from(index) % self.queues.len()]
+    /// The queues assigned to worker `index` of `workers` publishers or consumers, round-robin.
+    /// Never empty, and a single queue without `--all-queues`.
+    pub fn queues_for(&self, index: u16, workers: u16) -> Vec<&str> {
+        let first = usize::from(index) % self.queues.len();
+        let limit = if self.options.all_queues { usize::MAX } else { 1 };
+        self.queues[first..]
+            .iter()
+            .step_by(workers.into())
+            .take(limit)
+            .map(|name| &**name)
+            .collect()
     }
 
     /// Publisher `index`'s share of `--messages`.
@@ -118,7 +126,15 @@ mod tests {
         let state = RunState::new(options, FieldTable::default(), 0);
         let shares: Vec<_> = (0..3).map(|index| state.message_quota(index).unwrap()).collect();
         assert_eq!(shares, [3, 3, 2]);
-        let queues: Vec<_> = (0..3).map(|index| state.queue_for(index)).collect();
+        let queues: Vec<_> = (0..3).flat_map(|index| state.queues_for(index, 3)).collect();
         assert_eq!(queues, ["q-1", "q-2", "q-1"]);
+    }
+
+    #[test]
+    fn all_queues_are_shared_among_the_workers() {
+        let options = CommandLine::parse_from("p --queues 5 --queue q --all-queues".split(' '));
+        let state = RunState::new(options.options, FieldTable::default(), 0);
+        assert_eq!(state.queues_for(0, 2), ["q-1", "q-3", "q-5"]);
+        assert_eq!(state.queues_for(1, 2), ["q-2", "q-4"]);
     }
 }

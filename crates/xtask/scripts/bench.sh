@@ -1,47 +1,35 @@
 #!/usr/bin/env bash
-# Starts Leveret and compares it with the broker at PEER_URI, whose process IDs are in PEER_PID
-# (comma-separated). Writes docs/benchmarks.md.
-# NODES=3 or QUORUM=1 compares quorum queues instead and writes docs/benchmarks-quorum-NODES.md.
-# ONLY selects workloads; ROUNDS and SECONDS_EACH set the duration.
+# Starts a single Leveret node and a cluster of three, compares them with another broker, and writes
+# docs/benchmarks.md and its plots. Needs openssl. All variables are optional; lists are
+# comma-separated. See bench-nodes.sh for more.
+#   PEER_URI, PEER_TLS_URI, PEER_PID    a single node of the other broker
+#   PEER_CLUSTER_URI, PEER_CLUSTER_PID  lists for its three nodes; the node that declares a quorum
+#                                       queue must become its leader
+#   ROUNDS, SECONDS_EACH                rounds (1) and seconds of publishing per run (3)
+#   ONLY                                regular expression for names such as quorum/steady-1000
+#   BENCH_OUT                           directory of the page (docs)
+# To write the page again without measuring: leveret-perf render target/bench.json --out docs
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
-bin=${CARGO_TARGET_DIR:-target}/release
-port=${BENCH_PORT:-56720} # first port of the range
-nodes=${NODES:-1}
-data=${CARGO_TARGET_DIR:-target}/bench-data # not on tmpfs, where fsync is free
-rm -rf "$data"
+source crates/xtask/scripts/bench-nodes.sh
 
-report=docs/benchmarks.md
-quorum=()
-if [ "$nodes" -gt 1 ] || [ -n "${QUORUM:-}" ]; then
-  report=docs/benchmarks-quorum-$nodes.md
-  quorum=(--quorum)
-fi
-cluster=()
-if [ "$nodes" -gt 1 ]; then
-  peers=$(for i in $(seq "$nodes"); do printf '"n%s@127.0.0.1:%s",' "$i" $((port + 100 + i)); done)
-  cluster=(--set cluster.secret=only-for-this-benchmark --set "cluster.peers=[${peers%,}]")
-fi
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost -days 30 \
+  -keyout "$data/key.pem" -out "$data/certificate.pem" 2>"$data/openssl.log" || { cat "$data/openssl.log" >&2; exit 1; }
+start_node 0 --set "listeners.amqps=127.0.0.1:$((port + 100))" \
+  --set "tls.certificate=$data/certificate.pem" --set "tls.key=$data/key.pem"
+start_cluster 3
+await_node 0
 
-pids=()
-trap 'kill "${pids[@]}" 2>/dev/null; wait "${pids[@]}" 2>/dev/null; rm -rf "$data"' EXIT
-for i in $(seq "$nodes"); do
-  node_args=()
-  if [ "$nodes" -gt 1 ]; then node_args=(--set "node.name=n$i" --set "listeners.peer=127.0.0.1:$((port + 100 + i))"); fi
-  "$bin/leveret" --set "data_dir=$data/$i" --set "listeners.amqp=127.0.0.1:$((port + i - 1))" \
-    --set listeners.http=none --set listeners.metrics=none --set log.level=warn "${cluster[@]}" "${node_args[@]}" &
-  pids+=("$!")
-done
-for i in $(seq "$nodes"); do
-  for _ in $(seq 300); do
-    if (exec 3<>"/dev/tcp/127.0.0.1/$((port + i - 1))") 2>/dev/null; then break; fi
-    kill -0 "${pids[i - 1]}" # fail if the node has exited
-    sleep 0.1
-  done
-done
-peer=()
-if [ -n "${PEER_URI:-}" ]; then
-  peer=(--peer-uri "$PEER_URI" ${PEER_PID:+--peer-pid "$PEER_PID"})
+brokers=(--leveret "uri=$(uri 0) tls-uri=amqps://guest:guest@127.0.0.1:$((port + 100))/%2f pid=${pids[0]}
+  cluster-uri=$(uri 1),$(uri 2) cluster-pid=$(join "${pids[@]:1}")")
+if [ -n "${PEER_URI:-}${PEER_CLUSTER_URI:-}" ]; then
+  brokers+=(--peer "uri=${PEER_URI:-} tls-uri=${PEER_TLS_URI:-} pid=${PEER_PID:-}
+    cluster-uri=${PEER_CLUSTER_URI:-} cluster-pid=${PEER_CLUSTER_PID:-}")
 fi
-"$bin/leveret-perf" compare --uri "amqp://guest:guest@127.0.0.1:$port/%2f" --pid "$(IFS=,; echo "${pids[*]}")" \
-  "${peer[@]}" "${quorum[@]}" --rounds "${ROUNDS:-3}" --seconds "${SECONDS_EACH:-5}" ${ONLY:+--only "$ONLY"} --out "$report"
+status=0
+"$bin/leveret-perf" compare "${brokers[@]}" --rounds "${ROUNDS:-1}" --seconds "${SECONDS_EACH:-3}" \
+  --only "${ONLY:-}" --results "$data/bench.json" || status=$?
+mkdir -p "$target"
+mv "$data/bench.json" "$target/bench.json"
+"$bin/leveret-perf" render "$target/bench.json" --out "${BENCH_OUT:-docs}"
+exit "$status"

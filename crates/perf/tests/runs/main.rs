@@ -88,6 +88,15 @@ fn broker_errors_end_the_run() {
 }
 
 #[test]
+fn latency_includes_the_wait_behind_the_schedule() {
+    // All messages are due within the first millisecond, but only one may be unconfirmed.
+    let report = run(Fault::None, "--messages 2000 --rate 2000000 --confirms 1").unwrap();
+    let half_of_the_run_ms = 2000.0 / report.publish_rate * 500.0;
+    assert!(report.latency.unwrap().max > half_of_the_run_ms, "{report}");
+    assert!(report.confirms.as_ref().unwrap().latency.unwrap().max > half_of_the_run_ms);
+}
+
+#[test]
 fn unreachable_broker_is_an_error() {
     let line = "leveret-perf --uri amqp://127.0.0.1:1 --messages 1";
     let options = CommandLine::try_parse_from(line.split(' ')).unwrap().options;

@@ -1,0 +1,198 @@
+//! Runs the suite.
+//!
+//! Absolute results on a shared host are noisy, so each workload runs on both brokers in turn, and
+//! the broker that goes first alternates.
+
+use std::io::Write as _;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use clap::Args;
+use regex::Regex;
+
+use super::results::{RATE, Results, Rounds, Row};
+use super::workloads::{self, Endpoint, Group, Workload};
+use crate::client::Client;
+use crate::options::Options;
+use crate::report::Report;
+use crate::{process, run, stamp};
+
+/// The time that a run may take for setup, draining and teardown.
+const GRACE: Duration = Duration::from_mins(1);
+
+/// Options of the `compare` subcommand.
+#[derive(Debug, Clone, Args)]
+pub struct CompareOptions {
+    /// Leveret's deployments, as space-separated KEY=VALUE pairs with comma-separated lists: uri,
+    /// tls-uri and pid of a single node; cluster-uri and cluster-pid of three nodes. Workloads
+    /// whose URI is missing are not run
+    #[arg(long, value_name = "SPEC", value_parser = Broker::parse)]
+    leveret: Broker,
+    /// The other broker's deployments, in the same form
+    #[arg(long, value_name = "SPEC", value_parser = Broker::parse)]
+    peer: Option<Broker>,
+    /// Runs per workload and broker
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+    rounds: u16,
+    /// Seconds of publishing per run
+    #[arg(long, default_value_t = 3.0)]
+    seconds: f64,
+    /// Run only the workloads whose name, such as quorum/steady-1000, matches this expression
+    #[arg(long, value_name = "REGEX", default_value = "")]
+    only: Regex,
+    /// The JSON file to write
+    #[arg(long, value_name = "FILE")]
+    results: PathBuf,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Broker {
+    uris: Vec<String>,
+    tls_uris: Vec<String>,
+    pids: Vec<String>,
+    cluster_uris: Vec<String>,
+    cluster_pids: Vec<String>,
+}
+
+impl Broker {
+    fn parse(spec: &str) -> Result<Self> {
+        let mut broker = Self::default();
+        for pair in spec.split_whitespace() {
+            let (list, values) = match pair.split_once('=') {
+                Some(("uri", values)) => (&mut broker.uris, values),
+                Some(("tls-uri", values)) => (&mut broker.tls_uris, values),
+                Some(("pid", values)) => (&mut broker.pids, values),
+                Some(("cluster-uri", values)) => (&mut broker.cluster_uris, values),
+                Some(("cluster-pid", values)) => (&mut broker.cluster_pids, values),
+                _ => bail!("{pair:?} is not a known KEY=VALUE pair; see --help"),
+            };
+            list.extend(values.split_terminator(',').map(str::to_owned));
+        }
+        Ok(broker)
+    }
+
+    /// Asks the broker for its product and version.
+    fn version(&self) -> Option<String> {
+        let uri = self.uris.first().or(self.cluster_uris.first())?;
+        let version = run::block_on(async {
+            let client = Client::connect(uri, "leveret-perf control", &Options::default()).await?;
+            let version = client.server_version.clone();
+            client.close().await.map(|()| version)
+        });
+        version.ok()
+    }
+
+    /// The options that run `workload` on this broker, or `None` if a URI is missing.
+    fn arguments<'a>(&'a self, workload: &'a Workload) -> Option<Vec<&'a str>> {
+        let (uris, pids) = if workload.group.uses_cluster() {
+            (&self.cluster_uris, &self.cluster_pids)
+        } else {
+            (&self.uris, &self.pids)
+        };
+        let mut arguments = match workload.endpoint {
+            Endpoint::Leader => vec!["--uri", uris.first()?],
+            Endpoint::Follower => vec!["--uri", uris.get(1)?, "--declare-uri", uris.first()?],
+            Endpoint::Tls => vec!["--uri", self.tls_uris.first()?, "--insecure"],
+        };
+        arguments.extend(pids.iter().flat_map(|pid| ["--broker-pid", pid]));
+        if matches!(workload.group, Group::Quorum | Group::QuorumSweep) {
+            arguments.extend(["--queue-args", r#"{"x-queue-type":"quorum"}"#]);
+        }
+        arguments.extend(workload.options.split(' '));
+        Some(arguments)
+    }
+}
+
+/// Runs the suite, saving the results after every workload. Returns whether all runs succeeded.
+pub fn compare(options: &CompareOptions) -> Result<bool> {
+    let brokers: Vec<&Broker> = [&options.leveret].into_iter().chain(&options.peer).collect();
+    let rows: Vec<Row> = workloads::all()
+        .into_iter()
+        .filter(|workload| options.only.is_match(&workload.id()))
+        .map(|workload| Row { workload, brokers: vec![Rounds::default(); brokers.len()] })
+        .collect();
+    ensure!(!rows.is_empty(), "no workload matches {:?}", options.only.as_str());
+    let names = brokers.iter().zip(["Leveret", "other broker"]);
+    let names = names.map(|(broker, fallback)| broker.version().unwrap_or(fallback.to_owned()));
+    let mut results = Results { conditions: conditions(options)?, brokers: names.collect(), rows };
+    for round in 0..usize::from(options.rounds) {
+        for index in 0..results.rows.len() {
+            for turn in 0..brokers.len() {
+                let broker = (round + index + turn) % brokers.len();
+                let (earlier, rest) = results.rows.split_at_mut(index);
+                let Row { workload, brokers: rounds } = &mut rest[0];
+                let overloaded =
+                    |row: &Row| row.workload.group == workload.group && row.is_overloaded(broker);
+                let arguments = brokers[broker].arguments(workload);
+                let Some(arguments) = arguments.filter(|_| !earlier.iter().any(overloaded)) else {
+                    continue;
+                };
+                let (id, started) = (workload.id(), Instant::now());
+                let summary = match measure(&id, &arguments, options.seconds) {
+                    Ok(report) => {
+                        let rate = RATE.format(report.consume_rate);
+                        rounds[broker].reports.push(report);
+                        format!("{rate:>10}/s")
+                    }
+                    Err(error) => {
+                        rounds[broker].errors.push(format!("{error:#}"));
+                        format!("failed: {error:#}")
+                    }
+                };
+                let (name, took) = (&results.brokers[broker], started.elapsed().as_secs_f64());
+                drop(writeln!(std::io::stderr(), "{id:<32} {name:<16} {took:>5.1} s {summary}"));
+            }
+            std::fs::write(&options.results, serde_json::to_vec_pretty(&results)?)
+                .with_context(|| format!("cannot write {}", options.results.display()))?;
+        }
+    }
+    Ok(results.rows.iter().flat_map(|row| &row.brokers).all(|rounds| rounds.errors.is_empty()))
+}
+
+/// Runs one workload in a child process, which can be killed if the broker hangs.
+fn measure(id: &str, arguments: &[&str], seconds: f64) -> Result<Report> {
+    // Keep writeback from earlier runs out of the disk counters.
+    rustix::fs::sync();
+    let timeout = Duration::try_from_secs_f64(seconds)? + GRACE;
+    let mut child = Command::new(std::env::current_exe()?)
+        .args(["--json", "--quiet", "--drain", "--duration", &seconds.to_string()])
+        .args(["--queue", &format!("bench-{}", id.replace('/', "-"))])
+        .args(arguments)
+        .stdout(Stdio::piped())
+        .stderr(Stdio::piped())
+        .spawn()?;
+    let started = Instant::now();
+    // The output is much smaller than a pipe's buffer, so it can be read after the exit.
+    while child.try_wait()?.is_none() {
+        if started.elapsed() > timeout {
+            child.kill()?;
+            child.wait()?;
+            bail!("no result within {} s", timeout.as_secs());
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    let output = child.wait_with_output()?;
+    let Ok(report) = serde_json::from_slice::<Report>(&output.stdout) else {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        bail!("{} ({})", stderr.lines().next().unwrap_or("no output"), output.status);
+    };
+    let (nacked, unconfirmed) =
+        report.confirms.as_ref().map_or((0, 0), |confirms| (confirms.nacked, confirms.unconfirmed));
+    ensure!(
+        report.is_success() && nacked == 0,
+        "{} messages published, {nacked} nacked, {unconfirmed} unconfirmed, {} delivered",
+        report.published,
+        report.consumed
+    );
+    Ok(report)
+}
+
+fn conditions(options: &CompareOptions) -> Result<Vec<(String, String)>> {
+    let date = chrono::DateTime::from_timestamp_nanos(stamp::now().try_into()?).date_naive();
+    let rounds = format!("{} of {} s", options.rounds, options.seconds);
+    let settings = [("date", date.to_string()), ("rounds", rounds)];
+    let all = settings.into_iter().chain(process::host_info());
+    Ok(all.map(|(label, value)| (label.to_owned(), value)).collect())
+}
