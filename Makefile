@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help deps build-deps console run cluster demo build check fix test console-test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench fuzz api-fuzz doc image image-base docker-test clean
+.PHONY: help deps build-deps console run cluster demo build check fix test console-test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image image-base docker-test clean
 
 scripts := crates/xtask/scripts
 console := crates/console
@@ -98,8 +98,11 @@ golden: build-deps ## write the golden archives of a new release into tests/gold
 	cargo build --locked --bin leveret --bin leveretctl --bin write-golden
 	LEVERET_BIN=$(target)/debug/leveret unshare --map-root-user --uts sh -c 'hostname localhost && exec $(target)/debug/write-golden'
 
-bench: build ## compare with another broker: make bench PEER_URI=amqp://… PEER_PID=… (NODES=3 for quorum queues)
+bench: $(if $(LEVERET_BIN_DIR),,build) ## compare with another broker and write docs/benchmarks.md; see bench.sh for the variables
 	$(scripts)/bench.sh
+
+bench-scale: $(if $(LEVERET_BIN_DIR),,build) ## measure many nodes, many queues and long backlogs: make bench-scale ONLY=backlog
+	$(scripts)/bench-scale.sh
 
 fuzz: build-deps ## run the fuzzers: make fuzz TARGET=frames SECONDS_EACH=60
 	$(scripts)/fuzz.sh
