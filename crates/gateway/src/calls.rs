@@ -182,10 +182,11 @@ impl Gateway {
         let window = self.cx.config.consumer_window;
         let pool = &self.cx.memory.consumer_credit;
         // Without a prefetch limit, a larger window would let a slow consumer hoard messages.
-        let is_replicated = !consume.no_ack
+        let wants_large_window = !consume.no_ack
             && matches!(consume.flow, Flow::Prefetch(1..))
             && session.state.queue_by_id(id).is_some_and(|queue| queue.kind == QueueKind::Quorum);
-        let credit = StandingCredit::reserve(pool, &self.consumer_credit, window, is_replicated);
+        let credit =
+            StandingCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
         let priority =
             i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
         let subscribe = |reply_tx| {

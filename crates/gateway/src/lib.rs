@@ -118,7 +118,8 @@ pub struct Gateway {
     staged: Vec<StagedCommands>,
     /// Total size of the staged publishes.
     staged_bytes: usize,
-    /// Follows the staged commands. No input is read until it is empty.
+    /// Commands that wait for room in the publish window, and are posted after `staged`. No input
+    /// is read meanwhile.
     paced: PacedCommands,
     /// Routing work since the end of the last batch.
     routing_steps: usize,
@@ -236,7 +237,10 @@ impl Gateway {
     /// Stages a command that counts `bytes` against the publish window.
     #[inline]
     fn stage_command(&mut self, queue: QueueId, bytes: usize, command: Command) {
-        if !self.paced.is_empty() {
+        // Consumers on this connection must not wait for its publishes.
+        let is_flow_control =
+            matches!(command, Command::Queue(_, QueueOp::Sent { .. } | QueueOp::Credit { .. }));
+        if !self.paced.is_empty() && !is_flow_control {
             return self.paced.push(queue, command);
         }
         let staged = &mut self.staged[self.cx.shards.index_of(queue)];
@@ -245,9 +249,9 @@ impl Gateway {
         self.staged_bytes += bytes;
     }
 
-    /// Posts the paced commands that are due while fewer than `window` bytes are in flight.
+    /// Posts the paced commands that are due, given a publish window of `window` bytes.
     fn post_paced(&mut self, window: usize) {
-        while let Some((queue, command)) = self.paced.pop(self.handle.in_flight.bytes() < window) {
+        while let Some((queue, command)) = self.paced.pop(self.handle.in_flight.bytes(), window) {
             let bytes = match &command {
                 Command::Publish(enqueue) => enqueue.in_flight_bytes(),
                 _ => 0,
@@ -269,7 +273,8 @@ impl Gateway {
 
     /// Waits until the publish window has room or a paced command is due.
     async fn wait_for_window(&mut self) {
-        let has_room = self.handle.in_flight.wait_below(self.cx.config.publish_window);
+        let limit = self.paced.limit(self.cx.config.publish_window);
+        let has_room = self.handle.in_flight.wait_below(limit);
         match self.paced.deadline() {
             Some(deadline) => drop(tokio::time::timeout_at(deadline, has_room).await),
             None => has_room.await,

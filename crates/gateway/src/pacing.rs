@@ -11,9 +11,11 @@ use model::id::QueueId;
 use queue_shard::command::Command;
 use tokio::time::Instant;
 
-/// The next copy is posted after this long even if the window is still full, so that an unavailable
-/// queue does not hold up the other targets.
-const MAX_WAIT: Duration = Duration::from_secs(1);
+/// After this long without room, the bytes in flight count as stalled and no longer occupy the
+/// window, so that an unavailable queue does not hold up the other targets.
+const STALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// After this many consecutive stalls, all remaining copies are posted.
+const MAX_STALLS: u32 = 5;
 
 /// Copies that wait for room in the publish window, and the later commands that must follow them.
 #[derive(Debug, Default)]
@@ -21,6 +23,8 @@ pub(crate) struct PacedCommands {
     commands: VecDeque<(QueueId, Command)>,
     /// When the first command is posted at the latest. `None` until it has had to wait.
     deadline: Option<Instant>,
+    stalled_bytes: usize,
+    stalls: u32,
 }
 
 impl PacedCommands {
@@ -36,16 +40,30 @@ impl PacedCommands {
         self.deadline
     }
 
-    /// Takes the next command if it is due. `has_room` says whether the window admits a publish.
-    pub(crate) fn pop(&mut self, has_room: bool) -> Option<(QueueId, Command)> {
-        if !has_room && matches!(self.commands.front()?, (_, Command::Publish(_))) {
+    /// The next copy is due when fewer than this many bytes are in flight.
+    pub(crate) fn limit(&self, window: usize) -> usize {
+        window.saturating_add(self.stalled_bytes)
+    }
+
+    /// Takes the next command if it is due. `in_flight` and the publish `window` are in bytes.
+    pub(crate) fn pop(&mut self, in_flight: usize, window: usize) -> Option<(QueueId, Command)> {
+        self.stalled_bytes = self.stalled_bytes.min(in_flight);
+        let is_publish = matches!(self.commands.front()?, (_, Command::Publish(_)));
+        if is_publish && in_flight >= self.limit(window) && self.stalls < MAX_STALLS {
             let now = Instant::now();
-            if now < *self.deadline.get_or_insert(now + MAX_WAIT) {
+            if now < *self.deadline.get_or_insert(now + STALL_TIMEOUT) {
                 return None;
             }
+            (self.stalled_bytes, self.stalls) = (in_flight, self.stalls + 1);
+        } else if self.deadline.is_some() {
+            self.stalls = 0;
         }
         self.deadline = None;
-        self.commands.pop_front()
+        let command = self.commands.pop_front();
+        if self.commands.is_empty() {
+            *self = Self::default();
+        }
+        command
     }
 }
 
@@ -69,8 +87,10 @@ mod tests {
         paced.push(queue, Command::Publish(enqueue));
     }
 
-    fn pop(paced: &mut PacedCommands, has_room: bool) -> Option<u64> {
-        paced.pop(has_room).map(|(queue, _)| queue.0)
+    const WINDOW: usize = 10;
+
+    fn pop(paced: &mut PacedCommands, in_flight: usize) -> Option<u64> {
+        paced.pop(in_flight, WINDOW).map(|(queue, _)| queue.0)
     }
 
     #[tokio::test(start_paused = true)]
@@ -78,14 +98,27 @@ mod tests {
         let mut paced = PacedCommands::default();
         push_publish(&mut paced, QueueId(1));
         paced.push(QueueId(2), Command::Queue(QueueId(2), QueueOp::Touch));
-        push_publish(&mut paced, QueueId(3));
-        push_publish(&mut paced, QueueId(4));
-        assert_eq!(pop(&mut paced, false), None, "later commands do not overtake a copy");
-        assert_eq!(pop(&mut paced, true), Some(1));
-        assert_eq!(pop(&mut paced, false), Some(2), "only publishes need room");
-        assert_eq!(pop(&mut paced, false), None);
-        tokio::time::advance(MAX_WAIT).await;
-        assert_eq!(pop(&mut paced, false), Some(3));
-        assert_eq!(pop(&mut paced, false), None, "every copy waits anew");
+        (3..=5).for_each(|id| push_publish(&mut paced, QueueId(id)));
+        assert_eq!(pop(&mut paced, 10), None, "later commands do not overtake a copy");
+        assert_eq!(pop(&mut paced, 0), Some(1));
+        assert_eq!(pop(&mut paced, 10), Some(2), "only publishes need room");
+        assert_eq!(pop(&mut paced, 10), None);
+        tokio::time::advance(STALL_TIMEOUT).await;
+        assert_eq!(pop(&mut paced, 10), Some(3));
+        assert_eq!(pop(&mut paced, 20), None, "the other copies are still paced");
+        assert_eq!(pop(&mut paced, 10), Some(4), "the stalled copy does not count");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn wait_is_bounded_if_all_queues_are_unavailable() {
+        let (mut paced, mut in_flight, started_at) = (PacedCommands::default(), 0, Instant::now());
+        (0..100).for_each(|id| push_publish(&mut paced, QueueId(id)));
+        while !paced.is_empty() {
+            match pop(&mut paced, in_flight) {
+                Some(_) => in_flight += WINDOW,
+                None => tokio::time::sleep_until(paced.deadline().expect("a copy waits")).await,
+            }
+        }
+        assert_eq!(started_at.elapsed(), STALL_TIMEOUT * MAX_STALLS);
     }
 }

@@ -382,7 +382,7 @@ impl Replica {
         let is_busy = !leader.in_flight.is_empty();
         if leader.internal_commands.is_empty()
             && (leader.pending_batches.is_empty()
-                || leader.deferral.can_wait(&self.machine, is_busy, now, self.ack_delay))
+                || leader.deferral.try_defer(&self.machine, is_busy, now, self.ack_delay))
         {
             return None;
         }

@@ -24,12 +24,12 @@ impl StandingCredit {
         Self { bytes, _reservations: None }
     }
 
-    /// Takes a fraction of what the node and the connection have left. With `is_replicated`, the
+    /// Takes a fraction of what the node and the connection have left. With `wants_large_window`, the
     /// consumer may take more while the node has plenty; see [`Self::window`].
-    pub fn reserve(node: &Pool, connection: &Pool, window: u32, is_replicated: bool) -> Self {
+    pub fn reserve(node: &Pool, connection: &Pool, window: u32, wants_large_window: bool) -> Self {
         let has_plenty = node.available() > node.capacity() / 2;
         let windows =
-            if is_replicated && has_plenty { MAX_REPLICATED_WINDOWS } else { MAX_WINDOWS };
+            if wants_large_window && has_plenty { MAX_REPLICATED_WINDOWS } else { MAX_WINDOWS };
         let share = (node.available() / 16).min(connection.available() / 4);
         let limit = u64::from(windows) * u64::from(window);
         let bytes = share.max(node.capacity() / 4096).min(limit).max(MIN_CREDIT_BYTES);
@@ -53,8 +53,8 @@ mod tests {
     #[test]
     fn window_of_a_replicated_queue_grows_only_while_the_node_has_plenty_of_credit() {
         let (node, connection, window) = (Pool::new(1 << 30), Pool::new(1 << 28), 512 << 10);
-        let reserve = |is_replicated| {
-            StandingCredit::reserve(&node, &connection, window, is_replicated).window(window)
+        let reserve = |wants_large_window| {
+            StandingCredit::reserve(&node, &connection, window, wants_large_window).window(window)
         };
         assert_eq!((reserve(false), reserve(true)), (window, 13 * window));
         let _others = node.charge(1 << 29);

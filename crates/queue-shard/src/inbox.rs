@@ -48,7 +48,7 @@ impl Inbox {
 
     /// Makes the next [`Self::on_sync`] wake the shard. The caller must check the durable watermark
     /// afterwards, because it may just have advanced.
-    pub(crate) fn await_sync(&self) {
+    pub(crate) fn wake_on_next_sync(&self) {
         self.state.lock().expect("inbox lock poisoned").awaits_sync = true;
     }
 

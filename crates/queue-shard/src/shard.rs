@@ -82,7 +82,7 @@ impl Shard {
                 continue;
             }
             if !self.confirms.is_empty() || self.cx.should_evict() {
-                inbox.await_sync();
+                inbox.wake_on_next_sync();
                 if self.cx.journal.durable() != self.cx.durable_lsn {
                     continue;
                 }

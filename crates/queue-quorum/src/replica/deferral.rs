@@ -41,7 +41,7 @@ impl Deferral {
             return;
         }
         // Closing the channel of a subscribed consumer is a command, which flushes its
-        // acknowledgements. Other holders could close first and see their messages again.
+        // acknowledgements. After `basic.get` or a cancellation, the channel could close first.
         let is_subscribed = |range: &SeqRange| {
             range.holder.is_some_and(|consumer| machine.subscriptions().contains_key(&consumer))
         };
@@ -59,9 +59,10 @@ impl Deferral {
         }
     }
 
-    /// Returns whether the pending batches can still wait. `has_uncommitted` says whether entries
-    /// are in flight, which may add messages.
-    pub(super) fn can_wait(
+    /// Defers the pending batches if they can still wait, and returns whether it did. `delay`
+    /// counts from the first call. `has_uncommitted` says whether entries are in flight, which may
+    /// add messages.
+    pub(super) fn try_defer(
         &mut self,
         machine: &QueueStateMachine,
         has_uncommitted: bool,

@@ -47,6 +47,8 @@ pub(super) struct DeliveryPriority {
     deficit: f64,
     /// Set while confirms are held.
     release_at: Option<Instant>,
+    /// A hold has ended, and its confirms must be sent even if another has begun since.
+    has_released: bool,
 }
 
 impl DeliveryPriority {
@@ -78,14 +80,15 @@ impl DeliveryPriority {
 
     /// Returns how much longer confirms are held at most, or `None` if they are to be sent.
     pub(super) fn remaining_hold(&mut self, now: Instant) -> Option<Duration> {
-        if self.release_at? <= now {
+        if self.release_at.is_some_and(|at| at <= now) {
             self.release();
         }
-        Some(self.release_at? - now)
+        let has_released = std::mem::take(&mut self.has_released);
+        self.release_at.filter(|_| !has_released).map(|at| at - now)
     }
 
     fn release(&mut self) {
-        self.release_at = None;
+        self.has_released |= self.release_at.take().is_some();
         self.deficit = self.deficit.min(0.0);
     }
 }
@@ -154,6 +157,15 @@ mod tests {
         assert!(fixture.commit(2, 0));
         assert_eq!(fixture.priority.remaining_hold(fixture.now + ROUND), Some(2 * ROUND));
         assert_eq!(fixture.priority.remaining_hold(fixture.now + 3 * ROUND), None);
+    }
+
+    #[test]
+    fn new_hold_does_not_extend_the_previous_one() {
+        let mut fixture = with_fast_consumer();
+        assert!(fixture.commit(2, 0));
+        fixture.progress.delivered += 2;
+        fixture.priority.on_commit(fixture.now, ROUND, fixture.progress);
+        assert!(!fixture.commit(2, 0), "both entries are applied before responses are sent");
     }
 
     #[test]
