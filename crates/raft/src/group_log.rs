@@ -627,13 +627,16 @@ impl GroupLog {
     ///
     /// The saved index only determines how much is applied before the first election after a
     /// restart. Queues commit too often to write and sync it separately, so they leave it to the
-    /// next operation.
+    /// next operation. A follower that has no later entry saves it at once: its leader is idle.
     fn save_committed(&self, id: LogId) {
         let mut state = self.state.lock();
+        let is_queue = self.class == PutClass::Bulk;
+        let is_leader = self.state_machine.leader_term().is_some();
+        let can_wait = is_queue && (is_leader || state.last() > Some(id));
         if let Some((old, _)) = &mut state.committed {
             *old = id;
             state.is_commit_unsaved = true;
-            if self.class == PutClass::Reserved {
+            if !can_wait {
                 self.submit(&mut state, Vec::new());
             }
         } else {

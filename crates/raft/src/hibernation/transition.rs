@@ -153,7 +153,7 @@ impl Group {
             transport: Arc::clone(&transport),
             links: Arc::clone(&shared.links),
             sessions: Arc::clone(&sessions),
-            // Nodes read the state of the groups with heartbeats from their own replica.
+            // Only the metadata group has heartbeats, and every node reads its own replica of it.
             delays_commits: self.detection == FailureDetection::Supervised,
             state_machine: Arc::clone(&state_machine),
             snapshot_sender: SnapshotSender {
