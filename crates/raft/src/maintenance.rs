@@ -72,8 +72,7 @@ impl HostShared {
             error,
             "Raft group failed; the local replica is offline until it is replaced or restarted"
         );
-        group.state_machine.fail(error);
-        group.log.mark_damaged();
+        group.fail(error);
     }
 }
 

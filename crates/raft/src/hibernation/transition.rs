@@ -117,7 +117,7 @@ impl Group {
                 *phase = Phase::Awake(instance, gate);
             }
             Err(error) => {
-                *phase = Phase::Stopped(error.clone(), summary.clone());
+                *phase = Phase::Stopped(error.clone(), summary);
                 drop(phase);
                 if shared.group(self.id).is_some_and(|group| Arc::ptr_eq(&group, &self)) {
                     tracing::error!(
@@ -126,9 +126,7 @@ impl Group {
                         "failed to wake Raft group; the local replica is offline until it is \
                          replaced or restarted"
                     );
-                    self.notify_followers_of_stop(&summary);
-                    self.state_machine.fail(error);
-                    self.log.mark_damaged();
+                    self.fail(error);
                 }
                 return transition.finish();
             }
@@ -351,9 +349,14 @@ impl Group {
         match previous {
             // An error means that openraft had already stopped.
             Phase::Awake(instance, _) => drop(instance.raft.shutdown().await),
-            Phase::Hibernating(summary) => self.notify_followers_of_stop(&summary),
-            // Already stopped by another caller.
-            Phase::Waking(..) | Phase::Suspending(..) | Phase::Stopped(..) => {}
+            Phase::Hibernating(summary) if self.state_machine.leader_term().is_some() => {
+                self.announce_stop(summary.matched.iter().map(|(node, _)| *node));
+            }
+            // A hibernating follower, or a group that another caller has stopped.
+            Phase::Hibernating(_)
+            | Phase::Waking(..)
+            | Phase::Suspending(..)
+            | Phase::Stopped(..) => {}
         }
         self.log.flush_commit();
         self.state_machine.close();
@@ -373,17 +376,21 @@ impl Group {
         Ok(std::mem::replace(&mut *phase, stopped))
     }
 
-    fn notify_followers_of_stop(&self, summary: &MembershipSummary) {
-        let (Some(shared), Some(_)) = (self.host.upgrade(), self.state_machine.leader_term())
-        else {
-            return;
-        };
+    /// Takes the replica offline after openraft has failed, and requests its repair.
+    pub(crate) fn fail(&self, error: String) {
+        self.state_machine.fail(error);
+        self.log.mark_damaged();
+        // Until now, probes were answered as before, even if the append sessions had already ended.
+        self.announce_stop(self.view().members.iter().map(|member| member.node));
+    }
+
+    /// Makes those of `members` that follow this node without an append session look for a leader.
+    fn announce_stop(&self, members: impl Iterator<Item = NodeId>) {
+        let Some(shared) = self.host.upgrade() else { return };
         let message = Message::LeaderClosed { group: self.address.get(), session: 0 }.encode();
-        for (node, _) in &summary.matched {
-            if *node != shared.options.local_id {
-                // A disconnected follower already considers this leader lost.
-                drop(shared.transport.send(*node, message.clone()));
-            }
+        for node in members.filter(|node| *node != shared.options.local_id) {
+            // A disconnected follower already considers this leader lost.
+            drop(shared.transport.send(node, message.clone()));
         }
     }
 }

@@ -165,7 +165,9 @@ async fn commit_index_waits_for_the_next_entry() {
     let input = futures_util::stream::poll_fn(move |context| requests.poll_recv(context));
     let mut session = AppendSession::new(route(&transport, true), input);
     let mut send = |request: Option<AppendRequest>| {
-        request.into_iter().for_each(|request| sender.send(request).expect("the session is open"));
+        if let Some(request) = request {
+            sender.send(request).expect("the session is open");
+        }
         assert!(session.next().now_or_never().is_none());
         take_messages(&transport)
     };
