@@ -9,7 +9,9 @@ cd "$(dirname "$0")/../../.."
 
 pids=()
 stop() {
-    trap - INT TERM EXIT
+    # A second signal must not end the wait for the nodes.
+    trap '' INT TERM
+    trap - EXIT
     for pid in "${pids[@]}"; do kill -TERM "$pid" 2>/dev/null || true; done
     wait || true
 }
