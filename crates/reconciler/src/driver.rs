@@ -308,8 +308,11 @@ impl ReconcileInputs {
         Self { nodes: state.nodes().cloned().collect(), policies: policies.collect(), connected }
     }
 
+    /// Compares node records by identity. A node can be drained and revived between two calls, and
+    /// a queue that was examined meanwhile must be examined again.
     fn same_metadata(&self, other: &Self) -> bool {
-        self.nodes == other.nodes && self.policies == other.policies
+        self.nodes.iter().map(Arc::as_ptr).eq(other.nodes.iter().map(Arc::as_ptr))
+            && self.policies == other.policies
     }
 }
 
@@ -320,4 +323,27 @@ fn jitter() -> i16 {
 
 fn to_instant(at: Timestamp) -> Instant {
     Instant::now() + Duration::from_millis(at.0.saturating_sub(clock::now().0))
+}
+
+#[cfg(test)]
+mod tests {
+    use metadata::command::{Command, PutNode};
+    use metadata::objects::node::NodeRole;
+
+    use super::*;
+
+    #[test]
+    fn drain_that_has_already_ended_counts_as_a_change() {
+        let mut state = State::new();
+        let (name, address) = ("a".into(), String::new());
+        let (role, boot_nonces) = (NodeRole::Full, Vec::new());
+        let put = PutNode { id: 1, name, address, role, boot: 1, zone: None, boot_nonces };
+        state.apply(Command::PutNode(put)).unwrap();
+        let before = ReconcileInputs::from_state(&state);
+        assert!(ReconcileInputs::from_state(&state.clone()).same_metadata(&before));
+        for enabled in [true, false] {
+            state.apply(Command::SetMaintenance { id: 1, enabled }).unwrap();
+        }
+        assert!(!ReconcileInputs::from_state(&state).same_metadata(&before));
+    }
 }
