@@ -6,8 +6,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use e2e::cluster::{Cluster, ClusterBuilder};
-use e2e::pair::{await_in_sync, await_state, journal_info, start_pair};
-use e2e::wait::until;
+use e2e::pair::{
+    SYNC_TIMEOUT, await_in_sync, await_state, journal_info, journal_state, start_pair,
+};
+use e2e::wait::{until, until_some_within};
 use serde_json::json;
 
 const BODY_BYTES: usize = 16 << 10;
@@ -191,9 +193,14 @@ fn copies_damaged_in_different_messages_after_a_crash_are_merged() {
     }
     cluster.spawn(2);
     cluster.spawn(0);
-    rejoin(&mut cluster, 1);
-    stop(&mut cluster, 0);
-    consume(&cluster, 1, [0, 1, 2, 3, 4, 6, 7]);
+    cluster.start(1);
+    // A copy that does not notice its damage when it is opened becomes active first.
+    let is_replicated =
+        |node: &usize| journal_state(&cluster, *node).as_deref() == Some("active, replicated");
+    let active =
+        until_some_within(SYNC_TIMEOUT, "the pair is in sync", || (0..2).find(is_replicated));
+    stop(&mut cluster, active);
+    consume(&cluster, 1 - active, [0, 1, 2, 3, 4, 6, 7]);
 }
 
 #[test]
