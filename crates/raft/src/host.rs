@@ -16,7 +16,7 @@ use openraft::errors::{InitializeError, RaftError};
 use openraft::type_config::TypeConfigExt;
 use openraft::type_config::alias::InstantOf;
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::api::{Role, StateMachine, Transport};
 use crate::bootstrap;
@@ -163,6 +163,8 @@ pub(crate) struct HostShared {
     pub(crate) events: mpsc::UnboundedSender<MaintenanceEvent>,
     /// Awake groups that are subject to hibernation.
     pub(crate) awake_groups: Mutex<BTreeSet<GroupId>>,
+    /// Limits the leaders that wake at the same time.
+    pub(crate) wake_permits: Arc<Semaphore>,
     /// Groups whose bootstrap records (initial vote and membership) may not have been submitted to
     /// the journal yet.
     pub(crate) unflushed_bootstraps: Mutex<Vec<GroupId>>,
@@ -236,6 +238,7 @@ impl Host {
             wakeup: Arc::clone(&wakeup),
             events,
             awake_groups: Mutex::default(),
+            wake_permits: Arc::new(Semaphore::new(hibernation::policy::MAX_WAKING_LEADERS)),
             unflushed_bootstraps: Mutex::default(),
             hibernation_count: AtomicU64::new(0),
             started_at: Types::now(),
@@ -439,6 +442,7 @@ impl Host {
             start_waiters.clear();
             groups.values().cloned().collect()
         };
+        self.shared.wake_permits.close();
         self.shared.flush_bootstraps();
         for node in self.shared.links.connected_nodes() {
             self.on_down(node);

@@ -21,6 +21,13 @@ pub struct HibernationPolicy {
 
 /// Idle timeout while more than `max_awake` groups are awake.
 pub(crate) const OVER_LIMIT_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Leaders that may wake at the same time on one node. Without a limit, closing a connection with
+/// thousands of consumers starts enough tasks to delay the heartbeats between nodes. Followers wake
+/// without a limit, because their leaders are waiting for them.
+pub(crate) const MAX_WAKING_LEADERS: usize = 64;
+/// A leader that no majority has acknowledged stops counting towards [`MAX_WAKING_LEADERS`] after
+/// this long, so that it does not hold up healthy groups.
+pub(crate) const WAKE_PERMIT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Extra time a leader stays awake for a connected member that is not catching up. A leader probe
 /// from that member wakes the leader again.
 const LAGGING_FOLLOWER_TIMEOUT: Duration = Duration::from_mins(1);

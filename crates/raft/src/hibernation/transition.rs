@@ -10,11 +10,11 @@ use futures_util::FutureExt;
 use model::id::NodeId;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::{MembershipSummary, Phase, ProposalGate, RaftInstance, Transition};
 use crate::group_log::storage::LogStore;
-use crate::hibernation::policy::Activity;
+use crate::hibernation::policy::{Activity, WAKE_PERMIT_TIMEOUT};
 use crate::host::{FailureDetection, Group, GroupError, HostShared, NotLeader};
 use crate::inbox::Raft;
 use crate::network::NetworkFactory;
@@ -78,6 +78,13 @@ impl Group {
 
     async fn finish_waking(self: Arc<Self>) {
         let Some(shared) = self.host.upgrade() else { return };
+        let mut permit = None;
+        if self.detection == FailureDetection::Supervised
+            && self.state_machine.leader_term().is_some()
+        {
+            // Fails only while the host is closing, which must not wait for permits.
+            permit = Arc::clone(&shared.wake_permits).acquire_owned().await.ok();
+        }
         // A leader with an unchanged vote resumes its term. Any other replica starts as it would
         // after a restart, even if it voted for itself.
         let committed_vote = self.log.vote().filter(|vote| vote.committed);
@@ -111,7 +118,9 @@ impl Group {
                 let gate = resumed_term.map(|_| ProposalGate { proposals });
                 if let Some(term) = resumed_term {
                     let (group, instance) = (Arc::clone(&self), Arc::clone(&instance));
-                    drop(Types::spawn(async move { group.open_gate(instance, term).await }));
+                    drop(Types::spawn(
+                        async move { group.open_gate(instance, term, permit).await },
+                    ));
                 }
                 self.inbox.serve_pending(&instance.raft);
                 *phase = Phase::Awake(instance, gate);
@@ -186,9 +195,18 @@ impl Group {
 
     /// Submits the buffered proposals once a majority has acknowledged the resumed leader; openraft
     /// would reject them earlier. Drops them if leadership is lost.
-    async fn open_gate(self: Arc<Self>, instance: Arc<RaftInstance>, term: u64) {
-        // An error means that openraft has stopped.
-        drop(wait_for_leadership(&instance, term, None).await);
+    async fn open_gate(
+        self: Arc<Self>,
+        instance: Arc<RaftInstance>,
+        term: u64,
+        permit: Option<OwnedSemaphorePermit>,
+    ) {
+        let result = wait_for_leadership(&instance, term, Some(WAKE_PERMIT_TIMEOUT)).await;
+        drop(permit);
+        if result.is_err() {
+            // Without a timeout, an error means that openraft has stopped.
+            drop(wait_for_leadership(&instance, term, None).await);
+        }
         let mut phase = self.hibernation.phase.lock();
         let Phase::Awake(_, gate) = &mut *phase else { return };
         let Some(gate) = gate.take() else { return };

@@ -8,7 +8,7 @@ use model::id::NodeId;
 
 use crate::api::Role;
 use crate::change::MembershipChange;
-use crate::hibernation::policy::HibernationPolicy;
+use crate::hibernation::policy::{HibernationPolicy, MAX_WAKING_LEADERS, WAKE_PERMIT_TIMEOUT};
 use crate::tests::support::{Cluster, GROUP, TEST_TIMEOUT, node};
 
 const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -347,6 +347,34 @@ async fn awake_limit_keeps_most_recently_used_groups() {
     }
     tokio::time::sleep(Duration::from_secs(10)).await;
     assert_eq!(awake(), groups[..3]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn leaders_wake_in_limited_numbers_and_slow_ones_give_way() {
+    let mut cluster = Cluster::new(3);
+    cluster.hibernate_after(IDLE_TIMEOUT);
+    let groups: Vec<_> = (100..).map(crate::group::GroupId).take(3 * MAX_WAKING_LEADERS).collect();
+    cluster.groups(&groups).await;
+    tokio::time::sleep(IDLE_TIMEOUT * 3).await;
+    let awake_followers = || {
+        let status = |group: &crate::group::GroupId| cluster.host(node(2)).status(*group).unwrap();
+        groups.iter().filter(|group| !status(group).is_hibernating).count()
+    };
+    assert_eq!(awake_followers(), 0);
+    // Requests arrive within the timeout, and their responses after it.
+    let delay = WAKE_PERMIT_TIMEOUT * 4 / 5;
+    cluster.net.delay(delay);
+    for group in &groups {
+        cluster.host(node(1)).propose(*group, Bytes::from("wake")).unwrap();
+    }
+    tokio::time::sleep(delay + WAKE_PERMIT_TIMEOUT / 10).await;
+    assert_eq!(awake_followers(), MAX_WAKING_LEADERS);
+    tokio::time::sleep(WAKE_PERMIT_TIMEOUT).await;
+    assert_eq!(awake_followers(), 2 * MAX_WAKING_LEADERS);
+    for group in &groups {
+        let member = &cluster.nodes[&node(1)].recorders[group];
+        member.wait_until("commit", |recorded| recorded.entries.len() == 1).await;
+    }
 }
 
 /// Responses can arrive before the leader has finished waking.
