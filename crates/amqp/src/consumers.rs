@@ -25,6 +25,8 @@ pub(crate) struct Consumer {
     pub(crate) unsettled: u32,
     /// Whether the queue has messages for this consumer but no grant left.
     pub(crate) has_demand: bool,
+    /// The user has lost read access, and the queue has not confirmed the cancellation yet.
+    pub(crate) is_revoked: bool,
 }
 
 impl Consumer {

@@ -375,6 +375,9 @@ pub enum Event {
     },
     /// The broker cancelled the consumer (queue deleted, timeout, permission revoked).
     ConsumerCancelled { channel: ChannelId, consumer: ConsumerId },
+    /// The consumer may no longer read its queue. Until [`Self::ConsumerCancelled`] follows, the
+    /// session requeues deliveries that need an acknowledgement instead of sending them.
+    ConsumerRevoked { channel: ChannelId, consumer: ConsumerId },
     /// The consumer exceeded its acknowledgement timeout and its messages were requeued. The
     /// session cancels the consumer if the client supports `consumer_cancel_notify`, and closes the
     /// channel otherwise.

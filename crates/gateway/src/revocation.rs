@@ -85,6 +85,8 @@ async fn cancel(
     queue: QueueId,
     consumer: ConsumerId,
 ) {
+    // In a one-way partition, the queue keeps delivering without receiving the cancellation.
+    mailbox.post_one(Event::ConsumerRevoked { channel, consumer });
     let cancel = |reply_tx| Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx });
     let auto_delete = cx.call_shard(queue, cancel).await;
     mailbox.post_one(Event::ConsumerCancelled { channel, consumer });

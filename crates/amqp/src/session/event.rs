@@ -3,7 +3,7 @@
 use amq_protocol::protocol::{AMQPClass, basic};
 use amqp_codec::ack::Settlement;
 use amqp_codec::deliver::Deliver;
-use client_api::request::{ChannelId, Delivery, Event, Request, Unsettled};
+use client_api::request::{ChannelId, Delivery, Event, Outcome, Request, Unsettled};
 use model::id::ConsumerId;
 
 use super::{Phase, Session};
@@ -32,6 +32,11 @@ impl Session {
             }
             Event::ConsumerCancelled { channel, consumer } => {
                 self.cancel_consumer(channel, consumer);
+            }
+            Event::ConsumerRevoked { channel, consumer } => {
+                let Some(state) = self.channels.get_mut(channel) else { return };
+                let Some(consumer) = state.consumers.get_mut(consumer) else { return };
+                consumer.is_revoked = true;
             }
             Event::ConsumerTimedOut { channel, consumer, error } => {
                 if !self.client.supports_cancel_notify {
@@ -85,12 +90,19 @@ impl Session {
     }
 
     /// Writes a delivery and returns the consumer's `no_ack` flag. Returns `None` if the consumer
-    /// no longer exists; its queue has already requeued the message.
+    /// no longer exists or has been revoked; the message is then requeued.
     #[inline]
     pub(crate) fn on_delivery(&mut self, delivery: &Delivery) -> Option<bool> {
         let id = delivery.consumer?;
         let channel = self.channels.get_mut(delivery.channel)?;
         let consumer = channel.consumers.get_mut(id)?;
+        let message = Unsettled { queue: delivery.queue, seq: delivery.seq, consumer: Some(id) };
+        // With `no_ack`, the queue may have removed the message already, so it cannot be returned.
+        if consumer.is_revoked && !consumer.no_ack {
+            let (unsettled, outcome) = (vec![message], Outcome::Return);
+            self.requests.push(Request::Settle { channel: delivery.channel, unsettled, outcome });
+            return None;
+        }
         channel.last_tag += 1;
         let tag = channel.last_tag;
         channel.counts.redelivered += u64::from(delivery.redelivered);
@@ -98,8 +110,6 @@ impl Session {
             channel.counts.delivered_no_ack += 1;
         } else {
             channel.counts.delivered += 1;
-            let message =
-                Unsettled { queue: delivery.queue, seq: delivery.seq, consumer: Some(id) };
             channel.unsettled.push(tag, message);
             if channel.limiter.is_active() {
                 let was_granted = consumer.granted > 0;

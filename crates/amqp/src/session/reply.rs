@@ -186,6 +186,7 @@ impl Session {
                     granted: 0,
                     unsettled: 0,
                     has_demand: false,
+                    is_revoked: false,
                 });
                 (AMQPClass::Basic(basic::AMQPMethod::ConsumeOk(ok)), no_wait)
             }

@@ -290,6 +290,19 @@ fn cancel_notification_requires_capability() {
 }
 
 #[test]
+fn revoked_consumer_returns_deliveries_instead_of_sending_them() {
+    let (mut harness, consumer) = with_unsettled(1);
+    harness.event(Event::ConsumerRevoked { channel: 1, consumer });
+    harness.deliver(1, consumer, 2);
+    assert_eq!(harness.take_frames(), []);
+    harness.send_method(1, ack(1, false));
+    assert_eq!(
+        harness.take_settlements(),
+        [(vec![2], Outcome::Return), (vec![1], Outcome::Accept)]
+    );
+}
+
+#[test]
 fn no_ack_deliveries_use_tags_but_are_not_tracked() {
     let mut harness = Harness::open();
     let auto_ack = harness.consume("free", true);
