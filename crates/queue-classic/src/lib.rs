@@ -216,7 +216,15 @@ impl ClassicQueue {
 
     /// Enqueues a message and returns `(accepted, confirm must wait for a journal sync)`. Spilled
     /// messages also wait, so that the publisher cannot outrun the disk.
-    pub fn publish(&mut self, cx: &mut ShardContext, enqueue: &Enqueue) -> (bool, bool) {
+    ///
+    /// A message that `is_forwarded` from another queue also counts as accepted if it is
+    /// dead-lettered on arrival, because every retry by its source would add a copy.
+    pub fn publish(
+        &mut self,
+        cx: &mut ShardContext,
+        enqueue: &Enqueue,
+        is_forwarded: bool,
+    ) -> (bool, bool) {
         self.last_used_at = cx.now;
         let message = enqueue.content.message();
         let seq = self.next_seq;
@@ -254,7 +262,7 @@ impl ClassicQueue {
             }
         }
         self.apply_effects(cx, Some(IncomingMessage { seq, message, journalled }));
-        (accepted, journalled)
+        (accepted || is_forwarded, journalled)
     }
 
     /// Settles deliveries, with one state machine command per run of consecutive messages.

@@ -162,7 +162,7 @@ impl QueueType for ClassicQueues {
     fn publish(&mut self, cx: &mut ShardContext, _: Publisher<'_>, enqueue: Enqueue) -> Enqueued {
         let (accepted, needs_sync) = match self.mark_dirty(cx, enqueue.queue) {
             Some(queue) => {
-                let (accepted, needs_sync) = queue.publish(cx, &enqueue);
+                let (accepted, needs_sync) = queue.publish(cx, &enqueue, enqueue.is_dead_letter());
                 if !accepted && !enqueue.is_dead_letter() {
                     cx.discards.add_refused(&queue.spec.settings, 1);
                 }

@@ -235,12 +235,13 @@ impl ClassicQueues {
         queue: QueueId,
         publish: PublishedMessage,
     ) -> Option<(bool, bool)> {
-        let PublishedMessage { persistent, priority, ttl, restored, message } = publish;
+        let PublishedMessage { persistent, priority, ttl, restored, is_forwarded, message } =
+            publish;
         let content = Content::Owned(message);
         let confirm_target = ConfirmTarget::None;
         let enqueue =
             Enqueue { queue, content, persistent, priority, ttl, restored, confirm_target };
-        Some(self.mark_dirty(cx, queue)?.publish(cx, &enqueue))
+        Some(self.mark_dirty(cx, queue)?.publish(cx, &enqueue, is_forwarded))
     }
 
     fn apply_remote_command(
@@ -422,6 +423,7 @@ fn remote_reply_sender<T: Send + 'static>(
 #[cfg(test)]
 mod tests {
     use journal::op::Lsn;
+    use model::settings::Overflow;
     use queue_shard::command::DeleteConditions;
     use queue_shard::confirms::ConfirmQueue;
 
@@ -493,6 +495,7 @@ mod tests {
                 priority: None,
                 ttl: None,
                 restored: None,
+                is_forwarded: false,
                 message,
             })
         };
@@ -505,6 +508,35 @@ mod tests {
         assert!(cx.batch_confirms.is_empty());
         send(&mut queues, &mut cx, 1, &[QueueCommand::Hello, publish(), publish()]);
         assert_eq!((cx.batch_confirms.len(), queues.queues[&test_spec("").id].ready()), (1, 2));
+    }
+
+    #[tokio::test]
+    async fn forwarded_message_is_accepted_only_if_a_full_queue_dead_letters_it() {
+        for (overflow, is_forwarded, expected) in [
+            (Overflow::RejectPublishDlx, true, (true, true)),
+            (Overflow::RejectPublishDlx, false, (false, true)),
+            (Overflow::RejectPublish, true, (false, false)),
+        ] {
+            let (mut cx, _) = test_context();
+            let mut queues =
+                ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), Vec::new());
+            let mut spec = test_spec("");
+            (spec.settings.max_length, spec.settings.overflow) = (Some(0), overflow);
+            queues.open(&mut cx, spec);
+            let mut encoded = bytes::BytesMut::new();
+            let publish = QueueCommand::Publish(PublishedMessage {
+                persistent: true,
+                priority: None,
+                ttl: None,
+                restored: None,
+                is_forwarded,
+                message: model::message::Message::from_parts("", "q", &[0, 0], b"x"),
+            });
+            command::write_batch(&mut encoded, command::LEADER_SENDER, 1, [publish].iter());
+            let decoded = command::read_batches(encoded.freeze()).unwrap()[0].next_command();
+            let Some(QueueCommand::Publish(publish)) = decoded else { panic!("{decoded:?}") };
+            assert_eq!(queues.enqueue_remote(&mut cx, test_spec("").id, publish), Some(expected));
+        }
     }
 
     /// Responses are cumulative, so the response to a command that needs no sync (such as an ack)

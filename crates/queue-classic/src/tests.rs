@@ -174,7 +174,7 @@ fn publish(queue: &mut ClassicQueue, cx: &mut ShardContext, count: u64) {
             restored: None,
             confirm_target: ConfirmTarget::None,
         };
-        assert_eq!(queue.publish(cx, &enqueue), (true, true));
+        assert_eq!(queue.publish(cx, &enqueue, false), (true, true));
     }
     queue.flush_dead_letters(cx);
     let mut ops = Vec::new();

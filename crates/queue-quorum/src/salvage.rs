@@ -140,8 +140,14 @@ impl FoundMessages {
         if !is_entry {
             let message = Message::decode(payload)?;
             let priority = Router::delivery_options(&message).priority;
-            let publish =
-                PublishedMessage { persistent: true, priority, ttl: None, restored: None, message };
+            let publish = PublishedMessage {
+                persistent: true,
+                priority,
+                ttl: None,
+                restored: None,
+                is_forwarded: false,
+                message,
+            };
             // The time of the publish is unknown.
             self.add_publish(Timestamp(0), &publish).expires_at = None;
             return Ok(());

@@ -147,6 +147,9 @@ pub struct PublishedMessage {
     pub ttl: Option<Millis>,
     /// Set for a message from a backup.
     pub restored: Option<RestoredState>,
+    /// A dead letter or a moved message. A classic queue that dead-letters it instead of enqueueing
+    /// it does not report a refusal. Version 0.2.0 ignores this flag.
+    pub is_forwarded: bool,
     pub message: Message,
 }
 
@@ -390,13 +393,16 @@ impl QueueCommand {
 
     fn encode_body(&self, out: &mut BytesMut) {
         match self {
-            Self::Publish(PublishedMessage { persistent, priority, ttl, restored, message }) => {
+            Self::Publish(publish) => {
+                let PublishedMessage { persistent, priority, ttl, restored, is_forwarded, message } =
+                    publish;
                 out.put_u8(kind::PUBLISH);
                 out.put_u8(
                     u8::from(priority.is_some())
                         | (u8::from(ttl.is_some()) << 1)
                         | (u8::from(*persistent) << 2)
-                        | (u8::from(restored.is_some()) << 3),
+                        | (u8::from(restored.is_some()) << 3)
+                        | (u8::from(*is_forwarded) << 4),
                 );
                 if let Some(priority) = priority {
                     out.put_u8(*priority);
@@ -517,6 +523,7 @@ impl QueueCommand {
                     priority,
                     ttl,
                     restored,
+                    is_forwarded: flags & 16 != 0,
                     message,
                 }));
             }

@@ -106,6 +106,7 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             queue.on_dead_letter_deferred(cx.now);
             return Enqueued::Deferred { bytes };
         }
+        let is_forwarded = enqueue.is_dead_letter();
         let Enqueue {
             content, persistent, priority, ttl, restored, confirm_target: confirm, ..
         } = enqueue;
@@ -114,6 +115,7 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             priority,
             ttl,
             restored,
+            is_forwarded,
             message: content.message().clone(),
         };
         let waiter =

@@ -22,7 +22,6 @@ use std::sync::Arc;
 
 use memory_budget::Reservation;
 use model::id::{QueueId, Seq};
-use model::settings::Overflow;
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;
@@ -228,12 +227,7 @@ impl Forwarder {
         let ForwardResult { seq, target, accepted } = result;
         let Some(lane) = self.lanes.get_mut(&target) else { return };
         let at_least_once = source.queue.settings().at_least_once;
-        // A target that dead-letters what it refuses has taken over the message. Every retry would
-        // add another copy behind it.
         let refusal = (accepted == Some(false)).then(|| route::target_settings(cx, target));
-        let refusal = refusal.filter(|target| {
-            target.overflow != Overflow::RejectPublishDlx || target.dead_letter_exchange.is_none()
-        });
         let retry = accepted.is_none() || (refusal.is_some() && at_least_once);
         if !lane.on_result(cx.now, seq, retry) {
             return;

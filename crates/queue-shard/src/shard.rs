@@ -155,8 +155,6 @@ impl Shard {
                             nacks.push(Event::Confirmed { channel, number, accepted: false });
                         }
                         ConfirmTarget::Fanout(fanout) => fanout.complete_one(false),
-                        // `reject-publish-dlx` stored it, so the source must wait for the sync.
-                        target @ ConfirmTarget::DeadLetter(_) if durable => pending.add(target),
                         ConfirmTarget::DeadLetter(receipt) => receipt.complete(false),
                     }
                     needs_sync |= durable;

@@ -110,6 +110,32 @@ fn pending_dead_letters_survive_a_source_restart_and_can_be_purged() {
 }
 
 #[test]
+fn target_that_dead_letters_its_refusals_takes_over_each_message_once() {
+    let cluster = ClusterBuilder::new().start();
+    let response = cluster.api(0).put("journals/j", &json!({ "node": "n0", "backup": "n1" }));
+    assert_eq!(response.status, 201, "{}", response.text());
+    pair::await_in_sync(&cluster, 0);
+    let mut client = cluster.channel(0);
+    let full = table! { "x-max-length" => 0, "x-overflow" => "reject-publish-dlx" };
+    for (source, node, placement) in [
+        ("local", 0, table! {}),
+        ("remote", 2, table! {}),
+        ("pair", 0, table! { "x-journal" => "j" }),
+    ] {
+        let (target, last) = (format!("{source}-target"), format!("{source}-last"));
+        declare(&mut client, &last, &[]);
+        declare(&mut cluster.channel(node), &target, &[&full, &placement, &dead_letter_to(&last)]);
+        declare(&mut client, source, &[&at_least_once(), &dead_letter_to(&target)]);
+        publish(&cluster, 0, source);
+        reject(&mut client, source, false);
+        assert_eq!(client.await_get(1, &last).text(), source);
+        await_pending(&cluster, 0, source, 0);
+        await_pending(&cluster, 0, &target, 0);
+        cluster.await_depth(0, &last, 0);
+    }
+}
+
+#[test]
 fn fanout_dead_letter_cycle_terminates() {
     let mut cluster = ClusterBuilder::new().size(1).start();
     let mut client = cluster.channel(0);

@@ -168,6 +168,7 @@ fn new_leader_takes_over_pending_dead_letters() {
             priority: None,
             ttl: None,
             restored: None,
+            is_forwarded: false,
             message,
         }),
         QueueCommand::Settle {
@@ -369,7 +370,14 @@ impl DeferringLeader {
     fn publish(&mut self, bytes: usize) {
         let message = Message::from_parts("", "q", &[0, 0], &vec![0; bytes]);
         let (priority, ttl, restored) = (None, None, None);
-        let publish = PublishedMessage { persistent: true, priority, ttl, restored, message };
+        let publish = PublishedMessage {
+            persistent: true,
+            priority,
+            ttl,
+            restored,
+            is_forwarded: false,
+            message,
+        };
         self.submit(&QueueCommand::Publish(publish));
     }
 

@@ -62,6 +62,7 @@ fn publish() -> QueueCommand {
         priority: None,
         ttl: None,
         restored: None,
+        is_forwarded: false,
         message,
     })
 }

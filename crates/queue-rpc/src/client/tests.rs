@@ -116,6 +116,7 @@ impl Fixture {
             priority: None,
             ttl: None,
             restored: None,
+            is_forwarded: false,
             message,
         });
         let confirm = ConfirmTarget::Confirm { channel: 1, number };

@@ -21,6 +21,7 @@ fn sample_commands() -> Vec<QueueCommand> {
             priority: Some(9),
             ttl: Some(Millis(5)),
             restored: None,
+            is_forwarded: false,
             message: message.clone(),
         }),
         QueueCommand::Publish(PublishedMessage {
@@ -28,6 +29,7 @@ fn sample_commands() -> Vec<QueueCommand> {
             priority: None,
             ttl: None,
             restored: None,
+            is_forwarded: false,
             message,
         }),
         QueueCommand::Settle {
@@ -229,6 +231,7 @@ fn commands_match_golden() {
             priority: None,
             ttl: None,
             restored: Some(state),
+            is_forwarded: false,
             message: golden::sample_message(),
         }));
     }
