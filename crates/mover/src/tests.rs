@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use admin_api::browse::{BrowsedMessage, Cursor, MessageState, SeqRange};
 use admin_api::moves::SkipReasons;
-use amq_protocol_types::FieldTable;
+use amq_protocol_types::{AMQPValue, FieldTable};
 use memory_budget::MemoryBudget;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
@@ -165,6 +165,11 @@ fn request() -> MoveRequest {
 impl Fixture {
     /// The source has the messages `1..=count`.
     fn new(count: u64) -> Self {
+        Self::with_arguments(count, &FieldTable::default())
+    }
+
+    /// Like [`Self::new`], and declares both queues with `arguments`.
+    fn with_arguments(count: u64, arguments: &FieldTable) -> Self {
         let tags = vec!["management".into()];
         let user = DefaultUser { name: "guest".into(), password_hash: String::new(), tags };
         let declare = |name: &str| {
@@ -175,7 +180,7 @@ impl Fixture {
                 durable: true,
                 auto_delete: false,
                 exclusive_owner: None,
-                arguments: FieldTable::default(),
+                arguments: arguments.clone(),
                 user: "guest".into(),
                 home: NodeId(1),
                 members: Vec::new(),
@@ -309,6 +314,19 @@ async fn stopped_move_puts_back_what_the_target_has_not_confirmed() {
 }
 
 /// The target discards what it refuses, like a queue whose node has not applied a new policy yet.
+#[tokio::test(start_paused = true)]
+async fn refusal_by_a_dead_lettering_target_is_neither_a_confirm_nor_retried() {
+    let mut arguments = FieldTable::default();
+    for (key, value) in [("x-overflow", "reject-publish-dlx"), ("x-dead-letter-exchange", "dlx")] {
+        arguments.insert(key.into(), AMQPValue::LongString(value.into()));
+    }
+    let fixture = Fixture::with_arguments(3, &arguments);
+    fixture.queues.lock().capacity = Some(1);
+    let status = fixture.run(request()).await;
+    assert_eq!((status.state, status.moved, status.possible_duplicates), (MoveState::Failed, 1, 2));
+    assert_eq!(fixture.contents(), (vec![2, 3], vec![1]));
+}
+
 #[tokio::test(start_paused = true)]
 async fn move_waits_for_as_long_as_an_alarm_lasts() {
     let fixture = Fixture::new(1);

@@ -13,6 +13,7 @@ use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{ConnectionId, QueueId, Seq};
 use model::message::Message;
+use model::settings::Overflow;
 use queue_core::command::Detach;
 use queue_shard::command::{
     Command, ConfirmTarget, Content, Enqueue, MoveCommand, MoveResult, MoveStep, QueueOp,
@@ -157,6 +158,15 @@ fn check_permissions(access: &Access, source: &str) -> Result<(), Refusal> {
 fn check_exists(state: &State, queue: &Queue, role: &str) -> Result<(), Stop> {
     let deleted = || Stop::Failed(format!("{role} queue '{}' was deleted", queue.name));
     state.queue_by_id(queue.id).map(drop).ok_or_else(deleted)
+}
+
+/// Whether a queue dead-letters the messages that it refuses, so that every retry would add a copy.
+/// This does not prove that it stored one: its node may have applied a different policy.
+fn dead_letters_refusals(state: &State, queue: &Queue) -> bool {
+    let settings = state.effective_queue(queue);
+    queue.kind == QueueKind::Classic
+        && settings.overflow == Overflow::RejectPublishDlx
+        && settings.dead_letter_exchange.is_some()
 }
 
 /// The exchange, routing key, properties and body of a message in `page`.
@@ -360,10 +370,20 @@ impl<H: MoveHost> Transfer<H> {
             let round: Vec<MessageCopy> = pending.drain(..window.min(pending.len())).collect();
             let receipts = self.enqueue(&round);
             let (mut confirmed, mut failed, mut stall) = (Vec::new(), Vec::new(), None);
+            let mut stop = None;
             // Cancellation does not interrupt this: a message whose confirm is ignored would be
             // duplicated.
             for (copy, receipt) in round.into_iter().zip(receipts) {
                 let (problem, timeout) = match receipt.await {
+                    Ok(false) if dead_letters_refusals(&state, &copy.target) => {
+                        self.count_possible_duplicates(1);
+                        stop = Some(Stop::Failed(format!(
+                            "target queue '{}' is full and may have dead-lettered copies of the \
+                             messages that it refused; make room and start the move again",
+                            copy.target.name
+                        )));
+                        continue;
+                    }
                     Ok(false) => ("is full", FULL_TIMEOUT),
                     Err(_) => {
                         self.count_possible_duplicates(1);
@@ -387,6 +407,9 @@ impl<H: MoveHost> Transfer<H> {
                 self.count_possible_duplicates(confirmed.len() - removed.as_ref().unwrap_or(&0));
                 removed?;
                 backoff = Backoff::new();
+            }
+            if let Some(stop) = stop {
+                return Err(stop);
             }
             // A failing target is probed with as many messages as it has just accepted.
             window = (confirmed.len() * if failed.is_empty() { 2 } else { 1 }).max(1);

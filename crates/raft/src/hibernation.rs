@@ -64,6 +64,9 @@ struct Transition {
     proposals: Vec<Bytes>,
     /// The leader that caused this wake-up has since hibernated.
     leader_hibernated: bool,
+    /// Set while only proposals wait for this wake-up. Dropping it ends the wait for a permit, so
+    /// that votes, appends and stops are never throttled.
+    throttle: Option<oneshot::Sender<Infallible>>,
 }
 
 /// Holds back the proposals of a resumed leader until a majority has acknowledged it.
@@ -257,7 +260,7 @@ impl Group {
                 else {
                     continue;
                 };
-                transition.wake_requested = true;
+                (transition.wake_requested, transition.throttle) = (true, None);
                 let (sender, finished) = oneshot::channel();
                 transition.waiters.push(sender);
                 finished
@@ -326,7 +329,7 @@ impl Group {
                 }
             }
             Phase::Waking(transition, _) => {
-                transition.leader_hibernated = false;
+                (transition.leader_hibernated, transition.throttle) = (false, None);
                 deliver(None);
             }
             Phase::Suspending(..) => deliver(None),

@@ -442,7 +442,6 @@ impl Host {
             start_waiters.clear();
             groups.values().cloned().collect()
         };
-        self.shared.wake_permits.close();
         self.shared.flush_bootstraps();
         for node in self.shared.links.connected_nodes() {
             self.on_down(node);

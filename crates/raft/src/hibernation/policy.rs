@@ -21,7 +21,7 @@ pub struct HibernationPolicy {
 
 /// Idle timeout while more than `max_awake` groups are awake.
 pub(crate) const OVER_LIMIT_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Leaders that may wake at the same time on one node. Without a limit, closing a connection with
+/// Leaders that proposals may wake at the same time on one node. Without a limit, closing a connection with
 /// thousands of consumers starts enough tasks to delay the heartbeats between nodes. Followers wake
 /// without a limit, because their leaders are waiting for them.
 pub(crate) const MAX_WAKING_LEADERS: usize = 64;

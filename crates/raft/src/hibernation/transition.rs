@@ -1,6 +1,7 @@
 //! Transitions into and out of hibernation (*suspending* and *waking*). A *resumed leader* has
 //! woken and continues its term without an election.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -68,23 +69,27 @@ pub(super) fn submit_proposal(instance: &RaftInstance, payload: Bytes) -> Result
 
 impl Group {
     /// Starts waking the group in the background if it is hibernating.
-    pub(super) fn start_waking(self: &Arc<Self>, phase: &mut Phase, transition: Transition) {
+    pub(super) fn start_waking(self: &Arc<Self>, phase: &mut Phase, mut transition: Transition) {
         let Phase::Hibernating(summary) = phase else { return };
         let summary = std::mem::take(summary);
+        let (throttle, is_urgent) = oneshot::channel();
+        let may_throttle = self.detection == FailureDetection::Supervised
+            && !transition.proposals.is_empty()
+            && !transition.wake_requested
+            && !self.inbox.has_pending();
+        transition.throttle = may_throttle.then_some(throttle);
         *phase = Phase::Waking(transition, summary);
         let group = Arc::clone(self);
-        drop(Types::spawn(async move { group.finish_waking().await }));
+        drop(Types::spawn(async move { group.finish_waking(is_urgent).await }));
     }
 
-    async fn finish_waking(self: Arc<Self>) {
+    async fn finish_waking(self: Arc<Self>, is_urgent: oneshot::Receiver<Infallible>) {
         let Some(shared) = self.host.upgrade() else { return };
-        let mut permit = None;
-        if self.detection == FailureDetection::Supervised
-            && self.state_machine.leader_term().is_some()
-        {
-            // Fails only while the host is closing, which must not wait for permits.
-            permit = Arc::clone(&shared.wake_permits).acquire_owned().await.ok();
-        }
+        let permit = tokio::select! {
+            biased;
+            _ = is_urgent => None,
+            permit = Arc::clone(&shared.wake_permits).acquire_owned() => permit.ok(),
+        };
         // A leader with an unchanged vote resumes its term. Any other replica starts as it would
         // after a restart, even if it voted for itself.
         let committed_vote = self.log.vote().filter(|vote| vote.committed);
@@ -386,6 +391,7 @@ impl Group {
         let mut phase = self.hibernation.phase.lock();
         if let Phase::Waking(transition, _) | Phase::Suspending(transition, _) = &mut *phase {
             let (sender, finished) = oneshot::channel();
+            transition.throttle = None;
             transition.waiters.push(sender);
             return Err(finished);
         }

@@ -353,7 +353,8 @@ async fn awake_limit_keeps_most_recently_used_groups() {
 async fn leaders_wake_in_limited_numbers_and_slow_ones_give_way() {
     let mut cluster = Cluster::new(3);
     cluster.hibernate_after(IDLE_TIMEOUT);
-    let groups: Vec<_> = (100..).map(crate::group::GroupId).take(3 * MAX_WAKING_LEADERS).collect();
+    let mut groups: Vec<_> =
+        (100..).map(crate::group::GroupId).take(3 * MAX_WAKING_LEADERS).collect();
     cluster.groups(&groups).await;
     tokio::time::sleep(IDLE_TIMEOUT * 3).await;
     let awake_followers = || {
@@ -371,6 +372,10 @@ async fn leaders_wake_in_limited_numbers_and_slow_ones_give_way() {
     assert_eq!(awake_followers(), MAX_WAKING_LEADERS);
     tokio::time::sleep(WAKE_PERMIT_TIMEOUT).await;
     assert_eq!(awake_followers(), 2 * MAX_WAKING_LEADERS);
+    let last = groups.pop().unwrap();
+    let deleted =
+        tokio::time::timeout(WAKE_PERMIT_TIMEOUT / 100, cluster.host(node(1)).delete(last));
+    deleted.await.expect("stopping a group does not wait for a permit");
     for group in &groups {
         let member = &cluster.nodes[&node(1)].recorders[group];
         member.wait_until("commit", |recorded| recorded.entries.len() == 1).await;
