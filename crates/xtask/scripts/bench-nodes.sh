@@ -15,7 +15,7 @@ uri() { echo "amqp://guest:guest@127.0.0.1:$((port + $1))/%2f"; }
 # start_node NUMBER [OPTION...]
 start_node() {
   "$bin/leveret" --set "data_dir=$data/nodes/$1" --set "listeners.amqp=127.0.0.1:$((port + $1))" \
-    --set listeners.http=none --set listeners.metrics=none --set log.level=error "${@:2}" >&2 &
+    --set listeners.http=127.0.0.1:0 --set listeners.metrics=127.0.0.1:0 --set log.level=error "${@:2}" >&2 &
   pids[$1]=$!
 }
 

@@ -5,7 +5,8 @@
 #   PEER_URI, PEER_TLS_URI, PEER_PID    a single node of the other broker
 #   PEER_CLUSTER_URI, PEER_CLUSTER_PID  lists for its three nodes; the node that declares a quorum
 #                                       queue must become its leader
-#   ROUNDS, SECONDS_EACH                rounds (1) and seconds of publishing per run (3)
+#   PEER_SETUP                          its plugins and non-default settings, for the page
+#   ROUNDS, SECONDS_EACH                rounds (3) and seconds of publishing per run (3)
 #   ONLY                                regular expression for names such as quorum/steady-1000
 #   BENCH_OUT                           directory of the page (docs)
 # To write the page again without measuring: leveret-perf render target/bench.json --out docs
@@ -27,7 +28,8 @@ if [ -n "${PEER_URI:-}${PEER_CLUSTER_URI:-}" ]; then
     cluster-uri=${PEER_CLUSTER_URI:-} cluster-pid=${PEER_CLUSTER_PID:-}")
 fi
 status=0
-"$bin/leveret-perf" compare "${brokers[@]}" --rounds "${ROUNDS:-1}" --seconds "${SECONDS_EACH:-3}" \
+"$bin/leveret-perf" compare "${brokers[@]}" --rounds "${ROUNDS:-3}" --seconds "${SECONDS_EACH:-3}" \
+  --setup "Leveret: default settings. Other broker: ${PEER_SETUP:-not recorded}." \
   --only "${ONLY:-}" --results "$data/bench.json" || status=$?
 mkdir -p "$target"
 mv "$data/bench.json" "$target/bench.json"

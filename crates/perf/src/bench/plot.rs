@@ -65,7 +65,7 @@ pub(super) fn overview(brokers: &[String], rows: &[&Row]) -> Result<String> {
 pub(super) fn sweep(brokers: &[String], rows: &[&Row]) -> Result<String> {
     let points = |broker: usize, metric: &Metric| -> Vec<(f64, f64)> {
         let point = |row: &&Row| {
-            let rate = row.workload.offered_rate.filter(|_| !row.is_overloaded(broker))?;
+            let rate = row.workload.offered_rate().filter(|_| !row.is_overloaded(broker))?;
             Some((rate.into(), positive(row, broker, metric)?))
         };
         rows.iter().filter_map(point).collect()

@@ -44,15 +44,19 @@ impl Rounds {
 }
 
 impl Row {
-    /// Whether this is a step of a sweep at which `broker` delivered too few messages.
+    /// Whether `broker` delivered too few of the messages that were offered at a fixed rate.
     pub(super) fn is_overloaded(&self, broker: usize) -> bool {
-        let rates = self.workload.offered_rate.zip(self.brokers[broker].median(&RATE));
+        let rates = self.workload.offered_rate().zip(self.brokers[broker].median(&RATE));
         rates.is_some_and(|(offered, rate)| rate < f64::from(offered) * SUSTAINED_SHARE)
     }
 
     /// Describes each compared metric in which Leveret is more than 10% worse.
     pub(super) fn shortfalls(&self) -> Vec<String> {
         let [leveret, other] = &self.brokers[..] else { return Vec::new() };
+        if self.is_overloaded(1) && !self.is_overloaded(0) {
+            // Costs per message at different rates are not comparable.
+            return Vec::new();
+        }
         let describe = |metric: &Metric| {
             let (ours, theirs) = (leveret.median(metric)?, other.median(metric)?);
             let is_worse = match metric.better {
@@ -61,7 +65,6 @@ impl Row {
                 Better::Lower => {
                     ours > theirs * TOLERANCE && metric.format(ours) != metric.format(theirs)
                 }
-                Better::NotCompared => false,
             };
             let (ours, theirs) = (metric.format(ours), metric.format(theirs));
             is_worse.then(|| format!("{}: {ours} against {theirs}", metric.label))
@@ -73,7 +76,6 @@ impl Row {
 enum Better {
     Higher,
     Lower,
-    NotCompared,
 }
 
 /// A column of the result tables.
@@ -118,7 +120,7 @@ pub(super) const CONFIRM: [Metric; 2] = [
         Some(run.confirms.as_ref()?.latency?.p99)
     }),
 ];
-const MEMORY: Metric = Metric::new("memory, MiB", 0, Better::NotCompared, |run| {
+const MEMORY: Metric = Metric::new("memory, MiB", 0, Better::Lower, |run| {
     Some(run.broker?.sample.rss_peak as f64 / 1_048_576.0)
 });
 const DISK: Metric = Metric::new("disk, B", 0, Better::Lower, |run| {
@@ -146,7 +148,7 @@ mod tests {
 
     fn row(leveret: Rounds, other: Rounds) -> Row {
         let workload = super::super::workloads::all().remove(0);
-        assert_eq!(workload.offered_rate, Some(100));
+        assert_eq!(workload.offered_rate(), Some(100));
         Row { workload, brokers: vec![leveret, other] }
     }
 
@@ -162,7 +164,8 @@ mod tests {
 
     #[test]
     fn overload_is_a_rate_below_the_offered_one() {
-        let row = row(rounds(&[96.0], 0), rounds(&[94.0], 0));
+        let row = row(rounds(&[96.0], 500), rounds(&[94.0], 100));
+        assert!(row.shortfalls().is_empty());
         assert_eq!((row.is_overloaded(0), row.is_overloaded(1)), (false, true));
     }
 }

@@ -42,6 +42,9 @@ pub struct CompareOptions {
     /// Run only the workloads whose name, such as quorum/steady-1000, matches this expression
     #[arg(long, value_name = "REGEX", default_value = "")]
     only: Regex,
+    /// How the brokers are configured, for the page
+    #[arg(long, value_name = "TEXT", default_value = "not recorded")]
+    setup: String,
     /// The JSON file to write
     #[arg(long, value_name = "FILE")]
     results: PathBuf,
@@ -117,14 +120,17 @@ pub fn compare(options: &CompareOptions) -> Result<bool> {
     let names = brokers.iter().zip(["Leveret", "other broker"]);
     let names = names.map(|(broker, fallback)| broker.version().unwrap_or(fallback.to_owned()));
     let mut results = Results { conditions: conditions(options)?, brokers: names.collect(), rows };
-    for round in 0..usize::from(options.rounds) {
-        for index in 0..results.rows.len() {
+    for index in 0..results.rows.len() {
+        for round in 0..usize::from(options.rounds) {
             for turn in 0..brokers.len() {
                 let broker = (round + index + turn) % brokers.len();
                 let (earlier, rest) = results.rows.split_at_mut(index);
                 let Row { workload, brokers: rounds } = &mut rest[0];
-                let overloaded =
-                    |row: &Row| row.workload.group == workload.group && row.is_overloaded(broker);
+                let overloaded = |row: &Row| {
+                    workload.group.is_sweep()
+                        && row.workload.group == workload.group
+                        && row.is_overloaded(broker)
+                };
                 let arguments = brokers[broker].arguments(workload);
                 let Some(arguments) = arguments.filter(|_| !earlier.iter().any(overloaded)) else {
                     continue;
@@ -192,7 +198,8 @@ fn measure(id: &str, arguments: &[&str], seconds: f64) -> Result<Report> {
 fn conditions(options: &CompareOptions) -> Result<Vec<(String, String)>> {
     let date = chrono::DateTime::from_timestamp_nanos(stamp::now().try_into()?).date_naive();
     let rounds = format!("{} of {} s", options.rounds, options.seconds);
-    let settings = [("date", date.to_string()), ("rounds", rounds)];
+    let settings =
+        [("date", date.to_string()), ("rounds", rounds), ("setup", options.setup.clone())];
     let all = settings.into_iter().chain(process::host_info());
     Ok(all.map(|(label, value)| (label.to_owned(), value)).collect())
 }

@@ -55,6 +55,10 @@ impl Group {
         }
     }
 
+    pub(super) fn is_sweep(self) -> bool {
+        matches!(self, Self::ClassicSweep | Self::QuorumSweep)
+    }
+
     pub(super) fn uses_cluster(self) -> bool {
         !matches!(self, Self::Classic | Self::ClassicSweep)
     }
@@ -78,14 +82,20 @@ pub(super) struct Workload {
     /// Command-line options of `leveret-perf`, separated by spaces.
     pub options: String,
     pub endpoint: Endpoint,
-    /// Messages per second, for the steps of a sweep.
-    pub offered_rate: Option<u32>,
 }
 
 impl Workload {
     /// A unique name such as `quorum/steady-1000`.
     pub(super) fn id(&self) -> String {
         format!("{}/{}", self.group.name(), self.name)
+    }
+
+    /// Messages per second of all publishers together, or `None` if the rate is unlimited.
+    pub(super) fn offered_rate(&self) -> Option<u32> {
+        let value = |option: &str| -> Option<u32> {
+            self.options.split(' ').skip_while(|word| *word != option).nth(1)?.parse().ok()
+        };
+        Some(value("--rate")? * value("--publishers").unwrap_or(1))
     }
 }
 
@@ -96,16 +106,14 @@ pub(super) fn all() -> Vec<Workload> {
         name: name.to_owned(),
         options: options.to_owned(),
         endpoint: Endpoint::Leader,
-        offered_rate: None,
     };
     let mut all = Vec::new();
     for (group, sweep, endpoint, suffix) in [
         (Group::Classic, Group::ClassicSweep, Endpoint::Tls, "tls"),
         (Group::Quorum, Group::QuorumSweep, Endpoint::Follower, "follower"),
     ] {
-        all.extend(SWEEP_RATES.map(|rate| Workload {
-            offered_rate: Some(rate),
-            ..new(sweep, (&format!("rate-{rate}"), &format!("{PIPELINED} --rate {rate}")))
+        all.extend(SWEEP_RATES.map(|rate| {
+            new(sweep, (&format!("rate-{rate}"), &format!("{PIPELINED} --rate {rate}")))
         }));
         all.extend(PERSISTENT.map(|workload| new(group, workload)));
         all.extend([("steady-1000", STEADY), ("pipelined-1KiB", PIPELINED)].map(
