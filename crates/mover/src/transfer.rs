@@ -161,7 +161,7 @@ fn check_exists(state: &State, queue: &Queue, role: &str) -> Result<(), Stop> {
 }
 
 /// Whether a queue dead-letters the messages that it refuses, so that every retry would add a copy.
-/// This does not prove that it stored one: its node may have applied a different policy.
+/// Such a queue reports a refusal only if its node runs 0.2.0 or has applied a different policy.
 fn dead_letters_refusals(state: &State, queue: &Queue) -> bool {
     let settings = state.effective_queue(queue);
     queue.kind == QueueKind::Classic
