@@ -9,6 +9,7 @@ use journal_activation::file::JournalUid;
 use model::id::{ConnectionId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
+use model::time::Millis;
 use parking_lot::Mutex;
 use queue_core::settings::{Semantics, Settings};
 use queue_rpc::queues::RpcQueues;
@@ -22,7 +23,7 @@ use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::ShardContext;
 use queue_shard::event_sink::EventSink;
 use queue_shard::queue_type::{Publisher, QueueType};
-use queue_shard::spec::QueueSpec;
+use queue_shard::spec::{JournalOwner, Placement, QueueSpec};
 
 use crate::local_queues::ClassicQueues;
 use crate::remote_queue::RemoteQueue;
@@ -102,6 +103,13 @@ impl Fixture {
         Self { cx, link, home, remote, mailbox: Mailbox::new() }
     }
 
+    /// Tells the remote node that the home node serves the queue as a journal pair in `term`.
+    fn configure_pair(&mut self, term: u64) {
+        let owner = JournalOwner { journal: JournalUid(1), active_node: Some(HOME), term };
+        let paired = QueueSpec { placement: Placement::Paired(owner), ..spec(QUEUE) };
+        self.remote.handle(&mut self.cx, QUEUE, QueueOp::Configure(Box::new(paired)));
+    }
+
     fn publish(&mut self, number: u64) {
         let connection = Arc::new(ConnectionHandle {
             id: ConnectionId(1),
@@ -169,6 +177,44 @@ async fn a_dropped_first_batch_is_resent_before_it_is_confirmed() {
     fixture.publish(2);
     fixture.exchange();
     assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![1, 2], 2));
+}
+
+#[tokio::test]
+async fn pair_gets_a_publish_again_only_if_its_current_term_lacks_it() {
+    for is_reactivated in [false, true] {
+        let mut fixture = Fixture::new(QUEUE);
+        fixture.cx.publish_timeout = Millis(30_000);
+        fixture.configure_pair(1);
+        fixture.publish(1);
+        fixture.link.commands.lock().clear();
+        if is_reactivated {
+            // The first term may have delivered the message. The sender does not know the second.
+            let endpoint = Endpoint(NodeBoot { boot: 2, ..HOME }, Arc::clone(&fixture.link));
+            fixture.home = ClassicQueues::new(&mut fixture.cx, Arc::new(endpoint), Vec::new());
+            fixture.home.open(&mut fixture.cx, spec(QUEUE));
+        }
+        for _ in 0..2 {
+            fixture.cx.now = fixture.cx.now + Millis(6_000);
+            fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Tick);
+            fixture.exchange();
+        }
+        assert_eq!(fixture.stored(), u64::from(!is_reactivated));
+    }
+}
+
+#[tokio::test]
+async fn failover_nacks_a_publish_that_was_about_to_be_resent() {
+    let mut fixture = Fixture::new(QUEUE);
+    fixture.configure_pair(1);
+    fixture.publish(1);
+    let events = Vec::new();
+    let gap =
+        QueueResponse { queue: QUEUE, term: 1, boot: 1, first: 0, up_to: 0, expected: 1, events };
+    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Internal(Box::new(gap)));
+    fixture.configure_pair(2);
+    let mut events = Vec::new();
+    fixture.mailbox.take_events(&mut events);
+    assert!(matches!(events[..], [Event::Confirmed { accepted: false, .. }]), "{events:?}");
 }
 
 #[tokio::test]

@@ -101,6 +101,8 @@ pub struct QueueClient {
     is_leader_unconfirmed: bool,
     /// The leader may not know the commands before this number, and must skip them.
     skip_to: Option<u64>,
+    /// Commands from this number on have never been sent. A rewind does not lower it.
+    first_unsent: u64,
     /// Time of the last response, leader change, or submission to an empty buffer.
     last_progress: Timestamp,
     resend_buffer: ResendBuffer<PendingCommand>,
@@ -131,6 +133,7 @@ impl QueueClient {
             leader_hint: None,
             is_leader_unconfirmed: false,
             skip_to: None,
+            first_unsent: 0,
             last_progress: Timestamp(0),
             resend_buffer: ResendBuffer::default(),
             awaiting_reply: BTreeMap::new(),
@@ -353,6 +356,23 @@ impl QueueClient {
         }
     }
 
+    /// Replaces the resend of a due [`Self::tick`] with a no-op, to which the queue responds with
+    /// the first command that it lacks. For queues that deduplicate only within a term: a blind
+    /// resend could reach a later term that this node does not know yet, and be applied again.
+    pub fn probe_if_due(&mut self, now: Timestamp) {
+        if self.leader.is_none() || self.deadline().is_none_or(|deadline| deadline > now) {
+            return;
+        }
+        self.last_progress = now;
+        self.drop_abandoned();
+        let last = self.resend_buffer.pending().last();
+        if last.is_some_and(|pending| matches!(pending.command, QueueCommand::Noop)) {
+            self.resend_buffer.rewind_to(self.resend_buffer.next_number() - 1);
+        } else {
+            self.push(now, QueueCommand::Noop, Waiter::None);
+        }
+    }
+
     /// Resends all pending commands. The queue deduplicates them.
     fn resend(&mut self, now: Timestamp) {
         self.last_progress = now;
@@ -385,6 +405,7 @@ impl QueueClient {
             |pending| pending.command.size_hint(),
         )?;
         let pending: Vec<&QueueCommand> = pending.map(|pending| &pending.command).collect();
+        self.first_unsent = self.first_unsent.max(first + pending.len() as u64);
         let size: usize = pending.iter().map(|command| command.size_hint()).sum();
         let mut out = BytesMut::with_capacity(2 * command::BATCH_HEADER_LEN + size);
         if let Some(next) = self.skip_to.take() {
@@ -717,10 +738,10 @@ impl QueueClient {
             |waiter: &Waiter| matches!(waiter, Waiter::Consume(..) | Waiter::Count(_));
         let failed = self.awaiting_reply.extract_if(.., |_, waiter| !keeps_waiting(waiter));
         let mut waiters: Vec<Waiter> = failed.map(|(_, waiter)| waiter).collect();
-        let sent = self.resend_buffer.in_flight();
-        for (index, pending) in self.resend_buffer.pending_mut().enumerate() {
+        let numbers = self.resend_buffer.first_number()..;
+        for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
             // Keep `Hello`, so that the queue recognizes the new boot.
-            if (pending.is_publish() && index >= sent)
+            if (pending.is_publish() && number >= self.first_unsent)
                 || matches!(pending.waiter, Waiter::Count(_))
                 || matches!(pending.command, QueueCommand::Hello)
             {
