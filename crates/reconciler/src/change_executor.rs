@@ -541,6 +541,13 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         if let Some(member) = &recorded {
             // The removal is committed. If this fails, change recovery removes the record later.
             self.remove_record(id, member).await.map_err(|_| MemberError::TimedOut)?;
+            // A member that has reported its start in the meantime can no longer be withdrawn.
+            if let Some(current) = self.queue(id)?.member(node).copied()
+                && current.stream == member.stream
+                && current.stage != member.stage
+            {
+                self.remove_record(id, &current).await.map_err(|_| MemberError::TimedOut)?;
+            }
         }
         let changed = is_member || recorded.is_some();
         let queue = self.queue(id)?;
