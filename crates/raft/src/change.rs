@@ -56,8 +56,8 @@ async fn run_transfer(
 }
 
 impl Host {
-    /// Changes the membership of a group and waits until the change is committed. Must be called on
-    /// the leader, with no other change in progress.
+    /// Changes the membership of a group and waits until the change is committed and visible in
+    /// [`Host::status`]. Must be called on the leader, with no other change in progress.
     ///
     /// # Errors
     /// Fails if this node is not the leader or openraft rejects the change. Returns
@@ -82,20 +82,32 @@ impl Host {
             }
             GroupError::refused(error)
         };
-        let changes = match change {
-            MembershipChange::AddLearner(node) => {
-                let added = instance.raft.add_learner(node.0, (), false).await;
-                return added.map(drop).map_err(|error| to_error(&error));
-            }
-            MembershipChange::Promote(node) => ChangeMembers::AddVoterIds(BTreeSet::from([node.0])),
-            MembershipChange::Remove(node) if group.voters().contains(&node) => {
-                ChangeMembers::RemoveVoters(BTreeSet::from([node.0]))
-            }
-            MembershipChange::Remove(node) => ChangeMembers::RemoveNodes(BTreeSet::from([node.0])),
+        let change_members = async |changes| {
+            let _in_progress = group.changes.read().await;
+            instance.raft.change_membership(changes, false).await
         };
-        let _in_progress = group.changes.read().await;
-        let changed = instance.raft.change_membership(changes, false).await;
-        changed.map(drop).map_err(|error| to_error(&error))
+        let changed = match change {
+            MembershipChange::AddLearner(node) => {
+                instance.raft.add_learner(node.0, (), false).await
+            }
+            MembershipChange::Promote(node) => {
+                change_members(ChangeMembers::AddVoterIds(BTreeSet::from([node.0]))).await
+            }
+            MembershipChange::Remove(node) if group.voters().contains(&node) => {
+                change_members(ChangeMembers::RemoveVoters(BTreeSet::from([node.0]))).await
+            }
+            MembershipChange::Remove(node) => {
+                change_members(ChangeMembers::RemoveNodes(BTreeSet::from([node.0]))).await
+            }
+        };
+        let committed = Some(changed.map_err(|error| to_error(&error))?.log_id);
+        // openraft can respond before it publishes the metrics from which the status is read.
+        let is_published = move |metrics: &openraft::RaftMetrics<Types>| {
+            *metrics.committed_membership_config.log_id() >= committed
+        };
+        // An error means that openraft has stopped, which does not undo the change.
+        drop(wait.metrics(is_published, "membership published").await);
+        Ok(())
     }
 
     /// Transfers leadership to another voter.

@@ -196,6 +196,28 @@ async fn member_is_replaced_by_promoted_learner() {
     cluster.wait_for_entries(&[node(2), node(4)], 62).await;
 }
 
+/// A sole voter can commit a change before openraft next publishes its metrics. The race needs a
+/// second thread, so the test repeats the change.
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn status_reflects_a_membership_change_when_the_call_returns() {
+    let mut cluster = Cluster::new(1);
+    let leader = cluster.create_group().await;
+    let host = cluster.host(leader).clone();
+    // A task on a worker thread is resumed sooner than the test's own thread.
+    let changes = tokio::spawn(async move {
+        for round in 0..300 {
+            for (change, size) in
+                [(MembershipChange::AddLearner(node(2)), 2), (MembershipChange::Remove(node(2)), 1)]
+            {
+                host.change(GROUP, change).await.unwrap();
+                let status = host.status(GROUP).unwrap();
+                assert_eq!((status.members.len(), status.is_changing), (size, false), "{round}");
+            }
+        }
+    });
+    changes.await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_transfer_keeps_entries() {
     let mut cluster = Cluster::new(3);
