@@ -45,6 +45,8 @@ struct Fixture {
     returns_during_restore: Option<NodeId>,
     /// When a learner is added, a new leader takes over unnoticed and promotes it.
     depose_on_add_learner: bool,
+    /// A member is recorded as started just before its record would be withdrawn.
+    starts_before_withdrawal: bool,
 }
 
 struct FakeBackend {
@@ -220,6 +222,11 @@ impl MembershipBackend for FakeBackend {
             if matches!(command, Command::MembersStarted(_)) {
                 fixture.down.extend(fixture.fails_before_promotion);
             }
+            if let (true, Command::WithdrawMember(member)) =
+                (fixture.starts_before_withdrawal, &command)
+            {
+                fixture.state.apply(Command::MembersStarted(vec![*member]))?;
+            }
             let shrunk_to = match &command {
                 Command::ForceShrink(member) => Some(NodeId(member.node)),
                 _ => None,
@@ -342,6 +349,7 @@ fn with_unused_queue() -> Fixture {
         lagging: None,
         returns_during_restore: None,
         depose_on_add_learner: false,
+        starts_before_withdrawal: false,
     }
 }
 
@@ -760,6 +768,16 @@ async fn member_with_the_only_intact_copy_is_removed_only_with_force() {
         let fixture = executor.backend.fixture.lock();
         assert_eq!((fixture.leader, fixture.stage(node).is_some()), (NodeId(1), is_refused));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_that_starts_during_its_removal_is_removed() {
+    let start = Fixture { starts_before_withdrawal: true, ..with_unused_queue() };
+    let (queue, crashed) = (start.queue, watch::Sender::new(false));
+    let executor = ChangeExecutor::new(FakeBackend { fixture: Mutex::new(start), crashed });
+    let result = executor.execute(queue, NodeId(3), MemberChange::Delete { force: false }).await;
+    assert_eq!(result, Ok(MemberChangeOutcome { changed: true, size: 2 }));
+    assert_eq!(executor.backend.fixture.lock().stage(3), None);
 }
 
 #[tokio::test(start_paused = true)]
