@@ -29,7 +29,7 @@ if [ -n "${PEER_URI:-}${PEER_CLUSTER_URI:-}" ]; then
 fi
 status=0
 "$bin/leveret-perf" compare "${brokers[@]}" --rounds "${ROUNDS:-3}" --seconds "${SECONDS_EACH:-3}" \
-  --setup "Leveret: default settings. Other broker: ${PEER_SETUP:-not recorded}." \
+  --setup "Leveret: default settings, except log.level=error. Other broker: ${PEER_SETUP:-not recorded}." \
   --only "${ONLY:-}" --results "$data/bench.json" || status=$?
 mkdir -p "$target"
 mv "$data/bench.json" "$target/bench.json"
