@@ -6,8 +6,10 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 
-use crate::config::error::{ConfigError, Origin};
-use crate::config::{Config, EffectiveConfig, sources};
+use crate::config::error::ConfigError;
+use crate::config::rabbitmq::{self, Translation};
+use crate::config::{Config, EffectiveConfig, convert, files, sources};
+use crate::definitions::DefinitionFiles;
 use crate::start::recover::{self, RecoverOutcome};
 use crate::start::reincarnate::{self, ReincarnateOutcome};
 
@@ -87,16 +89,21 @@ pub struct RecoverMetadataArgs {
 /// Subcommands of `leveret config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigCommand {
-    /// Print the effective value and origin of every key; exit with 78 if the configuration is
-    /// invalid.
+    /// Print the effective value and origin of every key; exit with 78 if the configuration or a
+    /// file that it names is invalid.
     Check(ConfigSources),
+    /// Print a rabbitmq.conf and its conf.d as TOML; exit with 78 if a key cannot be converted.
+    Convert {
+        /// The rabbitmq.conf file, or its directory.
+        path: PathBuf,
+    },
 }
 
 /// Configuration sources. Environment variables override the file, and `--set` overrides both.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ConfigSources {
-    /// Configuration file, in TOML; config/leveret.toml documents every key.
-    #[arg(long, value_name = "FILE", env = "LEVERET_CONFIG")]
+    /// A TOML file, a rabbitmq.conf, or a directory with leveret.toml, rabbitmq.conf or conf.d.
+    #[arg(long, value_name = "PATH", env = "LEVERET_CONFIG")]
     pub config: Option<PathBuf>,
     /// Set one key; may be repeated. Lists are separated by commas.
     #[arg(long = "set", value_name = "KEY=VALUE")]
@@ -109,37 +116,53 @@ impl ConfigSources {
     /// # Errors
     /// Returns all errors found, including a failure to read the file.
     pub fn load(&self) -> Result<(Config, EffectiveConfig), Vec<ConfigError>> {
-        let (mut entries, mut errors) = (Vec::new(), Vec::new());
-        if let Some(path) = &self.config {
-            match std::fs::read_to_string(path) {
-                Ok(text) => (entries, errors) = sources::parse_file(path.clone(), &text),
-                Err(error) => {
-                    let text = format!("cannot read {}: {error}", path.display());
-                    errors.push(ConfigError::new(Origin::CommandLine, text));
-                }
-            }
-        }
-        entries.extend(sources::parse_environment(std::env::vars_os().filter_map(
-            |(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)),
-        )));
+        let host = files::current_host();
+        let Translation { mut entries, mut notices, mut errors } =
+            files::read(self.config.as_deref(), &host);
+        let translated = rabbitmq::translate_environment(&host);
+        entries.extend(translated.entries);
+        notices.extend(translated.notices);
+        entries.extend(sources::parse_environment(host.variables.into_iter()));
         let (parsed, parse_errors) = sources::parse_command_line(&self.set);
         entries.extend(parsed);
         errors.extend(parse_errors);
-        Config::from_entries(entries, errors)
+        files::read_values(&mut entries, &mut errors);
+        let (config, mut effective) = Config::from_entries(entries, errors)?;
+        effective.notices = notices;
+        Ok((config, effective))
     }
 }
 
 /// Runs `leveret config check`: prints the effective values, or all errors.
 pub fn check_config(sources: &ConfigSources) -> ExitCode {
-    match sources.load() {
-        Ok((_, effective)) => {
-            let text = effective.to_string();
-            // A closed pipe (`| head`) is not an error.
-            let _closed = std::io::stdout().lock().write_all(text.as_bytes());
-            ExitCode::SUCCESS
-        }
-        Err(errors) => report_config_errors(&errors),
+    let (config, effective) = match sources.load() {
+        Ok(loaded) => loaded,
+        Err(errors) => return report_config_errors(&errors),
+    };
+    for notice in &effective.notices {
+        print_error(notice);
     }
+    let problems = check_files(&config);
+    if !problems.is_empty() {
+        problems.iter().for_each(print_error);
+        return ExitCode::from(EXIT_CONFIG);
+    }
+    print_line(effective.to_string().trim_end());
+    ExitCode::SUCCESS
+}
+
+/// Loads the files that the configuration names, as a start would. Returns the errors.
+fn check_files(config: &Config) -> Vec<String> {
+    let mut problems = Vec::new();
+    problems.extend(DefinitionFiles::read(config).err());
+    problems
+}
+
+/// Runs `leveret config convert`: prints the settings of `path` as TOML, and any errors.
+pub fn convert_config(path: &Path) -> ExitCode {
+    let (toml, errors) = convert::to_toml(files::read(Some(path), &files::current_host()));
+    print_line(toml.trim_end());
+    if errors.is_empty() { ExitCode::SUCCESS } else { report_config_errors(&errors) }
 }
 
 /// Runs `leveret recover-metadata`.
@@ -182,16 +205,17 @@ fn print_line(line: &str) {
     let _closed = writeln!(std::io::stdout().lock(), "{line}");
 }
 
-fn fail(status: u8, message: &str) -> ExitCode {
+fn print_error(message: impl std::fmt::Display) {
     let _closed = writeln!(std::io::stderr().lock(), "leveret: {message}");
+}
+
+fn fail(status: u8, message: &str) -> ExitCode {
+    print_error(message);
     ExitCode::from(status)
 }
 
 /// Prints `errors` to standard error and returns [`EXIT_CONFIG`].
 pub fn report_config_errors(errors: &[ConfigError]) -> ExitCode {
-    let mut stderr = std::io::stderr().lock();
-    for error in errors {
-        let _closed = writeln!(stderr, "leveret: {error}");
-    }
+    errors.iter().for_each(print_error);
     ExitCode::from(EXIT_CONFIG)
 }

@@ -1,8 +1,8 @@
 //! The validated node configuration.
 //!
 //! ```text
-//! defaults < file < environment < --set        (increasing precedence)
-//!      sources::* ──▶ validated against keys::KEYS ──▶ Config
+//! defaults < files < environment < --set        (increasing precedence)
+//!      files, rabbitmq, sources ──▶ validated against keys::KEYS ──▶ Config
 //! ```
 //!
 //! All errors are reported together. Components receive plain values and never read the file, the
@@ -13,8 +13,11 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub mod convert;
 pub mod error;
+pub mod files;
 pub mod keys;
+pub mod rabbitmq;
 pub mod sources;
 #[cfg(test)]
 mod tests;
@@ -26,6 +29,7 @@ use journal_pair::config::JournalConfig;
 use keys::{KEYS, Key};
 use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
 use metadata::objects::node::NodeRole;
+use metadata::objects::queue::QueueKind;
 use model::address::{Address, Peer, is_valid_node_name};
 use peer::tls::TlsFiles;
 use reconciler::config::ReconciliationConfig;
@@ -58,6 +62,9 @@ pub struct Config {
     pub journal: JournalConfig,
     /// `default_*`
     pub first_boot: FirstBoot,
+    /// For new virtual hosts.
+    pub default_queue_type: QueueKind,
+    pub definitions: Definitions,
     /// `auth.*` and `loopback_users`
     pub auth: Auth,
     pub tls: Tls,
@@ -198,11 +205,21 @@ pub struct FirstBoot {
     pub user: Option<String>,
     /// The administrator's password.
     pub password: String,
+    /// Whether the user or the password was configured.
+    pub is_user_explicit: bool,
+}
+
+/// The `definitions.*` settings.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Definitions {
+    /// A JSON file, or a directory of them, to import at every start.
+    pub path: Option<PathBuf>,
+    pub skip_if_unchanged: bool,
 }
 
 impl fmt::Debug for FirstBoot {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { vhost, user, password: _ } = self;
+        let Self { vhost, user, .. } = self;
         f.debug_struct("FirstBoot")
             .field("vhost", vhost)
             .field("user", user)
@@ -276,6 +293,8 @@ pub enum LogFormat {
 #[derive(Debug, Clone)]
 pub struct EffectiveConfig {
     settings: BTreeMap<&'static str, Setting>,
+    /// What became of each setting in RabbitMQ's format.
+    pub notices: Vec<rabbitmq::Notice>,
 }
 
 #[derive(Debug, Clone)]
@@ -332,7 +351,7 @@ impl EffectiveConfig {
                 },
             }
         }
-        (Self { settings }, errors)
+        (Self { settings, notices: Vec::new() }, errors)
     }
 
     /// Builds the [`Config`], checking constraints between keys and the syntax of string values.
@@ -593,6 +612,15 @@ impl EffectiveConfig {
                 vhost: self.text("default_vhost"),
                 user: self.optional_text("default_user"),
                 password: self.text("default_pass"),
+                is_user_explicit: ["default_user", "default_pass"]
+                    .iter()
+                    .any(|name| self.origin(name) != Origin::Default),
+            },
+            default_queue_type: QueueKind::parse(&self.text("default_queue_type"))
+                .expect("the key accepts only queue types"),
+            definitions: Definitions {
+                path: path("definitions.path"),
+                skip_if_unchanged: self.flag("definitions.skip_if_unchanged"),
             },
             auth: Auth { mechanisms, anonymous_user, loopback_users: self.list("loopback_users") },
             tls,

@@ -19,6 +19,7 @@ mod admin;
 mod audit;
 pub mod cli;
 pub mod config;
+mod definitions;
 pub mod limits;
 pub mod logging;
 mod maintenance;

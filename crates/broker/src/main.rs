@@ -3,9 +3,10 @@
 use std::process::ExitCode;
 
 use broker::cli::{
-    Cli, Command, ConfigCommand, ConfigSources, check_config, recover_metadata, reincarnate,
-    report_config_errors,
+    Cli, Command, ConfigCommand, ConfigSources, check_config, convert_config, recover_metadata,
+    reincarnate, report_config_errors,
 };
+use broker::config::rabbitmq::Notice;
 use clap::Parser;
 use rustix::fs::Mode;
 use tikv_jemallocator::Jemalloc;
@@ -25,13 +26,15 @@ fn main() -> ExitCode {
         Some(Command::RecoverMetadata(arguments)) => recover_metadata(&arguments),
         Some(Command::Reincarnate { directory, force }) => reincarnate(&directory, force),
         Some(Command::Config { command: ConfigCommand::Check(sources) }) => check_config(&sources),
+        Some(Command::Config { command: ConfigCommand::Convert { path } }) => convert_config(&path),
     }
 }
 
 fn run(sources: &ConfigSources) -> ExitCode {
     match sources.load() {
-        Ok((config, _)) => {
+        Ok((config, effective)) => {
             broker::logging::init(&config.log);
+            effective.notices.iter().for_each(Notice::log);
             broker::run::run(config, sources.clone())
         }
         Err(errors) => report_config_errors(&errors),

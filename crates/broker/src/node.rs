@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
@@ -69,6 +70,8 @@ pub(crate) struct Node {
     pub(crate) listeners: parking_lot::Mutex<Vec<BoundListener>>,
     /// The TLS configuration of the `amqps` listener, once that has been opened.
     pub(crate) amqps: parking_lot::Mutex<Option<Arc<amqp::tls::Tls>>>,
+    /// Set until the definitions of `definitions.path` have been imported.
+    pub(crate) awaits_definitions: AtomicBool,
     /// Whether the node is in maintenance mode.
     pub(crate) maintenance: watch::Sender<bool>,
 }
@@ -81,6 +84,20 @@ impl Node {
     /// Returns whether the node has its node number and can therefore accept clients.
     pub(crate) fn is_joined(&self) -> bool {
         self.number.borrow().is_some()
+    }
+
+    /// Warns if `default_queue_type` was set after the default virtual host had been created.
+    pub(crate) fn check_default_queue_type(&self) {
+        let (state, name) = (self.router.state(), &self.config.first_boot.vhost);
+        let actual = state.vhost(name).and_then(|vhost| vhost.default_queue_type.as_deref());
+        let configured = self.config.default_queue_type.as_str();
+        if actual == Some("classic") && configured != "classic" {
+            tracing::warn!(
+                vhost = name,
+                "default_queue_type applies only to new virtual hosts; for this one, run \
+                 `leveretctl update_vhost_metadata {name} --default-queue-type {configured}`"
+            );
+        }
     }
 
     /// Returns statistics (views) of the queues that this node hosts or leads, and of its

@@ -19,6 +19,7 @@ use crate::acceptor::AmqpAcceptor;
 use crate::admin::AdminBackend;
 use crate::cli::ConfigSources;
 use crate::config::{Config, Verify};
+use crate::definitions::DefinitionFiles;
 use crate::node::{BoundListener, Node};
 use crate::platform::{Platform, System};
 use crate::start;
@@ -48,12 +49,21 @@ pub fn run(config: Config, sources: ConfigSources) -> ExitCode {
 
 /// Like [`run`], within a Tokio runtime that the caller shuts down afterwards.
 pub async fn run_node(
-    config: Config,
+    mut config: Config,
     sources: ConfigSources,
     platform: &'static dyn Platform,
     signals: Signals,
 ) -> ExitCode {
     let shutdown_timeout = config.shutdown_timeout;
+    let definitions = match DefinitionFiles::read(&config) {
+        Ok(definitions) => definitions,
+        Err(error) => return fail_startup(&error),
+    };
+    if !config.first_boot.is_user_explicit
+        && definitions.as_ref().is_some_and(DefinitionFiles::has_users)
+    {
+        config.first_boot.user = None;
+    }
     let started = tokio::select! {
         biased;
         started = start::start_node(config, sources.config.clone(), platform) => started,
@@ -78,6 +88,11 @@ pub async fn run_node(
     let serve = async {
         let mut number = node.number.clone();
         drop(number.wait_for(Option::is_some).await);
+        if let Some(definitions) = definitions {
+            definitions.import(&node).await?;
+            node.awaits_definitions.store(false, std::sync::atomic::Ordering::Release);
+        }
+        node.check_default_queue_type();
         let tasks = open_client_listeners(&node).await?;
         tracing::info!(name = %node.config.node.name, "serving");
         Ok::<_, String>(tokio::spawn(pause_listeners_during_maintenance(Arc::clone(&node), tasks)))

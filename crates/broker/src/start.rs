@@ -360,6 +360,7 @@ impl OpenedStorage {
             local_node: LocalNode {
                 local: self.local,
                 default_group_size: self.config.quorum_queues.initial_group_size,
+                default_queue_type: self.config.default_queue_type,
                 consumer_timeout: self.config.consumer_timeout.map(Millis::from),
                 capacity: self.resource_limits.metadata_capacity(),
                 proposer: Arc::new(Proposer::new(self.local)),
@@ -492,6 +493,7 @@ impl OpenedStorage {
             usage,
             listeners: parking_lot::Mutex::default(),
             amqps: parking_lot::Mutex::default(),
+            awaits_definitions: AtomicBool::new(config.definitions.path.is_some()),
             maintenance: watch::channel(false).0,
             config,
         });

@@ -49,7 +49,7 @@ pub struct ClusterController {
     /// Failure domain used to spread quorum queue members.
     pub zone: Option<Name>,
     /// Proposed if this node leads a cluster that has not had its first boot.
-    pub bootstrap: Command,
+    pub bootstrap: Vec<Command>,
     /// Receives the node number assigned by the cluster once the node can serve clients.
     pub node_number: watch::Sender<Option<u16>>,
     /// Whether the identity file marks the current boot as registered.
@@ -320,7 +320,9 @@ impl ClusterController {
             return true;
         }
         tracing::info!("new cluster; creating default definitions");
-        if let Err(refusal) = self.metadata.submit(self.bootstrap.clone()).await {
+        // Submitting the commands together keeps their order and usually takes one log entry.
+        let submits = self.bootstrap.iter().map(|command| self.metadata.submit(command.clone()));
+        if let Err(refusal) = futures_util::future::try_join_all(submits).await {
             tracing::warn!(%refusal, "failed to create the default vhost and user; retrying");
         }
         false

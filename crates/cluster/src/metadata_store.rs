@@ -63,6 +63,8 @@ pub struct LocalNode {
     pub local: NodeBoot,
     /// Number of members for a quorum queue that does not specify an initial group size.
     pub default_group_size: u64,
+    /// Default queue type of a new virtual host that does not specify one.
+    pub default_queue_type: QueueKind,
     /// Default for queues and consumers that do not set their own timeout.
     pub consumer_timeout: Option<Millis>,
     /// Memory limit for declared objects, in bytes; see [`State::check_capacity`].
@@ -258,7 +260,13 @@ impl MetadataStore {
 
     /// Completes, checks and encodes a command before it is proposed.
     fn prepare(&self, state: &State, command: Command) -> Result<(Command, Bytes), Refusal> {
-        let command = self.assign_placement(state, command);
+        let mut command = self.assign_placement(state, command);
+        if let Command::PutVhost(vhost) = &mut command
+            && state.vhost(&vhost.name).is_none()
+        {
+            let default = self.local_node.default_queue_type.as_str();
+            vhost.default_queue_type.get_or_insert_with(|| default.to_owned());
+        }
         let encoded = command.encode_checked()?;
         state.check_capacity(&command, self.local_node.capacity)?;
         Ok((command, encoded))

@@ -9,6 +9,7 @@
 //! `/api/openapi.json`.
 
 pub mod context;
+pub mod definitions;
 pub(crate) mod history;
 pub(crate) mod router;
 
@@ -22,7 +23,6 @@ mod cluster;
 mod confirmation;
 mod connections;
 mod consumers;
-mod definitions;
 mod exchanges;
 mod features;
 mod health;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::Command;
 use crate::objects::Name;
 use crate::objects::exchange::{Exchange, ExchangeKind};
+use crate::objects::vhost::Vhost;
 
 /// The user name recorded for actions that the broker performs itself.
 pub const INTERNAL_USER: &str = "rmq-internal";
@@ -43,6 +44,11 @@ pub fn commands(vhost: &str, user: DefaultUser) -> Vec<Command> {
         user: Some(user),
         internal_cluster_id: None,
     })]
+}
+
+/// Returns the vhost that is created at first boot.
+pub fn default_vhost(name: Name) -> Vhost {
+    Vhost { description: "Default virtual host".into(), ..Vhost::named(name) }
 }
 
 /// Returns the exchanges created with every vhost, including the default exchange.

@@ -47,6 +47,7 @@ mod protocol;
 mod queues;
 mod quorum_queues;
 mod quorum_semantics;
+mod rabbitmq_config;
 mod reconciliation;
 mod reconciliation_outcomes;
 mod requeue;

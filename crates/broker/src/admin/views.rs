@@ -290,7 +290,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         processors: node.resource_limits.processors,
         cpu_time: usage::cpu_time(),
         started_at_ms: node.started_at_ms,
-        serving: !stopping && node.is_joined(),
+        serving: !stopping && node.is_joined() && !node.awaits_definitions.load(Ordering::Acquire),
         draining: stopping || *node.maintenance.borrow(),
         memory_used: usage.resident,
         memory_limit: node.resource_limits.memory_limit,
@@ -322,7 +322,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         ]
         .map(str::to_owned)
         .to_vec(),
-        default_queue_type: "classic".to_owned(),
+        default_queue_type: node.config.default_queue_type.as_str().to_owned(),
         journal_loss: journal_pair::loss_log::unacknowledged(&config.data_dir),
         damaged_queues: damaged_queues(node),
         cluster_mismatch: node.cluster.is_foreign(),

@@ -553,6 +553,28 @@ pub const KEYS: &[Key] = &[
         ..key("default_pass", OPTIONAL_TEXT, "\"guest\"", "Password of default_user.")
     },
     key(
+        "default_queue_type",
+        Kind::OneOf(&["classic", "quorum"]),
+        "\"classic\"",
+        "Default queue type of the virtual hosts that are created through this node without one,\n\
+         including default_vhost. Existing virtual hosts keep their default.",
+    ),
+    key(
+        "definitions.path",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "JSON file with definitions to import at every start, before AMQP clients are accepted,\n\
+         or a directory whose *.json files are imported in name order. The import needs a\n\
+         majority of the cluster. If the definitions contain users, default_user is created\n\
+         only if it or default_pass is set explicitly.",
+    ),
+    key(
+        "definitions.skip_if_unchanged",
+        Kind::Flag,
+        "false",
+        "Whether to skip the import if the cluster has already imported identical files.",
+    ),
+    key(
         "loopback_users",
         Kind::List { choices: &[] },
         "[\"guest\"]",
@@ -624,45 +646,24 @@ pub const KEYS: &[Key] = &[
     ),
 ];
 
-/// RabbitMQ keys and their Leveret equivalents, for suggestions in error messages.
-pub const RABBITMQ_NAMES: &[(&str, &str)] = &[
-    ("anonymous_login_user", "auth.anonymous_user"),
-    ("auth_mechanisms", "auth.mechanisms"),
-    ("channel_max", "limits.channels_per_connection"),
-    ("channel_max_per_node", "limits.channels"),
-    ("cluster_name", "cluster.name"),
-    ("cluster_queue_limit", "limits.queues"),
-    ("connection_max", "limits.connections"),
-    ("consumer_max_per_channel", "limits.consumers_per_channel"),
-    ("disk_free_limit.absolute", "disk.free_limit"),
-    ("frame_max", "limits.frame_size"),
-    ("initial_frame_max", "limits.initial_frame_size"),
-    ("listeners.ssl.default", "listeners.amqps"),
-    ("listeners.tcp.default", "listeners.amqp"),
-    ("log.console.formatter", "log.format"),
-    ("log.console.level", "log.level"),
-    ("management.login_session_timeout", "management.session_lifetime"),
-    ("management.tcp.port", "listeners.http"),
-    ("max_message_size", "limits.message_size"),
-    ("nodename", "node.name"),
-    ("prometheus.tcp.port", "listeners.metrics"),
-    ("ssl_cert_login_from", "tls.login_from"),
-    ("ssl_options.cacertfile", "tls.ca"),
-    ("ssl_options.certfile", "tls.certificate"),
-    ("ssl_options.keyfile", "tls.key"),
-    ("ssl_options.verify", "tls.verify"),
-    ("vm_memory_high_watermark.absolute", "memory.limit"),
-    ("vm_memory_high_watermark.relative", "memory.limit"),
-];
-
 /// Looks up a key by its dotted name.
 pub fn find(name: &str) -> Option<&'static Key> {
     KEYS.iter().find(|key| key.name == name)
 }
 
+/// For a name of the form `KEY_file`, looks up `KEY` if its value is a string.
+pub fn find_by_file_key(name: &str) -> Option<&'static Key> {
+    find(name.strip_suffix("_file")?).filter(|key| matches!(key.kind, Kind::Text { .. }))
+}
+
+/// Returns whether `name` can be assigned, directly or from a file.
+pub fn is_known(name: &str) -> bool {
+    find(name).or_else(|| find_by_file_key(name)).is_some()
+}
+
 /// Returns the key that was most likely meant by the unknown `name`, if any is similar enough.
 pub fn suggest(name: &str) -> Option<&'static str> {
-    if let Some((_, key_name)) = RABBITMQ_NAMES.iter().find(|(alias, _)| *alias == name) {
+    if let Some(key_name) = super::rabbitmq::equivalent_key(name) {
         return Some(key_name);
     }
     // Often only the table is wrong or missing: `frame_size` for `limits.frame_size`.

@@ -140,7 +140,7 @@ pub fn parse_command_line(arguments: &[String]) -> (Vec<ConfigEntry>, Vec<Config
 
 /// Parses a value from the environment or the command line. Quoted strings and arrays use TOML
 /// syntax; anything else is taken literally.
-fn parse_inline_value(text: String) -> RawValue {
+pub(super) fn parse_inline_value(text: String) -> RawValue {
     if text.starts_with(['"', '[']) && text.len() > 1 {
         let line = format!("value = {text}");
         if let Ok(table) = DeTable::parse(&line)

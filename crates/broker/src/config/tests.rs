@@ -31,6 +31,7 @@ fn render_reference_file() -> String {
          # Environment variables override this file, and `--set KEY=VALUE` overrides both.\n\
          # A key's variable is LEVERET_ followed by the key in upper case, with two underscores\n\
          # for each dot: listeners.amqp is LEVERET_LISTENERS__AMQP.\n\
+         # A string can be read from a file instead: append _file to its key and give the path.\n\
          # `leveret config check --config FILE` prints each effective value and its origin.\n\
          #\n\
          # A size is a number of bytes, or a string with the unit B, kB, MB, GB, TB (powers of\n\
@@ -67,7 +68,8 @@ fn reference_file_is_up_to_date_and_matches_defaults() {
     missing.retain(|name| !present.contains(name));
     assert!(missing.is_empty(), "keys missing from the file: {missing:?}");
     let (config, _) = Config::from_entries(entries, Vec::new()).unwrap();
-    assert_eq!(config, Config::default());
+    let first_boot = super::FirstBoot { is_user_explicit: false, ..config.first_boot };
+    assert_eq!(Config { first_boot, ..config }, Config::default());
 }
 
 #[test]

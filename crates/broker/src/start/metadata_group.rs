@@ -14,9 +14,11 @@ use cluster::metadata_store::MetadataStore;
 use cluster::transport::PeerTransport;
 use cluster::{METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
 use metadata::access::password;
-use metadata::boot::{Bootstrap, DefaultUser};
+use metadata::boot::{self, Bootstrap, DefaultUser};
 use metadata::command::Command;
+use metadata::objects::queue::QueueKind;
 use metadata::objects::user::HashingAlgorithm;
+use metadata::objects::vhost::Vhost;
 use model::address::Address;
 use peer::identity::Identity;
 use peer::links::Links;
@@ -106,7 +108,7 @@ pub(super) async fn join(
         address,
         role: config.node.role,
         zone: config.node.zone.as_deref().map(Into::into),
-        bootstrap: bootstrap_command(config),
+        bootstrap: bootstrap_commands(config),
         node_number: number_sender,
         registration_persisted: parking_lot::Mutex::new(false),
         last_logged_reason: parking_lot::Mutex::default(),
@@ -246,8 +248,8 @@ async fn resolve(address: &Address) -> Result<SocketAddr, StartError> {
     addresses.next().ok_or_else(|| resolve_error("the host name resolved to no address".into()))
 }
 
-/// Returns the command that creates the default virtual host and user on the first boot.
-fn bootstrap_command(config: &Config) -> Command {
+/// Returns the commands that create the default virtual host and user on the first boot.
+fn bootstrap_commands(config: &Config) -> Vec<Command> {
     let defaults = &config.first_boot;
     let password = defaults.password.as_bytes();
     let user = defaults.user.as_deref().map(|name| DefaultUser {
@@ -257,5 +259,12 @@ fn bootstrap_command(config: &Config) -> Command {
     });
     let internal_cluster_id = Some(format!("leveret-cluster-id-{:032x}", rand::random::<u128>()));
     let vhost = defaults.vhost.as_str().into();
-    Command::Bootstrap(Bootstrap { vhost, user, internal_cluster_id })
+    let mut commands = vec![Command::Bootstrap(Bootstrap { vhost, user, internal_cluster_id })];
+    // Version 0.2.0 must be able to apply the commands, so `Bootstrap` cannot get another field.
+    if config.default_queue_type != QueueKind::Classic {
+        let default_queue_type = Some(config.default_queue_type.as_str().to_owned());
+        let vhost = boot::default_vhost(defaults.vhost.as_str().into());
+        commands.push(Command::PutVhost(Vhost { default_queue_type, ..vhost }));
+    }
+    commands
 }

@@ -12,8 +12,10 @@ use axum::http::{HeaderMap, StatusCode, header};
 use metadata::command::{Command, DeclareExchange, DeclareQueue};
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::parameter::GlobalParameter;
+use metadata::objects::policy::Policy;
 use metadata::objects::queue::Queue;
 use metadata::refusal::RefusalKind;
+use metadata::state::State;
 use model::id::NodeId;
 use serde_json::{Map, Value, json};
 use utoipa_axum::routes;
@@ -31,6 +33,15 @@ use crate::http::name::{validate_name, validate_short_string};
 use crate::http::response::ApiResponse;
 use crate::http::table;
 use crate::version;
+
+/// Prefixes of the policy keys that an import skips, each with the reason.
+const UNSUPPORTED_POLICY_KEYS: &[(&str, &str)] = &[
+    ("federation-", "federation is not supported"),
+    ("ha-", "classic queues are not mirrored; use quorum queues or a journal pair to replicate"),
+    ("queue-master-locator", "use queue-leader-locator"),
+    ("shards-per-node", "the sharding plugin is not supported"),
+    ("routing-key", "the sharding plugin is not supported"),
+];
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
@@ -191,43 +202,55 @@ pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec
 /// and may contain operator policies.
 #[utoipa::path(post, path = "/definitions", responses((status = 200), (status = 204)))]
 async fn import<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    // Parse everything first, so that malformed input changes nothing.
-    let ImportPlan { commands, skipped, reserved } = plan_import(&cx)?;
-    for object in reserved {
-        tracing::info!(object, "skipping definition with a reserved name");
-    }
-    let to_json = |(object, reason): (String, String)| json!({"object": object, "reason": reason});
-    let mut skipped: Vec<Value> = skipped.into_iter().map(to_json).collect();
-    for (label, command) in commands {
-        let skipped_refusals = skipped_refusals(&command);
-        let Err(refusal) = cx.submit(command).await else { continue };
-        let reason = refusal.text;
-        match refusal.kind {
-            kind if skipped_refusals.contains(&kind) => {
-                tracing::warn!(object = label, reason, "definition was not imported");
-                skipped.push(json!({"object": label, "reason": reason}));
-            }
-            RefusalKind::Unavailable => return Err(ApiError::unavailable(reason)),
-            _ => return Err(ApiError::bad_request(format!("{label}: {reason}"))),
-        }
-    }
+    let skipped = plan_request(&cx)?.apply(&*cx.node, cx.username()).await?;
     if skipped.is_empty() {
         return Ok(ApiResponse::NoContent);
     }
     // A partial import succeeds, but reports the skipped objects.
+    let to_json = |(object, reason)| json!({"object": object, "reason": reason});
+    let skipped: Vec<Value> = skipped.into_iter().map(to_json).collect();
     Ok(ApiResponse::Json(json!({ "skipped": skipped })))
 }
 
 /// Metadata commands, each with a description of its object for error messages.
 type LabeledCommands = Vec<(String, Command)>;
+/// Descriptions of objects that are not imported, each with the reason.
+pub type Skipped = Vec<(String, String)>;
 
-/// The parsed request of an import.
-struct ImportPlan {
+/// Parsed definitions. Everything is parsed first, so that malformed input changes nothing.
+#[derive(Debug)]
+pub struct ImportPlan {
     commands: LabeledCommands,
-    /// Descriptions of unsupported objects, each with the reason.
-    skipped: Vec<(String, String)>,
+    skipped: Skipped,
     /// Descriptions of objects with reserved names, which the response does not report.
     reserved: Vec<String>,
+}
+
+impl ImportPlan {
+    /// Submits the commands on behalf of `user`, and logs and returns what was skipped.
+    ///
+    /// # Errors
+    /// Stops at the first refusal that cannot be skipped; earlier changes remain.
+    pub async fn apply(self, node: &impl AdminApi, user: &str) -> ApiResult<Skipped> {
+        let Self { commands, mut skipped, reserved } = self;
+        for object in reserved {
+            tracing::info!(object, "skipping definition with a reserved name");
+        }
+        for (label, command) in commands {
+            let skipped_refusals = skipped_refusals(&command);
+            let Err(refusal) = node.submit(command, user).await else { continue };
+            let reason = refusal.text;
+            match refusal.kind {
+                kind if skipped_refusals.contains(&kind) => skipped.push((label, reason)),
+                RefusalKind::Unavailable => return Err(ApiError::unavailable(reason)),
+                _ => return Err(ApiError::bad_request(format!("{label}: {reason}"))),
+            }
+        }
+        for (object, reason) in &skipped {
+            tracing::warn!(object, reason, "definition was not imported");
+        }
+        Ok(skipped)
+    }
 }
 
 /// The refusals of `command` after which an import continues.
@@ -240,18 +263,32 @@ fn skipped_refusals(command: &Command) -> &'static [RefusalKind] {
     }
 }
 
-fn plan_import<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
+fn plan_request<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_exists(vhost)?;
     }
+    plan_import(&cx.state, &cx.body, vhost, cx.username())
+}
+
+/// Parses the definitions of a cluster, or of `vhost` if it is given. `user` becomes the creator
+/// of queues and exchanges.
+///
+/// # Errors
+/// Returns 400 if an entry is malformed.
+pub fn plan_import(
+    state: &State,
+    body: &JsonBody,
+    vhost: Option<&str>,
+    user: &str,
+) -> ApiResult<ImportPlan> {
     let mut commands = LabeledCommands::new();
     let (mut skipped, mut reserved) = (Vec::new(), Vec::new());
     if vhost.is_none() {
-        for entry in entries(&cx.body, "users")? {
+        for entry in entries(body, "users")? {
             add_user(&mut commands, &entry)?;
         }
-        for mut entry in entries(&cx.body, "vhosts")? {
+        for mut entry in entries(body, "vhosts")? {
             let name = entry.string("name")?;
             // Dropping a `stream` default is safe: each exported queue states its type, and streams
             // are refused individually.
@@ -262,24 +299,24 @@ fn plan_import<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
                 skipped.push((object, reason.to_owned()));
                 entry = rest;
             }
-            let old = cx.state.vhost(&name).map(AsRef::as_ref);
+            let old = state.vhost(&name).map(AsRef::as_ref);
             let parsed = vhosts::parse(&entry, old, &name)?;
             commands.push((format!("vhost '{name}'"), Command::PutVhost(parsed)));
             add_limits(&mut commands, &name, &JsonBody::from(entry.object("limits")?))?;
         }
-        for entry in entries(&cx.body, "permissions")? {
+        for entry in entries(body, "permissions")? {
             let (vhost, user) = (entry.string("vhost")?, entry.string("user")?);
             let permission = permissions::parse(&entry, &vhost, &user)?;
             let label = format!("permission of '{user}' in '{vhost}'");
             commands.push((label, Command::PutPermission(permission)));
         }
-        for entry in entries(&cx.body, "topic_permissions")? {
+        for entry in entries(body, "topic_permissions")? {
             let (vhost, user) = (entry.string("vhost")?, entry.string("user")?);
             let permission = permissions::parse_topic(&entry, &vhost, &user)?;
             let label = format!("topic permission of '{user}' in '{vhost}'");
             commands.push((label, Command::PutTopicPermission(permission)));
         }
-        for entry in entries(&cx.body, "global_parameters")? {
+        for entry in entries(body, "global_parameters")? {
             let name = entry.string("name")?;
             let value = entry.get("value").cloned().unwrap_or_default();
             let parameter = GlobalParameter { name: name.as_str().into(), value };
@@ -287,25 +324,27 @@ fn plan_import<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
             commands.push((label, Command::PutGlobalParameter(parameter)));
         }
     }
-    for entry in entries(&cx.body, "parameters")? {
+    for entry in entries(body, "parameters")? {
         add_parameter(&mut commands, &entry, &target_vhost(&entry, vhost)?, &mut skipped)?;
     }
-    for entry in entries(&cx.body, "policies")? {
+    for entry in entries(body, "policies")? {
         let (vhost, name) = (target_vhost(&entry, vhost)?, entry.string("name")?);
-        let policy = policies::parse(&entry, &vhost, &name)?;
-        commands.push((format!("policy '{name}'"), Command::PutPolicy(policy)));
+        let label = format!("policy '{name}'");
+        let policy =
+            retain_supported(policies::parse(&entry, &vhost, &name)?, &label, &mut skipped);
+        commands.extend(policy.map(|policy| (label, Command::PutPolicy(policy))));
     }
-    for entry in unreserved_entries(&cx.body, "exchange", &mut reserved)? {
-        let declaration = parse_exchange(&entry, &target_vhost(&entry, vhost)?, cx.username())?;
+    for entry in unreserved_entries(body, "exchange", &mut reserved)? {
+        let declaration = parse_exchange(&entry, &target_vhost(&entry, vhost)?, user)?;
         let label = format!("exchange '{}'", declaration.name);
         commands.push((label, Command::DeclareExchange(declaration)));
     }
-    for entry in unreserved_entries(&cx.body, "queue", &mut reserved)? {
-        let declaration = parse_queue(&entry, &target_vhost(&entry, vhost)?, cx.username())?;
+    for entry in unreserved_entries(body, "queue", &mut reserved)? {
+        let declaration = parse_queue(&entry, &target_vhost(&entry, vhost)?, user)?;
         let label = format!("queue '{}'", declaration.name);
         commands.push((label, Command::DeclareQueue(declaration)));
     }
-    for entry in entries(&cx.body, "bindings")? {
+    for entry in entries(body, "bindings")? {
         let binding = parse_binding(&entry, &target_vhost(&entry, vhost)?)?;
         if !binding.source.is_empty() {
             let label = format!("binding {} -> {}", binding.source, binding.destination.name());
@@ -380,7 +419,7 @@ fn add_parameter(
     commands: &mut LabeledCommands,
     entry: &JsonBody,
     vhost: &str,
-    skipped: &mut Vec<(String, String)>,
+    skipped: &mut Skipped,
 ) -> ApiResult<()> {
     let (component, name) = (entry.string("component")?, entry.string("name")?);
     let label = format!("parameter '{component}/{name}'");
@@ -391,8 +430,8 @@ fn add_parameter(
         }
         ("operator_policy", Value::Object(values)) => {
             let values = JsonBody::from(values.clone());
-            let policy = policies::parse(&values, vhost, &name)?;
-            commands.push((label, Command::PutOperatorPolicy(policy)));
+            let policy = retain_supported(policies::parse(&values, vhost, &name)?, &label, skipped);
+            commands.extend(policy.map(|policy| (label, Command::PutOperatorPolicy(policy))));
         }
         // A parameter of an unsupported plugin must not fail the whole import.
         _ => {
@@ -401,6 +440,19 @@ fn add_parameter(
         }
     }
     Ok(())
+}
+
+/// Removes and reports the keys of RabbitMQ features that Leveret lacks. Returns `None` if no other
+/// key remains.
+fn retain_supported(mut policy: Policy, label: &str, skipped: &mut Skipped) -> Option<Policy> {
+    let was_empty = policy.definition.is_empty();
+    policy.definition.retain(|key, _| {
+        let found = UNSUPPORTED_POLICY_KEYS.iter().find(|(prefix, _)| key.starts_with(prefix));
+        let report = |(_, reason): &(&str, &str)| (format!("{key} of {label}"), (*reason).into());
+        skipped.extend(found.map(report));
+        found.is_none()
+    });
+    (was_empty || !policy.definition.is_empty()).then_some(policy)
 }
 
 fn parse_exchange(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<DeclareExchange> {
@@ -418,10 +470,8 @@ fn parse_exchange(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<Declar
 
 fn parse_queue(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<DeclareQueue> {
     let mut arguments: Map<String, Value> = entry.object("arguments")?;
-    if let Some(kind) = entry.get("type").filter(|_| !arguments.contains_key("x-queue-type"))
-        && kind != "classic"
-    {
-        arguments.insert("x-queue-type".to_owned(), kind.clone());
+    if let Some(kind) = entry.get("type") {
+        arguments.entry("x-queue-type").or_insert_with(|| kind.clone());
     }
     Ok(DeclareQueue {
         vhost: vhost.into(),

@@ -87,6 +87,34 @@ async fn import_skips_stream_default_queue_type() {
 }
 
 #[tokio::test]
+async fn import_skips_federation_and_mirroring_keys_of_policies() {
+    let api = test_api();
+    let policy = |name, definition| json!({"vhost": "/", "name": name, "pattern": "", "definition": definition});
+    let policies = [
+        policy("federated", json!({"federation-upstream-set": "all"})),
+        policy("mirrored", json!({"ha-mode": "all", "max-length": 5})),
+    ];
+    let response = api.post("definitions", json!({ "policies": policies })).await;
+    let skipped = response.json["skipped"].as_array().unwrap();
+    assert_eq!(skipped[0]["object"], "federation-upstream-set of policy 'federated'");
+    assert_eq!(skipped[1]["object"], "ha-mode of policy 'mirrored'");
+    let imported = api.get("policies").await;
+    assert_eq!(imported.names(), ["mirrored"]);
+    assert_eq!(imported.json[0]["definition"], json!({"max-length": 5}));
+}
+
+#[tokio::test]
+async fn imported_queue_keeps_its_type_despite_the_default() {
+    let api = test_api();
+    let definitions = json!({
+        "vhosts": [{"name": "v", "default_queue_type": "quorum"}],
+        "queues": [{"vhost": "v", "name": "q", "type": "classic"}],
+    });
+    assert_eq!(api.post("definitions", definitions).await.status, 204);
+    assert_eq!(api.get("definitions/v").await.json["queues"][0]["type"], "classic");
+}
+
+#[tokio::test]
 async fn import_reports_conflicting_and_unsupported_objects() {
     let api = populated_api().await;
     let changed = json!({

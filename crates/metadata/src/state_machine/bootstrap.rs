@@ -1,10 +1,9 @@
 //! Creation of the default objects at first boot.
 
-use crate::boot::{Bootstrap, DefaultUser, INTERNAL_CLUSTER_ID};
+use crate::boot::{Bootstrap, DefaultUser, INTERNAL_CLUSTER_ID, default_vhost};
 use crate::objects::parameter::GlobalParameter;
 use crate::objects::permission::Permission;
 use crate::objects::user::{HashingAlgorithm, User};
-use crate::objects::vhost::Vhost;
 use crate::outcome::Outcome;
 use crate::refusal::Result;
 use crate::state::State;
@@ -17,8 +16,7 @@ impl State {
         let Bootstrap { vhost, user, internal_cluster_id } = bootstrap;
         // Work on a copy, so that a refused step leaves nothing behind.
         let mut next = self.clone();
-        let description = "Default virtual host".into();
-        next.put_vhost(Vhost { description, ..Vhost::named(vhost.clone()) }, out)?;
+        next.put_vhost(default_vhost(vhost.clone()), out)?;
         if let Some(DefaultUser { name, password_hash, tags }) = user {
             let hashing_algorithm = HashingAlgorithm::Sha256;
             let user =

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use super::{ImportPlan, plan_import, skipped_refusals};
+use super::{ImportPlan, plan_request, skipped_refusals};
 use crate::api::access::Access;
 use crate::api::context::RequestContext;
 use crate::api::router::{BodyKind, Route};
@@ -66,7 +66,7 @@ enum ImportDryRunResult {
 #[utoipa::path(post, path = "/dry-run/definitions",
     responses((status = 200, body = ImportDryRun)))]
 async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let ImportPlan { commands, mut skipped, reserved: reserved_names } = plan_import(&cx)?;
+    let ImportPlan { commands, mut skipped, reserved: reserved_names } = plan_request(&cx)?;
     for object in reserved_names {
         skipped.push((object, "names that begin with amq. are reserved".to_owned()));
     }

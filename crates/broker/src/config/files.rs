@@ -1,0 +1,231 @@
+//! Finds and reads the configuration files, and the files that hold the values of keys.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use super::error::{ConfigError, Origin};
+use super::keys;
+use super::rabbitmq::{self, Host, Translation};
+use super::sources::{self, ConfigEntry};
+use super::value::RawValue;
+use crate::limits::memory;
+
+/// Describes the host and the environment of this process.
+pub fn current_host() -> Host {
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    Host {
+        name: rustix::system::uname().nodename().to_string_lossy().into_owned(),
+        memory: memory::detect(Path::new("/")).bytes,
+        variables: variables.collect(),
+    }
+}
+
+/// The configuration files of a node, in increasing order of precedence.
+#[derive(Debug, Default)]
+struct Files {
+    rabbitmq: Vec<PathBuf>,
+    toml: Option<PathBuf>,
+    /// Files in Erlang syntax that RabbitMQ would read if they exist.
+    erlang: Vec<PathBuf>,
+}
+
+impl Files {
+    fn find(config: Option<&Path>, host: &Host) -> Result<Self, ConfigError> {
+        let variable = |name: &str| host.variable(name).map(PathBuf::from);
+        // RabbitMQ adds the extension if it is missing.
+        let mut main = variable("RABBITMQ_CONFIG_FILE")
+            .map(|path| if path.is_file() { path } else { path.with_added_extension("conf") });
+        let mut extra = variable("RABBITMQ_CONFIG_FILES")
+            .map(|path| if path.ends_with("*.conf") { path.with_file_name("") } else { path });
+        let mut files = Self::default();
+        match config {
+            Some(directory) if directory.is_dir() => {
+                let existing = |name| Some(directory.join(name)).filter(|path| path.exists());
+                files.toml = existing("leveret.toml");
+                files.add_erlang_files(directory);
+                main = main.or_else(|| existing("rabbitmq.conf"));
+                extra = extra.or_else(|| existing("conf.d"));
+            }
+            Some(file) if is_rabbitmq_format(file) => main = Some(file.to_owned()),
+            Some(file) => return Ok(Self { toml: Some(file.to_owned()), ..files }),
+            None => {}
+        }
+        if let Some(main) = main {
+            files.add_erlang_files(&main.with_file_name(""));
+            extra = extra.or(Some(main.with_file_name("conf.d")).filter(|path| path.exists()));
+            files.rabbitmq.push(main);
+        }
+        files.erlang.extend(variable("RABBITMQ_ADVANCED_CONFIG_FILE"));
+        if let Some(extra) = extra {
+            files
+                .rabbitmq
+                .extend(list(&extra, "conf").map_err(|error| unreadable(&extra, &error))?);
+        }
+        Ok(files)
+    }
+
+    fn add_erlang_files(&mut self, directory: &Path) {
+        self.erlang.extend(["advanced.config", "rabbitmq.config"].map(|name| directory.join(name)));
+        self.erlang.sort();
+        self.erlang.dedup();
+    }
+}
+
+/// Returns the files with `extension` in a directory, in name order, or `path` itself if it is not
+/// a directory. Hidden entries, such as those of a Kubernetes volume, are skipped.
+pub(crate) fn list(path: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let mut files = Vec::new();
+    for entry in fs::read_dir(path)? {
+        let entry = entry?;
+        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
+        if !is_hidden && entry.path().extension().is_some_and(|found| found == extension) {
+            files.push(entry.path());
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// A `.conf` file with another name than RabbitMQ's may hold TOML.
+fn is_rabbitmq_format(path: &Path) -> bool {
+    let is_toml = |text: String| {
+        let (entries, errors) = sources::parse_file(PathBuf::new(), &text);
+        errors.is_empty() && entries.iter().all(|entry| keys::is_known(&entry.name))
+    };
+    path.extension().is_some_and(|extension| extension == "conf")
+        && (path.ends_with("rabbitmq.conf") || !fs::read_to_string(path).is_ok_and(is_toml))
+}
+
+fn unreadable(path: &Path, error: &io::Error) -> ConfigError {
+    ConfigError::new(Origin::CommandLine, format!("cannot read {}: {error}", path.display()))
+}
+
+/// Reads the file or directory `config`, and the files that RabbitMQ's variables name.
+pub fn read(config: Option<&Path>, host: &Host) -> Translation {
+    let mut errors = Vec::new();
+    let files = Files::find(config, host).map_err(|error| errors.push(error)).unwrap_or_default();
+    let mut read = |path: PathBuf| match fs::read_to_string(&path) {
+        Ok(text) => Some((path, text)),
+        Err(error) => {
+            errors.push(unreadable(&path, &error));
+            None
+        }
+    };
+    let texts: Vec<_> = files.rabbitmq.into_iter().filter_map(&mut read).collect();
+    let mut result = rabbitmq::translate_files(&texts, host);
+    for (path, text) in files.erlang.into_iter().filter(|path| path.exists()).filter_map(&mut read)
+    {
+        result.errors.extend(refuse_erlang_settings(path, &text));
+    }
+    if let Some((path, text)) = files.toml.and_then(read) {
+        let (entries, errors) = sources::parse_file(path, &text);
+        result.entries.extend(entries);
+        result.errors.extend(errors);
+    }
+    result.errors.extend(errors);
+    result
+}
+
+/// Settings in Erlang syntax are not parsed, so it is unknown whether they affect security.
+fn refuse_erlang_settings(path: PathBuf, text: &str) -> Option<ConfigError> {
+    let has_term = |line: &str| {
+        line.split('%').next().is_some_and(|code| code.contains(char::is_alphanumeric))
+    };
+    let line = text.lines().position(has_term)? + 1;
+    let message = "settings in Erlang syntax are not supported; move those that you need to \
+                   rabbitmq.conf and remove this file";
+    Some(ConfigError::new(Origin::File { path: path.into(), line }, message))
+}
+
+/// Replaces each `KEY_file` entry with an entry for `KEY` that holds the contents of the file,
+/// without a final line break.
+pub fn read_values(entries: &mut Vec<ConfigEntry>, errors: &mut Vec<ConfigError>) {
+    entries.retain_mut(|entry| {
+        let (Some(key), RawValue::Text(path)) = (keys::find_by_file_key(&entry.name), &entry.raw)
+        else {
+            return true;
+        };
+        let problem = match fs::read_to_string(path) {
+            Ok(text) if text.trim().is_empty() => format!("{path} is empty"),
+            Ok(text) => {
+                entry.raw = text.trim_end_matches(['\r', '\n']).into();
+                key.name.clone_into(&mut entry.name);
+                return true;
+            }
+            Err(error) => format!("cannot read {path}: {error}"),
+        };
+        errors.push(ConfigError::new(entry.origin.clone(), format!("{}: {problem}", entry.name)));
+        false
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Writes `files` into a directory and returns the entries and errors for `config` within it.
+    fn load(files: &[(&str, &str)], config: &str) -> (Vec<String>, Vec<String>) {
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join("conf.d")).unwrap();
+        for (name, text) in files {
+            let text = text.replace("DIR", directory.path().to_str().unwrap());
+            fs::write(directory.path().join(name), text).unwrap();
+        }
+        let Translation { mut entries, mut errors, .. } =
+            read(Some(&directory.path().join(config)), &Host::default());
+        read_values(&mut entries, &mut errors);
+        let entries = entries.iter().map(|entry| format!("{} {:?}", entry.name, entry.raw));
+        (entries.collect(), errors.into_iter().map(|error| error.message).collect())
+    }
+
+    #[test]
+    fn conf_d_overrides_the_main_file_in_name_order() {
+        let files = [
+            ("rabbitmq.conf", "frame_max = 1"),
+            ("conf.d/20-b.conf", "frame_max = 3"),
+            ("conf.d/10-a.conf", "frame_max = 2"),
+            ("conf.d/30-c.conf.orig", "frame_max = 4"),
+        ];
+        for config in ["rabbitmq.conf", ""] {
+            assert_eq!(
+                load(&files, config),
+                (vec!["limits.frame_size Text(\"3\")".into()], vec![])
+            );
+        }
+    }
+
+    #[test]
+    fn empty_directory_is_accepted_but_a_missing_file_is_not() {
+        assert_eq!(load(&[], ""), (vec![], vec![]));
+        assert!(load(&[], "rabbitmq.conf").1[0].starts_with("cannot read"));
+    }
+
+    #[test]
+    fn conf_file_that_holds_toml_is_read_as_toml() {
+        let toml = load(&[("node.conf", "default_pass = \"a\"")], "node.conf");
+        assert_eq!(toml.0, ["default_pass Text(\"a\")"]);
+        let rabbitmq = load(&[("node.conf", "frame_max = 8192")], "node.conf");
+        assert_eq!(rabbitmq.0, ["limits.frame_size Text(\"8192\")"]);
+    }
+
+    #[test]
+    fn advanced_config_is_refused_unless_it_is_empty() {
+        assert!(load(&[("advanced.config", "% nothing\n[].")], "").1.is_empty());
+        let (_, errors) = load(&[("advanced.config", "[{rabbit, []}].")], "");
+        assert!(errors[0].contains("Erlang syntax"), "{errors:?}");
+    }
+
+    #[test]
+    fn values_are_read_from_files() {
+        let config = ("leveret.toml", "default_pass_file = \"DIR/password\"");
+        let (entries, _) = load(&[config, ("password", "a b#\n")], "");
+        assert_eq!(entries, ["default_pass Text(\"a b#\")"]);
+        assert!(load(&[config, ("password", "\n")], "").1[0].ends_with("password is empty"));
+        assert!(load(&[config], "").1[0].starts_with("default_pass_file: cannot read"));
+    }
+}

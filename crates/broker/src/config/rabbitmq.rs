@@ -1,0 +1,313 @@
+//! Translates `rabbitmq.conf` and RabbitMQ's environment variables into configuration entries.
+//!
+//! ```text
+//! text ──parse──▶ Assignment ──table::find──▶ Rule ──▶ ConfigEntry, Notice or ConfigError
+//! ```
+//!
+//! Every key has a visible outcome. A key that cannot be honoured is an error if dropping it would
+//! weaken security or durability, and a warning otherwise.
+
+mod convert;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::error::{ConfigError, Origin};
+use super::keys;
+use super::sources::{self, ConfigEntry};
+use super::value::RawValue;
+use table::Rule;
+
+/// RabbitMQ's environment variables and the keys that they set.
+const VARIABLES: &[(&str, &str)] = &[
+    ("RABBITMQ_DEFAULT_USER", "default_user"),
+    ("RABBITMQ_DEFAULT_USER_FILE", "default_user_file"),
+    ("RABBITMQ_DEFAULT_PASS", "default_pass"),
+    ("RABBITMQ_DEFAULT_PASS_FILE", "default_pass_file"),
+    ("RABBITMQ_DEFAULT_VHOST", "default_vhost"),
+    ("RABBITMQ_DEFAULT_VHOST_FILE", "default_vhost_file"),
+];
+
+/// Variables that configure a RabbitMQ server but have no effect here, each with advice. Other
+/// `RABBITMQ_*` variables are not reported, because applications use that prefix too.
+const IGNORED_VARIABLES: &[(&str, &str)] = &[
+    ("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "move any broker settings to the configuration file"),
+    ("RABBITMQ_SERVER_START_ARGS", "move any broker settings to the configuration file"),
+    ("RABBITMQ_MNESIA_BASE", "set data_dir"),
+    ("RABBITMQ_MNESIA_DIR", "set data_dir"),
+    ("RABBITMQ_VM_MEMORY_HIGH_WATERMARK", "set memory.limit"),
+];
+
+/// Properties of the host on which translated values can depend.
+#[derive(Debug, Clone, Default)]
+pub struct Host {
+    pub name: String,
+    /// Memory of the cgroup or host, in bytes.
+    pub memory: u64,
+    pub variables: BTreeMap<String, String>,
+}
+
+impl Host {
+    /// Returns a variable's value. Compose passes an empty string for a variable that is not set.
+    pub(super) fn variable(&self, name: &str) -> Option<&str> {
+        self.variables.get(name).map(String::as_str).filter(|value| !value.is_empty())
+    }
+}
+
+/// What became of a RabbitMQ setting that does not prevent the start.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Notice {
+    pub origin: Origin,
+    /// RabbitMQ's key or variable.
+    pub name: String,
+    pub outcome: Outcome,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Outcome {
+    /// Translated to the given key.
+    Mapped(String),
+    /// Has no purpose in Leveret, for the given reason.
+    Unnecessary(&'static str),
+    /// Ignored, although it would have had an effect in RabbitMQ. Contains advice.
+    Unsupported(&'static str),
+}
+
+impl Notice {
+    /// Logs a warning for an ignored setting, and lower levels for the others.
+    pub fn log(&self) {
+        match self.outcome {
+            Outcome::Mapped(_) => tracing::debug!("{self}"),
+            Outcome::Unnecessary(_) => tracing::info!("{self}"),
+            Outcome::Unsupported(_) => tracing::warn!("{self}"),
+        }
+    }
+}
+
+impl fmt::Display for Notice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { origin, name, outcome } = self;
+        match outcome {
+            Outcome::Mapped(key) => write!(f, "{origin}: {name} is mapped to {key}"),
+            Outcome::Unnecessary(reason) => write!(f, "{origin}: {name} is unnecessary: {reason}"),
+            Outcome::Unsupported(advice) => {
+                write!(f, "{origin}: {name} is not supported and is ignored: {advice}")
+            }
+        }
+    }
+}
+
+/// The result of a translation.
+#[derive(Debug, Default)]
+pub struct Translation {
+    pub entries: Vec<ConfigEntry>,
+    pub notices: Vec<Notice>,
+    pub errors: Vec<ConfigError>,
+}
+
+/// One `key = value` line.
+struct Assignment {
+    name: String,
+    value: String,
+    origin: Origin,
+}
+
+/// The assignment that is being translated, with access to the others.
+struct Input<'a> {
+    name: &'a str,
+    value: &'a str,
+    /// For a TLS option, the prefix of its group, such as `ssl_options`. Otherwise empty.
+    group: &'a str,
+    all: &'a BTreeMap<&'a str, &'a str>,
+    host: &'a Host,
+}
+
+impl<'a> Input<'a> {
+    fn get(&self, name: &str) -> Option<&'a str> {
+        self.all.get(name).copied()
+    }
+
+    /// Returns `(suffix, value)` of each key below `prefix`. Numeric suffixes are in numeric order.
+    fn children(&self, prefix: &str) -> Vec<(&'a str, &'a str)> {
+        let child = |(name, value): (&&'a str, &&'a str)| {
+            Some((name.strip_prefix(prefix)?.strip_prefix('.')?, *value))
+        };
+        let mut children: Vec<_> = self.all.iter().filter_map(child).collect();
+        children.sort_by_key(|(suffix, _)| suffix.split('.').next()?.parse::<u64>().ok());
+        children
+    }
+}
+
+/// Translates `rabbitmq.conf` files, given as path and contents. Later assignments override earlier
+/// ones. Leveret's own keys are accepted too.
+pub fn translate_files(files: &[(PathBuf, String)], host: &Host) -> Translation {
+    let mut translation = Translation::default();
+    let mut assignments: Vec<Assignment> = Vec::new();
+    for (path, text) in files {
+        let path = Arc::new(path.clone());
+        for (index, line) in text.trim_start_matches('\u{feff}').lines().enumerate() {
+            let origin = Origin::File { path: Arc::clone(&path), line: index + 1 };
+            match parse_line(line, host) {
+                Ok(None) => {}
+                Ok(Some((name, value))) => {
+                    assignments.retain(|earlier| earlier.name != name);
+                    assignments.push(Assignment { name: name.to_owned(), value, origin });
+                }
+                Err(message) => translation.errors.push(ConfigError::new(origin, message)),
+            }
+        }
+    }
+    let all = assignments.iter().map(|line| (line.name.as_str(), line.value.as_str())).collect();
+    for Assignment { name, value, origin } in &assignments {
+        translation.add(Input { name, value, group: "", all: &all, host }, origin);
+    }
+    translation
+}
+
+/// Translates the environment variables of a RabbitMQ server.
+pub fn translate_environment(host: &Host) -> Translation {
+    let mut translation = Translation::default();
+    let mut set = |variable: &str, key: &str, value: String| {
+        let origin = Origin::Environment(variable.to_owned());
+        translation.add_entries(variable, &origin, vec![(key.to_owned(), RawValue::Text(value))]);
+    };
+    for (variable, key) in VARIABLES {
+        if let Some(value) = host.variable(variable) {
+            set(variable, key, value.to_owned());
+        }
+    }
+    let listener = ["RABBITMQ_NODE_IP_ADDRESS", "RABBITMQ_NODE_PORT"];
+    if let Some(variable) = listener.into_iter().find(|name| host.variable(name).is_some()) {
+        let [ip, port] = listener.map(|name| host.variable(name));
+        set(variable, "listeners.amqp", convert::join_address(ip, port.unwrap_or("5672")));
+    }
+    for (variable, advice) in IGNORED_VARIABLES {
+        if host.variable(variable).is_some() {
+            let origin = Origin::Environment((*variable).to_owned());
+            translation.add_notice(variable, &origin, Outcome::Unsupported(advice));
+        }
+    }
+    translation
+}
+
+/// Returns the key that corresponds to a RabbitMQ key, if there is one.
+pub(super) fn equivalent_key(name: &str) -> Option<&'static str> {
+    let found = table::find(name)?;
+    let (Rule::Copy(key) | Rule::Convert(key, _) | Rule::Combine(key, _)) = found.rule else {
+        return None;
+    };
+    keys::find(&found.qualify(key)).map(|key| key.name)
+}
+
+impl Translation {
+    fn add(&mut self, input: Input<'_>, origin: &Origin) {
+        let Input { name, value, .. } = input;
+        let Some(found) = table::find(name) else {
+            if keys::is_known(name) {
+                let raw = sources::parse_inline_value(value.to_owned());
+                self.add_entries(name, origin, vec![(name.to_owned(), raw)]);
+            } else {
+                self.errors.push(ConfigError::unknown_key(origin.clone(), name));
+            }
+            return;
+        };
+        let input = Input { group: found.group, ..input };
+        let entries = match found.rule {
+            Rule::Copy(key) => Ok(vec![(*key, value.into())]),
+            Rule::Convert(key, convert) => convert(&input).map(|raw| vec![(*key, raw)]),
+            Rule::Combine(_, combine) => combine(&input),
+            Rule::Unnecessary(reason) => {
+                return self.add_notice(name, origin, Outcome::Unnecessary(reason));
+            }
+            Rule::Ignored(advice) => {
+                return self.add_notice(name, origin, Outcome::Unsupported(advice));
+            }
+            Rule::RefusedUnless(is_harmless, _) if is_harmless(&input) => {
+                let outcome = Outcome::Unnecessary("Leveret already behaves this way");
+                return self.add_notice(name, origin, outcome);
+            }
+            Rule::Refused(advice) | Rule::RefusedUnless(_, advice) => {
+                Err(format!("not supported, and not safe to ignore; {advice}"))
+            }
+        };
+        match entries {
+            Ok(entries) => {
+                let entries = entries.into_iter().map(|(key, raw)| (found.qualify(key), raw));
+                self.add_entries(name, origin, entries.collect());
+            }
+            Err(problem) => {
+                self.errors.push(ConfigError::new(origin.clone(), format!("{name}: {problem}")));
+            }
+        }
+    }
+
+    fn add_entries(&mut self, name: &str, origin: &Origin, entries: Vec<(String, RawValue)>) {
+        let keys: Vec<&str> = entries.iter().map(|(key, _)| key.as_str()).collect();
+        let outcome = if keys.is_empty() {
+            Outcome::Unnecessary("it has no effect together with the other settings")
+        } else {
+            Outcome::Mapped(keys.join(", "))
+        };
+        self.add_notice(name, origin, outcome);
+        for (name, raw) in entries {
+            // Related assignments produce the same entry, which must be validated only once.
+            let previous = self.entries.iter().rfind(|entry| entry.name == name);
+            if previous.is_none_or(|entry| entry.raw != raw) {
+                self.entries.push(ConfigEntry { name, raw, origin: origin.clone() });
+            }
+        }
+    }
+
+    fn add_notice(&mut self, name: &str, origin: &Origin, outcome: Outcome) {
+        self.notices.push(Notice { origin: origin.clone(), name: name.to_owned(), outcome });
+    }
+}
+
+/// Parses `key = value # comment`. As in RabbitMQ, only single quotes protect a `#`, and double
+/// quotes are part of the value. Errors do not quote the line, which may contain a password.
+fn parse_line<'a>(line: &'a str, host: &Host) -> Result<Option<(&'a str, String)>, String> {
+    let line = line.trim();
+    if line.is_empty() || line.starts_with('#') {
+        return Ok(None);
+    }
+    let is_key = |name: &str| {
+        let is_allowed = |letter: char| letter.is_alphanumeric() || "._-\\/@:".contains(letter);
+        !name.is_empty() && name.chars().all(is_allowed)
+    };
+    let Some((name, value)) = line
+        .split_once('=')
+        .map(|(name, value)| (name.trim(), value.trim()))
+        .filter(|(name, _)| is_key(name))
+    else {
+        return Err("expected KEY = VALUE or a comment that starts with #".to_owned());
+    };
+    let quoted = value.strip_prefix('\'').and_then(|rest| rest.split_once('\''));
+    let value = match quoted {
+        Some((text, rest)) if rest.is_empty() || rest.trim_start().starts_with('#') => text,
+        _ => value.split('#').next().unwrap_or_default().trim_end(),
+    };
+    if value.starts_with("encrypted:") {
+        return Err(format!("{name}: encrypted values are not supported; use {name}_file"));
+    }
+    let value = expand_variables(value, host).map_err(|problem| format!("{name}: {problem}"))?;
+    Ok(Some((name, value)))
+}
+
+/// Replaces each `$(NAME)` with the value of that environment variable.
+fn expand_variables(mut text: &str, host: &Host) -> Result<String, String> {
+    let mut expanded = String::new();
+    while let Some((before, rest)) = text.split_once("$(")
+        && let Some((variable, after)) = rest.split_once(')')
+    {
+        let missing = || format!("the environment variable {variable} is not set");
+        expanded.push_str(before);
+        expanded.push_str(host.variables.get(variable).ok_or_else(missing)?);
+        text = after;
+    }
+    Ok(expanded + text)
+}

@@ -1,0 +1,264 @@
+//! The table that says what becomes of each key of `rabbitmq.conf`.
+
+use super::convert::{self, Converted, Entries};
+use super::{Input, keys};
+
+use Rule::{Combine, Convert, Copy, Ignored, Refused, RefusedUnless, Unnecessary};
+
+/// The treatment of a RabbitMQ key.
+pub(super) enum Rule {
+    /// Sets the given key to the same value.
+    Copy(&'static str),
+    /// Sets the given key to a computed value.
+    Convert(&'static str, fn(&Input<'_>) -> Converted),
+    /// Sets any number of keys. The given one is suggested if the RabbitMQ key appears in TOML.
+    Combine(&'static str, fn(&Input<'_>) -> Converted<Entries>),
+    /// Has no purpose in Leveret, for the given reason.
+    Unnecessary(&'static str),
+    /// Unsupported but harmless: logs a warning with the given advice.
+    Ignored(&'static str),
+    /// Unsupported, and affects security or durability: stops the start with the given advice.
+    Refused(&'static str),
+    /// Like `Refused`, unless the value asks for what Leveret does anyway.
+    RefusedUnless(fn(&Input<'_>) -> bool, &'static str),
+}
+
+/// Each rule applies to the keys that match one of its space-separated patterns. A pattern is a
+/// key, or a prefix followed by `*`. The first match wins.
+type Rules = &'static [(&'static str, Rule)];
+
+const ERLANG: Rule = Unnecessary("it tunes the Erlang runtime");
+const STORAGE: Rule = Unnecessary("it tunes RabbitMQ's storage engines");
+const REMOVE: &str = "remove the key to start without it";
+const USE_DEFINITIONS: &str = "declare these objects in a definitions file (definitions.path)";
+
+#[rustfmt::skip]
+static RULES: Rules = &[
+    // Listeners
+    ("listeners.tcp listeners.tcp.*", Convert("listeners.amqp", |input| convert::listeners(input, "listeners.tcp"))),
+    ("listeners.ssl listeners.ssl.*", Convert("listeners.amqps", |input| convert::listeners(input, "listeners.ssl"))),
+    ("management.tcp.port management.tcp.ip management.listener.port management.listener.ip management.listener.ssl",
+        Combine("listeners.http", convert::management_listeners)),
+    ("management.ssl.port management.ssl.ip", Combine("listeners.https", convert::management_listeners)),
+    ("management.ssl.certfile", Combine("management.tls.certificate", convert::management_certificate)),
+    ("prometheus.tcp.port prometheus.tcp.ip prometheus.tcp.listener", Combine("listeners.metrics", convert::metrics_listeners)),
+    ("prometheus.ssl.port prometheus.ssl.ip", Combine("listeners.metrics_tls", convert::metrics_listeners)),
+    ("prometheus.ssl.certfile", Combine("metrics.tls.certificate", convert::metrics_certificate)),
+    ("proxy_protocol", Convert("proxy.protocol", convert::proxy_protocol)),
+    ("num_acceptors.* socket_writer.*", ERLANG),
+    ("tcp_listen_options.* management.tcp.* management.listener.server.* prometheus.tcp.* listeners.startup_delay ssl_handshake_timeout",
+        Ignored("socket options and HTTP timeouts are not configurable")),
+    ("reverse_dns_lookups", Ignored("clients are shown by their IP addresses")),
+    ("ssl_options ssl_allow_poodle_attack", Unnecessary("only TLS 1.2 and 1.3 are offered")),
+
+    // Limits
+    ("frame_max", Copy("limits.frame_size")),
+    ("initial_frame_max", Copy("limits.initial_frame_size")),
+    ("max_message_size", Copy("limits.message_size")),
+    ("channel_max max_channels_per_connection", Convert("limits.channels_per_connection", convert::channel_max)),
+    ("channel_max_per_node", Convert("limits.channels", convert::limit)),
+    ("consumer_max_per_channel", Convert("limits.consumers_per_channel", convert::limit)),
+    ("connection_max max_connections", Convert("limits.connections", convert::limit)),
+    ("cluster_queue_limit", Convert("limits.queues", convert::limit)),
+    ("consumer_timeout", Convert("consumer_timeout", convert::consumer_timeout)),
+    ("consumer_disconnected_timeout", Copy("quorum_queue.consumer_disconnected_timeout")),
+    ("vm_memory_high_watermark.* total_memory_available_override_value", Convert("memory.limit", convert::memory_limit)),
+    ("disk_free_limit.*", Convert("disk.free_limit", convert::disk_free_limit)),
+    ("ranch_connection_max", Ignored("use limits.connections")),
+    ("channel_tx_message_max", Ignored("transactions are limited by their size in bytes")),
+    ("vhost_max cluster_exchange_limit runtime_parameters.limits.*", RefusedUnless(|input| input.value == "infinity", REMOVE)),
+
+    // Users and authentication
+    ("default_user", Copy("default_user")),
+    ("default_pass", Copy("default_pass")),
+    ("default_vhost", Copy("default_vhost")),
+    ("default_user_tags.*", RefusedUnless(|input| input.get("default_user_tags.administrator") == Some("true"), USE_DEFINITIONS)),
+    ("default_permissions.*", RefusedUnless(|input| input.value == ".*", USE_DEFINITIONS)),
+    ("default_users.* default_policies.* default_limits.*", Refused(USE_DEFINITIONS)),
+    ("loopback_users loopback_users.*", Convert("loopback_users", convert::loopback_users)),
+    ("anonymous_login_user", Copy("auth.anonymous_user")),
+    ("anonymous_login_pass", Unnecessary("anonymous logins need no password")),
+    ("auth_mechanisms.*", Convert("auth.mechanisms", convert::list)),
+    ("ssl_cert_login_from", Copy("tls.login_from")),
+    ("password_hashing_module", Convert("auth.password_hashing", convert::password_hashing)),
+    ("auth_backends.* auth_cache.cached_backend auth_cache.cached_backend.*", Convert("auth.backends", convert::auth_backends)),
+    ("auth_cache.cache_ttl", Copy("auth.http.cache_ttl")),
+    ("auth_cache.*", Ignored("only auth.http.cache_ttl is configurable")),
+    ("auth_http.http_method", Copy("auth.http.method")),
+    ("auth_http.user_path", Copy("auth.http.user_path")),
+    ("auth_http.vhost_path", Copy("auth.http.vhost_path")),
+    ("auth_http.resource_path", Copy("auth.http.resource_path")),
+    ("auth_http.topic_path", Copy("auth.http.topic_path")),
+    ("auth_http.request_timeout", Copy("auth.http.timeout")),
+    ("auth_http.connection_timeout", Ignored("auth.http.timeout covers the whole request")),
+    ("auth_http.ssl_options.cacertfile", Copy("auth.http.ca")),
+    ("auth_oauth2.resource_server_id", Copy("auth.oauth2.resource_server_id")),
+    ("auth_oauth2.issuer", Copy("auth.oauth2.issuer")),
+    ("auth_oauth2.jwks_uri auth_oauth2.jwks_url", Copy("auth.oauth2.jwks_uri")),
+    ("auth_oauth2.https.cacertfile", Copy("auth.oauth2.ca")),
+    ("auth_oauth2.scope_prefix", Copy("auth.oauth2.scope_prefix")),
+    ("auth_oauth2.additional_scopes_key", Copy("auth.oauth2.additional_scopes_key")),
+    ("auth_oauth2.verify_aud", Copy("auth.oauth2.verify_aud")),
+    ("auth_oauth2.preferred_username_claims.*", Convert("auth.oauth2.preferred_username_claims", convert::list)),
+    ("auth_oauth2.algorithms.*", Convert("auth.oauth2.algorithms", convert::list)),
+    ("auth_oauth2.require_exp", RefusedUnless(|input| input.value == "true", "tokens must have an expiry time")),
+    ("auth_oauth2.https.verify auth_oauth2.https.peer_verification auth_oauth2.https.hostname_verification \
+      auth_http.ssl_options.verify auth_http.ssl_options.hostname_verification",
+        Unnecessary("certificates of authentication servers are always verified")),
+    ("management.oauth_enabled", Copy("management.oauth.enabled")),
+    ("management.oauth_client_id", Copy("management.oauth.client_id")),
+    ("management.oauth_scopes", Convert("management.oauth.scopes", convert::words)),
+    ("management.oauth_provider_url", RefusedUnless(|input| input.get("auth_oauth2.issuer") == Some(input.value), "set auth_oauth2.issuer instead")),
+    ("management.disable_basic_auth management.oauth_disable_basic_auth", RefusedUnless(is_false, "remove \"internal\" from auth.backends to refuse passwords")),
+    ("auth_ldap.*", Refused("use the HTTP or OAuth 2 backend instead of LDAP")),
+    ("auth_http.* auth_oauth2.* management.oauth_* http_dispatch.auth_backends.* credential_validator.* ssl_cert_login_* trust_store.*", Refused(REMOVE)),
+
+    // Definitions
+    ("load_definitions management.load_definitions definitions.local.path", Copy("definitions.path")),
+    ("definitions.import_backend", RefusedUnless(|input| ["local_filesystem", "local"].contains(&input.value), "definitions must be in local files")),
+    ("definitions.hashing.algorithm", Unnecessary("changes are detected with SHA-256")),
+    ("definitions.https.* definitions.tls.*", Refused("definitions must be in local files")),
+
+    // Clustering and queues
+    ("cluster_name", Copy("cluster.name")),
+    ("cluster_formation.classic_config.nodes.* distribution.listener.interface distribution.listener.port_range.min",
+        Combine("cluster.peers", convert::cluster)),
+    ("cluster_formation.peer_discovery_backend", RefusedUnless(|input| input.value.ends_with("classic_config"),
+        "list the nodes in cluster.peers instead, or use the Helm chart on Kubernetes")),
+    ("cluster_formation.*", Unnecessary("nodes wait for the peers in cluster.peers")),
+    ("cluster_partition_handling cluster_partition_handling.*", Unnecessary("Raft resolves partitions")),
+    ("cluster_keepalive_interval net_ticktime", Ignored("use cluster.silence_timeout")),
+    ("cluster_tags.* node_tags.*", Ignored("only node.zone describes a node")),
+    ("queue_master_locator queue_leader_locator", Ignored("set queue-leader-locator in a policy")),
+    ("quorum_queue.initial_cluster_size", Copy("quorum_queue.initial_group_size")),
+    ("quorum_queue.property_equivalence.*", Ignored("a declaration must match the existing queue")),
+    ("raft.data_dir", Refused("set data_dir, which holds all data")),
+    ("prevent_startup_if_node_was_reset", RefusedUnless(is_false, REMOVE)),
+    ("queue_types.* exchange_types.*", RefusedUnless(|input| input.value == "true" || input.name.contains(".stream."), REMOVE)),
+    ("deprecated_features.permit.*", Ignored("transient queues and global prefetch are always available")),
+    ("message_interceptors.* channel_interceptor.*", Ignored("the broker does not add timestamps or other headers")),
+    ("raft.* quorum_queue.wal_* quorum_queue.segment_* quorum_queue.comp* quorum_queue.commands_soft_limit quorum_queue.snapshot_chunk_size \
+      quorum_queue.max_append_entries_rpc_batch_size classic_queue.* metadata_store.* mnesia_* mirroring_sync_* message_store_shutdown_timeout \
+      queue_index_embed_msgs_below vhost_restart_strategy vm_memory_high_watermark_paging_ratio", STORAGE),
+    ("erlang.* distribution.* sysmon_handler.* background_gc_* hipe_compile delegate_count default_worker_pool_size memory_monitor_interval \
+      vm_memory_calculation_strategy management.delegate_count management.db_cache_multiplier", ERLANG),
+
+    // Logging, the HTTP API and metrics
+    ("log.console.level log.file.level log.journald.level log.syslog.level log.default.level", Convert("log.level", convert::log_level)),
+    ("log.console.formatter", Convert("log.format", |input| Ok(if input.value == "json" { "json" } else { "text" }.into()))),
+    ("log.console", Unnecessary("logs always go to standard error")),
+    ("log.* management.http_log_dir http_dispatch.access_log_dir", Ignored("logs go to standard error only, filtered by log.level")),
+    ("management.login_session_timeout", Convert("management.session_lifetime", |input| Ok(format!("{}m", input.value).into()))),
+    ("management.cors.allow_origins.*", Convert("management.cors.allow_origins", convert::list)),
+    ("management.cors.allow_origins", Convert("management.cors.allow_origins", |input| Ok(if input.value == "none" { "" } else { input.value }.into()))),
+    ("management.csp.policy management.headers.*", Ignored("the console sends its own restrictive headers")),
+    ("management.hsts.policy", Refused("let a proxy add the header, and remove the key")),
+    ("management.http.* management.definitions.*", Ignored("the request limits of the HTTP API are fixed")),
+    ("management.restrictions.operator_policy_changes.disabled management.require_auth_for_api_reference prometheus.authentication.enabled",
+        RefusedUnless(is_false, REMOVE)),
+    ("collect_statistics collect_statistics_interval management.rates_mode management.sample_retention_policies.* management.disable_stats \
+      management.enable_queue_totals management_agent.*", Unnecessary("statistics are always available, within memory.sample_history")),
+    ("prometheus.return_per_object_metrics prometheus.path prometheus.filter_aggregated_queue_metrics_pattern",
+        Ignored("scrape /metrics or /metrics/per-object")),
+    ("product.* motd_file", Ignored("the product name is fixed")),
+
+    // Plugins
+    ("mqtt.* web_mqtt.* stomp.* web_stomp.* stream.* amqp1_0.* session_max_per_connection link_max_per_session", Ignored("only AMQP 0.9.1 is served")),
+    ("shovel.* federation.* amqp_client.* amqp10_client.* event_exchange.* tracing.*", Ignored("Leveret does not have this plugin")),
+];
+
+/// The prefixes under which RabbitMQ accepts [`TLS_RULES`], and the corresponding tables.
+const TLS_GROUPS: &[(&str, &str)] = &[
+    ("ssl_options", "tls"),
+    ("management.ssl", "management.tls"),
+    ("management.listener.ssl_opts", "management.tls"),
+    ("prometheus.ssl", "metrics.tls"),
+];
+
+#[rustfmt::skip]
+static TLS_RULES: Rules = &[
+    ("certfile", Copy("certificate")),
+    ("keyfile", Copy("key")),
+    ("cacertfile", Copy("ca")),
+    ("verify fail_if_no_peer_cert", Convert("verify", convert::tls_verify)),
+    ("versions.*", Convert("versions", convert::tls_versions)),
+    ("password", Ignored("the private key must not be encrypted")),
+    ("depth", RefusedUnless(|input| !convert::verifies_clients(input), "remove the key to accept any chain that leads to a trusted CA")),
+    ("crl_check", RefusedUnless(is_false, "revocation lists are not checked")),
+    ("ciphers.*", Refused("remove these keys to use the built-in suites, all of which are AEAD with forward secrecy")),
+    ("honor_cipher_order honor_ecc_order secure_renegotiate client_renegotiation reuse_sessions dh dhfile log_alert log_level bypass_pem_cache",
+        Unnecessary("it tunes Erlang's TLS implementation")),
+    ("backlog compress max_connections max_keepalive idle_timeout inactivity_timeout request_timeout shutdown_timeout",
+        Ignored("socket options and HTTP timeouts are not configurable")),
+    ("*", Refused(REMOVE)),
+];
+
+fn is_false(input: &Input<'_>) -> bool {
+    input.value == "false"
+}
+
+/// The rule for a key.
+pub(super) struct Match {
+    pub(super) rule: &'static Rule,
+    /// RabbitMQ's prefix of a TLS option; otherwise empty.
+    pub(super) group: &'static str,
+    /// The table to which the keys in `rule` are relative; empty for the top level.
+    table: &'static str,
+}
+
+impl Match {
+    /// Returns the full name of a key that the rule sets.
+    pub(super) fn qualify(&self, key: &str) -> String {
+        if self.table.is_empty() { key.to_owned() } else { format!("{}.{key}", self.table) }
+    }
+}
+
+/// Finds the rule for a RabbitMQ key. Returns `None` for unknown keys and for Leveret's own keys,
+/// unless a rule names them exactly.
+pub(super) fn find(name: &str) -> Option<Match> {
+    let is_native = keys::is_known(name);
+    let search = |rules: Rules, name: &str| {
+        let is_match = |pattern: &str| match pattern.strip_suffix('*') {
+            Some(prefix) => !is_native && name.starts_with(prefix),
+            None => name == pattern,
+        };
+        let found = rules.iter().find(|(patterns, _)| patterns.split_whitespace().any(is_match));
+        found.map(|(_, rule)| rule)
+    };
+    if let Some(rule) = search(RULES, name) {
+        return Some(Match { rule, group: "", table: "" });
+    }
+    TLS_GROUPS.iter().find_map(|(group, table)| {
+        let option = name.strip_prefix(group)?.strip_prefix('.')?;
+        Some(Match { rule: search(TLS_RULES, option)?, group, table })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_set_only_keys_that_exist() {
+        let tls_tables = TLS_GROUPS.iter().map(|(_, table)| (*table, TLS_RULES));
+        for (table, rules) in tls_tables.chain([("", RULES)]) {
+            for (patterns, rule) in rules {
+                if let Copy(key) | Convert(key, _) | Combine(key, _) = rule {
+                    let key = Match { rule, group: "", table }.qualify(key);
+                    assert!(keys::find(&key).is_some(), "{patterns} sets the unknown key {key}");
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn no_pattern_is_hidden_by_an_earlier_one() {
+        for (patterns, rule) in RULES {
+            for pattern in patterns.split_whitespace() {
+                let found = find(&pattern.replace('*', "x")).expect(pattern);
+                let first = RULES.iter().find(|(_, other)| std::ptr::eq(other, found.rule));
+                assert!(std::ptr::eq(found.rule, rule), "{pattern}: {}", first.unwrap().0);
+            }
+        }
+    }
+}

@@ -1,0 +1,216 @@
+use std::time::Duration;
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::config::{Config, EffectiveConfig};
+
+fn host() -> Host {
+    let variables = [("PORT", "5999"), ("RABBITMQ_ERLANG_COOKIE", "a cookie of 16 or more")];
+    let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    Host { name: "mq2".to_owned(), memory: 8 << 30, variables }
+}
+
+fn translate(text: &str) -> Translation {
+    translate_files(&[("rabbitmq.conf".into(), text.to_owned())], &host())
+}
+
+fn load(text: &str) -> Result<(Config, EffectiveConfig), Vec<ConfigError>> {
+    let Translation { entries, errors, .. } = translate(text);
+    Config::from_entries(entries, errors)
+}
+
+/// Asserts that `text` sets each key to the value, given in TOML syntax.
+#[track_caller]
+fn assert_sets(text: &str, expected: &[(&str, &str)]) {
+    let (_, effective) = load(text).unwrap();
+    for (key, value) in expected {
+        assert_eq!(effective.value(key).to_string(), *value, "{key}");
+    }
+}
+
+#[track_caller]
+fn assert_refused(text: &str, expected: &str) {
+    let errors = load(text).expect_err(text);
+    assert!(errors[0].to_string().contains(expected), "{errors:?}");
+}
+
+const CERTIFICATE: &str = "ssl_options.certfile = c\nssl_options.keyfile = k\n";
+
+#[test]
+fn comments_quotes_and_variables_follow_rabbitmq() {
+    assert_sets("default_pass = a b # note", &[("default_pass", "\"a b\"")]);
+    assert_sets("default_pass = 'a#b' # note", &[("default_pass", "\"a#b\"")]);
+    assert_eq!(load("default_pass = \"a\"").unwrap().0.first_boot.password, "\"a\"");
+    assert_sets("\u{feff}# note\r\n\r\n heartbeat=$(PORT)\r\n", &[("heartbeat", "\"5999s\"")]);
+    assert_refused("heartbeat = $(UNSET)", "rabbitmq.conf:1: heartbeat: the environment variable");
+    assert_refused("\n[{rabbit, [{a, b}]}].", "rabbitmq.conf:2: expected KEY = VALUE");
+    assert_refused("default_pass = encrypted:abc", "encrypted values are not supported");
+}
+
+#[test]
+fn amqp_listeners_accept_ports_and_both_ip_versions() {
+    assert_sets(
+        "listeners.tcp.10 = :::3\nlisteners.tcp.2 = 127.0.0.1:2\nlisteners.tcp.1 = 1",
+        &[("listeners.amqp", r#"["0.0.0.0:1", "127.0.0.1:2", "[::]:3"]"#)],
+    );
+    assert_sets(
+        &format!("{CERTIFICATE}listeners.tcp = none\nlisteners.ssl.default = [::1]:5671"),
+        &[("listeners.amqp", "\"none\""), ("listeners.amqps", "\"[::1]:5671\"")],
+    );
+}
+
+#[test]
+fn configuring_only_https_disables_http() {
+    let https = "management.ssl.certfile = c\nmanagement.ssl.keyfile = k\n";
+    assert_sets(https, &[("listeners.http", "\"none\""), ("listeners.https", "\"0.0.0.0:15671\"")]);
+    assert_sets(
+        &format!("{https}management.tcp.ip = 127.0.0.1"),
+        &[("listeners.http", "\"127.0.0.1:15672\""), ("management.tls.key", "\"k\"")],
+    );
+    assert_sets(
+        "management.listener.port = 443\nmanagement.listener.ssl = true\n\
+         management.listener.ssl_opts.certfile = c\nmanagement.listener.ssl_opts.keyfile = k",
+        &[("listeners.http", "\"none\""), ("listeners.https", "\"0.0.0.0:443\"")],
+    );
+    assert_sets("prometheus.tcp.listener = none", &[("listeners.metrics", "\"none\"")]);
+}
+
+#[test]
+fn client_certificates_are_required_unless_made_optional() {
+    let verify = "ssl_options.cacertfile = ca\nssl_options.verify = verify_peer\n";
+    assert_sets(verify, &[("tls.verify", "\"required\"")]);
+    let optional = format!("{verify}ssl_options.fail_if_no_peer_cert = false");
+    assert_sets(&optional, &[("tls.verify", "\"optional\"")]);
+    assert_sets(
+        "ssl_options.depth = 2\nssl_options.versions.1 = tlsv1.3\nssl_options.versions.2 = tlsv1",
+        &[("tls.verify", "\"none\""), ("tls.versions", "[\"1.3\"]")],
+    );
+    assert_refused(&format!("{verify}ssl_options.depth = 1"), "not safe to ignore");
+}
+
+#[test]
+fn thresholds_use_the_units_of_rabbitmq() {
+    for (text, key, value) in [
+        ("vm_memory_high_watermark.relative = 0.57", "memory.limit", "57%"),
+        ("vm_memory_high_watermark.relative = 0", "memory.limit", "0B"),
+        ("vm_memory_high_watermark.absolute = 2Gi", "memory.limit", "2GiB"),
+        ("vm_memory_high_watermark.absolute = 512M", "memory.limit", "512MiB"),
+        ("total_memory_available_override_value = 10GB", "memory.limit", "6GB"),
+        ("disk_free_limit.relative = 1.5", "disk.free_limit", "12GiB"),
+        (
+            "disk_free_limit.absolute = 50MB\ndisk_free_limit.relative = 2",
+            "disk.free_limit",
+            "50MB",
+        ),
+        ("connection_max = infinity", "limits.connections", "unlimited"),
+        ("consumer_timeout = 31622400000", "consumer_timeout", "none"),
+        ("log.file.level = debug\nlog.console.level = warning", "log.level", "warn"),
+    ] {
+        assert_sets(text, &[(key, &format!("\"{value}\""))]);
+    }
+    assert_refused("disk_free_limit.absolute = 1.5GB", "is not a size");
+    assert_refused("vm_memory_high_watermark.relative = 60", "memory.limit");
+}
+
+#[test]
+fn guest_stays_restricted_unless_released_explicitly() {
+    assert_sets("loopback_users.ops = true", &[("loopback_users", r#"["guest", "ops"]"#)]);
+    assert_sets("loopback_users.guest = false", &[("loopback_users", "[]")]);
+    assert_sets("loopback_users = none", &[("loopback_users", "[]")]);
+}
+
+#[test]
+fn authentication_backends_keep_their_order_and_roles() {
+    let Translation { entries, errors, .. } = translate(
+        "auth_backends.10 = rabbit_auth_backend_oauth2\nauth_backends.2.authn = cache\n\
+         auth_backends.2.authz = internal\nauth_backends.1 = internal\n\
+         auth_cache.cached_backend = http",
+    );
+    let expected = ["internal", "http+internal", "oauth2"].map(RawValue::from).to_vec();
+    assert_eq!((errors, &entries[0].raw, entries.len()), (vec![], &RawValue::List(expected), 1));
+}
+
+#[test]
+fn classic_peer_discovery_becomes_a_peer_list() {
+    let (config, _) = load(
+        "cluster_formation.peer_discovery_backend = rabbit_peer_discovery_classic_config\n\
+         cluster_formation.classic_config.nodes.1 = rabbit@mq1.example.com\n\
+         cluster_formation.classic_config.nodes.2 = rabbit@mq2.example.com",
+    )
+    .unwrap();
+    assert_eq!(config.node.name, "mq2.example.com");
+    assert_eq!(config.cluster.peers[0].address.to_string(), "mq1.example.com:25672");
+    assert_eq!(config.cluster.secret, "a cookie of 16 or more");
+}
+
+#[test]
+fn settings_that_affect_security_or_durability_stop_the_start() {
+    for text in [
+        "auth_backends.1 = ldap",
+        "auth_ldap.servers.1 = ldap.example.com",
+        "cluster_formation.peer_discovery_backend = k8s",
+        "credential_validator.min_length = 30",
+        "default_permissions.write = ^$",
+        "default_user_tags.monitoring = true",
+        "definitions.import_backend = https",
+        "management.disable_basic_auth = true",
+        "prometheus.authentication.enabled = true",
+        "raft.data_dir = /srv/raft",
+        "ssl_options.ciphers.1 = ECDHE-RSA-AES256-GCM-SHA384",
+        "ssl_options.crl_check = true",
+    ] {
+        assert_refused(text, "not supported");
+    }
+    assert_refused("proxy_protocol = true", "proxy.trusted");
+    assert_refused("hartbeat = 5", "unknown key hartbeat; did you mean heartbeat?");
+}
+
+#[test]
+fn every_key_is_reported() {
+    let text = "frame_max = 8192\ncluster_partition_handling = autoheal\nmqtt.vhost = /";
+    let notices: Vec<String> = translate(text).notices.iter().map(ToString::to_string).collect();
+    assert_eq!(
+        notices,
+        [
+            "rabbitmq.conf:1: frame_max is mapped to limits.frame_size",
+            "rabbitmq.conf:2: cluster_partition_handling is unnecessary: Raft resolves partitions",
+            "rabbitmq.conf:3: mqtt.vhost is not supported and is ignored: only AMQP 0.9.1 is served",
+        ]
+    );
+}
+
+#[test]
+fn native_keys_are_accepted_too() {
+    let (config, _) = load("log.level = debug\njournal.lease = 3s\nnode.zone = \"a b\"").unwrap();
+    assert_eq!((config.log.level.as_str(), config.node.zone.as_deref()), ("debug", Some("a b")));
+    assert_eq!(config.journal.lease, Duration::from_secs(3));
+}
+
+#[test]
+fn variables_of_the_container_image_are_translated() {
+    let variables = [
+        ("RABBITMQ_DEFAULT_USER", "app"),
+        ("RABBITMQ_DEFAULT_PASS", "\"[x]\""),
+        ("RABBITMQ_DEFAULT_VHOST", ""),
+        ("RABBITMQ_NODE_PORT", "5673"),
+    ];
+    let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+    let Translation { entries, errors, .. } = translate_environment(&Host { variables, ..host() });
+    let (config, effective) = Config::from_entries(entries, errors).unwrap();
+    let defaults = config.first_boot;
+    assert_eq!((defaults.user.as_deref(), &*defaults.password), (Some("app"), "\"[x]\""));
+    assert_eq!(defaults.vhost, "/");
+    assert_eq!(effective.value("listeners.amqp").to_string(), "\"0.0.0.0:5673\"");
+}
+
+proptest! {
+    #[test]
+    fn arbitrary_values_never_panic(
+        name in "listeners.tcp.1|disk_free_limit.(absolute|relative)|vm_memory_high_watermark.relative|\
+                 auth_backends.1|loopback_users.a|cluster_formation.classic_config.nodes.1|[a-z_.]{0,9}",
+        value in "[0-9]{1,22}[kMGiB]{0,3}|[-0-9.e]{1,6}|\\PC{0,12}",
+    ) {
+        drop(load(&format!("{name} = {value}")));
+    }
+}

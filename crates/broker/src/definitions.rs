@@ -1,0 +1,113 @@
+//! Imports the files of `definitions.path` at every start, before the node accepts AMQP clients.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::AdminApi;
+use management::api::definitions::{Skipped, plan_import};
+use management::http::body::JsonBody;
+use management::http::error::ApiResult;
+use metadata::boot::INTERNAL_USER;
+use metadata::command::Command;
+use metadata::objects::parameter::GlobalParameter;
+use metadata::state::State;
+use serde_json::Value;
+use sha2::{Digest as _, Sha256};
+
+use crate::admin::AdminBackend;
+use crate::config::{Config, files};
+use crate::node::Node;
+
+/// The global parameter that holds the hash of the last import. RabbitMQ uses the same name.
+const HASH_PARAMETER: &str = "imported_definition_hash_value";
+/// How long an import waits for the configured peers to register, so that the quorum queues of a
+/// new cluster get a member on each of them.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The parsed files of `definitions.path`, in name order.
+#[derive(Debug)]
+pub(crate) struct DefinitionFiles {
+    files: Vec<(PathBuf, JsonBody)>,
+    /// SHA-256 of their contents, in hexadecimal.
+    hash: String,
+}
+
+impl DefinitionFiles {
+    /// Reads and validates the configured files, if any. Blocks.
+    pub(crate) fn read(config: &Config) -> Result<Option<Self>, String> {
+        let Some(path) = &config.definitions.path else { return Ok(None) };
+        let paths = files::list(path, "json").map_err(|error| describe(path, error))?;
+        let (mut files, mut hash) = (Vec::new(), Sha256::new());
+        for path in paths {
+            let bytes = std::fs::read(&path).map_err(|error| describe(&path, error))?;
+            hash.update(&bytes);
+            let json = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+            let fields: serde_json::Map<String, Value> =
+                serde_json::from_slice(json).map_err(|error| describe(&path, error))?;
+            let body = JsonBody::from(fields);
+            let plan = plan_import(&State::new(), &body, None, INTERNAL_USER);
+            plan.map_err(|error| describe(&path, error.reason))?;
+            files.push((path, body));
+        }
+        Ok(Some(Self { files, hash: format!("{:x}", hash.finalize()) }))
+    }
+
+    pub(crate) fn has_users(&self) -> bool {
+        let mut users = self.files.iter().filter_map(|(_, body)| body.get("users")?.as_array());
+        users.any(|users| !users.is_empty())
+    }
+
+    /// Imports the files, waiting for a majority of the cluster if necessary.
+    pub(crate) async fn import(self, node: &Arc<Node>) -> Result<(), String> {
+        let skips_unchanged = node.config.definitions.skip_if_unchanged;
+        let last = node.router.state().global_parameter(HASH_PARAMETER).cloned();
+        if skips_unchanged && last.is_some_and(|last| last.value == self.hash) {
+            tracing::info!("definitions are unchanged; skipping the import");
+            return Ok(());
+        }
+        drop(tokio::time::timeout(REGISTRATION_TIMEOUT, wait_for_peers(node)).await);
+        let backend = AdminBackend::new(Arc::clone(node));
+        for (path, body) in &self.files {
+            let skipped = loop {
+                match import_file(node, &backend, body).await {
+                    Ok(skipped) => break skipped.len(),
+                    Err(error) if error.status.is_server_error() => {
+                        let reason = error.reason;
+                        tracing::warn!(reason, "failed to import definitions; retrying");
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
+                    Err(error) => return Err(describe(path, error.reason)),
+                }
+            };
+            tracing::info!(file = %path.display(), skipped, "definitions imported");
+        }
+        let parameter = GlobalParameter { name: HASH_PARAMETER.into(), value: self.hash.into() };
+        if skips_unchanged
+            && let Err(refusal) =
+                backend.submit(Command::PutGlobalParameter(parameter), INTERNAL_USER).await
+        {
+            tracing::warn!(%refusal, "failed to record the import; the next start repeats it");
+        }
+        Ok(())
+    }
+}
+
+async fn import_file(node: &Node, backend: &AdminBackend, body: &JsonBody) -> ApiResult<Skipped> {
+    // A restarted node may be behind, and the plan copies omitted fields from the state.
+    node.metadata_store.submit(Command::barrier()).await?;
+    plan_import(&backend.state(), body, None, INTERNAL_USER)?.apply(backend, INTERNAL_USER).await
+}
+
+async fn wait_for_peers(node: &Node) {
+    let is_registered = |name: &str| node.router.state().nodes().any(|node| *node.name == *name);
+    while !node.config.cluster.peers.iter().all(|peer| is_registered(&peer.name)) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn describe(path: &std::path::Path, problem: impl std::fmt::Display) -> String {
+    format!("definitions.path: {}: {problem}", path.display())
+}
