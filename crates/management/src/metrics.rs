@@ -7,6 +7,7 @@ pub mod clients;
 pub mod detailed;
 pub mod exchanges;
 pub mod family;
+pub mod health;
 pub mod identity;
 pub mod journals;
 pub mod memory;

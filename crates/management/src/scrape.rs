@@ -18,7 +18,9 @@ use crate::http::uri::Query;
 use crate::metrics::aggregated::{self, QueueSums};
 use crate::metrics::detailed::{self, Selection};
 use crate::metrics::family::{MetricFamilies, to_f64};
-use crate::metrics::{clients, exchanges, identity, journals, memory, raft, reconciliation};
+use crate::metrics::{
+    clients, exchanges, health, identity, journals, memory, raft, reconciliation,
+};
 
 const PER_OBJECT_FAMILIES: [&str; 9] = [
     "queue_coarse_metrics",
@@ -102,6 +104,7 @@ async fn write_common<N: AdminApi>(node: &N, families: &mut MetricFamilies, with
     aggregated::write_object_counts(families, &state, &report);
     aggregated::write_node(families, &stats, now_ms);
     aggregated::write_journal(families, &stats);
+    health::write(families, &stats, &node.certificates());
     let unreachable = node.other_nodes().iter().filter(|other| !other.running).count();
     let help = "Cluster members that this node is not connected to";
     families.gauge("rabbitmq_unreachable_cluster_peers_count", help, unreachable as u64);

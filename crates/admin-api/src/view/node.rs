@@ -70,6 +70,9 @@ pub struct NodeStats {
     pub default_queue_type: String,
     /// Describes a loss of journal data that no operator has acknowledged yet.
     pub journal_loss: Option<String>,
+    /// Whether writes to the node's own journal make no progress. Not sent to other nodes.
+    #[serde(skip)]
+    pub journal_stalled: bool,
     /// The IDs of the quorum queues whose local member needs repair.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub damaged_queues: BTreeSet<u64>,

@@ -324,6 +324,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         .to_vec(),
         default_queue_type: "classic".to_owned(),
         journal_loss: journal_pair::loss_log::unacknowledged(&config.data_dir),
+        journal_stalled: node.journal.is_stalled(),
         damaged_queues: damaged_queues(node),
         cluster_mismatch: node.cluster.is_foreign(),
         auth,

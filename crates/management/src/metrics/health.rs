@@ -1,0 +1,89 @@
+//! Conditions of the node that need an operator, for alert rules.
+
+use std::collections::BTreeMap;
+
+use admin_api::view::node::{ListenerCertificates, NodeStats};
+
+use super::family::{MetricFamilies, to_f64};
+
+pub fn write(families: &mut MetricFamilies, node: &NodeStats, listeners: &[ListenerCertificates]) {
+    let help = "Whether the node is in maintenance mode or shutting down";
+    families.gauge("leveret_node_draining", help, u64::from(node.draining));
+    let help = "Whether the node has lost journal data that no operator has acknowledged";
+    families.gauge("leveret_journal_data_loss", help, u64::from(node.journal_loss.is_some()));
+    let help = "Whether writes to the node's journal make no progress";
+    families.gauge("leveret_journal_stalled", help, u64::from(node.journal_stalled));
+    let help = "AMQP connections that the file descriptor limit allows";
+    families.gauge("rabbitmq_process_max_tcp_sockets", help, node.amqp_socket_limit);
+
+    // A protocol can have several listeners, but must have only one series.
+    let mut expiries = BTreeMap::new();
+    for ListenerCertificates { listener, chain, authorities } in listeners {
+        // A chain needs all its certificates, whereas one valid authority may be enough.
+        let limits = [chain.expires_at_ms.iter().min(), authorities.expires_at_ms.iter().max()];
+        for &at_ms in limits.into_iter().flatten() {
+            let earliest = expiries.entry(listener.protocol.as_str()).or_insert(at_ms);
+            *earliest = at_ms.min(*earliest);
+        }
+    }
+    families.gauges(
+        "leveret_certificate_expiry_timestamp_seconds",
+        "Unix time at which a listener's certificate chain or its last authority expires",
+        expiries
+            .into_iter()
+            .map(|(protocol, at_ms)| (vec![("protocol", protocol)], to_f64(at_ms / 1000))),
+    );
+}
+
+#[cfg(test)]
+mod tests {
+    use admin_api::view::node::{CertificateFile, Listener};
+
+    use super::*;
+
+    fn samples(node: &NodeStats, listeners: &[ListenerCertificates]) -> Vec<String> {
+        let mut families = MetricFamilies::default();
+        write(&mut families, node, listeners);
+        families.encode().lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn gauges_follow_node_conditions() {
+        let healthy = samples(&NodeStats::default(), &[]);
+        assert!(healthy.iter().all(|sample| sample.ends_with(" 0")), "{healthy:?}");
+        let node = NodeStats {
+            draining: true,
+            journal_loss: Some("segment 1 is missing".into()),
+            journal_stalled: true,
+            amqp_socket_limit: 704,
+            ..NodeStats::default()
+        };
+        let expected = [
+            "leveret_node_draining 1",
+            "leveret_journal_data_loss 1",
+            "leveret_journal_stalled 1",
+            "rabbitmq_process_max_tcp_sockets 704",
+        ];
+        assert_eq!(samples(&node, &[]), expected);
+    }
+
+    #[test]
+    fn expiry_is_first_of_chain_or_last_of_authorities() {
+        let listener = |protocol: &str, chain: Vec<u64>, authorities: Vec<u64>| {
+            let file = |expires_at_ms| CertificateFile { path: None, expires_at_ms };
+            let listener =
+                Listener { protocol: protocol.into(), address: "::".into(), port: 1, tls: true };
+            ListenerCertificates { listener, chain: file(chain), authorities: file(authorities) }
+        };
+        let listeners = [
+            listener("amqp/ssl", vec![5000, 3000], vec![1000, 9000]),
+            listener("amqp/ssl", vec![4000], vec![]),
+            listener("clustering", vec![5000], vec![2000]),
+        ];
+        let expected = [
+            "leveret_certificate_expiry_timestamp_seconds{protocol=\"amqp/ssl\"} 3",
+            "leveret_certificate_expiry_timestamp_seconds{protocol=\"clustering\"} 2",
+        ];
+        assert_eq!(samples(&NodeStats::default(), &listeners)[4..], expected);
+    }
+}
