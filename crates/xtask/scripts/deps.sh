@@ -8,6 +8,7 @@
 #   python3 + venv   the end-to-end tests with pika
 #   openssl          certificates for the TLS tests
 #   chromium, a font the browser tests of the web console
+#   prometheus       the tests of the alert rules and the dashboard
 #   cargo-nextest    the test runner
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
@@ -34,6 +35,7 @@ has_node || packages+=(nodejs)
 command -v npm >/dev/null || packages+=(npm)
 if [ -n "$for_tests" ]; then
   has_venv || packages+=(python3 python3-venv)
+  { command -v prometheus && command -v promtool; } >/dev/null || packages+=(prometheus)
   command -v openssl >/dev/null || packages+=(openssl)
   [ -x "${CHROMIUM:-/usr/bin/chromium}" ] || packages+=(chromium fonts-dejavu-core)
 fi
@@ -45,8 +47,7 @@ if [ ${#packages[@]} -gt 0 ]; then
   root=()
   [ "$(id -u)" = 0 ] || root=(sudo)
   echo "installing ${packages[*]}" >&2
-  "${root[@]}" apt-get update -qq
-  DEBIAN_FRONTEND=noninteractive "${root[@]}" apt-get install -y -qq --no-install-recommends "${packages[@]}" >&2
+  "${root[@]}" crates/xtask/scripts/apt-install.sh "${packages[@]}" >&2
 fi
 if ! has_node; then
   echo "$(command -v node) is too old: install Node.js 18 or later (https://nodejs.org), then try again" >&2
