@@ -36,6 +36,7 @@ mod member_refusals;
 mod member_repair;
 mod members;
 mod memory;
+mod monitoring;
 mod moves;
 mod nodes;
 mod pair_repair;
