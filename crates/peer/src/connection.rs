@@ -109,7 +109,9 @@ impl Connection {
 
     /// Encodes the next write batch unless the previous batch is still being written.
     pub(crate) fn stage(&mut self) {
-        if !self.staged.is_empty() {
+        // Staging more before TLS is flushed could keep a slow connection from ever completing a
+        // batch, which is the only sign of life while reads are paused.
+        if !self.staged.is_empty() || self.needs_flush {
             return;
         }
         self.outbox.drain_into(&mut self.lanes);
@@ -168,12 +170,12 @@ impl Connection {
             self.advance(written);
             self.needs_flush = true;
         }
-        if self.staged_bytes != [0; 2] {
-            self.outbox.on_written(std::mem::take(&mut self.staged_bytes));
-        }
         // TLS may have buffered the last bytes.
         ready!(Pin::new(&mut *self.stream).poll_flush(context))?;
         self.needs_flush = false;
+        if self.staged_bytes != [0; 2] {
+            self.outbox.on_written(std::mem::take(&mut self.staged_bytes));
+        }
         Poll::Ready(Ok(()))
     }
 

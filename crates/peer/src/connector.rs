@@ -18,9 +18,15 @@ use crate::connection::Stream;
 use crate::handshake::{Acceptor, Dialer, HandshakeError, Nonce, RemotePeer};
 use crate::identity::ProcessIdentity;
 use crate::link::DialFailure;
-use crate::refusal::Refusal;
+use crate::options::Encryption;
+use crate::refusal::{Reason, Refusal};
 use crate::shared::Shared;
 use crate::task::Command;
+use crate::tls::Established;
+use crate::transport::{NONCE_MARKER, Transport};
+
+#[cfg(test)]
+mod tests;
 
 /// Time limit for an inbound connection to authenticate.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,6 +34,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection whose remote end has proved its identity.
 pub(crate) struct Authenticated {
     pub(crate) stream: Box<dyn Stream>,
+    pub(crate) transport: Transport,
     /// Bytes read past the end of the handshake.
     pub(crate) input: BytesMut,
     pub(crate) process: Arc<ProcessIdentity>,
@@ -72,6 +79,13 @@ pub(crate) struct DialError {
     pub(crate) refusal: Option<Refusal>,
 }
 
+impl DialError {
+    fn new(address: &str, cause: impl std::fmt::Display) -> Self {
+        let message = format!("failed to connect to {address}: {cause}");
+        Self { failure: DialFailure::Other, message, refusal: None }
+    }
+}
+
 /// Connects to the peer `name` and authenticates, within `Options::silence_timeout`.
 pub(crate) async fn dial(
     shared: Arc<Shared>,
@@ -79,39 +93,60 @@ pub(crate) async fn dial(
     address: String,
     session: u64,
 ) -> Result<Authenticated, DialError> {
-    let error = |message: String| DialError {
-        failure: DialFailure::Other,
-        message: format!("failed to connect to {address}: {message}"),
-        refusal: None,
-    };
     let connect = async {
-        let stream = TcpStream::connect(address.as_str()).await.map_err(|failure| DialError {
-            failure: match failure.kind() {
-                io::ErrorKind::ConnectionRefused => DialFailure::Refused,
-                _ => DialFailure::Other,
-            },
-            ..error(failure.to_string())
-        })?;
-        let stream: Box<dyn Stream> = match &shared.tls {
-            None => Box::new(stream),
-            Some(tls) => tls
-                .connect(stream, &address)
-                .await
-                .map_err(|failure| error(format!("TLS: {failure}")))?,
-        };
-        handshake_outbound(&shared, name, session, stream).await.map_err(|cause| {
+        let (stream, transport) = establish(&shared, &address).await?;
+        let (credentials, nonce) = (shared.credentials(), handshake_nonce());
+        let mut hello = BytesMut::new();
+        let dialer = Dialer::new(credentials, transport, Some(name), session, nonce, &mut hello);
+        handshake_outbound(dialer, hello, stream, transport).await.map_err(|cause| {
             let refusal = match &cause {
                 DialHandshakeError::Handshake(HandshakeError::RefusedByPeer(refusal)) => {
                     Some(refusal.clone())
                 }
                 _ => None,
             };
-            DialError { refusal, ..error(cause.to_string()) }
+            DialError { refusal, ..DialError::new(&address, cause) }
         })
     };
     let limit = shared.silence_timeout;
     let outcome = timeout(limit, connect).await;
-    outcome.unwrap_or_else(|_| Err(error(format!("no response within {limit:?}"))))
+    outcome
+        .unwrap_or_else(|_| Err(DialError::new(&address, format!("no response within {limit:?}"))))
+}
+
+/// Opens a TLS connection or, in transition, a plaintext connection to a peer that rejects TLS.
+async fn establish(shared: &Shared, address: &str) -> Result<Established, DialError> {
+    let error = match shared.tls.connect(connect_tcp(address).await?, address).await {
+        Ok(established) => return Ok(established),
+        Err(error) => error,
+    };
+    // Version 0.2.0 closes a connection that does not start with its magic.
+    let was_closed =
+        matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset);
+    let cause = match shared.tls.encryption() {
+        Some(Encryption::Transition) if was_closed => {
+            let stream: Box<dyn Stream> = Box::new(connect_tcp(address).await?);
+            return Ok((stream, Transport::Plaintext(Encryption::Transition)));
+        }
+        Some(Encryption::Required) if was_closed => {
+            "the peer closed the connection during the TLS handshake; if it runs version 0.2.0, \
+             set cluster.encryption = \"transition\" on this node until all nodes are upgraded"
+                .to_owned()
+        }
+        Some(_) => format!("TLS: {error}; check that cluster.tls.* is set on all nodes or on none"),
+        None => format!("TLS: {error}"),
+    };
+    Err(DialError::new(address, cause))
+}
+
+async fn connect_tcp(address: &str) -> Result<TcpStream, DialError> {
+    TcpStream::connect(address).await.map_err(|error| DialError {
+        failure: match error.kind() {
+            io::ErrorKind::ConnectionRefused => DialFailure::Refused,
+            _ => DialFailure::Other,
+        },
+        ..DialError::new(address, error)
+    })
 }
 
 /// A failure of the outbound handshake.
@@ -125,15 +160,14 @@ enum DialHandshakeError {
     Handshake(#[from] HandshakeError),
 }
 
+/// Runs the handshake of `dialer`, which has written its `Hello` to `out`.
 async fn handshake_outbound(
-    shared: &Shared,
-    name: Arc<str>,
-    session: u64,
+    mut dialer: Dialer,
+    mut out: BytesMut,
     mut stream: Box<dyn Stream>,
+    transport: Transport,
 ) -> Result<Authenticated, DialHandshakeError> {
-    let (mut input, mut out) = (BytesMut::new(), BytesMut::new());
-    let mut dialer =
-        Dialer::new(shared.credentials(), Some(name), session, random_nonce(), &mut out);
+    let mut input = BytesMut::new();
     loop {
         stream.write_all(&out.split()).await?;
         stream.flush().await?;
@@ -141,7 +175,13 @@ async fn handshake_outbound(
             return Err(DialHandshakeError::Closed);
         }
         if let Some(RemotePeer { process, session }) = dialer.read(&mut input, &mut out)? {
-            return Ok(Authenticated { stream, input, process: Arc::new(process), session });
+            return Ok(Authenticated {
+                stream,
+                transport,
+                input,
+                process: Arc::new(process),
+                session,
+            });
         }
     }
 }
@@ -176,18 +216,13 @@ async fn handshake_inbound(
     address: SocketAddr,
     shared: Arc<Shared>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let mut stream: Box<dyn Stream> = match &shared.tls {
-        None => Box::new(stream),
-        Some(tls) => tls.accept(stream).await.map_err(|error| format!("TLS: {error}"))?,
-    };
+    let accepted = shared.tls.accept(stream).await.map_err(|error| format!("TLS: {error}"))?;
+    let Some((mut stream, transport)) = accepted else { return Ok(()) };
     let (mut input, mut out) = (BytesMut::new(), BytesMut::new());
-    let mut acceptor = Acceptor::new(shared.credentials(), random_nonce());
+    let mut acceptor = Acceptor::new(shared.credentials(), transport, handshake_nonce());
     let RemotePeer { process, session } = loop {
-        match stream.read_buf(&mut input).await? {
-            // A port probe, such as a TCP health check.
-            0 if input.is_empty() => return Ok(()),
-            0 => return Err("connection closed during the handshake".into()),
-            _ => {}
+        if stream.read_buf(&mut input).await? == 0 {
+            return Err("connection closed during the handshake".into());
         }
         match acceptor.read(&mut input, &mut out) {
             Ok(Some(remote)) => break remote,
@@ -197,14 +232,19 @@ async fn handshake_inbound(
             }
             Err(error) => {
                 write_and_close(&mut stream, &out).await;
-                return Err(match error {
-                    HandshakeError::RefusedLocally(refusal) => format!("refused: {refusal}").into(),
-                    other => other.into(),
-                });
+                let HandshakeError::RefusedLocally(refusal) = error else {
+                    return Err(error.into());
+                };
+                if refusal.reason != Reason::WrongVersion {
+                    return Err(format!("refused: {refusal}").into());
+                }
+                tracing::error!(%address, "refused an incompatible peer: {}", refusal.detail);
+                return Ok(());
             }
         }
     };
-    let authenticated = Authenticated { stream, input, process: Arc::new(process), session };
+    let authenticated =
+        Authenticated { stream, transport, input, process: Arc::new(process), session };
     let incoming = IncomingConnection { authenticated, acceptor, address };
     let identity = &incoming.authenticated.process.identity;
     if let Err(refusal) = shared.handler().admit(identity) {
@@ -229,6 +269,13 @@ async fn write_and_close(stream: &mut Box<dyn Stream>, message: &[u8]) {
         io::Result::Ok(())
     };
     let _timed_out = timeout(Duration::from_secs(1), close).await.is_err();
+}
+
+/// Returns a random nonce that announces support for encryption.
+fn handshake_nonce() -> Nonce {
+    let mut nonce = random_nonce();
+    *nonce.last_chunk_mut().expect("a nonce is longer than the marker") = *NONCE_MARKER;
+    nonce
 }
 
 pub(crate) fn random_nonce() -> Nonce {

@@ -17,7 +17,8 @@
 //! appends a proof if it has authenticated the dialer. Anyone can send a refusal without a valid
 //! proof, so the dialer only logs it.
 //!
-//! The handshake does not protect later frames. Use TLS if traffic can be tampered with.
+//! TLS protects the later frames. The transcript includes the channel binding of the TLS session,
+//! so the proofs are invalid in any other session; see [`transport`](crate::transport).
 //!
 //! Message sizes are limited to bound the memory that an unauthenticated client can use.
 
@@ -31,6 +32,7 @@ use crate::identity::{
 };
 use crate::refusal::{Reason, Refusal};
 use crate::secret::{PROOF_LEN, Role, Secret};
+use crate::transport::Transport;
 
 #[cfg(test)]
 mod tests;
@@ -44,6 +46,8 @@ const MAGIC: [u8; 8] = *b"LEVRPEER";
 pub(crate) const VERSION: u16 = 4;
 const PREAMBLE_LEN: usize = MAGIC.len() + 2;
 const NONCE_LEN: usize = 32;
+/// Precedes the channel binding in the transcript. No message starts with these bytes.
+const BINDING_LABEL: &[u8] = b"tls-exporter";
 
 const HELLO: u8 = 1;
 const CHALLENGE: u8 = 2;
@@ -111,11 +115,26 @@ pub(crate) struct Credentials {
 #[derive(Debug)]
 struct HandshakeCodec {
     credentials: Credentials,
+    transport: Transport,
+    nonce: Nonce,
     transcript: Vec<u8>,
     preamble_received: bool,
 }
 
 impl HandshakeCodec {
+    fn new(credentials: Credentials, transport: Transport, nonce: Nonce) -> Self {
+        Self { credentials, transport, nonce, transcript: Vec::new(), preamble_received: false }
+    }
+
+    /// Adds the channel binding, if any, to the transcript. Called just before `Challenge` is added.
+    fn bind_to_transport(&mut self, remote_nonce: &[u8]) -> Result<(), Refusal> {
+        if let Some(binding) = self.transport.binding([self.nonce.as_slice(), remote_nonce])? {
+            self.transcript.extend_from_slice(BINDING_LABEL);
+            self.transcript.extend_from_slice(&binding);
+        }
+        Ok(())
+    }
+
     /// Writes a message, followed by a proof if `role` is given.
     fn write_message(&mut self, out: &mut BytesMut, code: u8, body: &[u8], role: Option<Role>) {
         let proof_len = if role.is_some() { PROOF_LEN } else { 0 };
@@ -247,14 +266,14 @@ impl Dialer {
     /// Writes `Hello` to `out`. `session` is the local session number to send to the peer.
     pub(crate) fn new(
         credentials: Credentials,
+        transport: Transport,
         expected_name: Option<Arc<str>>,
         session: u64,
         nonce: Nonce,
         out: &mut BytesMut,
     ) -> Self {
         let cluster = Arc::clone(&credentials.cluster);
-        let mut codec =
-            HandshakeCodec { credentials, transcript: Vec::new(), preamble_received: false };
+        let mut codec = HandshakeCodec::new(credentials, transport, nonce);
         codec.write_preamble(out);
         let mut body = BytesMut::new();
         body.put_slice(&nonce);
@@ -285,6 +304,7 @@ impl Dialer {
             if message.body().len() != NONCE_LEN {
                 return Err(HandshakeError::Malformed("challenge"));
             }
+            self.codec.bind_to_transport(message.body()).map_err(HandshakeError::RefusedLocally)?;
             self.codec.append_to_transcript(&message);
             let mut body = BytesMut::new();
             self.codec.credentials.local.encode(&mut body);
@@ -322,7 +342,6 @@ impl Dialer {
 #[derive(Debug)]
 pub(crate) struct Acceptor {
     codec: HandshakeCodec,
-    nonce: Nonce,
     state: AcceptorState,
 }
 
@@ -334,10 +353,9 @@ enum AcceptorState {
 }
 
 impl Acceptor {
-    pub(crate) fn new(credentials: Credentials, nonce: Nonce) -> Self {
-        let codec =
-            HandshakeCodec { credentials, transcript: Vec::new(), preamble_received: false };
-        Self { codec, nonce, state: AcceptorState::AwaitingHello }
+    pub(crate) fn new(credentials: Credentials, transport: Transport, nonce: Nonce) -> Self {
+        let codec = HandshakeCodec::new(credentials, transport, nonce);
+        Self { codec, state: AcceptorState::AwaitingHello }
     }
 
     /// Consumes `input` and returns the dialer's identity once it is authenticated. The caller must
@@ -371,7 +389,11 @@ impl Acceptor {
             }
             self.codec.append_to_transcript(&message);
             self.codec.write_preamble(out);
-            self.codec.write_message(out, CHALLENGE, &self.nonce, None);
+            if let Err(refusal) = self.codec.bind_to_transport(&message.body()[..NONCE_LEN]) {
+                return Err(self.refuse(out, refusal));
+            }
+            let nonce = self.codec.nonce;
+            self.codec.write_message(out, CHALLENGE, &nonce, None);
             self.state = AcceptorState::AwaitingProof;
         }
         let Some(message) = RawMessage::read(input, &[DIALER_PROOF], MAX_LARGE_MESSAGE_BYTES)?

@@ -1,4 +1,4 @@
-//! Authenticated links between the nodes of a cluster.
+//! Authenticated and encrypted links between the nodes of a cluster.
 //!
 //! Carries opaque messages, requests and responses on numbered channels, and is independent of
 //! Raft, AMQP and queues. Every node dials every other node, so a link consists of two connections.
@@ -14,7 +14,8 @@
 //!   │   └── outbox              send queue and pending requests
 //!   └── connector  accepts and dials
 //!       ├── handshake   (pure)  mutual authentication with the shared secret
-//!       └── tls                 certificate loading
+//!       │   └── transport (pure)  channel binding and downgrade protection
+//!       └── tls                 encryption, with or without certificates
 //! ```
 
 pub mod links;
@@ -36,6 +37,7 @@ mod connector;
 mod handshake;
 mod link;
 mod task;
+mod transport;
 
 #[cfg(test)]
 #[path = "../../../tests/golden/messages.rs"]

@@ -19,7 +19,7 @@ use crate::connector::{accept_loop, random_nonce};
 use crate::handler::Handler;
 use crate::handshake::Credentials;
 use crate::identity::{Identity, ProcessIdentity};
-use crate::options::{MIN_SILENCE_TIMEOUT, Options, OutOfRange};
+use crate::options::{Encryption, MIN_SILENCE_TIMEOUT, Options, OutOfRange};
 use crate::outbox::{Outbox, ResponseResult, SendError};
 use crate::shared::{PeerState, Shared};
 use crate::tls::Tls;
@@ -74,7 +74,16 @@ impl Links {
     /// I/O.
     pub async fn bind(mut options: Options) -> Result<Arc<Self>, LinksError> {
         options.validate()?;
-        let tls = options.tls.take().map(Tls::load).transpose().map_err(LinksError::Tls)?;
+        let tls = match options.tls.take() {
+            Some(files) => Tls::load(files).map_err(LinksError::Tls)?,
+            None => Tls::anonymous(options.encryption),
+        };
+        if tls.encryption() == Some(Encryption::Transition) {
+            tracing::warn!(
+                "cluster.encryption is \"transition\", so links to nodes of version 0.2.0 are not \
+                 encrypted; remove the setting once all nodes are upgraded"
+            );
+        }
         let listen_error = |error| LinksError::Listen { address: options.listen, error };
         let listener =
             TcpListener::bind(&options.listen.to_string()).await.map_err(listen_error)?;
@@ -223,10 +232,10 @@ impl Links {
         self.shared.peers()
     }
 
-    /// The certificates that a new connection would use, or `None` without TLS. May block on file
+    /// The certificates that a new connection would use, if the node has any. May block on file
     /// I/O.
     pub fn certificates(&self) -> Option<Certificates> {
-        self.shared.tls.as_ref().map(Tls::certificates)
+        self.shared.tls.certificates()
     }
 
     /// Closes all connections and discards unsent data. The handler is not called after this

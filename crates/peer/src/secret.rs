@@ -12,8 +12,8 @@ pub(crate) const PROOF_LEN: usize = 32;
 pub struct Secret(Arc<hmac::Key>);
 
 impl Secret {
-    /// Creates a secret. Use at least 16 random bytes or a strong passphrase, because an observed
-    /// plaintext handshake allows offline guessing.
+    /// Creates a secret. Use at least 16 random bytes or a strong passphrase, because a party
+    /// that answers at a peer's address can test guesses offline.
     pub fn new(bytes: &[u8]) -> Self {
         Self(Arc::new(hmac::Key::new(hmac::HMAC_SHA256, bytes)))
     }

@@ -25,7 +25,7 @@ pub(crate) struct Shared {
     handshake_info: Mutex<Bytes>,
     pub(crate) silence_timeout: Duration,
     pub(crate) max_queue_bytes: usize,
-    pub(crate) tls: Option<Tls>,
+    pub(crate) tls: Tls,
     handler: OnceLock<Arc<dyn Handler>>,
     /// The outbox for sending to each connected peer.
     routes: RwLock<BTreeMap<NodeId, Arc<Outbox>>>,
@@ -79,6 +79,8 @@ pub struct PeerState {
     pub advertised: Option<String>,
     /// The peer's identity while the link is up.
     pub up: Option<Identity>,
+    /// Whether the most recent connection is encrypted.
+    pub is_encrypted: bool,
     /// The last dial error. Cleared by a successful dial.
     pub error: Option<String>,
     pub traffic: Arc<PeerTraffic>,
@@ -102,7 +104,7 @@ impl Shared {
         credentials: Credentials,
         silence_timeout: Duration,
         max_queue_bytes: usize,
-        tls: Option<Tls>,
+        tls: Tls,
     ) -> Self {
         let handshake_info = Mutex::new(credentials.local.identity.handshake_info.clone());
         Self {

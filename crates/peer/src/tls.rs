@@ -1,21 +1,39 @@
-//! Inter-node TLS. Certificates are loaded from PEM files and reloaded when the files change.
+//! Inter-node TLS, with certificates or without.
 //!
-//! The dialer always verifies the acceptor. With `mutual`, the acceptor also verifies the dialer
-//! against the same CAs. The shared-secret handshake is required either way.
+//! Certificates are loaded from PEM files and reloaded when the files change. The dialer verifies
+//! the acceptor's certificate. With `mutual`, the acceptor also verifies the dialer against the same
+//! CAs. The shared-secret handshake is required either way.
 
 use std::io;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use runtime::net::TcpStream;
 use rustls::pki_types::ServerName;
+use rustls::{ClientConfig, ConnectionCommon, ServerConfig};
 use sockets::tls::{Certificates, ClientAuth, TlsError, TlsLoader, TlsSettings};
+use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::connection::Stream;
+use crate::options::Encryption;
+use crate::transport::Transport;
 
+mod anonymous;
 #[cfg(test)]
 mod tests;
+
+/// The first byte of a TLS connection.
+pub(crate) const HANDSHAKE_RECORD: u8 = 0x16;
+/// Without a buffer, rustls would read 4 KiB per system call.
+const READ_BUFFER_BYTES: usize = 64 * 1024;
+/// Lets rustls encrypt a typical write batch at once and send it with one system call. A connection
+/// flushes each batch before it starts the next.
+const WRITE_BUFFER_BYTES: usize = 512 * 1024;
+
+/// A connection that is ready for the peer handshake.
+pub(crate) type Established = (Box<dyn Stream>, Transport);
 
 /// Inter-node TLS settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -31,11 +49,20 @@ pub struct TlsFiles {
     pub mutual: bool,
 }
 
-/// A TLS acceptor and connector that reload their certificates.
+/// A TLS acceptor and connector.
 #[derive(Debug)]
-pub(crate) struct Tls(TlsLoader);
+pub(crate) enum Tls {
+    Verified(Box<TlsLoader>),
+    Anonymous { server: Arc<ServerConfig>, client: Arc<ClientConfig>, encryption: Encryption },
+}
 
 impl Tls {
+    /// Generates a key for TLS without certificates.
+    pub(crate) fn anonymous(encryption: Encryption) -> Self {
+        let (server, client) = (anonymous::server_config(), anonymous::client_config());
+        Self::Anonymous { server, client, encryption }
+    }
+
     /// Loads the files with blocking I/O.
     pub(crate) fn load(files: TlsFiles) -> Result<Self, TlsError> {
         let settings = TlsSettings {
@@ -45,29 +72,78 @@ impl Tls {
             client_auth: if files.mutual { ClientAuth::Required } else { ClientAuth::Disabled },
             versions: vec![&rustls::version::TLS13],
         };
-        TlsLoader::load(settings).map(Self)
+        TlsLoader::load(settings).map(Box::new).map(Self::Verified)
     }
 
-    /// Performs the server handshake.
-    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Box<dyn Stream>> {
-        let acceptor = TlsAcceptor::from(Arc::clone(&self.0.current().server));
-        Ok(Box::new(acceptor.accept(stream).await?))
+    /// Performs the server handshake. A connection that does not start with TLS is returned as
+    /// plaintext if the node has no certificates. Returns `None` if the client closes the
+    /// connection without sending anything, as a TCP health check does.
+    pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Option<Established>> {
+        let mut stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+        let Some(first_byte) = stream.fill_buf().await?.first().copied() else { return Ok(None) };
+        let config = match self {
+            Self::Verified(loader) => Arc::clone(&loader.current().server),
+            Self::Anonymous { server, .. } if first_byte == HANDSHAKE_RECORD => Arc::clone(server),
+            Self::Anonymous { encryption, .. } => {
+                let stream: Box<dyn Stream> = Box::new(stream);
+                return Ok(Some((stream, Transport::Plaintext(*encryption))));
+            }
+        };
+        let mut stream = TlsAcceptor::from(config).accept(stream).await?;
+        let transport = self.prepare_session(stream.get_mut().1)?;
+        let stream: Box<dyn Stream> = Box::new(stream);
+        Ok(Some((stream, transport)))
     }
 
-    /// Performs the client handshake, verifying the host part of `address`.
+    /// Performs the client handshake. A certificate must be valid for the host part of `address`.
     pub(crate) async fn connect(
         &self,
         stream: TcpStream,
         address: &str,
-    ) -> io::Result<Box<dyn Stream>> {
-        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
-        let host = host.trim_start_matches('[').trim_end_matches(']');
-        let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-        let connector = TlsConnector::from(Arc::clone(&self.0.current().client));
-        Ok(Box::new(connector.connect(name, stream).await?))
+    ) -> io::Result<Established> {
+        let (config, name) = match self {
+            Self::Verified(loader) => {
+                let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+                let host = host.trim_start_matches('[').trim_end_matches(']');
+                let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+                (Arc::clone(&loader.current().client), name)
+            }
+            // The name is neither sent nor verified.
+            Self::Anonymous { client, .. } => {
+                (Arc::clone(client), ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED)))
+            }
+        };
+        let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
+        let mut stream = TlsConnector::from(config).connect(name, stream).await?;
+        let transport = self.prepare_session(stream.get_mut().1)?;
+        let stream: Box<dyn Stream> = Box::new(stream);
+        Ok((stream, transport))
     }
 
-    pub(crate) fn certificates(&self) -> Certificates {
-        self.0.current().certificates.clone()
+    /// Sizes the write buffer of an established session and exports its channel binding.
+    fn prepare_session<D>(&self, session: &mut ConnectionCommon<D>) -> io::Result<Transport> {
+        session.set_buffer_limit(Some(WRITE_BUFFER_BYTES));
+        let binding = session
+            .export_keying_material([0_u8; 32], b"EXPORTER-Channel-Binding", None)
+            .map_err(io::Error::other)?;
+        Ok(match self {
+            Self::Verified(_) => Transport::VerifiedTls(binding),
+            Self::Anonymous { .. } => Transport::AnonymousTls(binding),
+        })
+    }
+
+    /// The policy for plaintext peers, or `None` with certificates.
+    pub(crate) fn encryption(&self) -> Option<Encryption> {
+        match self {
+            Self::Verified(_) => None,
+            Self::Anonymous { encryption, .. } => Some(*encryption),
+        }
+    }
+
+    pub(crate) fn certificates(&self) -> Option<Certificates> {
+        match self {
+            Self::Verified(loader) => Some(loader.current().certificates.clone()),
+            Self::Anonymous { .. } => None,
+        }
     }
 }

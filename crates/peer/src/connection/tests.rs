@@ -1,6 +1,6 @@
 use std::future::poll_fn;
 
-use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
+use tokio::io::{AsyncWriteExt, BufWriter, DuplexStream, duplex};
 use tokio::sync::Notify;
 
 use super::*;
@@ -133,4 +133,19 @@ async fn written_response_is_sign_of_life_while_reads_are_paused() {
     assert!(!poll_fn(|context| connection.poll(context)).await.unwrap().is_peer_alive);
     connection.outbox.push_response(1, 1, Some(Bytes::new()));
     assert!(poll_fn(|context| connection.poll(context)).await.unwrap().is_peer_alive);
+}
+
+#[tokio::test]
+async fn response_is_sign_of_life_once_a_buffering_stream_is_flushed() {
+    // Like TLS, the stream accepts a whole batch although the socket is full.
+    let (local, mut remote) = duplex(1000);
+    let (mut connection, _) = connection(1);
+    connection.stream = Box::new(BufWriter::with_capacity(100_000, local));
+    connection.read_paused = true;
+    connection.outbox.push_response(1, 1, Some(Bytes::from(vec![1; 1500])));
+    assert!(poll_fn(|context| Poll::Ready(connection.poll(context).is_pending())).await);
+    connection.outbox.push_response(1, 2, Some(Bytes::from(vec![2; 5000])));
+    remote.read_exact(&mut [0; 1000]).await.unwrap();
+    let progress = poll_fn(|context| Poll::Ready(connection.poll(context))).await;
+    assert!(matches!(progress, Poll::Ready(Ok(PollProgress { is_peer_alive: true }))));
 }

@@ -26,16 +26,16 @@ fn changed_files_are_reloaded_only_if_valid() {
         authorities: testdata("ca.pem"),
         mutual: true,
     };
-    let tls = Tls::load(files).unwrap();
-    let first = tls.0.current();
-    tls.0.reload_if_changed();
-    assert!(Arc::ptr_eq(&first, &tls.0.current()), "nothing has changed");
+    let Ok(Tls::Verified(loader)) = Tls::load(files) else { panic!("failed to load the files") };
+    let first = loader.current();
+    loader.reload_if_changed();
+    assert!(Arc::ptr_eq(&first, &loader.current()), "nothing has changed");
     install("key.pem", "untrusted.key", 50);
-    tls.0.reload_if_changed();
-    assert!(Arc::ptr_eq(&first, &tls.0.current()), "the key does not match the certificate");
+    loader.reload_if_changed();
+    assert!(Arc::ptr_eq(&first, &loader.current()), "the key does not match the certificate");
     install("cert.pem", "untrusted.pem", 50);
-    tls.0.reload_if_changed();
-    assert!(!Arc::ptr_eq(&first, &tls.0.current()));
+    loader.reload_if_changed();
+    assert!(!Arc::ptr_eq(&first, &loader.current()));
 }
 
 #[test]

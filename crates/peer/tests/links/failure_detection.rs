@@ -243,7 +243,7 @@ async fn unresponsive_listener_is_never_up() {
         let (mut stream, _) = mute.accept().await.unwrap();
         let mut received = Vec::new();
         stream.read_to_end(&mut received).await.unwrap();
-        assert!(received.starts_with(b"LEVRPEER"));
+        assert_eq!(received.first(), Some(&0x16), "expected a TLS handshake record");
     }
 }
 

@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod delivery;
+mod encryption;
 mod failure_detection;
 mod node;
 mod proxy;

@@ -1,4 +1,4 @@
-//! Links over TLS.
+//! Links over TLS with certificates.
 
 use std::path::Path;
 
@@ -43,7 +43,7 @@ async fn messages_and_requests_work_over_tls() {
 }
 
 #[tokio::test]
-async fn untrusted_and_plaintext_peers_are_rejected() {
+async fn peers_without_a_trusted_certificate_are_rejected() {
     let port = ReservedPort::new();
     let a = with_tls(options("a", 1, 1, &port), "node", "ca.pem", true).start().await;
     let dial = |options: Options| options.with_peer("a", port.1);
@@ -58,9 +58,9 @@ async fn untrusted_and_plaintext_peers_are_rejected() {
     let b = dial(with_tls(node(), "untrusted", "ca.pem", true)).start().await;
     wait_for_dial_error(&b, "a", "UnknownCA").await;
     b.stop().await;
-    // The dialer does not use TLS.
+    // The dialer has no certificates configured.
     let b = dial(node()).start().await;
-    wait_for_dial_error(&b, "a", "").await;
+    wait_for_dial_error(&b, "a", "cluster.tls.*").await;
     b.stop().await;
     assert!(a.handler.is_empty());
     // A valid peer connects.
