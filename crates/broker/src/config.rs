@@ -27,6 +27,7 @@ use keys::{KEYS, Key};
 use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
 use metadata::objects::node::NodeRole;
 use model::address::{Address, Peer, is_valid_node_name};
+use peer::options::Encryption;
 use peer::tls::TlsFiles;
 use reconciler::config::ReconciliationConfig;
 use sources::ConfigEntry;
@@ -34,6 +35,9 @@ use value::{DisplayDuration, Value};
 
 /// Minimum length of `cluster.secret`, in bytes.
 pub(crate) const MIN_SECRET_LEN: usize = 16;
+/// The values of `cluster.secret` in the published examples.
+const EXAMPLE_SECRETS: [&str; 2] =
+    ["change-me-before-production-use", "replace-with-a-long-random-string"];
 /// Prefix of the reconciler's keys.
 const RECONCILIATION: &str = "quorum_queue.continuous_membership_reconciliation";
 
@@ -104,17 +108,27 @@ pub struct Cluster {
     pub secret: String,
     /// A peer is considered down if nothing is received from it for this long.
     pub silence_timeout: Duration,
-    /// `cluster.tls.*`; with `None`, links are not encrypted.
+    /// Whether plaintext links to version 0.2.0 are allowed.
+    pub encryption: Encryption,
+    /// `cluster.tls.*`; with `None`, links use TLS without certificates.
     pub tls: Option<TlsFiles>,
+}
+
+impl Cluster {
+    /// Whether the node refuses all plaintext links.
+    pub fn is_always_encrypted(&self) -> bool {
+        self.tls.is_some() || self.encryption == Encryption::Required
+    }
 }
 
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, advertised: _, peers, secret: _, silence_timeout, tls } = self;
+        let Self { name, advertised: _, peers, secret: _, silence_timeout, encryption, tls } = self;
         f.debug_struct("Cluster")
             .field("name", name)
             .field("peers", peers)
             .field("silence_timeout", silence_timeout)
+            .field("encryption", encryption)
             .field("tls", tls)
             .finish_non_exhaustive()
     }
@@ -397,7 +411,20 @@ impl EffectiveConfig {
             peers,
             secret: self.text("cluster.secret"),
             silence_timeout: self.duration("cluster.silence_timeout"),
+            encryption: match self.text("cluster.encryption").as_str() {
+                "transition" => Encryption::Transition,
+                _ => Encryption::Required,
+            },
         };
+        if EXAMPLE_SECRETS.contains(&cluster.secret.as_str())
+            && self.address("listeners.peer").is_some_and(|address| !address.is_loopback())
+        {
+            reject(
+                "cluster.secret",
+                "a published example is allowed only if listeners.peer is a loopback address; \
+                 generate a secret with `openssl rand -hex 32`",
+            );
+        }
         if !cluster.peers.is_empty() {
             if cluster.secret.len() < MIN_SECRET_LEN {
                 let problem = format!("must have at least {MIN_SECRET_LEN} characters");

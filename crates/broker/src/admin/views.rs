@@ -354,7 +354,7 @@ fn listener_info(node: &Node, bound: &BoundListener) -> Listener {
         address: bound.address.ip().to_string(),
         port: bound.address.port(),
         tls: match bound.protocol {
-            "clustering" => node.config.cluster.tls.is_some(),
+            "clustering" => node.config.cluster.is_always_encrypted(),
             protocol => protocol == "amqp/ssl",
         },
     }

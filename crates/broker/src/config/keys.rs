@@ -127,8 +127,7 @@ pub const KEYS: &[Key] = &[
         Kind::Address,
         "\"127.0.0.1:25672\"",
         "Listen address for connections from other nodes. Opened only if cluster.secret is set.\n\
-         Traffic between nodes is encrypted only if cluster.tls.* is set; otherwise use a\n\
-         private network.",
+         Traffic between nodes is encrypted; see cluster.encryption.",
     ),
     key(
         "cluster.name",
@@ -154,10 +153,18 @@ pub const KEYS: &[Key] = &[
             OPTIONAL_TEXT,
             "\"\"",
             "Shared secret with which nodes authenticate each other. Required in a cluster. Use\n\
-             the same random value of at least 16 characters on all nodes. The key that signs\n\
-             login sessions is derived from it.",
+             the same random value of at least 16 characters on all nodes, such as the output of\n\
+             `openssl rand -hex 32`. The key that signs login sessions is derived from it.",
         )
     },
+    key(
+        "cluster.encryption",
+        Kind::OneOf(&["required", "transition"]),
+        "\"required\"",
+        "With \"required\", all links between nodes use TLS, authenticated with cluster.secret.\n\
+         \"transition\" also allows unencrypted links to nodes of version 0.2.0; use it only\n\
+         during a rolling upgrade. Has no effect if cluster.tls.certificate is set.",
+    ),
     key(
         "cluster.silence_timeout",
         millis(200, 60_000),
@@ -170,8 +177,8 @@ pub const KEYS: &[Key] = &[
         "cluster.tls.certificate",
         OPTIONAL_TEXT,
         "\"\"",
-        "PEM file with the certificate chain that this node presents to other nodes. Enables\n\
-         TLS between nodes, which must then be enabled on all of them. Requires cluster.tls.key\n\
+        "PEM file with the certificate chain that this node presents to other nodes. Links\n\
+         are encrypted without it too. Set it on all nodes or on none. Requires cluster.tls.key\n\
          and cluster.tls.ca. The certificate must be valid for this node's host in\n\
          cluster.peers. Reloaded when the file changes.",
     ),

@@ -245,6 +245,24 @@ fn inconsistent_keys_are_rejected() {
 }
 
 #[test]
+fn example_secrets_are_allowed_only_on_loopback() {
+    for example in [
+        include_str!("../../../../config/three-node/a.toml"),
+        include_str!("../../../../docs/clustering.md"),
+    ] {
+        let secret = example.lines().find(|line| line.starts_with("cluster.secret = ")).unwrap();
+        assert!(from_file(secret).is_ok());
+        assert_errors(
+            &format!("{secret}\nlisteners.peer = \"0.0.0.0:25672\"\n"),
+            &[
+                "node.toml:1: cluster.secret: a published example is allowed only if listeners.peer \
+               is a loopback address; generate a secret with `openssl rand -hex 32`",
+            ],
+        );
+    }
+}
+
+#[test]
 fn path_prefix_and_cors_origins_are_validated() {
     let prefix = |text: &str| {
         let loaded = from_file(&format!("management.path_prefix = {text:?}"));

@@ -213,6 +213,7 @@ async fn bind_peer_listener(
         peers: peers.map(|peer| (peer.name.as_str().into(), peer.address.to_string())).collect(),
         silence_timeout: config.cluster.silence_timeout,
         max_queue_bytes: DEFAULT_MAX_QUEUE_BYTES,
+        encryption: config.cluster.encryption,
         tls: config.cluster.tls.clone(),
     };
     let links = Links::bind(options)

@@ -45,6 +45,8 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
         assert!(cluster.node(node).stop().success(), "the node did not stop cleanly");
         await_progress(&loads);
         cluster.node(node).binary.clone_from(&new);
+        // Version 0.2.0 would reject this key.
+        cluster.node(node).set("cluster.encryption", "transition");
         cluster.start(node);
         assert!(runbook.run("Restart the node").contains(new_version), "wrong version");
         assert_binaries(&cluster, node + 1, &old, &new);
@@ -59,6 +61,18 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
             await_progress(&loads);
         }
     }
+    for node in 0..3 {
+        eprintln!("requiring encryption on {}", node_name(node));
+        runbook.target(&cluster, node);
+        runbook.set("NODE", node_name(node));
+        runbook.run("Check that the node can stop");
+        runbook.run("Drain the node");
+        cluster.node(node).set("cluster.encryption", "required");
+        cluster.node(node).restart();
+        runbook.run("Restart the node");
+        await_progress(&loads);
+    }
+    names.extend(exercise(&cluster, &loads, 4));
     runbook.run("Rebalance the leaders");
 
     for name in &names {
