@@ -5,8 +5,8 @@ Usage: api_fuzz.py LEVERET_BINARY MINUTES
 Fails on a server error other than 503, a response that violates /api/openapi.json, a panic, an
 unexpected exit, or a cluster that does not serve after a restart. Logs and data are then kept.
 
-No endpoint is excluded. Instead, the script keeps undoing the damage while Schemathesis runs, and
-the hooks in api_fuzz_hooks.py direct most requests to objects that exist.
+Only the shutdown endpoint is excluded. The script keeps undoing other damage while Schemathesis
+runs, and the hooks in api_fuzz_hooks.py direct most requests to objects that exist.
 """
 
 import contextlib
@@ -43,6 +43,10 @@ not_a_server_error = { enabled = true, expected-statuses = ["2xx", "3xx", "4xx",
 status_code_conformance.enabled = true
 content_type_conformance.enabled = true
 response_schema_conformance.enabled = true
+
+[[operations]]
+include-path = "/nodes/{node}/shutdown"
+enabled = false
 """
 
 ALL = {"configure": ".*", "write": ".*", "read": ".*"}
@@ -143,6 +147,7 @@ def seed(nodes, node):
     grow, message = {"count": 3, "queue_pattern": "^orders$"}, MESSAGE | {"routing_key": "created"}
     steps = [
         *[(node.request, "POST", f"nodes/{name}/revive") for name in NODES],
+        *[(node.request, "POST", f"nodes/{name}/config/reload") for name in NODES],
         (node.request, "PUT", "journals/payments", {"node": NODES[0], "backup": NODES[1]}),
         (node.request, "PUT", "journals/payments/backup", {"node": NODES[1]}),
         (node.request, "POST", "definitions", DEFINITIONS),

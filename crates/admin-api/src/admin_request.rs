@@ -70,6 +70,16 @@ pub enum AdminRequest {
     Drain,
     /// Leaves maintenance mode. Response: [`AdminResult`].
     Revive,
+    /// Lists the configuration in use. Response: a list of
+    /// [`ConfigSetting`](crate::view::config::ConfigSetting), or an error. Unknown to 0.2.0.
+    Config,
+    /// Reloads the configuration. Response: [`ReloadReport`](crate::view::config::ReloadReport) or
+    /// an error. Unknown to 0.2.0.
+    ReloadConfig,
+    /// Overrides a reloadable key. Response: [`AdminResult`]. Unknown to 0.2.0.
+    SetConfig { key: String, value: String },
+    /// Begins a clean shutdown. Response: [`AdminResult`]. Unknown to 0.2.0.
+    Shutdown,
     /// Removes a stopped node from the cluster. Sent to the metadata leader. Response:
     /// [`AdminResult`].
     Forget(#[serde(with = "node_id")] NodeId),

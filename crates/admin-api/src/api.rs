@@ -25,6 +25,7 @@ use crate::member_health::ClusterHealth;
 use crate::members::DrainReport;
 use crate::moves::{MoveRequest, MoveStatus};
 use crate::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
+use crate::view::config::{ConfigSetting, ReloadReport};
 use crate::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use crate::view::counters::{GlobalCounters, QueueExchangeCounter};
 use crate::view::declaration::{
@@ -310,6 +311,48 @@ pub trait AdminApi: Send + Sync + 'static {
     /// # Errors
     /// See [`AdminApi::drain`].
     fn revive(&self, node: NodeId) -> impl Future<Output = Result<(), Refusal>> + Send;
+
+    /// Lists the configuration that a node uses, with secrets hidden.
+    ///
+    /// # Errors
+    /// Fails if the node does not respond or runs version 0.2.0.
+    fn node_config(
+        &self,
+        node: NodeId,
+    ) -> impl Future<Output = Result<Vec<ConfigSetting>, Refusal>> + Send;
+
+    /// Makes a node read its configuration again. `user` is written to the audit log.
+    ///
+    /// # Errors
+    /// Fails like [`AdminApi::node_config`], or without any change if the configuration is invalid.
+    fn reload_config(
+        &self,
+        node: NodeId,
+        user: &str,
+    ) -> impl Future<Output = Result<ReloadReport, Refusal>> + Send;
+
+    /// Overrides a key until the node's next reload or restart. `value` is plain text, such as
+    /// `2GiB`.
+    ///
+    /// # Errors
+    /// Fails like [`AdminApi::node_config`], or if the key is not reloadable or the value invalid.
+    fn set_config(
+        &self,
+        node: NodeId,
+        key: &str,
+        value: &str,
+        user: &str,
+    ) -> impl Future<Output = Result<(), Refusal>> + Send;
+
+    /// Begins a clean shutdown of a node, without waiting for it to exit.
+    ///
+    /// # Errors
+    /// See [`AdminApi::node_config`].
+    fn shut_down(
+        &self,
+        node: NodeId,
+        user: &str,
+    ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// Checks with the metadata leader that `node` can be forgotten, without changing anything.
     ///

@@ -3,6 +3,7 @@
 //! Counters start at zero when the node boots and never decrease; the sampler derives rates from
 //! them. Timestamps are milliseconds since the Unix epoch, and sizes are bytes.
 
+pub mod config;
 pub mod connection;
 pub mod consumer;
 pub mod copy;

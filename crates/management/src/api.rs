@@ -30,6 +30,7 @@ mod journals;
 mod limits;
 mod messages;
 mod moves;
+mod node_config;
 mod nodes;
 mod openapi;
 mod overview;

@@ -98,6 +98,7 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         ("limits", super::limits::routes()),
         ("messages", super::messages::routes()),
         ("moves", super::moves::routes()),
+        ("node_config", super::node_config::routes()),
         ("nodes", super::nodes::routes()),
         ("openapi", openapi::routes()),
         ("overview", super::overview::routes()),

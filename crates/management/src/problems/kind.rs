@@ -114,8 +114,8 @@ impl ProblemKind {
                 Critical,
                 Node,
                 "Memory alarm on",
-                "Consume or purge messages, close connections, or raise memory.limit and restart \
-                 the node.",
+                "Consume or purge messages, close connections, or raise memory.limit and reload \
+                 the configuration.",
                 "",
             ),
             Self::DiskAlarm => (

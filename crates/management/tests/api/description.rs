@@ -188,6 +188,7 @@ async fn examples_create_objects_whose_responses_match_the_description() {
         ("put", "/global-parameters/{name}"),
         ("put", "/vhost-limits/{vhost}/{name}"),
         ("put", "/user-limits/{user}/{name}"),
+        ("put", "/nodes/{node}/config/{key}"),
     ] {
         let operation = &description["paths"][template][method];
         let schema = &operation["requestBody"]["content"]["application/json"]["schema"];

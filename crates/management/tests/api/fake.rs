@@ -13,6 +13,7 @@ use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
+use admin_api::view::config::{ConfigSetting, ReloadReport};
 use admin_api::view::connection::ConnectionInfo;
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use admin_api::view::counters::{GlobalCounters, QueueExchangeCounter};
@@ -767,6 +768,23 @@ impl AdminApi for FakeNode {
     }
 
     async fn revive(&self, _: NodeId) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    async fn node_config(&self, _: NodeId) -> Result<Vec<ConfigSetting>, Refusal> {
+        let [key, value, origin] = ["log.level", "info", "default"].map(str::to_owned);
+        Ok(vec![ConfigSetting { key, value, origin, reloadable: true }])
+    }
+
+    async fn reload_config(&self, _: NodeId, _: &str) -> Result<ReloadReport, Refusal> {
+        Ok(ReloadReport::default())
+    }
+
+    async fn set_config(&self, _: NodeId, _: &str, _: &str, _: &str) -> Result<(), Refusal> {
+        Ok(())
+    }
+
+    async fn shut_down(&self, _: NodeId, _: &str) -> Result<(), Refusal> {
         Ok(())
     }
 

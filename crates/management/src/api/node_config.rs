@@ -1,0 +1,64 @@
+//! `/nodes/NODE/config` and `/nodes/NODE/shutdown`. RabbitMQ offers these operations only as CLI
+//! commands.
+
+use admin_api::AdminApi;
+use admin_api::view::config::{ConfigSetting, ReloadReport};
+use serde_json::json;
+use utoipa_axum::routes;
+
+use super::access::Access;
+use super::context::RequestContext;
+use super::replicas::resolve_node;
+use super::router::Route;
+use crate::http::error::ApiResult;
+use crate::http::response::ApiResponse;
+
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::Administrator, routes!(list)),
+        Route::new(Access::Administrator, routes!(reload)),
+        Route::new(Access::Administrator, routes!(set)),
+        Route::new(Access::Administrator, routes!(shutdown)),
+    ]
+}
+
+/// Lists the value that a node uses for each configuration key. Secrets are hidden.
+#[utoipa::path(get, path = "/nodes/{node}/config",
+    responses((status = 200, body = Vec<ConfigSetting>)))]
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let [name] = cx.params();
+    let node = resolve_node(&cx, name)?;
+    let settings: Vec<ConfigSetting> = cx.node.node_config(node).await?;
+    Ok(ApiResponse::Json(json!(settings)))
+}
+
+/// Makes a node read its configuration again, as on SIGHUP.
+///
+/// If the configuration is invalid, the status is 400 and nothing changes.
+#[utoipa::path(post, path = "/nodes/{node}/config/reload",
+    responses((status = 200, body = ReloadReport)))]
+async fn reload<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let [name] = cx.params();
+    let node = resolve_node(&cx, name)?;
+    let report: ReloadReport = cx.node.reload_config(node, cx.username()).await?;
+    Ok(ApiResponse::Json(json!(report)))
+}
+
+/// Sets a reloadable key on a node until its next reload or restart.
+#[utoipa::path(put, path = "/nodes/{node}/config/{key}", responses((status = 204)))]
+async fn set<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let [name, key] = cx.params();
+    let node = resolve_node(&cx, name)?;
+    let value = cx.body.string("value")?;
+    cx.node.set_config(node, key, &value, cx.username()).await?;
+    Ok(ApiResponse::NoContent)
+}
+
+/// Stops a node, as on SIGTERM. The response does not wait for the node to exit.
+#[utoipa::path(post, path = "/nodes/{node}/shutdown", responses((status = 202)))]
+async fn shutdown<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let [name] = cx.params();
+    let node = resolve_node(&cx, name)?;
+    cx.node.shut_down(node, cx.username()).await?;
+    Ok(ApiResponse::Accepted)
+}
