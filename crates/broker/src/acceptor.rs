@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
 
-use crate::config::LoginFrom;
+use crate::config::{Limits, LoginFrom};
 use crate::node::Node;
 
 /// Registers each accepted connection and creates its [`Gateway`]. There is one acceptor per
@@ -24,30 +24,32 @@ use crate::node::Node;
 pub(crate) struct AmqpAcceptor {
     node: Arc<Node>,
     tls: bool,
-    /// The cached session configuration and the cluster name it was built with.
-    session: Mutex<(String, Arc<SessionConfig>)>,
+    /// The cached session configuration and the cluster name and limits it was built with.
+    session: Mutex<(String, Limits, Arc<SessionConfig>)>,
 }
 
 impl AmqpAcceptor {
     pub(crate) fn new(node: Arc<Node>, tls: bool) -> Self {
         let name = node.cluster_name();
-        let session = Arc::new(session_config(&node, &name, tls));
-        Self { node, tls, session: Mutex::new((name, session)) }
+        let limits = *node.limits.lock();
+        let session = Arc::new(session_config(&node, &name, &limits, tls));
+        Self { node, tls, session: Mutex::new((name, limits, session)) }
     }
 
-    /// Returns the configuration for a new session, rebuilding it if the cluster was renamed.
+    /// Returns the configuration for a new session, rebuilding it if its inputs have changed.
     fn current_session_config(&self) -> Arc<SessionConfig> {
         let name = self.node.cluster_name();
+        let limits = *self.node.limits.lock();
         let mut cached = self.session.lock();
-        if cached.0 != name {
-            let session = Arc::new(session_config(&self.node, &name, self.tls));
-            *cached = (name, session);
+        if cached.0 != name || cached.1 != limits {
+            let session = Arc::new(session_config(&self.node, &name, &limits, self.tls));
+            *cached = (name, limits, session);
         }
-        Arc::clone(&cached.1)
+        Arc::clone(&cached.2)
     }
 }
 
-fn session_config(node: &Node, cluster_name: &str, tls: bool) -> SessionConfig {
+fn session_config(node: &Node, cluster_name: &str, limits: &Limits, tls: bool) -> SessionConfig {
     let config = &node.config;
     let mut mechanisms = config.auth.mechanisms.clone();
     mechanisms.retain(|mechanism| match mechanism {
@@ -56,13 +58,13 @@ fn session_config(node: &Node, cluster_name: &str, tls: bool) -> SessionConfig {
         SaslMechanism::Anonymous => config.auth.anonymous_user.is_some(),
     });
     let heartbeat = config.heartbeat.unwrap_or_default();
-    let max_consumers = config.limits.consumers_per_channel;
+    let max_consumers = limits.consumers_per_channel;
     SessionConfig {
-        frame_max: config.limits.frame_size,
-        initial_frame_max: config.limits.initial_frame_size,
-        channel_max: config.limits.channels_per_connection,
+        frame_max: limits.frame_size,
+        initial_frame_max: limits.initial_frame_size,
+        channel_max: limits.channels_per_connection,
         heartbeat: u16::try_from(heartbeat.as_secs()).unwrap_or(u16::MAX),
-        max_message_size: config.limits.message_size,
+        max_message_size: limits.message_size,
         max_consumers: max_consumers.map(|limit| usize::try_from(limit).unwrap_or(usize::MAX)),
         handshake_timeout_ms: u64::try_from(config.handshake_timeout.as_millis())
             .unwrap_or(u64::MAX),

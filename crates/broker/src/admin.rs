@@ -7,6 +7,7 @@ mod browse;
 mod journals;
 mod member_health;
 mod moves;
+mod node_config;
 mod rebalance_lock;
 mod reconciliation;
 mod report;
@@ -25,6 +26,7 @@ use admin_api::member_health::ClusterHealth;
 use admin_api::members::DrainReport;
 use admin_api::moves::{MoveRequest, MoveStatus};
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
+use admin_api::view::config::{ConfigSetting, ReloadReport};
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
 use admin_api::view::counters::{GlobalCounters, QueueExchangeCounter};
 use admin_api::view::declaration::{
@@ -451,6 +453,28 @@ impl admin_api::AdminApi for AdminBackend {
             return maintenance::revive(&self.node).await;
         }
         rpc::call(&self.node, node, AdminRequest::Revive).await?.map_err(Refusal::unavailable)
+    }
+
+    async fn node_config(&self, node: NodeId) -> Result<Vec<ConfigSetting>, Refusal> {
+        node_config::list(&self.node, node).await
+    }
+
+    async fn reload_config(&self, node: NodeId, user: &str) -> Result<ReloadReport, Refusal> {
+        node_config::reload(&self.node, node, user).await
+    }
+
+    async fn set_config(
+        &self,
+        node: NodeId,
+        key: &str,
+        value: &str,
+        user: &str,
+    ) -> Result<(), Refusal> {
+        node_config::set(&self.node, node, key, value, user).await
+    }
+
+    async fn shut_down(&self, node: NodeId, user: &str) -> Result<(), Refusal> {
+        node_config::shut_down(&self.node, node, user).await
     }
 
     async fn check_forget(&self, node: NodeId) -> Result<(), Refusal> {

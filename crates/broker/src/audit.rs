@@ -1,4 +1,5 @@
-//! The audit log: which user changed users, permissions, vhosts, policies, limits or parameters.
+//! The audit log: which user changed users, permissions, vhosts, policies, limits or parameters,
+//! or reconfigured or stopped a node.
 //!
 //! Entries have the log target `audit` and are written by the node that received the request.
 
@@ -20,6 +21,12 @@ pub(crate) struct Entry<'a> {
 impl<'a> Entry<'a> {
     pub(crate) fn begin(state: &State, command: &Command, by: &'a str) -> Self {
         Self { change: describe(state, command), by, outcome: "unknown" }
+    }
+
+    /// Also logs the request at once, for a change that may silence the log or end the process.
+    pub(crate) fn announce(change: String, by: &'a str) -> Self {
+        tracing::info!(target: "audit", by, outcome = "requested", "{change:.4096}");
+        Self { change: Some(change), by, outcome: "unknown" }
     }
 
     pub(crate) fn finish(mut self, refusal: Option<&Refusal>) {

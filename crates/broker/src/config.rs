@@ -13,6 +13,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub(crate) mod changes;
 pub mod error;
 pub mod keys;
 pub mod sources;
@@ -22,6 +23,7 @@ pub mod value;
 
 use client_api::status::SaslMechanism;
 use error::{ConfigError, Origin};
+use gateway::context::NodeLimits;
 use journal_pair::config::JournalConfig;
 use keys::{KEYS, Key};
 use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
@@ -188,6 +190,12 @@ pub struct Limits {
     pub publish_window: u64,
     /// Bytes in flight to one consumer; at most 1 GiB.
     pub consumer_window: u32,
+}
+
+impl Limits {
+    pub(crate) fn node_limits(&self) -> NodeLimits {
+        NodeLimits { connections: self.connections, channels: self.channels, queues: self.queues }
+    }
 }
 
 /// Definitions created on the first boot with an empty data directory.

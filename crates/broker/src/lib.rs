@@ -8,7 +8,7 @@
 //! ```
 //!
 //! - [`cli`] and [`config`] parse and validate the settings. Subsystems receive plain structs.
-//! - [`run`] opens the listeners and handles signals.
+//! - [`run`] opens the listeners and handles signals; [`reload`] changes settings at runtime.
 //! - `start` opens the data directory, recovers the queues, wires the subsystems together and stops
 //!   them in order. It also implements the offline recovery commands.
 //! - `acceptor` gives each AMQP connection a gateway; `admin` implements `admin-api` for HTTP.
@@ -25,6 +25,7 @@ mod maintenance;
 mod node;
 pub mod platform;
 mod queue_types;
+pub mod reload;
 pub mod rocksdb_store;
 pub mod run;
 mod start;

@@ -26,14 +26,14 @@ use crate::config::value::DisplaySize;
 use crate::config::{Config, MemoryLimit};
 use crate::platform::Platform;
 
-/// The resources that this node may use, determined at startup.
+/// The resources that this node may use. Only the alarm thresholds change after startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResourceLimits {
     /// Memory of the cgroup or host.
     pub available: AvailableMemory,
     /// Resident bytes at which the memory alarm is raised.
     pub memory_limit: u64,
-    /// Size of the message body cache in bytes, capped at a quarter of `memory_limit`.
+    /// Size of the message body cache in bytes, at most a quarter of the initial `memory_limit`.
     pub message_cache: u64,
     /// Free bytes on the data directory's file system below which the disk alarm is raised.
     pub disk_free_limit: u64,
@@ -65,13 +65,24 @@ impl ResourceLimits {
         open_files: u64,
         processors: usize,
     ) -> Self {
-        let memory_limit = match config.memory.limit {
-            MemoryLimit::Bytes(bytes) => bytes,
-            MemoryLimit::Percent(percent) => percent_of(available.bytes, percent),
-        };
+        let memory_limit = resolve_memory_limit(config, available.bytes);
         let message_cache = config.memory.message_cache.min(memory_limit / 4);
         let disk_free_limit = config.disk.free_limit;
         Self { available, memory_limit, message_cache, disk_free_limit, open_files, processors }
+    }
+
+    /// Applies reloaded limits. Buffers and caches are not resized, so that a limit that is lowered
+    /// to block publishers does not also slow down the consumers that free memory.
+    pub(crate) fn set_alarm_thresholds(&mut self, config: &Config) {
+        self.memory_limit = resolve_memory_limit(config, self.available.bytes);
+        self.disk_free_limit = config.disk.free_limit;
+    }
+}
+
+fn resolve_memory_limit(config: &Config, available_bytes: u64) -> u64 {
+    match config.memory.limit {
+        MemoryLimit::Bytes(bytes) => bytes,
+        MemoryLimit::Percent(percent) => percent_of(available_bytes, percent),
     }
 }
 
@@ -119,21 +130,28 @@ pub fn initial_alarms(platform: &dyn Platform, limits: &ResourceLimits, data_dir
     sample.and_then(|sample| monitor.update(sample)).unwrap_or_default()
 }
 
-/// Samples usage periodically and publishes the alarms when they change.
+/// Samples usage periodically and when the limits change, and publishes changes of the alarms.
 ///
 /// Returns when all receivers of `usage` have been dropped. Cancel safe.
 pub async fn run_monitor(
     platform: &dyn Platform,
-    limits: ResourceLimits,
+    mut current_limits: watch::Receiver<ResourceLimits>,
     data_dir: PathBuf,
     alarms: watch::Sender<Alarms>,
     usage: watch::Sender<Usage>,
 ) {
-    let mut monitor = AlarmMonitor::new(limits.memory_limit, limits.disk_free_limit);
+    let mut monitor = AlarmMonitor::default();
+    let mut is_first_sample = true;
     let mut failed = false;
     let mut delay = Duration::ZERO;
     loop {
-        tokio::time::sleep(delay).await;
+        tokio::select! {
+            biased;
+            () = tokio::time::sleep(delay) => {}
+            Ok(()) = current_limits.changed() => {}
+        }
+        let limits = current_limits.borrow_and_update().clone();
+        monitor.set_limits(limits.memory_limit, limits.disk_free_limit);
         let sample = match platform.sample_usage(&data_dir) {
             Ok(sample) => sample,
             Err(error) => {
@@ -149,7 +167,11 @@ pub async fn run_monitor(
         if let Some(current) = monitor.update(sample) {
             log_alarm_change(current, sample, &limits);
             alarms.send_replace(current);
+        } else if is_first_sample {
+            // Clears the initial alarms if the limits or the usage have changed since.
+            alarms.send_replace(Alarms::default());
         }
+        is_first_sample = false;
         delay = monitor.sample_interval(sample);
         if usage.send(sample).is_err() {
             return;
@@ -206,9 +228,10 @@ mod tests {
         assert!(initial_alarms(&crate::platform::System, &limits, dir.path()).memory);
         let (alarms, mut changed) = watch::channel(Alarms::default());
         let (usage, mut samples) = watch::channel(Usage::default());
+        let (limits, current_limits) = watch::channel(limits);
         let task = tokio::spawn(run_monitor(
             &crate::platform::System,
-            limits,
+            current_limits,
             dir.path().to_owned(),
             alarms,
             usage,
@@ -217,6 +240,9 @@ mod tests {
         assert_eq!(raised.reason(), Some("low on memory"));
         samples.changed().await.expect("usage is sampled");
         assert!(samples.borrow().resident > 0 && samples.borrow().disk_total > 0);
+        config.memory.limit = MemoryLimit::Bytes(u64::MAX);
+        limits.send_modify(|limits| limits.set_alarm_thresholds(&config));
+        changed.wait_for(|alarms| !alarms.memory).await.expect("the alarm is cleared");
         drop(samples);
         task.await.expect("the monitor stops");
     }

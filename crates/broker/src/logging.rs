@@ -2,34 +2,38 @@
 
 use std::fmt;
 use std::io::IsTerminal;
+use std::sync::OnceLock;
 
-use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
+use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use crate::config::{Log, LogFormat};
+
+/// Replaces the filter of the global logger. Unset if [`init`] has not installed one.
+static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
 /// Installs the global logger, which writes to standard error, and a panic hook that logs. Call
 /// once, early in `main`.
 pub fn init(log: &Log) {
-    // openraft warns about routine events such as broken links and deleted queues. Real failures
-    // are returned as errors and logged by the caller, so silence it unless the filter names it.
-    let openraft_filter = if log.level.contains("openraft") { "" } else { ",openraft=off" };
-    let filter = EnvFilter::try_new(format!("{}{openraft_filter}", log.level))
-        .expect("log.level was checked");
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
+    // Call sites cache whether they are enabled, so disabled events never take the filter's lock.
+    let (filter, handle) = reload::Layer::new(build_filter(&log.level));
+    let registry = tracing_subscriber::registry().with(filter);
+    let output = tracing_subscriber::fmt::layer()
         .with_ansi(std::io::stderr().is_terminal())
         .with_writer(std::io::stderr);
     // A second call (several nodes in one test process) leaves the first logger in place.
     let installed = match log.format {
-        LogFormat::Text => builder.fmt_fields(EscapedFields).try_init(),
-        LogFormat::Json => builder.json().flatten_event(true).try_init(),
+        LogFormat::Text => registry.with(output.fmt_fields(EscapedFields)).try_init(),
+        LogFormat::Json => registry.with(output.json().flatten_event(true)).try_init(),
     };
     if installed.is_err() {
         tracing::debug!("logging is already initialised");
         return;
     }
+    FILTER.get_or_init(|| handle);
     std::panic::set_hook(Box::new(|panic| {
         // A panic is a bug, so always log its location and backtrace.
         let location = panic.location().map(ToString::to_string).unwrap_or_default();
@@ -37,6 +41,20 @@ pub fn init(log: &Log) {
         let backtrace = std::backtrace::Backtrace::force_capture();
         tracing::error!(location, %backtrace, "panic: {text}");
     }));
+}
+
+/// Changes the filter of the global logger. `level` must have passed [`check_filter`].
+pub(crate) fn set_level(level: &str) {
+    if let Some(Err(error)) = FILTER.get().map(|handle| handle.reload(build_filter(level))) {
+        tracing::error!(%error, "failed to change the log level");
+    }
+}
+
+fn build_filter(level: &str) -> EnvFilter {
+    // openraft warns about routine events such as broken links and deleted queues. Real failures
+    // are returned as errors and logged by the caller, so silence it unless the filter names it.
+    let openraft_filter = if level.contains("openraft") { "" } else { ",openraft=off" };
+    EnvFilter::try_new(format!("{level}{openraft_filter}")).expect("log.level was checked")
 }
 
 /// Formats the message and fields with control characters escaped, so that text from a client

@@ -6,6 +6,7 @@ use broker::cli::{
     Cli, Command, ConfigCommand, ConfigSources, check_config, recover_metadata, reincarnate,
     report_config_errors,
 };
+use broker::reload::Reloader;
 use clap::Parser;
 use rustix::fs::Mode;
 use tikv_jemallocator::Jemalloc;
@@ -30,9 +31,9 @@ fn main() -> ExitCode {
 
 fn run(sources: &ConfigSources) -> ExitCode {
     match sources.load() {
-        Ok((config, _)) => {
+        Ok((config, effective)) => {
             broker::logging::init(&config.log);
-            broker::run::run(config, sources.clone())
+            broker::run::run(config, Reloader::new(sources.clone(), effective))
         }
         Err(errors) => report_config_errors(&errors),
     }

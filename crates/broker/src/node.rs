@@ -21,11 +21,12 @@ use queue_shard::totals::Totals;
 use queue_shard::view::QueueView;
 use reconciler::Reconciler;
 use reconciler::members::MembershipService;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
-use crate::config::Config;
+use crate::config::{Config, Limits};
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
+use crate::reload::Reloader;
 use crate::wiring::Subsystems;
 
 /// The protocol and bound address of an open listener.
@@ -40,9 +41,15 @@ pub(crate) struct BoundListener {
 /// background tasks.
 #[derive(Debug)]
 pub(crate) struct Node {
+    /// The configuration at startup. Reloadable keys may have changed since.
     pub(crate) config: Config,
     pub(crate) config_file: Option<PathBuf>,
-    pub(crate) resource_limits: ResourceLimits,
+    pub(crate) reloader: Reloader,
+    /// The current `limits.*` settings.
+    pub(crate) limits: parking_lot::Mutex<Limits>,
+    pub(crate) resource_limits: watch::Sender<ResourceLimits>,
+    /// Notified when an administrator requests a shutdown.
+    pub(crate) shutdown_requested: Arc<Notify>,
     pub(crate) memory: memory_budget::MemoryBudget,
     pub(crate) sockets: sockets::SocketBudget,
     pub(crate) gateway: Arc<GatewayContext>,

@@ -5,13 +5,31 @@ use std::path::Path;
 use std::sync::Arc;
 
 use metadata::store::{KvStore, StoreError};
+use sd_notify::NotifyState::{ExtendTimeoutUsec, Ready, Status, Stopping};
 
 use crate::config::Config;
 use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
 use crate::rocksdb_store::RocksDbStore;
 
-/// Provides the key-value store and resource measurements. The simulation has its own.
+/// How long systemd is asked to wait for the recovery of the data directory: one hour.
+const RECOVERY_TIMEOUT_MICROS: u32 = 3_600_000_000;
+
+/// A stage of the node's lifecycle, as reported to the service manager.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ServiceState {
+    /// Reading the data directory.
+    Recovering,
+    /// Unable to serve until other nodes are up. This counts as started, because an operator may
+    /// start the other nodes only after the command that starts this one has returned.
+    WaitingForCluster,
+    /// The client listeners are open.
+    Serving,
+    Stopping,
+}
+
+/// Provides the key-value store, resource measurements and the service manager. The simulation has
+/// its own.
 pub trait Platform: Sync {
     /// Opens or creates the key-value store in `directory`. Blocks.
     fn open_store(&self, directory: &Path) -> Result<Arc<dyn KvStore>, StoreError>;
@@ -19,6 +37,9 @@ pub trait Platform: Sync {
     fn resource_limits(&self, config: &Config) -> ResourceLimits;
 
     fn sample_usage(&self, data_dir: &Path) -> io::Result<Usage>;
+
+    /// Informs the service manager, if there is one.
+    fn notify(&self, _state: ServiceState) {}
 }
 
 /// RocksDB and the operating system.
@@ -36,5 +57,22 @@ impl Platform for System {
 
     fn sample_usage(&self, data_dir: &Path) -> io::Result<Usage> {
         Usage::sample(data_dir)
+    }
+
+    fn notify(&self, state: ServiceState) {
+        let message = match state {
+            ServiceState::Recovering => {
+                [ExtendTimeoutUsec(RECOVERY_TIMEOUT_MICROS), Status("Reading the data directory")]
+            }
+            ServiceState::WaitingForCluster => {
+                [Ready, Status("Waiting for other nodes of the cluster; not serving clients yet")]
+            }
+            ServiceState::Serving => [Ready, Status("Serving clients")],
+            ServiceState::Stopping => [Stopping, Status("Stopping")],
+        };
+        // Does nothing unless NOTIFY_SOCKET is set.
+        if let Err(error) = sd_notify::notify(&message) {
+            tracing::warn!(%error, "failed to notify the service manager; check NOTIFY_SOCKET");
+        }
     }
 }

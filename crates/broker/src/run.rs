@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::time::Duration;
 
 use amqp::listener::listen;
 use amqp::tls::{Tls, TlsFiles};
@@ -17,17 +18,22 @@ use tokio::task::JoinHandle;
 
 use crate::acceptor::AmqpAcceptor;
 use crate::admin::AdminBackend;
-use crate::cli::ConfigSources;
 use crate::config::{Config, Verify};
 use crate::node::{BoundListener, Node};
-use crate::platform::{Platform, System};
+use crate::platform::{Platform, ServiceState, System};
+use crate::reload::{self, Reloader};
 use crate::start;
 
-/// Runs a node until it receives SIGTERM or SIGINT, or hits a fatal error.
+/// How long a node may take to join its cluster before the service manager is told that it waits.
+const JOIN_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// Time for the response to a shutdown request to be sent before the listeners and links close.
+const SHUTDOWN_RESPONSE_DELAY: Duration = Duration::from_millis(250);
+
+/// Runs a node until it receives SIGTERM, SIGINT or a shutdown request, or hits a fatal error.
 ///
 /// Returns exit code 0 after a clean shutdown, and 1 if startup, the journal or a critical task
 /// failed.
-pub fn run(config: Config, sources: ConfigSources) -> ExitCode {
+pub fn run(config: Config, reloader: Reloader) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -37,7 +43,7 @@ pub fn run(config: Config, sources: ConfigSources) -> ExitCode {
     };
     let code = runtime.block_on(async {
         match Signals::register() {
-            Ok(signals) => run_node(config, sources, &System, signals).await,
+            Ok(signals) => run_node(config, reloader, &System, signals).await,
             Err(error) => fail_startup(&format!("failed to register signal handlers: {error}")),
         }
     });
@@ -49,14 +55,15 @@ pub fn run(config: Config, sources: ConfigSources) -> ExitCode {
 /// Like [`run`], within a Tokio runtime that the caller shuts down afterwards.
 pub async fn run_node(
     config: Config,
-    sources: ConfigSources,
+    reloader: Reloader,
     platform: &'static dyn Platform,
     signals: Signals,
 ) -> ExitCode {
     let shutdown_timeout = config.shutdown_timeout;
+    platform.notify(ServiceState::Recovering);
     let started = tokio::select! {
         biased;
-        started = start::start_node(config, sources.config.clone(), platform) => started,
+        started = start::start_node(config, reloader, platform) => started,
         // A start can wait for other nodes indefinitely, and is safe to interrupt.
         () = signals.shutdown.notified() => return ExitCode::SUCCESS,
     };
@@ -74,12 +81,13 @@ pub async fn run_node(
         }
     };
     let node = Arc::clone(&running.node);
-    let reload_task = tokio::spawn(reload_on_sighup(Arc::clone(&node), sources, signals.clone()));
+    let reload_task = tokio::spawn(reload::run(Arc::clone(&node), Arc::clone(&signals.reload)));
+    tokio::spawn(forward_shutdown_request(Arc::clone(&node.shutdown_requested), signals.clone()));
     let serve = async {
-        let mut number = node.number.clone();
-        drop(number.wait_for(Option::is_some).await);
+        wait_until_joined(&node, platform).await;
         let tasks = open_client_listeners(&node).await?;
         tracing::info!(name = %node.config.node.name, "serving");
+        platform.notify(ServiceState::Serving);
         Ok::<_, String>(tokio::spawn(pause_listeners_during_maintenance(Arc::clone(&node), tasks)))
     };
     let clean_shutdown = tokio::select! {
@@ -99,6 +107,7 @@ pub async fn run_node(
     drop(node);
     reload_task.abort();
     tracing::info!("stopping");
+    platform.notify(ServiceState::Stopping);
     stop.send_replace(true);
     for listener in listeners {
         listener.abort();
@@ -110,6 +119,23 @@ pub async fn run_node(
     }
     running.stop(shutdown_timeout).await;
     ExitCode::SUCCESS
+}
+
+async fn wait_until_joined(node: &Node, platform: &dyn Platform) {
+    let mut number = node.number.clone();
+    let is_late =
+        tokio::time::timeout(JOIN_GRACE_PERIOD, number.wait_for(Option::is_some)).await.is_err();
+    if is_late && !node.cluster.is_only_voter() {
+        platform.notify(ServiceState::WaitingForCluster);
+    }
+    drop(number.wait_for(Option::is_some).await);
+}
+
+async fn forward_shutdown_request(requested: Arc<Notify>, signals: Signals) {
+    requested.notified().await;
+    tracing::info!("an administrator requested a shutdown");
+    tokio::time::sleep(SHUTDOWN_RESPONSE_DELAY).await;
+    signals.shutdown.notify_one();
 }
 
 fn fail_startup(reason: &str) -> ExitCode {
@@ -182,44 +208,6 @@ async fn pause_listeners_during_maintenance(node: Arc<Node>, tasks: Vec<JoinHand
         match open_client_listeners(&node).await {
             Ok(tasks) => listeners.0 = tasks,
             Err(error) => tracing::error!("failed to reopen client listeners: {error}"),
-        }
-    }
-}
-
-/// Reloads the configuration on each SIGHUP. Only the reconciliation settings and some journal pair
-/// settings take effect at runtime.
-async fn reload_on_sighup(node: Arc<Node>, sources: ConfigSources, signals: Signals) {
-    loop {
-        signals.reload.notified().await;
-        let sources = sources.clone();
-        let loaded = tokio::task::spawn_blocking(move || sources.load()).await;
-        let config = match loaded {
-            Ok(Ok((mut config, _))) => {
-                // Errors can be ignored: the join file only takes effect at startup.
-                drop(start::join_file::add_seed(&mut config));
-                config
-            }
-            Ok(Err(errors)) => {
-                for error in errors {
-                    tracing::error!(%error, "invalid configuration; keeping the current settings");
-                }
-                continue;
-            }
-            Err(error) => {
-                tracing::error!(%error, "failed to reload the configuration; keeping the current settings");
-                continue;
-            }
-        };
-        let settings = config.quorum_queues.reconciliation;
-        node.reconciler.reload(settings);
-        let mut applied = node.config.clone();
-        applied.quorum_queues.reconciliation = settings;
-        applied.journal = applied.journal.with_reloadable_from(config.journal);
-        node.subsystems.pairs.reload(config.journal);
-        if applied == config {
-            tracing::info!("configuration reloaded");
-        } else {
-            tracing::warn!("configuration reloaded; some changes require a restart");
         }
     }
 }
@@ -324,8 +312,6 @@ async fn bind(
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use rustix::process::{Signal, getpid, kill_process};
 
     use super::*;

@@ -71,6 +71,7 @@ use crate::limits::usage::Usage;
 use crate::node::{BoundListener, Node, QuorumReplicaHealth};
 use crate::platform::{Platform, System};
 use crate::queue_types;
+use crate::reload::Reloader;
 use crate::wiring::Subsystems;
 use crate::wiring::metadata_fanout::MetadataFanout;
 
@@ -213,16 +214,17 @@ struct ClusterComponents {
 /// Opens the data directory and starts everything except the client and admin listeners.
 pub(crate) async fn start_node(
     mut config: Config,
-    config_file: Option<PathBuf>,
+    reloader: Reloader,
     platform: &'static dyn Platform,
 ) -> Result<RunningNode, StartError> {
     join_file::add_seed(&mut config)?;
+    let config_file = reloader.sources.config.clone();
     let mut opened =
         OpenedStorage::open(config, config_file, platform, true)?.ensure_startable()?;
     let local = local_metadata::load(&mut opened).await?;
     let delivery_marks = read_delivery_marks(&*local.kv, &opened.identity);
     let components = metadata_group::join(&opened, local).await?;
-    opened.launch(components, delivery_marks).await
+    opened.launch(components, delivery_marks, reloader).await
 }
 
 impl OpenedStorage {
@@ -403,6 +405,7 @@ impl OpenedStorage {
         self,
         components: ClusterComponents,
         marks: Option<HashMap<QueueId, Seq>>,
+        reloader: Reloader,
     ) -> Result<RunningNode, StartError> {
         let Self { config, resource_limits, local, shards, resource_alarms, .. } = self;
         let (journal, totals, failed) = (self.journal, self.totals, &self.failed_sender);
@@ -476,7 +479,10 @@ impl OpenedStorage {
             gateway: Arc::clone(&gateway),
             config_file: self.config_file,
             sockets: SocketBudget::new(resource_limits.open_files, memory.handshakes.clone()),
-            resource_limits: resource_limits.clone(),
+            reloader,
+            limits: parking_lot::Mutex::new(config.limits),
+            resource_limits: watch::Sender::new(resource_limits.clone()),
+            shutdown_requested: Arc::default(),
             memory,
             started_at_ms: clock::now().0,
             shards: Arc::clone(&shards),
@@ -560,7 +566,7 @@ impl OpenedStorage {
         let losses = integrity::record_discards(data_dir.clone(), Arc::clone(&totals.discards));
         let monitor = crate::limits::run_monitor(
             self.platform,
-            resource_limits,
+            node.resource_limits.subscribe(),
             data_dir,
             alarms_sender,
             usage_sender,
@@ -600,9 +606,7 @@ fn gateway_config(config: &Config) -> GatewayConfig {
         publish_window: usize::try_from(config.limits.publish_window).unwrap_or(usize::MAX),
         consumer_window: config.limits.consumer_window,
         request_timeout: config.quorum_queues.publish_timeout,
-        max_connections: config.limits.connections,
-        max_channels: config.limits.channels,
-        max_queues: config.limits.queues,
+        limits: parking_lot::Mutex::new(config.limits.node_limits()),
         loopback_users: config.auth.loopback_users.clone(),
         anonymous_user: config.auth.anonymous_user.clone(),
     }

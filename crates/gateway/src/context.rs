@@ -29,7 +29,15 @@ use crate::login::Throttle;
 use crate::message_sizes::SizeHistogram;
 use crate::reply_to::ReplyToRegistry;
 
-/// Limits and login settings that gateways enforce. A limit of `None` means unlimited.
+/// The limits of a node that can change at runtime. `None` means unlimited.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeLimits {
+    pub connections: Option<u64>,
+    pub channels: Option<u64>,
+    pub queues: Option<u64>,
+}
+
+/// Limits and login settings that gateways enforce.
 #[derive(Debug)]
 pub struct GatewayConfig {
     /// Maximum bytes of in-flight publishes per connection.
@@ -38,9 +46,8 @@ pub struct GatewayConfig {
     pub consumer_window: u32,
     /// How long a request waits for a quorum or paired queue.
     pub request_timeout: Duration,
-    pub max_connections: Option<u64>,
-    pub max_channels: Option<u64>,
-    pub max_queues: Option<u64>,
+    /// Replaced when the configuration is reloaded.
+    pub limits: parking_lot::Mutex<NodeLimits>,
     pub loopback_users: Vec<String>,
     pub anonymous_user: Option<String>,
 }
@@ -94,9 +101,13 @@ impl GatewayContext {
         }
     }
 
+    pub(crate) fn node_limits(&self) -> NodeLimits {
+        *self.config.limits.lock()
+    }
+
     /// Checks that `limits.queues` allows another queue.
     pub(crate) fn check_queue_limit(&self, state: &State) -> Result<(), Refusal> {
-        let Some(limit) = self.config.max_queues else { return Ok(()) };
+        let Some(limit) = self.node_limits().queues else { return Ok(()) };
         if (state.all_queues().count() as u64) < limit {
             return Ok(());
         }

@@ -67,7 +67,7 @@ impl Gateway {
         let state = self.cx.router.state();
         let slots = &self.cx.connection_limits;
         let node_permit =
-            slots.reserve(Counter::NodeConnections, self.cx.config.max_connections).await;
+            slots.reserve(Counter::NodeConnections, self.cx.node_limits().connections).await;
         let node_permit = node_permit.map_err(|limit| {
             let text = format!("connection refused: node connection limit ({limit}) is reached");
             Error::not_allowed(text)
@@ -108,7 +108,8 @@ impl Gateway {
     pub(super) async fn channel_open(&mut self) -> Result<(), Error> {
         let user = self.user_name()?;
         let slots = &self.cx.connection_limits;
-        let node_permit = slots.reserve(Counter::NodeChannels, self.cx.config.max_channels).await;
+        let node_permit =
+            slots.reserve(Counter::NodeChannels, self.cx.node_limits().channels).await;
         let node_permit = node_permit.map_err(|limit| {
             Error::not_allowed(format!(
                 "number of channels opened on the node has reached its limit ({limit})"

@@ -9,7 +9,7 @@ use model::time::Millis;
 use reconciler_planner::desired::{DesiredState, SafetyLimits, TargetSize};
 use reconciler_planner::scheduler::SchedulerConfig;
 
-/// Settings of the quorum queue membership reconciler. Reloaded on SIGHUP.
+/// Settings of the quorum queue membership reconciler. They can be reloaded at runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReconciliationConfig {
     pub enabled: bool,

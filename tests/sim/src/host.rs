@@ -12,8 +12,8 @@ use std::sync::Arc;
 use std::task::ready;
 use std::time::Duration;
 
-use broker::cli::ConfigSources;
 use broker::config::Config;
+use broker::reload::Reloader;
 use broker::run::{Signals, run_node};
 use futures_util::future::LocalBoxFuture;
 use journal::sim::SimDisk;
@@ -131,7 +131,7 @@ impl Host {
         self.wall_clock.replace(SlewingClock::new(origin));
         self.signals.take();
         let signals = self.signals.borrow().clone();
-        let main = run_node(config, ConfigSources::default(), &store::SimPlatform, signals);
+        let main = run_node(config, Reloader::default(), &store::SimPlatform, signals);
         self.process.replace(Some(Process::new(main)));
         self.state.set(State::Running);
         world::network().set_powered(self.index, true);

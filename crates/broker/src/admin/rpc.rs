@@ -22,8 +22,8 @@ use serde::de::DeserializeOwned;
 use tokio::task::JoinSet;
 
 use crate::admin::{browse, journals, member_health, reconciliation, report};
-use crate::maintenance;
 use crate::node::Node;
+use crate::{maintenance, reload};
 
 /// Timeout for statistics and status requests.
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -290,7 +290,8 @@ impl ChannelHandler for Node {
     }
 }
 
-async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
+/// Executes a request on this node and returns the encoded response.
+pub(super) async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
     let to_text = |refusal: Refusal| refusal.text;
     match request {
         AdminRequest::Report(query) => {
@@ -328,6 +329,13 @@ async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> Vec<u8> {
         AdminRequest::SyncMetadata => encode(&super::sync_metadata(node).await.map_err(to_text)),
         AdminRequest::Drain => encode(&maintenance::drain(node).await.map_err(to_text)),
         AdminRequest::Revive => encode(&maintenance::revive(node).await.map_err(to_text)),
+        AdminRequest::Config => encode(&Ok::<_, String>(node.reloader.settings())),
+        AdminRequest::ReloadConfig => encode(&reload::reload(node).await),
+        AdminRequest::SetConfig { key, value } => encode(&reload::set(node, &key, &value)),
+        AdminRequest::Shutdown => {
+            node.shutdown_requested.notify_one();
+            encode(&Ok::<(), String>(()))
+        }
         AdminRequest::CheckForget(target) => {
             encode(&node.members.check_forget(target).await.map_err(to_text))
         }

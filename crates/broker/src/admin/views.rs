@@ -277,6 +277,8 @@ fn damaged_queues(node: &Node) -> BTreeSet<u64> {
 
 pub(super) fn node_stats(node: &Node) -> NodeStats {
     let config = &node.config;
+    let resources = node.resource_limits.borrow().clone();
+    let connection_limit = node.limits.lock().connections;
     let usage = *node.usage.borrow();
     let alarms = node.resource_alarms.local_alarms();
     let stopping = node.gateway.stopping.load(Ordering::Acquire);
@@ -287,21 +289,21 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         name: qualified_node_name(&config.node.name),
         cluster_name: node.cluster_name(),
         pid: std::process::id(),
-        processors: node.resource_limits.processors,
+        processors: resources.processors,
         cpu_time: usage::cpu_time(),
         started_at_ms: node.started_at_ms,
         serving: !stopping && node.is_joined(),
         draining: stopping || *node.maintenance.borrow(),
         memory_used: usage.resident,
-        memory_limit: node.resource_limits.memory_limit,
+        memory_limit: resources.memory_limit,
         memory_alarm: alarms.memory,
         disk_free: usage.disk_free,
-        disk_free_limit: node.resource_limits.disk_free_limit,
+        disk_free_limit: resources.disk_free_limit,
         disk_alarm: alarms.disk,
         fd_used: usage::open_files(),
-        fd_total: node.resource_limits.open_files,
+        fd_total: resources.open_files,
         sockets_used: connections,
-        connection_limit: node.config.limits.connections,
+        connection_limit,
         amqp_socket_limit: node.sockets.limit(sockets::Protocol::Amqp) as u64,
         data_dir: config.data_dir.clone(),
         config_files: node.config_file.iter().cloned().collect(),

@@ -21,6 +21,8 @@ pub enum Origin {
     Environment(String),
     /// A command-line option, usually `--set`.
     CommandLine,
+    /// Set at runtime through the HTTP API.
+    Api,
 }
 
 impl fmt::Display for Origin {
@@ -30,6 +32,7 @@ impl fmt::Display for Origin {
             Self::File { path, line } => write!(f, "{}:{line}", path.display()),
             Self::Environment(variable) => write!(f, "environment {variable}"),
             Self::CommandLine => f.write_str("command line"),
+            Self::Api => f.write_str("HTTP API"),
         }
     }
 }

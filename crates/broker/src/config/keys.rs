@@ -23,6 +23,31 @@ pub struct Key {
     pub secret: bool,
 }
 
+impl Key {
+    /// Whether the key can change while the node is running.
+    pub fn is_reloadable(&self) -> bool {
+        RELOADABLE.iter().any(|entry| {
+            self.name == *entry || (entry.ends_with('.') && self.name.starts_with(*entry))
+        })
+    }
+}
+
+/// The keys that [`crate::reload`] applies. An entry that ends with a dot is a prefix.
+pub(super) const RELOADABLE: &[&str] = &[
+    "disk.free_limit",
+    "journal.allow_failback",
+    "journal.max_saved_copies",
+    "journal.replica_timeout",
+    "limits.channels",
+    "limits.channels_per_connection",
+    "limits.connections",
+    "limits.consumers_per_channel",
+    "limits.queues",
+    "log.level",
+    "memory.limit",
+    "quorum_queue.continuous_membership_reconciliation.",
+];
+
 const KIB: u64 = 1024;
 const MIB: u64 = 1024 * KIB;
 const GIB: u64 = 1024 * MIB;
@@ -278,8 +303,7 @@ pub const KEYS: &[Key] = &[
         "false",
         "Enables membership reconciliation: the leader of each quorum queue adds members up to\n\
          the target group size and replaces members whose node was wiped. It makes one change\n\
-         at a time, and only while all other members are healthy. All keys with this prefix are\n\
-         reloaded on SIGHUP.",
+         at a time, and only while all other members are healthy.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.auto_remove",
@@ -337,7 +361,7 @@ pub const KEYS: &[Key] = &[
         "\"60%\"",
         "Resident memory at which the memory alarm blocks publishers. A percentage refers to\n\
          the cgroup's memory limit or, without one, to the host's memory. 0 always blocks\n\
-         publishers.",
+         publishers. A reload changes the alarm; buffers and caches keep their startup sizes.",
     ),
     key(
         "memory.message_cache",
@@ -516,16 +540,14 @@ pub const KEYS: &[Key] = &[
         "\"3s\"",
         "How long the active node of a journal pair waits for a response from the passive node\n\
          before it continues without replication. Also how long the active node's disk may take\n\
-         for a write that the passive node has acknowledged before the pair switches over.\n\
-         Reloaded on SIGHUP.",
+         for a write that the passive node has acknowledged before the pair switches over.",
     ),
     key(
         "journal.allow_failback",
         Kind::Flag,
         "false",
         "Whether a journal pair switches back to its primary (the node on which it was created)\n\
-         once the primary is in sync again. The active node's setting at that moment applies.\n\
-         Reloaded on SIGHUP.",
+         once the primary is in sync again. The active node's setting at that moment applies.",
     ),
     key(
         "journal.max_saved_copies",
@@ -533,7 +555,7 @@ pub const KEYS: &[Key] = &[
         "2",
         "Number of superseded copies of each journal pair that this node retains, with their\n\
          activation sequences. The oldest are deleted when a new copy is complete. 0 retains\n\
-         none. Reloaded on SIGHUP.",
+         none.",
     ),
     key(
         "default_vhost",

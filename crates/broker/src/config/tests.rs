@@ -44,6 +44,9 @@ fn render_reference_file() -> String {
         for line in key.description.lines() {
             writeln!(text, "# {line}").unwrap();
         }
+        if key.is_reloadable() {
+            text.push_str("# Reloadable: SIGHUP or `leveretctl reload` applies a change.\n");
+        }
         writeln!(text, "# Allowed: {}. Default: {}.", key.kind.describe_allowed(), key.default)
             .unwrap();
         writeln!(text, "{} = {}", key.name, key.default).unwrap();

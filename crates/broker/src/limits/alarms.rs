@@ -22,7 +22,7 @@ const MAX_GROWTH_BYTES_PER_MS: u64 = 2_000_000;
 /// ```
 ///
 /// The hysteresis keeps an alarm from flapping while usage is near its threshold.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct AlarmMonitor {
     memory_limit: u64,
     disk_free_limit: u64,
@@ -34,6 +34,11 @@ impl AlarmMonitor {
     /// exceeded; a `disk_free_limit` of 0 disables the disk alarm.
     pub fn new(memory_limit: u64, disk_free_limit: u64) -> Self {
         Self { memory_limit, disk_free_limit, alarms: Alarms::default() }
+    }
+
+    /// Changes the limits. The next sample raises or clears alarms accordingly.
+    pub fn set_limits(&mut self, memory_limit: u64, disk_free_limit: u64) {
+        *self = Self { memory_limit, disk_free_limit, alarms: self.alarms };
     }
 
     /// Processes a sample and returns the alarms if they changed.

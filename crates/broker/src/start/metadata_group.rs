@@ -26,6 +26,7 @@ use runtime::critical_task::spawn_critical;
 use tokio::sync::{Notify, watch};
 
 use crate::config::Config;
+use crate::platform::ServiceState;
 use crate::start::local_metadata::LocalMetadata;
 use crate::start::{ClusterComponents, OpenedStorage, StartError, highest_seq, move_queues};
 
@@ -131,6 +132,7 @@ pub(super) async fn join(
         links.serve(dispatcher);
     }
     if opened.identity.needs_resync() {
+        opened.platform.notify(ServiceState::WaitingForCluster);
         let limits = &opened.resource_limits;
         let memory = memory_budget::MemoryBudget::new(limits.memory_limit);
         let sockets = sockets::SocketBudget::new(limits.open_files, memory.handshakes.clone());

@@ -25,6 +25,7 @@ use raft::offline::{OfflineLog, ReplayItem};
 use raft::recovered::RecoveredLog;
 use runtime::disk;
 
+use crate::platform::ServiceState;
 use crate::start::{OpenedStorage, StartError};
 
 /// Exists in the data directory while a proposed move may be missing from the local metadata log.
@@ -85,6 +86,7 @@ pub(super) async fn run_with_peers(
                 "no queue can start until the outcome of an interrupted move into a named journal \
                  is known; start a majority of the nodes"
             );
+            opened.platform.notify(ServiceState::WaitingForCluster);
             std::future::pending::<()>().await;
         }
         tracing::warn!("no majority is reachable; queues are not moved until the next restart");

@@ -24,6 +24,7 @@ use tokio::sync::oneshot;
 
 use crate::config::{Config, MemoryLimit};
 use crate::node::Node;
+use crate::reload::Reloader;
 use crate::start::{self, RunningNode};
 
 /// A single node in a temporary directory.
@@ -48,7 +49,7 @@ impl Fixture {
         let dir = tempfile::tempdir().expect("create temporary directory");
         let mut config = config(dir.path());
         configure(&mut config);
-        let running = start::start_node(config, None, &crate::platform::System)
+        let running = start::start_node(config, Reloader::default(), &crate::platform::System)
             .await
             .expect("the node starts");
         Self { running, dir }
@@ -64,7 +65,7 @@ impl Fixture {
         let Self { running, dir } = self;
         let config = running.node.config.clone();
         running.stop(Duration::from_secs(10)).await;
-        let running = start::start_node(config, None, &crate::platform::System)
+        let running = start::start_node(config, Reloader::default(), &crate::platform::System)
             .await
             .expect("the node starts again");
         Self { running, dir }

@@ -1,0 +1,161 @@
+//! Computes how the configuration of a running node changes. Performs no I/O.
+
+use admin_api::view::config::{ConfigSetting, ReloadReport};
+
+use super::error::{ConfigError, Origin};
+use super::keys::{self, KEYS, Key};
+use super::value::{RawValue, Value};
+use super::{Config, EffectiveConfig, Setting};
+
+/// A validated successor of a running configuration. Only reloadable keys differ between the two.
+#[derive(Debug)]
+pub(crate) struct Update {
+    pub(crate) config: Config,
+    pub(crate) effective: EffectiveConfig,
+    pub(crate) report: ReloadReport,
+}
+
+impl Default for EffectiveConfig {
+    /// Returns the built-in defaults.
+    fn default() -> Self {
+        Config::from_entries(Vec::new(), Vec::new()).expect("the defaults are consistent").1
+    }
+}
+
+impl EffectiveConfig {
+    /// Takes the reloadable keys from `loaded`. The other keys keep their values, so that every
+    /// reload reports them until the node restarts.
+    pub(crate) fn with_reloadable_from(&self, loaded: &Self) -> Result<Update, Vec<ConfigError>> {
+        let (mut effective, mut report) = (self.clone(), ReloadReport::default());
+        for key in KEYS {
+            let is_changed = self.value(key.name) != loaded.value(key.name);
+            if is_changed && !key.is_reloadable() {
+                report.restart_required.push(key.name.to_owned());
+                continue;
+            }
+            if is_changed {
+                report.applied.push(key.name.to_owned());
+            }
+            // The origin can change even if the value does not.
+            effective.settings.insert(key.name, loaded.setting(key.name).clone());
+        }
+        Ok(Update { config: effective.build()?, effective, report })
+    }
+
+    /// Overrides one reloadable key.
+    ///
+    /// # Errors
+    /// Fails if the key is unknown or not reloadable, or if the value is invalid.
+    pub(crate) fn with_override(&self, name: &str, text: &str) -> Result<Update, Vec<ConfigError>> {
+        let key =
+            keys::find(name).ok_or_else(|| vec![ConfigError::unknown_key(Origin::Api, name)])?;
+        if !key.is_reloadable() {
+            let message = format!(
+                "{name} cannot change at runtime; set it in the configuration and restart the node"
+            );
+            return Err(vec![ConfigError::new(Origin::Api, message)]);
+        }
+        let raw = RawValue::Text(text.to_owned());
+        let invalid = || vec![ConfigError::invalid_value(Origin::Api, key, &raw)];
+        let value = key.kind.parse(&raw).ok_or_else(invalid)?;
+        let mut changed = self.clone();
+        changed.settings.insert(key.name, Setting { value, origin: Origin::Api });
+        self.with_reloadable_from(&changed)
+    }
+
+    /// Lists all keys in the order of the reference file, with secrets hidden.
+    pub(crate) fn describe(&self) -> Vec<ConfigSetting> {
+        let describe = |key: &Key| ConfigSetting {
+            key: key.name.to_owned(),
+            value: match self.value(key.name) {
+                _ if key.secret => "********".to_owned(),
+                Value::Text(text) => text.clone(),
+                other => other.to_string().trim_matches('"').to_owned(),
+            },
+            origin: self.origin(key.name).to_string(),
+            reloadable: key.is_reloadable(),
+        };
+        KEYS.iter().map(describe).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::sources;
+
+    fn load(text: &str) -> EffectiveConfig {
+        let (entries, errors) = sources::parse_file("node.toml".into(), text);
+        Config::from_entries(entries, errors).unwrap().1
+    }
+
+    #[test]
+    fn reload_applies_reloadable_keys_and_names_the_others() {
+        let running = load("limits.queues = 5\nheartbeat = 30");
+        let loaded = load("log.level = \"debug\"\nheartbeat = 10");
+        let update = running.with_reloadable_from(&loaded).unwrap();
+        assert_eq!(update.report.applied, ["limits.queues", "log.level"]);
+        assert_eq!(update.report.restart_required, ["heartbeat"]);
+        assert_eq!(update.config.limits.queues, None);
+        assert_eq!(update.effective.value("heartbeat"), running.value("heartbeat"));
+
+        let again = update.effective.with_reloadable_from(&loaded).unwrap();
+        assert!(again.report.applied.is_empty());
+        assert_eq!(again.report.restart_required, ["heartbeat"]);
+    }
+
+    #[test]
+    fn equal_values_in_another_notation_or_place_are_not_changes() {
+        let running = load("disk.free_limit = 1024\nheartbeat = 30");
+        let loaded = load("heartbeat = \"30s\"\ndisk.free_limit = \"1KiB\"");
+        let update = running.with_reloadable_from(&loaded).unwrap();
+        assert_eq!(update.report, ReloadReport::default());
+        assert_eq!(update.effective.origin("heartbeat").to_string(), "node.toml:1");
+    }
+
+    #[test]
+    fn override_lasts_until_the_next_reload() {
+        let loaded = load("limits.connections = 5");
+        let update = loaded.with_override("limits.connections", "7").unwrap();
+        assert_eq!(update.config.limits.connections, Some(7));
+        assert_eq!(update.effective.origin("limits.connections"), Origin::Api);
+
+        let reloaded = update.effective.with_reloadable_from(&loaded).unwrap();
+        assert_eq!(reloaded.report.applied, ["limits.connections"]);
+        assert_eq!(reloaded.config.limits.connections, Some(5));
+    }
+
+    #[test]
+    fn invalid_overrides_are_refused() {
+        let trigger = "quorum_queue.continuous_membership_reconciliation.trigger_interval";
+        for (key, value, expected) in [
+            ("log.levle", "info", "did you mean log.level?"),
+            ("heartbeat", "10", "cannot change at runtime"),
+            ("memory.limit", "much", "is not a size"),
+            ("log.level", "loud", "invalid filter"),
+            (trigger, "2h", "exceeds"),
+        ] {
+            let errors = EffectiveConfig::default().with_override(key, value).unwrap_err();
+            assert!(errors[0].message.contains(expected), "{errors:?}");
+        }
+    }
+
+    #[test]
+    fn description_hides_secrets_and_shows_values_that_can_be_set() {
+        let running = load("default_pass = \"hunter2\"");
+        let settings = running.describe();
+        assert!(!format!("{settings:?}").contains("hunter2"));
+        for setting in settings.iter().filter(|setting| setting.reloadable) {
+            let update = running.with_override(&setting.key, &setting.value).unwrap();
+            assert_eq!(update.report, ReloadReport::default(), "{setting:?}");
+        }
+    }
+
+    #[test]
+    fn every_reloadable_entry_matches_a_key() {
+        for entry in keys::RELOADABLE {
+            let is_match = |key: &Key| key.name.starts_with(*entry) && key.is_reloadable();
+            assert!(KEYS.iter().any(is_match), "{entry}");
+        }
+    }
+}
