@@ -49,6 +49,7 @@ mod quorum_queues;
 mod quorum_semantics;
 mod reconciliation;
 mod reconciliation_outcomes;
+mod reload;
 mod requeue;
 mod routing;
 mod runbooks;
