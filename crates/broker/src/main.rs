@@ -7,6 +7,7 @@ use broker::cli::{
     reincarnate, report_config_errors,
 };
 use broker::config::rabbitmq::Notice;
+use broker::reload::Reloader;
 use clap::Parser;
 use rustix::fs::Mode;
 use tikv_jemallocator::Jemalloc;
@@ -35,7 +36,7 @@ fn run(sources: &ConfigSources) -> ExitCode {
         Ok((config, effective)) => {
             broker::logging::init(&config.log);
             effective.notices.iter().for_each(Notice::log);
-            broker::run::run(config, sources.clone())
+            broker::run::run(config, Reloader::new(sources.clone(), effective))
         }
         Err(errors) => report_config_errors(&errors),
     }

@@ -51,6 +51,7 @@ mod quorum_semantics;
 mod rabbitmq_config;
 mod reconciliation;
 mod reconciliation_outcomes;
+mod reload;
 mod requeue;
 mod routing;
 mod runbooks;
