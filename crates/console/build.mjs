@@ -7,10 +7,13 @@ import { basename, extname } from "node:path";
 const options = {
   entryPoints: { console: "src/main.tsx", icon: "src/icon.svg" },
   entryNames: "[name]-[hash]",
+  chunkNames: "chunk-[hash]",
   loader: { ".svg": "copy" },
   outdir: "dist",
   target: "es2022",
   bundle: true,
+  format: "esm",
+  splitting: true,
   write: false,
   logLevel: "warning",
 };
@@ -18,7 +21,8 @@ const options = {
 /** Returns the contents of dist/ by file name. index.html refers to a file as `{{.extension}}`. */
 async function assemble(outputs) {
   const files = new Map(outputs.map((file) => [basename(file.path), file.contents]));
-  const find = (_, extension) => [...files.keys()].find((name) => extname(name) === extension);
+  const entries = [...files.keys()].filter((name) => !name.startsWith("chunk-"));
+  const find = (_, extension) => entries.find((name) => extname(name) === extension);
   const page = await readFile("src/index.html", "utf8");
   return files.set("index.html", page.replace(/\{\{(\.\w+)\}\}/g, find));
 }

@@ -1,9 +1,24 @@
 import { parseExact } from "../lib/json";
 import { Store } from "../lib/store";
+import { accessToken, dropTokens, storedToken } from "./sso";
 import type { User } from "./types";
+
+const TOKEN_REJECTED =
+  "The broker rejected your access token, which has expired or is not valid for this broker. " +
+  "Log in again. If that fails, ask an administrator to check the broker's log.";
 
 /** The current user: `null` if logged out, `undefined` until that is known. */
 export const session = new Store<User | null | undefined>(undefined);
+
+/** Why single sign-on failed or ended. The login page shows it. */
+export const loginError = new Store<string | undefined>(undefined);
+
+/** Forgets the user and any tokens, which shows the login page. */
+export function endSession(error?: string) {
+  dropTokens();
+  loginError.set(error);
+  session.set(null);
+}
 
 export class ApiError extends Error {
   /** `status` is 0 if there was no response. `code` is the `error` field of the response. */
@@ -30,13 +45,21 @@ export async function request(url: string, init: RequestInit = {}): Promise<Resp
       'Browsers cannot address objects named "." or "..". Use leveretctl or an AMQP client.',
     );
   }
-  const headers = { ...init.headers, "X-Requested-With": "leveret" };
+  const token = await accessToken();
+  const headers = new Headers(init.headers);
+  headers.set("X-Requested-With", "leveret");
+  if (token) headers.set("Authorization", `Bearer ${token}`);
   const response = await fetch(`api/${url}`, { ...init, headers, cache: "no-store" }).catch(() => {
     throw new ApiError(0, "unreachable", "The broker did not respond.");
   });
   if (response.ok) return response;
   const { error = "", reason } = await response.json().catch(() => ({}));
-  if (response.status === 401 && error === "not_authorized") session.set(null);
+  // A missing permission is also a 401, but spelled `not_authorised`. A late response to a token
+  // that has been replaced says nothing about the current one.
+  if (response.status === 401 && error === "not_authorized" && token === storedToken()) {
+    if (token) endSession(TOKEN_REJECTED);
+    else session.set(null);
+  }
   throw new ApiError(
     response.status,
     error,

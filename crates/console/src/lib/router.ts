@@ -40,10 +40,15 @@ export function navigate(page: string, query?: Query) {
   route.set(parse());
 }
 
+/** Changes the URL without loading it or adding a history entry. */
+export function replaceUrl(url: string) {
+  history.replaceState(null, "", url);
+  route.set(parse());
+}
+
 /** Changes parameters of the current view without adding a history entry. */
 export function setParams(query: Query) {
-  history.replaceState(null, "", `#/${withQuery(currentUrl(), query)}`);
-  route.set(parse());
+  replaceUrl(`#/${withQuery(currentUrl(), query)}`);
 }
 
 export function useParam(key: string): string {

@@ -1,6 +1,6 @@
 import { useEffect, useErrorBoundary, useRef, useState } from "preact/hooks";
 import { session } from "../api/client";
-import { can, loadSession } from "../api/session";
+import { can, restoreSession } from "../api/session";
 import { match, route } from "../lib/router";
 import { ProblemsProvider } from "../parts/Problems";
 import { DialogOutlet } from "../ui/dialog";
@@ -14,7 +14,7 @@ import { TopBar } from "./TopBar";
 
 export function App() {
   const user = session.use();
-  useEffect(() => void loadSession().catch(() => session.set(null)), []);
+  useEffect(() => void restoreSession(), []);
   if (user === undefined) return null;
   return user ? (
     <ProblemsProvider>

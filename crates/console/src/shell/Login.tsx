@@ -1,8 +1,13 @@
-import { useEffect } from "preact/hooks";
+import { useEffect, useState } from "preact/hooks";
+import { loginError, request } from "../api/client";
+import type { AuthSettings } from "../api/oauth";
 import { logIn } from "../api/session";
+import { startSingleSignOn } from "../api/sso";
+import { visible } from "../lib/format";
 import { Input } from "../ui/fields";
 import { Form } from "../ui/Form";
 import { Logo } from "../ui/Icon";
+import { Notice } from "../ui/layout";
 
 export function Login() {
   useEffect(() => {
@@ -28,6 +33,32 @@ export function Login() {
           />
         </Form>
       </div>
+      <SingleSignOn />
     </main>
+  );
+}
+
+function SingleSignOn() {
+  const [settings, setSettings] = useState<AuthSettings>();
+  const error = loginError.use();
+  useEffect(() => {
+    // The password form reports an unreachable broker.
+    request("auth")
+      .then((response) => response.json())
+      .then(setSettings, () => {});
+    return () => loginError.set(undefined);
+  }, []);
+  const start = (settings: AuthSettings) => {
+    loginError.set(undefined);
+    return startSingleSignOn(settings);
+  };
+  if (!settings?.oauth_enabled && !error) return null;
+  return (
+    <div class="card padded stack">
+      {error && <Notice tone="bad">{visible(error)}</Notice>}
+      {settings?.oauth_enabled && (
+        <Form submit="Use single sign-on" onSubmit={() => start(settings)} />
+      )}
+    </div>
   );
 }
