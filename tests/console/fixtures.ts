@@ -12,6 +12,9 @@ export const QUORUM = { arguments: { "x-queue-type": "quorum" } };
 
 /** The console in a browser tab. */
 export class Console {
+  /** The URL of an identity provider, to which the console may send requests. */
+  providerUrl?: string;
+
   constructor(
     readonly page: Page,
     public url: string,
@@ -122,7 +125,10 @@ export const test = base.extend<{ ui: Console; amqp: ConfirmChannel }, { cluster
       void dialog.dismiss();
     });
     page.on("request", (request) => {
-      if (!request.url().startsWith(ui.url)) faults.push(`external request: ${request.url()}`);
+      const isAllowed = [ui.url, ui.providerUrl].some(
+        (url) => url && request.url().startsWith(url),
+      );
+      if (!isAllowed) faults.push(`external request: ${request.url()}`);
     });
     await use(ui);
     if (info.status !== "passed")
