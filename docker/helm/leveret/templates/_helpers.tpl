@@ -1,0 +1,99 @@
+{{/* Kubernetes appends 11 characters to a StatefulSet's name in a label of at most 63. */}}
+{{- define "leveret.name" -}}
+{{- ternary .Release.Name (printf "%s-leveret" .Release.Name) (contains "leveret" .Release.Name) | trunc 51 | trimSuffix "-" -}}
+{{- end }}
+
+{{- define "leveret.selector" -}}
+app.kubernetes.io/name: leveret
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "leveret.labels" -}}
+{{ include "leveret.selector" . }}
+app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+helm.sh/chart: {{ .Chart.Name }}-{{ .Chart.Version }}
+{{- end }}
+
+{{/* The DNS domain of the pods. */}}
+{{- define "leveret.domain" -}}
+{{ include "leveret.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{- define "leveret.secretName" -}}
+{{ .Values.auth.existingSecret | default (include "leveret.name" .) }}
+{{- end }}
+
+{{/* Empty without definitions. */}}
+{{- define "leveret.definitionsSecretName" -}}
+{{- if and .Values.definitions.inline .Values.definitions.existingSecret -}}
+{{ fail "set only one of definitions.inline and definitions.existingSecret" }}
+{{- else if .Values.definitions.inline -}}
+{{ include "leveret.name" . }}-definitions
+{{- else -}}
+{{ .Values.definitions.existingSecret }}
+{{- end -}}
+{{- end }}
+
+{{/* The ports for clients, by the name of their listener. */}}
+{{- define "leveret.clientPorts" -}}
+{{- if or (not .Values.tls.enabled) .Values.tls.allowPlaintext }}
+amqp: 5672
+http: 15672
+{{- end }}
+{{- if .Values.tls.enabled }}
+amqps: 5671
+https: 15671
+{{- end }}
+{{- end }}
+
+{{/* The ports of the headless service, by the name of their listener. */}}
+{{- define "leveret.nodePorts" -}}
+peer: 25672
+{{- if .Values.metrics.enabled }}
+metrics: 15692
+{{- end }}
+{{- end }}
+
+{{- define "leveret.ports" -}}
+{{ include "leveret.nodePorts" . }}
+{{ include "leveret.clientPorts" . }}
+{{- end }}
+
+{{/* leveret.toml. It does not depend on the number of replicas, so scaling restarts no pod. */}}
+{{- define "leveret.config" -}}
+{{- $config := dict
+  "data_dir" "/var/lib/leveret/data"
+  "cluster.name" (include "leveret.name" .)
+  "cluster.secret_file" "/etc/leveret-auth/cluster-secret"
+  "default_user" .Values.auth.username
+  "default_pass_file" "/etc/leveret-auth/password"
+  "listeners.amqp" "none"
+  "listeners.http" "none"
+  "listeners.metrics" "none"
+  "quorum_queue.continuous_membership_reconciliation.enabled" true
+}}
+{{- range $name, $port := include "leveret.ports" . | fromYaml }}
+  {{- $_ := set $config (print "listeners." $name) (print "0.0.0.0:" $port) }}
+{{- end }}
+{{- if .Values.tls.enabled }}
+  {{- range list "tls" "management.tls" }}
+    {{- $_ := set $config (print . ".certificate") "/etc/leveret-tls/tls.crt" }}
+    {{- $_ := set $config (print . ".key") "/etc/leveret-tls/tls.key" }}
+  {{- end }}
+  {{- if ne .Values.tls.verify "none" }}
+    {{- $_ := set $config "tls.verify" .Values.tls.verify }}
+    {{- $_ := set $config "tls.ca" "/etc/leveret-tls/ca.crt" }}
+  {{- end }}
+{{- end }}
+{{- if include "leveret.definitionsSecretName" . }}
+  {{- $_ := set $config "definitions.path" "/etc/leveret-definitions/definitions.json" }}
+  {{- $_ := set $config "definitions.skip_if_unchanged" true }}
+{{- end }}
+{{- range $key, $value := .Values.config }}
+  {{- $_ := set $config $key $value }}
+{{- end }}
+{{- range $key, $value := $config }}
+{{ $key }} = {{ toRawJson $value }}
+{{- end }}
+{{- end }}
