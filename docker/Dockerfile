@@ -14,19 +14,35 @@ COPY crates crates
 COPY tests tests
 COPY clippy.toml clippy-pure.toml ./
 ENV CARGO_TARGET_DIR=/target
-RUN make build
+RUN make build && strip /target/release/leveret /target/release/leveretctl
 
+# The load generator for `make docker-test`.
+FROM ${BASE_IMAGE} AS perf
+COPY --from=build /target/release/leveret-perf /usr/local/bin/
+USER nobody
+ENTRYPOINT ["leveret-perf"]
+
+# `make image-test` interprets this stage, and fails on an instruction that it does not know.
 FROM ${BASE_IMAGE}
-RUN apt-get update && apt-get install -y --no-install-recommends libstdc++6 \
-    && rm -rf /var/lib/apt/lists/* \
-    && useradd --system --uid 999 --home-dir /var/lib/leveret --create-home leveret
-COPY --from=build /target/release/leveret /target/release/leveretctl /target/release/leveret-perf /usr/local/bin/
-COPY config/leveret.toml /usr/share/doc/leveret/leveret.toml
-USER leveret
+COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+COPY --from=build /target/release/leveret /target/release/leveretctl /usr/local/bin/
+COPY docker/docker-entrypoint.sh /usr/local/bin/
+COPY docker/10-defaults.conf /etc/rabbitmq/conf.d/
+COPY config/leveret.toml /usr/share/doc/leveret/
+# The data directories are writable by all so that the container can run as any user.
+RUN groupadd --system --gid 999 leveret \
+    && useradd --system --uid 999 --gid 999 --home-dir /var/lib/leveret leveret \
+    && install -d -o 999 -g 999 -m 1777 /var/lib/leveret /var/lib/rabbitmq /var/lib/rabbitmq/mnesia \
+    && cd /usr/local/bin \
+    && for name in rabbitmqctl rabbitmq-diagnostics rabbitmq-queues rabbitmq-upgrade; do ln -s leveretctl $name; done \
+    && ln -s docker-entrypoint.sh rabbitmq-server
 WORKDIR /var/lib/leveret
-ENV LEVERET_DATA_DIR=/var/lib/leveret/data
+# Read by the node and by leveretctl. /dev/shm is writable even if the root file system is not.
+ENV LEVERET_CONTROL_SOCKET=/dev/shm/leveret.sock
+# /var/lib/rabbitmq is not declared, so that the entry point can tell whether it was mounted.
 VOLUME /var/lib/leveret
-EXPOSE 5672 5671 15672 15692 25672
+EXPOSE 5671 5672 15671 15672 15692 25672
+HEALTHCHECK --interval=10s --timeout=10s --start-period=5m CMD ["leveretctl", "-q", "check_running"]
 # SIGTERM closes connections cleanly and syncs the journal. The stop timeout must exceed shutdown_timeout.
 STOPSIGNAL SIGTERM
-ENTRYPOINT ["leveret"]
+ENTRYPOINT ["docker-entrypoint.sh"]

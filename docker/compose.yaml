@@ -1,4 +1,4 @@
-# A single node with a data volume.
+# A single node with a data volume. The image has its own health check.
 # LEVERET_PASSWORD=… docker compose -f docker/compose.yaml up
 services:
   leveret:
@@ -11,7 +11,7 @@ services:
       - "15672:15672" # HTTP API
       - "127.0.0.1:15692:15692" # metrics (unauthenticated)
     environment:
-      # guest can only log in over loopback, so create a different administrator on first boot.
+      # The administrator that is created on first boot, instead of guest.
       LEVERET_DEFAULT_USER: admin
       LEVERET_DEFAULT_PASS: ${LEVERET_PASSWORD:?set LEVERET_PASSWORD}
     volumes:

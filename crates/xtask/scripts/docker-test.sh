@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Starts docker/cluster.yaml and checks that a quorum queue survives the loss of its leader and a
 # restart of all nodes. Prints a transcript of the commands.
-# Needs a Docker daemon and the image (make image); uses ports 5672-5674, 15672-15674 and 15692-15694.
-# SKIP_BUILD=1 uses the existing image.
+# Needs a Docker daemon; uses ports 5672-5674, 15672-15674 and 15692-15694.
+# SKIP_BUILD=1 uses the existing images leveret:latest and leveret:perf.
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 project=leveret-test
@@ -12,7 +12,7 @@ limit=$(ulimit -Hn)
 if [ "$limit" != unlimited ] && [ "$limit" -lt 65536 ]; then export LEVERET_FILES=${LEVERET_FILES:-$limit}; fi
 if docker compose version >/dev/null 2>&1; then compose=(docker compose); else compose=(docker-compose); fi
 compose+=(-f docker/cluster.yaml -p "$project")
-if [ -z "${SKIP_BUILD:-}" ]; then make image; fi
+if [ -z "${SKIP_BUILD:-}" ]; then make image; make image STAGE=perf; fi
 
 compose_quiet() { "${compose[@]}" "$@" >/dev/null 2>&1; }
 cleanup() {
@@ -25,7 +25,7 @@ trap cleanup EXIT
 print_command() { printf '\n$ %s\n' "$*"; }
 compose_logged() { print_command "docker compose $*"; "${compose[@]}" "$@" 2>/dev/null || { echo "failed: $*" >&2; return 1; }; }
 exec_in() { local node=$1; shift; "${compose[@]}" exec -T "$node" "$@"; }
-ctl() { local node=$1; shift; exec_in "$node" leveretctl --user admin --password "$LEVERET_PASSWORD" "$@"; }
+ctl() { local node=$1; shift; exec_in "$node" leveretctl "$@"; }
 ctl_logged() { print_command "docker compose exec $1 leveretctl ${*:2}"; ctl "$@"; }
 # Retries a command for up to 60 seconds.
 wait_until() {
@@ -40,8 +40,9 @@ is_ready() { ctl "$1" check_running; }
 has_messages() { [ "$(ctl "$1" list_queues name messages 2>/dev/null | awk '$1 == "orders" { print $2 }')" = "$2" ]; }
 run_load() {
   local node=$1; shift
-  print_command "docker compose exec $node leveret-perf --queue orders $*"
-  exec_in "$node" leveret-perf --uri "amqp://admin:$LEVERET_PASSWORD@127.0.0.1:5672/%2f" --quiet --queue orders \
+  print_command "docker run --network container:$node leveret:perf --queue orders $*"
+  docker run --rm --network "container:$("${compose[@]}" ps -q "$node")" leveret:perf \
+    --uri "amqp://admin:$LEVERET_PASSWORD@127.0.0.1:5672/%2f" --quiet --queue orders \
     --queue-args '{"x-queue-type":"quorum"}' --persistent --confirms 1000 --keep "$@" | grep -E '^(published|confirmed|consumed|lost|dup|order|verif)'
 }
 
