@@ -3,6 +3,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help deps build-deps console run cluster demo build check fix test console-test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image image-base docker-test clean
+.PHONY: image-test deb deb-test chart-test
 
 scripts := crates/xtask/scripts
 console := crates/console
@@ -114,13 +115,27 @@ doc: build-deps ## build the API documentation
 	cargo doc --workspace --no-deps --locked
 
 image: ## build the container image leveret:latest (BUILD_IMAGE and BASE_IMAGE override the base images)
-	docker build -f docker/Dockerfile $(if $(BUILD_IMAGE),--build-arg BUILD_IMAGE=$(BUILD_IMAGE)) $(if $(BASE_IMAGE),--build-arg BASE_IMAGE=$(BASE_IMAGE)) -t leveret:latest .
+	docker build -f docker/Dockerfile $(if $(BUILD_IMAGE),--build-arg BUILD_IMAGE=$(BUILD_IMAGE)) $(if $(BASE_IMAGE),--build-arg BASE_IMAGE=$(BASE_IMAGE)) $(if $(STAGE),--target $(STAGE)) -t leveret:$(or $(STAGE),latest) .
 
 image-base: ## build the base images locally, for machines without a container registry (needs root)
 	$(scripts)/docker-base.sh $(or $(BASE_IMAGE),debian:bookworm-slim) $(or $(BUILD_IMAGE),rust:1.95-bookworm)
 
 docker-test: ## test failover and restart of three containers (SKIP_BUILD=1 uses the existing image)
 	$(scripts)/docker-test.sh
+
+binaries = $(or $(LEVERET_BIN_DIR),$(target)/release)
+
+deb: $(if $(LEVERET_BIN_DIR),,build) ## build the Debian package in target/debian
+	$(scripts)/deb.sh $(binaries) $(target)/debian
+
+image-test: $(if $(LEVERET_BIN_DIR),,build) ## run the image's entry point and health check without a container engine (needs root)
+	$(scripts)/package-test.sh image $(binaries)
+
+deb-test: $(if $(LEVERET_BIN_DIR),,build) ## lint the Debian package, and install and run it in a minimal root (needs root)
+	$(scripts)/package-test.sh deb $(binaries)
+
+chart-test: $(if $(LEVERET_BIN_DIR),,build) ## validate the Helm chart and run its pods without Kubernetes (needs root)
+	$(scripts)/package-test.sh chart $(binaries)
 
 clean: ## remove build output and ./data; the cached RocksDB library is kept
 	cargo clean
