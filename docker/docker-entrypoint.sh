@@ -6,7 +6,7 @@ set -eu
 log() { echo "leveret: $*" >&2; }
 is_root() { [ "$(id -u)" = 0 ]; }
 has_data() { [ -e "$1/identity" ] || [ -e "$1/identity.copy" ] || [ -e "$1/journal" ]; }
-has_rabbitmq_config() { [ -n "${RABBITMQ_CONFIG_FILES:-}$(find /etc/rabbitmq/ ! -type d ! -name 10-defaults.conf)" ]; }
+has_rabbitmq_config() { [ -n "${RABBITMQ_CONFIG_FILE:-}${RABBITMQ_CONFIG_FILES:-}$(find /etc/rabbitmq/ ! -type d ! -name 10-defaults.conf)" ]; }
 as_broker() { setpriv --reuid 999 --regid 999 --clear-groups --no-new-privs "$@"; }
 
 # Prefers a directory that has data, then a volume that was mounted for RabbitMQ.
@@ -42,8 +42,6 @@ prepare_data_dir() {
 select_config() {
   if [ -n "${LEVERET_CONFIG:-}" ]; then
     return
-  elif [ -n "${RABBITMQ_CONFIG_FILE:-}" ]; then
-    if [ -d /etc/rabbitmq/conf.d ]; then export RABBITMQ_CONFIG_FILES="${RABBITMQ_CONFIG_FILES:-/etc/rabbitmq/conf.d}"; fi
   elif [ -d /etc/leveret ]; then
     export LEVERET_CONFIG=/etc/leveret
   elif has_data "$LEVERET_DATA_DIR" && [ ! -e "$marker" ] && ! has_rabbitmq_config; then
@@ -60,9 +58,8 @@ warn_about_rabbitmq_files() {
     log "warning: RabbitMQ's data in /var/lib/rabbitmq/mnesia is not read or changed; its users, queues and messages are not available until you migrate them (docs/migration.md)"
     break
   done
-  for file in /etc/rabbitmq/advanced.config /etc/rabbitmq/rabbitmq.config /etc/rabbitmq/rabbitmq-env.conf; do
-    if [ -f "$file" ]; then log "warning: $file is not read; move its settings to rabbitmq.conf"; fi
-  done
+  file=/etc/rabbitmq/rabbitmq-env.conf
+  if [ -f $file ]; then log "warning: $file is not read; move its settings to rabbitmq.conf"; fi
   plugins=${RABBITMQ_ENABLED_PLUGINS_FILE:-/etc/rabbitmq/enabled_plugins}
   [ -f "$plugins" ] || return 0
   sed 's/%.*//' "$plugins" | grep -oE '[a-z][a-z0-9_]*' | while read -r plugin; do
