@@ -1,8 +1,10 @@
 //! Process lifecycle: startup, listeners, signal handling and shutdown.
 
 use std::net::SocketAddr;
+use std::pin::pin;
 use std::process::ExitCode;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use amqp::listener::listen;
@@ -94,8 +96,7 @@ pub async fn run_node(
     let reload_task = tokio::spawn(reload::run(Arc::clone(&node), Arc::clone(&signals.reload)));
     tokio::spawn(forward_shutdown_request(Arc::clone(&node.shutdown_requested), signals.clone()));
     let serve = async {
-        let prepared = prepare_to_serve(&node, definitions);
-        wait_with_status(prepared, platform).await?;
+        prepare_to_serve(&node, definitions, platform).await?;
         let tasks = open_client_listeners(&node).await?;
         tracing::info!(name = %node.config.node.name, "serving");
         platform.notify(ServiceState::Serving);
@@ -132,14 +133,28 @@ pub async fn run_node(
     ExitCode::SUCCESS
 }
 
-async fn wait_until_joined(node: &Node, platform: &dyn Platform) {
-    let mut number = node.number.clone();
-    let is_late =
-        tokio::time::timeout(JOIN_GRACE_PERIOD, number.wait_for(Option::is_some)).await.is_err();
-    if is_late && !node.cluster.is_only_voter() {
+/// Waits until the node has joined its cluster and imported its definitions.
+async fn prepare_to_serve(
+    node: &Arc<Node>,
+    definitions: Option<DefinitionFiles>,
+    platform: &dyn Platform,
+) -> Result<(), String> {
+    let mut prepared = pin!(async {
+        drop(node.number.clone().wait_for(Option::is_some).await);
+        if let Some(definitions) = definitions {
+            definitions.import(node).await?;
+            node.awaits_definitions.store(false, Ordering::Release);
+        }
+        node.check_default_queue_type();
+        Ok(())
+    });
+    if let Ok(result) = tokio::time::timeout(JOIN_GRACE_PERIOD, &mut prepared).await {
+        return result;
+    }
+    if !node.cluster.is_only_voter() {
         platform.notify(ServiceState::WaitingForCluster);
     }
-    drop(number.wait_for(Option::is_some).await);
+    prepared.await
 }
 
 async fn forward_shutdown_request(requested: Arc<Notify>, signals: Signals) {

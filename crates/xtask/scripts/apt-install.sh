@@ -1,14 +1,19 @@
 #!/usr/bin/env bash
-# Installs Debian packages without starting or enabling their services. Run it as root.
+# Installs those of the given Debian packages that are missing, without starting or enabling their
+# services.
 #
 # Debian starts servers such as prometheus and haproxy on all interfaces, but the tests need only
-# their programs. Services of packages that were already installed stay enabled.
+# their programs.
 set -euo pipefail
 
 new=()
 for package in "$@"; do
   dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q ' installed$' || new+=("$package")
 done
+[ ${#new[@]} -gt 0 ] || exit 0
+[ "$(id -u)" = 0 ] || exec sudo "$0" "${new[@]}"
+exec >&2
+echo "installing ${new[*]}"
 
 policy=/usr/sbin/policy-rc.d
 saved=$policy.before-leveret
@@ -30,4 +35,4 @@ printf '#!/bin/sh\nexit 101\n' >"$policy"
 chmod +x "$policy"
 
 apt-get update -qq
-DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "$@"
+DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${new[@]}"
