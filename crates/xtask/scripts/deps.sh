@@ -44,10 +44,7 @@ if [ ${#packages[@]} -gt 0 ]; then
     echo "install the equivalents of these Debian packages: ${packages[*]}" >&2
     exit 1
   fi
-  root=()
-  [ "$(id -u)" = 0 ] || root=(sudo)
-  echo "installing ${packages[*]}" >&2
-  "${root[@]}" crates/xtask/scripts/apt-install.sh "${packages[@]}" >&2
+  crates/xtask/scripts/apt-install.sh "${packages[@]}"
 fi
 if ! has_node; then
   echo "$(command -v node) is too old: install Node.js 18 or later (https://nodejs.org), then try again" >&2
