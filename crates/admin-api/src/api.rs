@@ -6,7 +6,6 @@
 //! definitions import bypasses them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use metadata::access::LoginRefusal;
@@ -16,6 +15,7 @@ use metadata::objects::queue::Queue;
 use metadata::objects::user::User;
 use metadata::refusal::Refusal;
 use metadata::state::State;
+use model::address::ClientAddress;
 use model::id::{NodeId, QueueId};
 
 use crate::admin_request::{AdminResult, MemberChangeResult, StatsQuery};
@@ -78,7 +78,7 @@ pub trait AdminApi: Send + Sync + 'static {
         &self,
         user: &str,
         password: Option<&[u8]>,
-        peer: Option<IpAddr>,
+        peer: Option<ClientAddress>,
     ) -> impl Future<Output = Result<Arc<User>, LoginRefusal>> + Send;
 
     /// Performs `queue.declare`. Returns `true` if the queue was created.

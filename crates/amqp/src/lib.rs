@@ -17,6 +17,6 @@ mod outbox;
 mod request_queue;
 pub mod server;
 pub mod session;
-pub mod tls;
+mod tls;
 mod transaction;
 mod unsettled;

@@ -2,25 +2,25 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use client_api::session::ClientSession;
 use client_api::status::TlsPeer;
-use runtime::net::{TcpListener, TcpStream};
+use runtime::net::TcpStream;
+use sockets::transport::{Established, Listener, Transport};
 use sockets::{Permit, Protocol, SocketBudget};
 
 use crate::server::{CloseSummary, Connection, serve};
-use crate::tls::Tls;
-
-const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::tls;
 
 /// The addresses and TLS details of a client connection.
 #[derive(Debug, Clone)]
 pub struct PeerInfo {
-    /// The client's address.
+    /// The client's address, which may come from a PROXY header.
     pub address: SocketAddr,
     /// The local address that the client connected to.
     pub local: SocketAddr,
+    /// Whether the connection comes from a trusted proxy.
+    pub is_proxied: bool,
     /// Present on TLS connections.
     pub tls: Option<TlsPeer>,
 }
@@ -46,20 +46,19 @@ pub trait ConnectionHandler: Send + Sync + 'static {
 
 /// Accepts connections on `listener` until the future is dropped; connections outlive it.
 pub async fn listen<H: ConnectionHandler>(
-    listener: TcpListener,
-    tls: Option<Arc<Tls>>,
+    listener: Listener,
     handler: Arc<H>,
     sockets: SocketBudget,
 ) {
     loop {
-        let (stream, address, permit) = sockets.accept(&listener, Protocol::Amqp).await;
-        let (tls, handler) = (tls.clone(), Arc::clone(&handler));
+        let (stream, address, permit) = sockets.accept(&listener.socket, Protocol::Amqp).await;
+        let (transport, handler) = (listener.transport.clone(), Arc::clone(&handler));
         tokio::spawn(async move {
             tokio::select! {
                 biased;
                 () = permit.evicted() => {}
                 () = handler.aborted() => {}
-                () = handle_connection(stream, address, tls, &*handler, permit.clone()) => {}
+                () = handle_connection(stream, address, &transport, &*handler, permit.clone()) => {}
             }
         });
     }
@@ -68,26 +67,15 @@ pub async fn listen<H: ConnectionHandler>(
 async fn handle_connection<H: ConnectionHandler>(
     stream: TcpStream,
     address: SocketAddr,
-    tls: Option<Arc<Tls>>,
+    transport: &Transport,
     handler: &H,
     permit: Permit,
 ) {
-    let local = stream.local_addr();
-    let Some(tls) = tls else {
-        let peer = PeerInfo { address, local, tls: None };
-        let Some(connection) = handler.on_connected(&peer) else { return };
-        let summary = serve(stream, connection, Some(permit)).await;
-        handler.on_closed(&peer, &summary);
-        return;
-    };
-    match tokio::time::timeout(TLS_HANDSHAKE_TIMEOUT, tls.accept(stream)).await {
-        Ok(Ok((stream, tls_peer))) => {
-            let peer = PeerInfo { address, local, tls: Some(tls_peer) };
-            let Some(connection) = handler.on_connected(&peer) else { return };
-            let summary = serve(stream, connection, Some(permit)).await;
-            handler.on_closed(&peer, &summary);
-        }
-        Ok(Err(error)) => tracing::warn!(%address, %error, "TLS handshake failed"),
-        Err(_) => tracing::warn!(%address, "TLS handshake timeout"),
-    }
+    let Some(established) = transport.establish(stream, address, &permit).await else { return };
+    let Established { stream, remote, local, is_proxied, tls: session } = established;
+    let tls = session.as_ref().map(tls::describe);
+    let peer = PeerInfo { address: remote, local, is_proxied, tls };
+    let Some(connection) = handler.on_connected(&peer) else { return };
+    let summary = serve(stream, connection, Some(permit)).await;
+    handler.on_closed(&peer, &summary);
 }

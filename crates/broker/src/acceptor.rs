@@ -1,6 +1,5 @@
 //! Connects the AMQP listeners to the node.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -72,11 +71,6 @@ fn session_config(node: &Node, cluster_name: &str, tls: bool) -> SessionConfig {
     }
 }
 
-/// Converts the IPv4-mapped addresses that a dual-stack listener reports to plain IPv4.
-fn to_canonical(address: SocketAddr) -> SocketAddr {
-    SocketAddr::new(address.ip().to_canonical(), address.port())
-}
-
 impl ConnectionHandler for AmqpAcceptor {
     type ClientSession = Gateway;
 
@@ -90,8 +84,9 @@ impl ConnectionHandler for AmqpAcceptor {
                 LoginFrom::DistinguishedName => tls.distinguished_name.clone(),
             });
         let endpoint = ClientEndpoint {
-            local: to_canonical(peer.local),
-            remote: to_canonical(peer.address),
+            local: peer.local,
+            remote: peer.address,
+            is_proxied: peer.is_proxied,
             tls: peer.tls.clone(),
             certificate_user,
         };
@@ -117,7 +112,7 @@ impl ConnectionHandler for AmqpAcceptor {
     }
 
     fn on_closed(&self, peer: &PeerInfo, summary: &CloseSummary) {
-        let address = to_canonical(peer.address);
+        let address = peer.address;
         match (&summary.reason, summary.was_open) {
             (Some(reason), _) => {
                 tracing::warn!(peer = %address, user = %summary.user, vhost = %summary.vhost, reason, "connection lost");

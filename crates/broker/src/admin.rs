@@ -14,7 +14,7 @@ pub(crate) mod rpc;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,6 +53,7 @@ use metadata::objects::queue::Queue;
 use metadata::objects::user::User;
 use metadata::refusal::Refusal;
 use metadata::state::State;
+use model::address::ClientAddress;
 use model::id::{NodeId, QueueId};
 
 use crate::admin::rpc::ReportFetcher;
@@ -166,9 +167,9 @@ impl admin_api::AdminApi for AdminBackend {
         &self,
         user: &str,
         password: Option<&[u8]>,
-        from: Option<IpAddr>,
+        from: Option<ClientAddress>,
     ) -> Result<Arc<User>, LoginRefusal> {
-        let source = from.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let source = from.unwrap_or(ClientAddress::direct(Ipv4Addr::UNSPECIFIED.into()));
         let attempt = Attempt { protocol: Protocol::Http, source, user, password };
         login::authenticate(&self.node.gateway, attempt).await
     }

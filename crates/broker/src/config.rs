@@ -18,6 +18,7 @@ pub mod keys;
 pub mod sources;
 #[cfg(test)]
 mod tests;
+pub mod transport;
 pub mod value;
 
 use client_api::status::SaslMechanism;
@@ -30,6 +31,7 @@ use model::address::{Address, Peer, is_valid_node_name};
 use peer::tls::TlsFiles;
 use reconciler::config::ReconciliationConfig;
 use sources::ConfigEntry;
+use transport::{Listeners, Proxy, Tls};
 use value::{DisplayDuration, Value};
 
 /// Minimum length of `cluster.secret`, in bytes.
@@ -44,6 +46,7 @@ pub struct Config {
     pub node: Node,
     pub data_dir: PathBuf,
     pub listeners: Listeners,
+    pub proxy: Proxy,
     pub cluster: Cluster,
     pub quorum_queues: QuorumQueues,
     pub management: ManagementConfig,
@@ -74,21 +77,6 @@ pub struct Node {
     pub role: NodeRole,
     /// Failure domain, such as a rack. Quorum queue members are spread across zones.
     pub zone: Option<String>,
-}
-
-/// Listen addresses; `None` disables a listener.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listeners {
-    /// AMQP without TLS.
-    pub amqp: Option<Address>,
-    /// AMQP with TLS. If set, so are `tls.certificate` and `tls.key`.
-    pub amqps: Option<Address>,
-    /// HTTP API.
-    pub http: Option<Address>,
-    /// Prometheus.
-    pub metrics: Option<Address>,
-    /// Connections from other nodes. Always set if there are peers.
-    pub peer: Option<Address>,
 }
 
 /// The `cluster.*` settings.
@@ -219,31 +207,6 @@ pub struct Auth {
     pub anonymous_user: Option<String>,
     /// Users that may log in from loopback addresses only.
     pub loopback_users: Vec<String>,
-}
-
-/// TLS of the `amqps` listener: versions 1.2 and 1.3.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tls {
-    /// PEM file of the certificate chain.
-    pub certificate: Option<PathBuf>,
-    /// PEM file of the private key.
-    pub key: Option<PathBuf>,
-    /// PEM file of the CA certificates used to verify clients.
-    pub ca: Option<PathBuf>,
-    /// Unless this is [`Verify::None`], `ca` is set.
-    pub verify: Verify,
-    pub login_from: LoginFrom,
-}
-
-/// Client certificate verification mode.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verify {
-    /// No certificate is requested.
-    None,
-    /// A certificate is verified if presented.
-    Optional,
-    /// A valid certificate is required.
-    Required,
 }
 
 /// The certificate field that the EXTERNAL mechanism uses as the user name.
@@ -427,29 +390,8 @@ impl EffectiveConfig {
             reject(&format!("{RECONCILIATION}.trigger_interval"), &problem);
         }
 
-        let listeners = Listeners {
-            amqp: self.address("listeners.amqp"),
-            amqps: self.address("listeners.amqps"),
-            http: self.address("listeners.http"),
-            metrics: self.address("listeners.metrics"),
-            peer: self.address("listeners.peer"),
-        };
-        let addresses = [
-            ("listeners.amqp", &listeners.amqp),
-            ("listeners.amqps", &listeners.amqps),
-            ("listeners.http", &listeners.http),
-            ("listeners.metrics", &listeners.metrics),
-            ("listeners.peer", &listeners.peer),
-        ];
-        for (index, (name, configured)) in addresses.iter().enumerate() {
-            for (earlier, other) in &addresses[..index] {
-                if let Some(address) = configured.as_ref().filter(|a| a.port != 0)
-                    && Some(address) == other.as_ref()
-                {
-                    reject(name, &format!("{address} is already used by {earlier}"));
-                }
-            }
-        }
+        let listeners = self.listeners(&mut reject);
+        let proxy = self.proxy(&mut reject);
 
         let path_prefix = self.text("management.path_prefix");
         let management = ManagementConfig {
@@ -468,26 +410,7 @@ impl EffectiveConfig {
             reject("management.cors.allow_origins", &problem);
         }
 
-        let tls = Tls {
-            certificate: path("tls.certificate"),
-            key: path("tls.key"),
-            ca: path("tls.ca"),
-            verify: match self.text("tls.verify").as_str() {
-                "required" => Verify::Required,
-                "optional" => Verify::Optional,
-                _ => Verify::None,
-            },
-            login_from: match self.text("tls.login_from").as_str() {
-                "common_name" => LoginFrom::CommonName,
-                _ => LoginFrom::DistinguishedName,
-            },
-        };
-        if listeners.amqps.is_some() && (tls.certificate.is_none() || tls.key.is_none()) {
-            reject("listeners.amqps", "requires tls.certificate and tls.key");
-        }
-        if tls.verify != Verify::None && tls.ca.is_none() {
-            reject("tls.verify", "requires tls.ca");
-        }
+        let tls = self.tls(&mut reject);
 
         let size_u32 = |name: &str| u32::try_from(self.size(name)).expect("bounded to 1 GiB");
         let mut limits = Limits {
@@ -578,6 +501,7 @@ impl EffectiveConfig {
             node,
             data_dir: PathBuf::from(self.text("data_dir")),
             listeners,
+            proxy,
             cluster,
             quorum_queues,
             management,

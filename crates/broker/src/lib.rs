@@ -8,7 +8,7 @@
 //! ```
 //!
 //! - [`cli`] and [`config`] parse and validate the settings. Subsystems receive plain structs.
-//! - [`run`] opens the listeners and handles signals.
+//! - [`run`] handles signals, and `listeners` opens the listeners and the control socket.
 //! - `start` opens the data directory, recovers the queues, wires the subsystems together and stops
 //!   them in order. It also implements the offline recovery commands.
 //! - `acceptor` gives each AMQP connection a gateway; `admin` implements `admin-api` for HTTP.
@@ -20,6 +20,7 @@ mod audit;
 pub mod cli;
 pub mod config;
 pub mod limits;
+mod listeners;
 pub mod logging;
 mod maintenance;
 mod node;

@@ -31,9 +31,12 @@ use crate::wiring::Subsystems;
 /// The protocol and bound address of an open listener.
 #[derive(Debug, Clone)]
 pub(crate) struct BoundListener {
-    /// RabbitMQ's protocol name: `amqp`, `amqp/ssl`, `http`, `http/prometheus` or `clustering`.
+    /// RabbitMQ's protocol name: `amqp`, `amqp/ssl`, `http`, `https`, `http/prometheus`,
+    /// `https/prometheus` or `clustering`.
     pub(crate) protocol: &'static str,
     pub(crate) address: std::net::SocketAddr,
+    /// Not set for `clustering`, whose certificates belong to the peer links.
+    pub(crate) tls: Option<Arc<sockets::tls::TlsLoader>>,
 }
 
 /// Handles to the components of a running node, shared by listeners, the admin backend and
@@ -67,8 +70,6 @@ pub(crate) struct Node {
     pub(crate) resource_alarms: Arc<ResourceAlarms>,
     pub(crate) usage: watch::Receiver<Usage>,
     pub(crate) listeners: parking_lot::Mutex<Vec<BoundListener>>,
-    /// The TLS configuration of the `amqps` listener, once that has been opened.
-    pub(crate) amqps: parking_lot::Mutex<Option<Arc<amqp::tls::Tls>>>,
     /// Whether the node is in maintenance mode.
     pub(crate) maintenance: watch::Sender<bool>,
 }

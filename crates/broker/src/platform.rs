@@ -19,6 +19,9 @@ pub trait Platform: Sync {
     fn resource_limits(&self, config: &Config) -> ResourceLimits;
 
     fn sample_usage(&self, data_dir: &Path) -> io::Result<Usage>;
+
+    /// Whether the control socket can be opened.
+    fn has_unix_sockets(&self) -> bool;
 }
 
 /// RocksDB and the operating system.
@@ -36,5 +39,9 @@ impl Platform for System {
 
     fn sample_usage(&self, data_dir: &Path) -> io::Result<Usage> {
         Usage::sample(data_dir)
+    }
+
+    fn has_unix_sockets(&self) -> bool {
+        true
     }
 }

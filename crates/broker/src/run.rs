@@ -1,25 +1,17 @@
 //! Process lifecycle: startup, listeners, signal handling and shutdown.
 
-use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use amqp::listener::listen;
-use amqp::tls::{Tls, TlsFiles};
-use management::server;
-use management::session::SessionKey;
-use model::address::Address;
-use runtime::net::TcpListener;
-use sockets::SocketBudget;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinHandle;
 
-use crate::acceptor::AmqpAcceptor;
-use crate::admin::AdminBackend;
 use crate::cli::ConfigSources;
-use crate::config::{Config, Verify};
-use crate::node::{BoundListener, Node};
+use crate::config::Config;
+use crate::listeners::{
+    open_admin_listeners, open_client_listeners, pause_listeners_during_maintenance,
+};
+use crate::node::Node;
 use crate::platform::{Platform, System};
 use crate::start;
 
@@ -66,7 +58,7 @@ pub async fn run_node(
     };
     let (stop, stopped) = watch::channel(false);
     // Open the admin listeners first, so that operators can inspect a node that has not joined yet.
-    let mut listeners = match open_admin_listeners(&running.node, &stopped).await {
+    let mut listeners = match open_admin_listeners(&running.node, platform, &stopped).await {
         Ok(listeners) => listeners,
         Err(error) => {
             running.stop(shutdown_timeout).await;
@@ -154,38 +146,6 @@ impl Signals {
     }
 }
 
-/// Listener tasks, aborted on drop.
-struct ListenerTasks(Vec<JoinHandle<()>>);
-
-impl Drop for ListenerTasks {
-    fn drop(&mut self) {
-        for listener in &self.0 {
-            listener.abort();
-        }
-    }
-}
-
-/// Closes the client listeners when the node enters maintenance mode and reopens them when it
-/// leaves.
-async fn pause_listeners_during_maintenance(node: Arc<Node>, tasks: Vec<JoinHandle<()>>) {
-    let mut maintenance = node.maintenance.subscribe();
-    let mut listeners = ListenerTasks(tasks);
-    while maintenance.wait_for(|on| *on).await.is_ok() {
-        for listener in std::mem::take(&mut listeners.0) {
-            listener.abort();
-            drop(listener.await);
-        }
-        node.listeners.lock().retain(|bound| !bound.protocol.starts_with("amqp"));
-        if maintenance.wait_for(|on| !*on).await.is_err() {
-            return;
-        }
-        match open_client_listeners(&node).await {
-            Ok(tasks) => listeners.0 = tasks,
-            Err(error) => tracing::error!("failed to reopen client listeners: {error}"),
-        }
-    }
-}
-
 /// Reloads the configuration on each SIGHUP. Only the reconciliation settings and some journal pair
 /// settings take effect at runtime.
 async fn reload_on_sighup(node: Arc<Node>, sources: ConfigSources, signals: Signals) {
@@ -222,104 +182,6 @@ async fn reload_on_sighup(node: Arc<Node>, sources: ConfigSources, signals: Sign
             tracing::warn!("configuration reloaded; some changes require a restart");
         }
     }
-}
-
-/// Opens the configured AMQP and AMQPS listeners.
-async fn open_client_listeners(node: &Arc<Node>) -> Result<Vec<JoinHandle<()>>, String> {
-    let listeners = &node.config.listeners;
-    let mut tasks = Vec::new();
-    if let Some(address) = &listeners.amqp {
-        let listener = bind(node, "listeners.amqp", "amqp", address).await?;
-        let acceptor = Arc::new(AmqpAcceptor::new(Arc::clone(node), false));
-        tasks.push(tokio::spawn(listen(listener, None, acceptor, node.sockets.clone())));
-    }
-    if let Some(address) = &listeners.amqps {
-        let tls = Tls::load(tls_files(&node.config)?).map_err(|error| format!("tls: {error}"))?;
-        let tls = Arc::clone(node.amqps.lock().insert(Arc::new(tls)));
-        let listener = bind(node, "listeners.amqps", "amqp/ssl", address).await?;
-        let acceptor = Arc::new(AmqpAcceptor::new(Arc::clone(node), true));
-        tasks.push(tokio::spawn(listen(listener, Some(tls), acceptor, node.sockets.clone())));
-    }
-    Ok(tasks)
-}
-
-/// Opens the configured HTTP API and metrics listeners.
-async fn open_admin_listeners(
-    node: &Arc<Node>,
-    stopped: &watch::Receiver<bool>,
-) -> Result<Vec<JoinHandle<()>>, String> {
-    let listeners = &node.config.listeners;
-    let mut tasks = Vec::new();
-    let backend = Arc::new(AdminBackend::new(Arc::clone(node)));
-    if let Some(address) = &listeners.http {
-        let listener = bind(node, "listeners.http", "http", address).await?;
-        let stop = wait_for_stop(stopped.clone());
-        let config = node.config.management.clone();
-        let key = SessionKey::new(&node.config.cluster.secret);
-        let serve =
-            server::serve(Arc::clone(&backend), config, key, listener, node.sockets.clone(), stop);
-        tasks.push(tokio::spawn(log_listener_failure("listeners.http", serve)));
-    }
-    if let Some(address) = &listeners.metrics {
-        let listener = bind(node, "listeners.metrics", "http/prometheus", address).await?;
-        let stop = wait_for_stop(stopped.clone());
-        let serve = server::serve_metrics(backend, listener, node.sockets.clone(), stop);
-        tasks.push(tokio::spawn(log_listener_failure("listeners.metrics", serve)));
-    }
-    Ok(tasks)
-}
-
-/// Responds to HTTP requests with 503 and `reason` until the future is dropped. Returns only if the
-/// address cannot be bound, with the error message.
-pub(crate) async fn serve_unavailable(
-    config: &Config,
-    sockets: SocketBudget,
-    reason: &str,
-) -> String {
-    if let Some(address) = &config.listeners.http {
-        match TcpListener::bind(&address.to_string()).await {
-            Ok(listener) => server::serve_unavailable(listener, sockets, reason).await,
-            Err(error) => return format!("listeners.http {address}: {error}"),
-        }
-    }
-    std::future::pending().await
-}
-
-async fn log_listener_failure(key: &str, serve: impl Future<Output = std::io::Result<()>>) {
-    if let Err(error) = serve.await {
-        tracing::error!(%error, "{key}: listener failed");
-    }
-}
-
-async fn wait_for_stop(mut stopped: watch::Receiver<bool>) {
-    drop(stopped.wait_for(|stopped| *stopped).await);
-}
-
-fn tls_files(config: &Config) -> Result<TlsFiles, String> {
-    let tls = &config.tls;
-    let (Some(certificate), Some(key)) = (tls.certificate.clone(), tls.key.clone()) else {
-        return Err("listeners.amqps requires tls.certificate and tls.key".into());
-    };
-    Ok(TlsFiles {
-        certificate,
-        key,
-        client_authorities: if tls.verify == Verify::None { None } else { tls.ca.clone() },
-        client_certificate_required: tls.verify == Verify::Required,
-    })
-}
-
-async fn bind(
-    node: &Node,
-    key: &str,
-    protocol: &'static str,
-    address: &Address,
-) -> Result<TcpListener, String> {
-    let bind_error = |error: std::io::Error| format!("{key} {address}: {error}");
-    let listener = TcpListener::bind(&address.to_string()).await.map_err(bind_error)?;
-    let address: SocketAddr = listener.local_addr().map_err(bind_error)?;
-    node.listeners.lock().push(BoundListener { protocol, address });
-    tracing::info!(%address, "{protocol} listener started");
-    Ok(listener)
 }
 
 #[cfg(test)]

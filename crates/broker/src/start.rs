@@ -491,13 +491,16 @@ impl OpenedStorage {
             resource_alarms: Arc::clone(&resource_alarms),
             usage,
             listeners: parking_lot::Mutex::default(),
-            amqps: parking_lot::Mutex::default(),
             maintenance: watch::channel(false).0,
             config,
         });
         if let Some(links) = node.cluster.transport.links() {
             let address = links.local_addr();
-            node.listeners.lock().push(BoundListener { protocol: "clustering", address });
+            node.listeners.lock().push(BoundListener {
+                protocol: "clustering",
+                address,
+                tls: None,
+            });
         }
         node.cluster.register_handler(channel::ADMIN_REQUESTS, &node);
         let set_ids = Arc::clone(&gateway).init_id_generators(number.clone(), local.boot);

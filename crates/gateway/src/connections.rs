@@ -121,6 +121,7 @@ impl Connections {
             peer: ClientEndpoint {
                 local: unspecified,
                 remote: unspecified,
+                is_proxied: false,
                 tls: None,
                 certificate_user: None,
             },

@@ -72,6 +72,8 @@ use crate::pacing::PacedCommands;
 pub struct ClientEndpoint {
     pub local: SocketAddr,
     pub remote: SocketAddr,
+    /// Whether the connection comes from a trusted proxy.
+    pub is_proxied: bool,
     /// The result of the TLS handshake; `None` for plain TCP.
     pub tls: Option<TlsPeer>,
     /// The user name from the verified client certificate.

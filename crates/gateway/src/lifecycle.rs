@@ -10,6 +10,7 @@ use metadata::command::Command;
 use metadata::objects::Name;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::{access, arguments, limits};
+use model::address::ClientAddress;
 
 use crate::connection_limits::{Counter, Permit};
 use crate::login::{self, Attempt, Protocol};
@@ -39,7 +40,10 @@ impl Gateway {
         };
         let attempt = Attempt {
             protocol: Protocol::Amqp { mechanism: name },
-            source: self.record.peer.remote.ip(),
+            source: ClientAddress {
+                ip: self.record.peer.remote.ip(),
+                is_proxied: self.record.peer.is_proxied,
+            },
             user: user.map_or("", String::as_str),
             password,
         };

@@ -2,11 +2,11 @@
 
 pub mod throttle;
 
-use std::net::IpAddr;
 use std::sync::Arc;
 
 use metadata::access::LoginRefusal;
 use metadata::objects::user::User;
+use model::address::ClientAddress;
 use queue_shard::totals::Counters;
 
 use crate::context::GatewayContext;
@@ -23,7 +23,7 @@ pub enum Protocol {
 /// The credentials that a client presents.
 pub struct Attempt<'a> {
     pub protocol: Protocol,
-    pub source: IpAddr,
+    pub source: ClientAddress,
     pub user: &'a str,
     /// `None` if a verified certificate or the configuration identifies the user.
     pub password: Option<&'a [u8]>,
@@ -39,9 +39,9 @@ pub async fn authenticate(
     attempt: Attempt<'_>,
 ) -> Result<Arc<User>, LoginRefusal> {
     let Attempt { protocol, source, user, password } = attempt;
+    let (loopback, loopback_users) = (source.is_local(), &cx.config.loopback_users);
     // A dual-stack listener reports IPv4 clients as mapped IPv6 addresses.
-    let source = source.to_canonical();
-    let (loopback, loopback_users) = (source.is_loopback(), &cx.config.loopback_users);
+    let source = source.ip.to_canonical();
     let result = match password {
         Some(password) => {
             let incarnation = cx.router.state().user(user).map(|user| user.incarnation);

@@ -2,6 +2,7 @@
 
 pub mod body;
 pub(crate) mod browser;
+pub(crate) mod client;
 pub mod credentials;
 pub mod error;
 pub mod list;

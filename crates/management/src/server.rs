@@ -4,7 +4,8 @@
 //! exhaust the file descriptors that AMQP clients need.
 
 use std::io;
-use std::pin::pin;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::net::UnixListener;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,17 +13,20 @@ use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
 use axum::Router;
 use axum::body::{Body, HttpBody as _};
-use axum::extract::{ConnectInfo, Path, Request};
+use axum::extract::{Path, Request};
 use axum::http::{StatusCode, header};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
+use futures_util::future::{BoxFuture, join, join_all};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::GracefulShutdown;
-use runtime::net::TcpListener;
-use sockets::{Protocol, SocketBudget};
+use hyper_util::server::graceful::{GracefulShutdown, Watcher};
+use model::address::ClientAddress;
+use runtime::net::{TcpListener, TcpStream};
+use sockets::transport::Listener;
+use sockets::{Permit, Protocol, SocketBudget};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tower::ServiceExt as _;
@@ -33,6 +37,7 @@ use crate::api::context::Api;
 use crate::clock::now_ms;
 use crate::config::ManagementConfig;
 use crate::http::browser;
+use crate::http::client::Client;
 use crate::http::error::ApiError;
 use crate::http::upload::Upload;
 use crate::sampler::{self, Sample, SharedRates};
@@ -59,7 +64,8 @@ const ENCODER_BYTES: u64 = 320 << 10;
 /// again to a buffered body.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves the HTTP API and the console, and runs the sampler until `shutdown` completes.
+/// Serves the HTTP API and the console, and runs the sampler until `shutdown` completes. Requests
+/// on `control`, a socket from [`sockets::control::bind`], act as an administrator.
 ///
 /// Uses a dedicated thread, so that large listings do not delay messages. Call this on the runtime
 /// that serves clients, because readiness probes check that runtime.
@@ -67,17 +73,19 @@ pub async fn serve<N: AdminApi>(
     node: Arc<N>,
     config: ManagementConfig,
     session_key: SessionKey,
-    listener: TcpListener,
+    listeners: Vec<Listener>,
+    control: Option<UnixListener>,
     sockets: SocketBudget,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
     let client_runtime = Handle::current();
     let (config, session_key) = (Arc::new(config), Arc::new(session_key));
-    run_on_dedicated_thread("http", listener, move |listener| async move {
+    run_on_dedicated_thread("http", listeners, move |listeners| async move {
+        let control = control.map(|socket| (socket, Arc::<str>::from(config.path_prefix.as_str())));
         let rates = Arc::new(SharedRates::default());
         let sampler = tokio::spawn(run_sampler(Arc::clone(&node), Arc::clone(&rates)));
         let router = router(Api { node, config, session_key, rates, client_runtime });
-        accept_loop(listener, router, sockets, Protocol::Http, shutdown).await;
+        accept_loop(listeners, control, router, sockets, Protocol::Http, shutdown).await;
         sampler.abort();
     })
     .await
@@ -86,47 +94,64 @@ pub async fn serve<N: AdminApi>(
 /// Serves Prometheus metrics on a dedicated thread until `shutdown` completes.
 pub async fn serve_metrics<N: AdminApi>(
     node: Arc<N>,
-    listener: TcpListener,
+    listeners: Vec<Listener>,
     sockets: SocketBudget,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
-    run_on_dedicated_thread("metrics", listener, move |listener| async move {
-        accept_loop(listener, metrics_router(node), sockets, Protocol::Metrics, shutdown).await;
+    run_on_dedicated_thread("metrics", listeners, move |listeners| async move {
+        accept_loop(listeners, None, metrics_router(node), sockets, Protocol::Metrics, shutdown)
+            .await;
     })
     .await
 }
 
 /// Answers every request with 503 and `reason`, in the format of a failed health check, until the
 /// future is dropped. For a node that cannot run its API yet.
-pub async fn serve_unavailable(listener: TcpListener, sockets: SocketBudget, reason: &str) {
+pub async fn serve_unavailable(
+    listeners: Vec<Listener>,
+    control: Option<UnixListener>,
+    sockets: SocketBudget,
+    reason: &str,
+) {
     let body = serde_json::json!({"status": "failed", "reason": reason}).to_string();
     let headers = [(header::CONTENT_TYPE, "application/json"), (header::CONNECTION, "close")];
     let respond = move || std::future::ready((StatusCode::SERVICE_UNAVAILABLE, headers, body));
     let router = Router::new().fallback(respond);
-    accept_loop(listener, router, sockets, Protocol::Http, std::future::pending()).await;
+    let control = control.map(|socket| (socket, Arc::<str>::from("")));
+    accept_loop(listeners, control, router, sockets, Protocol::Http, std::future::pending()).await;
 }
 
 /// Runs a server on a new thread with its own runtime. Dropping the future does not stop the
 /// server.
 async fn run_on_dedicated_thread<F>(
     name: &str,
-    listener: TcpListener,
-    serve: impl FnOnce(TcpListener) -> F + Send + 'static,
+    listeners: Vec<Listener>,
+    serve: impl FnOnce(Vec<Listener>) -> F + Send + 'static,
 ) -> io::Result<()>
 where
     F: Future<Output = ()>,
 {
-    let TcpListener::System(listener) = listener else {
+    if listeners.iter().any(|listener| matches!(listener.socket, TcpListener::Simulated { .. })) {
         // A simulation has no threads.
-        serve(listener).await;
+        serve(listeners).await;
         return Ok(());
-    };
-    let listener = listener.into_std()?;
+    }
+    let mut detached = Vec::new();
+    for Listener { socket, transport } in listeners {
+        if let TcpListener::System(socket) = socket {
+            detached.push((socket.into_std()?, transport));
+        }
+    }
     let (result_tx, result_rx) = oneshot::channel();
     let run = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
-            serve(TcpListener::System(tokio::net::TcpListener::from_std(listener)?)).await;
+            let mut listeners = Vec::new();
+            for (socket, transport) in detached {
+                let socket = TcpListener::System(tokio::net::TcpListener::from_std(socket)?);
+                listeners.push(Listener { socket, transport });
+            }
+            serve(listeners).await;
             Ok(())
         })
     };
@@ -137,50 +162,113 @@ where
     result_rx.await.unwrap_or_else(|_| Err(io::Error::other("the HTTP server thread panicked")))
 }
 
-/// Serves the connections that `sockets` admits until `shutdown` completes, then waits for
-/// in-flight requests.
+/// Serves connections until `shutdown` completes, then waits for in-flight requests. `control` is
+/// the control socket and the path prefix that `router` expects.
 async fn accept_loop(
-    listener: TcpListener,
+    listeners: Vec<Listener>,
+    control: Option<(UnixListener, Arc<str>)>,
     router: Router,
     sockets: SocketBudget,
     protocol: Protocol,
     shutdown: impl Future<Output = ()>,
 ) {
     let connections = GracefulShutdown::new();
-    let mut http = http1::Builder::new();
-    http.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);
-    let mut shutdown = pin!(shutdown);
+    let mut network = Vec::new();
+    for listener in listeners {
+        network.push(accept_clients(listener, &router, &connections, &sockets, protocol));
+    }
+    let accept = join(join_all(network), accept_control_clients(control, &router, &connections));
+    tokio::select! {
+        biased;
+        () = shutdown => {}
+        _ = accept => {}
+    }
+    connections.shutdown().await;
+}
+
+/// Serves the connections that `sockets` admits. Never returns.
+async fn accept_clients(
+    listener: Listener,
+    router: &Router,
+    connections: &GracefulShutdown,
+    sockets: &SocketBudget,
+    protocol: Protocol,
+) {
     loop {
-        let (stream, peer, permit) = tokio::select! {
-            accepted = sockets.accept(&listener, protocol) => accepted,
-            () = &mut shutdown => break,
+        let (stream, peer, permit) = sockets.accept(&listener.socket, protocol).await;
+        let (transport, router) = (listener.transport.clone(), router.clone());
+        let (watcher, eviction) = (connections.watcher(), permit.clone());
+        let serve = async move {
+            let Some(ready) = transport.establish(stream, peer, &permit).await else { return };
+            let client = Client::Network {
+                address: ClientAddress { ip: ready.remote.ip(), is_proxied: ready.is_proxied },
+                is_tls: ready.tls.is_some(),
+                proxies: transport.trusted_proxies.clone(),
+                permit,
+            };
+            serve_connection(ready.stream, client, router, watcher).await;
         };
-        let (router, socket) = (router.clone(), permit.clone());
-        let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
-            let mut request = request.map(Body::new);
-            request.extensions_mut().insert(ConnectInfo(peer));
-            request.extensions_mut().insert(socket.clone());
-            let (router, socket) = (router.clone(), socket.clone());
-            async move {
-                match buffer_small_body(request).await {
-                    Ok(request) => router.oneshot(request).await.inspect(|response| {
-                        socket.record_response(response_memory(response));
-                    }),
-                    Err(status) => Ok(status.into_response()),
-                }
-            }
-        });
-        let connection = connections.watch(http.serve_connection(TokioIo::new(stream), service));
         tokio::spawn(async move {
-            // Malformed requests and disconnects only affect that client, so errors are ignored.
             tokio::select! {
-                _ = connection => {}
-                () = permit.evicted() => {}
+                biased;
+                () = eviction.evicted() => {}
+                () = serve => {}
             }
         });
     }
-    drop(listener);
-    connections.shutdown().await;
+}
+
+/// Serves the control socket, if there is one. Never returns.
+async fn accept_control_clients(
+    control: Option<(UnixListener, Arc<str>)>,
+    router: &Router,
+    connections: &GracefulShutdown,
+) {
+    if let Some((socket, path_prefix)) = control {
+        match tokio::net::UnixListener::from_std(socket) {
+            Ok(listener) => loop {
+                let stream = sockets::control::accept(&listener).await;
+                let stream = TcpStream::new(stream, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
+                let client = Client::Control { path_prefix: Arc::clone(&path_prefix) };
+                tokio::spawn(serve_connection(
+                    stream,
+                    client,
+                    router.clone(),
+                    connections.watcher(),
+                ));
+            },
+            Err(error) => tracing::warn!(%error, "failed to serve the control socket"),
+        }
+    }
+    std::future::pending::<()>().await;
+}
+
+fn serve_connection(
+    stream: TcpStream,
+    client: Client,
+    router: Router,
+    watcher: Watcher,
+) -> BoxFuture<'static, ()> {
+    let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
+        let mut request = request.map(Body::new);
+        client.annotate(&mut request);
+        let (router, permit) = (router.clone(), request.extensions().get::<Permit>().cloned());
+        async move {
+            match buffer_small_body(request).await {
+                Ok(request) => router.oneshot(request).await.inspect(|response| {
+                    if let Some(permit) = &permit {
+                        permit.record_response(response_memory(response));
+                    }
+                }),
+                Err(status) => Ok(status.into_response()),
+            }
+        }
+    });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);
+    let connection = watcher.watch(http.serve_connection(TokioIo::new(stream), service));
+    // Malformed requests and disconnects only affect that client, so errors are ignored.
+    Box::pin(async move { drop(connection.await) })
 }
 
 /// The bytes that a response occupies while a slow client reads it. A compressed body has no size

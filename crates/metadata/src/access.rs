@@ -8,6 +8,7 @@ use crate::objects::user::User;
 use crate::refusal::{Refusal, Result};
 use crate::state::{CompiledPermission, State};
 
+pub mod control;
 pub mod password;
 pub(crate) mod topic;
 
@@ -100,7 +101,8 @@ impl State {
         from_loopback: bool,
         loopback_users: &[String],
     ) -> Result<Arc<User>, LoginRefusal> {
-        let record = self.users.get(user).ok_or(LoginRefusal::UnknownUser)?;
+        let record = self.users.get(user).filter(|_| user != control::USER_NAME);
+        let record = record.ok_or(LoginRefusal::UnknownUser)?;
         if !from_loopback && loopback_users.iter().any(|name| name == user) {
             return Err(LoginRefusal::LoopbackOnly);
         }
@@ -131,6 +133,9 @@ impl State {
     /// # Errors
     /// 530 if the vhost does not exist or the user has no permission in it.
     pub fn access(&self, user: &str, vhost: &str) -> Result<Access> {
+        if user == control::USER_NAME {
+            return control::access(self, vhost);
+        }
         self.check_vhost(vhost)?;
         let refusal =
             || Refusal::not_allowed(format!("access to vhost '{vhost}' refused for user '{user}'"));

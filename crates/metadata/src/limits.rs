@@ -9,6 +9,7 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::Bytes;
 use serde_json::Value;
 
+use crate::access::control;
 use crate::checks::policy;
 use crate::command::{Command, JournalChange};
 use crate::objects::binding::Binding;
@@ -65,6 +66,9 @@ impl Command {
             Self::PutPolicy(put) => drop(policy::compile(put, false)?),
             Self::PutOperatorPolicy(put) => drop(policy::compile(put, true)?),
             Self::PutPermission(put) => drop(users::compile_permission(put.clone())?),
+            Self::PutUser(user) if &*user.name == control::USER_NAME => {
+                return Err(Refusal::invalid(format!("the user name '{}' is reserved", user.name)));
+            }
             Self::PutTopicPermission(put) => users::check_topic_permission(put)?,
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! Listener and peer addresses in the form used in configuration.
+//! Listener and peer addresses in the form used in configuration, and client addresses.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -46,6 +46,34 @@ impl fmt::Display for Address {
         } else {
             write!(f, "{}:{}", self.host, self.port)
         }
+    }
+}
+
+/// Where a client connects from. Displays as the IP address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ClientAddress {
+    /// The socket's peer, or the client that a trusted proxy has reported.
+    pub ip: IpAddr,
+    /// Whether the socket's peer is a trusted proxy.
+    pub is_proxied: bool,
+}
+
+impl ClientAddress {
+    /// A client that is connected without a trusted proxy.
+    pub fn direct(ip: IpAddr) -> Self {
+        Self { ip, is_proxied: false }
+    }
+
+    /// Whether `loopback_users` may log in. A loopback address that a proxy has or reports says
+    /// nothing about where the client runs.
+    pub fn is_local(self) -> bool {
+        !self.is_proxied && self.ip.to_canonical().is_loopback()
+    }
+}
+
+impl fmt::Display for ClientAddress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.ip, f)
     }
 }
 

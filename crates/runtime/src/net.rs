@@ -15,6 +15,8 @@ use crate::env;
 /// several megabytes, which delays an urgent write by seconds on a slow link. Bytes in flight are
 /// not limited.
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
+/// Connections that the kernel queues for a listener on `[::]`.
+const BACKLOG: u32 = 1024;
 
 /// A reliable byte stream.
 pub trait Socket: AsyncRead + AsyncWrite + Send + Sync + Unpin + fmt::Debug {}
@@ -111,12 +113,31 @@ pub enum TcpListener {
 }
 
 impl TcpListener {
-    /// Listens on `HOST:PORT`.
+    /// Listens on `HOST:PORT`. `[::]` also accepts IPv4, whatever the system's default is.
     pub async fn bind(address: &str) -> io::Result<Self> {
+        Self::bind_with(address, false).await
+    }
+
+    /// Like [`Self::bind`], but `[::]` leaves IPv4 to another listener on the same port.
+    pub async fn bind_ipv6_only(address: &str) -> io::Result<Self> {
+        Self::bind_with(address, true).await
+    }
+
+    async fn bind_with(address: &str, ipv6_only: bool) -> io::Result<Self> {
         if let Some(env) = env::current() {
             return env.bind(address);
         }
-        tokio::net::TcpListener::bind(address).await.map(Self::System)
+        let wildcard = address.parse::<SocketAddr>().ok();
+        let Some(wildcard) =
+            wildcard.filter(|found| found.is_ipv6() && found.ip().is_unspecified())
+        else {
+            return tokio::net::TcpListener::bind(address).await.map(Self::System);
+        };
+        let socket = tokio::net::TcpSocket::new_v6()?;
+        socket2::SockRef::from(&socket).set_only_v6(ipv6_only)?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(wildcard)?;
+        socket.listen(BACKLOG).map(Self::System)
     }
 
     /// Returns the next connection and its remote address. Cancel safe.

@@ -4,9 +4,13 @@
 //! budget is exhausted, the source address with the most unauthenticated connections loses its
 //! oldest one.
 //!
-//! [`tls`] loads the certificates of the AMQP and inter-node listeners.
+//! [`transport`] sets up accepted connections, using [`proxy`] and the certificates that [`tls`]
+//! loads. [`control`] is the Unix socket for local administration, which is outside the budgets.
 
+pub mod control;
+pub mod proxy;
 pub mod tls;
+pub mod transport;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -129,7 +133,7 @@ impl SocketBudget {
         loop {
             match listener.accept().await {
                 Ok((stream, address)) => {
-                    if let Some(permit) = self.admit(protocol, address.ip()).await {
+                    if let Some(permit) = self.admit(protocol, address.ip().to_canonical()).await {
                         return (stream, address, permit);
                     }
                 }
@@ -179,7 +183,7 @@ impl SocketBudget {
         let pending =
             Pending { accepted_at: Instant::now(), evict, response_bytes: 0, _memory: memory };
         state.pending.entry(source).or_default().insert(id, pending);
-        Permit(Arc::new(Socket { budget: self.clone(), source, id, evicted }))
+        Permit(Arc::new(Socket { budget: self.clone(), source: Mutex::new(source), id, evicted }))
     }
 }
 
@@ -234,7 +238,8 @@ pub struct Permit(Arc<Socket>);
 #[derive(Debug)]
 struct Socket {
     budget: SocketBudget,
-    source: Source,
+    /// Changed only while the budget is locked.
+    source: Mutex<Source>,
     id: u64,
     evicted: watch::Receiver<bool>,
 }
@@ -248,16 +253,29 @@ impl Permit {
         }
     }
 
+    /// Counts the connection against `address`, which a proxy has announced, instead of the proxy.
+    fn set_source(&self, address: IpAddr) {
+        let mut state = self.0.budget.state.lock();
+        let mut source = self.0.source.lock();
+        let pending = state.remove(*source, self.0.id);
+        source.1 = address;
+        if let Some(pending) = pending {
+            state.pending.entry(*source).or_default().insert(self.0.id, pending);
+        }
+    }
+
     /// Protects the connection from eviction and releases its handshake memory. A quarter of the
     /// HTTP connections stay evictable, so that logged-in users cannot starve health checks either.
     pub fn mark_authenticated(&self) {
         let Socket { budget, source, id, .. } = &*self.0;
-        let (mut state, protocol) = (budget.state.lock(), source.0);
+        let mut state = budget.state.lock();
+        let source = *source.lock();
+        let protocol = source.0;
         if protocol != Protocol::Http
             || state.open[protocol as usize] - state.pending_for(protocol).count()
                 < budget.limit(protocol) * 3 / 4
         {
-            state.remove(*source, *id);
+            state.remove(source, *id);
         }
     }
 
@@ -266,8 +284,9 @@ impl Permit {
     pub fn record_response(&self, bytes: u64) {
         let Socket { budget, source, id, .. } = &*self.0;
         let mut state = budget.state.lock();
+        let source = *source.lock();
         let Some(current) =
-            state.pending.get_mut(source).and_then(|connections| connections.get_mut(id))
+            state.pending.get_mut(&source).and_then(|connections| connections.get_mut(id))
         else {
             return;
         };
@@ -291,8 +310,9 @@ impl Permit {
 impl Drop for Socket {
     fn drop(&mut self) {
         let mut state = self.budget.state.lock();
-        state.remove(self.source, self.id);
-        state.open[self.source.0 as usize] -= 1;
+        let source = *self.source.get_mut();
+        state.remove(source, self.id);
+        state.open[source.0 as usize] -= 1;
     }
 }
 

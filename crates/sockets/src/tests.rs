@@ -25,6 +25,18 @@ async fn the_busiest_source_loses_its_oldest_connection_after_the_grace_period()
 }
 
 #[tokio::test(start_paused = true)]
+async fn clients_of_a_proxy_are_counted_by_their_announced_addresses() {
+    let budget = SocketBudget::new(1024, Pool::new(3 * Protocol::Amqp.handshake_bytes()));
+    let mut held = Vec::new();
+    for client in [1, 2, 2] {
+        let permit = admit(&budget, Protocol::Amqp, 9).await;
+        held.push(hold(permit.inspect(|permit| permit.set_source([192, 0, 2, client].into()))));
+    }
+    assert!(admit(&budget, Protocol::Amqp, 9).await.is_some());
+    assert_eq!(held.iter().map(JoinHandle::is_finished).collect::<Vec<_>>(), [false, true, false]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn authenticated_clients_leave_descriptors_for_storage_and_operators() {
     let (budget, mut held) = (SocketBudget::default(), Vec::new());
     while let Some(permit) = admit(&budget, Protocol::Amqp, 1).await {

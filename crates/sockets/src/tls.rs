@@ -20,7 +20,7 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The files and protocol settings of a TLS endpoint.
-#[derive(Debug)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsSettings {
     /// The certificate chain, leaf first.
     pub certificate: PathBuf,
@@ -32,6 +32,15 @@ pub struct TlsSettings {
     pub client_auth: ClientAuth,
     /// The enabled protocol versions. Must not be empty.
     pub versions: Vec<&'static SupportedProtocolVersion>,
+}
+
+/// Looks up the protocol version `1.2` or `1.3`.
+pub fn protocol_version(name: &str) -> Option<&'static SupportedProtocolVersion> {
+    match name {
+        "1.2" => Some(&rustls::version::TLS12),
+        "1.3" => Some(&rustls::version::TLS13),
+        _ => None,
+    }
 }
 
 /// How a server treats client certificates.
@@ -114,6 +123,10 @@ impl TlsLoader {
         let config = Arc::new(settings.load()?);
         let state = Mutex::new(ReloadState { config, mtimes, checked_at: Instant::now() });
         Ok(Self { settings, state })
+    }
+
+    pub fn settings(&self) -> &TlsSettings {
+        &self.settings
     }
 
     /// The configuration for a new connection. Checks for changed files at most once per second.

@@ -7,6 +7,7 @@
 #   Node.js 18, npm  the web console
 #   python3 + venv   the end-to-end tests with pika
 #   openssl          certificates for the TLS tests
+#   haproxy          the load balancer tests
 #   chromium, a font the browser tests of the web console
 #   cargo-nextest    the test runner
 set -euo pipefail
@@ -35,6 +36,7 @@ command -v npm >/dev/null || packages+=(npm)
 if [ -n "$for_tests" ]; then
   has_venv || packages+=(python3 python3-venv)
   command -v openssl >/dev/null || packages+=(openssl)
+  PATH=$PATH:/usr/sbin command -v haproxy >/dev/null || packages+=(haproxy)
   [ -x "${CHROMIUM:-/usr/bin/chromium}" ] || packages+=(chromium fonts-dejavu-core)
 fi
 if [ ${#packages[@]} -gt 0 ]; then

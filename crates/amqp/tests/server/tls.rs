@@ -9,13 +9,14 @@ use std::time::{Duration, SystemTime};
 use amqp::config::SessionConfig;
 use amqp::listener::{ConnectionHandler, PeerInfo, listen};
 use amqp::server::{CloseSummary, Connection};
-use amqp::tls::{Tls, TlsFiles};
 use client_api::mailbox::Mailbox;
 use client_api::status::SaslMechanism;
 use runtime::net::TcpListener;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
+use sockets::tls::{ClientAuth, TlsLoader, TlsSettings};
+use sockets::transport::{Listener, Transport};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -50,13 +51,15 @@ impl ConnectionHandler for EchoHandler {
     }
 }
 
-async fn start(tls: Tls) -> (SocketAddr, Arc<BrokerState>) {
+async fn start(tls: Arc<TlsLoader>) -> (SocketAddr, Arc<BrokerState>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shared = Arc::new(BrokerState::default());
     tokio::spawn(listen(
-        listener,
-        Some(Arc::new(tls)),
+        Listener {
+            socket: listener,
+            transport: Transport { tls: Some(tls), ..Transport::default() },
+        },
         Arc::new(EchoHandler(Arc::clone(&shared))),
         sockets::SocketBudget::default(),
     ));
@@ -92,18 +95,20 @@ fn certificates(path: &Path) -> Vec<CertificateDer<'static>> {
     CertificateDer::pem_file_iter(path).unwrap().collect::<Result<_, _>>().unwrap()
 }
 
-fn files(required: bool) -> TlsFiles {
-    TlsFiles {
-        certificate: testdata("server.pem"),
-        key: testdata("server.key"),
-        client_authorities: Some(testdata("ca.pem")),
-        client_certificate_required: required,
-    }
+fn settings(certificate: PathBuf, key: PathBuf) -> TlsSettings {
+    let versions = rustls::DEFAULT_VERSIONS.to_vec();
+    TlsSettings { certificate, key, authorities: None, client_auth: ClientAuth::Disabled, versions }
+}
+
+fn verifying(client_auth: ClientAuth) -> Arc<TlsLoader> {
+    let base = settings(testdata("server.pem"), testdata("server.key"));
+    let authorities = Some(testdata("ca.pem"));
+    Arc::new(TlsLoader::load(TlsSettings { authorities, client_auth, ..base }).unwrap())
 }
 
 #[tokio::test]
 async fn client_is_identified_by_certificate() {
-    let (address, shared) = start(Tls::load(files(true)).unwrap()).await;
+    let (address, shared) = start(verifying(ClientAuth::Required)).await;
     let stream = connect(address, Some("client.pem")).await.unwrap();
     let mut client = Client::open(stream, "EXTERNAL").await;
     client.consume().await;
@@ -117,11 +122,11 @@ async fn client_is_identified_by_certificate() {
 
 #[tokio::test]
 async fn client_certificate_is_optional_unless_required() {
-    let (address, shared) = start(Tls::load(files(false)).unwrap()).await;
+    let (address, shared) = start(verifying(ClientAuth::Optional)).await;
     let mut client = Client::open(connect(address, None).await.unwrap(), "PLAIN").await;
     client.close().await;
     assert_eq!(shared.log.lock().unwrap()[0], "TLSv1.3 None");
-    let (address, shared) = start(Tls::load(files(true)).unwrap()).await;
+    let (address, shared) = start(verifying(ClientAuth::Required)).await;
     // With TLS 1.3, the client only sees the rejection on its first read.
     if let Ok(mut stream) = connect(address, None).await {
         use tokio::io::AsyncReadExt;
@@ -141,22 +146,14 @@ async fn changed_files_are_reloaded() {
         fs::File::options().write(true).open(&path).unwrap().set_modified(time).unwrap();
         path
     };
-    let files = TlsFiles {
-        certificate: install("cert.pem", "server.pem", 100),
-        key: install("key.pem", "server.key", 100),
-        client_authorities: None,
-        client_certificate_required: false,
-    };
-    let tls = Tls::load(files).unwrap();
+    let files =
+        settings(install("cert.pem", "server.pem", 100), install("key.pem", "server.key", 100));
+    let tls = Arc::new(TlsLoader::load(files).unwrap());
     assert!(!tls.reload_if_changed(), "nothing has changed");
     // A mismatched key leaves the old certificate in use.
     install("key.pem", "server2.key", 50);
     assert!(!tls.reload_if_changed());
-    let tls = Arc::new(tls);
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let node = Arc::new(EchoHandler(Arc::default()));
-    tokio::spawn(listen(listener, Some(Arc::clone(&tls)), node, sockets::SocketBudget::default()));
+    let (address, _) = start(Arc::clone(&tls)).await;
     let served_certificate = async || {
         let stream = connect(address, None).await.unwrap();
         stream.get_ref().1.peer_certificates().unwrap()[0].clone()
@@ -170,13 +167,7 @@ async fn changed_files_are_reloaded() {
 #[test]
 fn load_errors_name_the_file() {
     let load = |certificate: &str, key: &str| {
-        let files = TlsFiles {
-            certificate: testdata(certificate),
-            key: testdata(key),
-            client_authorities: None,
-            client_certificate_required: false,
-        };
-        Tls::load(files).unwrap_err().to_string()
+        TlsLoader::load(settings(testdata(certificate), testdata(key))).unwrap_err().to_string()
     };
     assert!(load("absent.pem", "server.key").contains("absent.pem: No such file"));
     assert!(load("server.key", "server.key").contains("server.key: no PEM certificate found"));

@@ -355,7 +355,7 @@ fn listener_info(node: &Node, bound: &BoundListener) -> Listener {
         port: bound.address.port(),
         tls: match bound.protocol {
             "clustering" => node.config.cluster.tls.is_some(),
-            protocol => protocol == "amqp/ssl",
+            _ => bound.tls.is_some(),
         },
     }
 }
@@ -366,16 +366,17 @@ pub(super) fn certificates(node: &Node) -> Vec<ListenerCertificates> {
     let config = &node.config;
     let describe = |bound: &BoundListener| {
         let ([chain, authorities], chain_path, authorities_path) = match bound.protocol {
-            "amqp/ssl" => {
-                let tls = node.amqps.lock().clone()?;
-                (tls.certificates(), config.tls.certificate.as_ref(), config.tls.ca.as_ref())
-            }
             "clustering" => {
                 let (links, files) =
                     (node.cluster.transport.links()?, config.cluster.tls.as_ref()?);
                 (links.certificates()?, Some(&files.certificate), Some(&files.authorities))
             }
-            _ => return None,
+            _ => {
+                let tls = bound.tls.as_ref()?;
+                tls.reload_if_changed();
+                let (certificates, files) = (tls.current().certificates.clone(), tls.settings());
+                (certificates, Some(&files.certificate), files.authorities.as_ref())
+            }
         };
         let [chain, authorities] =
             [(chain, chain_path), (authorities, authorities_path)].map(|(all, path)| {

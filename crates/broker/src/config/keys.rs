@@ -31,6 +31,8 @@ const TIB: u64 = 1024 * GIB;
 const TEXT: Kind = Kind::Text { allow_empty: false };
 const OPTIONAL_TEXT: Kind = Kind::Text { allow_empty: true };
 const LIMIT: Kind = Kind::Count { min: 1, max: 1_000_000_000, unlimited: true };
+const TLS_VERIFY: Kind = Kind::OneOf(&["none", "optional", "required"]);
+const TLS_VERSIONS: Kind = Kind::List { choices: &["1.2", "1.3"] };
 
 const fn count(min: u64, max: u64) -> Kind {
     Kind::Count { min, max, unlimited: false }
@@ -97,30 +99,53 @@ pub const KEYS: &[Key] = &[
          working directory.",
     ),
     key(
+        "control_socket",
+        OPTIONAL_TEXT,
+        "\"control.sock\"",
+        "Unix socket that serves the HTTP API as an administrator, without credentials, to\n\
+         the user that runs the node and to root. A relative path is resolved against\n\
+         data_dir. If empty, no socket is opened.",
+    ),
+    key(
         "listeners.amqp",
-        Kind::Address,
+        Kind::Addresses,
         "\"0.0.0.0:5672\"",
-        "Listen address for AMQP 0.9.1 without TLS.",
+        "Listen addresses for AMQP 0.9.1 without TLS. [::]:PORT accepts IPv6 and IPv4, unless the\n\
+         list also has an IPv4 address with that port.",
     ),
     key(
         "listeners.amqps",
-        Kind::Address,
+        Kind::Addresses,
         "\"none\"",
-        "Listen address for AMQP 0.9.1 over TLS (usually port 5671). Requires tls.certificate\n\
+        "Listen addresses for AMQP 0.9.1 over TLS (usually port 5671). Requires tls.certificate\n\
          and tls.key.",
     ),
     key(
         "listeners.http",
-        Kind::Address,
+        Kind::Addresses,
         "\"0.0.0.0:15672\"",
-        "Listen address for the HTTP API and the web console.",
+        "Listen addresses for the HTTP API and the web console.",
+    ),
+    key(
+        "listeners.https",
+        Kind::Addresses,
+        "\"none\"",
+        "Listen addresses for the HTTP API and the web console over TLS (usually port 15671).\n\
+         See management.tls.certificate.",
     ),
     key(
         "listeners.metrics",
-        Kind::Address,
+        Kind::Addresses,
         "\"0.0.0.0:15692\"",
-        "Listen address for the Prometheus endpoint, /metrics. The endpoint is not\n\
+        "Listen addresses for the Prometheus endpoint, /metrics. The endpoint is not\n\
          authenticated, so do not expose it to public networks.",
+    ),
+    key(
+        "listeners.metrics_tls",
+        Kind::Addresses,
+        "\"none\"",
+        "Listen addresses for the Prometheus endpoint over TLS (usually port 15691). See\n\
+         metrics.tls.certificate.",
     ),
     key(
         "listeners.peer",
@@ -556,7 +581,7 @@ pub const KEYS: &[Key] = &[
         "loopback_users",
         Kind::List { choices: &[] },
         "[\"guest\"]",
-        "Users who may log in only from a loopback address.",
+        "Users who may log in only from a loopback address, and never through proxy.trusted.",
     ),
     key(
         "auth.mechanisms",
@@ -596,7 +621,7 @@ pub const KEYS: &[Key] = &[
     ),
     key(
         "tls.verify",
-        Kind::OneOf(&["none", "optional", "required"]),
+        TLS_VERIFY,
         "\"none\"",
         "Client certificate verification: \"none\" does not request a certificate, \"optional\"\n\
          verifies it if presented, and \"required\" refuses clients without one. \"optional\"\n\
@@ -607,6 +632,91 @@ pub const KEYS: &[Key] = &[
         Kind::OneOf(&["distinguished_name", "common_name"]),
         "\"distinguished_name\"",
         "Field of the client certificate that the EXTERNAL mechanism uses as the user name.",
+    ),
+    key(
+        "tls.versions",
+        TLS_VERSIONS,
+        "[\"1.2\", \"1.3\"]",
+        "TLS versions that listeners.amqps accepts.",
+    ),
+    key(
+        "management.tls.certificate",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "PEM file with the server certificate chain for listeners.https. If this and\n\
+         management.tls.key are empty, tls.certificate and tls.key are used. Reloaded when\n\
+         the file changes.",
+    ),
+    key(
+        "management.tls.key",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "PEM file with the unencrypted private key for management.tls.certificate.",
+    ),
+    key(
+        "management.tls.ca",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "PEM file with the CA certificates used to verify clients of listeners.https.",
+    ),
+    key(
+        "management.tls.verify",
+        TLS_VERIFY,
+        "\"none\"",
+        "Like tls.verify, for listeners.https. Needs management.tls.ca.",
+    ),
+    key(
+        "management.tls.versions",
+        TLS_VERSIONS,
+        "[\"1.2\", \"1.3\"]",
+        "TLS versions that listeners.https accepts.",
+    ),
+    key(
+        "metrics.tls.certificate",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "PEM file with the server certificate chain for listeners.metrics_tls. If this and\n\
+         metrics.tls.key are empty, tls.certificate and tls.key are used. Reloaded when the\n\
+         file changes.",
+    ),
+    key(
+        "metrics.tls.key",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "PEM file with the unencrypted private key for metrics.tls.certificate.",
+    ),
+    key(
+        "metrics.tls.ca",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "PEM file with the CA certificates used to verify clients of listeners.metrics_tls.",
+    ),
+    key(
+        "metrics.tls.verify",
+        TLS_VERIFY,
+        "\"none\"",
+        "Like tls.verify, for listeners.metrics_tls. Needs metrics.tls.ca.",
+    ),
+    key(
+        "metrics.tls.versions",
+        TLS_VERSIONS,
+        "[\"1.2\", \"1.3\"]",
+        "TLS versions that listeners.metrics_tls accepts.",
+    ),
+    key(
+        "proxy.trusted",
+        Kind::List { choices: &[] },
+        "[]",
+        "IP addresses or CIDR ranges of load balancers and reverse proxies. Only they can\n\
+         report the address of a client, with the PROXY protocol or X-Forwarded-For.\n\
+         loopback_users cannot log in from these addresses.",
+    ),
+    key(
+        "proxy.protocol",
+        Kind::List { choices: &["amqp", "amqps", "http", "https"] },
+        "[]",
+        "Listeners on which connections from proxy.trusted must start with a PROXY protocol\n\
+         header, version 1 or 2. Other clients connect without one.",
     ),
     key(
         "log.level",

@@ -58,6 +58,8 @@ pub enum Kind {
     },
     /// `ADDRESS:PORT`; `"none"` or `""` disables the listener.
     Address,
+    /// Like [`Kind::Address`], or a list of addresses.
+    Addresses,
     /// A list of strings from `choices`, or of any strings if `choices` is empty.
     List { choices: &'static [&'static str] },
 }
@@ -85,6 +87,8 @@ pub enum Value {
     Duration(Option<Duration>),
     /// A listen address; `None` stands for `"none"`.
     Address(Option<Address>),
+    /// Listen addresses; an empty list stands for `"none"`.
+    Addresses(Vec<Address>),
     List(Vec<String>),
 }
 
@@ -142,6 +146,13 @@ impl Kind {
                 "" | "none" => Some(Value::Address(None)),
                 text => Some(Value::Address(Some(Address::parse(text)?))),
             },
+            Self::Addresses if raw.as_text() == Some("none") => Some(Value::Addresses(Vec::new())),
+            Self::Addresses => {
+                let list = Self::List { choices: &[] };
+                let Value::List(items) = list.parse(raw)? else { return None };
+                let addresses = items.iter().map(|item| Address::parse(item));
+                addresses.collect::<Option<Vec<_>>>().map(Value::Addresses)
+            }
             Self::List { choices } => {
                 let items = match raw {
                     RawValue::Text(text) if text.trim().is_empty() => Vec::new(),
@@ -187,6 +198,7 @@ impl Kind {
                 format!("a duration from {min} to {max} (default unit: {unit}){alternative}")
             }
             Self::Address => "\"ADDRESS:PORT\", or \"none\"".to_owned(),
+            Self::Addresses => "\"ADDRESS:PORT\", a list of them, or \"none\"".to_owned(),
             Self::List { choices: [] } => "a list of strings".to_owned(),
             Self::List { choices } => format!("a list of {}", join_quoted(choices)),
         }
@@ -308,6 +320,10 @@ impl fmt::Display for Value {
             Self::Duration(Some(duration)) => write!(f, "\"{}\"", DisplayDuration(*duration)),
             Self::Duration(None) | Self::Address(None) => f.write_str("\"none\""),
             Self::Address(Some(address)) => write!(f, "\"{address}\""),
+            Self::Addresses(addresses) => match addresses.as_slice() {
+                [] | [_] => write!(f, "{}", Self::Address(addresses.first().cloned())),
+                all => write!(f, "{}", Self::List(all.iter().map(ToString::to_string).collect())),
+            },
             Self::List(items) => {
                 let items = items.iter().cloned().map(toml::Value::String).collect();
                 write!(f, "{}", toml::Value::Array(items))

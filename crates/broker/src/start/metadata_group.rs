@@ -137,9 +137,15 @@ pub(super) async fn join(
         let mut failed = opened.failed.clone();
         let has_lost_data = opened.identity.resync;
         let highest = highest_seq(&opened.recovery, METADATA_GROUP.stream());
+        let unavailable = crate::listeners::serve_unavailable(
+            config,
+            opened.platform,
+            sockets,
+            resync::STATUS_MESSAGE,
+        );
         tokio::select! {
             result = cluster.resync(highest, has_lost_data) => result.map_err(StartError::new)?,
-            error = crate::run::serve_unavailable(config, sockets, resync::STATUS_MESSAGE) => {
+            error = unavailable => {
                 return Err(StartError(error));
             }
             Ok(reason) = failed.wait_for(Option::is_some) => {

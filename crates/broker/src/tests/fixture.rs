@@ -73,8 +73,13 @@ impl Fixture {
     pub(super) async fn client(&self) -> Client {
         let node = &self.running.node;
         let address = SocketAddr::from(([127, 0, 0, 1], 0));
-        let peer =
-            ClientEndpoint { local: address, remote: address, tls: None, certificate_user: None };
+        let peer = ClientEndpoint {
+            local: address,
+            remote: address,
+            is_proxied: false,
+            tls: None,
+            certificate_user: None,
+        };
         let record = node.gateway.connections.add(peer, |id| ConnectionHandle {
             id,
             sink: EventSink::new(Mailbox::new()),

@@ -100,7 +100,7 @@ impl<N: AdminApi> RequestContext<N> {
     /// are not exempt.
     fn require_vhost_access(&self, vhost: &str) -> ApiResult<()> {
         self.require_vhost_exists(vhost)?;
-        if self.state.permission(vhost, self.username()).is_some() {
+        if self.is_control_user() || self.state.permission(vhost, self.username()).is_some() {
             Ok(())
         } else {
             Err(hidden_vhost_error())

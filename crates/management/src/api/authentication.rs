@@ -1,16 +1,16 @@
 //! Authentication of HTTP requests, `/login` and `/auth`.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::AdminApi;
 use axum::body::Body;
-use axum::extract::{ConnectInfo, State};
+use axum::extract::State;
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderName, header};
+use axum::http::{HeaderName, header};
 use metadata::access::LoginRefusal;
 use metadata::objects::user::User;
+use model::address::ClientAddress;
 use serde_json::json;
 use utoipa_axum::routes;
 
@@ -18,6 +18,7 @@ use super::access::Access;
 use super::context::Api;
 use super::router::Route;
 use crate::clock::now_ms;
+use crate::http::client::Https;
 use crate::http::credentials::Credentials;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
@@ -55,28 +56,29 @@ async fn login<N: AdminApi>(
     };
     let user = check_credentials(&*api.node, &parts, user, Some(password.as_bytes())).await?;
     let token = api.session_key.issue(&user, now_ms());
-    let cookie = set_cookie(&api, &parts.headers, &token, api.config.session_lifetime);
+    let cookie = set_cookie(&api, &parts, &token, api.config.session_lifetime);
     Ok((cookie, ApiResponse::Json(json!("ok"))))
 }
 
 /// Clears the session cookie.
 #[utoipa::path(delete, path = "/login", responses((status = 204)))]
 async fn logout<N: AdminApi>(State(api): State<Api<N>>, parts: Parts) -> (SetCookie, ApiResponse) {
-    (set_cookie(&api, &parts.headers, "", Duration::ZERO), ApiResponse::NoContent)
+    (set_cookie(&api, &parts, "", Duration::ZERO), ApiResponse::NoContent)
 }
 
 fn set_cookie<N: AdminApi>(
     api: &Api<N>,
-    request: &HeaderMap,
+    request: &Parts,
     token: &str,
     max_age: Duration,
 ) -> SetCookie {
     let (name, max_age) = (session::cookie_name(&api.node.state()), max_age.as_secs());
     let prefix = api.config.path_prefix.as_str();
     let path = if prefix.is_empty() { "/" } else { prefix };
-    // TLS ends at a proxy, so only the origin reveals whether the browser uses it.
-    let origin = request.get(header::ORIGIN);
-    let is_https = origin.is_some_and(|origin| origin.as_bytes().starts_with(b"https://"));
+    // Behind an undeclared proxy, only the origin reveals whether the browser uses TLS.
+    let origin = request.headers.get(header::ORIGIN);
+    let is_https = request.extensions.get::<Https>().is_some()
+        || origin.is_some_and(|origin| origin.as_bytes().starts_with(b"https://"));
     let secure = if is_https { "; Secure" } else { "" };
     let attributes = format!("Path={path}; Max-Age={max_age}; HttpOnly; SameSite=Strict{secure}");
     [(header::SET_COOKIE, format!("{name}={token}; {attributes}"))]
@@ -114,7 +116,7 @@ async fn check_credentials<N: AdminApi>(
     user: &str,
     password: Option<&[u8]>,
 ) -> ApiResult<Arc<User>> {
-    let peer = parts.extensions.get::<ConnectInfo<SocketAddr>>().map(|info| info.0.ip());
+    let peer = parts.extensions.get::<ClientAddress>().copied();
     let user = node.authenticate(user, password, peer).await.map_err(|refusal| match refusal {
         LoginRefusal::LoopbackOnly => {
             ApiError::not_authorised("User can only log in via localhost")

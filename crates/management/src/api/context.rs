@@ -9,6 +9,7 @@ use axum::http::{HeaderMap, Method};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use memory_budget::Reservation;
+use metadata::access::control;
 use metadata::command::Command;
 use metadata::objects::user::User;
 use metadata::refusal::Refusal;
@@ -21,6 +22,7 @@ use super::router::{BodyKind, RouteOptions};
 use super::{authentication, health};
 use crate::config::ManagementConfig;
 use crate::http::body::JsonBody;
+use crate::http::client::ControlSocket;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::upload::{MAX_BODY_BYTES, MAX_STRUCTURE_BYTES, Upload, discard};
 use crate::http::uri::{Query, Segment, split_path};
@@ -79,6 +81,11 @@ pub struct RequestContext<N> {
 impl<N> RequestContext<N> {
     pub fn username(&self) -> &str {
         &self.user.name
+    }
+
+    /// Whether the request came through the control socket. Its user is not in the metadata.
+    pub(super) fn is_control_user(&self) -> bool {
+        self.username() == control::USER_NAME
     }
 
     /// The first `COUNT` path parameters. Panics if the route declares fewer.
@@ -166,7 +173,12 @@ pub(super) async fn guard<N: AdminApi>(
     }
     let state = api.node.state();
     let (mut parts, body) = request.into_parts();
-    let user = authentication::authenticate(&api, &parts).await?;
+    let is_control = parts.extensions.get::<ControlSocket>().is_some();
+    let user = if is_control {
+        control::user()
+    } else {
+        authentication::authenticate(&api, &parts).await?
+    };
     if let Some(permit) = parts.extensions.get::<Permit>() {
         permit.mark_authenticated();
     }
@@ -189,8 +201,10 @@ pub(super) async fn guard<N: AdminApi>(
     let _memory = cx.read_body(options, &parts.method, body).await?;
     // The body can take minutes to arrive; the user may have lost rights meanwhile.
     cx.state = cx.node.state();
-    let user = cx.state.current_user(&cx.user).filter(|user| user.is_management()).cloned();
-    cx.user = user.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))?;
+    if !is_control {
+        let user = cx.state.current_user(&cx.user).filter(|user| user.is_management()).cloned();
+        cx.user = user.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))?;
+    }
     cx.authorize(options.access)?;
     parts.extensions.insert(Arc::new(cx));
     Ok(next.run(Request::from_parts(parts, axum::body::Body::empty())).await)

@@ -243,8 +243,8 @@ fn all_listeners<'a>(
 pub(super) fn contexts_to_json(nodes: &[&NodeStats], path_prefix: &str, with_node: bool) -> Value {
     let to_json = |(stats, listener): (&NodeStats, &Listener)| {
         let (description, path) = match listener.protocol.as_str() {
-            "http" => ("RabbitMQ Management", path_prefix),
-            "http/prometheus" => ("RabbitMQ Prometheus", ""),
+            "http" | "https" => ("RabbitMQ Management", path_prefix),
+            "http/prometheus" | "https/prometheus" => ("RabbitMQ Prometheus", ""),
             _ => return None,
         };
         let mut context = json!({

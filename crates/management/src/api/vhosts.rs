@@ -69,7 +69,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let vhost = parse(&cx.body, cx.state.vhost(name).map(AsRef::as_ref), name)?;
     let is_new = cx.submit(Command::PutVhost(vhost)).await?;
-    if is_new {
+    if is_new && !cx.is_control_user() {
         let match_all = || ".*".to_owned();
         let permission = Permission {
             vhost: name.into(),

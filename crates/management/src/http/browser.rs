@@ -14,6 +14,7 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
+use super::client::Https;
 use super::error::ApiError;
 use crate::config::ManagementConfig;
 
@@ -29,7 +30,7 @@ pub(crate) async fn protect(
     next: Next,
 ) -> Response {
     let cors = cors_headers(&config, &request);
-    let is_cross_origin = is_cross_origin(request.headers());
+    let is_cross_origin = is_cross_origin(&request);
     let is_scripted = request.headers().contains_key("x-requested-with");
     if is_cross_origin || !is_scripted {
         request.headers_mut().remove(header::COOKIE);
@@ -66,13 +67,17 @@ pub(crate) async fn protect(
     response
 }
 
-fn is_cross_origin(headers: &HeaderMap) -> bool {
+fn is_cross_origin(request: &Request) -> bool {
+    let headers = request.headers();
     // Preferred, because it also works behind a proxy that rewrites `Host`.
     if let Some(site) = headers.get("sec-fetch-site") {
         return site != "same-origin" && site != "none";
     }
     let Some(origin) = headers.get(header::ORIGIN) else { return false };
     let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
+    // Without `Https`, TLS may still end at an undeclared proxy, so both schemes are accepted.
+    let is_https = request.extensions().get::<Https>().is_some();
+    let origin = origin.filter(|(scheme, _)| !is_https || *scheme == "https");
     match (origin, headers.get(header::HOST)) {
         (Some((_, origin)), Some(host)) => !host.as_bytes().eq_ignore_ascii_case(origin.as_bytes()),
         _ => true,

@@ -1,7 +1,6 @@
 //! Tests of the listener against misbehaving clients. Timeout tests use tokio's paused clock.
 
-use std::net::SocketAddr;
-
+use sockets::transport::Transport;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -13,7 +12,15 @@ async fn spawn_server(max_connections: u64) -> SocketAddr {
     let address = listener.local_addr().unwrap();
     let router = Router::new().route("/", get(async || "hello"));
     let sockets = SocketBudget::new(8 * max_connections, memory_budget::Pool::new(1 << 30));
-    tokio::spawn(accept_loop(listener, router, sockets, Protocol::Http, std::future::pending()));
+    let listeners = vec![Listener { socket: listener, transport: Transport::default() }];
+    tokio::spawn(accept_loop(
+        listeners,
+        None,
+        router,
+        sockets,
+        Protocol::Http,
+        std::future::pending(),
+    ));
     address
 }
 

@@ -1,7 +1,6 @@
 //! An in-memory node with the real metadata state machine and queues that only store messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -41,6 +40,7 @@ use metadata::objects::user::User;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use metadata::state::State;
+use model::address::ClientAddress;
 use model::id::{NodeId, QueueId};
 use model::message::Message;
 use parking_lot::Mutex;
@@ -391,9 +391,9 @@ impl AdminApi for FakeNode {
         &self,
         user: &str,
         password: Option<&[u8]>,
-        from: Option<IpAddr>,
+        from: Option<ClientAddress>,
     ) -> Result<Arc<User>, LoginRefusal> {
-        let local = from.is_none_or(|from| from.is_loopback());
+        let local = from.is_none_or(ClientAddress::is_local);
         let (state, loopback_users) = (self.state(), ["guest".to_owned()]);
         match password {
             Some(password) => state.authenticate(user, password, local, &loopback_users),

@@ -1,13 +1,12 @@
 //! Login sessions.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::ConnectInfo;
 use axum::http::Request;
 use management::config::ManagementConfig;
+use model::address::ClientAddress;
 use serde_json::json;
 
 use crate::support::{TestApi, TestResponse, api_state, test_api, test_config};
@@ -152,9 +151,11 @@ async fn tags_and_the_address_are_checked_on_every_request() {
     }
 
     let cookie = log_in(&api, "guest", "guest").await;
-    for (peer, status) in [("127.0.0.1:1", 200), ("192.0.2.1:1", 401)] {
-        let peer: SocketAddr = peer.parse().unwrap();
-        let request = Request::get("/api/whoami").extension(ConnectInfo(peer));
+    for (ip, is_proxied, status) in
+        [("127.0.0.1", false, 200), ("127.0.0.1", true, 401), ("192.0.2.1", false, 401)]
+    {
+        let peer = ClientAddress { ip: ip.parse().unwrap(), is_proxied };
+        let request = Request::get("/api/whoami").extension(peer);
         let headers = [("cookie", cookie.as_str()), SCRIPTED];
         assert_eq!(browser.send_request(request, &headers, Body::empty()).await.status, status);
     }

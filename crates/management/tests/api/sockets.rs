@@ -6,12 +6,17 @@ use management::server::{serve, serve_metrics};
 use management::session::SessionKey;
 use runtime::net::TcpListener;
 use sockets::SocketBudget;
+use sockets::transport::{Listener, Transport};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
 use crate::fake::FakeNode;
 use crate::support::test_config;
+
+fn plain(socket: TcpListener) -> Vec<Listener> {
+    vec![Listener { socket, transport: Transport::default() }]
+}
 
 async fn http_get(address: std::net::SocketAddr, path: &str) -> String {
     let mut stream = TcpStream::connect(address).await.unwrap();
@@ -33,8 +38,15 @@ async fn listeners_serve_until_they_are_stopped() {
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async { drop(stopped.await) };
     let (key, sockets) = (SessionKey::new(""), SocketBudget::default());
-    let server =
-        tokio::spawn(serve(Arc::clone(&node), test_config(), key, listener, sockets, stopped));
+    let server = tokio::spawn(serve(
+        Arc::clone(&node),
+        test_config(),
+        key,
+        plain(listener),
+        None,
+        sockets,
+        stopped,
+    ));
     assert!(http_get(address, "/api/whoami").await.contains("\"name\":\"guest\""));
     assert!(http_get(address, "/").await.contains("content-type: text/html"));
     assert!(http_get(address, "/api").await.starts_with("HTTP/1.1 404"));
@@ -45,7 +57,8 @@ async fn listeners_serve_until_they_are_stopped() {
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async { drop(stopped.await) };
-    let server = tokio::spawn(serve_metrics(node, listener, SocketBudget::default(), stopped));
+    let server =
+        tokio::spawn(serve_metrics(node, plain(listener), SocketBudget::default(), stopped));
     assert!(http_get(address, "/metrics").await.contains("rabbitmq_identity_info"));
     drop(stop);
     server.await.unwrap().unwrap();

@@ -23,6 +23,10 @@ const LOG: &str = "log";
 pub(super) struct SimPlatform;
 
 impl Platform for SimPlatform {
+    fn has_unix_sockets(&self) -> bool {
+        false
+    }
+
     fn open_store(&self, directory: &Path) -> Result<Arc<dyn KvStore>, StoreError> {
         let store = Store {
             entries: MemoryStore::new(),
