@@ -174,8 +174,8 @@ fn run_with_backup_file(cluster: &Cluster, command: &str, root: &Path) {
 }
 
 fn pack(root: &Path, archive: &Path) {
-    // RocksDB's diagnostic logs describe the machine.
-    let excludes = ["--exclude=LOG", "--exclude=LOG.old.*"];
+    // RocksDB's diagnostic logs describe the machine, and a killed node leaves its socket.
+    let excludes = ["--exclude=LOG", "--exclude=LOG.old.*", "--exclude=control.sock"];
     let search = Command::new("grep").arg("-rlF").args(excludes).args([root, root]).status();
     assert_eq!(search.expect("run grep").code(), Some(1), "a file contains its own path");
     let mut tar = Command::new("tar");

@@ -158,7 +158,17 @@ impl Api {
     }
 }
 
-fn parse_response(bytes: &[u8]) -> Option<HttpResponse> {
+/// Formats a request to `localhost` that closes its connection, for other transports than TCP.
+pub fn format_request(method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> String {
+    let mut head = format!("{method} {path} HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n");
+    for (name, value) in headers {
+        let _ = write!(head, "{name}: {value}\r\n");
+    }
+    format!("{head}content-length: {}\r\n\r\n{body}", body.len())
+}
+
+/// Parses a complete response. Returns `None` if it is malformed.
+pub fn parse_response(bytes: &[u8]) -> Option<HttpResponse> {
     let end = bytes.windows(4).position(|window| window == b"\r\n\r\n")?;
     let head = String::from_utf8_lossy(bytes.get(..end)?).into_owned();
     let mut rest = bytes.get(end + 4..)?;

@@ -30,7 +30,8 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) {
         let target = to.join(entry.file_name());
         if entry.path().is_dir() {
             copy_dir(&entry.path(), &target);
-        } else {
+        } else if entry.path().is_file() {
+            // A killed node leaves its control socket, which cannot be copied.
             fs::copy(entry.path(), target).expect("failed to copy file");
         }
     }
@@ -324,6 +325,7 @@ fn a_damaged_identity_file_is_repaired_at_start_and_while_running() {
 fn read_tree(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     match fs::read_dir(path) {
         Ok(entries) => entries.flat_map(|entry| read_tree(&entry.unwrap().path())).collect(),
+        Err(_) if !path.is_file() => BTreeMap::new(),
         Err(_) => BTreeMap::from([(path.to_owned(), fs::read(path).unwrap())]),
     }
 }

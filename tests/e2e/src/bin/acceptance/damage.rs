@@ -152,7 +152,7 @@ fn list_files(directory: &Path) -> io::Result<Vec<PathBuf>> {
         let path = entry?.path();
         if path.is_dir() {
             files.extend(list_files(&path)?);
-        } else {
+        } else if path.is_file() {
             files.push(path);
         }
     }
