@@ -153,7 +153,7 @@ pub fn check_config(sources: &ConfigSources) -> ExitCode {
 
 /// Loads the files that the configuration names, as a start would. Returns the errors.
 fn check_files(config: &Config) -> Vec<String> {
-    let mut problems = Vec::new();
+    let mut problems = crate::listeners::check_tls_files(config);
     problems.extend(DefinitionFiles::read(config).err());
     problems
 }

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! - [`cli`] and [`config`] parse and validate the settings. Subsystems receive plain structs.
-//! - [`run`] opens the listeners and handles signals; [`reload`] changes settings at runtime.
+//! - [`run`] handles signals, `listeners` opens the listeners and the control socket, and
+//!   [`reload`] changes settings at runtime.
 //! - `start` opens the data directory, recovers the queues, wires the subsystems together and stops
 //!   them in order. It also implements the offline recovery commands.
 //! - `acceptor` gives each AMQP connection a gateway; `admin` implements `admin-api` for HTTP.
@@ -21,6 +22,7 @@ pub mod cli;
 pub mod config;
 mod definitions;
 pub mod limits;
+mod listeners;
 pub mod logging;
 mod maintenance;
 mod node;

@@ -40,6 +40,9 @@ pub trait Platform: Sync {
 
     /// Informs the service manager, if there is one.
     fn notify(&self, _state: ServiceState) {}
+
+    /// Whether the control socket can be opened.
+    fn has_unix_sockets(&self) -> bool;
 }
 
 /// RocksDB and the operating system.
@@ -74,5 +77,9 @@ impl Platform for System {
         if let Err(error) = sd_notify::notify(&message) {
             tracing::warn!(%error, "failed to notify the service manager; check NOTIFY_SOCKET");
         }
+    }
+
+    fn has_unix_sockets(&self) -> bool {
+        true
     }
 }

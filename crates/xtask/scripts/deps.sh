@@ -7,6 +7,7 @@
 #   Node.js 18, npm  the web console
 #   python3 + venv   the end-to-end tests with pika
 #   openssl          certificates for the TLS tests
+#   haproxy          the load balancer tests
 #   chromium, a font the browser tests of the web console
 #   prometheus       the tests of the alert rules and the dashboard
 #   cargo-nextest    the test runner
@@ -37,6 +38,7 @@ if [ -n "$for_tests" ]; then
   has_venv || packages+=(python3 python3-venv)
   { command -v prometheus && command -v promtool; } >/dev/null || packages+=(prometheus)
   command -v openssl >/dev/null || packages+=(openssl)
+  PATH=$PATH:/usr/sbin command -v haproxy >/dev/null || packages+=(haproxy)
   [ -x "${CHROMIUM:-/usr/bin/chromium}" ] || packages+=(chromium fonts-dejavu-core)
 fi
 if [ ${#packages[@]} -gt 0 ]; then
