@@ -67,7 +67,7 @@ pub async fn run_node(
     platform.notify(ServiceState::Recovering);
     let started = tokio::select! {
         biased;
-        started = start::start_node(config, reloader, platform) => started,
+        started = Box::pin(start::start_node(config, reloader, platform)) => started,
         // A start can wait for other nodes indefinitely, and is safe to interrupt.
         () = signals.shutdown.notified() => return ExitCode::SUCCESS,
     };

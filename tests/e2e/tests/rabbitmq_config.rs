@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::identity::{assert_startup_fails, run_leveret};
 
-fn write(directory: &Path, name: &str, contents: impl ToString) -> String {
+fn write(directory: &Path, name: &str, contents: impl std::fmt::Display) -> String {
     let path = directory.join(name);
     fs::create_dir_all(path.parent().unwrap()).unwrap();
     fs::write(&path, contents.to_string()).unwrap();

@@ -356,10 +356,7 @@ fn listener_info(node: &Node, bound: &BoundListener) -> Listener {
         protocol: bound.protocol.to_owned(),
         address: bound.address.ip().to_string(),
         port: bound.address.port(),
-        tls: match bound.protocol {
-            "clustering" => node.config.cluster.is_always_encrypted(),
-            _ => bound.tls.is_some(),
-        },
+        tls: bound.tls.is_some() || (bound.protocol == "clustering" && node.config.cluster.is_always_encrypted()),
     }
 }
 

@@ -118,6 +118,7 @@ struct Assignment {
 }
 
 /// The assignment that is being translated, with access to the others.
+#[derive(Clone, Copy)]
 struct Input<'a> {
     name: &'a str,
     value: &'a str,

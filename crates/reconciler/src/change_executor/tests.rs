@@ -17,6 +17,7 @@ use super::*;
 use crate::change_recovery;
 
 /// The state of the whole cluster, and the faults to inject.
+#[expect(clippy::struct_excessive_bools, reason = "the faults are independent")]
 struct Fixture {
     state: State,
     queue: QueueId,
