@@ -68,6 +68,17 @@ pub enum Command {
         #[arg(long)]
         force: bool,
     },
+    /// Print a completion script for a shell.
+    Completions {
+        /// The shell.
+        shell: clap_complete::Shell,
+    },
+    /// Write the man pages.
+    #[command(hide = true)]
+    Man {
+        /// The directory for the pages.
+        directory: PathBuf,
+    },
 }
 
 /// Arguments of `recover-metadata`.

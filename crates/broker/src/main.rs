@@ -1,12 +1,13 @@
 //! Entry point of the `leveret` server.
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use broker::cli::{
     Cli, Command, ConfigCommand, ConfigSources, check_config, recover_metadata, reincarnate,
     report_config_errors,
 };
-use clap::Parser;
+use clap::{CommandFactory as _, Parser};
 use rustix::fs::Mode;
 use tikv_jemallocator::Jemalloc;
 
@@ -23,9 +24,26 @@ fn main() -> ExitCode {
         None => run(&cli.sources),
         Some(Command::Run(sources)) => run(&sources),
         Some(Command::RecoverMetadata(arguments)) => recover_metadata(&arguments),
+        Some(Command::Completions { shell }) => {
+            clap_complete::generate(shell, &mut Cli::command(), "leveret", &mut std::io::stdout());
+            ExitCode::SUCCESS
+        }
+        Some(Command::Man { directory }) => write_man_pages(&directory),
         Some(Command::Reincarnate { directory, force }) => reincarnate(&directory, force),
         Some(Command::Config { command: ConfigCommand::Check(sources) }) => check_config(&sources),
     }
+}
+
+fn write_man_pages(directory: &Path) -> ExitCode {
+    // Everyone may read man pages.
+    rustix::process::umask(Mode::WGRP | Mode::WOTH);
+    let written = std::fs::create_dir_all(directory)
+        .and_then(|()| clap_mangen::generate_to(Cli::command(), directory));
+    if let Err(error) = written {
+        eprintln!("failed to write the man pages to {}: {error}", directory.display());
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
 }
 
 fn run(sources: &ConfigSources) -> ExitCode {
