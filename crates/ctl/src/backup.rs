@@ -17,7 +17,7 @@ use serde_json::json;
 use ureq::http::Method;
 
 use self::file::{Kind, Writer};
-use crate::cli::Command;
+use crate::cli::{BackupCommand, Command};
 use crate::client::{Response, error_for_status};
 use crate::exit::{CommandError, Result};
 use crate::run::CommandContext;
@@ -28,8 +28,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Runs the command and returns `true` if it belongs to this module.
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     match &cx.arguments.command {
-        Command::Backup { path } => back_up(cx, path)?,
-        Command::Restore { path, verify_only, restart, accept_message_loss } => {
+        Command::Backup(BackupCommand::Backup { path }) => back_up(cx, path)?,
+        Command::Backup(BackupCommand::Restore {
+            path,
+            verify_only,
+            restart,
+            accept_message_loss,
+        }) => {
             restore::run(cx, path, *verify_only, *restart, *accept_message_loss)?;
         }
         _ => return Ok(false),
@@ -128,7 +133,7 @@ fn request(
             Ok(response) => response.body["error"] == "service_unavailable",
             Err(_) => method.is_safe(),
         };
-        if !may_retry || started_at.elapsed().as_secs() >= cx.arguments.timeout {
+        if !may_retry || started_at.elapsed() >= cx.arguments.request_timeout() {
             response.and_then(error_for_status)?;
         }
         std::thread::sleep(RETRY_DELAY);

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::cli::{Command, Formatter, MessageSearch, Paging};
+use crate::cli::{Command, Formatter, MessageSearch, Paging, QueueCommand};
 use crate::client::{Client, elements, encode_segment, error_for_status};
 use crate::exit::{CommandError, Exit, Result};
 use crate::list::select_columns;
@@ -24,7 +24,7 @@ const HOLDER_ALIASES: &[(&str, &str)] = &[
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     let vhost = encode_segment(&cx.arguments.vhost);
     match &cx.arguments.command {
-        Command::BrowseMessages { queue, paging, search, truncate } => {
+        Command::Queue(QueueCommand::BrowseMessages { queue, paging, search, truncate }) => {
             let path = format!("queues/{vhost}/{}/messages", encode_segment(queue));
             let mut query = search_query(search);
             query.push(format!("truncate={truncate}"));
@@ -32,19 +32,19 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
                            payload_encoding payload";
             list_pages(cx, &path, &query, paging, columns)?;
         }
-        Command::ListUnacknowledged { queue, paging } => {
+        Command::Queue(QueueCommand::ListUnacknowledged { queue, paging }) => {
             let path = format!("queues/{vhost}/{}/unacknowledged", encode_segment(queue));
             let columns = "id age_ms redelivered holder consumer_tag channel connection user node";
             list_pages(cx, &path, &[], paging, columns)?;
         }
-        Command::TestRoute {
+        Command::Queue(QueueCommand::TestRoute {
             exchange,
             routing_key,
             headers,
             message_id,
             correlation_id,
             timestamp,
-        } => {
+        }) => {
             let path = format!("exchanges/{vhost}/{}/route", encode_segment(exchange));
             let request = json!({
                 "routing_key": routing_key,
@@ -99,7 +99,7 @@ fn list_pages(
         return cx.print_json(&Value::Array(items));
     }
     let columns = columns.split(' ').map(str::to_owned).collect();
-    cx.print(&select_columns(&items, columns, HOLDER_ALIASES)?)?;
+    cx.print(&select_columns(&items, columns, HOLDER_ALIASES))?;
     match cursor {
         Some(cursor) => cx.print_info(&format!("More may follow; continue with --cursor {cursor}")),
         None => Ok(()),

@@ -1,5 +1,10 @@
 //! HTTP API client.
 
+mod endpoint;
+mod socket;
+mod tls;
+
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -8,14 +13,27 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use ureq::http::{Method, Request};
 
+use self::endpoint::{Endpoint, is_same_host};
+use crate::cli::ConnectionOptions;
 use crate::exit::{CommandError, Exit, Result};
+
+/// The default user name and password.
+const GUEST: &str = "guest";
 
 /// A blocking client for one node's HTTP API.
 #[derive(Debug)]
 pub struct Client {
+    options: ConnectionOptions,
+    timeout: Duration,
+    /// Set once a node has answered. Until then every request looks for the node again, because a
+    /// starting node has no control socket yet. Offline commands never look.
+    connection: OnceLock<Connection>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    endpoint: Endpoint,
     agent: ureq::Agent,
-    base_url: String,
-    authorization: String,
 }
 
 /// An HTTP response with a JSON body.
@@ -41,17 +59,54 @@ impl Response {
 }
 
 impl Client {
-    /// Creates a client for the node at `url`, such as `http://127.0.0.1:15672`.
-    pub fn new(url: &str, user: &str, password: &str, timeout: Duration) -> Self {
-        let config = ureq::Agent::config_builder()
-            .timeout_global(Some(timeout))
-            .http_status_as_error(false)
-            .build();
-        Self {
-            agent: config.into(),
-            base_url: url.trim_end_matches('/').trim_end_matches("/api").to_owned(),
-            authorization: format!("Basic {}", STANDARD.encode(format!("{user}:{password}"))),
+    /// Creates a client without connecting. `timeout` applies to each request.
+    pub fn new(options: ConnectionOptions, timeout: Duration) -> Self {
+        Self { options, timeout, connection: OnceLock::new() }
+    }
+
+    pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
+        Self::new(self.options.clone(), timeout)
+    }
+
+    fn endpoint(&self) -> Result<Endpoint> {
+        match self.connection.get() {
+            Some(connection) => Ok(connection.endpoint.clone()),
+            None => Endpoint::select(&self.options),
         }
+    }
+
+    /// The user who sends the requests; empty for the control socket.
+    pub(crate) fn user(&self) -> Result<&str> {
+        Ok(match self.endpoint()? {
+            Endpoint::Socket(_) => "",
+            Endpoint::Url { .. } => self.options.user.as_deref().unwrap_or(GUEST),
+        })
+    }
+
+    /// The host of the node, or `None` if it is the local host.
+    pub(crate) fn remote_host(&self) -> Result<Option<String>> {
+        Ok(self.endpoint()?.remote_host())
+    }
+
+    /// Sends a request that the node accepts only if the credentials are valid.
+    pub(crate) fn try_login(&self, user: &str, password: &str) -> Result<Response> {
+        if let Endpoint::Url { base, .. } = self.endpoint()? {
+            let options = ConnectionOptions {
+                url: Some(base),
+                // Checking the node's name requires a tag that this user may lack.
+                target_node: None,
+                user: Some(user.to_owned()),
+                password: Some(password.to_owned()),
+                ..self.options.clone()
+            };
+            return Self::new(options, self.timeout).get_response("whoami");
+        }
+        // The control socket answers `whoami` regardless of the credentials.
+        let form =
+            format!("username={}&password={}", encode_segment(user), encode_segment(password));
+        let headers = [("content-type", "application/x-www-form-urlencoded")];
+        let (status, body) = self.send_bytes(Method::POST, "login", form.as_bytes(), &headers)?;
+        Ok(Response::parse(status, &body))
     }
 
     /// Sends a request to `/api/{path}` and returns the response regardless of its status.
@@ -76,20 +131,64 @@ impl Client {
         body: &[u8],
         headers: &[(&str, &str)],
     ) -> Result<(u16, Vec<u8>)> {
-        let mut request = Request::builder()
-            .method(method)
-            .uri(format!("{}/api/{path}", self.base_url))
-            .header("authorization", &self.authorization);
+        if let Some(connection) = self.connection.get() {
+            return self.exchange(connection, method, path, body, headers);
+        }
+        let endpoint = Endpoint::select(&self.options)?;
+        let connection =
+            Connection { agent: endpoint.agent(&self.options, self.timeout)?, endpoint };
+        self.check_target_node(&connection)?;
+        let response = self.exchange(&connection, method, path, body, headers)?;
+        self.connection.get_or_init(|| connection);
+        Ok(response)
+    }
+
+    /// Fails if `--node` names another node than the one that answers.
+    fn check_target_node(&self, connection: &Connection) -> Result<()> {
+        let Some(host) = endpoint::target_host(&self.options) else { return Ok(()) };
+        let (status, body) = self.exchange(connection, Method::GET, "overview", &[], &[])?;
+        let name = node_name(&error_for_status(Response::parse(status, &body))?.body)?;
+        if is_same_host(host, name.rsplit('@').next().unwrap_or_default()) {
+            return Ok(());
+        }
+        let reason = format!(
+            "--node names {host}, but the node at {} is {name}. To reach another node, give its \
+             --url and credentials",
+            connection.endpoint
+        );
+        Err(CommandError::new(Exit::Usage, reason))
+    }
+
+    fn exchange(
+        &self,
+        Connection { endpoint, agent }: &Connection,
+        method: Method,
+        path: &str,
+        body: &[u8],
+        headers: &[(&str, &str)],
+    ) -> Result<(u16, Vec<u8>)> {
+        let uri = format!("{}/api/{path}", endpoint.base_url());
+        let mut request = Request::builder().method(method).uri(uri);
+        if let Endpoint::Url { .. } = endpoint {
+            let user = self.options.user.as_deref().unwrap_or(GUEST);
+            let password = self.options.password.as_deref().unwrap_or(GUEST);
+            let credentials = STANDARD.encode(format!("{user}:{password}"));
+            request = request.header("authorization", format!("Basic {credentials}"));
+        }
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
         let request = request
             .body(body)
             .map_err(|error| CommandError::new(Exit::Usage, error.to_string()))?;
-        let mut response = self.agent.run(request).map_err(|error| self.transport_error(&error))?;
+        let mut response = agent.run(request).map_err(|error| endpoint.transport_error(&error))?;
         let status = response.status().as_u16();
+        if let (401, Endpoint::Url { skipped_socket: Some(problem), .. }) = (status, endpoint) {
+            let reason = format!("the node at {endpoint} refused the user {GUEST}\n{problem}");
+            return Err(CommandError::new(Exit::NoUser, reason));
+        }
         let body = response.body_mut().with_config().limit(1 << 30);
-        Ok((status, body.read_to_vec().map_err(|error| self.transport_error(&error))?))
+        Ok((status, body.read_to_vec().map_err(|error| endpoint.transport_error(&error))?))
     }
 
     /// Sends a `GET` request and returns the response regardless of its status.
@@ -109,14 +208,13 @@ impl Client {
     pub fn delete(&self, path: &str) -> Result<()> {
         error_for_status(self.send(Method::DELETE, path, None, &[])?).map(drop)
     }
+}
 
-    fn transport_error(&self, error: &ureq::Error) -> CommandError {
-        let exit = match error {
-            ureq::Error::Timeout(_) => Exit::Timeout,
-            _ => Exit::Unavailable,
-        };
-        CommandError::new(exit, format!("unable to reach the node at {}: {error}", self.base_url))
-    }
+/// Reads the name of the answering node from the body of `/api/overview`.
+pub(crate) fn node_name(overview: &Value) -> Result<String> {
+    overview["node"].as_str().map(str::to_owned).ok_or_else(|| {
+        CommandError::new(Exit::NoUser, "the user needs the monitoring or administrator tag")
+    })
 }
 
 /// Maps an HTTP error status to an exit code.

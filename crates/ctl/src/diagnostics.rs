@@ -1,88 +1,88 @@
-//! Status commands and health checks.
+//! Health checks, password checks and the status of a quorum queue.
 
-use std::time::{Duration, Instant};
+use serde_json::Value;
 
-use serde_json::{Value, json};
-
-use crate::cli::{Command, Formatter};
-use crate::client::{Client, elements, encode_segment, error_for_status};
-use crate::doctor;
-use crate::exit::{CommandError, Exit, Result};
+use crate::cli::{CheckCommand, Command, QuorumCommand, UserCommand};
+use crate::client::{elements, encode_segment, error_for_status};
+use crate::exit::{CommandError, Result};
 use crate::members::{queue_response_body, quorum_queue_path};
+use crate::output::to_text;
 use crate::run::CommandContext;
+use crate::{connectivity, password};
 
 /// Executes the command. Returns `false` if it belongs to another module.
 ///
 /// # Errors
-/// Returns [`Exit::Unavailable`] if a check fails.
+/// The exit status is `Unavailable` if a check fails.
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     match &cx.arguments.command {
-        Command::Ping => {
+        Command::Check(CheckCommand::Ping) => {
             cx.client.get("version")?;
-            cx.print_info("Ping succeeded")?;
+            cx.print_result("Ping succeeded")?;
         }
-        Command::ServerVersion => {
-            let overview = cx.client.get("overview")?;
-            let version = overview["product_version"].as_str().unwrap_or_default().to_owned();
-            writeln!(cx.out, "{version}")?;
-        }
-        Command::Status => print_status(cx)?,
-        Command::ClusterStatus => cluster_status(cx)?,
-        Command::Doctor => doctor::run(cx)?,
-        Command::Alarms => print_alarms(cx)?,
-        Command::CheckAlarms => {
+        Command::Check(CheckCommand::CheckAlarms) => {
             run_health_check(cx, "alarms", "no alarms are in effect in the cluster")?;
         }
-        Command::CheckLocalAlarms => {
+        Command::Check(CheckCommand::CheckLocalAlarms) => {
             run_health_check(cx, "local-alarms", "no alarms are in effect on the node")?;
         }
-        Command::CheckRunning => run_health_check(cx, "is-in-service", "the node serves clients")?,
-        Command::AwaitStartup => await_startup(cx)?,
-        Command::HashPassword { cleartext } => {
+        Command::Check(CheckCommand::CheckRunning) => {
+            check_running(cx)?;
+            cx.print_result("the node is running")?;
+        }
+        Command::Check(CheckCommand::CheckPortConnectivity { address }) => {
+            // A starting node has not opened all its listeners.
+            check_running(cx)?;
+            connectivity::check(cx, address.as_deref())?;
+        }
+        Command::Check(CheckCommand::CheckCertificateExpiration { within, unit }) => {
+            let success_message = format!("no certificate expires within {within} {unit}");
+            let path = format!("certificate-expiration/{within}/{unit}");
+            run_health_check(cx, &path, &success_message)?;
+        }
+        Command::User(UserCommand::HashPassword { cleartext }) => {
             cx.print_info("Will hash the password")?;
+            let cleartext = password::argument_or_read(cleartext.as_deref())?;
             let hash =
-                cx.client.get(&format!("auth/hash_password/{}", encode_segment(cleartext)))?;
+                cx.client.get(&format!("auth/hash_password/{}", encode_segment(&cleartext)))?;
             writeln!(cx.out, "{}", hash["ok"].as_str().unwrap_or_default())?;
         }
-        Command::CheckVirtualHosts => {
+        Command::Check(CheckCommand::CheckVirtualHosts) => {
             run_health_check(cx, "virtual-hosts", "all virtual hosts are up")?;
         }
-        Command::CheckPortListener { port } => {
+        Command::Check(CheckCommand::CheckPortListener { port }) => {
             let success_message = format!("a listener is open on port {port}");
             run_health_check(cx, &format!("port-listener/{port}"), &success_message)?;
         }
-        Command::CheckProtocolListener { protocol } => {
+        Command::Check(CheckCommand::CheckProtocolListener { protocol }) => {
             let success_message = format!("a listener for {protocol} is open");
             let path = format!("protocol-listener/{}", encode_segment(protocol));
             run_health_check(cx, &path, &success_message)?;
         }
-        Command::QuorumStatus { queue } => quorum_status(cx, queue)?,
-        Command::CheckIfNodeIsQuorumCritical => {
+        Command::Quorum(QuorumCommand::QuorumStatus { queue }) => quorum_status(cx, queue)?,
+        Command::Check(CheckCommand::CheckIfNodeIsQuorumCritical) => {
             let success_message = "no quorum queue would lose its majority if the node stopped";
             run_health_check(cx, "node-is-quorum-critical", success_message)?;
         }
-        Command::AwaitOnlineQuorumPlusOne => {
-            cx.print_info(
-                "Will wait for a quorum + 1 of nodes to be online for all quorum queues",
-            )?;
-            await_quorum_plus_one(cx)?;
-        }
-        Command::CheckIfJournalsAreServed => {
+        Command::Check(CheckCommand::CheckIfJournalsAreServed) => {
             run_health_check(cx, "journals-are-served", "all journals are served")?;
         }
-        Command::CheckIfJournalsAreInSync => {
+        Command::Check(CheckCommand::CheckIfJournalsAreInSync) => {
             let success_message = "all journals are served, and their copies are in sync";
             run_health_check(cx, "journals-are-in-sync", success_message)?;
         }
-        Command::CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync => {
+        Command::Check(CheckCommand::CheckIfNewQuorumQueueReplicasHaveFinishedInitialSync) => {
             let path = "new-quorum-queue-replicas-have-finished-initial-sync";
             run_health_check(cx, path, "all quorum queue members on the node are voters")?;
         }
-        Command::CheckForQuorumQueuesWithGhostMembers => {
+        Command::Check(CheckCommand::CheckForQuorumQueuesWithGhostMembers) => {
             let success_message = "all members of quorum queues are on nodes of the cluster";
             run_health_check(cx, "quorum-queues-without-ghost-members", success_message)?;
         }
-        Command::CheckForQuorumQueuesWithoutAnElectedLeader { pattern, across_all_vhosts } => {
+        Command::Check(CheckCommand::CheckForQuorumQueuesWithoutAnElectedLeader {
+            pattern,
+            across_all_vhosts,
+        }) => {
             let scope = if *across_all_vhosts {
                 "all-vhosts".to_owned()
             } else {
@@ -92,65 +92,56 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
             let path = format!("quorum-queues-without-elected-leaders/{scope}/pattern/{pattern}");
             run_health_check(cx, &path, "all quorum queues have a leader")?;
         }
-        Command::AuthenticateUser { username, candidate } => {
-            authenticate(cx, username, candidate)?;
-        }
-        Command::Listeners => {
-            let overview = cx.client.get("overview")?;
-            let columns = ["protocol", "ip_address", "port", "node"];
-            cx.print_columns(elements(&overview["listeners"]), &columns)?;
+        Command::User(UserCommand::AuthenticateUser { username, candidate }) => {
+            authenticate(cx, username, &password::argument_or_read(candidate.as_deref())?)?;
         }
         _ => return Ok(false),
     }
     Ok(true)
 }
 
+/// Fails unless the node has started.
+pub(crate) fn check_running(cx: &CommandContext<'_>) -> Result<()> {
+    if !cx.arguments.is_rabbitmq_alias() {
+        return check_health(cx, "is-in-service");
+    }
+    // Health checks written for RabbitMQ expect an open AMQP port. Liveness probes expect success
+    // in maintenance mode and at the connection limit.
+    let is_running = |reason: &str| {
+        reason.ends_with("in maintenance mode") || reason.ends_with("connection limit is reached")
+    };
+    check_health(cx, "reached-target-cluster-size")?;
+    match check_health(cx, "ready-to-serve-clients") {
+        Err(error) if is_running(&error.reason) => Ok(()),
+        result => result,
+    }
+}
+
 fn run_health_check(cx: &mut CommandContext<'_>, path: &str, success_message: &str) -> Result<()> {
-    let path = format!("health/checks/{path}");
-    let response = cx.client.get_response(&path)?;
+    check_health(cx, path)?;
+    cx.print_result(success_message)
+}
+
+/// Runs the check at `path` below `/api/health/checks/`.
+fn check_health(cx: &CommandContext<'_>, path: &str) -> Result<()> {
+    let response = cx.client.get_response(&format!("health/checks/{path}"))?;
     if response.status == 503 {
         let mut reason = response.reason();
-        for journal in elements(&response.body["journals"]) {
-            reason += &describe_unhealthy_journal(journal);
-        }
+        reason.extend(elements(&response.body["journals"]).iter().map(describe_unhealthy_journal));
+        reason.extend(elements(&response.body["expired"]).iter().map(describe_expiring_listener));
         return Err(CommandError::unavailable(reason));
     }
-    error_for_status(response)?;
-    cx.print_info(success_message)
+    error_for_status(response).map(drop)
 }
 
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-
-/// Retries on connection errors as well as 503, because a starting node does not listen at first.
-fn await_startup(cx: &CommandContext<'_>) -> Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(cx.arguments.timeout);
-    loop {
-        let path = "health/checks/is-in-service";
-        let reason = match cx.client.get_response(path) {
-            Ok(response) if response.status != 503 => return error_for_status(response).map(drop),
-            Ok(response) => response.reason(),
-            Err(error) => error.reason,
-        };
-        if Instant::now() + POLL_INTERVAL > deadline {
-            return Err(CommandError::new(Exit::Timeout, reason));
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-}
-
-fn await_quorum_plus_one(cx: &mut CommandContext<'_>) -> Result<()> {
-    let deadline = Instant::now() + Duration::from_secs(cx.arguments.timeout);
-    loop {
-        let path = "health/checks/node-is-quorum-critical";
-        let response = cx.client.get_response(path)?;
-        if response.status != 503 {
-            return error_for_status(response).map(drop);
-        }
-        if Instant::now() + POLL_INTERVAL > deadline {
-            return Err(CommandError::new(Exit::Timeout, response.reason()));
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
+/// Formats one line for each file of a listener that holds an expiring certificate.
+fn describe_expiring_listener(listener: &Value) -> String {
+    let describe = |file: &str| {
+        let date = listener[format!("{file}_expires_on")][0].as_str()?;
+        let (protocol, path) = (to_text(&listener["protocol"]), to_text(&listener[file]));
+        Some(format!("\n{protocol}: {path} expires on {date}"))
+    };
+    ["certfile", "cacertfile"].into_iter().filter_map(describe).collect()
 }
 
 /// Formats a summary line followed by one line per waiting node.
@@ -167,10 +158,7 @@ fn describe_unhealthy_journal(journal: &Value) -> String {
 /// Checks a password. Users without a management tag also get 401, but with a different `error`
 /// value than for a wrong password.
 fn authenticate(cx: &mut CommandContext<'_>, user: &str, password: &str) -> Result<()> {
-    let arguments = cx.arguments;
-    let timeout = Duration::from_secs(arguments.timeout);
-    let client = Client::new(&arguments.url, user, password, timeout);
-    let response = client.get_response("whoami")?;
+    let response = cx.client.try_login(user, password)?;
     if response.status == 401 && response.body["error"] == "not_authorized" {
         return Err(CommandError::data(format!("failed to authenticate user \"{user}\"")));
     }
@@ -178,28 +166,6 @@ fn authenticate(cx: &mut CommandContext<'_>, user: &str, password: &str) -> Resu
         error_for_status(response)?;
     }
     cx.print_info("Success")
-}
-
-fn print_alarms(cx: &mut CommandContext<'_>) -> Result<()> {
-    let response = cx.client.get_response("health/checks/alarms")?;
-    let items = response.body["alarms"].as_array().cloned().unwrap_or_default();
-    if response.status != 503 {
-        error_for_status(response)?;
-    }
-    if items.is_empty() {
-        return cx.print_info("no alarms are in effect");
-    }
-    cx.print_columns(&items, &["node", "resource"])
-}
-
-fn cluster_status(cx: &mut CommandContext<'_>) -> Result<()> {
-    let nodes = cx.client.get("nodes")?;
-    let row = |node: &Value| {
-        let error = node["link_error"].as_str().unwrap_or_default();
-        json!({"name": node["name"], "running": node["running"], "error": error})
-    };
-    let items: Vec<Value> = elements(&nodes).iter().map(row).collect();
-    cx.print_columns(&items, &["name", "running", "error"])
 }
 
 fn quorum_status(cx: &mut CommandContext<'_>, queue: &str) -> Result<()> {
@@ -225,54 +191,4 @@ fn quorum_status(cx: &mut CommandContext<'_>, queue: &str) -> Result<()> {
         columns.push("Impairment");
     }
     cx.print_columns(elements(&members), &columns)
-}
-
-fn print_status(cx: &mut CommandContext<'_>) -> Result<()> {
-    let overview = cx.client.get("overview")?;
-    let nodes = cx.client.get("nodes")?;
-    // The overview names the target node.
-    let mut candidates = elements(&nodes).iter();
-    let node =
-        candidates.find(|node| node["name"] == overview["node"]).cloned().unwrap_or_default();
-    let alarms = match (node["mem_alarm"] == true, node["disk_free_alarm"] == true) {
-        (true, true) => "memory, disk",
-        (true, false) => "memory",
-        (false, true) => "disk",
-        (false, false) => "none",
-    };
-    let totals = &overview["object_totals"];
-    let messages = &overview["queue_totals"];
-    let pairs = [
-        ("node", overview["node"].clone()),
-        ("cluster", overview["cluster_name"].clone()),
-        ("version", overview["product_version"].clone()),
-        ("compatible with RabbitMQ", overview["rabbitmq_version"].clone()),
-        ("OS process", node["os_pid"].clone()),
-        ("uptime (seconds)", json!(node["uptime"].as_u64().unwrap_or(0) / 1000)),
-        ("data directory", node["db_dir"].clone()),
-        ("alarms", json!(alarms)),
-        ("memory used (bytes)", node["mem_used"].clone()),
-        ("memory limit (bytes)", node["mem_limit"].clone()),
-        ("disk free (bytes)", node["disk_free"].clone()),
-        ("disk free limit (bytes)", node["disk_free_limit"].clone()),
-        ("file descriptors used", node["fd_used"].clone()),
-        ("file descriptors limit", node["fd_total"].clone()),
-        ("connections", totals["connections"].clone()),
-        ("channels", totals["channels"].clone()),
-        ("consumers", totals["consumers"].clone()),
-        ("queues", totals["queues"].clone()),
-        ("exchanges", totals["exchanges"].clone()),
-        ("messages ready", messages["messages_ready"].clone()),
-        ("messages unacknowledged", messages["messages_unacknowledged"].clone()),
-    ];
-    cx.print_pairs(&pairs)?;
-    if cx.arguments.formatter == Formatter::Table {
-        for listener in elements(&overview["listeners"]) {
-            let protocol = listener["protocol"].as_str().unwrap_or_default();
-            let address = listener["ip_address"].as_str().unwrap_or_default();
-            let text = format!("{protocol} on {address} port {}", listener["port"]);
-            cx.print_pairs(&[("listener", json!(text))])?;
-        }
-    }
-    Ok(())
 }

@@ -27,8 +27,10 @@ pub(crate) fn run(cx: &mut CommandContext<'_>) -> Result<()> {
             let columns = ["severity", "kind", "count", "summary", "cause", "remedy", "command"];
             cx.print_columns(problems, &columns)?;
         }
-        Formatter::Table if problems.is_empty() => cx.print_info("No problems found")?,
-        Formatter::Table => {
+        Formatter::Table | Formatter::PrettyTable if problems.is_empty() => {
+            cx.print_info("No problems found")?
+        }
+        Formatter::Table | Formatter::PrettyTable => {
             let mut paragraphs: Vec<String> = problems.iter().map(describe).collect();
             if let Some(omitted @ 1..) = body["omitted"].as_u64() {
                 paragraphs.push(format!("{omitted} more problems are not shown"));

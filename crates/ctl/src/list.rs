@@ -2,21 +2,15 @@
 
 use serde_json::Value;
 
-use crate::cli::Command;
+use crate::cli::{
+    Command, ConnectionCommand, PolicyCommand, QueueCommand, StatusCommand, UserCommand,
+    VhostCommand,
+};
 use crate::client::encode_segment;
+use crate::columns::{self, Aliases, Columns};
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::Table;
 use crate::run::CommandContext;
-
-/// Maps `rabbitmqctl` column names to dotted JSON paths where they differ.
-type Aliases = &'static [(&'static str, &'static str)];
-
-const QUEUE_ALIASES: Aliases = &[("pid", "node"), ("owner_pid", "owner_pid_details.name")];
-const BINDING_ALIASES: Aliases = &[
-    ("source_name", "source"),
-    ("destination_name", "destination"),
-    ("destination_kind", "destination_type"),
-];
 
 /// Executes a `list_*` command. Fails for any other command.
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<()> {
@@ -24,64 +18,71 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<()> {
     let vhost = encode_segment(vhost_name);
     let in_vhost = |noun: &str| format!("{noun} for vhost {vhost_name}");
     match &cx.arguments.command {
-        Command::ListQueues { columns } => {
+        Command::Queue(QueueCommand::ListQueues { columns }) => {
             let items = fetch(cx, &in_vhost("queues"), &format!("queues/{vhost}"))?;
-            print(cx, &items, columns, "name messages", QUEUE_ALIASES)
+            print(cx, &items, columns, &columns::QUEUES)
         }
-        Command::ListExchanges { columns } => {
+        Command::Queue(QueueCommand::ListExchanges { columns }) => {
             let items = fetch(cx, &in_vhost("exchanges"), &format!("exchanges/{vhost}"))?;
-            print(cx, &items, columns, "name type", &[])
+            print(cx, &items, columns, &columns::EXCHANGES)
         }
-        Command::ListBindings { columns } => {
+        Command::Queue(QueueCommand::ListBindings { columns }) => {
             let items = fetch(cx, &in_vhost("bindings"), &format!("bindings/{vhost}"))?;
-            let defaults =
-                "source_name source_kind destination_name destination_kind routing_key arguments";
-            print(cx, &items, columns, defaults, BINDING_ALIASES)
+            print(cx, &items, columns, &columns::BINDINGS)
         }
-        Command::ListConnections { columns } => {
+        Command::Connection(ConnectionCommand::ListConnections { columns }) => {
             let items = fetch(cx, "connections", "connections")?;
-            print(cx, &items, columns, "user peer_host peer_port state", &[("pid", "name")])
+            print(cx, &items, columns, &columns::CONNECTIONS)
         }
-        Command::ListChannels { columns } => {
+        Command::Connection(ConnectionCommand::ListChannels { columns }) => {
             let items = fetch(cx, "channels", "channels")?;
-            let aliases = &[("pid", "name"), ("connection", "connection_details.name")];
-            print(cx, &items, columns, "pid user consumer_count messages_unacknowledged", aliases)
+            print(cx, &items, columns, &columns::CHANNELS)
         }
-        Command::ListConsumers { columns } => {
+        Command::Connection(ConnectionCommand::ListConsumers { columns }) => {
             let items = fetch(cx, &in_vhost("consumers"), &format!("consumers/{vhost}"))?;
-            let defaults =
-                "queue_name channel_pid consumer_tag ack_required prefetch_count active arguments";
-            let aliases = &[("queue_name", "queue.name"), ("channel_pid", "channel_details.name")];
-            print(cx, &items, columns, defaults, aliases)
+            print(cx, &items, columns, &columns::CONSUMERS)
         }
-        Command::ListVhosts { columns } => {
+        Command::Vhost(VhostCommand::ListVhosts { columns }) => {
             let items = fetch(cx, "vhosts", "vhosts")?;
-            print(cx, &items, columns, "name", &[])
+            print(cx, &items, columns, &columns::VHOSTS)
         }
-        Command::ListUsers => {
+        Command::User(UserCommand::ListUsers) => {
             let items = fetch(cx, "users", "users")?;
-            print(cx, &items, &[], "user tags", &[("user", "name")])
+            print(cx, &items, &[], &columns::USERS)
         }
-        Command::ListPermissions => {
+        Command::User(UserCommand::ListPermissions) => {
             let items =
                 fetch(cx, &in_vhost("permissions"), &format!("vhosts/{vhost}/permissions"))?;
             cx.print_columns(&items, &["user", "configure", "write", "read"])
         }
-        Command::ListUserPermissions { username } => {
+        Command::User(UserCommand::ListUserPermissions { username }) => {
             let path = format!("users/{}/permissions", encode_segment(username));
             let items = fetch(cx, "permissions", &path)?;
             cx.print_columns(&items, &["vhost", "configure", "write", "read"])
         }
-        Command::ListPolicies | Command::ListOperatorPolicies => {
-            let operator = matches!(cx.arguments.command, Command::ListOperatorPolicies);
+        Command::User(UserCommand::ListTopicPermissions) => {
+            let path = format!("vhosts/{vhost}/topic-permissions");
+            let items = fetch(cx, &in_vhost("topic permissions"), &path)?;
+            cx.print_columns(&items, &["user", "exchange", "write", "read"])
+        }
+        Command::User(UserCommand::ListUserTopicPermissions { username }) => {
+            let path = format!("users/{}/topic-permissions", encode_segment(username));
+            let items = fetch(cx, "topic permissions", &path)?;
+            cx.print_columns(&items, &["vhost", "exchange", "write", "read"])
+        }
+        Command::Policy(PolicyCommand::ListPolicies | PolicyCommand::ListOperatorPolicies) => {
+            let operator = matches!(
+                cx.arguments.command,
+                Command::Policy(PolicyCommand::ListOperatorPolicies)
+            );
             let endpoint = if operator { "operator-policies" } else { "policies" };
             let items = fetch(cx, &in_vhost("policies"), &format!("{endpoint}/{vhost}"))?;
             let columns = ["vhost", "name", "pattern", "apply-to", "definition", "priority"];
             cx.print_columns(&items, &columns)
         }
-        Command::ListFeatureFlags { columns } => {
+        Command::Status(StatusCommand::ListFeatureFlags { columns }) => {
             let items = fetch(cx, "feature flags", "feature-flags")?;
-            print(cx, &items, columns, "name state", &[])
+            print(cx, &items, columns, &columns::FEATURE_FLAGS)
         }
         other => Err(CommandError::new(Exit::Software, format!("unhandled command: {other:?}"))),
     }
@@ -96,45 +97,44 @@ fn fetch(cx: &mut CommandContext<'_>, label: &str, path: &str) -> Result<Vec<Val
     Ok(items)
 }
 
-/// Prints the `requested` columns or, if there are none, the space-separated `defaults`.
+/// Prints the `requested` columns or, if there are none, the default ones.
 fn print(
     cx: &mut CommandContext<'_>,
     items: &[Value],
     requested: &[String],
-    defaults: &str,
-    aliases: Aliases,
+    columns: &Columns,
 ) -> Result<()> {
-    let columns = match requested {
-        [] => defaults.split(' ').map(str::to_owned).collect(),
+    check_columns(items, requested, columns)?;
+    let selected = match requested {
+        [] => columns.defaults.split(' ').map(str::to_owned).collect(),
         _ => requested.to_vec(),
     };
-    cx.print(&select_columns(items, columns, aliases)?)
+    cx.print(&select_columns(items, selected, columns.aliases))
 }
 
-/// Projects JSON objects onto `columns`.
-///
-/// # Errors
-/// Returns an error if `items` is not empty and no item has a requested column.
-pub(crate) fn select_columns(
-    items: &[Value],
-    columns: Vec<String>,
-    aliases: Aliases,
-) -> Result<Table> {
+/// Accepts the documented columns, and any other field of the API by its dotted path.
+fn check_columns(items: &[Value], requested: &[String], columns: &Columns) -> Result<()> {
+    // Unavailable queues have no statistics, so they cannot be used to validate columns.
+    let is_unavailable = |item: &Value| item["state"] == "down" || item["state"] == "minority";
+    for column in requested {
+        let is_known = columns.names().any(|name| name == column.as_str())
+            || items.iter().all(is_unavailable)
+            || items.iter().any(|item| lookup(item, column).is_some());
+        if !is_known {
+            let reason = format!("unknown column: {column}\nValid columns: {}", columns.list());
+            return Err(CommandError::new(Exit::Usage, reason));
+        }
+    }
+    Ok(())
+}
+
+/// Projects JSON objects onto `columns`. Missing fields are null.
+pub(crate) fn select_columns(items: &[Value], columns: Vec<String>, aliases: Aliases) -> Table {
     let path = |column: &str| {
         let alias = aliases.iter().find(|(name, _)| *name == column);
         alias.map_or(column.to_owned(), |(_, path)| (*path).to_owned())
     };
     let paths: Vec<String> = columns.iter().map(|column| path(column)).collect();
-    for (column, path) in columns.iter().zip(&paths) {
-        // Unavailable queues have no statistics, so they cannot be used to validate columns.
-        let is_unavailable = |item: &Value| item["state"] == "down" || item["state"] == "minority";
-        let is_known = items.iter().all(is_unavailable)
-            || items.iter().any(|item| lookup(item, path).is_some());
-        let optional = ["policy", "operator_policy", "owner_pid_details.name", "idle_since"];
-        if !is_known && !optional.contains(&path.as_str()) && column != "source_kind" {
-            return Err(CommandError::new(Exit::Usage, format!("unknown column: {column}")));
-        }
-    }
     let row = |item: &Value| {
         let value = |path: &String| match path.as_str() {
             // The API omits this field because a binding's source is always an exchange.
@@ -143,7 +143,7 @@ pub(crate) fn select_columns(
         };
         paths.iter().map(value).collect()
     };
-    Ok(Table { rows: items.iter().map(row).collect(), columns })
+    Table { rows: items.iter().map(row).collect(), columns }
 }
 
 fn lookup<'a>(item: &'a Value, path: &str) -> Option<&'a Value> {
@@ -160,17 +160,18 @@ mod tests {
     fn columns_use_rabbitmqctl_names() {
         let items = [json!({"source": "x", "destination": "q", "routing_key": "k"})];
         let columns = ["source_name", "source_kind", "routing_key"].map(str::to_owned).to_vec();
-        let rows = select_columns(&items, columns, BINDING_ALIASES).unwrap();
+        let rows = select_columns(&items, columns, columns::BINDINGS.aliases);
         assert_eq!(rows.rows, [[json!("x"), json!("exchange"), json!("k")]]);
     }
 
     #[test]
     fn unknown_columns_are_refused() {
-        let error = select_columns(&[json!({"name": "q"})], vec!["nmae".into()], QUEUE_ALIASES)
-            .unwrap_err();
-        assert_eq!(error, CommandError::new(Exit::Usage, "unknown column: nmae"));
-        assert!(
-            select_columns(&[json!({"name": "q"})], vec!["policy".into()], QUEUE_ALIASES).is_ok()
-        );
+        let check = |column: &str| {
+            check_columns(&[json!({"name": "q"})], &[column.to_owned()], &columns::QUEUES)
+        };
+        let error = check("nmae").unwrap_err();
+        assert_eq!(error.exit, Exit::Usage);
+        assert!(error.reason.starts_with("unknown column: nmae\nValid columns: name, messages, "));
+        check("policy").unwrap();
     }
 }

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::cli::{Command, Formatter, GrowOptions};
+use crate::cli::{Command, Formatter, GrowOptions, QuorumCommand};
 use crate::client::{Response, encode_segment, error_for_status};
 use crate::exit::{CommandError, Result};
 use crate::nodes::bulk_client;
@@ -19,41 +19,47 @@ pub(crate) const MEMBER_COLUMNS: &[&str] = &["vhost", "name", "size", "result"];
 /// Returns an error if the request fails or the operation fails for any queue.
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     match &cx.arguments.command {
-        Command::AddMember { queue, node, membership } => {
+        Command::Quorum(QuorumCommand::AddMember { queue, node, membership }) => {
             cx.print_info(&format!("Adding a member for queue {queue} on node {node}..."))?;
             let body = json!({"node": node, "membership": membership});
             change_members(cx, Method::POST, queue, "add", &body)?;
         }
-        Command::DeleteMember { queue, node, force } => {
+        Command::Quorum(QuorumCommand::DeleteMember { queue, node, force }) => {
             cx.print_info(&format!("Removing a replica of queue {queue} on node {node}..."))?;
             let body = json!({"node": node, "force": force});
             change_members(cx, Method::DELETE, queue, "delete", &body)?;
         }
-        Command::Grow { node, strategy, options } => {
+        Command::Quorum(QuorumCommand::Grow { node, strategy, options }) => {
             cx.print_info(&format!("Growing {strategy} quorum queues on {node}..."))?;
             let path = format!("queues/quorum/replicas/on/{}/grow", encode_segment(node));
             let body = grow_body(options, strategy);
             run_bulk(cx, Method::POST, &path, &body, options.errors_only, MEMBER_COLUMNS)?;
         }
-        Command::GrowToCount { count, strategy, options } => {
+        Command::Quorum(QuorumCommand::GrowToCount { count, strategy, options }) => {
             cx.print_info(&format!("Growing {strategy} quorum queues to {count} members..."))?;
             let mut body = grow_body(options, strategy);
             body["count"] = json!(count);
             let path = "queues/quorum/replicas/grow";
             run_bulk(cx, Method::POST, path, &body, options.errors_only, MEMBER_COLUMNS)?;
         }
-        Command::Shrink { node, errors_only, force } => {
+        Command::Quorum(QuorumCommand::Shrink { node, errors_only, force }) => {
             cx.print_info(&format!("Shrinking quorum queues on {node}..."))?;
             let path = format!("queues/quorum/replicas/on/{}/shrink", encode_segment(node));
             let body = json!({ "force": force });
             run_bulk(cx, Method::DELETE, &path, &body, *errors_only, MEMBER_COLUMNS)?;
         }
-        Command::ForceShrink { queue, node, force } => {
+        Command::Quorum(QuorumCommand::ForceShrink { queue, node, force }) => {
             cx.print_info(&format!("Force-shrinking queue {queue} to its member on {node}..."))?;
             let body = json!({"node": node, "force": force});
             change_members(cx, Method::POST, queue, "force-shrink", &body)?;
         }
-        Command::ForceShrinkAll { node, vhost_pattern, queue_pattern, errors_only, force } => {
+        Command::Quorum(QuorumCommand::ForceShrinkAll {
+            node,
+            vhost_pattern,
+            queue_pattern,
+            errors_only,
+            force,
+        }) => {
             cx.print_info(&format!("Force-shrinking quorum queues to their members on {node}..."))?;
             let path = format!("queues/quorum/replicas/on/{}/force-shrink", encode_segment(node));
             let body = json!({
@@ -63,18 +69,22 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
             });
             run_bulk(cx, Method::POST, &path, &body, *errors_only, MEMBER_COLUMNS)?;
         }
-        Command::ForceCheckpoint { vhost_pattern, queue_pattern, errors_only } => {
+        Command::Quorum(QuorumCommand::ForceCheckpoint {
+            vhost_pattern,
+            queue_pattern,
+            errors_only,
+        }) => {
             cx.print_info("Forcing checkpoint for all matching quorum queues...")?;
             let body = json!({"vhost_pattern": vhost_pattern, "queue_pattern": queue_pattern});
             let columns = ["vhost", "name", "result"];
             let path = "queues/quorum/replicas/checkpoint";
             run_bulk(cx, Method::POST, path, &body, *errors_only, &columns)?;
         }
-        Command::Peek { queue, position } => {
+        Command::Quorum(QuorumCommand::Peek { queue, position }) => {
             cx.print_info(&format!("Peeking at quorum queue {queue} at position {position} ..."))?;
             peek(cx, queue, *position)?;
         }
-        Command::ReclaimQuorumMemory { queue } => {
+        Command::Quorum(QuorumCommand::ReclaimQuorumMemory { queue }) => {
             cx.print_info(&format!("Will reclaim memory of quorum queue {queue}..."))?;
             reclaim_memory(cx, queue)?;
         }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::cli::{Command, Formatter, MoveOptions};
+use crate::cli::{Command, Formatter, MoveOptions, QueueCommand};
 use crate::client::{elements, encode_segment, error_for_status};
 use crate::exit::{CommandError, Result};
 use crate::output::to_text;
@@ -26,13 +26,13 @@ const COLUMNS: [&str; 10] =
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     let path = format!("moves/{}", encode_segment(&cx.arguments.vhost));
     match &cx.arguments.command {
-        Command::MoveMessages { source, destination, options } => {
+        Command::Queue(QueueCommand::MoveMessages { source, destination, options }) => {
             run(cx, &path, json!({"source": source, "destination": destination}), options)?;
         }
-        Command::ReplayDeadLetters { source, options } => {
+        Command::Queue(QueueCommand::ReplayDeadLetters { source, options }) => {
             run(cx, &path, json!({"source": source, "replay": true}), options)?;
         }
-        Command::ListMoves => {
+        Command::Queue(QueueCommand::ListMoves) => {
             let moves = cx.client.get(&path)?;
             if cx.arguments.formatter == Formatter::Json {
                 cx.print_json(&moves)?;
@@ -40,7 +40,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
                 cx.print_columns(elements(&moves), &COLUMNS)?;
             }
         }
-        Command::CancelMove { id } => {
+        Command::Queue(QueueCommand::CancelMove { id }) => {
             cx.print_info(&format!("Cancelling move {id} ..."))?;
             cx.client.delete(&format!("{path}/{}", encode_segment(id)))?;
         }

@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
 use journal::atomic_file;
 use journal::data_dir::select_identity_file;
@@ -13,51 +12,53 @@ use model::address::Peer;
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::cli::Command;
+use crate::cli::{Command, NodeCommand, QuorumCommand};
 use crate::client::{Client, elements, encode_segment, error_for_status};
 use crate::exit::{CommandError, Exit, Result};
 use crate::members::MEMBER_COLUMNS;
 use crate::run::CommandContext;
 
-/// Lower bound on the timeout of commands that affect all queues of a node.
-const MIN_BULK_TIMEOUT_SECS: u64 = 3600;
+/// Default timeout of commands that affect all queues of a node.
+const BULK_TIMEOUT_SECS: u32 = 3600;
 
 /// Executes the command. Returns `false` if it belongs to another module.
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     match &cx.arguments.command {
-        Command::Rebalance { kind, vhost_pattern, queue_pattern } => {
+        Command::Quorum(QuorumCommand::Rebalance { kind, vhost_pattern, queue_pattern }) => {
             cx.print_info(&format!("Re-balancing leaders of {kind} queues..."))?;
             let body = json!({"vhost_pattern": vhost_pattern, "queue_pattern": queue_pattern});
             if kind != "classic" {
                 rebalance(cx, &body)?;
             }
         }
-        Command::Drain { node } => {
+        Command::Node(NodeCommand::Drain { node }) => {
             let node = resolve_node(cx, node.as_deref())?;
             cx.print_info(&format!("Will put node {node} into maintenance mode..."))?;
             drain(cx, &node)?;
         }
-        Command::Revive { node } => {
+        Command::Node(NodeCommand::Revive { node }) => {
             let node = resolve_node(cx, node.as_deref())?;
             cx.print_info(&format!("Will revive node {node} from maintenance..."))?;
             post_action(cx, &node, "revive")?;
         }
-        Command::ForgetClusterNode { node, force, keep_members } => {
+        Command::Node(NodeCommand::ForgetClusterNode { node, force, keep_members }) => {
             cx.print_info(&format!("Removing node {node} from the cluster"))?;
             forget(cx, node, *force, *keep_members)?;
         }
-        Command::Join { directory, peer } => join(cx, directory, peer)?,
-        Command::Reset { directory, force } => reset(cx, directory, *force)?,
+        Command::Node(NodeCommand::SetClusterName { name }) => {
+            cx.print_info(&format!("Setting cluster name to {name} ..."))?;
+            cx.client.put("cluster-name", &json!({ "name": name }))?;
+        }
+        Command::Node(NodeCommand::Join { directory, peer }) => join(cx, directory, peer)?,
+        Command::Node(NodeCommand::Reset { directory, force }) => reset(cx, directory, *force)?,
         _ => return Ok(false),
     }
     Ok(true)
 }
 
-/// Creates a client with a timeout long enough for operations on all queues.
+/// Creates a client whose default timeout is long enough for operations on all queues.
 pub(crate) fn bulk_client(cx: &CommandContext<'_>) -> Client {
-    let arguments = cx.arguments;
-    let timeout = Duration::from_secs(arguments.timeout.max(MIN_BULK_TIMEOUT_SECS));
-    Client::new(&arguments.url, &arguments.user, &arguments.password, timeout)
+    cx.client.with_timeout(cx.arguments.timeout_or(BULK_TIMEOUT_SECS))
 }
 
 fn post_action(cx: &CommandContext<'_>, node: &str, action: &str) -> Result<Value> {
@@ -72,7 +73,7 @@ fn post_action(cx: &CommandContext<'_>, node: &str, action: &str) -> Result<Valu
 fn resolve_node(cx: &CommandContext<'_>, node: Option<&str>) -> Result<String> {
     match node {
         Some(node) => Ok(node.to_owned()),
-        None => Ok(cx.client.get("overview")?["node"].as_str().unwrap_or_default().to_owned()),
+        None => cx.node_name(),
     }
 }
 
@@ -107,7 +108,14 @@ fn drain(cx: &mut CommandContext<'_>, node: &str) -> Result<()> {
         cx.print_columns(journals, &["name", "reason"])?;
         problems.push(format!("{} journals are still served by the node", journals.len()));
     }
-    if problems.is_empty() { Ok(()) } else { Err(CommandError::unavailable(problems.join("; "))) }
+    if problems.is_empty() {
+        return Ok(());
+    }
+    // RabbitMQ's drain succeeds even if leaders cannot move, as on a single node.
+    if cx.arguments.is_rabbitmq_alias() {
+        return cx.print_result(&format!("Warning: {}", problems.join("; ")));
+    }
+    Err(CommandError::unavailable(problems.join("; ")))
 }
 
 fn forget(cx: &mut CommandContext<'_>, node: &str, force: bool, keep_members: bool) -> Result<()> {

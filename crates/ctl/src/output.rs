@@ -27,7 +27,10 @@ impl Table {
         out: &mut dyn Write,
     ) -> io::Result<()> {
         match formatter {
-            Formatter::Table => self.print_delimited(headers, "\t", format_cell, out),
+            // `run` aligns the columns of a pretty table.
+            Formatter::Table | Formatter::PrettyTable => {
+                self.print_delimited(headers, "\t", format_cell, out)
+            }
             Formatter::Csv => {
                 self.print_delimited(headers, ",", |value| quote_csv(&format_cell(value)), out)
             }

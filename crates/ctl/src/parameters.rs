@@ -5,7 +5,7 @@
 use serde_json::{Value, json};
 use ureq::http::Method;
 
-use crate::cli::Command;
+use crate::cli::{Command, PolicyCommand, UserCommand, VhostCommand};
 use crate::client::{elements, encode_segment, error_for_status};
 use crate::exit::{CommandError, Result};
 use crate::manage::{fetch_user, parse_object};
@@ -24,7 +24,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
         format!("parameters/{}/{vhost}/{}", encode_segment(component), encode_segment(name))
     };
     match &cx.arguments.command {
-        Command::SetParameter { component, name, value } => {
+        Command::Policy(PolicyCommand::SetParameter { component, name, value }) => {
             cx.print_info(&format!(
                 "Setting runtime parameter \"{name}\" for component \"{component}\" to \
                  \"{value}\" in vhost \"{vhost_name}\" ..."
@@ -32,14 +32,14 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
             let path = parameter_path(component, name);
             cx.client.put(&path, &json!({ "value": parse_json(value)? }))?;
         }
-        Command::ClearParameter { component, name } => {
+        Command::Policy(PolicyCommand::ClearParameter { component, name }) => {
             cx.print_info(&format!(
                 "Clearing runtime parameter \"{name}\" for component \"{component}\" on vhost \
                  \"{vhost_name}\" ..."
             ))?;
             clear_parameter(cx, &parameter_path(component, name))?;
         }
-        Command::ListParameters => {
+        Command::Policy(PolicyCommand::ListParameters) => {
             cx.print_info(&format!("Listing runtime parameters for vhost \"{vhost_name}\" ..."))?;
             // The API can only filter by virtual host within one component, so filter here.
             let parameters = cx.client.get("parameters")?;
@@ -52,22 +52,22 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
             let rows = items.map(row).collect();
             cx.print(&Table::new(&["component", "name", "value"], rows))?;
         }
-        Command::SetGlobalParameter { name, value } => {
+        Command::Policy(PolicyCommand::SetGlobalParameter { name, value }) => {
             cx.print_info(&format!(
                 "Setting global runtime parameter \"{name}\" to \"{value}\" ..."
             ))?;
             let path = format!("global-parameters/{}", encode_segment(name));
             cx.client.put(&path, &json!({ "value": parse_json(value)? }))?;
         }
-        Command::ClearGlobalParameter { name } => {
+        Command::Policy(PolicyCommand::ClearGlobalParameter { name }) => {
             cx.print_info(&format!("Clearing global runtime parameter \"{name}\" ..."))?;
             clear_parameter(cx, &format!("global-parameters/{}", encode_segment(name)))?;
         }
-        Command::ListGlobalParameters => {
+        Command::Policy(PolicyCommand::ListGlobalParameters) => {
             cx.print_info("Listing global runtime parameters ...")?;
             print_values(cx, "global-parameters", "name", "value")?;
         }
-        Command::SetUserLimits { username, definition } => {
+        Command::User(UserCommand::SetUserLimits { username, definition }) => {
             cx.print_info(&format!(
                 "Setting user limits to \"{definition}\" for user \"{username}\" ..."
             ))?;
@@ -78,7 +78,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
                 cx.client.put(&path, &json!({ "value": value }))?;
             }
         }
-        Command::ClearUserLimits { username, limit_type } => {
+        Command::User(UserCommand::ClearUserLimits { username, limit_type }) => {
             let label = if limit_type == ALL_LIMITS { "all limits" } else { limit_type };
             cx.print_info(&format!("Clearing {label} for user \"{username}\" ..."))?;
             fetch_user(&cx.client, username)?;
@@ -87,19 +87,19 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
                 cx.client.delete(&format!("user-limits/{}/{name}", encode_segment(username)))?;
             }
         }
-        Command::ListUserLimits { username: Some(username), .. } => {
+        Command::User(UserCommand::ListUserLimits { username: Some(username), .. }) => {
             cx.print_info(&format!("Listing limits for user \"{username}\" ..."))?;
             print_limits(cx, &format!("user-limits/{}", encode_segment(username)))?;
         }
-        Command::ListUserLimits { username: None, .. } => {
+        Command::User(UserCommand::ListUserLimits { username: None, .. }) => {
             cx.print_info("Listing limits for all users ...")?;
             print_values(cx, "user-limits", "user", "limits")?;
         }
-        Command::ListVhostLimits { global: false } => {
+        Command::Vhost(VhostCommand::ListVhostLimits { global: false }) => {
             cx.print_info(&format!("Listing limits for vhost \"{vhost_name}\" ..."))?;
             print_limits(cx, &format!("vhost-limits/{vhost}"))?;
         }
-        Command::ListVhostLimits { global: true } => {
+        Command::Vhost(VhostCommand::ListVhostLimits { global: true }) => {
             cx.print_info("Listing limits for all vhosts ...")?;
             print_values(cx, "vhost-limits", "vhost", "limits")?;
         }

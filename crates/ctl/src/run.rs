@@ -1,17 +1,18 @@
 //! Command dispatch.
 
 use std::io::Write;
-use std::time::Duration;
 
 use serde_json::{Value, json};
+use tabwriter::TabWriter;
 
 use crate::cli::{Arguments, Formatter};
 use crate::client::Client;
-use crate::exit::{Exit, Result};
+use crate::exit::{CommandError, Exit, Result};
 use crate::output::{Table, to_json_text};
 use crate::{
-    activation_offline, activation_online, backup, browse, diagnostics, journals, list, manage,
-    members, moves, nodes, offline, parameters, reconcile,
+    activation_offline, activation_online, backup, browse, config, diagnostics, journals,
+    lifecycle, list, man, manage, members, moves, nodes, offline, parameters, password, reconcile,
+    status,
 };
 
 /// The client, arguments and output stream of one invocation.
@@ -23,10 +24,16 @@ pub(crate) struct CommandContext<'a> {
 
 /// Runs a command, writing results to `out` and errors to `err`.
 pub fn run(arguments: &Arguments, out: &mut dyn Write, err: &mut dyn Write) -> Exit {
-    let timeout = Duration::from_secs(arguments.timeout);
-    let client = Client::new(&arguments.url, &arguments.user, &arguments.password, timeout);
-    let mut cx = CommandContext { client, arguments, out };
-    match cx.execute() {
+    let result = if arguments.formatter == Formatter::PrettyTable {
+        let mut aligned = TabWriter::new(out);
+        let result = run_command(arguments, &mut aligned);
+        // A failed command may have printed a table too.
+        let flushed = aligned.flush().map_err(CommandError::from);
+        result.and(flushed)
+    } else {
+        run_command(arguments, out)
+    };
+    match result {
         Ok(()) => Exit::Success,
         Err(error) => {
             // A failure to print cannot be reported anywhere.
@@ -34,6 +41,15 @@ pub fn run(arguments: &Arguments, out: &mut dyn Write, err: &mut dyn Write) -> E
             error.exit
         }
     }
+}
+
+fn run_command(arguments: &Arguments, out: &mut dyn Write) -> Result<()> {
+    let mut options = arguments.connection.clone();
+    if options.password_stdin {
+        options.password = Some(password::read("Login password: ")?);
+    }
+    let client = Client::new(options, arguments.request_timeout());
+    CommandContext { client, arguments, out }.execute()
 }
 
 impl CommandContext<'_> {
@@ -44,6 +60,10 @@ impl CommandContext<'_> {
             || backup::execute(self)?
             || browse::execute(self)?
             || diagnostics::execute(self)?
+            || status::execute(self)?
+            || config::execute(self)?
+            || lifecycle::execute(self)?
+            || man::execute(self)?
             || members::execute(self)?
             || moves::execute(self)?
             || nodes::execute(self)?
@@ -56,8 +76,12 @@ impl CommandContext<'_> {
 
     /// Prints an informational line unless the output is quiet or machine-readable.
     pub(crate) fn print_info(&mut self, line: &str) -> Result<()> {
-        let is_quiet = self.arguments.quiet || self.arguments.silent;
-        if !is_quiet && self.arguments.formatter == Formatter::Table {
+        if self.arguments.quiet { Ok(()) } else { self.print_result(line) }
+    }
+
+    /// Prints the result of a check. As in RabbitMQ, `--quiet` does not suppress it.
+    pub(crate) fn print_result(&mut self, line: &str) -> Result<()> {
+        if !self.arguments.silent && self.arguments.formatter.is_table() {
             writeln!(self.out, "{line}")?;
         }
         Ok(())
@@ -72,7 +96,12 @@ impl CommandContext<'_> {
     /// Prints the given fields of JSON objects as a table.
     pub(crate) fn print_columns(&mut self, items: &[Value], columns: &[&str]) -> Result<()> {
         let columns = columns.iter().map(ToString::to_string).collect();
-        self.print(&list::select_columns(items, columns, &[])?)
+        self.print(&list::select_columns(items, columns, &[]))
+    }
+
+    /// The name of the node that answers, such as `leveret@a`.
+    pub(crate) fn node_name(&self) -> Result<String> {
+        crate::client::node_name(&self.client.get("overview")?)
     }
 
     pub(crate) fn print_json(&mut self, value: &Value) -> Result<()> {

@@ -35,7 +35,7 @@ wait_until() {
     sleep 0.2
   done
 }
-has_running_nodes() { [ "$(ctl "$1" cluster_status 2>/dev/null | grep -c "true")" = "$2" ]; }
+has_running_nodes() { [ "$(ctl "$1" cluster_status 2>/dev/null | cut -f2 | grep -c "true")" = "$2" ]; }
 is_ready() { ctl "$1" check_running; }
 has_messages() { [ "$(ctl "$1" list_queues name messages 2>/dev/null | awk '$1 == "orders" { print $2 }')" = "$2" ]; }
 run_load() {

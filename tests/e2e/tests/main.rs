@@ -17,6 +17,7 @@ mod browse;
 mod classic_queues;
 mod client_interop;
 mod cluster_monitoring;
+mod command_line;
 mod confirms;
 mod consumers;
 mod dead_letter_safety;

@@ -10,7 +10,7 @@ use e2e::cluster::{self, Cluster, quorum_arguments};
 use e2e::node::{NodeBuilder, free_port};
 use e2e::wait::until;
 
-fn openssl(directory: &Path, arguments: &str) {
+pub(crate) fn openssl(directory: &Path, arguments: &str) {
     let output = Command::new("openssl")
         .args(arguments.split(' '))
         .current_dir(directory)
@@ -20,7 +20,7 @@ fn openssl(directory: &Path, arguments: &str) {
 }
 
 /// Creates `{name}.key` and `{name}.pem`, signed by the CA in `directory`.
-fn issue_certificate(directory: &Path, name: &str, common_name: &str) {
+pub(crate) fn issue_certificate(directory: &Path, name: &str, common_name: &str) {
     std::fs::write(
         directory.join("extensions"),
         "subjectAltName=DNS:localhost,IP:127.0.0.1\nbasicConstraints=CA:FALSE\n",

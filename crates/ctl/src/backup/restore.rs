@@ -62,7 +62,7 @@ pub(super) fn run(
              changed. Use --accept-message-loss, or fix their settings and take a new backup",
         ));
     }
-    let plan = Plan::new(&backup.definitions, &target, &cx.arguments.user)?;
+    let plan = Plan::new(&backup.definitions, &target, cx.client.user()?)?;
     for warning in &plan.warnings {
         eprintln!("Warning: {warning}");
     }

@@ -2,12 +2,20 @@
 
 mod activation;
 mod browse;
+mod config;
+mod connection;
 mod doctor;
 mod fixtures;
+mod help;
+mod lifecycle;
 mod members;
 mod mock_node;
 mod moves;
 mod nodes;
+mod users;
+
+use std::io::{Seek as _, Write as _};
+use std::process::Command;
 
 use clap::Parser as _;
 use ctl::cli::Arguments;
@@ -28,6 +36,25 @@ fn run_ctl(args: &[&str], responses: &[CannedResponse]) -> (Exit, String, String
     (exit, text(out), text(err), node.into_requests())
 }
 
+/// The response that tells a command the name of the node.
+const OVERVIEW: CannedResponse = (200, r#"{"node":"leveret@a"}"#);
+
+/// The binary, for tests of standard input, the environment and the program name.
+fn binary() -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_leveretctl"));
+    command.env_clear();
+    command
+}
+
+/// Runs a process with `input` on standard input. Returns the exit code, stdout and stderr.
+fn run_process(command: &mut Command, input: &str) -> (i32, String, String) {
+    let mut stdin = tempfile::tempfile().expect("a file");
+    stdin.write_all(input.as_bytes()).and_then(|()| stdin.rewind()).expect("a writable file");
+    let output = command.stdin(stdin).output().expect("a process");
+    let text = |bytes| String::from_utf8(bytes).expect("UTF-8 output");
+    (output.status.code().expect("an exit code"), text(output.stdout), text(output.stderr))
+}
+
 #[test]
 fn url_may_have_a_path_prefix() {
     let node = MockNode::start(vec![(200, "[]")]);
@@ -39,11 +66,17 @@ fn url_may_have_a_path_prefix() {
 
 #[test]
 fn cluster_status_lists_nodes() {
-    let nodes = r#"[{"name":"leveret@a","running":true},
+    let nodes = r#"[{"name":"leveret@a","running":true,"product_version":"1.0","mem_alarm":true,
+                     "being_drained":false},
                     {"name":"leveret@b","running":false,"link_error":"refused"}]"#;
     let (exit, out, _, requests) = run_ctl(&["cluster_status"], &[(200, nodes)]);
     assert_eq!(exit, Exit::Success);
-    assert_eq!(out, "name\trunning\terror\nleveret@a\ttrue\t\nleveret@b\tfalse\trefused\n");
+    assert_eq!(
+        out,
+        "name\trunning\tversion\talarms\tmaintenance\terror\n\
+         leveret@a\ttrue\t1.0\tmemory\tfalse\t\n\
+         leveret@b\tfalse\t\t\t\trefused\n"
+    );
     assert_eq!(requests.len(), 1);
 }
 
@@ -135,6 +168,8 @@ fn queues_are_listed() {
     assert_eq!(requests, ["GET /api/queues/a%20b"]);
     let (_, out, _, _) = run_ctl(&["-s", "list_queues"], &responses);
     assert_eq!(out, "q\t3\n");
+    let (_, out, ..) = run_ctl(&["-q", "list_queues", "--formatter", "pretty_table"], &responses);
+    assert_eq!(out, "name  messages\nq     3\n");
 }
 
 #[test]

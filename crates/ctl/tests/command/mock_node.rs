@@ -1,7 +1,8 @@
 //! A mock HTTP API.
 
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
+use std::os::unix::net::UnixListener;
 use std::thread::JoinHandle;
 
 /// A status and a body.
@@ -18,7 +19,8 @@ impl MockNode {
     pub(crate) fn start(responses: Vec<CannedResponse>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
         let port = listener.local_addr().expect("a bound listener").port();
-        Self { port, server: std::thread::spawn(move || serve(&listener, responses)) }
+        let accept = move || listener.accept().expect("a connection").0;
+        Self { port, server: std::thread::spawn(move || serve(accept, responses)) }
     }
 
     pub(crate) fn url(&self) -> String {
@@ -33,10 +35,22 @@ impl MockNode {
     }
 }
 
-fn serve(listener: &TcpListener, responses: Vec<CannedResponse>) -> Vec<String> {
+/// Serves all `responses` on a Unix socket. The thread returns the requests.
+pub(crate) fn serve_socket(
+    listener: UnixListener,
+    responses: Vec<CannedResponse>,
+) -> JoinHandle<Vec<String>> {
+    std::thread::spawn(move || {
+        // The first connection only tests whether the socket is usable.
+        drop(listener.accept());
+        serve(|| listener.accept().expect("a connection").0, responses)
+    })
+}
+
+fn serve<S: Read + Write>(accept: impl Fn() -> S, responses: Vec<CannedResponse>) -> Vec<String> {
     let mut requests = Vec::new();
     for (status, body) in responses {
-        let (mut stream, _) = listener.accept().expect("a connection");
+        let mut stream = accept();
         let Some(request) = read_request(&mut stream) else { return requests };
         requests.push(request);
         let length = body.len();
@@ -50,7 +64,7 @@ fn serve(listener: &TcpListener, responses: Vec<CannedResponse>) -> Vec<String> 
 }
 
 /// Returns `None` if the connection closes before a complete request.
-fn read_request(stream: &mut TcpStream) -> Option<String> {
+fn read_request(stream: &mut impl Read) -> Option<String> {
     let mut reader = BufReader::new(stream);
     let mut request_line = String::new();
     reader.read_line(&mut request_line).ok().filter(|length| *length > 0)?;

@@ -1,0 +1,88 @@
+//! Command-line definition: policies and runtime parameters.
+
+use clap::Subcommand;
+
+use super::help::examples;
+
+/// Policies and runtime parameters.
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub enum PolicyCommand {
+    /// Lists policies of a virtual host.
+    ListPolicies,
+    /// Creates or replaces a policy.
+    #[command(after_help = examples(&[r#"set_policy limit '^orders' '{"max-length": 1000}'"#]))]
+    SetPolicy {
+        /// Policy name.
+        name: String,
+        /// Regular expression matching queue and exchange names.
+        pattern: String,
+        /// Policy definition as JSON, such as `{"max-length": 100}`.
+        definition: String,
+        /// The matching policy with the highest priority applies.
+        #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
+        priority: i64,
+        /// `all`, `queues`, `exchanges`, `classic_queues` or `quorum_queues`.
+        #[arg(long = "apply-to", default_value = "all")]
+        apply_to: String,
+    },
+    /// Deletes a policy.
+    ClearPolicy {
+        /// Policy name.
+        name: String,
+    },
+    /// Lists operator policies of a virtual host.
+    ListOperatorPolicies,
+    /// Creates or replaces an operator policy.
+    SetOperatorPolicy {
+        /// Policy name.
+        name: String,
+        /// Regular expression matching queue names.
+        pattern: String,
+        /// Policy definition as JSON, such as `{"max-length": 100}`.
+        definition: String,
+        /// The matching policy with the highest priority applies.
+        #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
+        priority: i64,
+        /// `queues`, `classic_queues` or `quorum_queues`.
+        #[arg(long = "apply-to", default_value = "queues")]
+        apply_to: String,
+    },
+    /// Deletes an operator policy.
+    ClearOperatorPolicy {
+        /// Policy name.
+        name: String,
+    },
+    /// Lists runtime parameters of a virtual host.
+    ListParameters,
+    /// Sets a runtime parameter of a virtual host.
+    SetParameter {
+        /// Component name, such as `vhost-limits`.
+        component: String,
+        /// Parameter name.
+        name: String,
+        /// Parameter value as JSON.
+        value: String,
+    },
+    /// Removes a runtime parameter of a virtual host.
+    ClearParameter {
+        /// Component name, such as `vhost-limits`.
+        component: String,
+        /// Parameter name.
+        name: String,
+    },
+    /// Lists runtime parameters of the cluster.
+    ListGlobalParameters,
+    /// Sets a runtime parameter of the cluster.
+    SetGlobalParameter {
+        /// Parameter name.
+        name: String,
+        /// Parameter value as JSON.
+        value: String,
+    },
+    /// Removes a runtime parameter of the cluster.
+    ClearGlobalParameter {
+        /// Parameter name.
+        name: String,
+    },
+}

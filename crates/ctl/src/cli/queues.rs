@@ -1,0 +1,156 @@
+//! Command-line definition: queues, exchanges and messages.
+
+use clap::{Args, Subcommand};
+
+use super::help::examples;
+use crate::columns;
+
+/// Queues, exchanges and messages.
+#[derive(Debug, Subcommand)]
+#[command(rename_all = "snake_case")]
+pub enum QueueCommand {
+    /// Lists queues of a virtual host.
+    #[command(after_help = examples(&["list_queues -p shop name type messages consumers"]))]
+    ListQueues {
+        #[arg(help = columns::QUEUES.help())]
+        columns: Vec<String>,
+    },
+    /// Lists exchanges of a virtual host.
+    ListExchanges {
+        #[arg(help = columns::EXCHANGES.help())]
+        columns: Vec<String>,
+    },
+    /// Lists bindings of a virtual host.
+    ListBindings {
+        #[arg(help = columns::BINDINGS.help())]
+        columns: Vec<String>,
+    },
+    /// Deletes a queue.
+    DeleteQueue {
+        /// Queue name.
+        name: String,
+        /// Delete the queue only if it is empty.
+        #[arg(long = "if-empty", short = 'e')]
+        if_empty: bool,
+        /// Delete the queue only if it has no consumers.
+        #[arg(long = "if-unused", short = 'u')]
+        if_unused: bool,
+    },
+    /// Removes all ready messages from a queue.
+    PurgeQueue {
+        /// Queue name.
+        name: String,
+    },
+    /// Lists or searches the messages of a queue without changing them.
+    #[command(after_help = examples(&["browse_messages orders --body 4711 --limit 10"]))]
+    BrowseMessages {
+        /// Queue name.
+        queue: String,
+        /// Which messages to print.
+        #[command(flatten)]
+        paging: Paging,
+        /// Filters, all of which a message must match.
+        #[command(flatten)]
+        search: MessageSearch,
+        /// Maximum bytes of each payload, up to 65536.
+        #[arg(long, default_value_t = 256)]
+        truncate: usize,
+    },
+    /// Lists the unacknowledged messages of a queue and the clients that hold them.
+    ListUnacknowledged {
+        /// Queue name.
+        queue: String,
+        /// Which messages to print.
+        #[command(flatten)]
+        paging: Paging,
+    },
+    /// Prints the queues that a message would be routed to, without publishing it.
+    TestRoute {
+        /// Exchange name, or `amq.default`.
+        exchange: String,
+        /// Routing key.
+        #[arg(default_value = "")]
+        routing_key: String,
+        /// Headers as JSON, such as `{"format": "pdf", "CC": ["audit"]}`.
+        #[arg(long, default_value = "{}")]
+        headers: String,
+        /// The `message_id` property, for consistent-hash exchanges.
+        #[arg(long = "message-id")]
+        message_id: Option<String>,
+        /// The `correlation_id` property, for consistent-hash exchanges.
+        #[arg(long = "correlation-id")]
+        correlation_id: Option<String>,
+        /// The `timestamp` property in seconds, for consistent-hash exchanges.
+        #[arg(long)]
+        timestamp: Option<u64>,
+    },
+    /// Moves ready messages to another queue and prints the progress.
+    #[command(after_help = examples(&["move_messages orders orders-retry --limit 100"]))]
+    MoveMessages {
+        /// Queue that the messages leave.
+        source: String,
+        /// Queue that the messages go to.
+        destination: String,
+        #[command(flatten)]
+        options: MoveOptions,
+    },
+    /// Moves dead letters back to the queues that they came from and prints the progress.
+    ReplayDeadLetters {
+        /// Queue that holds the dead letters.
+        source: String,
+        #[command(flatten)]
+        options: MoveOptions,
+    },
+    /// Lists running and recently finished moves and replays of a virtual host.
+    ListMoves,
+    /// Cancels a move or replay. Messages that were already moved stay in their targets.
+    CancelMove {
+        /// ID of the move, as printed by `list_moves`.
+        id: String,
+    },
+}
+
+/// Selects a part of a queue.
+#[derive(Debug, Args)]
+pub struct Paging {
+    /// Maximum number of messages to print.
+    #[arg(long, default_value_t = 100)]
+    pub limit: usize,
+    /// ID of the first message, or the cursor that an earlier run printed.
+    #[arg(long)]
+    pub cursor: Option<String>,
+}
+
+/// The filters of `browse_messages`.
+#[derive(Debug, Args)]
+pub struct MessageSearch {
+    /// Only messages in this state.
+    #[arg(long, value_parser = ["ready", "unacknowledged", "delayed", "dead_letter"])]
+    pub state: Option<String>,
+    /// Only messages that have a header with this name.
+    #[arg(long)]
+    pub header: Option<String>,
+    /// Text that the value of `--header` must contain.
+    #[arg(long = "header-value", requires = "header")]
+    pub header_value: Option<String>,
+    /// Text that the routing key must contain.
+    #[arg(long = "routing-key")]
+    pub routing_key: Option<String>,
+    /// Text that the first 1 MiB of the body must contain.
+    #[arg(long)]
+    pub body: Option<String>,
+}
+
+/// Options of a move or replay.
+#[derive(Debug, Args)]
+pub struct MoveOptions {
+    /// Comma-separated IDs of the messages. Defaults to all ready messages.
+    #[arg(long, value_delimiter = ',')]
+    pub ids: Vec<u64>,
+    /// Maximum number of messages to move, oldest first.
+    #[arg(long)]
+    pub limit: Option<u64>,
+    /// Return once the move has started, instead of waiting for its end.
+    #[arg(long = "no-wait")]
+    pub no_wait: bool,
+}

@@ -1,0 +1,96 @@
+//! Commands that show and change the configuration of a running node.
+
+use serde_json::json;
+use ureq::http::Method;
+
+use crate::cli::{Command, ConfigCommand, Formatter};
+use crate::client::{elements, encode_segment, error_for_status};
+use crate::exit::{CommandError, Exit, Result};
+use crate::output::Table;
+use crate::run::CommandContext;
+
+/// Executes the command. Returns `false` if it belongs to another module.
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
+    let Command::Config(command) = &cx.arguments.command else { return Ok(false) };
+    match command {
+        ConfigCommand::Environment => print_environment(cx)?,
+        ConfigCommand::Reload => reload(cx)?,
+        ConfigCommand::SetConfig { key, value } => set(cx, key, value)?,
+        ConfigCommand::SetLogLevel { level } => set(cx, "log.level", log_level(level))?,
+        ConfigCommand::SetVmMemoryHighWatermark { limit } => {
+            set(cx, "memory.limit", &memory_limit(limit)?)?;
+        }
+        ConfigCommand::SetDiskFreeLimit { limit } => {
+            let [size] = limit.as_slice() else {
+                let reason = "give a size, such as 2GB; mem_relative is not supported";
+                return Err(CommandError::new(Exit::Usage, reason));
+            };
+            set(cx, "disk.free_limit", &convert_size(size))?;
+        }
+    }
+    Ok(true)
+}
+
+fn config_path(cx: &CommandContext<'_>) -> Result<String> {
+    Ok(format!("nodes/{}/config", encode_segment(&cx.node_name()?)))
+}
+
+pub(crate) fn print_environment(cx: &mut CommandContext<'_>) -> Result<()> {
+    let keys = cx.client.get(&config_path(cx)?)?;
+    cx.print_columns(elements(&keys), &["key", "value", "origin", "reloadable"])
+}
+
+fn reload(cx: &mut CommandContext<'_>) -> Result<()> {
+    let path = format!("{}/reload", config_path(cx)?);
+    let report =
+        error_for_status(cx.client.send(Method::POST, &path, Some(&json!({})), &[])?)?.body;
+    if cx.arguments.formatter == Formatter::Json {
+        return cx.print_json(&report);
+    }
+    let mut rows = Vec::new();
+    for (field, result) in [("applied", "applied"), ("restart_required", "restart required")] {
+        rows.extend(elements(&report[field]).iter().map(|key| vec![key.clone(), json!(result)]));
+    }
+    if rows.is_empty() {
+        return cx.print_info("The configuration is unchanged");
+    }
+    cx.print(&Table::new(&["key", "result"], rows))
+}
+
+fn set(cx: &mut CommandContext<'_>, key: &str, value: &str) -> Result<()> {
+    let path = format!("{}/{}", config_path(cx)?, encode_segment(key));
+    cx.client.put(&path, &json!({ "value": value }))?;
+    cx.print_info(&format!("Changed {key} until the next reload or restart"))
+}
+
+/// Translates RabbitMQ's level names. The node validates anything else.
+fn log_level(level: &str) -> &str {
+    match level {
+        "notice" => "info",
+        "warning" => "warn",
+        "critical" | "alert" | "emergency" => "error",
+        "none" => "off",
+        other => other,
+    }
+}
+
+fn memory_limit(words: &[String]) -> Result<String> {
+    let fraction = match words {
+        [keyword, size] if keyword == "absolute" => return Ok(convert_size(size)),
+        [fraction] => fraction.parse::<f64>().ok().filter(|value| (0.0..=1.0).contains(value)),
+        _ => None,
+    };
+    let fraction = fraction.ok_or_else(|| {
+        CommandError::new(Exit::Usage, "give a fraction from 0 to 1, or `absolute SIZE`")
+    })?;
+    // Rounding hides binary fractions, as in 0.07 * 100 = 7.000000000000001.
+    let percent = (fraction * 1e6).round() / 1e4;
+    // A limit of 0 blocks all publishers, and is valid only as a size.
+    Ok(if percent > 0.0 { format!("{percent}%") } else { "0".to_owned() })
+}
+
+/// Expands RabbitMQ's short binary units, such as `G` and `Gi`.
+fn convert_size(size: &str) -> String {
+    let stem = size.strip_suffix('i').unwrap_or(size);
+    if stem.ends_with(['k', 'K', 'M', 'G', 'T']) { format!("{stem}iB") } else { size.to_owned() }
+}

@@ -1,0 +1,61 @@
+//! `check_port_connectivity`: opens a TCP connection to each listener of a node.
+
+use std::io;
+use std::net::{IpAddr, TcpStream, ToSocketAddrs as _};
+use std::time::Duration;
+
+use crate::client::{elements, node_name};
+use crate::exit::{CommandError, Result};
+use crate::output::to_text;
+use crate::run::CommandContext;
+
+/// Connects to each listener, at `address` if that is given.
+///
+/// # Errors
+/// The exit status is `Unavailable` if a connection fails or the node has no listeners.
+pub(crate) fn check(cx: &mut CommandContext<'_>, address: Option<&str>) -> Result<()> {
+    let overview = cx.client.get("overview")?;
+    let node = node_name(&overview)?;
+    let remote_host = cx.client.remote_host()?;
+    let (mut ports, mut failures) = (Vec::new(), Vec::new());
+    for listener in elements(&overview["listeners"]) {
+        let port = listener["port"].as_u64().and_then(|port| u16::try_from(port).ok());
+        let Some(port) = port.filter(|_| listener["node"] == node.as_str()) else { continue };
+        let bound = listener["ip_address"].as_str().unwrap_or_default();
+        let host = address.unwrap_or_else(|| select_host(bound, remote_host.as_deref()));
+        if let Err(error) = connect(host, port, cx.arguments.request_timeout()) {
+            let protocol = to_text(&listener["protocol"]);
+            failures.push(format!("failed to connect to {host} port {port} ({protocol}): {error}"));
+        }
+        ports.push(port.to_string());
+    }
+    if ports.is_empty() {
+        return Err(CommandError::unavailable(format!("node {node} reports no listeners")));
+    }
+    if !failures.is_empty() {
+        return Err(CommandError::unavailable(failures.join("\n")));
+    }
+    cx.print_result(&format!("connected to ports {} of node {node}", ports.join(", ")))
+}
+
+/// The host at which a listener that is bound to the address `bound` should be reachable.
+fn select_host<'a>(bound: &'a str, remote_host: Option<&'a str>) -> &'a str {
+    match (bound.parse::<IpAddr>(), remote_host) {
+        (Ok(ip), Some(host)) if ip.is_unspecified() || ip.is_loopback() => host,
+        // A dual-stack listener also accepts IPv4, and containers often lack the address ::1.
+        (Ok(IpAddr::V6(ip)), None) if ip.is_unspecified() => "localhost",
+        (Ok(ip), None) if ip.is_unspecified() => "127.0.0.1",
+        _ => bound,
+    }
+}
+
+fn connect(host: &str, port: u16, timeout: Duration) -> io::Result<()> {
+    let mut last_error = io::Error::other("the host has no address");
+    for address in (host, port).to_socket_addrs()? {
+        match TcpStream::connect_timeout(&address, timeout) {
+            Ok(_) => return Ok(()),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
+}

@@ -1,0 +1,38 @@
+//! Commands that change the configuration of a running node.
+
+use ctl::exit::Exit;
+
+use crate::{OVERVIEW, run_ctl};
+
+#[test]
+fn rabbitmq_settings_are_translated_to_keys() {
+    for (command, key, value) in [
+        ("set_log_level warning", "log.level", "warn"),
+        ("set_log_level info,journal=debug", "log.level", "info,journal=debug"),
+        ("set_vm_memory_high_watermark 0.07", "memory.limit", "7%"),
+        ("set_vm_memory_high_watermark 0", "memory.limit", "0"),
+        ("set_vm_memory_high_watermark absolute 2G", "memory.limit", "2GiB"),
+        ("set_disk_free_limit 2GB", "disk.free_limit", "2GB"),
+        ("set_config a.b 5", "a.b", "5"),
+    ] {
+        let args: Vec<&str> = command.split(' ').collect();
+        let (exit, _, _, requests) = run_ctl(&args, &[OVERVIEW, (204, "")]);
+        assert_eq!(exit, Exit::Success, "{command}");
+        let expected = format!(r#"PUT /api/nodes/leveret%40a/config/{key} {{"value":"{value}"}}"#);
+        assert_eq!(requests[1], expected);
+    }
+}
+
+#[test]
+fn invalid_limits_are_usage_errors() {
+    assert_eq!(run_ctl(&["set_vm_memory_high_watermark", "40"], &[]).0, Exit::Usage);
+    assert_eq!(run_ctl(&["set_disk_free_limit", "mem_relative", "1.0"], &[]).0, Exit::Usage);
+}
+
+#[test]
+fn reload_names_the_keys_that_need_a_restart() {
+    let report = (200, r#"{"applied":["log.level"],"restart_required":["data_dir"]}"#);
+    let (exit, out, ..) = run_ctl(&["-s", "reload"], &[OVERVIEW, report]);
+    assert_eq!(exit, Exit::Success);
+    assert_eq!(out, "log.level\tapplied\ndata_dir\trestart required\n");
+}
