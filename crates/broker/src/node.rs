@@ -78,8 +78,8 @@ pub(crate) struct Node {
     pub(crate) resource_alarms: Arc<ResourceAlarms>,
     pub(crate) usage: watch::Receiver<Usage>,
     pub(crate) listeners: parking_lot::Mutex<Vec<BoundListener>>,
-    /// Set until the definitions of `definitions.path` have been imported.
-    pub(crate) awaits_definitions: AtomicBool,
+    /// Set when the client listeners have been opened for the first time.
+    pub(crate) has_started: AtomicBool,
     /// Whether the node is in maintenance mode.
     pub(crate) maintenance: watch::Sender<bool>,
 }

@@ -90,6 +90,7 @@ pub async fn run_node(
     let serve = async {
         prepare_to_serve(&node, definitions, platform).await?;
         let tasks = open_client_listeners(&node).await?;
+        node.has_started.store(true, Ordering::Release);
         tracing::info!(name = %node.config.node.name, "serving");
         platform.notify(ServiceState::Serving);
         Ok::<_, String>(tokio::spawn(pause_listeners_during_maintenance(Arc::clone(&node), tasks)))
@@ -135,7 +136,6 @@ async fn prepare_to_serve(
         drop(node.number.clone().wait_for(Option::is_some).await);
         if let Some(definitions) = definitions {
             definitions.import(node).await?;
-            node.awaits_definitions.store(false, Ordering::Release);
         }
         node.check_default_queue_type();
         Ok(())

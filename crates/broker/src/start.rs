@@ -498,7 +498,7 @@ impl OpenedStorage {
             resource_alarms: Arc::clone(&resource_alarms),
             usage,
             listeners: parking_lot::Mutex::default(),
-            awaits_definitions: AtomicBool::new(config.definitions.path.is_some()),
+            has_started: AtomicBool::new(false),
             maintenance: watch::channel(false).0,
             config,
         });

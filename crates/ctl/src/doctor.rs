@@ -28,7 +28,7 @@ pub(crate) fn run(cx: &mut CommandContext<'_>) -> Result<()> {
             cx.print_columns(problems, &columns)?;
         }
         Formatter::Table | Formatter::PrettyTable if problems.is_empty() => {
-            cx.print_info("No problems found")?
+            cx.print_info("No problems found")?;
         }
         Formatter::Table | Formatter::PrettyTable => {
             let mut paragraphs: Vec<String> = problems.iter().map(describe).collect();

@@ -292,7 +292,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         processors: resources.processors,
         cpu_time: usage::cpu_time(),
         started_at_ms: node.started_at_ms,
-        serving: !stopping && node.is_joined() && !node.awaits_definitions.load(Ordering::Acquire),
+        serving: !stopping && node.has_started.load(Ordering::Acquire),
         draining: stopping || *node.maintenance.borrow(),
         memory_used: usage.resident,
         memory_limit: resources.memory_limit,
@@ -356,7 +356,8 @@ fn listener_info(node: &Node, bound: &BoundListener) -> Listener {
         protocol: bound.protocol.to_owned(),
         address: bound.address.ip().to_string(),
         port: bound.address.port(),
-        tls: bound.tls.is_some() || (bound.protocol == "clustering" && node.config.cluster.is_always_encrypted()),
+        tls: bound.tls.is_some()
+            || (bound.protocol == "clustering" && node.config.cluster.is_always_encrypted()),
     }
 }
 

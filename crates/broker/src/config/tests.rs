@@ -117,6 +117,11 @@ fn later_sources_override_and_origin_is_reported() {
         ("LEVERET_PORT_5672_TCP_ADDR", "10.0.0.1"),
         ("LEVERET_PORT", "tcp://10.0.0.1:5672"),
         ("LEVERET_BIN", "/opt/leveret"),
+        ("LEVERET_URL", "https://localhost"),
+        ("LEVERET_USER", "ops"),
+        ("LEVERET_PASSWORD", "secret"),
+        ("LEVERET_CA_CERT", "ca.pem"),
+        ("LEVERET_CLIENT_KEY", "key.pem"),
         ("HOME", "/"),
     ];
     entries.extend(sources::parse_environment(

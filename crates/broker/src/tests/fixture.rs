@@ -49,9 +49,10 @@ impl Fixture {
         let dir = tempfile::tempdir().expect("create temporary directory");
         let mut config = config(dir.path());
         configure(&mut config);
-        let running = start::start_node(config, Reloader::default(), &crate::platform::System)
-            .await
-            .expect("the node starts");
+        let running =
+            Box::pin(start::start_node(config, Reloader::default(), &crate::platform::System))
+                .await
+                .expect("the node starts");
         Self { running, dir }
     }
 
@@ -65,9 +66,10 @@ impl Fixture {
         let Self { running, dir } = self;
         let config = running.node.config.clone();
         running.stop(Duration::from_secs(10)).await;
-        let running = start::start_node(config, Reloader::default(), &crate::platform::System)
-            .await
-            .expect("the node starts again");
+        let running =
+            Box::pin(start::start_node(config, Reloader::default(), &crate::platform::System))
+                .await
+                .expect("the node starts again");
         Self { running, dir }
     }
 
