@@ -9,11 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use metadata::access::LoginRefusal;
+use auth::Principal;
+use metadata::access::{Access, LoginRefusal};
 use metadata::command::Command;
 use metadata::declarations::Declarations;
 use metadata::objects::queue::Queue;
-use metadata::objects::user::User;
+use metadata::objects::user::HashingAlgorithm;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
@@ -70,7 +71,8 @@ pub trait AdminApi: Send + Sync + 'static {
 
     /// Verifies credentials as for an AMQP login from `peer` (`None` if unknown). Failures are
     /// logged and counted, and repeated failures delay the response. `password` is `None` if the
-    /// caller has verified a login session of the user.
+    /// caller has verified a login session of an internal user. With an empty `user`, only a
+    /// token is accepted.
     ///
     /// # Errors
     /// Fails if the credentials are invalid or the user may not log in from that address.
@@ -79,7 +81,13 @@ pub trait AdminApi: Send + Sync + 'static {
         user: &str,
         password: Option<&[u8]>,
         peer: Option<IpAddr>,
-    ) -> impl Future<Output = Result<Arc<User>, LoginRefusal>> + Send;
+    ) -> impl Future<Output = Result<Principal, LoginRefusal>> + Send;
+
+    /// Hashes a new password as `auth.password_hashing` specifies.
+    fn hash_password(
+        &self,
+        password: &str,
+    ) -> impl Future<Output = Result<(HashingAlgorithm, String), Refusal>> + Send;
 
     /// Performs `queue.declare`. Returns `true` if the queue was created.
     fn declare_queue(
@@ -98,7 +106,7 @@ pub trait AdminApi: Send + Sync + 'static {
         &self,
         vhost: &str,
         queue: &str,
-        user: &str,
+        user: &Principal,
     ) -> impl Future<Output = Result<u64, Refusal>> + Send;
 
     /// Performs `exchange.declare`. Returns `true` if the exchange was created.
@@ -263,12 +271,13 @@ pub trait AdminApi: Send + Sync + 'static {
         messages: Vec<BrowsedMessage>,
     ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
-    /// Starts moving or replaying messages in the background on this node.
+    /// Starts moving or replaying messages in the background on this node. `access` holds the
+    /// permissions of the user in the virtual host of the request.
     ///
     /// # Errors
     /// Fails if the user lacks permission, a queue does not exist, too many moves are running, or a
     /// node of the cluster does not support moves.
-    fn start_move(&self, request: MoveRequest) -> Result<MoveStatus, Refusal>;
+    fn start_move(&self, access: Access, request: MoveRequest) -> Result<MoveStatus, Refusal>;
 
     /// Collects the running and recently finished moves of all nodes that respond.
     fn moves(&self) -> impl Future<Output = Vec<MoveStatus>> + Send;

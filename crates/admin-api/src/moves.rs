@@ -3,14 +3,14 @@
 
 use std::collections::BTreeSet;
 
+use metadata::access::{Access, Right};
+use metadata::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// A request to move ready messages out of a queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MoveRequest {
-    /// The user whose permissions apply.
-    pub user: String,
     pub vhost: String,
     pub source: String,
     /// `None` replays each message to the queue that dead-lettered it last.
@@ -19,6 +19,17 @@ pub struct MoveRequest {
     pub ids: Option<BTreeSet<u64>>,
     /// Maximum number of messages to move.
     pub limit: Option<u64>,
+}
+
+/// Requires what consuming from the source and publishing through the default exchange require.
+/// The latter permission covers every queue of the virtual host.
+pub fn check_permissions(access: &Access, source: &str) -> Result<(), Refusal> {
+    access.check_queue(Right::Read, source)?;
+    access.check_exchange(Right::Write, "")?;
+    if access.user.is_management() {
+        return Ok(());
+    }
+    Err(Refusal::access_refused(format!("user '{}' has no management tag", access.user.name)))
 }
 
 /// The progress or result of a move.

@@ -186,7 +186,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
             match request {
                 Request::Publish(publish) => {
                     let channel = publish.channel;
-                    if let Err(error) = self.broker.publish(publish) {
+                    let result = if self.broker.has_remote_permissions() {
+                        self.broker.authorize_and_publish(publish).await
+                    } else {
+                        self.broker.publish(publish)
+                    };
+                    if let Err(error) = result {
                         self.session.on_publish_refused(channel, error);
                     }
                 }

@@ -37,6 +37,7 @@ use admin_api::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::raft::{MemberReport, RaftMember};
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use admin_api::view::report::NodeReport;
+use auth::{Principal, Secret};
 use client_api::request::{
     Binding, Error, ExchangeDeclare, Outcome, QueueDeclare, Reply, Request, Unsettled,
 };
@@ -45,12 +46,12 @@ use cluster::proposer::no_majority;
 use gateway::Gateway;
 use gateway::declare::delete_command;
 use gateway::login::{self, Attempt, Protocol};
-use metadata::access::LoginRefusal;
+use metadata::access::{Access, LoginRefusal};
 use metadata::command::Command;
 use metadata::coordination::CoordinationCommand;
 use metadata::declarations::Declarations;
 use metadata::objects::queue::Queue;
-use metadata::objects::user::User;
+use metadata::objects::user::HashingAlgorithm;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
@@ -78,8 +79,8 @@ impl AdminBackend {
         Self { node, reports: ReportFetcher::default() }
     }
 
-    fn gateway(&self, user: &str, vhost: &str) -> Result<Gateway, Refusal> {
-        Gateway::for_admin(Arc::clone(&self.node.gateway), user, vhost)
+    async fn gateway(&self, user: &Principal, vhost: &str) -> Result<Gateway, Refusal> {
+        Gateway::for_admin(Arc::clone(&self.node.gateway), user, vhost).await
     }
 
     /// Returns the metadata leader that is to forget `node`. A leader cannot forget itself, so a
@@ -110,8 +111,13 @@ impl AdminBackend {
         })
     }
 
-    async fn request(&self, user: &str, vhost: &str, request: Request) -> Result<Reply, Refusal> {
-        let mut gateway = self.gateway(user, vhost)?;
+    async fn request(
+        &self,
+        user: &Principal,
+        vhost: &str,
+        request: Request,
+    ) -> Result<Reply, Refusal> {
+        let mut gateway = self.gateway(user, vhost).await?;
         let reply = gateway.call(request).await;
         gateway.wait_until_durable().await;
         match reply {
@@ -167,10 +173,15 @@ impl admin_api::AdminApi for AdminBackend {
         user: &str,
         password: Option<&[u8]>,
         from: Option<IpAddr>,
-    ) -> Result<Arc<User>, LoginRefusal> {
+    ) -> Result<Principal, LoginRefusal> {
         let source = from.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-        let attempt = Attempt { protocol: Protocol::Http, source, user, password };
+        let secret = password.map_or(Secret::Session, Secret::Password);
+        let attempt = Attempt { protocol: Protocol::Http, source, user, secret };
         login::authenticate(&self.node.gateway, attempt).await
+    }
+
+    async fn hash_password(&self, password: &str) -> Result<(HashingAlgorithm, String), Refusal> {
+        self.node.gateway.authenticator.passwords().hash(password.as_bytes()).await
     }
 
     async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<bool, Refusal> {
@@ -198,7 +209,12 @@ impl admin_api::AdminApi for AdminBackend {
         self.request(&user, &vhost, delete).await.map(drop)
     }
 
-    async fn purge_queue(&self, vhost: &str, queue: &str, user: &str) -> Result<u64, Refusal> {
+    async fn purge_queue(
+        &self,
+        vhost: &str,
+        queue: &str,
+        user: &Principal,
+    ) -> Result<u64, Refusal> {
         let purge = Request::QueuePurge { channel: 0, queue: queue.to_owned() };
         match self.request(user, vhost, purge).await? {
             Reply::Count(count) => Ok(u64::from(count)),
@@ -264,7 +280,7 @@ impl admin_api::AdminApi for AdminBackend {
                 "message properties need a frame of {size} bytes, but frame_max is {frame_max}"
             )));
         }
-        let mut gateway = self.gateway(&request.user, &request.vhost)?;
+        let mut gateway = self.gateway(&request.user, &request.vhost).await?;
         let confirm = gateway.publish_and_wait(request.message);
         match tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await {
             Ok(Ok((true, true))) => Ok(PublishOutcome::Routed),
@@ -280,7 +296,7 @@ impl admin_api::AdminApi for AdminBackend {
         request: GetRequest,
         memory: &mut memory_budget::Reservation,
     ) -> Result<Vec<FetchedMessage>, Refusal> {
-        let gateway = self.gateway(&request.user, &request.vhost)?;
+        let gateway = self.gateway(&request.user, &request.vhost).await?;
         let mut guard = SettleGuard { gateway, unsettled: Vec::new(), outcome: Outcome::Return };
         let no_ack = request.mode == GetMode::Ack;
         let mut messages = Vec::new();
@@ -411,8 +427,8 @@ impl admin_api::AdminApi for AdminBackend {
         browse::restore(&self.node, queue, messages).await
     }
 
-    fn start_move(&self, request: MoveRequest) -> Result<MoveStatus, Refusal> {
-        moves::start(&self.node, request)
+    fn start_move(&self, access: Access, request: MoveRequest) -> Result<MoveStatus, Refusal> {
+        moves::start(&self.node, access, request)
     }
 
     async fn moves(&self) -> Vec<MoveStatus> {

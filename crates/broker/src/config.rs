@@ -13,6 +13,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+mod authentication;
 pub mod error;
 pub mod keys;
 pub mod sources;
@@ -219,6 +220,7 @@ pub struct Auth {
     pub anonymous_user: Option<String>,
     /// Users that may log in from loopback addresses only.
     pub loopback_users: Vec<String>,
+    pub backends: auth::config::AuthConfig,
 }
 
 /// TLS of the `amqps` listener: versions 1.2 and 1.3.
@@ -451,12 +453,14 @@ impl EffectiveConfig {
             }
         }
 
+        let backends = self.auth_backends(&mut reject);
         let path_prefix = self.text("management.path_prefix");
         let management = ManagementConfig {
             path_prefix: path_prefix.trim_end_matches('/').to_owned(),
             session_lifetime: self.duration("management.session_lifetime"),
             cors_origins: self.list("management.cors.allow_origins"),
             cors_max_age: self.duration("management.cors.max_age"),
+            oauth: self.single_sign_on(&backends, &mut reject),
         };
         if !is_valid_path_prefix(&management.path_prefix) {
             let rule = "must start with '/', contain only letters, digits, '.', '-', '_' and '~' \
@@ -594,7 +598,12 @@ impl EffectiveConfig {
                 user: self.optional_text("default_user"),
                 password: self.text("default_pass"),
             },
-            auth: Auth { mechanisms, anonymous_user, loopback_users: self.list("loopback_users") },
+            auth: Auth {
+                mechanisms,
+                anonymous_user,
+                loopback_users: self.list("loopback_users"),
+                backends,
+            },
             tls,
             log,
         };

@@ -405,6 +405,8 @@ impl OpenedStorage {
         marks: Option<HashMap<QueueId, Seq>>,
     ) -> Result<RunningNode, StartError> {
         let Self { config, resource_limits, local, shards, resource_alarms, .. } = self;
+        let authenticator =
+            auth::Authenticator::new(config.auth.backends.clone()).map_err(StartError)?;
         let (journal, totals, failed) = (self.journal, self.totals, &self.failed_sender);
         let ClusterComponents { router, metadata_store, subsystems, number, .. } = components;
         let cluster = Arc::clone(&subsystems.cluster);
@@ -461,6 +463,7 @@ impl OpenedStorage {
             replica_health: Box::new(QuorumReplicaHealth(Arc::clone(&members))),
             totals: Arc::clone(&totals),
             exchange_counts: self.exchange_counts,
+            authenticator,
             login_throttle: gateway::login::Throttle::default(),
             connections: gateway::connections::Connections::default(),
             consumer_ids: gateway::id_generator::IdGenerator::default(),

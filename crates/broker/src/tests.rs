@@ -64,7 +64,8 @@ async fn cancelled_get_requeues_message() {
     client.declare(queue("q")).await;
     client.publish("q", true, b"x");
     let cx = Arc::clone(&fixture.running.node.gateway);
-    let mut gateway = gateway::Gateway::for_admin(cx, "guest", "/").expect("guest has access");
+    let guest = auth::Principal::internal(cx.router.state().user("guest").expect("guest exists"));
+    let mut gateway = gateway::Gateway::for_admin(cx, &guest, "/").await.expect("guest has access");
     {
         let get =
             Request::Get { channel: 1, queue: "q".into(), no_ack: false, max_bytes: u64::MAX };

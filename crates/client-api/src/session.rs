@@ -14,6 +14,20 @@ pub trait ClientSession: Send {
     /// connection is closed.
     fn publish(&mut self, publish: Publish) -> Result<(), Error>;
 
+    /// Whether publishes need [`ClientSession::authorize_and_publish`].
+    fn has_remote_permissions(&self) -> bool {
+        false
+    }
+
+    /// Like [`ClientSession::publish`], after asking an external service for permission. The
+    /// connection neither reads nor writes meanwhile, which preserves the order of its requests.
+    fn authorize_and_publish(
+        &mut self,
+        publish: Publish,
+    ) -> impl Future<Output = Result<(), Error>> + Send {
+        std::future::ready(self.publish(publish))
+    }
+
     /// Performs a request that has a reply ([`Request::expects_reply`]), after all earlier
     /// requests. The connection neither reads nor writes meanwhile. The future is only cancelled
     /// together with the connection task.

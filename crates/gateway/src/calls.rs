@@ -22,7 +22,9 @@ impl Gateway {
                 self.authenticate(mechanism, client_properties).await
             }
             Request::Open { vhost } => self.open_vhost(&vhost).await.map(|()| Reply::Done),
-            Request::UpdateSecret { .. } => self.update_secret().map(|()| Reply::Done),
+            Request::UpdateSecret { secret } => {
+                self.update_secret(&secret).await.map(|()| Reply::Done)
+            }
             Request::ChannelOpen { .. } => self.channel_open().await.map(|()| Reply::Done),
             Request::ExchangeDeclare(declare) => {
                 self.exchange_declare(declare).await.map(|()| Reply::Done)
@@ -64,7 +66,7 @@ impl Gateway {
     }
 
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
-        let id = self.check_readable(queue)?;
+        let id = self.check_readable(queue).await?;
         let purged = self.call_shard(id, |reply_tx| QueueOp::Purge { reply_tx }).await?;
         let Some(count) = purged else { return Err(self.queue_not_found_error(queue)) };
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
@@ -86,10 +88,13 @@ impl Gateway {
     }
 
     /// Checks read permission and exclusive ownership, and returns the queue's ID.
-    fn check_readable(&self, queue: &str) -> Result<QueueId, Error> {
-        let VhostSession { state, vhost, access, .. } = self.session()?;
-        let queue = state.check_use_queue(vhost, queue, Some(self.id()), Some(access));
-        Ok(queue.map_err(to_amqp_error)?.id)
+    async fn check_readable(&mut self, queue: &str) -> Result<QueueId, Error> {
+        let id = self.id();
+        let session @ VhostSession { state, vhost, .. } = self.session()?;
+        let queue = session
+            .authorize(|access| state.check_use_queue(vhost, queue, Some(id), access))
+            .await?;
+        Ok(queue.id)
     }
 
     /// The acknowledgement timeout of a queue, from its arguments, its policies or the configuration.
@@ -110,7 +115,7 @@ impl Gateway {
         no_ack: bool,
         max_bytes: u64,
     ) -> Result<Reply, Error> {
-        let id = self.check_readable(queue)?;
+        let id = self.check_readable(queue).await?;
         let connection = self.id();
         let get = |reply_tx| QueueOp::Get { connection, no_ack, max_bytes, reply_tx };
         match self.call_shard(id, get).await? {
@@ -147,7 +152,7 @@ impl Gateway {
         if consume.queue == reply_to::PSEUDO_QUEUE_NAME {
             return self.consume_replies(&consume);
         }
-        let id = self.check_readable(&consume.queue)?;
+        let id = self.check_readable(&consume.queue).await?;
         let session = self.session()?;
         metadata::limits::check_session_table("the argument table", &consume.arguments)
             .map_err(to_amqp_error)?;

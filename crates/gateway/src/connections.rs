@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use auth::Principal;
 use client_api::error::code;
 use client_api::mailbox::Mailbox;
 use client_api::request::{Error, Event};
 use metadata::access::Access;
-use metadata::objects::user::User;
 use metadata::state::State;
 use model::id::ConnectionId;
 use parking_lot::Mutex;
@@ -36,7 +36,7 @@ pub struct ConnectionRecord {
 /// The results of authentication and `connection.open`.
 #[derive(Debug, Clone, Default)]
 pub struct LoginState {
-    pub user: Option<Arc<User>>,
+    pub user: Option<Principal>,
     /// The virtual host and the permissions last checked; `None` before `connection.open`.
     pub access: Option<Access>,
 }
@@ -46,21 +46,21 @@ impl ConnectionRecord {
         self.login.lock().clone()
     }
 
-    pub(crate) fn set_user(&self, user: &Arc<User>) {
-        self.login.lock().user = Some(Arc::clone(user));
+    pub(crate) fn set_user(&self, user: Principal) {
+        self.login.lock().user = Some(user);
     }
 
     pub(crate) fn set_access(&self, access: Access) {
         self.login.lock().access = Some(access);
     }
 
-    /// Reloads the permissions and returns them if they may have changed.
-    pub(crate) fn refresh_access(&self, state: &State) -> Option<Access> {
+    /// Reloads the permissions and returns whether they may have changed.
+    pub(crate) fn refresh_access(&self, state: &State) -> bool {
         let mut login = self.login.lock();
-        let access = login.access.as_mut()?;
+        let Some(access) = &mut login.access else { return false };
         let before = access.clone();
         access.refresh(state);
-        (!access.has_same_permission(&before)).then(|| access.clone())
+        !access.has_same_permission(&before)
     }
 
     /// Closes the connection with 320 (`CONNECTION_FORCED`).

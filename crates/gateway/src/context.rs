@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
+use auth::Authenticator;
 use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
 use cluster::resource_alarms::ResourceAlarms;
@@ -65,6 +66,7 @@ pub struct GatewayContext {
     pub replica_health: Box<dyn ReplicaHealth>,
     pub totals: Arc<Totals>,
     pub exchange_counts: Arc<ExchangeCounts>,
+    pub authenticator: Authenticator,
     pub login_throttle: Throttle,
     pub connections: Connections,
     pub consumer_ids: IdGenerator,

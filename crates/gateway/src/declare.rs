@@ -34,11 +34,11 @@ impl Gateway {
     }
 
     pub(super) async fn exchange_declare(&mut self, declare: ExchangeDeclare) -> Result<(), Error> {
-        let VhostSession { state, vhost, access, .. } = self.session()?;
+        let session @ VhostSession { state, vhost, .. } = self.session()?;
         if declare.passive {
-            state
-                .check_passive_exchange(vhost, &declare.exchange, Some(access))
-                .map_err(to_amqp_error)?;
+            session
+                .authorize(|access| state.check_passive_exchange(vhost, &declare.exchange, access))
+                .await?;
             return Ok(());
         }
         let declare = DeclareExchange {
@@ -49,10 +49,10 @@ impl Gateway {
             auto_delete: declare.auto_delete,
             internal: declare.internal,
             arguments: declare.arguments,
-            user: Arc::clone(&access.user.name),
+            user: Arc::clone(&session.access.user.name),
         };
         let existing =
-            state.check_declare_exchange(&declare, Some(access)).map_err(to_amqp_error)?;
+            session.authorize(|access| state.check_declare_exchange(&declare, access)).await?;
         if existing.is_none() {
             self.change_metadata(Command::DeclareExchange(declare)).await?;
         }
@@ -64,10 +64,10 @@ impl Gateway {
         exchange: String,
         if_unused: bool,
     ) -> Result<(), Error> {
-        let VhostSession { state, vhost, access, .. } = self.session()?;
-        let existing = state
-            .check_delete_exchange(vhost, &exchange, if_unused, Some(access))
-            .map_err(to_amqp_error)?;
+        let session @ VhostSession { state, vhost, .. } = self.session()?;
+        let existing = session
+            .authorize(|access| state.check_delete_exchange(vhost, &exchange, if_unused, access))
+            .await?;
         if existing.is_some() {
             let vhost = Arc::clone(vhost);
             let command = Command::DeleteExchange { vhost, name: exchange.into(), if_unused };
@@ -82,7 +82,7 @@ impl Gateway {
             return Err(Error::new(code::ACCESS_REFUSED, text));
         }
         let id = self.id();
-        let VhostSession { state, vhost, access, .. } = self.session()?;
+        let session @ VhostSession { state, vhost, .. } = self.session()?;
         let name = Name::from(request.destination);
         let binding = Binding {
             vhost: Arc::clone(vhost),
@@ -95,14 +95,13 @@ impl Gateway {
             routing_key: request.routing_key.into(),
             arguments: request.arguments,
         };
-        let access = Some(access);
         let command = if bind {
-            if state.check_bind(&binding, Some(id), access).map_err(to_amqp_error)? {
+            if session.authorize(|access| state.check_bind(&binding, Some(id), access)).await? {
                 return Ok(());
             }
             Command::Bind(binding)
         } else {
-            if !state.check_unbind(&binding, Some(id), access).map_err(to_amqp_error)? {
+            if !session.authorize(|access| state.check_unbind(&binding, Some(id), access)).await? {
                 return Ok(());
             }
             Command::Unbind(binding)
@@ -119,11 +118,13 @@ impl Gateway {
         }
         self.pending_counters.queues_declared += u64::from(!declare.passive);
         let id = self.id();
-        let VhostSession { state, vhost, access, .. } = self.session()?;
+        let session @ VhostSession { state, vhost, .. } = self.session()?;
         if declare.passive {
-            let queue = state
-                .check_passive_queue(vhost, &declare.queue, Some(id), Some(access))
-                .map_err(to_amqp_error)?;
+            let queue = session
+                .authorize(|access| {
+                    state.check_passive_queue(vhost, &declare.queue, Some(id), access)
+                })
+                .await?;
             let reply = self.fetch_declare_ok(&queue).await?;
             return reply.ok_or_else(|| self.queue_not_found_error(&queue.name));
         }
@@ -138,7 +139,7 @@ impl Gateway {
             auto_delete: declare.auto_delete,
             exclusive_owner: declare.exclusive.then_some(id),
             arguments: declare.arguments,
-            user: Arc::clone(&access.user.name),
+            user: Arc::clone(&session.access.user.name),
             // The metadata store decides the placement.
             home: NodeId(0),
             members: Vec::new(),
@@ -146,9 +147,9 @@ impl Gateway {
         };
         let mut delay = MIN_RETRY_DELAY;
         loop {
-            let VhostSession { state, access, .. } = self.session()?;
+            let session @ VhostSession { state, .. } = self.session()?;
             let existing =
-                state.check_declare_queue(&command, Some(access)).map_err(to_amqp_error)?;
+                session.authorize(|access| state.check_declare_queue(&command, access)).await?;
             let queue = if let Some(queue) = existing {
                 queue
             } else {
@@ -249,10 +250,10 @@ impl Gateway {
         if_empty: bool,
     ) -> Result<Reply, Error> {
         let id = self.id();
-        let VhostSession { state, vhost, access, .. } = self.session()?;
-        let existing = state
-            .check_delete_queue(vhost, queue, Some(id), Some(access))
-            .map_err(to_amqp_error)?;
+        let session @ VhostSession { state, vhost, .. } = self.session()?;
+        let existing = session
+            .authorize(|access| state.check_delete_queue(vhost, queue, Some(id), access))
+            .await?;
         let Some(queue) = existing else { return Ok(Reply::Count(0)) };
         // Do not drop the messages if the metadata record cannot be deleted afterwards.
         if !self.cx.metadata_store.wait_available().await {

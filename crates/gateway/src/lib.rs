@@ -39,6 +39,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use admin_api::view::counters::{ByteCounters, MessageCounters};
+use auth::Principal;
 use client_api::error::code;
 use client_api::request::{
     ChannelId, CreditRequest, Delivery, Error, Event, MethodFailure, Outcome, Publish, Reply,
@@ -89,12 +90,24 @@ struct StagedCommands {
 #[derive(Debug)]
 struct VhostSession {
     vhost: Name,
+    principal: Principal,
     access: Access,
     /// The metadata snapshot that `access` and `routes` were derived from.
     state: Arc<State>,
     routes: Arc<VhostRoutes>,
     /// Whether firehose tracing is enabled for the virtual host.
     is_traced: bool,
+}
+
+impl VhostSession {
+    /// Runs a check that needs the user's permissions.
+    async fn authorize<T>(
+        &self,
+        check: impl Fn(Option<&Access>) -> Result<T, Refusal>,
+    ) -> Result<T, Error> {
+        let result = self.principal.authorize(&self.access, |access| check(Some(access))).await;
+        result.map_err(to_amqp_error)
+    }
 }
 
 /// The last cacheable routing result. Valid until the metadata snapshot changes.
@@ -114,6 +127,8 @@ pub struct Gateway {
     handle: Arc<ConnectionHandle>,
     record: Arc<ConnectionRecord>,
     user: Option<Name>,
+    /// Present if the user logged in with a token.
+    expiry_timer: Option<revocation::ExpiryTimer>,
     session: Option<VhostSession>,
     staged: Vec<StagedCommands>,
     /// Total size of the staged publishes.
@@ -179,6 +194,7 @@ impl Gateway {
             handle: Arc::clone(&record.handle),
             record,
             user: None,
+            expiry_timer: None,
             session: None,
             staged,
             staged_bytes: 0,
@@ -211,9 +227,13 @@ impl Gateway {
     ///
     /// # Errors
     /// Returns 530 if the user has no access to the virtual host.
-    pub fn for_admin(cx: Arc<GatewayContext>, user: &str, vhost: &str) -> Result<Self, Refusal> {
+    pub async fn for_admin(
+        cx: Arc<GatewayContext>,
+        user: &Principal,
+        vhost: &str,
+    ) -> Result<Self, Refusal> {
         let state = cx.router.state();
-        let access = state.access(user, vhost)?;
+        let access = user.access(&state, vhost).await?;
         let record = Arc::new(cx.connections.internal());
         let mut gateway = Self::new(cx, record);
         gateway.meter.open(&gateway.cx.totals.traffic, vhost);
@@ -221,8 +241,9 @@ impl Gateway {
         gateway.user = Some(Arc::clone(&access.user.name));
         let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
         let routes = state.routes().vhost(vhost).map(Arc::clone).unwrap_or_default();
+        let principal = user.clone();
         gateway.session =
-            Some(VhostSession { vhost: vhost.into(), access, state, routes, is_traced });
+            Some(VhostSession { vhost: vhost.into(), principal, access, state, routes, is_traced });
         Ok(gateway)
     }
 
@@ -484,7 +505,17 @@ impl Gateway {
 impl client_api::session::ClientSession for Gateway {
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
         self.stage_detached();
-        self.handle_publish(publish)
+        self.handle_publish(publish, None)
+    }
+
+    fn has_remote_permissions(&self) -> bool {
+        self.session.as_ref().is_some_and(|session| session.principal.has_remote_permissions())
+    }
+
+    async fn authorize_and_publish(&mut self, publish: Publish) -> Result<(), Error> {
+        self.stage_detached();
+        let granted = self.authorize_remotely(&publish.message).await?;
+        self.handle_publish(publish, granted.as_ref())
     }
 
     async fn call(&mut self, request: Request) -> Reply {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use amq_protocol_types::FieldTable;
+use auth::{Principal, Secret};
 use client_api::error::code;
 use client_api::request::{Error, Reply, SaslCredentials};
 use metadata::command::Command;
@@ -13,7 +14,8 @@ use metadata::{access, arguments, limits};
 
 use crate::connection_limits::{Counter, Permit};
 use crate::login::{self, Attempt, Protocol};
-use crate::{Gateway, VhostSession, revocation, to_amqp_error};
+use crate::revocation::{self, ExpiryTimer};
+use crate::{Gateway, VhostSession, to_amqp_error};
 
 impl Gateway {
     pub(super) async fn authenticate(
@@ -26,22 +28,22 @@ impl Gateway {
         let within_limits = limits::check_session_table("client_properties", &client_properties);
         // A throttled login must not keep the parsed table while it waits.
         drop(client_properties);
-        let (name, user, password) = match &mechanism {
+        let (name, user, secret) = match &mechanism {
             SaslCredentials::Password { name, user, password } => {
-                (*name, Some(user), Some(&password[..]))
+                (*name, Some(user), Secret::Password(password))
             }
             SaslCredentials::External => {
-                ("EXTERNAL", self.record.peer.certificate_user.as_ref(), None)
+                ("EXTERNAL", self.record.peer.certificate_user.as_ref(), Secret::Trusted)
             }
             SaslCredentials::Anonymous => {
-                ("ANONYMOUS", self.cx.config.anonymous_user.as_ref(), None)
+                ("ANONYMOUS", self.cx.config.anonymous_user.as_ref(), Secret::Trusted)
             }
         };
         let attempt = Attempt {
             protocol: Protocol::Amqp { mechanism: name },
             source: self.record.peer.remote.ip(),
             user: user.map_or("", String::as_str),
-            password,
+            secret,
         };
         let user = login::authenticate(&self.cx, attempt).await.map_err(|_| {
             let text = format!(
@@ -51,20 +53,31 @@ impl Gateway {
             Error::new(code::ACCESS_REFUSED, text)
         })?;
         within_limits.map_err(|refusal| Error::not_allowed(refusal.text))?;
-        self.user = Some(Arc::clone(&user.name));
-        self.record.set_user(&user);
+        self.set_user(&user);
         Ok(Reply::Authenticated { user: user.name.to_string() })
     }
 
-    fn user_name(&self) -> Result<Name, Error> {
-        self.user
-            .clone()
+    fn set_user(&mut self, user: &Principal) {
+        self.user = Some(Arc::clone(&user.name));
+        self.record.set_user(user.clone());
+        self.expiry_timer =
+            user.expires_at_ms().map(|at_ms| ExpiryTimer::start(Arc::clone(&self.record), at_ms));
+    }
+
+    fn principal(&self) -> Result<Principal, Error> {
+        self.record
+            .login()
+            .user
             .ok_or_else(|| Error::new(code::CHANNEL_ERROR, "expected 'connection.start-ok'"))
     }
 
     pub(super) async fn open_vhost(&mut self, vhost: &str) -> Result<(), Error> {
-        let user = self.user_name()?;
+        let principal = self.principal()?;
+        let user = Arc::clone(&principal.name);
         let state = self.cx.router.state();
+        // Decided first, so that no slot is reserved while a backend is slow. Limits are still
+        // reported first, as in RabbitMQ.
+        let access = principal.access(&state, vhost).await;
         let slots = &self.cx.connection_limits;
         let node_permit =
             slots.reserve(Counter::NodeConnections, self.cx.config.max_connections).await;
@@ -78,11 +91,12 @@ impl Gateway {
         let vhost_permit = vhost_permit.map_err(|limit| {
             to_amqp_error(access::vhost_connection_limit_error(vhost, &user, limit))
         })?;
-        let limit = state.user_limit(&user, UserLimit::MaxConnections);
-        let user_permit = slots.reserve(Counter::UserConnections(Arc::clone(&user)), limit).await;
+        let account = limited_account(&principal);
+        let limit = state.user_limit(&account, UserLimit::MaxConnections);
+        let user_permit = slots.reserve(Counter::UserConnections(account), limit).await;
         let user_permit = user_permit
             .map_err(|limit| to_amqp_error(access::user_connection_limit_error(&user, limit)))?;
-        let access = state.access(&user, vhost).map_err(to_amqp_error)?;
+        let access = access.map_err(to_amqp_error)?;
         let Some(routes) = state.routes().vhost(vhost).map(Arc::clone) else {
             return Err(Error::not_allowed(format!("vhost {vhost} not found")));
         };
@@ -95,7 +109,8 @@ impl Gateway {
         self.connection_permits =
             [node_permit, vhost_permit, user_permit].map(Permit::commit).into();
         let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
-        self.session = Some(VhostSession { vhost: vhost.into(), access, state, routes, is_traced });
+        self.session =
+            Some(VhostSession { vhost: vhost.into(), principal, access, state, routes, is_traced });
         self.pending_counters.connections_opened += 1;
         self.meter.open(&self.cx.totals.traffic, vhost);
         tracing::info!(
@@ -106,7 +121,7 @@ impl Gateway {
     }
 
     pub(super) async fn channel_open(&mut self) -> Result<(), Error> {
-        let user = self.user_name()?;
+        let user = limited_account(&self.principal()?);
         let slots = &self.cx.connection_limits;
         let node_permit = slots.reserve(Counter::NodeChannels, self.cx.config.max_channels).await;
         let node_permit = node_permit.map_err(|limit| {
@@ -123,11 +138,33 @@ impl Gateway {
         Ok(())
     }
 
-    /// Logins of internal users do not expire, so any secret is accepted, as in RabbitMQ. The user
+    /// Replaces the token of the connection, and cancels the consumers that the new one forbids.
+    /// Other logins do not expire, so any secret is accepted for them, as in RabbitMQ. The user
     /// must still have access to the vhost.
-    pub(super) fn update_secret(&self) -> Result<(), Error> {
-        let access = &self.session()?.access;
-        access.check_not_revoked().map_err(|refusal| Error::not_allowed(refusal.text))
+    pub(super) async fn update_secret(&mut self, secret: &[u8]) -> Result<(), Error> {
+        let VhostSession { principal, access, state, vhost, .. } = self.session()?;
+        access.check_not_revoked().map_err(|refusal| Error::not_allowed(refusal.text))?;
+        if principal.expires_at_ms().is_none() {
+            return Ok(());
+        }
+        let peer = self.record.peer.remote;
+        let renewed = self.cx.authenticator.renew(state, principal, secret, peer.ip()).await;
+        let renewed = renewed.map_err(|refusal| {
+            let (user, reason) = (&*principal.name, refusal.reason(&principal.name));
+            tracing::warn!(%peer, user, reason, "new secret refused");
+            Error::not_allowed("New secret was refused. For details see the broker logfile.")
+        })?;
+        let access = renewed.access(state, vhost).await.map_err(to_amqp_error)?;
+        self.set_user(&renewed);
+        self.record.set_access(access.clone());
+        if let Some(session) = &mut self.session {
+            (session.principal, session.access) = (renewed, access);
+        }
+        // Publishes on the cached route skip the permission checks.
+        self.last_route.route.clear();
+        let (cx, record) = (Arc::clone(&self.cx), Arc::clone(&self.record));
+        tokio::spawn(revocation::cancel_forbidden_consumers(cx, record));
+        Ok(())
     }
 
     /// The command that deletes the connection's exclusive queues, if it has any.
@@ -157,4 +194,10 @@ impl Gateway {
             self.cx.metadata_store.submit_detached(command);
         }
     }
+}
+
+/// The name under which a user counts against user limits. External users share the empty name,
+/// which has no limits.
+fn limited_account(principal: &Principal) -> Name {
+    principal.account().map_or_else(|| Name::from(""), |account| Arc::clone(&account.name))
 }

@@ -2,15 +2,16 @@
 
 pub mod throttle;
 
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::IpAddr;
-use std::sync::Arc;
 
+use auth::{Login, Principal, Secret};
 use metadata::access::LoginRefusal;
-use metadata::objects::user::User;
 use queue_shard::totals::Counters;
 
 use crate::context::GatewayContext;
 
+use throttle::Outcome;
 pub use throttle::Throttle;
 
 /// The listener that a login arrived on.
@@ -25,8 +26,7 @@ pub struct Attempt<'a> {
     pub protocol: Protocol,
     pub source: IpAddr,
     pub user: &'a str,
-    /// `None` if a verified certificate or the configuration identifies the user.
-    pub password: Option<&'a [u8]>,
+    pub secret: Secret<'a>,
 }
 
 /// Authenticates a client, after a delay if its source address is throttled.
@@ -37,18 +37,22 @@ pub struct Attempt<'a> {
 pub async fn authenticate(
     cx: &GatewayContext,
     attempt: Attempt<'_>,
-) -> Result<Arc<User>, LoginRefusal> {
-    let Attempt { protocol, source, user, password } = attempt;
+) -> Result<Principal, LoginRefusal> {
+    let Attempt { protocol, source, user, secret } = attempt;
     // A dual-stack listener reports IPv4 clients as mapped IPv6 addresses.
     let source = source.to_canonical();
-    let (loopback, loopback_users) = (source.is_loopback(), &cx.config.loopback_users);
-    let result = match password {
-        Some(password) => {
-            let incarnation = cx.router.state().user(user).map(|user| user.incarnation);
-            let check = || cx.router.state().authenticate(user, password, loopback, loopback_users);
-            cx.login_throttle.attempt(source, incarnation, check).await
-        }
-        None => Some(cx.router.state().identify(user, loopback, loopback_users)),
+    let login = Login {
+        user,
+        secret,
+        address: source,
+        from_loopback: source.is_loopback(),
+        loopback_users: &cx.config.loopback_users,
+    };
+    let result = if matches!(secret, Secret::Password(_)) {
+        check_throttled(cx, login).await
+    } else {
+        let state = cx.router.state();
+        Some(cx.authenticator.authenticate(&state, login).await)
     };
     let user = truncate_for_log(user);
     let failure = match &result {
@@ -73,6 +77,35 @@ pub async fn authenticate(
         tracing::warn!(peer = %source, protocol, mechanism, user, reason, "login refused");
     }
     result.unwrap_or(Err(LoginRefusal::WrongPassword))
+}
+
+/// Checks a password or token under the throttle. Returns `None` if it was left unchecked.
+async fn check_throttled(
+    cx: &GatewayContext,
+    login: Login<'_>,
+) -> Option<Result<Principal, LoginRefusal>> {
+    let incarnation = cx.router.state().user(login.user).map(|user| user.incarnation);
+    let key = incarnation.or_else(|| {
+        // The top bit separates these keys from incarnations.
+        let hash = || BuildHasherDefault::<DefaultHasher>::default().hash_one(login.user);
+        cx.authenticator.has_external_users().then(|| hash() | (1 << 63))
+    });
+    let ticket = cx.login_throttle.admit(login.address, key).await?;
+    let state = cx.router.state();
+    let result = cx.authenticator.authenticate(&state, login).await;
+    let is_claimed_user = |user: &Principal| match incarnation {
+        Some(_) => user.account().map(|account| account.incarnation) == incarnation,
+        None => login.user.is_empty() || login.user == &*user.name,
+    };
+    ticket.finish(match (&result, incarnation) {
+        (Ok(user), _) if is_claimed_user(user) => Outcome::Success,
+        // A token or the password of a namesake must not lift the limit on guessing this user's.
+        (Ok(_), _) => Outcome::Neutral,
+        // An outage must not slow down the internal users at the same address.
+        (Err(LoginRefusal::Unavailable), None) => Outcome::Neutral,
+        (Err(_), _) => Outcome::Failure,
+    });
+    Some(result)
 }
 
 /// Truncates text from an unauthenticated client to 255 bytes.

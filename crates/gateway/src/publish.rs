@@ -7,9 +7,10 @@ use std::sync::atomic::Ordering;
 use amqp_codec::properties::Properties;
 use client_api::error::code;
 use client_api::request::{ChannelId, Error, Event, Outcome, Publish, Unsettled};
-use metadata::access::Right;
+use metadata::access::{Access, Right};
 use metadata::objects::exchange::ExchangeKind;
 use metadata::objects::queue::QueueKind;
+use metadata::refusal::Refusal;
 use metadata::routes::exchange::ExchangeRoutes;
 use metadata::routes::targets::Target;
 use model::id::QueueId;
@@ -37,18 +38,50 @@ enum ConfirmMode {
 
 impl Gateway {
     /// Validates, routes and stages a message. Nacks and returns reach the client later as events.
+    /// `granted` is the result of [`Self::authorize_remotely`].
     ///
     /// # Errors
     /// Returns a channel or connection error, in which case nothing was staged.
-    pub(super) fn handle_publish(&mut self, publish: Publish) -> Result<(), Error> {
+    pub(super) fn handle_publish(
+        &mut self,
+        publish: Publish,
+        granted: Option<&Access>,
+    ) -> Result<(), Error> {
         let mut mode = match publish.confirm {
             Some(number) => ConfirmMode::Confirm { channel: publish.channel, number },
             None => ConfirmMode::Disabled,
         };
-        self.publish_with_mode(publish, &mut mode)
+        self.publish_with_mode(publish, granted, &mut mode)
     }
 
-    fn publish_with_mode(&mut self, publish: Publish, mode: &mut ConfirmMode) -> Result<(), Error> {
+    /// Obtains the decisions of the HTTP backend for a publish; `None` for users of other backends.
+    /// Every message is checked, because the route cache outlives the cached decisions.
+    pub(super) async fn authorize_remotely(
+        &mut self,
+        message: &Message,
+    ) -> Result<Option<Access>, Error> {
+        self.refresh_metadata();
+        let session = self.session()?;
+        if !session.principal.has_remote_permissions() {
+            return Ok(None);
+        }
+        let extra_keys = Self::extra_routing_keys(&parse_properties(message)?)?;
+        let check = |access: &Access| -> Result<Option<Access>, Refusal> {
+            access.check_exchange(Right::Write, message.exchange())?;
+            if let Some(exchange) = session.routes.exchange(message.exchange()) {
+                check_topic_permissions(access, exchange, message, &extra_keys)?;
+            }
+            Ok(Some(access.clone()))
+        };
+        session.principal.authorize(&session.access, check).await.map_err(to_amqp_error)
+    }
+
+    fn publish_with_mode(
+        &mut self,
+        publish: Publish,
+        granted: Option<&Access>,
+        mode: &mut ConfirmMode,
+    ) -> Result<(), Error> {
         tracing::trace!(target: "message_path", "route");
         self.refresh_metadata();
         if self.last_publisher != Some(publish.channel) && !self.internal {
@@ -77,12 +110,13 @@ impl Gateway {
                 return Ok(());
             }
         }
-        self.publish_checked(publish, mode)
+        self.publish_checked(publish, granted, mode)
     }
 
     fn publish_checked(
         &mut self,
         mut publish: Publish,
+        granted: Option<&Access>,
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
         let message = publish.message.clone();
@@ -90,7 +124,10 @@ impl Gateway {
         let session = self.session()?;
         let vhost = Arc::clone(&session.vhost);
         let name = message.exchange();
-        session.access.check_exchange(Right::Write, name).map_err(to_amqp_error)?;
+        granted
+            .unwrap_or(&session.access)
+            .check_exchange(Right::Write, name)
+            .map_err(to_amqp_error)?;
         let Some(exchange) = session.routes.exchange(name).map(Arc::clone) else {
             return Err(Error::not_found(format!("no exchange '{name}' in vhost '{vhost}'")));
         };
@@ -106,7 +143,8 @@ impl Gateway {
         self.check_user_id(&properties)?;
         let ttl = expiration(&properties)?;
         let extra_keys = Self::extra_routing_keys(&properties)?;
-        self.check_topic_permissions(&exchange, &message, &extra_keys)?;
+        let access = granted.unwrap_or(&self.session()?.access);
+        check_topic_permissions(access, &exchange, &message, &extra_keys).map_err(to_amqp_error)?;
         publish.message = self.rewrite_reply_to(publish.channel, message.clone(), &properties)?;
 
         let options = delivery_options(&properties, ttl);
@@ -179,24 +217,6 @@ impl Gateway {
             keys.extend(recipients.iter().filter_map(|key| String::from_utf8(key.to_vec()).ok()));
         }
         Ok(keys)
-    }
-
-    fn check_topic_permissions(
-        &self,
-        exchange: &ExchangeRoutes,
-        message: &Message,
-        extra_keys: &[String],
-    ) -> Result<(), Error> {
-        let session = self.session()?;
-        if exchange.kind != ExchangeKind::Topic || !session.access.has_topic_permissions() {
-            return Ok(());
-        }
-        let keys =
-            std::iter::once(message.routing_key()).chain(extra_keys.iter().map(String::as_str));
-        for key in keys {
-            session.access.check_topic(Right::Write, &exchange.name, key).map_err(to_amqp_error)?;
-        }
-        Ok(())
     }
 
     /// Replaces `amq.rabbitmq.reply-to` in the `reply_to` property with the channel's reply
@@ -361,8 +381,9 @@ impl Gateway {
     pub async fn publish_and_wait(&mut self, message: Message) -> Result<(bool, bool), Error> {
         let before = self.pending_counters.routed;
         let mut mode = ConfirmMode::Transaction(Vec::new());
+        let granted = self.authorize_remotely(&message).await?;
         let publish = Publish { channel: 0, confirm: None, mandatory: true, message };
-        self.publish_with_mode(publish, &mut mode)?;
+        self.publish_with_mode(publish, granted.as_ref(), &mut mode)?;
         let routed = self.pending_counters.routed > before;
         self.flush_all().await;
         Ok((routed, wait_all_accepted(mode).await))
@@ -381,7 +402,10 @@ impl Gateway {
                 self.routing_steps = 0;
                 tokio::task::yield_now().await;
             }
-            if let Err(error) = self.publish_with_mode(publish, &mut mode) {
+            let granted = self.authorize_remotely(&publish.message).await;
+            let result = granted
+                .and_then(|granted| self.publish_with_mode(publish, granted.as_ref(), &mut mode));
+            if let Err(error) = result {
                 // Roll back; nothing has been flushed yet. The error closes the channel, so the
                 // messages settled in this transaction are requeued with its other unsettled
                 // messages.
@@ -404,6 +428,20 @@ impl Gateway {
             Err(Error::precondition_failed("partial tx completion"))
         }
     }
+}
+
+fn check_topic_permissions(
+    access: &Access,
+    exchange: &ExchangeRoutes,
+    message: &Message,
+    extra_keys: &[String],
+) -> Result<(), Refusal> {
+    if exchange.kind != ExchangeKind::Topic || !access.has_topic_permissions() {
+        return Ok(());
+    }
+    let mut keys =
+        std::iter::once(message.routing_key()).chain(extra_keys.iter().map(String::as_str));
+    keys.try_for_each(|key| access.check_topic(Right::Write, &exchange.name, key))
 }
 
 async fn wait_all_accepted(mode: ConfirmMode) -> bool {

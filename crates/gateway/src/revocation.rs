@@ -1,10 +1,11 @@
-//! Applies deleted users, deleted vhosts and revoked permissions to open connections.
+//! Applies deleted users, deleted vhosts, revoked permissions and expired tokens to open connections.
 //!
 //! A gateway checks each request against the current state. This task covers what needs no request:
 //! idle connections and running consumers. It compares connections with the state instead of
 //! reacting to commands, so the result is the same when a node catches up by snapshot.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use client_api::mailbox::Mailbox;
 use client_api::request::{ChannelId, Error, Event};
@@ -12,8 +13,10 @@ use futures_util::future::join_all;
 use metadata::access::{Access, Right};
 use model::id::{ConsumerId, QueueId};
 use queue_shard::command::{Command, DeleteConditions, QueueOp};
+use runtime::clock;
+use tokio::task::JoinHandle;
 
-use crate::connections::ConnectionRecord;
+use crate::connections::{ConnectionRecord, LoginState};
 use crate::context::GatewayContext;
 use crate::reply_to;
 
@@ -24,9 +27,9 @@ pub async fn run(cx: Arc<GatewayContext>) {
         for record in cx.connections.all() {
             if let Some(reason) = close_reason(&cx, &record) {
                 record.close(&reason);
-            } else if let Some(access) = record.refresh_access(&cx.router.state()) {
+            } else if record.refresh_access(&cx.router.state()) {
                 // A busy connection must not delay the others.
-                tokio::spawn(cancel_forbidden_consumers(Arc::clone(&cx), record, access));
+                tokio::spawn(cancel_forbidden_consumers(Arc::clone(&cx), record));
             }
         }
     }
@@ -38,34 +41,55 @@ pub(crate) fn close_reason(cx: &GatewayContext, record: &ConnectionRecord) -> Op
     // Read after the login: in an older state a new user would appear to be deleted.
     let state = cx.router.state();
     let user = login.user?;
-    if state.current_user(&user).is_none() {
+    if user.refreshed(&state).is_none() {
         return Some(format!("user '{}' is deleted", user.name));
     }
     let access = login.access?;
     access.is_vhost_deleted(&state).then(|| format!("vhost '{}' is deleted", access.vhost))
 }
 
-async fn cancel_forbidden_consumers(
+/// Closes a connection when its token expires, unless dropped before.
+#[derive(Debug)]
+pub(crate) struct ExpiryTimer(JoinHandle<()>);
+
+impl ExpiryTimer {
+    pub(crate) fn start(record: Arc<ConnectionRecord>, expires_at_ms: u64) -> Self {
+        let remaining = expires_at_ms.saturating_sub(clock::system_time_ms());
+        Self(tokio::spawn(async move {
+            tokio::time::sleep(Duration::from_millis(remaining)).await;
+            record.close("credential expired");
+        }))
+    }
+}
+
+impl Drop for ExpiryTimer {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+pub(crate) async fn cancel_forbidden_consumers(
     cx: Arc<GatewayContext>,
     record: Arc<ConnectionRecord>,
-    mut access: Access,
 ) {
     let Some(mailbox) = record.handle.sink.mailbox() else { return };
     // The session answers between requests, so this includes a `basic.consume` that was authorised
     // just before the change.
     let Ok(status) = mailbox.request_status().await else { return };
+    let LoginState { user: Some(user), access: Some(mut access) } = record.login() else { return };
     access.refresh(&cx.router.state());
     let mut cancellations = Vec::new();
     for channel in status.session.channels {
         for consumer in channel.consumers {
-            let queue = consumer.queue;
+            let (queue, name) = (consumer.queue, &consumer.queue_name);
+            let check = |access: &Access| access.check_queue(Right::Read, name);
             if queue == reply_to::PSEUDO_QUEUE_ID {
                 // No shard knows a direct reply-to consumer; it ends with its channel.
                 if let Err(refusal) = access.check_not_revoked() {
                     let error = Error::new(refusal.code, refusal.text);
                     mailbox.post_one(Event::CloseChannel { channel: channel.number, error });
                 }
-            } else if let Err(refusal) = access.check_queue(Right::Read, &consumer.queue_name) {
+            } else if let Err(refusal) = user.authorize(&access, check).await {
                 tracing::warn!(
                     peer = %record.peer.remote, consumer = consumer.tag, reason = refusal.text,
                     "consumer cancelled after a permission change"

@@ -14,6 +14,19 @@ pub struct ManagementConfig {
     pub cors_origins: Vec<String>,
     /// How long a browser may cache the response to a preflight request.
     pub cors_max_age: Duration,
+    /// Present if the console offers single sign-on.
+    pub oauth: Option<SingleSignOn>,
+}
+
+/// What the console needs to obtain a token from an OAuth 2 provider.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SingleSignOn {
+    pub client_id: String,
+    /// The URL of the issuer.
+    pub provider_url: String,
+    /// Separated by spaces.
+    pub scopes: String,
+    pub resource_id: String,
 }
 
 impl ManagementConfig {

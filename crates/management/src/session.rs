@@ -3,6 +3,9 @@
 //! A token is `USER.ISSUED_AT.SIGNATURE`: the user name in Base64, Unix milliseconds, and an
 //! HMAC-SHA256 in Base64. The signature also covers the user's incarnation and password hash, so a
 //! token becomes invalid when either changes.
+//!
+//! Only its backend can tell whether the login of an external user is still valid. Such a token is
+//! therefore the credentials and the time, encrypted with AES-256-GCM.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,19 +16,33 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use metadata::boot::INTERNAL_CLUSTER_ID;
 use metadata::objects::user::User;
 use metadata::state::State;
-use ring::{digest, hkdf, hmac};
+use ring::{aead, digest, hkdf, hmac};
 use serde_json::json;
+
+use crate::http::credentials::Credentials;
 
 /// Separates the session key from other uses of the cluster secret.
 const KEY_SALT: &[u8] = b"leveret management session v1";
+const SEALING_INFO: &[&[u8]] = &[b"sealing"];
 
-/// The key that signs session tokens.
+/// The keys that protect session tokens.
 #[derive(Debug)]
-pub struct SessionKey(hmac::Key);
+pub struct SessionKey {
+    signing: hmac::Key,
+    sealing: aead::LessSafeKey,
+}
+
+/// A valid login session.
+#[derive(Debug)]
+pub(crate) enum Session {
+    Internal(Arc<User>),
+    /// The credentials must be verified again.
+    External(Credentials),
+}
 
 impl SessionKey {
-    /// Derives the key from `cluster.secret`. If that is empty, the key is random, and sessions end
-    /// with the process.
+    /// Derives the keys from `cluster.secret`. If that is empty, the keys are random, and sessions
+    /// end with the process.
     pub fn new(cluster_secret: &str) -> Self {
         let salt = hkdf::Salt::new(hkdf::HKDF_SHA256, KEY_SALT);
         let material = if cluster_secret.is_empty() {
@@ -33,18 +50,57 @@ impl SessionKey {
         } else {
             salt.extract(cluster_secret.as_bytes())
         };
-        let key = material.expand(&[], hmac::HMAC_SHA256).expect("HKDF can produce one block");
-        Self(hmac::Key::from(key))
+        let signing = material.expand(&[], hmac::HMAC_SHA256).expect("HKDF can produce one block");
+        let sealing =
+            material.expand(SEALING_INFO, &aead::AES_256_GCM).expect("HKDF can produce one block");
+        let sealing = aead::LessSafeKey::new(aead::UnboundKey::from(sealing));
+        Self { signing: hmac::Key::from(signing), sealing }
     }
 
-    /// Creates the token of a session that starts at `now_ms`.
+    /// Creates the token of an external user's session that starts at `now_ms`.
+    pub(crate) fn seal(&self, user: &str, password: &str, now_ms: u64) -> String {
+        let nonce: [u8; aead::NONCE_LEN] = rand::random();
+        let mut text = json!([user, password, now_ms]).to_string().into_bytes();
+        let unique = aead::Nonce::assume_unique_for_key(nonce);
+        let sealed = self.sealing.seal_in_place_append_tag(unique, aead::Aad::empty(), &mut text);
+        sealed.expect("the login form is small");
+        URL_SAFE_NO_PAD.encode([nonce.as_slice(), text.as_slice()].concat())
+    }
+
+    /// Returns the session of a sealed token, and when it was issued.
+    fn open(&self, token: &str) -> Option<(Session, u64)> {
+        let mut bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
+        let (nonce, sealed) = bytes.split_at_mut_checked(aead::NONCE_LEN)?;
+        let nonce = aead::Nonce::try_assume_unique_for_key(nonce).ok()?;
+        let text = self.sealing.open_in_place(nonce, aead::Aad::empty(), sealed).ok()?;
+        let (user, password, issued_at_ms): (String, String, u64) =
+            serde_json::from_slice(text).ok()?;
+        Some((
+            Session::External(Credentials { user, password: password.into_bytes() }),
+            issued_at_ms,
+        ))
+    }
+
+    /// Returns the session of a signed token, and when it was issued.
+    fn verify_signed(&self, state: &State, token: &str) -> Option<(Session, u64)> {
+        let (name, rest) = token.split_once('.')?;
+        let (issued_at_ms, signature) = rest.split_once('.')?;
+        let issued_at_ms: u64 = issued_at_ms.parse().ok()?;
+        let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
+        let name = String::from_utf8(URL_SAFE_NO_PAD.decode(name).ok()?).ok()?;
+        let user = state.user(&name)?;
+        hmac::verify(&self.signing, signed_text(user, issued_at_ms).as_bytes(), &signature).ok()?;
+        Some((Session::Internal(Arc::clone(user)), issued_at_ms))
+    }
+
+    /// Creates the token of an internal user's session that starts at `now_ms`.
     pub(crate) fn issue(&self, user: &User, now_ms: u64) -> String {
-        let signature = hmac::sign(&self.0, signed_text(user, now_ms).as_bytes());
+        let signature = hmac::sign(&self.signing, signed_text(user, now_ms).as_bytes());
         let name = URL_SAFE_NO_PAD.encode(user.name.as_bytes());
         format!("{name}.{now_ms}.{}", URL_SAFE_NO_PAD.encode(signature))
     }
 
-    /// Returns the user of the request's session cookie, unless the cookie is missing, invalid or
+    /// Returns the session of the request's cookie, unless the cookie is missing, invalid or
     /// older than `lifetime`. Does not check the user's tags or address.
     pub(crate) fn verify(
         &self,
@@ -52,7 +108,7 @@ impl SessionKey {
         headers: &HeaderMap,
         lifetime: Duration,
         now_ms: u64,
-    ) -> Option<Arc<User>> {
+    ) -> Option<Session> {
         let cookies = headers.get(header::COOKIE)?;
         // The cookies of other applications on the same host need not be ASCII.
         let cookies = String::from_utf8_lossy(cookies.as_bytes());
@@ -61,16 +117,11 @@ impl SessionKey {
         let mut tokens =
             cookies.split(';').filter_map(|cookie| cookie.trim().strip_prefix(prefix.as_str()));
         tokens.find_map(|token| {
-            let (name, rest) = token.split_once('.')?;
-            let (issued_at_ms, signature) = rest.split_once('.')?;
-            let issued_at_ms: u64 = issued_at_ms.parse().ok()?;
-            let signature = URL_SAFE_NO_PAD.decode(signature).ok()?;
-            let name = String::from_utf8(URL_SAFE_NO_PAD.decode(name).ok()?).ok()?;
-            let user = state.user(&name)?;
-            hmac::verify(&self.0, signed_text(user, issued_at_ms).as_bytes(), &signature).ok()?;
+            let (session, issued_at_ms) =
+                self.verify_signed(state, token).or_else(|| self.open(token))?;
             // The clock of the issuing node may be ahead.
             let age = Duration::from_millis(now_ms.saturating_sub(issued_at_ms));
-            (age < lifetime).then(|| Arc::clone(user))
+            (age < lifetime).then_some(session)
         })
     }
 }

@@ -1,5 +1,6 @@
-//! Authentication and per-vhost authorization.
+//! Per-vhost authorization.
 
+use std::fmt::Debug;
 use std::sync::Arc;
 
 use crate::access::topic::CompiledTopicPermission;
@@ -20,8 +21,10 @@ pub struct Access {
     pub user: Arc<User>,
     pub vhost: Name,
     pub vhost_incarnation: u64,
-    /// `None` if access was revoked, in which case every check fails.
+    /// The permissions of an internal user.
     permission: Option<Arc<CompiledPermission>>,
+    /// The permissions of an external user. With neither, access was revoked and every check fails.
+    grants: Option<Arc<dyn Grants>>,
     topic_permissions: Vec<Arc<CompiledTopicPermission>>,
 }
 
@@ -47,12 +50,34 @@ impl Right {
     }
 }
 
-/// The reason for a failed login. It is logged but never revealed to the client.
+/// The object of a permission check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Resource<'a> {
+    Queue(&'a str),
+    /// The default exchange is named `amq.default`.
+    Exchange(&'a str),
+    Topic {
+        exchange: &'a str,
+        routing_key: &'a str,
+    },
+}
+
+/// The permissions of a user that a backend other than the metadata authorises.
+pub trait Grants: Debug + Send + Sync {
+    fn allows(&self, vhost: &str, right: Right, resource: Resource<'_>) -> bool;
+}
+
+/// The reason for a failed login, from the least to the most specific. It is logged but never
+/// revealed to the client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LoginRefusal {
     UnknownUser,
     /// The password is wrong, or the user has no password.
     WrongPassword,
+    /// An OAuth 2 token was refused for the given reason.
+    InvalidToken(&'static str),
+    /// A backend failed or did not respond in time.
+    Unavailable,
     /// The user may only connect from a loopback address.
     LoopbackOnly,
 }
@@ -64,49 +89,14 @@ impl LoginRefusal {
             Self::UnknownUser | Self::WrongPassword => {
                 format!("user '{user}' - invalid credentials")
             }
+            Self::InvalidToken(reason) => format!("invalid token: {reason}"),
+            Self::Unavailable => "an authentication backend is unavailable".to_owned(),
             Self::LoopbackOnly => format!("user '{user}' can only connect via localhost"),
         }
     }
 }
 
 impl State {
-    /// Verifies a user name and password.
-    ///
-    /// `from_loopback` is true if the peer has a loopback address, including an IPv4-mapped
-    /// address. `loopback_users` may only connect from such an address. The password is hashed even
-    /// if the user is unknown, so that timing does not reveal which users exist.
-    pub fn authenticate(
-        &self,
-        user: &str,
-        password: &[u8],
-        from_loopback: bool,
-        loopback_users: &[String],
-    ) -> Result<Arc<User>, LoginRefusal> {
-        let Some(record) = self.users.get(user) else {
-            password::dummy_verify(password);
-            return Err(LoginRefusal::UnknownUser);
-        };
-        if !password::verify(record, password) {
-            return Err(LoginRefusal::WrongPassword);
-        }
-        self.identify(user, from_loopback, loopback_users)
-    }
-
-    /// Logs in a user without a password, for identities that come from a client certificate or the
-    /// configuration.
-    pub fn identify(
-        &self,
-        user: &str,
-        from_loopback: bool,
-        loopback_users: &[String],
-    ) -> Result<Arc<User>, LoginRefusal> {
-        let record = self.users.get(user).ok_or(LoginRefusal::UnknownUser)?;
-        if !from_loopback && loopback_users.iter().any(|name| name == user) {
-            return Err(LoginRefusal::LoopbackOnly);
-        }
-        Ok(Arc::clone(record))
-    }
-
     /// The current record of a user who logged in earlier. `None` if the user was deleted, even if
     /// the name is in use again.
     pub fn current_user(&self, user: &User) -> Option<&Arc<User>> {
@@ -125,15 +115,14 @@ impl State {
         }
     }
 
-    /// Authorizes a user to open a vhost. The caller checks connection limits after
+    /// Authorizes an internal user to open a vhost. The caller checks connection limits after
     /// [`State::check_vhost`] and before this call.
     ///
     /// # Errors
     /// 530 if the vhost does not exist or the user has no permission in it.
     pub fn access(&self, user: &str, vhost: &str) -> Result<Access> {
         self.check_vhost(vhost)?;
-        let refusal =
-            || Refusal::not_allowed(format!("access to vhost '{vhost}' refused for user '{user}'"));
+        let refusal = || vhost_access_error(vhost, user);
         let record = self.users.get(user).ok_or_else(refusal)?;
         let vhost_state = self.vhosts.get(vhost).ok_or_else(refusal)?;
         let permission = vhost_state.permissions.get(user).ok_or_else(refusal)?;
@@ -148,9 +137,36 @@ impl State {
             vhost: Arc::clone(&vhost_state.vhost.name),
             vhost_incarnation: vhost_state.vhost.incarnation,
             permission: Some(Arc::clone(permission)),
+            grants: None,
             topic_permissions,
         })
     }
+
+    /// The access of a user whom another backend has admitted to a vhost.
+    ///
+    /// # Errors
+    /// 530 if the vhost does not exist.
+    pub fn external_access(
+        &self,
+        user: Arc<User>,
+        vhost: &str,
+        grants: Arc<dyn Grants>,
+    ) -> Result<Access> {
+        let vhost = self.vhost(vhost).ok_or_else(|| vhost_access_error(vhost, &user.name))?;
+        Ok(Access {
+            user,
+            vhost: Arc::clone(&vhost.name),
+            vhost_incarnation: vhost.incarnation,
+            permission: None,
+            grants: Some(grants),
+            topic_permissions: Vec::new(),
+        })
+    }
+}
+
+/// Returns the 530 refusal for a user without access to a vhost.
+pub fn vhost_access_error(vhost: &str, user: &str) -> Refusal {
+    Refusal::not_allowed(format!("access to vhost '{vhost}' refused for user '{user}'"))
 }
 
 /// Returns the 530 refusal for a vhost that has reached `max-connections`.
@@ -179,6 +195,12 @@ impl Access {
     /// Reloads the permissions. All rights are revoked while the user has no permission in the
     /// vhost, and permanently once the user or the vhost has been deleted.
     pub fn refresh(&mut self, state: &State) {
+        if self.user.incarnation == User::EXTERNAL_INCARNATION {
+            if self.is_vhost_deleted(state) {
+                self.grants = None;
+            }
+            return;
+        }
         let identity = |access: &Self| (access.user.incarnation, access.vhost_incarnation);
         match state.access(&self.user.name, &self.vhost) {
             Ok(current) if identity(&current) == identity(self) => *self = current,
@@ -186,10 +208,18 @@ impl Access {
         }
     }
 
+    /// Returns a copy in which `grants` replace those of an external user, unless access was
+    /// revoked.
+    #[must_use]
+    pub fn with_grants(&self, grants: Arc<dyn Grants>) -> Self {
+        Self { grants: self.grants.is_some().then_some(grants), ..self.clone() }
+    }
+
     /// Whether both snapshots share a permission that was neither revoked nor set again between
     /// them.
     pub fn has_same_permission(&self, other: &Self) -> bool {
         matches!((&self.permission, &other.permission), (Some(a), Some(b)) if Arc::ptr_eq(a, b))
+            || matches!((&self.grants, &other.grants), (Some(a), Some(b)) if Arc::ptr_eq(a, b))
     }
 
     /// Whether the vhost was deleted, even if its name is in use again.
@@ -202,7 +232,7 @@ impl Access {
     /// # Errors
     /// 403 if access was revoked.
     pub fn check_not_revoked(&self) -> Result {
-        if self.permission.is_some() {
+        if self.permission.is_some() || self.grants.is_some() {
             return Ok(());
         }
         let (vhost, user) = (&self.vhost, &self.user.name);
@@ -214,69 +244,82 @@ impl Access {
     /// Costs one regex match, except for the common pattern `.*`.
     pub fn check_exchange(&self, right: Right, exchange: &str) -> Result {
         let name = if exchange.is_empty() { "amq.default" } else { exchange };
-        self.check(right, "exchange", name)
+        self.check(right, Resource::Exchange(name))
     }
 
     /// Checks a right on a queue.
     pub fn check_queue(&self, right: Right, queue: &str) -> Result {
-        self.check(right, "queue", queue)
+        self.check(right, Resource::Queue(queue))
     }
 
     /// Checks that the user has at least one right on a queue, as a passive declare requires.
     pub fn check_queue_any(&self, queue: &str) -> Result {
-        self.check_any("queue", queue)
+        self.check_any(Resource::Queue(queue))
     }
 
     /// Checks that the user has at least one right on an exchange, as a passive declare requires.
     pub fn check_exchange_any(&self, exchange: &str) -> Result {
-        self.check_any("exchange", if exchange.is_empty() { "amq.default" } else { exchange })
+        let name = if exchange.is_empty() { "amq.default" } else { exchange };
+        self.check_any(Resource::Exchange(name))
     }
 
     /// Checks a routing key against the topic permissions: `Write` for publishing, `Read` for
     /// binding. All keys are allowed if the exchange has no topic permission. Call this only for
     /// topic exchanges.
     pub fn check_topic(&self, right: Right, exchange: &str, routing_key: &str) -> Result {
-        let mut permissions = self.topic_permissions.iter();
-        let compiled = permissions.find(|compiled| &*compiled.permission.exchange == exchange);
-        if compiled.is_none_or(|compiled| compiled.allows(right, routing_key)) {
-            return Ok(());
-        }
-        Err(self.refusal(right, &format!("topic '{routing_key}' in exchange"), exchange))
+        self.check(right, Resource::Topic { exchange, routing_key })
     }
 
-    /// Whether the user has any topic permissions. If not, routing keys need not be checked.
+    /// Whether the user may have topic permissions. If not, routing keys need not be checked.
     pub fn has_topic_permissions(&self) -> bool {
-        !self.topic_permissions.is_empty()
+        !self.topic_permissions.is_empty() || self.grants.is_some()
     }
 
-    fn check(&self, right: Right, object_type: &str, name: &str) -> Result {
-        if self.allows(right, name) {
+    fn check(&self, right: Right, resource: Resource<'_>) -> Result {
+        if self.allows(right, resource) {
             return Ok(());
         }
-        Err(self.refusal(right, object_type, name))
+        Err(self.refusal(right, resource))
     }
 
-    fn check_any(&self, object_type: &str, name: &str) -> Result {
+    fn check_any(&self, resource: Resource<'_>) -> Result {
         let rights = [Right::Configure, Right::Write, Right::Read];
-        if rights.into_iter().any(|right| self.allows(right, name)) {
+        if rights.into_iter().any(|right| self.allows(right, resource)) {
             return Ok(());
         }
-        Err(self.refusal(Right::Configure, object_type, name))
+        Err(self.refusal(Right::Configure, resource))
     }
 
-    fn allows(&self, right: Right, name: &str) -> bool {
-        let Some(permission) = &self.permission else { return false };
-        let matcher = match right {
-            Right::Configure => &permission.configure,
-            Right::Write => &permission.write,
-            Right::Read => &permission.read,
+    fn allows(&self, right: Right, resource: Resource<'_>) -> bool {
+        let Some(permission) = &self.permission else {
+            let grants = self.grants.as_ref();
+            return grants.is_some_and(|grants| grants.allows(&self.vhost, right, resource));
         };
-        matcher.matches(name)
+        match resource {
+            Resource::Queue(name) | Resource::Exchange(name) => match right {
+                Right::Configure => permission.configure.matches(name),
+                Right::Write => permission.write.matches(name),
+                Right::Read => permission.read.matches(name),
+            },
+            Resource::Topic { exchange, routing_key } => {
+                let mut permissions = self.topic_permissions.iter();
+                let compiled =
+                    permissions.find(|compiled| &*compiled.permission.exchange == exchange);
+                compiled.is_none_or(|compiled| compiled.allows(right, routing_key))
+            }
+        }
     }
 
-    fn refusal(&self, right: Right, object_type: &str, name: &str) -> Refusal {
+    fn refusal(&self, right: Right, resource: Resource<'_>) -> Refusal {
+        let object = match resource {
+            Resource::Queue(name) => format!("queue '{name}'"),
+            Resource::Exchange(name) => format!("exchange '{name}'"),
+            Resource::Topic { exchange, routing_key } => {
+                format!("topic '{routing_key}' in exchange '{exchange}'")
+            }
+        };
         Refusal::access_refused(format!(
-            "{} access to {object_type} '{name}' in vhost '{}' refused for user '{}'",
+            "{} access to {object} in vhost '{}' refused for user '{}'",
             right.as_str(),
             self.vhost,
             self.user.name

@@ -20,6 +20,7 @@ use std::time::Duration;
 use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
 use memory_budget::Pool;
+use metadata::access::Access;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{ConnectionId, QueueId};
@@ -105,6 +106,7 @@ impl Mover {
         &self,
         host: Arc<H>,
         id: ConnectionId,
+        access: Access,
         request: MoveRequest,
     ) -> Result<MoveStatus, Refusal> {
         let initial = MoveStatus {
@@ -113,12 +115,12 @@ impl Mover {
             source: request.source.clone(),
             destination: request.destination.clone(),
             replay: request.destination.is_none(),
-            user: request.user.clone(),
+            user: access.user.name.to_string(),
             node: self.node_name.clone(),
             started_at: runtime::clock::system_time_ms(),
             ..MoveStatus::default()
         };
-        let plan = Plan::new(&host.state(), request)?;
+        let plan = Plan::new(&host.state(), access, request)?;
         let mut entries = self.entries.lock();
         let running = entries.iter().filter(|entry| !entry.is_finished()).count();
         if running >= MAX_RUNNING {

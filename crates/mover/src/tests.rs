@@ -154,7 +154,6 @@ struct Fixture {
 
 fn request() -> MoveRequest {
     MoveRequest {
-        user: "guest".into(),
         vhost: "/".into(),
         source: "source".into(),
         destination: Some("target".into()),
@@ -199,7 +198,8 @@ impl Fixture {
     }
 
     fn start(&self, id: ConnectionId, request: MoveRequest) -> Result<MoveStatus, Refusal> {
-        self.mover.start(Arc::clone(&self.queues), id, request)
+        let access = MoveHost::state(&*self.queues).access("guest", &request.vhost)?;
+        self.mover.start(Arc::clone(&self.queues), id, access, request)
     }
 
     async fn wait_until(&self, condition: impl Fn(&MoveStatus) -> bool) -> MoveStatus {

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Cursor, Page, SeqRange};
-use admin_api::moves::{MoveRequest, MoveState, MoveStatus, SkipReasons};
+use admin_api::moves::{MoveRequest, MoveState, MoveStatus, SkipReasons, check_permissions};
 use memory_budget::Reservation;
-use metadata::access::{Access, Right};
+use metadata::access::Access;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -52,9 +52,12 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
-    pub(crate) fn new(state: &State, request: MoveRequest) -> Result<Self, Refusal> {
-        let MoveRequest { user, vhost, source, destination, ids, limit } = request;
-        let access = state.access(&user, &vhost)?;
+    pub(crate) fn new(
+        state: &State,
+        access: Access,
+        request: MoveRequest,
+    ) -> Result<Self, Refusal> {
+        let MoveRequest { vhost, source, destination, ids, limit } = request;
         check_permissions(&access, &source)?;
         if destination.as_ref() == Some(&source) {
             return Err(Refusal::invalid(
@@ -142,17 +145,6 @@ impl Plan {
         }
         None
     }
-}
-
-/// Requires what consuming from the source and publishing through the default exchange require.
-/// The latter permission covers every queue of the virtual host.
-fn check_permissions(access: &Access, source: &str) -> Result<(), Refusal> {
-    access.check_queue(Right::Read, source)?;
-    access.check_exchange(Right::Write, "")?;
-    if access.user.is_management() {
-        return Ok(());
-    }
-    Err(Refusal::access_refused(format!("user '{}' has no management tag", access.user.name)))
 }
 
 fn check_exists(state: &State, queue: &Queue, role: &str) -> Result<(), Stop> {

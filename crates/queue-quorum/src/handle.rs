@@ -14,6 +14,7 @@ use cluster::Cluster;
 use cluster::channel::{self, ChannelHandler};
 use journal_activation::file::JournalUid;
 use metadata::access::Right;
+use metadata::objects::user::User;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
@@ -78,6 +79,10 @@ impl ClusterStatus for NodeClusterHandle {
     }
 
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {
+        // Only the consumer's own node knows the permissions of an external user.
+        if incarnation == User::EXTERNAL_INCARNATION {
+            return true;
+        }
         let access =
             self.cluster.metadata_group.replica.metadata.state().access(user, &queue.vhost);
         access.is_ok_and(|access| {

@@ -8,6 +8,7 @@ use super::repository::{report, root};
 const LAYERS: &[&[&str]] = &[
     &["model", "memory-budget", "console", "xtask"],
     &["amqp-codec", "journal-activation", "metadata", "runtime"],
+    &["auth"],
     &["admin-api", "client-api", "sockets"],
     &["journal", "journal-replication", "peer", "queue-core", "reconciler-planner"],
     &["raft"],

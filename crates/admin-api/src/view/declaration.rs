@@ -2,9 +2,10 @@
 //! corresponding AMQP method, including the permission checks for `user`.
 
 use amq_protocol_types::FieldTable;
+use auth::Principal;
 
 /// `PUT /queues/VHOST/NAME`.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub struct QueueDeclaration {
     pub vhost: String,
     /// If empty, the broker generates a name.
@@ -13,11 +14,11 @@ pub struct QueueDeclaration {
     /// Delete the queue when its last consumer is cancelled.
     pub auto_delete: bool,
     pub arguments: FieldTable,
-    pub user: String,
+    pub user: Principal,
 }
 
 /// `DELETE /queues/VHOST/NAME`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct QueueDeletion {
     pub vhost: String,
     pub queue: String,
@@ -25,11 +26,11 @@ pub struct QueueDeletion {
     pub if_unused: bool,
     /// Refuse if the queue has ready messages.
     pub if_empty: bool,
-    pub user: String,
+    pub user: Principal,
 }
 
 /// `PUT /exchanges/VHOST/NAME`.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub struct ExchangeDeclaration {
     pub vhost: String,
     pub exchange: String,
@@ -41,21 +42,21 @@ pub struct ExchangeDeclaration {
     /// Clients cannot publish to an internal exchange.
     pub internal: bool,
     pub arguments: FieldTable,
-    pub user: String,
+    pub user: Principal,
 }
 
 /// `DELETE /exchanges/VHOST/NAME`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct ExchangeDeletion {
     pub vhost: String,
     pub exchange: String,
     /// Refuse if the exchange is the source of any binding.
     pub if_unused: bool,
-    pub user: String,
+    pub user: Principal,
 }
 
 /// `POST` and `DELETE` below `/bindings/VHOST`.
-#[derive(Debug, Clone, PartialEq)]
+#[derive(Debug, Clone)]
 pub struct BindingRequest {
     pub vhost: String,
     /// The source exchange.
@@ -65,5 +66,5 @@ pub struct BindingRequest {
     pub to_queue: bool,
     pub routing_key: String,
     pub arguments: FieldTable,
-    pub user: String,
+    pub user: Principal,
 }

@@ -1,5 +1,6 @@
 //! Requests and results for publishing, fetching and peeking over HTTP.
 
+use auth::Principal;
 use model::message::Message;
 
 /// `POST /exchanges/VHOST/NAME/publish`: a mandatory publish in confirm mode.
@@ -9,7 +10,7 @@ pub struct PublishRequest {
     /// An empty exchange name means the default exchange.
     pub message: Message,
     /// The user whose AMQP permissions apply.
-    pub user: String,
+    pub user: Principal,
 }
 
 /// The result of a publish.
@@ -28,7 +29,7 @@ pub enum PublishOutcome {
 }
 
 /// `POST /queues/VHOST/NAME/get`: fetches up to `count` messages, then settles them.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct GetRequest {
     pub vhost: String,
     pub queue: String,
@@ -37,7 +38,7 @@ pub struct GetRequest {
     pub max_bytes: usize,
     pub mode: GetMode,
     /// The user whose AMQP permissions apply.
-    pub user: String,
+    pub user: Principal,
 }
 
 /// How fetched messages are settled (`ackmode`).

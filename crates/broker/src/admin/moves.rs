@@ -6,6 +6,7 @@ use admin_api::admin_request::{self, AdminRequest};
 use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveStatus};
 use memory_budget::Pool;
+use metadata::access::Access;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::qualified_node_name;
@@ -44,7 +45,11 @@ impl MoveHost for Node {
 }
 
 /// See [`admin_api::AdminApi::start_move`].
-pub(super) fn start(node: &Arc<Node>, request: MoveRequest) -> Result<MoveStatus, Refusal> {
+pub(super) fn start(
+    node: &Arc<Node>,
+    access: Access,
+    request: MoveRequest,
+) -> Result<MoveStatus, Refusal> {
     // The ID of a move must contain the node number.
     if !node.is_joined() {
         return Err(Refusal::unavailable("this node has not joined its cluster yet; try again"));
@@ -58,7 +63,7 @@ pub(super) fn start(node: &Arc<Node>, request: MoveRequest) -> Result<MoveStatus
             qualified_node_name(&outdated.name)
         )));
     }
-    node.mover.start(Arc::clone(node), node.gateway.connections.internal().id, request)
+    node.mover.start(Arc::clone(node), node.gateway.connections.internal().id, access, request)
 }
 
 /// See [`admin_api::AdminApi::moves`].

@@ -267,6 +267,25 @@ pub const KEYS: &[Key] = &[
         "How long browsers may cache the response to a CORS preflight request.",
     ),
     key(
+        "management.oauth.enabled",
+        Kind::Flag,
+        "false",
+        "Whether the web console offers single sign-on through auth.oauth2.issuer.",
+    ),
+    key(
+        "management.oauth.client_id",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "Client ID of the web console at the provider. The client must be public and use\n\
+         PKCE.",
+    ),
+    key(
+        "management.oauth.scopes",
+        TEXT,
+        "\"openid profile\"",
+        "Scopes that the web console requests, separated by spaces.",
+    ),
+    key(
         "management.restrictions.quorum_queue_replica_operations.disabled",
         Kind::Flag,
         "false",
@@ -573,6 +592,133 @@ pub const KEYS: &[Key] = &[
         "\"none\"",
         "User that clients are logged in as when they use the ANONYMOUS mechanism. \"none\"\n\
          disables the mechanism.",
+    ),
+    key(
+        "auth.backends",
+        Kind::List { choices: &[] },
+        "[\"internal\"]",
+        "Authentication backends, tried in order: \"internal\", \"http\" or \"oauth2\". In \"A+B\",\n\
+         backend A verifies the credentials, and backend B (\"internal\" or \"http\") supplies\n\
+         the tags and permissions.",
+    ),
+    key(
+        "auth.password_hashing",
+        Kind::OneOf(&["sha256", "sha512", "argon2"]),
+        "\"sha256\"",
+        "Hash function for new passwords of internal users. Existing hashes stay valid.\n\
+         RabbitMQ and nodes of version 0.2.0 cannot verify Argon2 hashes.",
+    ),
+    key(
+        "auth.http.method",
+        Kind::OneOf(&["get", "post"]),
+        "\"get\"",
+        "Request method of the HTTP backend. Prefer \"post\": with \"get\", passwords are part of\n\
+         the URL, which servers often log.",
+    ),
+    key(
+        "auth.http.user_path",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "URL that verifies a user name and password.",
+    ),
+    key(
+        "auth.http.vhost_path",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "URL that authorises access to a virtual host.",
+    ),
+    key(
+        "auth.http.resource_path",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "URL that authorises access to a queue or an exchange.",
+    ),
+    key(
+        "auth.http.topic_path",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "URL that authorises a routing key of a topic exchange. If empty, users of the HTTP\n\
+         backend cannot publish or bind to topic exchanges.",
+    ),
+    key(
+        "auth.http.timeout",
+        millis(10, 60_000),
+        "\"5s\"",
+        "Time after which a request to the HTTP backend counts as a denial.",
+    ),
+    key(
+        "auth.http.ca",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "PEM file with the CA certificates that verify the HTTP backend. If empty, those of\n\
+         the system are used.",
+    ),
+    key(
+        "auth.http.cache_ttl",
+        millis(0, 86_400_000),
+        "\"1m\"",
+        "How long a connection remembers a decision of the HTTP backend. With 0, every\n\
+         published message causes a request.",
+    ),
+    key(
+        "auth.oauth2.resource_server_id",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "Identifier of this broker at the OAuth 2 provider. Tokens must have it as an\n\
+         audience.",
+    ),
+    key(
+        "auth.oauth2.issuer",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "HTTPS URL of the OpenID Connect provider. Tokens must have it as their issuer, and\n\
+         the signing keys are discovered through it.",
+    ),
+    key(
+        "auth.oauth2.jwks_uri",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "HTTPS URL of the signing keys. Takes precedence over discovery.",
+    ),
+    key(
+        "auth.oauth2.ca",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "PEM file with the CA certificates that verify the provider. If empty, those of the\n\
+         system are used.",
+    ),
+    key(
+        "auth.oauth2.scope_prefix",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "Prefix of the scopes that apply to this broker. If empty, it is the resource server\n\
+         ID followed by a dot. Two single quotes (\"''\") stand for no prefix.",
+    ),
+    key(
+        "auth.oauth2.additional_scopes_key",
+        OPTIONAL_TEXT,
+        "\"\"",
+        "Claims that contain scopes besides \"scope\", separated by spaces. A nested claim is\n\
+         written as a path, such as \"realm_access.roles\".",
+    ),
+    key(
+        "auth.oauth2.preferred_username_claims",
+        Kind::List { choices: &[] },
+        "[]",
+        "Claims that supply the user name, tried in order before \"sub\" and \"client_id\".",
+    ),
+    key(
+        "auth.oauth2.verify_aud",
+        Kind::Flag,
+        "true",
+        "Whether the audience of a token must include the resource server ID.",
+    ),
+    key(
+        "auth.oauth2.algorithms",
+        Kind::List { choices: auth::config::SIGNATURE_ALGORITHMS },
+        "[\"RS256\", \"RS384\", \"RS512\", \"PS256\", \"PS384\", \"PS512\", \
+         \"ES256\", \"ES384\", \"EdDSA\"]",
+        "Accepted signature algorithms of tokens.",
     ),
     key(
         "tls.certificate",

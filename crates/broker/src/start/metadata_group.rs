@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use auth::config::PasswordHashing;
 use cluster::admission::HandshakeInfo;
 use cluster::controller::ClusterController;
 use cluster::discovered_peers::is_dialable;
@@ -13,10 +14,8 @@ use cluster::metadata_replica::MetadataReplica;
 use cluster::metadata_store::MetadataStore;
 use cluster::transport::PeerTransport;
 use cluster::{METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
-use metadata::access::password;
 use metadata::boot::{Bootstrap, DefaultUser};
 use metadata::command::Command;
-use metadata::objects::user::HashingAlgorithm;
 use model::address::Address;
 use peer::identity::Identity;
 use peer::links::Links;
@@ -250,9 +249,14 @@ async fn resolve(address: &Address) -> Result<SocketAddr, StartError> {
 fn bootstrap_command(config: &Config) -> Command {
     let defaults = &config.first_boot;
     let password = defaults.password.as_bytes();
+    // The command has no field for the algorithm, and only an Argon2 hash names its own.
+    let hashing = match config.auth.backends.password_hashing {
+        PasswordHashing::Argon2 => PasswordHashing::Argon2,
+        PasswordHashing::Sha256 | PasswordHashing::Sha512 => PasswordHashing::Sha256,
+    };
     let user = defaults.user.as_deref().map(|name| DefaultUser {
         name: name.into(),
-        password_hash: password::hash(HashingAlgorithm::Sha256, rand::random(), password),
+        password_hash: auth::password::hash_blocking(hashing, password).1,
         tags: vec!["administrator".to_owned()],
     });
     let internal_cluster_id = Some(format!("leveret-cluster-id-{:032x}", rand::random::<u128>()));

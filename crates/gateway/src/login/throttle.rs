@@ -17,10 +17,15 @@ const DELAY_THRESHOLD: u32 = 10;
 const DELAY: Duration = Duration::from_secs(1);
 /// Capacity of a bucket. Only parallel guessing fills it, because it leaks during the delay.
 const MAX_FAILURES: u32 = 30;
+/// Concurrent checks for a user who is not established. Without a limit, any number of guesses
+/// could start before a slow backend reports the first failure.
+const MAX_PENDING: u32 = 16;
+const PENDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const PENDING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Buckets in each of the two generations of the table, which take about 4 MiB together.
 const GENERATION_SIZE: usize = 25_000;
 
-/// A source, and a user's incarnation or `None` for the source as a whole.
+/// A source, and a number that identifies a user or `None` for the source as a whole.
 type Key = (IpAddr, Option<u64>);
 
 #[derive(Debug, Clone, Copy)]
@@ -29,6 +34,8 @@ struct Bucket {
     empty_at: Instant,
     /// The user has logged in from this source before.
     established: bool,
+    /// Checks in progress.
+    pending: u32,
 }
 
 impl Bucket {
@@ -56,9 +63,11 @@ impl Table {
             self.previous = std::mem::take(&mut self.current);
         }
         self.current.entry(key).or_insert_with(|| {
-            self.previous
-                .remove(&key)
-                .unwrap_or(Bucket { empty_at: Instant::now(), established: false })
+            self.previous.remove(&key).unwrap_or(Bucket {
+                empty_at: Instant::now(),
+                established: false,
+                pending: 0,
+            })
         })
     }
 }
@@ -68,14 +77,9 @@ impl Table {
 pub struct Throttle(Mutex<Table>);
 
 impl Throttle {
-    /// Runs the password `check` and records its result. `user` is the incarnation of the claimed
-    /// user, if it exists. Returns `None` if the attempt is refused without a check.
-    pub(super) async fn attempt<T, E>(
-        &self,
-        source: IpAddr,
-        user: Option<u64>,
-        check: impl FnOnce() -> Result<T, E>,
-    ) -> Option<Result<T, E>> {
+    /// Waits until a password may be checked. `user` identifies the claimed user, if it can exist.
+    /// Returns `None` if the attempt is refused without a check.
+    pub(super) async fn admit(&self, source: IpAddr, user: Option<u64>) -> Option<Ticket<'_>> {
         let source = network(source);
         let read = |user| *self.0.lock().bucket((source, user));
         let user_bucket = read(user);
@@ -84,22 +88,62 @@ impl Throttle {
         if relevant.has_at_least(DELAY_THRESHOLD) {
             tokio::time::sleep(DELAY).await;
         }
-        if !user_bucket.established && read(user).has_at_least(MAX_FAILURES) {
-            return None;
+        let deadline = Instant::now() + PENDING_TIMEOUT;
+        while Instant::now() < deadline {
+            {
+                let mut table = self.0.lock();
+                let bucket = table.bucket((source, user));
+                if !bucket.established && bucket.has_at_least(MAX_FAILURES) {
+                    return None;
+                }
+                if bucket.established || bucket.pending < MAX_PENDING {
+                    bucket.pending += 1;
+                    let (key, outcome) = ((source, user), Outcome::Failure);
+                    return Some(Ticket { throttle: self, key, outcome });
+                }
+            }
+            tokio::time::sleep(PENDING_POLL_INTERVAL).await;
         }
-        let result = check();
-        let mut table = self.0.lock();
-        if result.is_err() {
+        None
+    }
+}
+
+/// How a password check affects later logins.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Success,
+    Failure,
+    Neutral,
+}
+
+/// A password check in progress. If it is abandoned, it counts as a failure.
+#[derive(Debug)]
+pub(super) struct Ticket<'a> {
+    throttle: &'a Throttle,
+    key: Key,
+    outcome: Outcome,
+}
+
+impl Ticket<'_> {
+    pub(super) fn finish(mut self, outcome: Outcome) {
+        self.outcome = outcome;
+    }
+}
+
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        let (source, user) = self.key;
+        let mut table = self.throttle.0.lock();
+        if self.outcome == Outcome::Failure {
             table.bucket((source, None)).add_failure();
         }
-        if user.is_some() {
-            let user_bucket = table.bucket((source, user));
-            match result {
-                Ok(_) => user_bucket.established = true,
-                Err(_) => user_bucket.add_failure(),
-            }
+        let bucket = table.bucket(self.key);
+        bucket.pending = bucket.pending.saturating_sub(1);
+        match self.outcome {
+            Outcome::Success if user.is_some() => bucket.established = true,
+            Outcome::Failure if user.is_some() => bucket.add_failure(),
+            _ => {}
         }
-        Some(result)
     }
 }
 
@@ -130,9 +174,10 @@ mod tests {
         correct: bool,
     ) -> (bool, Duration) {
         let start = Instant::now();
-        let check = || correct.then_some(()).ok_or(());
-        let checked = throttle.attempt(source.parse().unwrap(), Some(user), check).await;
-        (checked.is_some(), start.elapsed())
+        let ticket = throttle.admit(source.parse().unwrap(), Some(user)).await;
+        let Some(ticket) = ticket else { return (false, start.elapsed()) };
+        ticket.finish(if correct { Outcome::Success } else { Outcome::Failure });
+        (true, start.elapsed())
     }
 
     /// Makes 1,000 parallel guesses and returns how many were checked.
@@ -171,6 +216,15 @@ mod tests {
                 tokio::join!(flood(&throttle, victim), login(&throttle, SOURCE, user, true));
             assert_eq!(seen, (true, delay), "user {user}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_checks_hold_back_only_their_own_user() {
+        let throttle = Throttle::default();
+        let source: IpAddr = SOURCE.parse().unwrap();
+        let _pending = join_all((0..MAX_PENDING).map(|_| throttle.admit(source, Some(1)))).await;
+        assert_eq!(login(&throttle, SOURCE, 2, true).await, IMMEDIATE);
+        assert!(!login(&throttle, SOURCE, 1, true).await.0);
     }
 
     #[test]

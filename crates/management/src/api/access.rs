@@ -8,13 +8,22 @@
 //! | `administrator` | everything |
 //!
 //! A user's virtual hosts are those with a permission entry for the user, even an empty entry.
+//! For an external user, they are those to which its backend grants access.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use admin_api::AdminApi;
 use axum::http::StatusCode;
+use futures_util::future::join_all;
+use metadata::objects::Name;
 use metadata::objects::vhost::Vhost;
 
 use super::context::RequestContext;
 use crate::http::error::{ApiError, ApiResult};
+
+/// Maximum virtual hosts about which one request asks a backend at the same time.
+const MAX_CONCURRENT_VHOST_CHECKS: usize = 8;
 
 /// The access that a route requires, checked before its handler runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,6 +85,43 @@ impl<N: AdminApi> RequestContext<N> {
         }
     }
 
+    /// Asks the backend of an external user about the virtual host in the path, or else about all.
+    pub(super) async fn find_external_vhosts(&self) -> BTreeSet<Name> {
+        let mut admitted = BTreeSet::new();
+        if self.user.has_internal_permissions() {
+            return admitted;
+        }
+        let candidates: Vec<Name> = match self.param("vhost") {
+            Some(vhost) => vec![vhost.into()],
+            None if self.user.is_administrator() => Vec::new(),
+            None => self.state.vhosts().map(|vhost| Arc::clone(&vhost.name)).collect(),
+        };
+        for chunk in candidates.chunks(MAX_CONCURRENT_VHOST_CHECKS) {
+            let mut checks = Vec::new();
+            for vhost in chunk {
+                checks.push(self.user.access(&self.state, vhost));
+            }
+            let results = join_all(checks).await;
+            admitted.extend(results.into_iter().flatten().map(|access| access.vhost));
+        }
+        admitted
+    }
+
+    fn has_vhost_access(&self, vhost: &str) -> bool {
+        if self.user.has_internal_permissions() {
+            self.state.permission(vhost, self.username()).is_some()
+        } else {
+            self.external_vhosts.contains(vhost)
+        }
+    }
+
+    /// Whether objects listed under `user` belong to the authenticated user. An external user does
+    /// not own those of an internal user of the same name.
+    pub(super) fn is_own_name(&self, user: &str) -> bool {
+        self.username() == user
+            && (self.user.account().is_some() || self.state.user(user).is_none())
+    }
+
     pub(super) fn require_administrator(&self) -> ApiResult<()> {
         require(self.user.is_administrator(), "Not administrator user")
     }
@@ -100,11 +146,7 @@ impl<N: AdminApi> RequestContext<N> {
     /// are not exempt.
     fn require_vhost_access(&self, vhost: &str) -> ApiResult<()> {
         self.require_vhost_exists(vhost)?;
-        if self.state.permission(vhost, self.username()).is_some() {
-            Ok(())
-        } else {
-            Err(hidden_vhost_error())
-        }
+        if self.has_vhost_access(vhost) { Ok(()) } else { Err(hidden_vhost_error()) }
     }
 
     pub(super) fn require_vhost_exists(&self, vhost: &str) -> ApiResult<()> {
@@ -113,7 +155,7 @@ impl<N: AdminApi> RequestContext<N> {
 
     /// Whether the user may view the objects in the virtual host.
     pub(super) fn can_view_vhost(&self, vhost: &str) -> bool {
-        self.user.is_administrator() || self.state.permission(vhost, self.username()).is_some()
+        self.user.is_administrator() || self.has_vhost_access(vhost)
     }
 
     /// Whether the user may view the name, limits and totals of the virtual host.
@@ -123,7 +165,7 @@ impl<N: AdminApi> RequestContext<N> {
 
     /// Whether the authenticated user may view the connections and limits of `user`.
     pub(super) fn can_view_user(&self, user: &str) -> bool {
-        self.user.is_monitor() || self.username() == user
+        self.user.is_monitor() || self.is_own_name(user)
     }
 
     pub(super) fn require_user_visible(&self, user: &str) -> ApiResult<()> {

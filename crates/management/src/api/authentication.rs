@@ -1,16 +1,15 @@
 //! Authentication of HTTP requests, `/login` and `/auth`.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::AdminApi;
+use auth::Principal;
 use axum::body::Body;
 use axum::extract::{ConnectInfo, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, header};
 use metadata::access::LoginRefusal;
-use metadata::objects::user::User;
 use serde_json::json;
 use utoipa_axum::routes;
 
@@ -23,7 +22,7 @@ use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 use crate::http::upload::Upload;
 use crate::http::uri::Query;
-use crate::session;
+use crate::session::{self, Session};
 
 /// Maximum size of a login body. Kept small because the request is unauthenticated.
 const MAX_LOGIN_BYTES: usize = 16_384;
@@ -53,8 +52,12 @@ async fn login<N: AdminApi>(
     let (Some(user), Some(password)) = (form.get("username"), form.get("password")) else {
         return Err(ApiError::bad_request("username and password are required"));
     };
-    let user = check_credentials(&*api.node, &parts, user, Some(password.as_bytes())).await?;
-    let token = api.session_key.issue(&user, now_ms());
+    let principal = check_credentials(&*api.node, &parts, user, Some(password.as_bytes())).await?;
+    let token = if principal.is_internal() {
+        api.session_key.issue(&principal, now_ms())
+    } else {
+        api.session_key.seal(user, password, now_ms())
+    };
     let cookie = set_cookie(&api, &parts.headers, &token, api.config.session_lifetime);
     Ok((cookie, ApiResponse::Json(json!("ok"))))
 }
@@ -84,21 +87,41 @@ fn set_cookie<N: AdminApi>(
 
 /// Returns the authentication settings.
 #[utoipa::path(get, path = "/auth")]
-async fn settings() -> ApiResponse {
-    ApiResponse::Json(json!({"oauth_enabled": false}))
+async fn settings<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
+    ApiResponse::Json(match &api.config.oauth {
+        Some(oauth) => json!({
+            "oauth_enabled": true,
+            "oauth_client_id": oauth.client_id,
+            "oauth_provider_url": oauth.provider_url,
+            "oauth_scopes": oauth.scopes,
+            "oauth_resource_id": oauth.resource_id,
+        }),
+        None => json!({"oauth_enabled": false}),
+    })
 }
 
-/// Authenticates a request by its session cookie or, failing that, by its Basic credentials.
+/// Authenticates a request by its bearer token, its session cookie or its Basic credentials.
 ///
-/// The session comes first, because a browser adds the Basic credentials that it remembers. Cookies
+/// Basic credentials come last, because a browser adds those that it remembers. Cookies
 /// that another origin may have caused to be sent have been removed by `http::browser::protect`.
-pub(super) async fn authenticate<N: AdminApi>(api: &Api<N>, parts: &Parts) -> ApiResult<Arc<User>> {
+pub(super) async fn authenticate<N: AdminApi>(api: &Api<N>, parts: &Parts) -> ApiResult<Principal> {
     let (node, lifetime) = (&*api.node, api.config.session_lifetime);
-    let session_user = api.session_key.verify(&node.state(), &parts.headers, lifetime, now_ms());
+    if let Some(Credentials { user, password }) = Credentials::from_bearer(&parts.headers) {
+        return check_credentials(node, parts, &user, Some(password.as_slice())).await;
+    }
+    let session = api.session_key.verify(&node.state(), &parts.headers, lifetime, now_ms());
     // A user who could not log in now counts as logged out.
-    if let Some(user) = session_user
-        && check_credentials(node, parts, &user.name, None).await.is_ok()
-    {
+    let session_user = match session {
+        Some(Session::Internal(user)) => {
+            let principal = check_credentials(node, parts, &user.name, None).await.ok();
+            principal.filter(|principal| principal.incarnation == user.incarnation)
+        }
+        Some(Session::External(Credentials { user, password })) => {
+            check_credentials(node, parts, &user, Some(password.as_slice())).await.ok()
+        }
+        None => None,
+    };
+    if let Some(user) = session_user {
         return Ok(user);
     }
     let Credentials { user, password } = Credentials::from_headers(&parts.headers)
@@ -107,21 +130,19 @@ pub(super) async fn authenticate<N: AdminApi>(api: &Api<N>, parts: &Parts) -> Ap
 }
 
 /// Verifies the credentials and checks that the user has a management tag. `password` is `None`
-/// if a session identifies the user.
+/// if a session identifies an internal user.
 async fn check_credentials<N: AdminApi>(
     node: &N,
     parts: &Parts,
     user: &str,
     password: Option<&[u8]>,
-) -> ApiResult<Arc<User>> {
+) -> ApiResult<Principal> {
     let peer = parts.extensions.get::<ConnectInfo<SocketAddr>>().map(|info| info.0.ip());
     let user = node.authenticate(user, password, peer).await.map_err(|refusal| match refusal {
         LoginRefusal::LoopbackOnly => {
             ApiError::not_authorised("User can only log in via localhost")
         }
-        LoginRefusal::UnknownUser | LoginRefusal::WrongPassword => {
-            ApiError::not_authenticated("Not_Authorized")
-        }
+        _ => ApiError::not_authenticated("Not_Authorized"),
     })?;
     if !user.is_management() {
         let peer = peer.map(tracing::field::display);

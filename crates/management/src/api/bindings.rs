@@ -158,7 +158,7 @@ fn build_request<N>(cx: &RequestContext<N>, binding: &Binding) -> BindingRequest
         to_queue: matches!(binding.destination, Destination::Queue(_)),
         routing_key: binding.routing_key.to_string(),
         arguments: binding.arguments.clone(),
-        user: cx.username().to_owned(),
+        user: cx.user.clone(),
     }
 }
 

@@ -154,7 +154,7 @@ enum QueuedPayloadEncoding {
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/messages", params(BrowseParams),
     responses((status = 200, body = QueuedMessagePage), (status = 400), (status = 503)))]
 async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
-    let queue = find_readable(&cx)?;
+    let queue = find_readable(&cx).await?;
     let params: BrowseParams = parse_query(&uri.0)?;
     if params.header_value.is_some() && params.header.is_none() {
         return Err(ApiError::bad_request("header_value requires header"));
@@ -171,7 +171,7 @@ async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult
 #[utoipa::path(get, path = "/queues/{vhost}/{name}/messages/{id}", params(MessageParams),
     responses((status = 200, body = QueuedMessage), (status = 400), (status = 503)))]
 async fn get<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
-    let queue = find_readable(&cx)?;
+    let queue = find_readable(&cx).await?;
     let params: MessageParams = parse_query(&uri.0)?;
     let truncate = params.truncate.unwrap_or(DEFAULT_BODY_BYTES).min(MAX_BODY_BYTES);
     let not_found = || ApiError::new(StatusCode::NOT_FOUND, "not_found", "message_not_found");
@@ -184,10 +184,13 @@ async fn get<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult 
 }
 
 /// Looks up the queue with the checks of `basic.get`.
-fn find_readable<N>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
+async fn find_readable<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
     let [vhost, name] = cx.params();
-    let access = cx.state.access(cx.username(), vhost)?;
-    Ok(cx.state.check_use_queue(vhost, name, None, Some(&access))?.id)
+    let (user, state) = (&cx.user, &cx.state);
+    let access = user.access(state, vhost).await?;
+    let queue =
+        user.authorize(&access, |access| state.check_use_queue(vhost, name, None, Some(access)));
+    Ok(queue.await?.id)
 }
 
 /// Estimates the memory for a page and a result, whose JSON can be six times as large.

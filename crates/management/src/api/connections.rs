@@ -71,7 +71,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn close<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
-    if cx.username() != connection.user {
+    if !cx.is_own_name(&connection.user) {
         cx.require_administrator()?;
     }
     cx.node.close_connection(name, close_reason(&cx)).await;
@@ -82,7 +82,7 @@ async fn close<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(delete, path = "/connections/username/{user}", responses((status = 204)))]
 async fn close_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
-    if cx.username() != user {
+    if !cx.is_own_name(user) {
         cx.require_administrator()?;
     }
     for connection in cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections {

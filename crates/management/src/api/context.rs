@@ -1,8 +1,10 @@
 //! The middleware that enforces the access of a route and builds the context for its handler.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use admin_api::AdminApi;
+use auth::Principal;
 use axum::extract::{self, FromRequestParts, OriginalUri, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
@@ -10,7 +12,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use memory_budget::Reservation;
 use metadata::command::Command;
-use metadata::objects::user::User;
+use metadata::objects::Name;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use sockets::Permit;
@@ -19,6 +21,7 @@ use tokio::runtime::Handle;
 use super::access::Access;
 use super::router::{BodyKind, RouteOptions};
 use super::{authentication, health};
+use crate::clock::now_ms;
 use crate::config::ManagementConfig;
 use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
@@ -65,7 +68,9 @@ pub struct RequestContext<N> {
     /// Snapshot of the metadata, refreshed after the body has been read.
     pub state: Arc<State>,
     /// The authenticated user.
-    pub user: Arc<User>,
+    pub user: Principal,
+    /// The virtual hosts that admit an external user, among those that the request can concern.
+    pub(super) external_vhosts: BTreeSet<Name>,
     pub query: Query,
     pub headers: HeaderMap,
     /// The body; an empty object if there is none.
@@ -181,15 +186,19 @@ pub(super) async fn guard<N: AdminApi>(
         ),
         state,
         user,
+        external_vhosts: BTreeSet::new(),
         query: Query::parse(uri.query().unwrap_or_default()),
         headers: parts.headers.clone(),
         body: JsonBody::default(),
         raw_body: bytes::Bytes::new(),
     };
+    cx.external_vhosts = cx.find_external_vhosts().await;
     let _memory = cx.read_body(options, &parts.method, body).await?;
     // The body can take minutes to arrive; the user may have lost rights meanwhile.
     cx.state = cx.node.state();
-    let user = cx.state.current_user(&cx.user).filter(|user| user.is_management()).cloned();
+    let user = cx.user.refreshed(&cx.state).filter(|user| {
+        user.is_management() && user.expires_at_ms().is_none_or(|at_ms| now_ms() < at_ms)
+    });
     cx.user = user.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))?;
     cx.authorize(options.access)?;
     parts.extensions.insert(Arc::new(cx));

@@ -192,7 +192,7 @@ pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec
 #[utoipa::path(post, path = "/definitions", responses((status = 200), (status = 204)))]
 async fn import<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     // Parse everything first, so that malformed input changes nothing.
-    let ImportPlan { commands, skipped, reserved } = plan_import(&cx)?;
+    let ImportPlan { commands, skipped, reserved } = plan_import(&cx).await?;
     for object in reserved {
         tracing::info!(object, "skipping definition with a reserved name");
     }
@@ -240,7 +240,7 @@ fn skipped_refusals(command: &Command) -> &'static [RefusalKind] {
     }
 }
 
-fn plan_import<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
+async fn plan_import<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_exists(vhost)?;
@@ -249,7 +249,7 @@ fn plan_import<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
     let (mut skipped, mut reserved) = (Vec::new(), Vec::new());
     if vhost.is_none() {
         for entry in entries(&cx.body, "users")? {
-            add_user(&mut commands, &entry)?;
+            add_user(&*cx.node, &mut commands, &entry).await?;
         }
         for mut entry in entries(&cx.body, "vhosts")? {
             let name = entry.string("name")?;
@@ -354,9 +354,14 @@ fn target_vhost(entry: &JsonBody, vhost: Option<&str>) -> ApiResult<String> {
     }
 }
 
-fn add_user(commands: &mut LabeledCommands, entry: &JsonBody) -> ApiResult<()> {
+async fn add_user<N: AdminApi>(
+    node: &N,
+    commands: &mut LabeledCommands,
+    entry: &JsonBody,
+) -> ApiResult<()> {
     let name = entry.string("name")?;
-    commands.push((format!("user '{name}'"), Command::PutUser(users::parse(entry, &name)?)));
+    let user = users::parse(node, entry, &name).await?;
+    commands.push((format!("user '{name}'"), Command::PutUser(user)));
     for (limit, value) in users::parse_limits(entry)? {
         let user = name.as_str().into();
         let label = format!("limit '{}' of user '{name}'", limit.as_str());

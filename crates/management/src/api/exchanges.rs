@@ -71,7 +71,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         auto_delete: cx.body.bool_or("auto_delete", false)?,
         internal: cx.body.bool_or("internal", false)?,
         arguments: table::from_json(&cx.body.object("arguments")?)?,
-        user: cx.username().to_owned(),
+        user: cx.user.clone(),
     };
     Ok(ApiResponse::for_put(cx.node.declare_exchange(declaration).await?))
 }
@@ -86,7 +86,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         vhost: vhost.to_owned(),
         exchange: name.to_owned(),
         if_unused: cx.query.is_true("if-unused"),
-        user: cx.username().to_owned(),
+        user: cx.user.clone(),
     };
     cx.node.delete_exchange(deletion).await?;
     Ok(ApiResponse::NoContent)

@@ -66,7 +66,7 @@ async fn publish<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let request = PublishRequest {
         vhost: vhost.to_owned(),
         message: Message::from_parts(name, &routing_key, &properties, &body),
-        user: cx.username().to_owned(),
+        user: cx.user.clone(),
     };
     match cx.node.publish(request).await.map_err(|refusal| publish_error(&refusal))? {
         PublishOutcome::Routed => Ok(ApiResponse::Json(json!({"routed": true}))),
@@ -129,7 +129,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         count,
         max_bytes: MAX_GET_BYTES,
         mode,
-        user: cx.username().to_owned(),
+        user: cx.user.clone(),
     };
     let mut memory = cx.node.memory().http.charge(0);
     let fetched = cx.node.get(request, &mut memory).await?;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 
 use admin_api::AdminApi;
-use admin_api::moves::{MoveRequest, MoveStatus};
+use admin_api::moves::{MoveRequest, MoveStatus, check_permissions};
 use axum::http::StatusCode;
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -75,14 +75,17 @@ async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if destination.is_some() == replay {
         return Err(ApiError::bad_request("give either a destination or \"replay\": true"));
     }
-    let started = cx.node.start_move(MoveRequest {
-        user: cx.username().to_owned(),
+    let request = MoveRequest {
         vhost: vhost.to_owned(),
         source,
         destination,
         ids: ids.as_deref().map(parse_ids).transpose()?,
         limit: limit.map(NonZeroU64::get),
-    })?;
+    };
+    let access = cx.user.access(&cx.state, vhost).await?;
+    let access =
+        cx.user.resolve(&access, |access| check_permissions(access, &request.source).is_ok()).await;
+    let started = cx.node.start_move(access, request)?;
     tracing::info!(
         target: "audit", by = cx.username(), id = started.id.as_str(), vhost,
         queue = started.source.as_str(), destination = started.destination.as_deref(),
@@ -115,7 +118,7 @@ async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     responses((status = 200, body = MoveStatus)))]
 async fn cancel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let (id, found) = find(&cx).await?;
-    if found.user != cx.username() {
+    if !cx.is_own_name(&found.user) {
         cx.require_administrator()?;
     }
     tracing::info!(target: "audit", by = cx.username(), id, "cancel move");

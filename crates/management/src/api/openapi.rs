@@ -47,7 +47,9 @@ impl Description {
 /// Creates a description without paths.
 pub(super) fn new_description(path_prefix: &str) -> OpenApi {
     let basic = SecurityScheme::Http(Http::new(HttpAuthScheme::Basic));
-    let components = Components::builder().schema_from::<ApiError>();
+    let bearer = SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer));
+    let components =
+        Components::builder().schema_from::<ApiError>().security_scheme("bearer", bearer);
     OpenApi::builder()
         .info(Info::new("Leveret HTTP API", version::PRODUCT_VERSION))
         .servers(Some([Server::new(format!("{path_prefix}/api"))]))
@@ -72,7 +74,9 @@ pub(super) fn add(
         let id = path.replace(['/', '-', '.'], "_").replace('{', "by_").replace('}', "");
         operation.operation_id = Some(format!("{method}{id}"));
         operation.tags = Some(vec![tag.to_owned()]);
-        operation.security = access.tag().map(|tag| vec![SecurityRequirement::new("basic", [tag])]);
+        operation.security = access.tag().map(|tag| {
+            ["basic", "bearer"].map(|scheme| SecurityRequirement::new(scheme, [tag])).to_vec()
+        });
         if path != primary_path {
             let extensions = operation.extensions.get_or_insert_default();
             extensions.insert(supplement::ALIAS_OF.to_owned(), json!(primary_path));

@@ -125,7 +125,7 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         durable: cx.body.bool_or("durable", false)?,
         auto_delete: cx.body.bool_or("auto_delete", false)?,
         arguments,
-        user: cx.username().to_owned(),
+        user: cx.user.clone(),
     };
     Ok(ApiResponse::for_put(cx.node.declare_queue(declaration).await?))
 }
@@ -142,7 +142,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         queue: name.to_owned(),
         if_unused: cx.query.is_true("if-unused"),
         if_empty: cx.query.is_true("if-empty"),
-        user: cx.username().to_owned(),
+        user: cx.user.clone(),
     };
     cx.node.delete_queue(deletion).await?;
     Ok(ApiResponse::NoContent)
@@ -153,7 +153,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn purge<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     find(&cx, vhost, name)?;
-    cx.node.purge_queue(vhost, name, cx.username()).await?;
+    cx.node.purge_queue(vhost, name, &cx.user).await?;
     Ok(ApiResponse::NoContent)
 }
 

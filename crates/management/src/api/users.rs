@@ -1,9 +1,9 @@
 //! `/users`, `/whoami`.
 
 use admin_api::AdminApi;
+use auth::password::{ARGON2_LIMITS, ARGON2_NAME, is_argon2, is_valid_argon2};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use metadata::access::password;
 use metadata::command::Command;
 use metadata::objects::limit::UserLimit;
 use metadata::objects::user::{HashingAlgorithm, User};
@@ -60,7 +60,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(put, path = "/users/{user}", responses((status = 201), (status = 204)))]
 async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
-    let user = parse(&cx.body, name)?;
+    let user = parse(&*cx.node, &cx.body, name).await?;
     let limits = parse_limits(&cx.body)?;
     let is_new = cx.submit(Command::PutUser(user)).await?;
     for (limit, value) in limits {
@@ -95,7 +95,7 @@ async fn bulk_delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(get, path = "/whoami")]
 async fn whoami<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
     ApiResponse::Json(json!({
-        "name": cx.username(), "tags": cx.user.tags, "is_internal_user": true,
+        "name": cx.username(), "tags": cx.user.tags, "is_internal_user": cx.user.is_internal(),
     }))
 }
 
@@ -103,44 +103,49 @@ async fn whoami<N: AdminApi>(cx: RequestContext<N>) -> ApiResponse {
 #[utoipa::path(method(get, put), path = "/auth/hash_password/{password}")]
 async fn hash_password<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [text] = cx.params();
-    Ok(ApiResponse::Json(json!({ "ok": salted_hash(text) })))
+    let (_, hash) = cx.node.hash_password(text).await?;
+    Ok(ApiResponse::Json(json!({ "ok": hash })))
 }
 
 /// Parses a user from a request body or a definitions entry.
-pub(super) fn parse(body: &JsonBody, name: &str) -> ApiResult<User> {
+pub(super) async fn parse<N: AdminApi>(node: &N, body: &JsonBody, name: &str) -> ApiResult<User> {
     if name.is_empty() {
         return Err(ApiError::bad_request("a user's name must not be empty"));
     }
     let Some(tags) = body.string_list("tags")? else {
         return Err(ApiError::bad_request("tags_not_present"));
     };
-    let mut hashing_algorithm = match body.get("hashing_algorithm") {
-        None => HashingAlgorithm::default(),
-        Some(value) => value
+    let algorithm = match body.get("hashing_algorithm") {
+        // An Argon2 hash names its own algorithm.
+        Some(value) if value.as_str() != Some(ARGON2_NAME) => value
             .as_str()
             .and_then(HashingAlgorithm::parse)
             .ok_or_else(|| ApiError::bad_request(format!("unknown hashing_algorithm: {value}")))?,
+        _ => HashingAlgorithm::default(),
     };
-    let password_hash = match (body.get("password"), body.get("password_hash")) {
+    let (hashing_algorithm, password_hash) = match (body.get("password"), body.get("password_hash"))
+    {
         (Some(_), Some(_)) => {
             return Err(ApiError::bad_request("both_password_and_password_hash_are_provided"));
         }
-        (Some(_), None) => {
-            hashing_algorithm = HashingAlgorithm::default();
-            match body.string("password")? {
-                // An empty hash matches no password.
-                empty if empty.is_empty() => empty,
-                password => salted_hash(&password),
-            }
-        }
+        (Some(_), None) => match body.string("password")? {
+            // An empty hash matches no password.
+            empty if empty.is_empty() => (HashingAlgorithm::default(), empty),
+            password => node.hash_password(&password).await?,
+        },
         (None, Some(_)) => {
             let hash = body.string("password_hash")?;
-            if STANDARD.decode(&hash).is_err() {
+            if is_argon2(&hash) && !is_valid_argon2(&hash) {
+                return Err(ApiError::bad_request(format!(
+                    "the Argon2id hash of user '{name}' is malformed or exceeds {ARGON2_LIMITS}"
+                )));
+            }
+            if !is_argon2(&hash) && STANDARD.decode(&hash).is_err() {
                 return Err(ApiError::bad_request(format!("not_base64: {hash}")));
             }
-            hash
+            (algorithm, hash)
         }
-        (None, None) => String::new(),
+        (None, None) => (algorithm, String::new()),
     };
     Ok(User { name: name.into(), password_hash, hashing_algorithm, tags, incarnation: 0 })
 }
@@ -156,19 +161,17 @@ pub(super) fn parse_limits(body: &JsonBody) -> ApiResult<Vec<(UserLimit, i64)>> 
     Ok(limits)
 }
 
-fn salted_hash(text: &str) -> String {
-    password::hash(HashingAlgorithm::default(), rand::random(), text.as_bytes())
-}
-
 pub(super) fn find<'a, N: AdminApi>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a User> {
     cx.state.user(name).map(AsRef::as_ref).ok_or_else(ApiError::not_found)
 }
 
 pub(super) fn to_json<N: AdminApi>(cx: &RequestContext<N>, user: &User) -> Value {
+    let algorithm =
+        if is_argon2(&user.password_hash) { ARGON2_NAME } else { user.hashing_algorithm.as_str() };
     json!({
         "name": &*user.name,
         "password_hash": user.password_hash,
-        "hashing_algorithm": user.hashing_algorithm.as_str(),
+        "hashing_algorithm": algorithm,
         "tags": user.tags,
         "limits": super::limits::user_limits(cx, &user.name),
     })

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 
 use axum::extract::{Request, State};
-use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 
@@ -18,8 +18,8 @@ use super::error::ApiError;
 use crate::config::ManagementConfig;
 
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-    img-src 'self' data:; font-src 'self'; connect-src 'self'; form-action 'none'; \
-    base-uri 'none'; frame-ancestors 'none'";
+    img-src 'self' data:; font-src 'self'; form-action 'none'; base-uri 'none'; \
+    frame-ancestors 'none'; connect-src 'self'";
 
 /// Refuses cross-origin changes with 403 unless CORS allows them, removes cookies that must not be
 /// trusted, and adds security headers to every response.
@@ -53,8 +53,10 @@ pub(crate) async fn protect(
         // A challenge would open the browser's login dialog.
         headers.remove(header::WWW_AUTHENTICATE);
     }
+    let policy = single_sign_on_policy(&config)
+        .unwrap_or_else(|| HeaderValue::from_static(CONTENT_SECURITY_POLICY));
+    headers.entry(header::CONTENT_SECURITY_POLICY).or_insert(policy);
     for (name, value) in [
-        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         // With `no-referrer`, browsers may send `Origin: null` in same-origin requests.
         (header::REFERRER_POLICY, "same-origin"),
@@ -64,6 +66,13 @@ pub(crate) async fn protect(
         headers.entry(name).or_insert(HeaderValue::from_static(value));
     }
     response
+}
+
+/// The content security policy that also lets the console connect to the OAuth 2 provider.
+fn single_sign_on_policy(config: &ManagementConfig) -> Option<HeaderValue> {
+    let provider: Uri = config.oauth.as_ref()?.provider_url.parse().ok()?;
+    let (scheme, authority) = (provider.scheme_str()?, provider.authority()?);
+    HeaderValue::try_from(format!("{CONTENT_SECURITY_POLICY} {scheme}://{authority}")).ok()
 }
 
 fn is_cross_origin(headers: &HeaderMap) -> bool {

@@ -1,4 +1,4 @@
-//! HTTP Basic credentials.
+//! HTTP Basic credentials and bearer tokens.
 
 use axum::http::{HeaderMap, header};
 use base64::Engine as _;
@@ -19,6 +19,14 @@ impl std::fmt::Debug for Credentials {
 }
 
 impl Credentials {
+    /// Parses `Authorization: Bearer`. The token becomes the password of the empty user name.
+    pub fn from_bearer(headers: &HeaderMap) -> Option<Self> {
+        let value = headers.get(header::AUTHORIZATION)?.to_str().ok()?;
+        let (scheme, token) = value.trim().split_once(' ')?;
+        let password = token.trim().as_bytes().to_vec();
+        scheme.eq_ignore_ascii_case("bearer").then(|| Self { user: String::new(), password })
+    }
+
     /// Parses the `Authorization` header. Returns `None` if it is missing, malformed or not
     /// `Basic`.
     pub fn from_headers(headers: &HeaderMap) -> Option<Self> {

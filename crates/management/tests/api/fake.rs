@@ -30,14 +30,15 @@ use admin_api::view::raft::{MemberReport, RaftMember, RaftRole};
 use admin_api::view::reconciliation::{PlanReport, PlannedStep, ReconciliationReport};
 use admin_api::view::report::{NodeReport, QueueReport, ReplicaReport};
 use amq_protocol_types::{AMQPValue, FieldTable};
-use metadata::access::{LoginRefusal, Right};
+use auth::{Authenticator, Login, Principal, Secret};
+use metadata::access::{Access, LoginRefusal, Right};
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, MemberRef, PutNode, SerdeQueueId};
 use metadata::declarations::Declarations;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::node::NodeRole;
 use metadata::objects::queue::{Queue, QueueKind};
-use metadata::objects::user::User;
+use metadata::objects::user::HashingAlgorithm;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -115,7 +116,7 @@ impl FakeNode {
         let user = DefaultUser {
             name: "guest".into(),
             password_hash: metadata::access::password::hash(
-                metadata::objects::user::HashingAlgorithm::Sha256,
+                HashingAlgorithm::Sha256,
                 [1, 2, 3, 4],
                 b"guest",
             ),
@@ -392,17 +393,25 @@ impl AdminApi for FakeNode {
         user: &str,
         password: Option<&[u8]>,
         from: Option<IpAddr>,
-    ) -> Result<Arc<User>, LoginRefusal> {
-        let local = from.is_none_or(|from| from.is_loopback());
+    ) -> Result<Principal, LoginRefusal> {
         let (state, loopback_users) = (self.state(), ["guest".to_owned()]);
-        match password {
-            Some(password) => state.authenticate(user, password, local, &loopback_users),
-            None => state.identify(user, local, &loopback_users),
-        }
+        let address = from.unwrap_or(IpAddr::from([127, 0, 0, 1]));
+        let login = Login {
+            user,
+            secret: password.map_or(Secret::Session, Secret::Password),
+            address,
+            from_loopback: address.is_loopback(),
+            loopback_users: &loopback_users,
+        };
+        Authenticator::default().authenticate(&state, login).await
+    }
+
+    async fn hash_password(&self, password: &str) -> Result<(HashingAlgorithm, String), Refusal> {
+        Authenticator::default().passwords().hash(password.as_bytes()).await
     }
 
     async fn declare_queue(&self, declaration: QueueDeclaration) -> Result<bool, Refusal> {
-        let access = self.state().access(&declaration.user, &declaration.vhost)?;
+        let access = declaration.user.access(&self.state(), &declaration.vhost).await?;
         access.check_queue(Right::Configure, &declaration.queue)?;
         let outcome = self.apply(Command::DeclareQueue(DeclareQueue {
             vhost: declaration.vhost.into(),
@@ -415,7 +424,7 @@ impl AdminApi for FakeNode {
             members: Vec::new(),
             offline_members: Vec::new(),
             arguments: declaration.arguments,
-            user: declaration.user.into(),
+            user: Arc::clone(&declaration.user.name),
         }))?;
         Ok(outcome.created)
     }
@@ -432,7 +441,12 @@ impl AdminApi for FakeNode {
         self.apply(Command::DeleteQueue { vhost, name, id: None }).map(drop)
     }
 
-    async fn purge_queue(&self, vhost: &str, queue: &str, _user: &str) -> Result<u64, Refusal> {
+    async fn purge_queue(
+        &self,
+        vhost: &str,
+        queue: &str,
+        _user: &Principal,
+    ) -> Result<u64, Refusal> {
         let id = self.queue_id(vhost, queue)?;
         let mut inner = self.inner.lock();
         let messages = inner.queues.get_mut(&id).unwrap();
@@ -450,13 +464,13 @@ impl AdminApi for FakeNode {
             auto_delete: declaration.auto_delete,
             internal: declaration.internal,
             arguments: declaration.arguments,
-            user: declaration.user.into(),
+            user: Arc::clone(&declaration.user.name),
         }))?;
         Ok(outcome.created)
     }
 
     async fn delete_exchange(&self, deletion: ExchangeDeletion) -> Result<(), Refusal> {
-        let access = self.state().access(&deletion.user, &deletion.vhost)?;
+        let access = deletion.user.access(&self.state(), &deletion.vhost).await?;
         access.check_exchange(Right::Configure, &deletion.exchange)?;
         self.apply(Command::DeleteExchange {
             vhost: deletion.vhost.into(),
@@ -693,8 +707,9 @@ impl AdminApi for FakeNode {
         Ok(())
     }
 
-    fn start_move(&self, request: MoveRequest) -> Result<MoveStatus, Refusal> {
-        let MoveRequest { user, vhost, source, destination, ids, .. } = request;
+    fn start_move(&self, access: Access, request: MoveRequest) -> Result<MoveStatus, Refusal> {
+        let user = access.user.name.to_string();
+        let MoveRequest { vhost, source, destination, ids, .. } = request;
         let mut inner = self.inner.lock();
         let (id, total) = (inner.moves.len().to_string(), ids.map(|ids| ids.len() as u64));
         let status =

@@ -51,6 +51,7 @@ pub(crate) fn test_config() -> ManagementConfig {
         session_lifetime: Duration::from_hours(8),
         cors_origins: Vec::new(),
         cors_max_age: Duration::from_mins(30),
+        oauth: None,
     }
 }
 

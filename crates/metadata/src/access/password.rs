@@ -31,7 +31,7 @@ pub fn verify(user: &User, password: &[u8]) -> bool {
 }
 
 /// Hashes the password and discards the result, to take as long as [`verify`].
-pub(crate) fn dummy_verify(password: &[u8]) {
+pub fn dummy_verify(password: &[u8]) {
     std::hint::black_box(digest(HashingAlgorithm::Sha256, &[0; SALT_LEN], password));
 }
 

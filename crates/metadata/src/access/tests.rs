@@ -1,6 +1,6 @@
 //! Tests for authentication and authorization.
 
-use crate::access::{LoginRefusal, Right, password};
+use crate::access::{Right, password};
 use crate::command::{Command, DeclareExchange, DeclareQueue};
 use crate::fixture::{StateExt, exchange, queue, state, table, text, to_queue};
 use crate::objects::permission::TopicPermission;
@@ -33,22 +33,6 @@ fn password_hashes_match_rabbitmq_and_verify() {
             assert!(!password::verify(&user, b"pw") && !password::verify(&user, b""));
         }
     }
-}
-
-#[test]
-fn login_checks_password_and_loopback() {
-    let state = state();
-    let loopback = ["guest".to_owned()];
-    let login = |user, password: &str, local| {
-        state
-            .authenticate(user, password.as_bytes(), local, &loopback)
-            .map(|user| user.name.clone())
-    };
-    assert_eq!(login("guest", "guest", true), Ok("guest".into()));
-    assert_eq!(login("guest", "guest", false), Err(LoginRefusal::LoopbackOnly));
-    assert_eq!(login("guest", "wrong", true), Err(LoginRefusal::WrongPassword));
-    assert_eq!(login("nobody", "guest", true), Err(LoginRefusal::UnknownUser));
-    assert!(state.authenticate("guest", b"guest", false, &[]).is_ok());
 }
 
 #[test]

@@ -8,8 +8,8 @@ use crate::objects::Name;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct User {
     pub name: Name,
-    /// Base64 of a four-byte salt followed by the hash of salt and password. If empty, password
-    /// login is disabled.
+    /// Base64 of a four-byte salt followed by the hash of salt and password, or an Argon2id hash
+    /// in the PHC string format. If empty, password login is disabled.
     pub password_hash: String,
     pub hashing_algorithm: HashingAlgorithm,
     /// Such as `administrator`, `monitoring`, `policymaker`, `management`, `impersonator`.
@@ -20,6 +20,9 @@ pub struct User {
 }
 
 impl User {
+    /// The incarnation of a user whom a backend other than the metadata authorises.
+    pub const EXTERNAL_INCARNATION: u64 = 0;
+
     /// Whether the user has exactly this tag. Tags implied by other tags do not count.
     pub fn has_tag(&self, tag: &str) -> bool {
         self.tags.iter().any(|candidate| candidate == tag)

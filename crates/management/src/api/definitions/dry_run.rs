@@ -66,7 +66,7 @@ enum ImportDryRunResult {
 #[utoipa::path(post, path = "/dry-run/definitions",
     responses((status = 200, body = ImportDryRun)))]
 async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let ImportPlan { commands, mut skipped, reserved: reserved_names } = plan_import(&cx)?;
+    let ImportPlan { commands, mut skipped, reserved: reserved_names } = plan_import(&cx).await?;
     for object in reserved_names {
         skipped.push((object, "names that begin with amq. are reserved".to_owned()));
     }

@@ -1,0 +1,211 @@
+//! Tries the configured backends in order.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use metadata::access::LoginRefusal;
+use metadata::objects::user::User;
+use metadata::state::State;
+
+use crate::config::{AuthConfig, Backend, ChainEntry};
+use crate::http::{HttpBackend, HttpUser};
+use crate::oauth2::{OAuth2Backend, Token};
+use crate::password::Passwords;
+use crate::principal::{Authority, Principal, external_user};
+
+/// Maximum length of the name of an external user, in bytes.
+pub(crate) const MAX_NAME_BYTES: usize = 255;
+
+/// The proof of a user's identity.
+#[derive(Clone, Copy)]
+pub enum Secret<'a> {
+    /// A password or an OAuth 2 token.
+    Password(&'a [u8]),
+    /// A verified certificate or the configuration identifies the user.
+    Trusted,
+    /// The caller has verified the login session of an internal user.
+    Session,
+}
+
+/// The credentials and the origin of a client.
+#[derive(Clone, Copy)]
+pub struct Login<'a> {
+    /// Ignored for a token, which names its user. If empty, only a token is accepted.
+    pub user: &'a str,
+    pub secret: Secret<'a>,
+    pub address: IpAddr,
+    /// Whether the client is known to run on this host.
+    pub from_loopback: bool,
+    /// The names that are refused unless `from_loopback` is set.
+    pub loopback_users: &'a [String],
+}
+
+/// What an authentication backend has established.
+enum Identity {
+    Internal(Arc<User>),
+    Http { name: String, tags: Vec<String> },
+    Token(Arc<Token>),
+}
+
+/// The authentication and authorization backends of a node.
+#[derive(Debug)]
+pub struct Authenticator {
+    chain: Vec<ChainEntry>,
+    passwords: Passwords,
+    http: Option<Arc<HttpBackend>>,
+    oauth2: Option<OAuth2Backend>,
+}
+
+impl Default for Authenticator {
+    /// Internal users only.
+    fn default() -> Self {
+        Self::new(AuthConfig::default()).expect("the internal backend opens no file")
+    }
+}
+
+impl Authenticator {
+    /// Creates the backends without contacting them. External backends need a Tokio runtime.
+    ///
+    /// # Errors
+    /// Returns a message for the operator if a CA file is unreadable or invalid.
+    pub fn new(config: AuthConfig) -> Result<Self, String> {
+        Ok(Self {
+            chain: config.chain,
+            passwords: Passwords::new(config.password_hashing),
+            http: config.http.map(HttpBackend::new).transpose()?.map(Arc::new),
+            oauth2: config.oauth2.map(OAuth2Backend::new).transpose()?,
+        })
+    }
+
+    pub fn passwords(&self) -> &Passwords {
+        &self.passwords
+    }
+
+    /// Whether users who are not in the metadata can log in.
+    pub fn has_external_users(&self) -> bool {
+        self.chain.iter().any(|entry| !entry.uses(Backend::Internal))
+    }
+
+    /// Logs in through the first element of the chain that accepts the credentials.
+    ///
+    /// # Errors
+    /// Returns the most specific reason that any backend gave.
+    pub async fn authenticate(
+        &self,
+        state: &State,
+        login: Login<'_>,
+    ) -> Result<Principal, LoginRefusal> {
+        let mut refusal = LoginRefusal::UnknownUser;
+        for &entry in &self.chain {
+            if matches!(login.secret, Secret::Session) && entry != ChainEntry::INTERNAL {
+                continue;
+            }
+            let result = match self.identify(state, entry.authentication, login).await {
+                Ok(identity) => self.authorize(state, entry, identity, login.address).await,
+                Err(reason) => Err(reason),
+            };
+            match result {
+                Ok(principal) => {
+                    let is_restricted =
+                        login.loopback_users.iter().any(|name| name.as_str() == &*principal.name);
+                    if is_restricted && !login.from_loopback {
+                        return Err(LoginRefusal::LoopbackOnly);
+                    }
+                    return Ok(principal);
+                }
+                Err(reason) => refusal = refusal.max(reason),
+            }
+        }
+        Err(refusal)
+    }
+
+    /// Replaces the token of a principal.
+    ///
+    /// # Errors
+    /// Fails if the principal has no token, or if the new one is invalid or for another user.
+    pub async fn renew(
+        &self,
+        state: &State,
+        principal: &Principal,
+        token: &[u8],
+        address: IpAddr,
+    ) -> Result<Principal, LoginRefusal> {
+        let (Some(backend), Some(entry), Some(old)) =
+            (&self.oauth2, principal.entry, &principal.token)
+        else {
+            return Err(LoginRefusal::UnknownUser);
+        };
+        let new = backend.verify(token).await?;
+        if new.user != old.user || new.subject != old.subject {
+            return Err(LoginRefusal::InvalidToken("it belongs to another user"));
+        }
+        principal.refreshed(state).ok_or(LoginRefusal::UnknownUser)?;
+        self.authorize(state, entry, Identity::Token(Arc::new(new)), address).await
+    }
+
+    async fn identify(
+        &self,
+        state: &State,
+        backend: Backend,
+        login: Login<'_>,
+    ) -> Result<Identity, LoginRefusal> {
+        let Login { user, secret, .. } = login;
+        let password = match secret {
+            Secret::Password(password) => Some(password),
+            Secret::Trusted | Secret::Session => None,
+        };
+        match (backend, password) {
+            (Backend::OAuth2, Some(token)) => {
+                let backend = self.oauth2.as_ref().ok_or(LoginRefusal::Unavailable)?;
+                Ok(Identity::Token(Arc::new(backend.verify(token).await?)))
+            }
+            (Backend::Internal, Some(password)) if !user.is_empty() => {
+                self.passwords.verify(state, user, password).await.map(Identity::Internal)
+            }
+            (Backend::Internal, None) => {
+                state.user(user).cloned().map(Identity::Internal).ok_or(LoginRefusal::UnknownUser)
+            }
+            (Backend::Http, _) if (1..=MAX_NAME_BYTES).contains(&user.len()) => {
+                let backend = self.http.as_ref().ok_or(LoginRefusal::Unavailable)?;
+                let tags = backend.log_in(user, password).await?;
+                Ok(Identity::Http { name: user.to_owned(), tags })
+            }
+            _ => Err(LoginRefusal::UnknownUser),
+        }
+    }
+
+    async fn authorize(
+        &self,
+        state: &State,
+        entry: ChainEntry,
+        identity: Identity,
+        address: IpAddr,
+    ) -> Result<Principal, LoginRefusal> {
+        let (name, mut account, http_tags, token) = match identity {
+            Identity::Internal(user) => (user.name.to_string(), Some(user), None, None),
+            Identity::Http { name, tags } => (name, None, Some(tags), None),
+            Identity::Token(token) => (token.user.clone(), None, None, Some(token)),
+        };
+        let (user, authority) = match entry.authorization {
+            Backend::Internal => {
+                let user = state.user(&name).ok_or(LoginRefusal::UnknownUser)?;
+                account = Some(Arc::clone(user));
+                (Arc::clone(user), Authority::Metadata)
+            }
+            Backend::Http => {
+                let backend = self.http.as_ref().ok_or(LoginRefusal::Unavailable)?;
+                let tags = match http_tags {
+                    Some(tags) => tags,
+                    None => backend.log_in(&name, None).await?,
+                };
+                let remote = HttpUser::new(Arc::clone(backend), &name, &tags, address);
+                (external_user(&name, tags), Authority::Http(Arc::new(remote)))
+            }
+            Backend::OAuth2 => {
+                let scopes = &token.as_ref().ok_or(LoginRefusal::UnknownUser)?.scopes;
+                (external_user(&name, scopes.tags.clone()), Authority::Scopes(Arc::clone(scopes)))
+            }
+        };
+        Ok(Principal { user, authority, entry: Some(entry), account, token })
+    }
+}

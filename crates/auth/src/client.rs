@@ -1,0 +1,137 @@
+//! The HTTP client of the backends. It bounds time, concurrency and response size, and follows no
+//! redirects.
+
+use std::error::Error;
+use std::net::IpAddr;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::{Request, StatusCode, Uri, header};
+use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::{ClientConfig, RootCertStore};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+const MAX_CONCURRENT_REQUESTS: usize = 64;
+/// Shorter than the keep-alive timeout of common servers, which could otherwise close a connection
+/// just as it is reused.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Whether `url` is an `http` or `https` URL without credentials or a fragment.
+pub fn is_valid_url(url: &str) -> bool {
+    parse_url(url).is_some()
+}
+
+/// Whether `url` is valid and uses TLS or a loopback address.
+pub fn is_secure_url(url: &str) -> bool {
+    parse_url(url).is_some_and(|uri| {
+        let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
+        uri.scheme_str() == Some("https")
+            || host == "localhost"
+            || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
+    })
+}
+
+fn parse_url(url: &str) -> Option<Uri> {
+    let uri: Uri = url.parse().ok()?;
+    let has_credentials = uri.authority()?.as_str().contains('@');
+    (matches!(uri.scheme_str()?, "http" | "https") && !has_credentials && !url.contains('#'))
+        .then_some(uri)
+}
+
+#[derive(Debug)]
+pub(crate) struct HttpClient {
+    client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
+    permits: Arc<Semaphore>,
+    timeout: Duration,
+    max_response_bytes: usize,
+    /// Runs the pooled connections. The runtime of the HTTP API would not do, because large
+    /// listings block it.
+    runtime: Handle,
+}
+
+impl HttpClient {
+    /// Creates a client on the current runtime. It trusts the certificates in `ca`, or else those
+    /// of the system.
+    pub(crate) fn new(
+        ca: Option<&Path>,
+        timeout: Duration,
+        max_response_bytes: usize,
+    ) -> Result<Self, String> {
+        let mut roots = RootCertStore::empty();
+        if let Some(path) = ca {
+            let certificates = CertificateDer::pem_file_iter(path)
+                .map_err(|error| format!("failed to read {}: {error}", path.display()))?;
+            roots.add_parsable_certificates(certificates.map_while(Result::ok));
+            if roots.is_empty() {
+                return Err(format!("{} contains no valid PEM certificate", path.display()));
+            }
+        } else {
+            roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        }
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let tls = ClientConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()
+            .map_err(|error| error.to_string())?
+            .with_root_certificates(roots)
+            .with_no_client_auth();
+        let connector = HttpsConnectorBuilder::new()
+            .with_tls_config(tls)
+            .https_or_http()
+            .enable_http1()
+            .build();
+        let client = Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .build(connector);
+        let permits = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
+        Ok(Self { client, permits, timeout, max_response_bytes, runtime: Handle::current() })
+    }
+
+    /// Sends a GET request, or a POST request if there is a `form`, and returns the response body.
+    /// An error contains neither the URL nor the form, which may include a password.
+    pub(crate) async fn fetch(&self, url: &str, form: Option<String>) -> Result<Bytes, String> {
+        let request = match form {
+            Some(form) => Request::post(url)
+                .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
+                .body(Full::new(Bytes::from(form))),
+            None => Request::get(url).body(Full::new(Bytes::new())),
+        };
+        let request = request.map_err(|error| describe(&error))?;
+        let (client, permits) = (self.client.clone(), Arc::clone(&self.permits));
+        let (timeout, max_bytes) = (self.timeout, self.max_response_bytes);
+        let exchange = async move {
+            let _permit = permits.acquire().await;
+            let response = client.request(request).await.map_err(|error| describe(&error))?;
+            if !matches!(response.status(), StatusCode::OK | StatusCode::CREATED) {
+                return Err(format!("unexpected status {}", response.status()));
+            }
+            match Limited::new(response.into_body(), max_bytes).collect().await {
+                Ok(body) => Ok(body.to_bytes()),
+                Err(error) => Err(format!("failed to read the response: {error}")),
+            }
+        };
+        let bounded = async move { tokio::time::timeout(timeout, exchange).await };
+        match self.runtime.spawn(bounded).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(_)) => Err(format!("no response within {timeout:?}")),
+            Err(error) => Err(error.to_string()),
+        }
+    }
+}
+
+/// Formats an error with its causes.
+fn describe(error: &dyn Error) -> String {
+    match error.source() {
+        Some(cause) => format!("{error}: {}", describe(cause)),
+        None => error.to_string(),
+    }
+}

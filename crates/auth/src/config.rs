@@ -1,0 +1,120 @@
+//! The `auth.*` settings of the backends. `config/leveret.toml` documents defaults and bounds.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The backends of a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AuthConfig {
+    /// In the order in which they are tried.
+    pub chain: Vec<ChainEntry>,
+    pub password_hashing: PasswordHashing,
+    /// Present if the chain uses the HTTP backend.
+    pub http: Option<HttpConfig>,
+    /// Present if the chain uses the OAuth 2 backend.
+    pub oauth2: Option<OAuth2Config>,
+}
+
+impl Default for AuthConfig {
+    /// Internal users only.
+    fn default() -> Self {
+        Self {
+            chain: vec![ChainEntry::INTERNAL],
+            password_hashing: PasswordHashing::Sha256,
+            http: None,
+            oauth2: None,
+        }
+    }
+}
+
+/// A source of identities or permissions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Backend {
+    Internal,
+    Http,
+    OAuth2,
+}
+
+/// An element of `auth.backends`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ChainEntry {
+    /// Verifies the credentials.
+    pub authentication: Backend,
+    /// Supplies the tags and permissions.
+    pub authorization: Backend,
+}
+
+impl ChainEntry {
+    pub const INTERNAL: Self =
+        Self { authentication: Backend::Internal, authorization: Backend::Internal };
+
+    /// Parses `BACKEND` or `AUTHENTICATION+AUTHORIZATION`. The OAuth 2 backend can authorise only
+    /// its own logins, because it needs their token.
+    pub fn parse(text: &str) -> Option<Self> {
+        let backend = |name: &str| match name {
+            "internal" => Some(Backend::Internal),
+            "http" => Some(Backend::Http),
+            "oauth2" => Some(Backend::OAuth2),
+            _ => None,
+        };
+        let (first, second) = text.split_once('+').unwrap_or((text, text));
+        let (authentication, authorization) = (backend(first)?, backend(second)?);
+        (authorization != Backend::OAuth2 || authentication == Backend::OAuth2)
+            .then_some(Self { authentication, authorization })
+    }
+
+    pub fn uses(self, backend: Backend) -> bool {
+        self.authentication == backend || self.authorization == backend
+    }
+}
+
+/// The hash function for new passwords.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PasswordHashing {
+    Sha256,
+    Sha512,
+    Argon2,
+}
+
+/// `auth.http.*`. The paths are URLs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HttpConfig {
+    /// Whether the parameters are sent as a POST form instead of a GET query.
+    pub use_post: bool,
+    pub user_path: String,
+    /// A check whose path is `None` is denied.
+    pub vhost_path: Option<String>,
+    pub resource_path: Option<String>,
+    pub topic_path: Option<String>,
+    /// Time limit of a request, including the wait for a connection.
+    pub timeout: Duration,
+    /// PEM file of the trusted CA certificates; `None` for those of the system.
+    pub ca: Option<PathBuf>,
+    /// How long a connection remembers a decision.
+    pub cache_ttl: Duration,
+}
+
+/// `auth.oauth2.*`. At least one of `issuer` and `jwks_uri` is present.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct OAuth2Config {
+    pub resource_server_id: String,
+    /// The required `iss` claim, and the base URL of the discovery document.
+    pub issuer: Option<String>,
+    /// The URL of the signing keys; takes precedence over discovery.
+    pub jwks_uri: Option<String>,
+    /// PEM file of the trusted CA certificates; `None` for those of the system.
+    pub ca: Option<PathBuf>,
+    /// Scopes without this prefix are ignored.
+    pub scope_prefix: String,
+    /// Claims that contain scopes, besides `scope`.
+    pub additional_scope_claims: Vec<String>,
+    /// Claims that name the user, tried before `sub` and `client_id`.
+    pub preferred_username_claims: Vec<String>,
+    pub verify_aud: bool,
+    /// The accepted subset of [`SIGNATURE_ALGORITHMS`].
+    pub algorithms: Vec<String>,
+}
+
+/// The supported signature algorithms. All are asymmetric, because the keys are public.
+pub const SIGNATURE_ALGORITHMS: &[&str] =
+    &["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA"];

@@ -1,0 +1,235 @@
+//! The HTTP backend, which speaks the protocol of RabbitMQ's `rabbitmq_auth_backend_http`.
+//!
+//! Permission checks are synchronous, but this backend is not. A check therefore runs against
+//! [`Decisions`], which denies and records the first question that it cannot answer. The question
+//! is sent to the backend, and the check runs again.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use metadata::access::{Access, Grants, LoginRefusal, Resource, Right};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::client::HttpClient;
+use crate::config::HttpConfig;
+
+const MAX_RESPONSE_BYTES: usize = 4096;
+/// Maximum size of the decisions that one login remembers.
+const MAX_CACHE_BYTES: usize = 64 << 10;
+/// Estimated size of a cache entry, without its parameters.
+const CACHE_ENTRY_BYTES: usize = 96;
+/// Maximum requests for one operation. A message needs one for each CC and BCC key.
+const MAX_REQUESTS_PER_OPERATION: usize = 256;
+
+#[derive(Debug)]
+pub(crate) struct HttpBackend {
+    config: HttpConfig,
+    client: HttpClient,
+}
+
+impl HttpBackend {
+    pub(crate) fn new(config: HttpConfig) -> Result<Self, String> {
+        let client = HttpClient::new(config.ca.as_deref(), config.timeout, MAX_RESPONSE_BYTES)
+            .map_err(|error| format!("auth.http.ca: {error}"))?;
+        Ok(Self { config, client })
+    }
+
+    /// Returns the tags of a user. Without a password, asks only whether the user is known.
+    pub(crate) async fn log_in(
+        &self,
+        user: &str,
+        password: Option<&[u8]>,
+    ) -> Result<Vec<String>, LoginRefusal> {
+        let mut form = encode(&[("username", user)]);
+        if let Some(password) = password {
+            // A service could mistake an empty password for a login by certificate.
+            if password.is_empty() {
+                return Err(LoginRefusal::WrongPassword);
+            }
+            form.push_str("&password=");
+            form.extend(form_urlencoded::byte_serialize(password));
+        }
+        self.request(&self.config.user_path, form).await
+    }
+
+    /// Returns the words that follow `allow` in the response.
+    async fn request(&self, url: &str, form: String) -> Result<Vec<String>, LoginRefusal> {
+        let body = if self.config.use_post {
+            self.client.fetch(url, Some(form)).await
+        } else {
+            let separator = if url.contains('?') { '&' } else { '?' };
+            self.client.fetch(&format!("{url}{separator}{form}"), None).await
+        };
+        let reason = match body {
+            Ok(body) => {
+                let text = String::from_utf8_lossy(&body).to_ascii_lowercase();
+                let mut words = text.split_whitespace();
+                match words.next() {
+                    Some("allow") => return Ok(words.map(str::to_owned).collect()),
+                    Some("deny") => return Err(LoginRefusal::WrongPassword),
+                    _ => "the response is neither \"allow\" nor \"deny\"".to_owned(),
+                }
+            }
+            Err(reason) => reason,
+        };
+        tracing::warn!(url, reason, "request to the HTTP auth backend failed; access is denied");
+        Err(LoginRefusal::Unavailable)
+    }
+}
+
+fn encode(pairs: &[(&str, &str)]) -> String {
+    form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish()
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Endpoint {
+    Vhost,
+    Resource,
+    Topic,
+}
+
+/// An endpoint with its encoded parameters, except for those that identify the user.
+type Question = (Endpoint, String);
+
+#[derive(Debug, Default)]
+struct Cache {
+    /// Each decision with the time at which it expires.
+    entries: BTreeMap<Question, (bool, Instant)>,
+    bytes: usize,
+}
+
+/// A login that the HTTP backend authorises.
+#[derive(Debug)]
+pub(crate) struct HttpUser {
+    backend: Arc<HttpBackend>,
+    name: String,
+    /// Separated by spaces.
+    tags: String,
+    address: IpAddr,
+    cache: Mutex<Cache>,
+}
+
+impl HttpUser {
+    pub(crate) fn new(
+        backend: Arc<HttpBackend>,
+        name: &str,
+        tags: &[String],
+        address: IpAddr,
+    ) -> Self {
+        let (name, tags) = (name.to_owned(), tags.join(" "));
+        Self { backend, name, tags, address, cache: Mutex::default() }
+    }
+
+    pub(crate) async fn allows_vhost(&self, vhost: &str) -> bool {
+        let parameters = encode(&[("vhost", vhost), ("ip", self.address.to_string().as_str())]);
+        let question = (Endpoint::Vhost, parameters);
+        match self.cached(&question) {
+            Some(is_allowed) => is_allowed,
+            None => self.ask(&question).await,
+        }
+    }
+
+    /// See [`crate::Principal::resolve`].
+    pub(crate) async fn resolve(
+        self: &Arc<Self>,
+        access: &Access,
+        check: impl Fn(&Access) -> bool,
+    ) -> Access {
+        let decisions = Arc::new(Decisions::new(self));
+        let access = access.with_grants(Arc::clone(&decisions) as _);
+        for _ in 0..MAX_REQUESTS_PER_OPERATION {
+            if check(&access) {
+                break;
+            }
+            let unanswered = decisions.unanswered.lock().take();
+            let Some(question) = unanswered else { break };
+            let is_allowed = self.ask(&question).await;
+            decisions.answers.lock().insert(question, is_allowed);
+        }
+        access
+    }
+
+    fn cached(&self, question: &Question) -> Option<bool> {
+        let (is_allowed, expires_at) = *self.cache.lock().entries.get(question)?;
+        (Instant::now() < expires_at).then_some(is_allowed)
+    }
+
+    async fn ask(&self, question: &Question) -> bool {
+        let config = &self.backend.config;
+        let (endpoint, parameters) = question;
+        let url = match endpoint {
+            Endpoint::Vhost => &config.vhost_path,
+            Endpoint::Resource => &config.resource_path,
+            Endpoint::Topic => &config.topic_path,
+        };
+        let Some(url) = url else {
+            tracing::warn!(?endpoint, "auth.http has no path for this check; access is denied");
+            return false;
+        };
+        let user = encode(&[("username", self.name.as_str()), ("tags", self.tags.as_str())]);
+        let is_allowed = match self.backend.request(url, format!("{user}&{parameters}")).await {
+            Ok(_) => true,
+            // Not cached, so that access resumes as soon as the backend does.
+            Err(LoginRefusal::Unavailable) => return false,
+            Err(_) => false,
+        };
+        let bytes = CACHE_ENTRY_BYTES + parameters.len();
+        let mut cache = self.cache.lock();
+        if cache.bytes + bytes > MAX_CACHE_BYTES {
+            *cache = Cache::default();
+        }
+        let entry = (is_allowed, Instant::now() + config.cache_ttl);
+        if cache.entries.insert(question.clone(), entry).is_none() {
+            cache.bytes += bytes;
+        }
+        is_allowed
+    }
+}
+
+/// The decisions for one operation. Unlike cache entries, they do not expire while it runs.
+#[derive(Debug)]
+struct Decisions {
+    user: Arc<HttpUser>,
+    answers: Mutex<BTreeMap<Question, bool>>,
+    unanswered: Mutex<Option<Question>>,
+}
+
+impl Decisions {
+    fn new(user: &Arc<HttpUser>) -> Self {
+        Self { user: Arc::clone(user), answers: Mutex::default(), unanswered: Mutex::default() }
+    }
+}
+
+impl Grants for Decisions {
+    fn allows(&self, vhost: &str, right: Right, resource: Resource<'_>) -> bool {
+        let (endpoint, kind, name) = match resource {
+            Resource::Queue(name) => (Endpoint::Resource, "queue", name),
+            Resource::Exchange(name) => (Endpoint::Resource, "exchange", name),
+            Resource::Topic { exchange, .. } => (Endpoint::Topic, "topic", exchange),
+        };
+        let mut parameters = vec![
+            ("vhost", vhost),
+            ("resource", kind),
+            ("name", name),
+            ("permission", right.as_str()),
+        ];
+        if let Resource::Topic { routing_key, .. } = resource {
+            parameters.extend([
+                ("routing_key", routing_key),
+                ("variable_map.username", self.user.name.as_str()),
+                ("variable_map.vhost", vhost),
+            ]);
+        }
+        let question = (endpoint, encode(&parameters));
+        let mut answers = self.answers.lock();
+        let known = answers.get(&question).copied().or_else(|| self.user.cached(&question));
+        if let Some(is_allowed) = known {
+            answers.insert(question, is_allowed);
+            return is_allowed;
+        }
+        self.unanswered.lock().get_or_insert(question);
+        false
+    }
+}

@@ -1,0 +1,157 @@
+//! The OAuth 2 backend, which accepts signed JSON Web Tokens (RFC 7519).
+
+mod keys;
+pub(crate) mod scopes;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use jsonwebtoken::{Algorithm, Header, Validation};
+use metadata::access::LoginRefusal;
+use serde_json::{Map, Value};
+
+use self::keys::{Key, KeyStore};
+use self::scopes::Scopes;
+use crate::chain::MAX_NAME_BYTES;
+use crate::config::OAuth2Config;
+
+const MAX_TOKEN_BYTES: usize = 64 << 10;
+/// How far the clock of the issuer may be ahead, for the `nbf` claim.
+const CLOCK_SKEW_MS: u64 = 5000;
+
+type Claims = Map<String, Value>;
+
+/// The contents of a verified token.
+#[derive(Debug)]
+pub(crate) struct Token {
+    pub(crate) user: String,
+    /// The `sub` claim. Unlike a preferred user name, it is unique.
+    pub(crate) subject: Option<String>,
+    pub(crate) expires_at_ms: u64,
+    pub(crate) scopes: Arc<Scopes>,
+}
+
+#[derive(Debug)]
+pub(crate) struct OAuth2Backend {
+    config: OAuth2Config,
+    keys: Arc<KeyStore>,
+}
+
+impl OAuth2Backend {
+    pub(crate) fn new(config: OAuth2Config) -> Result<Self, String> {
+        let keys = KeyStore::new(&config).map_err(|error| format!("auth.oauth2.ca: {error}"))?;
+        Ok(Self { config, keys: Arc::new(keys) })
+    }
+
+    pub(crate) async fn verify(&self, token: &[u8]) -> Result<Token, LoginRefusal> {
+        // Anything else is a password for another backend.
+        let token = std::str::from_utf8(token).ok().filter(|text| text.split('.').count() == 3);
+        let token = token.ok_or(LoginRefusal::UnknownUser)?;
+        let header = parse_header(&self.config, token).map_err(LoginRefusal::InvalidToken)?;
+        let keys = self.keys.find(header.kid.as_deref()).await.ok_or(LoginRefusal::Unavailable)?;
+        validate(&self.config, token, header.alg, &keys, runtime::clock::system_time_ms())
+            .map_err(LoginRefusal::InvalidToken)
+    }
+}
+
+fn parse_header(config: &OAuth2Config, token: &str) -> Result<Header, &'static str> {
+    if token.len() > MAX_TOKEN_BYTES {
+        return Err("it is larger than 64 KiB");
+    }
+    let header = jsonwebtoken::decode_header(token)
+        .map_err(|_| "its header is malformed or names an unsupported algorithm")?;
+    if !config.algorithms.iter().any(|name| is_algorithm(name, header.alg)) {
+        return Err("its algorithm is not in auth.oauth2.algorithms");
+    }
+    Ok(header)
+}
+
+fn is_algorithm(name: &str, algorithm: Algorithm) -> bool {
+    name.parse::<Algorithm>().is_ok_and(|named| named == algorithm)
+}
+
+/// Verifies the signature with any of `keys`, and then the claims.
+fn validate(
+    config: &OAuth2Config,
+    token: &str,
+    algorithm: Algorithm,
+    keys: &[Key],
+    now_ms: u64,
+) -> Result<Token, &'static str> {
+    // The library would read the system clock, and ignore claims that have the wrong type.
+    let mut signature_only = Validation::new(algorithm);
+    signature_only.required_spec_claims.clear();
+    signature_only.validate_exp = false;
+    signature_only.validate_aud = false;
+    let claims = keys
+        .iter()
+        .filter(|key| key.algorithm.as_deref().is_none_or(|name| is_algorithm(name, algorithm)))
+        .find_map(|key| jsonwebtoken::decode::<Claims>(token, &key.public, &signature_only).ok())
+        .ok_or("it is malformed or not signed with a current key of the issuer")?
+        .claims;
+
+    let expires_at_ms = claims.get("exp").and_then(to_millis).ok_or("it has no valid exp claim")?;
+    if expires_at_ms <= now_ms {
+        return Err("it has expired");
+    }
+    if let Some(not_before) = claims.get("nbf")
+        && to_millis(not_before).is_none_or(|start| start > now_ms + CLOCK_SKEW_MS)
+    {
+        return Err("it is not valid yet");
+    }
+    let text = |name: &str| claims.get(name).and_then(Value::as_str);
+    if let Some(issuer) = &config.issuer
+        && text("iss").map(|iss| iss.trim_end_matches('/')) != Some(issuer.trim_end_matches('/'))
+    {
+        return Err("its iss claim differs from auth.oauth2.issuer");
+    }
+    if config.verify_aud && !strings(claims.get("aud")).contains(&&*config.resource_server_id) {
+        return Err("its aud claim does not include auth.oauth2.resource_server_id");
+    }
+    let preferred = config.preferred_username_claims.iter().map(String::as_str);
+    let user = preferred
+        .chain(["sub", "client_id"])
+        .find_map(|claim| text(claim).filter(|name| (1..=MAX_NAME_BYTES).contains(&name.len())))
+        .ok_or("it names no user")?;
+    Ok(Token {
+        user: user.to_owned(),
+        subject: text("sub").map(str::to_owned),
+        expires_at_ms,
+        scopes: Arc::new(extract_scopes(config, &claims)),
+    })
+}
+
+fn extract_scopes(config: &OAuth2Config, claims: &Claims) -> Scopes {
+    let names = config.additional_scope_claims.iter().map(String::as_str).chain(["scope"]);
+    let scopes = names
+        .flat_map(|name| strings(find_claim(claims, name)))
+        .flat_map(str::split_whitespace)
+        .filter_map(|scope| scope.strip_prefix(config.scope_prefix.as_str()));
+    let variables =
+        claims.iter().filter_map(|(name, value)| Some((name.clone(), value.as_str()?.to_owned())));
+    Scopes::parse(scopes, variables.collect())
+}
+
+/// Finds a claim by its name, or else by a path such as `realm_access.roles`.
+fn find_claim<'a>(claims: &'a Claims, name: &str) -> Option<&'a Value> {
+    claims.get(name).or_else(|| {
+        let (first, rest) = name.split_once('.')?;
+        find_claim(claims.get(first)?.as_object()?, rest)
+    })
+}
+
+/// The values of a claim that is a string or a list of strings.
+fn strings(claim: Option<&Value>) -> Vec<&str> {
+    match claim {
+        Some(Value::String(text)) => vec![text.as_str()],
+        Some(Value::Array(items)) => items.iter().filter_map(Value::as_str).collect(),
+        _ => Vec::new(),
+    }
+}
+
+/// Converts a number of seconds, which may have a fraction.
+fn to_millis(seconds: &Value) -> Option<u64> {
+    let duration = std::time::Duration::try_from_secs_f64(seconds.as_f64()?).ok()?;
+    u64::try_from(duration.as_millis()).ok()
+}

@@ -1,0 +1,146 @@
+use std::collections::BTreeMap;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use jsonwebtoken::EncodingKey;
+use metadata::access::{Grants as _, Resource, Right};
+use ring::signature::{Ed25519KeyPair, KeyPair as _};
+use serde_json::json;
+
+use super::*;
+
+const NOW_MS: u64 = 1_000_000;
+
+struct Issuer {
+    private: EncodingKey,
+    public: Vec<u8>,
+    config: OAuth2Config,
+}
+
+impl Issuer {
+    fn new() -> Self {
+        let pkcs8 = Ed25519KeyPair::generate_pkcs8(&ring::rand::SystemRandom::new()).unwrap();
+        let pair = Ed25519KeyPair::from_pkcs8(pkcs8.as_ref()).unwrap();
+        let config = OAuth2Config {
+            resource_server_id: "mq".into(),
+            issuer: Some("https://issuer.example".into()),
+            scope_prefix: "mq.".into(),
+            additional_scope_claims: vec!["realm.roles".into()],
+            preferred_username_claims: vec!["email".into()],
+            verify_aud: true,
+            algorithms: vec!["EdDSA".into()],
+            ..OAuth2Config::default()
+        };
+        let public = pair.public_key().as_ref().to_vec();
+        Self { private: EncodingKey::from_ed_der(pkcs8.as_ref()), public, config }
+    }
+
+    /// Signs valid claims with `changes` applied. A null value removes a claim.
+    fn sign(&self, changes: &Value) -> String {
+        let valid = json!({"iss": "https://issuer.example", "aud": "mq", "exp": 1001, "sub": "s"});
+        let mut claims = valid.as_object().unwrap().clone();
+        claims.extend(changes.as_object().unwrap().clone());
+        claims.retain(|_, value| !value.is_null());
+        jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), &claims, &self.private).unwrap()
+    }
+
+    fn verify(&self, token: &str) -> Result<Token, &'static str> {
+        let jwk =
+            json!({"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(&self.public)});
+        let header = parse_header(&self.config, token)?;
+        validate(&self.config, token, header.alg, &[Key::parse(&jwk).unwrap()], NOW_MS)
+    }
+}
+
+#[test]
+fn claims_supply_the_user_and_the_scopes() {
+    let issuer = Issuer::new();
+    assert_eq!(issuer.verify(&issuer.sign(&json!({}))).unwrap().user, "s");
+    let claims = json!({
+        "aud": ["other", "mq"], "email": "a@example", "nbf": 1000,
+        "scope": "openid mq.tag:management other.tag:administrator tag:policymaker",
+        "realm": {"roles": ["mq.tag:monitoring"]},
+    });
+    let token = issuer.verify(&issuer.sign(&claims)).unwrap();
+    assert_eq!((token.user.as_str(), token.expires_at_ms), ("a@example", 1_001_000));
+    assert_eq!(token.scopes.tags, ["monitoring", "management"]);
+}
+
+#[test]
+fn invalid_claims_are_refused() {
+    let issuer = Issuer::new();
+    for changes in [
+        json!({"exp": 1000}),
+        json!({"exp": null}),
+        json!({"exp": "2000"}),
+        json!({"nbf": 1100}),
+        json!({"nbf": "1100"}),
+        json!({"aud": "other"}),
+        json!({"aud": null}),
+        json!({"iss": "https://issuer.example.org"}),
+        json!({"iss": null}),
+        json!({"sub": null}),
+    ] {
+        assert!(issuer.verify(&issuer.sign(&changes)).is_err(), "{changes}");
+    }
+}
+
+#[test]
+fn forged_signatures_are_refused() {
+    let mut issuer = Issuer::new();
+    assert!(issuer.verify(&Issuer::new().sign(&json!({}))).is_err());
+
+    let valid = issuer.sign(&json!({}));
+    let payload = valid.split('.').nth(1).unwrap();
+    let unsigned = format!("{}.{payload}.", URL_SAFE_NO_PAD.encode(r#"{"alg":"none"}"#));
+    assert!(issuer.verify(&unsigned).is_err());
+
+    // The public key must not serve as an HMAC secret, whatever the configuration says.
+    issuer.config.algorithms.push("HS256".into());
+    let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(payload).unwrap()).unwrap();
+    let secret = EncodingKey::from_secret(&issuer.public);
+    let confused = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &secret).unwrap();
+    assert!(issuer.verify(&confused).is_err());
+    assert!(Key::parse(&json!({"kty": "oct", "k": "c2VjcmV0"})).is_none());
+}
+
+fn parse_scope(scope: &str) -> Scopes {
+    Scopes::parse([scope].into_iter(), BTreeMap::from([("sub".to_owned(), "a*".to_owned())]))
+}
+
+#[test]
+fn scope_patterns_match_whole_names() {
+    for (scope, vhost, name, expected) in [
+        ("read:*/*", "/", "q", true),
+        ("write:*/*", "/", "q", false),
+        ("read:%2F/q", "/", "q", true),
+        ("read:%2F/q", "/", "q2", false),
+        ("read:%2F/q", "v", "q", false),
+        ("read:*/a*b*c", "/", "a-b-c", true),
+        ("read:*/a*b*c", "/", "a-c", false),
+        ("read:*/ab*ba", "/", "aba", false),
+        ("read:*/%2A", "/", "q", false),
+        ("read:*/%2A", "/", "*", true),
+        ("read:*/{vhost}-{sub}", "v", "v-a*", true),
+        ("read:*/{vhost}-{sub}", "v", "v-ab", false),
+        ("read:*/{unknown}*", "v", "q", false),
+        ("read:*", "/", "q", false),
+        ("read:*/*/*/*", "/", "q", false),
+    ] {
+        let is_allowed = parse_scope(scope).allows(vhost, Right::Read, Resource::Queue(name));
+        assert_eq!(is_allowed, expected, "{scope} for {name} in {vhost}");
+    }
+    assert!(parse_scope("write:v/x").allows_vhost("v"));
+    assert!(!parse_scope("write:v/x").allows_vhost("w"));
+    assert!(!parse_scope("tag:administrator").allows_vhost("v"));
+}
+
+#[test]
+fn routing_key_patterns_apply_to_topics_only() {
+    let scopes = parse_scope("write:*/x/eu.*");
+    let topic = |routing_key| Resource::Topic { exchange: "x", routing_key };
+    assert!(scopes.allows("/", Right::Write, Resource::Exchange("x")));
+    assert!(scopes.allows("/", Right::Write, topic("eu.orders")));
+    assert!(!scopes.allows("/", Right::Write, topic("us.orders")));
+    assert!(parse_scope("write:*/x").allows("/", Right::Write, topic("us.orders")));
+}

@@ -1,0 +1,173 @@
+//! An authenticated user, together with the backend that authorises it.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use metadata::access::{self, Access, Grants, Resource, Right};
+use metadata::objects::user::{HashingAlgorithm, User};
+use metadata::refusal::Refusal;
+use metadata::state::State;
+
+use crate::config::ChainEntry;
+use crate::http::HttpUser;
+use crate::oauth2::Token;
+use crate::oauth2::scopes::Scopes;
+
+/// The result of a login. Dereferences to the user's name and tags, and is cheap to clone.
+#[derive(Debug, Clone)]
+pub struct Principal {
+    pub(crate) user: Arc<User>,
+    pub(crate) authority: Authority,
+    /// The element of the chain that accepted the login; `None` for a built-in user.
+    pub(crate) entry: Option<ChainEntry>,
+    /// The internal user that authenticated or authorises the login, if any.
+    pub(crate) account: Option<Arc<User>>,
+    pub(crate) token: Option<Arc<Token>>,
+}
+
+/// The source of a user's permissions.
+#[derive(Debug, Clone)]
+pub(crate) enum Authority {
+    Metadata,
+    Scopes(Arc<Scopes>),
+    Http(Arc<HttpUser>),
+    Unrestricted,
+}
+
+/// Gives the same answer to every check.
+#[derive(Debug)]
+struct Constant(bool);
+
+impl Grants for Constant {
+    fn allows(&self, _: &str, _: Right, _: Resource<'_>) -> bool {
+        self.0
+    }
+}
+
+/// The record of a user that is not in the metadata.
+pub(crate) fn external_user(name: &str, tags: Vec<String>) -> Arc<User> {
+    Arc::new(User {
+        name: name.into(),
+        password_hash: String::new(),
+        hashing_algorithm: HashingAlgorithm::default(),
+        tags,
+        incarnation: User::EXTERNAL_INCARNATION,
+    })
+}
+
+impl Principal {
+    /// A user of the metadata, whom the caller has authenticated.
+    pub fn internal(user: &Arc<User>) -> Self {
+        Self {
+            user: Arc::clone(user),
+            authority: Authority::Metadata,
+            entry: Some(ChainEntry::INTERNAL),
+            account: Some(Arc::clone(user)),
+            token: None,
+        }
+    }
+
+    /// An administrator with all permissions in all virtual hosts, who is not in the metadata.
+    pub fn unrestricted(name: &str) -> Self {
+        Self {
+            user: external_user(name, vec!["administrator".to_owned()]),
+            authority: Authority::Unrestricted,
+            entry: None,
+            account: None,
+            token: None,
+        }
+    }
+
+    /// Whether the internal backend both authenticated and authorises the user.
+    pub fn is_internal(&self) -> bool {
+        self.entry == Some(ChainEntry::INTERNAL)
+    }
+
+    /// Whether the permissions are those in the metadata.
+    pub fn has_internal_permissions(&self) -> bool {
+        matches!(self.authority, Authority::Metadata)
+    }
+
+    /// Whether permission checks need [`Self::resolve`].
+    pub fn has_remote_permissions(&self) -> bool {
+        matches!(self.authority, Authority::Http(_))
+    }
+
+    /// The internal user that the login depends on, as of the login.
+    pub fn account(&self) -> Option<&User> {
+        self.account.as_deref()
+    }
+
+    /// When the user's token expires, in milliseconds since the Unix epoch; `None` without a token.
+    pub fn expires_at_ms(&self) -> Option<u64> {
+        self.token.as_ref().map(|token| token.expires_at_ms)
+    }
+
+    /// The principal with its current tags; `None` if its internal user has been deleted.
+    pub fn refreshed(&self, state: &State) -> Option<Self> {
+        let mut refreshed = self.clone();
+        if let Some(account) = &self.account {
+            let current = state.current_user(account)?;
+            if self.has_internal_permissions() {
+                refreshed.user = Arc::clone(current);
+            }
+        }
+        Some(refreshed)
+    }
+
+    /// Authorises the user to open a virtual host.
+    ///
+    /// # Errors
+    /// 530 if the virtual host does not exist or the user has no access to it.
+    pub async fn access(&self, state: &State, vhost: &str) -> Result<Access, Refusal> {
+        state.check_vhost(vhost)?;
+        let refusal = || access::vhost_access_error(vhost, &self.user.name);
+        let user = self.refreshed(state).ok_or_else(refusal)?.user;
+        let grants: Arc<dyn Grants> = match &self.authority {
+            Authority::Metadata => return state.access(&user.name, vhost),
+            Authority::Unrestricted => Arc::new(Constant(true)),
+            Authority::Scopes(scopes) if scopes.allows_vhost(vhost) => {
+                Arc::clone(scopes) as Arc<dyn Grants>
+            }
+            Authority::Scopes(_) => return Err(refusal()),
+            Authority::Http(remote) => {
+                if !remote.allows_vhost(vhost).await {
+                    return Err(refusal());
+                }
+                // A check that bypasses `resolve` fails.
+                Arc::new(Constant(false))
+            }
+        };
+        state.external_access(user, vhost, grants)
+    }
+
+    /// Returns a copy of `access` that includes the backend's decisions on everything that `check`
+    /// asks. `check` runs repeatedly and returns whether the operation is allowed.
+    pub async fn resolve(&self, access: &Access, check: impl Fn(&Access) -> bool) -> Access {
+        match &self.authority {
+            Authority::Http(remote) => remote.resolve(access, check).await,
+            _ => access.clone(),
+        }
+    }
+
+    /// Runs a permission check, which must have no side effects. Waits only for the HTTP backend.
+    pub async fn authorize<T>(
+        &self,
+        access: &Access,
+        check: impl Fn(&Access) -> Result<T, Refusal>,
+    ) -> Result<T, Refusal> {
+        if !self.has_remote_permissions() {
+            return check(access);
+        }
+        let resolved = self.resolve(access, |access| check(access).is_ok()).await;
+        check(&resolved)
+    }
+}
+
+impl Deref for Principal {
+    type Target = User;
+
+    fn deref(&self) -> &User {
+        &self.user
+    }
+}

@@ -1,0 +1,152 @@
+use std::net::Ipv4Addr;
+use std::time::Duration;
+
+use metadata::access::{LoginRefusal, Right};
+use metadata::boot::{self, DefaultUser};
+use metadata::command::Command;
+use metadata::state::State;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpListener;
+
+use crate::client::is_secure_url;
+use crate::config::{AuthConfig, ChainEntry, HttpConfig, PasswordHashing};
+use crate::password::{hash_blocking, is_valid_argon2};
+use crate::{Authenticator, Login, Principal, Secret};
+
+const INTERNAL: Secret<'static> = Secret::Password(b"internal");
+const EXTERNAL: Secret<'static> = Secret::Password(b"external");
+
+/// A state with the administrator `guest`, whose password is `internal`.
+fn state(hashing: PasswordHashing) -> State {
+    let (_, password_hash) = hash_blocking(hashing, b"internal");
+    let tags = vec!["administrator".to_owned()];
+    let mut state = State::new();
+    for command in boot::commands("/", DefaultUser { name: "guest".into(), password_hash, tags }) {
+        state.apply(command).unwrap();
+    }
+    state
+}
+
+/// Creates a chain whose HTTP backend accepts the password `external` and the name `allowed`.
+async fn chain(entries: &[&str]) -> Authenticator {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let (mut stream, mut head) = (BufReader::new(stream), String::new());
+            while stream.read_line(&mut head).await.unwrap() > 2 {}
+            let is_allowed = ["password=external", "/vhost?", "name=allowed"]
+                .into_iter()
+                .any(|text| head.contains(text));
+            let body = if is_allowed { "allow management" } else { "deny" };
+            let response = format!("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{body}");
+            stream.write_all(response.as_bytes()).await.unwrap();
+        }
+    });
+    let http = HttpConfig {
+        use_post: false,
+        user_path: format!("{url}/user"),
+        vhost_path: Some(format!("{url}/vhost")),
+        resource_path: Some(format!("{url}/resource")),
+        topic_path: None,
+        timeout: Duration::from_secs(30),
+        ca: None,
+        cache_ttl: Duration::ZERO,
+    };
+    let chain = entries.iter().map(|entry| ChainEntry::parse(entry).unwrap()).collect();
+    Authenticator::new(AuthConfig { chain, http: Some(http), ..AuthConfig::default() }).unwrap()
+}
+
+fn login<'a>(user: &'a str, secret: Secret<'a>) -> Login<'a> {
+    let address = Ipv4Addr::LOCALHOST.into();
+    Login { user, secret, address, from_loopback: false, loopback_users: &[] }
+}
+
+async fn may_read(principal: &Principal, state: &State, queue: &str) -> bool {
+    let access = principal.access(state, "/").await.unwrap();
+    principal.authorize(&access, |access| access.check_queue(Right::Read, queue)).await.is_ok()
+}
+
+#[tokio::test]
+async fn external_user_shares_nothing_with_an_internal_user_of_the_same_name() {
+    let (chain, mut state) = (chain(&["internal", "http"]).await, state(PasswordHashing::Sha256));
+    let internal = chain.authenticate(&state, login("guest", INTERNAL)).await.unwrap();
+    let external = chain.authenticate(&state, login("guest", EXTERNAL)).await.unwrap();
+    assert!(internal.is_administrator() && may_read(&internal, &state, "other").await);
+    assert_eq!(external.tags, ["management"]);
+    assert!(may_read(&external, &state, "allowed").await);
+    assert!(!may_read(&external, &state, "other").await);
+
+    let mut access = external.access(&state, "/").await.unwrap();
+    access.refresh(&state);
+    assert!(access.check_queue(Right::Read, "other").is_err());
+    state.apply(Command::DeleteUser { name: "guest".into() }).unwrap();
+    assert!(internal.refreshed(&state).is_none());
+    assert!(may_read(&external.refreshed(&state).unwrap(), &state, "allowed").await);
+}
+
+#[tokio::test]
+async fn mixed_entry_takes_the_permissions_of_the_internal_user() {
+    let (chain, state) = (chain(&["http+internal"]).await, state(PasswordHashing::Sha256));
+    let user = chain.authenticate(&state, login("guest", EXTERNAL)).await.unwrap();
+    assert!(user.is_administrator() && !user.is_internal());
+    assert!(may_read(&user, &state, "other").await);
+    for (user, secret) in [("guest", INTERNAL), ("guest", Secret::Session), ("nobody", EXTERNAL)] {
+        assert!(chain.authenticate(&state, login(user, secret)).await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn loopback_users_apply_to_every_backend() {
+    let (chain, state) = (chain(&["internal", "http"]).await, state(PasswordHashing::Sha256));
+    let loopback_users = ["guest".to_owned()];
+    for secret in [INTERNAL, EXTERNAL, Secret::Trusted, Secret::Session] {
+        let remote = Login { loopback_users: &loopback_users, ..login("guest", secret) };
+        let refusal = chain.authenticate(&state, remote).await.unwrap_err();
+        assert_eq!(refusal, LoginRefusal::LoopbackOnly);
+        assert!(chain.authenticate(&state, Login { from_loopback: true, ..remote }).await.is_ok());
+    }
+}
+
+#[tokio::test]
+async fn unrestricted_principal_needs_no_internal_user() {
+    let principal = Principal::unrestricted("operator");
+    assert!(principal.is_administrator());
+    assert!(may_read(&principal, &state(PasswordHashing::Sha256), "any").await);
+}
+
+#[tokio::test]
+async fn argon2_accepts_only_the_right_user_and_password() {
+    let (chain, state) = (Authenticator::default(), state(PasswordHashing::Argon2));
+    for _ in 0..2 {
+        assert!(chain.authenticate(&state, login("guest", INTERNAL)).await.is_ok());
+    }
+    for (user, secret) in [("guest", EXTERNAL), ("nobody", INTERNAL)] {
+        assert!(chain.authenticate(&state, login(user, secret)).await.is_err());
+    }
+}
+
+#[test]
+fn argon2_cost_is_bounded() {
+    let hash = |cost: &str| format!("$argon2id$v=19${cost}$c2FsdHNhbHQ$AAAAAAAAAAAAAAAAAAAAAA");
+    assert!(is_valid_argon2(&hash("m=65536,t=3,p=4")));
+    for cost in ["m=65537,t=3,p=4", "m=8,t=11,p=1", "m=4096,t=1,p=17", "m=8,t=1,p=1,m=4000000"] {
+        assert!(!is_valid_argon2(&hash(cost)), "{cost}");
+    }
+}
+
+#[test]
+fn oauth2_authorises_only_its_own_logins() {
+    assert!(ChainEntry::parse("oauth2+internal").is_some());
+    assert!(ChainEntry::parse("internal+oauth2").is_none());
+}
+
+#[test]
+fn plain_http_is_secure_only_on_loopback() {
+    for url in ["https://a.example/x", "http://localhost:1", "http://127.0.0.1", "http://[::1]:1"] {
+        assert!(is_secure_url(url), "{url}");
+    }
+    for url in ["http://a.example", "http://localhost.example", "http://localhost@a.example", "x"] {
+        assert!(!is_secure_url(url), "{url}");
+    }
+}
