@@ -61,7 +61,7 @@ fix: deps ## apply lint fixes, format the code and regenerate config/leveret.tom
 	cargo fmt --all
 	UPDATE=1 cargo test -p broker --lib config::tests
 
-test: deps console ## run all tests, or those of one crate: make test CRATE=journal
+test: deps console $(console_test_packages) ## run all tests, or those of one crate: make test CRATE=journal
 ifdef CRATE
 	cargo nextest run --locked -p $(CRATE) $(ARGS)
 else

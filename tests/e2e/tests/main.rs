@@ -11,6 +11,7 @@
 )]
 
 mod access_control;
+mod authentication;
 mod backup;
 mod bad_input;
 mod browse;
