@@ -166,6 +166,14 @@ pub fn check_config(sources: &ConfigSources) -> ExitCode {
 fn check_files(config: &Config) -> Vec<String> {
     let mut problems = crate::listeners::check_tls_files(config);
     problems.extend(DefinitionFiles::read(config).err());
+    // The HTTP clients of the backends need a runtime, although they connect only when used.
+    match tokio::runtime::Builder::new_current_thread().build() {
+        Ok(runtime) => {
+            let _context = runtime.enter();
+            problems.extend(auth::Authenticator::new(config.auth.backends.clone()).err());
+        }
+        Err(error) => problems.push(format!("failed to start the async runtime: {error}")),
+    }
     problems
 }
 

@@ -13,6 +13,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+mod authentication;
 pub(crate) mod changes;
 pub mod convert;
 pub mod error;
@@ -246,6 +247,7 @@ pub struct Auth {
     pub anonymous_user: Option<String>,
     /// Users that may log in from loopback addresses only.
     pub loopback_users: Vec<String>,
+    pub backends: auth::config::AuthConfig,
 }
 
 /// The certificate field that the EXTERNAL mechanism uses as the user name.
@@ -447,12 +449,14 @@ impl EffectiveConfig {
         let listeners = self.listeners(&mut reject);
         let proxy = self.proxy(&mut reject);
 
+        let backends = self.auth_backends(&mut reject);
         let path_prefix = self.text("management.path_prefix");
         let management = ManagementConfig {
             path_prefix: path_prefix.trim_end_matches('/').to_owned(),
             session_lifetime: self.duration("management.session_lifetime"),
             cors_origins: self.list("management.cors.allow_origins"),
             cors_max_age: self.duration("management.cors.max_age"),
+            oauth: self.single_sign_on(&backends, &mut reject),
         };
         if !is_valid_path_prefix(&management.path_prefix) {
             let rule = "must start with '/', contain only letters, digits, '.', '-', '_' and '~' \
@@ -581,7 +585,12 @@ impl EffectiveConfig {
                 path: path("definitions.path"),
                 skip_if_unchanged: self.flag("definitions.skip_if_unchanged"),
             },
-            auth: Auth { mechanisms, anonymous_user, loopback_users: self.list("loopback_users") },
+            auth: Auth {
+                mechanisms,
+                anonymous_user,
+                loopback_users: self.list("loopback_users"),
+                backends,
+            },
             tls,
             log,
         };

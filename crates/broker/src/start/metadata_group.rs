@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use auth::config::PasswordHashing;
 use cluster::admission::HandshakeInfo;
 use cluster::controller::ClusterController;
 use cluster::discovered_peers::is_dialable;
@@ -13,11 +14,9 @@ use cluster::metadata_replica::MetadataReplica;
 use cluster::metadata_store::MetadataStore;
 use cluster::transport::PeerTransport;
 use cluster::{METADATA_GROUP, MetadataGroup, PeerDispatcher, resync};
-use metadata::access::password;
 use metadata::boot::{self, Bootstrap, DefaultUser};
 use metadata::command::Command;
 use metadata::objects::queue::QueueKind;
-use metadata::objects::user::HashingAlgorithm;
 use metadata::objects::vhost::Vhost;
 use model::address::Address;
 use peer::identity::Identity;
@@ -261,9 +260,14 @@ async fn resolve(address: &Address) -> Result<SocketAddr, StartError> {
 fn bootstrap_commands(config: &Config) -> Vec<Command> {
     let defaults = &config.first_boot;
     let password = defaults.password.as_bytes();
+    // The command has no field for the algorithm, and only an Argon2 hash names its own.
+    let hashing = match config.auth.backends.password_hashing {
+        PasswordHashing::Argon2 => PasswordHashing::Argon2,
+        PasswordHashing::Sha256 | PasswordHashing::Sha512 => PasswordHashing::Sha256,
+    };
     let user = defaults.user.as_deref().map(|name| DefaultUser {
         name: name.into(),
-        password_hash: password::hash(HashingAlgorithm::Sha256, rand::random(), password),
+        password_hash: auth::password::hash_blocking(hashing, password).1,
         tags: vec!["administrator".to_owned()],
     });
     let internal_cluster_id = Some(format!("leveret-cluster-id-{:032x}", rand::random::<u128>()));

@@ -1,17 +1,18 @@
 //! The middleware that enforces the access of a route and builds the context for its handler.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use admin_api::AdminApi;
+use auth::Principal;
 use axum::extract::{self, FromRequestParts, OriginalUri, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use memory_budget::Reservation;
-use metadata::access::control;
 use metadata::command::Command;
-use metadata::objects::user::User;
+use metadata::objects::Name;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use sockets::Permit;
@@ -20,9 +21,9 @@ use tokio::runtime::Handle;
 use super::access::Access;
 use super::router::{BodyKind, RouteOptions};
 use super::{authentication, health};
+use crate::clock::now_ms;
 use crate::config::ManagementConfig;
 use crate::http::body::JsonBody;
-use crate::http::client::ControlSocket;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::upload::{MAX_BODY_BYTES, MAX_STRUCTURE_BYTES, Upload, discard};
 use crate::http::uri::{Query, Segment, split_path};
@@ -67,7 +68,9 @@ pub struct RequestContext<N> {
     /// Snapshot of the metadata, refreshed after the body has been read.
     pub state: Arc<State>,
     /// The authenticated user.
-    pub user: Arc<User>,
+    pub user: Principal,
+    /// The virtual hosts that admit an external user, among those that the request can concern.
+    pub(super) external_vhosts: BTreeSet<Name>,
     pub query: Query,
     pub headers: HeaderMap,
     /// The body; an empty object if there is none.
@@ -81,11 +84,6 @@ pub struct RequestContext<N> {
 impl<N> RequestContext<N> {
     pub fn username(&self) -> &str {
         &self.user.name
-    }
-
-    /// Whether the request came through the control socket. Its user is not in the metadata.
-    pub(super) fn is_control_user(&self) -> bool {
-        self.username() == control::USER_NAME
     }
 
     /// The first `COUNT` path parameters. Panics if the route declares fewer.
@@ -173,12 +171,7 @@ pub(super) async fn guard<N: AdminApi>(
     }
     let state = api.node.state();
     let (mut parts, body) = request.into_parts();
-    let is_control = parts.extensions.get::<ControlSocket>().is_some();
-    let user = if is_control {
-        control::user()
-    } else {
-        authentication::authenticate(&api, &parts).await?
-    };
+    let user = authentication::authenticate(&api, &parts).await?;
     if let Some(permit) = parts.extensions.get::<Permit>() {
         permit.mark_authenticated();
     }
@@ -193,18 +186,20 @@ pub(super) async fn guard<N: AdminApi>(
         ),
         state,
         user,
+        external_vhosts: BTreeSet::new(),
         query: Query::parse(uri.query().unwrap_or_default()),
         headers: parts.headers.clone(),
         body: JsonBody::default(),
         raw_body: bytes::Bytes::new(),
     };
+    cx.external_vhosts = cx.find_external_vhosts().await;
     let _memory = cx.read_body(options, &parts.method, body).await?;
     // The body can take minutes to arrive; the user may have lost rights meanwhile.
     cx.state = cx.node.state();
-    if !is_control {
-        let user = cx.state.current_user(&cx.user).filter(|user| user.is_management()).cloned();
-        cx.user = user.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))?;
-    }
+    let user = cx.user.refreshed(&cx.state).filter(|user| {
+        user.is_management() && user.expires_at_ms().is_none_or(|at_ms| now_ms() < at_ms)
+    });
+    cx.user = user.ok_or_else(|| ApiError::not_authenticated("Not_Authorized"))?;
     cx.authorize(options.access)?;
     parts.extensions.insert(Arc::new(cx));
     Ok(next.run(Request::from_parts(parts, axum::body::Body::empty())).await)

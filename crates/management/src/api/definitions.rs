@@ -218,21 +218,32 @@ type LabeledCommands = Vec<(String, Command)>;
 pub type Skipped = Vec<(String, String)>;
 
 /// Parsed definitions. Everything is parsed first, so that malformed input changes nothing.
-#[derive(Debug)]
 pub struct ImportPlan {
     commands: LabeledCommands,
+    /// The plain password of each `PutUser` command, until it is hashed.
+    passwords: Vec<Option<String>>,
     skipped: Skipped,
     /// Descriptions of objects with reserved names, which the response does not report.
     reserved: Vec<String>,
 }
 
 impl ImportPlan {
+    async fn hash_passwords(mut self, node: &impl AdminApi) -> ApiResult<Self> {
+        let mut passwords = std::mem::take(&mut self.passwords).into_iter();
+        for (_, command) in &mut self.commands {
+            if let Command::PutUser(user) = command {
+                users::set_password(node, user, passwords.next().flatten().as_deref()).await?;
+            }
+        }
+        Ok(self)
+    }
+
     /// Submits the commands on behalf of `user`, and logs and returns what was skipped.
     ///
     /// # Errors
     /// Stops at the first refusal that cannot be skipped; earlier changes remain.
     pub async fn apply(self, node: &impl AdminApi, user: &str) -> ApiResult<Skipped> {
-        let Self { commands, mut skipped, reserved } = self;
+        let Self { commands, mut skipped, reserved, .. } = self.hash_passwords(node).await?;
         for object in reserved {
             tracing::info!(object, "skipping definition with a reserved name");
         }
@@ -283,10 +294,10 @@ pub fn plan_import(
     user: &str,
 ) -> ApiResult<ImportPlan> {
     let mut commands = LabeledCommands::new();
-    let (mut skipped, mut reserved) = (Vec::new(), Vec::new());
+    let (mut passwords, mut skipped, mut reserved) = (Vec::new(), Vec::new(), Vec::new());
     if vhost.is_none() {
         for entry in entries(body, "users")? {
-            add_user(&mut commands, &entry)?;
+            passwords.push(add_user(&mut commands, &entry)?);
         }
         for mut entry in entries(body, "vhosts")? {
             let name = entry.string("name")?;
@@ -351,7 +362,7 @@ pub fn plan_import(
             commands.push((label, Command::Bind(binding)));
         }
     }
-    Ok(ImportPlan { commands, skipped, reserved })
+    Ok(ImportPlan { commands, passwords, skipped, reserved })
 }
 
 /// Returns the objects in the array `key`. A missing array counts as empty.
@@ -393,15 +404,17 @@ fn target_vhost(entry: &JsonBody, vhost: Option<&str>) -> ApiResult<String> {
     }
 }
 
-fn add_user(commands: &mut LabeledCommands, entry: &JsonBody) -> ApiResult<()> {
+/// Returns the user's plain password, if the entry has one.
+fn add_user(commands: &mut LabeledCommands, entry: &JsonBody) -> ApiResult<Option<String>> {
     let name = entry.string("name")?;
-    commands.push((format!("user '{name}'"), Command::PutUser(users::parse(entry, &name)?)));
+    let (user, password) = users::parse(entry, &name)?;
+    commands.push((format!("user '{name}'"), Command::PutUser(user)));
     for (limit, value) in users::parse_limits(entry)? {
         let user = name.as_str().into();
         let label = format!("limit '{}' of user '{name}'", limit.as_str());
         commands.push((label, Command::PutUserLimit { user, limit, value }));
     }
-    Ok(())
+    Ok(password)
 }
 
 fn add_limits(commands: &mut LabeledCommands, vhost: &str, limits: &JsonBody) -> ApiResult<()> {

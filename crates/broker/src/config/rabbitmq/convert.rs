@@ -30,10 +30,6 @@ pub(super) fn list(input: &Input<'_>) -> Converted {
     Ok(to_list(siblings(input)))
 }
 
-pub(super) fn words(input: &Input<'_>) -> Converted {
-    Ok(to_list(input.value.split_whitespace()))
-}
-
 pub(super) fn limit(input: &Input<'_>) -> Converted {
     Ok(if input.value == "infinity" { "unlimited" } else { input.value }.into())
 }

@@ -107,7 +107,7 @@ static RULES: Rules = &[
         Unnecessary("certificates of authentication servers are always verified")),
     ("management.oauth_enabled", Copy("management.oauth.enabled")),
     ("management.oauth_client_id", Copy("management.oauth.client_id")),
-    ("management.oauth_scopes", Convert("management.oauth.scopes", convert::words)),
+    ("management.oauth_scopes", Copy("management.oauth.scopes")),
     ("management.oauth_provider_url", RefusedUnless(|input| input.get("auth_oauth2.issuer") == Some(input.value), "set auth_oauth2.issuer instead")),
     ("management.disable_basic_auth management.oauth_disable_basic_auth", RefusedUnless(is_false, "remove \"internal\" from auth.backends to refuse passwords")),
     ("auth_ldap.*", Refused("use the HTTP or OAuth 2 backend instead of LDAP")),
