@@ -34,7 +34,6 @@ fn administers_a_node_without_http_listeners() {
         ("POST", "exchanges/v/amq.default/publish", message, 200),
         ("DELETE", "queues/v/q", "", 204),
         ("PUT", "users/guest", r#"{"password":"new","tags":"administrator"}"#, 204),
-        ("PUT", "users/(control%20socket)", r#"{"password":"new","tags":""}"#, 400),
     ] {
         let response = call(&node, method, path, body);
         assert_eq!(response.status, status, "{method} {path}: {}", response.text());

@@ -366,15 +366,15 @@ fn listener_info(node: &Node, bound: &BoundListener) -> Listener {
 pub(super) fn certificates(node: &Node) -> Vec<ListenerCertificates> {
     let config = &node.config;
     let describe = |bound: &BoundListener| {
-        let ([chain, authorities], chain_path, authorities_path) = if bound.protocol == "clustering" {
-                let (links, files) =
-                    (node.cluster.transport.links()?, config.cluster.tls.as_ref()?);
-                (links.certificates()?, Some(&files.certificate), Some(&files.authorities))
-            } else {
-                let tls = bound.tls.as_ref()?;
-                tls.reload_if_changed();
-                let (certificates, files) = (tls.current().certificates.clone(), tls.settings());
-                (certificates, Some(&files.certificate), files.authorities.as_ref())
+        let ([chain, authorities], chain_path, authorities_path) = if bound.protocol == "clustering"
+        {
+            let (links, files) = (node.cluster.transport.links()?, config.cluster.tls.as_ref()?);
+            (links.certificates()?, Some(&files.certificate), Some(&files.authorities))
+        } else {
+            let tls = bound.tls.as_ref()?;
+            tls.reload_if_changed();
+            let (certificates, files) = (tls.current().certificates.clone(), tls.settings());
+            (certificates, Some(&files.certificate), files.authorities.as_ref())
         };
         let [chain, authorities] =
             [(chain, chain_path), (authorities, authorities_path)].map(|(all, path)| {

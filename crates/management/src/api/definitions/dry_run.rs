@@ -66,7 +66,8 @@ enum ImportDryRunResult {
 #[utoipa::path(post, path = "/dry-run/definitions",
     responses((status = 200, body = ImportDryRun)))]
 async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let ImportPlan { commands, mut skipped, reserved: reserved_names, .. } = plan_request(&cx)?.hash_passwords(&*cx.node).await?;
+    let ImportPlan { commands, mut skipped, reserved: reserved_names, .. } =
+        plan_request(&cx)?.hash_passwords(&*cx.node).await?;
     for object in reserved_names {
         skipped.push((object, "names that begin with amq. are reserved".to_owned()));
     }
