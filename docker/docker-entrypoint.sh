@@ -42,7 +42,7 @@ prepare_data_dir() {
 select_config() {
   if [ -n "${LEVERET_CONFIG:-}" ]; then
     return
-  elif [ -d /etc/leveret ]; then
+  elif [ -e /etc/leveret/leveret.toml ] || [ -e /etc/leveret/rabbitmq.conf ] || [ -d /etc/leveret/conf.d ]; then
     export LEVERET_CONFIG=/etc/leveret
   elif has_data "$LEVERET_DATA_DIR" && [ ! -e "$marker" ] && ! has_rabbitmq_config; then
     # An upgrade must not expose the guest user of an existing node.

@@ -109,8 +109,8 @@ impl Connection {
 
     /// Encodes the next write batch unless the previous batch is still being written.
     pub(crate) fn stage(&mut self) {
-        // Staging more before TLS is flushed could keep a slow connection from ever completing a
-        // batch, which is the only sign of life while reads are paused.
+        // While reads are paused, only a completed batch shows that the peer is alive. Adding data
+        // before TLS has flushed could keep a slow connection from ever completing one.
         if !self.staged.is_empty() || self.needs_flush {
             return;
         }

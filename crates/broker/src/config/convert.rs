@@ -44,7 +44,7 @@ mod tests {
     fn converted_file_gives_the_same_configuration() {
         let text = "listeners.tcp.1 = 1\nlisteners.tcp.2 = ::1:2\ndefault_pass = 'a\"#\\'\n\
                     vm_memory_high_watermark.relative = 0.4\nhipe_compile = true\n\
-                    channel_max = 5\nlimits.channels_per_connection = 6";
+                    channel_max = 5\nmax_channels_per_connection = 6";
         let translate = || translate_files(&[("a.conf".into(), text.into())], &Host::default());
         let (toml, errors) = to_toml(translate());
         assert_eq!(errors, []);

@@ -133,6 +133,11 @@ impl<'a> Input<'a> {
         self.all.get(name).copied()
     }
 
+    /// As in RabbitMQ, `management.ssl` replaces the options of the legacy listener.
+    fn is_superseded(&self) -> bool {
+        self.group == "management.listener.ssl_opts" && !self.children("management.ssl").is_empty()
+    }
+
     /// Returns `(suffix, value)` of each key below `prefix`. Numeric suffixes are in numeric order.
     fn children(&self, prefix: &str) -> Vec<(&'a str, &'a str)> {
         let child = |(name, value): (&&'a str, &&'a str)| {
@@ -239,6 +244,9 @@ impl Translation {
         match entries {
             Ok(entries) => {
                 let entries = entries.into_iter().map(|(key, raw)| (found.qualify(key), raw));
+                // A derived value must not replace one that is set with Leveret's own key.
+                let is_set = |key: &str| input.get(key).is_some() && table::find(key).is_none();
+                let entries = entries.filter(|(key, _)| !is_set(key) && !input.is_superseded());
                 self.add_entries(name, origin, entries.collect());
             }
             Err(problem) => {

@@ -51,6 +51,12 @@ pub(super) fn join_address(ip: Option<&str>, port: &str) -> String {
     }
 }
 
+/// Converts `[ADDRESS:]PORT`, in which an IPv6 address needs no brackets.
+fn parse_address(text: &str) -> String {
+    let (ip, port) = text.rsplit_once(':').map_or((None, text), |(ip, port)| (Some(ip), port));
+    join_address(ip, port)
+}
+
 /// Collects `PREFIX.NAME = [ADDRESS:]PORT`. `PREFIX = none` disables the listener.
 pub(super) fn listeners(input: &Input<'_>, prefix: &str) -> Converted {
     match input.get(prefix) {
@@ -60,9 +66,7 @@ pub(super) fn listeners(input: &Input<'_>, prefix: &str) -> Converted {
     }
     let mut addresses = Vec::new();
     for (_, value) in input.children(prefix) {
-        let (ip, port) =
-            value.rsplit_once(':').map_or((None, value), |(ip, port)| (Some(ip), port));
-        let address = join_address(ip, port);
+        let address = parse_address(value);
         if !addresses.contains(&address) {
             addresses.push(address);
         }
@@ -77,12 +81,12 @@ fn http_listener(input: &Input<'_>, prefix: &str, default_port: &str) -> Option<
     (!input.children(prefix).is_empty()).then_some(address)
 }
 
-/// As in RabbitMQ, configuring only the TLS listener disables the plain one.
 fn listener_pair(keys: [&'static str; 2], addresses: [Option<String>; 2]) -> Entries {
     let addresses = addresses.map(|address| address.unwrap_or_else(|| "none".to_owned()).into());
     keys.into_iter().zip(addresses).collect()
 }
 
+/// As in RabbitMQ, configuring only the TLS listener disables the plain one.
 pub(super) fn management_listeners(input: &Input<'_>) -> Converted<Entries> {
     let plain = http_listener(input, "management.tcp", "15672");
     let tls = http_listener(input, "management.ssl", "15671");
@@ -96,8 +100,14 @@ pub(super) fn management_listeners(input: &Input<'_>) -> Converted<Entries> {
 }
 
 pub(super) fn metrics_listeners(input: &Input<'_>) -> Converted<Entries> {
-    let is_enabled = input.get("prometheus.tcp.listener") != Some("none");
-    let plain = http_listener(input, "prometheus.tcp", "15692").filter(|_| is_enabled);
+    let plain = match input.get("prometheus.tcp.listener") {
+        Some("none") => None,
+        Some(address) => Some(parse_address(address)),
+        None => Some(join_address(
+            input.get("prometheus.tcp.ip"),
+            input.get("prometheus.tcp.port").unwrap_or("15692"),
+        )),
+    };
     let tls = http_listener(input, "prometheus.ssl", "15691");
     Ok(listener_pair(["listeners.metrics", "listeners.metrics_tls"], [plain, tls]))
 }
@@ -236,6 +246,11 @@ pub(super) fn loopback_users(input: &Input<'_>) -> Converted {
     Ok(to_list(users))
 }
 
+/// An empty value would select the default prefix.
+pub(super) fn scope_prefix(input: &Input<'_>) -> Converted {
+    Ok(if input.value.is_empty() { "''" } else { input.value }.into())
+}
+
 pub(super) fn password_hashing(input: &Input<'_>) -> Converted {
     Ok(input.value.trim_start_matches("rabbit_password_hashing_").into())
 }
@@ -280,16 +295,16 @@ pub(super) fn cluster(input: &Input<'_>) -> Converted<Entries> {
             "several nodes share a host; list them with their ports in cluster.peers".into()
         );
     }
-    if hosts.len() < 2 {
-        return Ok(Vec::new());
-    }
     let node_name = input.host.variable("RABBITMQ_NODENAME").filter(|name| name.contains('@'));
     let local = &node_name.map_or_else(|| input.host.name.clone(), host_of);
-    let is_local = |host: &&String| host.split('.').next() == local.split('.').next();
+    let has_short_name = |host: &&String| host.split('.').next() == local.split('.').next();
     let name = hosts.iter().find(|host| *host == local).or_else(|| {
-        let mut matching = hosts.iter().filter(is_local);
+        let mut matching = hosts.iter().filter(has_short_name);
         matching.next().filter(|_| matching.next().is_none())
     });
+    if hosts.iter().all(|host| Some(host) == name || host == "localhost") {
+        return Ok(Vec::new());
+    }
     let port = input.get("distribution.listener.port_range.min").unwrap_or("25672");
     let mut entries: Entries = vec![
         ("cluster.peers", to_list(hosts.iter().map(|host| format!("{host}@{host}:{port}")))),

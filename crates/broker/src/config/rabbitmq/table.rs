@@ -11,7 +11,7 @@ pub(super) enum Rule {
     Copy(&'static str),
     /// Sets the given key to a computed value.
     Convert(&'static str, fn(&Input<'_>) -> Converted),
-    /// Sets any number of keys. The given one is suggested if the RabbitMQ key appears in TOML.
+    /// Sets the keys that the function returns. The given key is only a hint for error messages.
     Combine(&'static str, fn(&Input<'_>) -> Converted<Entries>),
     /// Has no purpose in Leveret, for the given reason.
     Unnecessary(&'static str),
@@ -76,7 +76,7 @@ static RULES: Rules = &[
     ("default_permissions.*", RefusedUnless(|input| input.value == ".*", USE_DEFINITIONS)),
     ("default_users.* default_policies.* default_limits.*", Refused(USE_DEFINITIONS)),
     ("loopback_users loopback_users.*", Convert("loopback_users", convert::loopback_users)),
-    ("anonymous_login_user", Copy("auth.anonymous_user")),
+    ("anonymous_login_user", RefusedUnless(|input| input.value == "none", "set auth.anonymous_user to admit clients as that user, whatever its password is")),
     ("anonymous_login_pass", Unnecessary("anonymous logins need no password")),
     ("auth_mechanisms.*", Convert("auth.mechanisms", convert::list)),
     ("ssl_cert_login_from", Copy("tls.login_from")),
@@ -96,7 +96,7 @@ static RULES: Rules = &[
     ("auth_oauth2.issuer", Copy("auth.oauth2.issuer")),
     ("auth_oauth2.jwks_uri auth_oauth2.jwks_url", Copy("auth.oauth2.jwks_uri")),
     ("auth_oauth2.https.cacertfile", Copy("auth.oauth2.ca")),
-    ("auth_oauth2.scope_prefix", Copy("auth.oauth2.scope_prefix")),
+    ("auth_oauth2.scope_prefix", Convert("auth.oauth2.scope_prefix", convert::scope_prefix)),
     ("auth_oauth2.additional_scopes_key", Copy("auth.oauth2.additional_scopes_key")),
     ("auth_oauth2.verify_aud", Copy("auth.oauth2.verify_aud")),
     ("auth_oauth2.preferred_username_claims.*", Convert("auth.oauth2.preferred_username_claims", convert::list)),
@@ -167,7 +167,7 @@ static RULES: Rules = &[
     ("shovel.* federation.* amqp_client.* amqp10_client.* event_exchange.* tracing.*", Ignored("Leveret does not have this plugin")),
 ];
 
-/// The prefixes under which RabbitMQ accepts [`TLS_RULES`], and the corresponding tables.
+/// The prefixes under which RabbitMQ accepts [`TLS_RULES`], and Leveret's prefixes.
 const TLS_GROUPS: &[(&str, &str)] = &[
     ("ssl_options", "tls"),
     ("management.ssl", "management.tls"),
@@ -202,14 +202,14 @@ pub(super) struct Match {
     pub(super) rule: &'static Rule,
     /// RabbitMQ's prefix of a TLS option; otherwise empty.
     pub(super) group: &'static str,
-    /// The table to which the keys in `rule` are relative; empty for the top level.
-    table: &'static str,
+    /// Leveret's prefix for the keys in `rule`, such as `tls`; otherwise empty.
+    prefix: &'static str,
 }
 
 impl Match {
     /// Returns the full name of a key that the rule sets.
     pub(super) fn qualify(&self, key: &str) -> String {
-        if self.table.is_empty() { key.to_owned() } else { format!("{}.{key}", self.table) }
+        if self.prefix.is_empty() { key.to_owned() } else { format!("{}.{key}", self.prefix) }
     }
 }
 
@@ -226,11 +226,11 @@ pub(super) fn find(name: &str) -> Option<Match> {
         found.map(|(_, rule)| rule)
     };
     if let Some(rule) = search(RULES, name) {
-        return Some(Match { rule, group: "", table: "" });
+        return Some(Match { rule, group: "", prefix: "" });
     }
-    TLS_GROUPS.iter().find_map(|(group, table)| {
+    TLS_GROUPS.iter().find_map(|(group, prefix)| {
         let option = name.strip_prefix(group)?.strip_prefix('.')?;
-        Some(Match { rule: search(TLS_RULES, option)?, group, table })
+        Some(Match { rule: search(TLS_RULES, option)?, group, prefix })
     })
 }
 
@@ -244,7 +244,7 @@ mod tests {
         for (table, rules) in tls_tables.chain([("", RULES)]) {
             for (patterns, rule) in rules {
                 if let Copy(key) | Convert(key, _) | Combine(key, _) = rule {
-                    let key = Match { rule, group: "", table }.qualify(key);
+                    let key = Match { rule, group: "", prefix: table }.qualify(key);
                     assert!(keys::find(&key).is_some(), "{patterns} sets the unknown key {key}");
                 }
             }
@@ -256,8 +256,7 @@ mod tests {
         for (patterns, rule) in RULES {
             for pattern in patterns.split_whitespace() {
                 let found = find(&pattern.replace('*', "x")).expect(pattern);
-                let first = RULES.iter().find(|(_, other)| std::ptr::eq(other, found.rule));
-                assert!(std::ptr::eq(found.rule, rule), "{pattern}: {}", first.unwrap().0);
+                assert!(std::ptr::eq(found.rule, rule), "{pattern}");
             }
         }
     }

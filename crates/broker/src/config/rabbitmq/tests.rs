@@ -73,7 +73,38 @@ fn configuring_only_https_disables_http() {
          management.listener.ssl_opts.certfile = c\nmanagement.listener.ssl_opts.keyfile = k",
         &[("listeners.http", "\"none\""), ("listeners.https", "\"0.0.0.0:443\"")],
     );
-    assert_sets("prometheus.tcp.listener = none", &[("listeners.metrics", "\"none\"")]);
+}
+
+#[test]
+fn plain_metrics_listener_stays_open_unless_disabled() {
+    for (text, address) in [
+        ("prometheus.tcp.listener = none", "none"),
+        ("prometheus.tcp.listener = 127.0.0.1:9419", "127.0.0.1:9419"),
+        ("prometheus.ssl.certfile = c\nprometheus.ssl.keyfile = k", "0.0.0.0:15692"),
+    ] {
+        assert_sets(text, &[("listeners.metrics", &format!("\"{address}\""))]);
+    }
+}
+
+#[test]
+fn derived_values_do_not_replace_explicit_ones() {
+    assert_sets(
+        "tls.ca = ca\ntls.verify = required\nssl_options.fail_if_no_peer_cert = true",
+        &[("tls.verify", "\"required\"")],
+    );
+    assert_sets(
+        "management.ssl.cacertfile = ca\nmanagement.ssl.verify = verify_peer\n\
+         management.listener.ssl_opts.verify = verify_none",
+        &[("management.tls.verify", "\"required\"")],
+    );
+}
+
+#[test]
+fn single_seed_node_is_joined_unless_it_is_this_host() {
+    for (seed, peers) in [("mq1", 1), ("mq2", 0)] {
+        let text = format!("cluster_formation.classic_config.nodes.1 = rabbit@{seed}");
+        assert_eq!(load(&text).unwrap().0.cluster.peers.len(), peers);
+    }
 }
 
 #[test]
@@ -147,6 +178,7 @@ fn classic_peer_discovery_becomes_a_peer_list() {
 #[test]
 fn settings_that_affect_security_or_durability_stop_the_start() {
     for text in [
+        "anonymous_login_user = app",
         "auth_backends.1 = ldap",
         "auth_ldap.servers.1 = ldap.example.com",
         "cluster_formation.peer_discovery_backend = k8s",
