@@ -21,8 +21,9 @@ pub(crate) const MAX_NAME_BYTES: usize = 255;
 pub enum Secret<'a> {
     /// A password or an OAuth 2 token.
     Password(&'a [u8]),
-    /// A verified certificate or the configuration identifies the user.
-    Trusted,
+    /// No password is checked: the name comes from a verified client certificate or from
+    /// `auth.anonymous_user`.
+    Preauthenticated,
     /// The caller has verified the login session of an internal user.
     Session,
 }
@@ -81,8 +82,8 @@ impl Authenticator {
         &self.passwords
     }
 
-    /// Whether users who are not in the metadata can log in.
-    pub fn has_external_users(&self) -> bool {
+    /// Whether a login can succeed without an internal user of that name.
+    pub fn accepts_users_without_account(&self) -> bool {
         self.chain.iter().any(|entry| !entry.uses(Backend::Internal))
     }
 
@@ -152,7 +153,7 @@ impl Authenticator {
         let Login { user, secret, .. } = login;
         let password = match secret {
             Secret::Password(password) => Some(password),
-            Secret::Trusted | Secret::Session => None,
+            Secret::Preauthenticated | Secret::Session => None,
         };
         match (backend, password) {
             (Backend::OAuth2, Some(token)) => {

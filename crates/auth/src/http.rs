@@ -131,8 +131,8 @@ impl HttpUser {
         }
     }
 
-    /// See [`crate::Principal::resolve`].
-    pub(crate) async fn resolve(
+    /// See [`crate::Principal::prefetch_decisions`].
+    pub(crate) async fn prefetch_decisions(
         self: &Arc<Self>,
         access: &Access,
         check: impl Fn(&Access) -> bool,

@@ -88,7 +88,7 @@ impl Principal {
         matches!(self.authority, Authority::Metadata)
     }
 
-    /// Whether permission checks need [`Self::resolve`].
+    /// Whether permission checks are sent to the HTTP backend.
     pub fn has_remote_permissions(&self) -> bool {
         matches!(self.authority, Authority::Http(_))
     }
@@ -134,7 +134,7 @@ impl Principal {
                 if !remote.allows_vhost(vhost).await {
                     return Err(refusal());
                 }
-                // A check that bypasses `resolve` fails.
+                // A check that bypasses `prefetch_decisions` fails.
                 Arc::new(Constant(false))
             }
         };
@@ -143,14 +143,22 @@ impl Principal {
 
     /// Returns a copy of `access` that includes the backend's decisions on everything that `check`
     /// asks. `check` runs repeatedly and returns whether the operation is allowed.
-    pub async fn resolve(&self, access: &Access, check: impl Fn(&Access) -> bool) -> Access {
+    ///
+    /// This enforces nothing; it prepares `access` for code that checks it later. To enforce a
+    /// check, use [`Self::authorize`].
+    pub async fn prefetch_decisions(
+        &self,
+        access: &Access,
+        check: impl Fn(&Access) -> bool,
+    ) -> Access {
         match &self.authority {
-            Authority::Http(remote) => remote.resolve(access, check).await,
+            Authority::Http(remote) => remote.prefetch_decisions(access, check).await,
             _ => access.clone(),
         }
     }
 
-    /// Runs a permission check, which must have no side effects. Waits only for the HTTP backend.
+    /// Runs a permission check and returns its result. `check` may run repeatedly, so it must have
+    /// no side effects. Waits only for the HTTP backend.
     pub async fn authorize<T>(
         &self,
         access: &Access,
@@ -159,7 +167,7 @@ impl Principal {
         if !self.has_remote_permissions() {
             return check(access);
         }
-        let resolved = self.resolve(access, |access| check(access).is_ok()).await;
+        let resolved = self.prefetch_decisions(access, |access| check(access).is_ok()).await;
         check(&resolved)
     }
 }

@@ -100,7 +100,7 @@ async fn mixed_entry_takes_the_permissions_of_the_internal_user() {
 async fn loopback_users_apply_to_every_backend() {
     let (chain, state) = (chain(&["internal", "http"]).await, state(PasswordHashing::Sha256));
     let loopback_users = ["guest".to_owned()];
-    for secret in [INTERNAL, EXTERNAL, Secret::Trusted, Secret::Session] {
+    for secret in [INTERNAL, EXTERNAL, Secret::Preauthenticated, Secret::Session] {
         let remote = Login { loopback_users: &loopback_users, ..login("guest", secret) };
         let refusal = chain.authenticate(&state, remote).await.unwrap_err();
         assert_eq!(refusal, LoginRefusal::LoopbackOnly);

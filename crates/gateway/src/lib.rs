@@ -175,8 +175,8 @@ pub struct Gateway {
     client_name: Option<String>,
     /// Counts this connection against the connection limits.
     connection_permits: Vec<Permit>,
-    /// One entry for each open channel.
-    channel_permits: Vec<[Permit; 2]>,
+    /// The permits of the node and of the user, for each open channel.
+    channel_permits: Vec<(Permit, Option<Permit>)>,
 }
 
 /// The outcome of a request to a shard.
@@ -516,8 +516,8 @@ impl client_api::session::ClientSession for Gateway {
 
     async fn authorize_and_publish(&mut self, publish: Publish) -> Result<(), Error> {
         self.stage_detached();
-        let granted = self.authorize_remotely(&publish.message).await?;
-        self.handle_publish(publish, granted.as_ref())
+        let remote_access = self.authorize_remotely(&publish.message).await?;
+        self.handle_publish(publish, remote_access.as_ref())
     }
 
     async fn call(&mut self, request: Request) -> Reply {

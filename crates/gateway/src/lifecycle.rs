@@ -8,12 +8,12 @@ use auth::{Principal, Secret};
 use client_api::error::code;
 use client_api::request::{Error, Reply, SaslCredentials};
 use metadata::command::Command;
-use metadata::objects::Name;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::{access, arguments, limits};
 use model::address::ClientAddress;
 
 use crate::connection_limits::{Counter, Permit};
+use crate::context::GatewayContext;
 use crate::login::{self, Attempt, Protocol};
 use crate::revocation::{self, ExpiryTimer};
 use crate::{Gateway, VhostSession, to_amqp_error};
@@ -34,10 +34,10 @@ impl Gateway {
                 (*name, Some(user), Secret::Password(password))
             }
             SaslCredentials::External => {
-                ("EXTERNAL", self.record.peer.certificate_user.as_ref(), Secret::Trusted)
+                ("EXTERNAL", self.record.peer.certificate_user.as_ref(), Secret::Preauthenticated)
             }
             SaslCredentials::Anonymous => {
-                ("ANONYMOUS", self.cx.config.anonymous_user.as_ref(), Secret::Trusted)
+                ("ANONYMOUS", self.cx.config.anonymous_user.as_ref(), Secret::Preauthenticated)
             }
         };
         let attempt = Attempt {
@@ -95,9 +95,7 @@ impl Gateway {
         let vhost_permit = vhost_permit.map_err(|limit| {
             to_amqp_error(access::vhost_connection_limit_error(vhost, &user, limit))
         })?;
-        let account = limited_account(&principal);
-        let limit = state.user_limit(&account, UserLimit::MaxConnections);
-        let user_permit = slots.reserve(Counter::UserConnections(account), limit).await;
+        let user_permit = reserve_user_slot(&self.cx, &principal, UserLimit::MaxConnections).await;
         let user_permit = user_permit
             .map_err(|limit| to_amqp_error(access::user_connection_limit_error(&user, limit)))?;
         let access = access.map_err(to_amqp_error)?;
@@ -110,8 +108,11 @@ impl Gateway {
         if let Some(reason) = revocation::close_reason(&self.cx, &self.record) {
             return Err(Error::new(code::CONNECTION_FORCED, reason));
         }
-        self.connection_permits =
-            [node_permit, vhost_permit, user_permit].map(Permit::commit).into();
+        self.connection_permits = [node_permit, vhost_permit]
+            .into_iter()
+            .chain(user_permit)
+            .map(Permit::commit)
+            .collect();
         let is_traced = state.vhost(vhost).is_some_and(|vhost| vhost.tracing);
         self.session =
             Some(VhostSession { vhost: vhost.into(), principal, access, state, routes, is_traced });
@@ -125,7 +126,7 @@ impl Gateway {
     }
 
     pub(super) async fn channel_open(&mut self) -> Result<(), Error> {
-        let user = limited_account(&self.principal()?);
+        let principal = self.principal()?;
         let slots = &self.cx.connection_limits;
         let node_permit =
             slots.reserve(Counter::NodeChannels, self.cx.node_limits().channels).await;
@@ -134,11 +135,11 @@ impl Gateway {
                 "number of channels opened on the node has reached its limit ({limit})"
             ))
         })?;
-        let limit = self.cx.router.state().user_limit(&user, UserLimit::MaxChannels);
-        let user_permit = slots.reserve(Counter::UserChannels(Arc::clone(&user)), limit).await;
-        let user_permit = user_permit
-            .map_err(|limit| to_amqp_error(access::user_channel_limit_error(&user, limit)))?;
-        self.channel_permits.push([node_permit, user_permit].map(Permit::commit));
+        let user_permit = reserve_user_slot(&self.cx, &principal, UserLimit::MaxChannels).await;
+        let user_permit = user_permit.map_err(|limit| {
+            to_amqp_error(access::user_channel_limit_error(&principal.name, limit))
+        })?;
+        self.channel_permits.push((node_permit.commit(), user_permit.map(Permit::commit)));
         self.pending_counters.channels_opened += 1;
         Ok(())
     }
@@ -201,8 +202,21 @@ impl Gateway {
     }
 }
 
-/// The name under which a user counts against user limits. External users share the empty name,
-/// which has no limits.
-fn limited_account(principal: &Principal) -> Name {
-    principal.account().map_or_else(|| Name::from(""), |account| Arc::clone(&account.name))
+/// Reserves a slot under a user limit. Returns `None` for external users, who have no limits.
+///
+/// # Errors
+/// Returns the limit if it has been reached.
+async fn reserve_user_slot(
+    cx: &GatewayContext,
+    principal: &Principal,
+    kind: UserLimit,
+) -> Result<Option<Permit>, u64> {
+    let Some(account) = principal.account() else { return Ok(None) };
+    let name = Arc::clone(&account.name);
+    let limit = cx.router.state().user_limit(&name, kind);
+    let counter = match kind {
+        UserLimit::MaxConnections => Counter::UserConnections(name),
+        UserLimit::MaxChannels => Counter::UserChannels(name),
+    };
+    cx.connection_limits.reserve(counter, limit).await.map(Some)
 }

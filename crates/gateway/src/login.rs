@@ -89,7 +89,7 @@ async fn check_throttled(
     let key = incarnation.or_else(|| {
         // The top bit separates these keys from incarnations.
         let hash = || BuildHasherDefault::<DefaultHasher>::default().hash_one(login.user);
-        cx.authenticator.has_external_users().then(|| hash() | (1 << 63))
+        cx.authenticator.accepts_users_without_account().then(|| hash() | (1 << 63))
     });
     let ticket = cx.login_throttle.admit(login.address, key).await?;
     let state = cx.router.state();

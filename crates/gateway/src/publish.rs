@@ -38,20 +38,21 @@ enum ConfirmMode {
 
 impl Gateway {
     /// Validates, routes and stages a message. Nacks and returns reach the client later as events.
-    /// `granted` is the result of [`Self::authorize_remotely`].
+    /// `remote_access` holds the decisions of the HTTP backend, from [`Self::authorize_remotely`].
+    /// With `None`, the permissions of the session apply.
     ///
     /// # Errors
     /// Returns a channel or connection error, in which case nothing was staged.
     pub(super) fn handle_publish(
         &mut self,
         publish: Publish,
-        granted: Option<&Access>,
+        remote_access: Option<&Access>,
     ) -> Result<(), Error> {
         let mut mode = match publish.confirm {
             Some(number) => ConfirmMode::Confirm { channel: publish.channel, number },
             None => ConfirmMode::Disabled,
         };
-        self.publish_with_mode(publish, granted, &mut mode)
+        self.publish_with_mode(publish, remote_access, &mut mode)
     }
 
     /// Obtains the decisions of the HTTP backend for a publish; `None` for users of other backends.
@@ -79,7 +80,7 @@ impl Gateway {
     fn publish_with_mode(
         &mut self,
         publish: Publish,
-        granted: Option<&Access>,
+        remote_access: Option<&Access>,
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
         tracing::trace!(target: "message_path", "route");
@@ -110,13 +111,13 @@ impl Gateway {
                 return Ok(());
             }
         }
-        self.publish_checked(publish, granted, mode)
+        self.publish_checked(publish, remote_access, mode)
     }
 
     fn publish_checked(
         &mut self,
         mut publish: Publish,
-        granted: Option<&Access>,
+        remote_access: Option<&Access>,
         mode: &mut ConfirmMode,
     ) -> Result<(), Error> {
         let message = publish.message.clone();
@@ -124,7 +125,7 @@ impl Gateway {
         let session = self.session()?;
         let vhost = Arc::clone(&session.vhost);
         let name = message.exchange();
-        granted
+        remote_access
             .unwrap_or(&session.access)
             .check_exchange(Right::Write, name)
             .map_err(to_amqp_error)?;
@@ -143,7 +144,7 @@ impl Gateway {
         self.check_user_id(&properties)?;
         let ttl = expiration(&properties)?;
         let extra_keys = Self::extra_routing_keys(&properties)?;
-        let access = granted.unwrap_or(&self.session()?.access);
+        let access = remote_access.unwrap_or(&self.session()?.access);
         check_topic_permissions(access, &exchange, &message, &extra_keys).map_err(to_amqp_error)?;
         publish.message = self.rewrite_reply_to(publish.channel, message.clone(), &properties)?;
 
@@ -381,9 +382,9 @@ impl Gateway {
     pub async fn publish_and_wait(&mut self, message: Message) -> Result<(bool, bool), Error> {
         let before = self.pending_counters.routed;
         let mut mode = ConfirmMode::Transaction(Vec::new());
-        let granted = self.authorize_remotely(&message).await?;
+        let remote_access = self.authorize_remotely(&message).await?;
         let publish = Publish { channel: 0, confirm: None, mandatory: true, message };
-        self.publish_with_mode(publish, granted.as_ref(), &mut mode)?;
+        self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)?;
         let routed = self.pending_counters.routed > before;
         self.flush_all().await;
         Ok((routed, wait_all_accepted(mode).await))
@@ -402,9 +403,10 @@ impl Gateway {
                 self.routing_steps = 0;
                 tokio::task::yield_now().await;
             }
-            let granted = self.authorize_remotely(&publish.message).await;
-            let result = granted
-                .and_then(|granted| self.publish_with_mode(publish, granted.as_ref(), &mut mode));
+            let remote_access = self.authorize_remotely(&publish.message).await;
+            let result = remote_access.and_then(|remote_access| {
+                self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)
+            });
             if let Err(error) = result {
                 // Roll back; nothing has been flushed yet. The error closes the channel, so the
                 // messages settled in this transaction are requeued with its other unsettled

@@ -83,8 +83,10 @@ async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         limit: limit.map(NonZeroU64::get),
     };
     let access = cx.user.access(&cx.state, vhost).await?;
-    let access =
-        cx.user.resolve(&access, |access| check_permissions(access, &request.source).is_ok()).await;
+    let access = cx
+        .user
+        .prefetch_decisions(&access, |access| check_permissions(access, &request.source).is_ok())
+        .await;
     let started = cx.node.start_move(access, request)?;
     tracing::info!(
         target: "audit", by = cx.username(), id = started.id.as_str(), vhost,
