@@ -117,6 +117,11 @@ impl Authenticator {
                 Err(reason) => refusal = refusal.max(reason),
             }
         }
+        if let Secret::Password(password) = login.secret
+            && self.chain.iter().any(|entry| entry.authentication == Backend::Internal)
+        {
+            self.passwords.equalize_failure_time(state, login.user, password).await;
+        }
         Err(refusal)
     }
 

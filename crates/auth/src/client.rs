@@ -2,6 +2,7 @@
 //! redirects.
 
 use std::error::Error;
+use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use rustls::{ClientConfig, RootCertStore};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-const MAX_CONCURRENT_REQUESTS: usize = 64;
+pub(crate) const MAX_CONCURRENT_REQUESTS: usize = 64;
 /// Shorter than the keep-alive timeout of common servers, which could otherwise close a connection
 /// just as it is reused.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -45,6 +46,22 @@ fn parse_url(url: &str) -> Option<Uri> {
     let has_credentials = uri.authority()?.as_str().contains('@');
     (matches!(uri.scheme_str()?, "http" | "https") && !has_credentials && !url.contains('#'))
         .then_some(uri)
+}
+
+/// Why a request failed. Contains neither the URL nor the form, which may include a password.
+#[derive(Debug)]
+pub(crate) enum FetchError {
+    Status(StatusCode),
+    Transport(String),
+}
+
+impl fmt::Display for FetchError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Status(status) => write!(f, "unexpected status {status}"),
+            Self::Transport(reason) => f.write_str(reason),
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -96,34 +113,49 @@ impl HttpClient {
         Ok(Self { client, permits, timeout, max_response_bytes, runtime: Handle::current() })
     }
 
+    /// Returns a client that shares the connection pool, but not the limit on concurrent requests.
+    pub(crate) fn with_separate_limit(&self) -> Self {
+        Self {
+            client: self.client.clone(),
+            permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
+            timeout: self.timeout,
+            max_response_bytes: self.max_response_bytes,
+            runtime: self.runtime.clone(),
+        }
+    }
+
     /// Sends a GET request, or a POST request if there is a `form`, and returns the response body.
-    /// An error contains neither the URL nor the form, which may include a password.
-    pub(crate) async fn fetch(&self, url: &str, form: Option<String>) -> Result<Bytes, String> {
+    pub(crate) async fn fetch(&self, url: &str, form: Option<String>) -> Result<Bytes, FetchError> {
         let request = match form {
             Some(form) => Request::post(url)
                 .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
                 .body(Full::new(Bytes::from(form))),
             None => Request::get(url).body(Full::new(Bytes::new())),
         };
-        let request = request.map_err(|error| describe(&error))?;
+        let request = request.map_err(|error| FetchError::Transport(describe(&error)))?;
         let (client, permits) = (self.client.clone(), Arc::clone(&self.permits));
         let (timeout, max_bytes) = (self.timeout, self.max_response_bytes);
         let exchange = async move {
             let _permit = permits.acquire().await;
-            let response = client.request(request).await.map_err(|error| describe(&error))?;
+            let response = client
+                .request(request)
+                .await
+                .map_err(|error| FetchError::Transport(describe(&error)))?;
             if !matches!(response.status(), StatusCode::OK | StatusCode::CREATED) {
-                return Err(format!("unexpected status {}", response.status()));
+                return Err(FetchError::Status(response.status()));
             }
             match Limited::new(response.into_body(), max_bytes).collect().await {
                 Ok(body) => Ok(body.to_bytes()),
-                Err(error) => Err(format!("failed to read the response: {error}")),
+                Err(error) => {
+                    Err(FetchError::Transport(format!("failed to read the response: {error}")))
+                }
             }
         };
         let bounded = async move { tokio::time::timeout(timeout, exchange).await };
         match self.runtime.spawn(bounded).await {
             Ok(Ok(result)) => result,
-            Ok(Err(_)) => Err(format!("no response within {timeout:?}")),
-            Err(error) => Err(error.to_string()),
+            Ok(Err(_)) => Err(FetchError::Transport(format!("no response within {timeout:?}"))),
+            Err(error) => Err(FetchError::Transport(error.to_string())),
         }
     }
 }

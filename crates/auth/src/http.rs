@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use hyper::StatusCode;
 use metadata::access::{Access, Grants, LoginRefusal, Resource, Right};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use crate::client::HttpClient;
+use crate::client::{FetchError, HttpClient};
 use crate::config::HttpConfig;
 
 const MAX_RESPONSE_BYTES: usize = 4096;
@@ -26,14 +27,17 @@ const MAX_REQUESTS_PER_OPERATION: usize = 256;
 #[derive(Debug)]
 pub(crate) struct HttpBackend {
     config: HttpConfig,
-    client: HttpClient,
+    /// For logins and virtual host checks, which every new connection causes.
+    login_client: HttpClient,
+    /// For resource and topic checks, which must not wait behind a flood of logins.
+    permission_client: HttpClient,
 }
 
 impl HttpBackend {
     pub(crate) fn new(config: HttpConfig) -> Result<Self, String> {
         let client = HttpClient::new(config.ca.as_deref(), config.timeout, MAX_RESPONSE_BYTES)
             .map_err(|error| format!("auth.http.ca: {error}"))?;
-        Ok(Self { config, client })
+        Ok(Self { config, permission_client: client.with_separate_limit(), login_client: client })
     }
 
     /// Returns the tags of a user. Without a password, asks only whether the user is known.
@@ -51,16 +55,21 @@ impl HttpBackend {
             form.push_str("&password=");
             form.extend(form_urlencoded::byte_serialize(password));
         }
-        self.request(&self.config.user_path, form).await
+        self.request(&self.login_client, &self.config.user_path, form).await
     }
 
     /// Returns the words that follow `allow` in the response.
-    async fn request(&self, url: &str, form: String) -> Result<Vec<String>, LoginRefusal> {
+    async fn request(
+        &self,
+        client: &HttpClient,
+        url: &str,
+        form: String,
+    ) -> Result<Vec<String>, LoginRefusal> {
         let body = if self.config.use_post {
-            self.client.fetch(url, Some(form)).await
+            client.fetch(url, Some(form)).await
         } else {
             let separator = if url.contains('?') { '&' } else { '?' };
-            self.client.fetch(&format!("{url}{separator}{form}"), None).await
+            client.fetch(&format!("{url}{separator}{form}"), None).await
         };
         let reason = match body {
             Ok(body) => {
@@ -72,7 +81,10 @@ impl HttpBackend {
                     _ => "the response is neither \"allow\" nor \"deny\"".to_owned(),
                 }
             }
-            Err(reason) => reason,
+            Err(FetchError::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)) => {
+                return Err(LoginRefusal::WrongPassword);
+            }
+            Err(error) => error.to_string(),
         };
         tracing::warn!(url, reason, "request to the HTTP auth backend failed; access is denied");
         Err(LoginRefusal::Unavailable)
@@ -157,24 +169,25 @@ impl HttpUser {
     }
 
     async fn ask(&self, question: &Question) -> bool {
-        let config = &self.backend.config;
+        let HttpBackend { config, login_client, permission_client } = &*self.backend;
         let (endpoint, parameters) = question;
-        let url = match endpoint {
-            Endpoint::Vhost => &config.vhost_path,
-            Endpoint::Resource => &config.resource_path,
-            Endpoint::Topic => &config.topic_path,
+        let (client, url) = match endpoint {
+            Endpoint::Vhost => (login_client, &config.vhost_path),
+            Endpoint::Resource => (permission_client, &config.resource_path),
+            Endpoint::Topic => (permission_client, &config.topic_path),
         };
         let Some(url) = url else {
             tracing::warn!(?endpoint, "auth.http has no path for this check; access is denied");
             return false;
         };
         let user = encode(&[("username", self.name.as_str()), ("tags", self.tags.as_str())]);
-        let is_allowed = match self.backend.request(url, format!("{user}&{parameters}")).await {
-            Ok(_) => true,
-            // Not cached, so that access resumes as soon as the backend does.
-            Err(LoginRefusal::Unavailable) => return false,
-            Err(_) => false,
-        };
+        let is_allowed =
+            match self.backend.request(client, url, format!("{user}&{parameters}")).await {
+                Ok(_) => true,
+                // Not cached, so that access resumes as soon as the backend does.
+                Err(LoginRefusal::Unavailable) => return false,
+                Err(_) => false,
+            };
         let bytes = CACHE_ENTRY_BYTES + parameters.len();
         let mut cache = self.cache.lock();
         if cache.bytes + bytes > MAX_CACHE_BYTES {

@@ -111,8 +111,7 @@ impl Passwords {
         runtime::task::spawn_blocking(work).await.map_err(|_| busy())
     }
 
-    /// Verifies the password of an internal user. If any user has an Argon2 hash, every failure
-    /// costs an Argon2 computation, so that timing does not reveal which users exist.
+    /// Verifies the password of an internal user.
     pub(crate) async fn verify(
         &self,
         state: &State,
@@ -128,15 +127,26 @@ impl Passwords {
             Some(_) => {}
             None => password::dummy_verify(password),
         }
-        let argon2_user = user.filter(|user| is_valid_argon2(&user.password_hash));
-        if let Some(user) = argon2_user {
-            if self.verify_argon2(&user.password_hash, password).await? {
-                return Ok(Arc::clone(user));
-            }
-        } else if state.users().any(|user| is_argon2(&user.password_hash)) {
-            self.verify_argon2("", password).await?;
+        if let Some(user) = user
+            && is_valid_argon2(&user.password_hash)
+            && self.verify_argon2(&user.password_hash, password).await?
+        {
+            return Ok(Arc::clone(user));
         }
         Err(if user.is_some() { LoginRefusal::WrongPassword } else { LoginRefusal::UnknownUser })
+    }
+
+    /// Computes a dummy Argon2 hash after a refused login, if any user has such a hash and
+    /// [`Self::verify`] computed none. Timing then does not reveal which users exist.
+    pub(crate) async fn equalize_failure_time(&self, state: &State, name: &str, password: &[u8]) {
+        let was_hashed = state.user(name).is_some_and(|user| is_valid_argon2(&user.password_hash));
+        if name.is_empty() || password.is_empty() || was_hashed {
+            return;
+        }
+        if state.users().any(|user| is_argon2(&user.password_hash)) {
+            // The login is refused whatever the result.
+            let _result = self.verify_argon2("", password).await;
+        }
     }
 
     /// An empty `hash` never matches, but takes as long as one with the default cost.
@@ -172,7 +182,7 @@ impl Passwords {
         runtime::task::spawn_blocking(work).await.map_err(|_| LoginRefusal::Unavailable)
     }
 
-    async fn permit(&self) -> Option<OwnedSemaphorePermit> {
+    pub(crate) async fn permit(&self) -> Option<OwnedSemaphorePermit> {
         let permit = Arc::clone(&self.permits).acquire_owned();
         tokio::time::timeout(QUEUE_TIMEOUT, permit).await.ok()?.ok()
     }

@@ -98,6 +98,12 @@ impl Principal {
         self.account.as_deref()
     }
 
+    /// Whether `name` refers to this user. An external user does not own its name if an internal
+    /// user has the same one.
+    pub fn is_own_name(&self, state: &State, name: &str) -> bool {
+        &*self.user.name == name && (self.account.is_some() || state.user(name).is_none())
+    }
+
     /// When the user's token expires, in milliseconds since the Unix epoch; `None` without a token.
     pub fn expires_at_ms(&self) -> Option<u64> {
         self.token.as_ref().map(|token| token.expires_at_ms)

@@ -1,4 +1,5 @@
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use metadata::access::{LoginRefusal, Right};
@@ -6,9 +7,11 @@ use metadata::boot::{self, DefaultUser};
 use metadata::command::Command;
 use metadata::state::State;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
 
-use crate::client::is_secure_url;
+use crate::client::{MAX_CONCURRENT_REQUESTS, is_secure_url};
 use crate::config::{AuthConfig, ChainEntry, HttpConfig, PasswordHashing};
 use crate::password::{hash_blocking, is_valid_argon2};
 use crate::{Authenticator, Login, Principal, Secret};
@@ -28,18 +31,29 @@ fn state(hashing: PasswordHashing) -> State {
 }
 
 /// Creates a chain whose HTTP backend accepts the password `external` and the name `allowed`.
+/// For a user named `status-N`, it responds with status N.
 async fn chain(entries: &[&str]) -> Authenticator {
+    chain_with_stalls(entries, mpsc::channel(1).0).await
+}
+
+/// Like [`chain`]. Requests for the user `slow` get no response; their streams go to `stalled`.
+async fn chain_with_stalls(entries: &[&str], stalled: mpsc::Sender<TcpStream>) -> Authenticator {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let (mut stream, mut head) = (BufReader::new(stream), String::new());
             while stream.read_line(&mut head).await.unwrap() > 2 {}
+            if head.contains("username=slow") {
+                stalled.send(stream.into_inner()).await.unwrap();
+                continue;
+            }
+            let status = head.split_once("username=status-").map_or("200", |(_, rest)| &rest[..3]);
             let is_allowed = ["password=external", "/vhost?", "name=allowed"]
                 .into_iter()
                 .any(|text| head.contains(text));
             let body = if is_allowed { "allow management" } else { "deny" };
-            let response = format!("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{body}");
+            let response = format!("HTTP/1.1 {status} Status\r\nconnection: close\r\n\r\n{body}");
             stream.write_all(response.as_bytes()).await.unwrap();
         }
     });
@@ -77,11 +91,14 @@ async fn external_user_shares_nothing_with_an_internal_user_of_the_same_name() {
     assert!(may_read(&external, &state, "allowed").await);
     assert!(!may_read(&external, &state, "other").await);
 
+    assert!(internal.is_own_name(&state, "guest") && !external.is_own_name(&state, "guest"));
+
     let mut access = external.access(&state, "/").await.unwrap();
     access.refresh(&state);
     assert!(access.check_queue(Right::Read, "other").is_err());
     state.apply(Command::DeleteUser { name: "guest".into() }).unwrap();
     assert!(internal.refreshed(&state).is_none());
+    assert!(external.is_own_name(&state, "guest") && !external.is_own_name(&state, "other"));
     assert!(may_read(&external.refreshed(&state).unwrap(), &state, "allowed").await);
 }
 
@@ -123,6 +140,61 @@ async fn argon2_accepts_only_the_right_user_and_password() {
     }
     for (user, secret) in [("guest", EXTERNAL), ("nobody", INTERNAL)] {
         assert!(chain.authenticate(&state, login(user, secret)).await.is_err());
+    }
+}
+
+#[tokio::test]
+async fn only_refused_logins_wait_for_a_dummy_argon2_hash() {
+    let (chain, state) = (chain(&["internal", "http"]).await, state(PasswordHashing::Argon2));
+    let _busy = (chain.passwords().permit().await, chain.passwords().permit().await);
+    let accepted = chain.authenticate(&state, login("app", EXTERNAL));
+    assert!(timeout(Duration::from_secs(5), accepted).await.unwrap().is_ok());
+    // The HTTP backend refuses so long a name without a request, so only the hash can block.
+    let name = "x".repeat(256);
+    let refused = chain.authenticate(&state, login(&name, EXTERNAL));
+    assert!(timeout(Duration::ZERO, refused).await.is_err());
+}
+
+#[tokio::test]
+async fn stalled_logins_do_not_delay_permission_checks() {
+    let (sender, mut stalled) = mpsc::channel(1);
+    let chain = Arc::new(chain_with_stalls(&["http"], sender).await);
+    let state = Arc::new(state(PasswordHashing::Sha256));
+    let user = chain.authenticate(&state, login("app", EXTERNAL)).await.unwrap();
+    let access = user.access(&state, "/").await.unwrap();
+    let mut streams = Vec::new();
+    for _ in 0..MAX_CONCURRENT_REQUESTS {
+        let (chain, state) = (Arc::clone(&chain), Arc::clone(&state));
+        tokio::spawn(async move { chain.authenticate(&state, login("slow", EXTERNAL)).await });
+        streams.push(stalled.recv().await.unwrap());
+    }
+    let check = user.authorize(&access, |access| access.check_queue(Right::Read, "allowed"));
+    assert!(timeout(Duration::from_secs(10), check).await.unwrap().is_ok());
+    drop(streams);
+}
+
+#[tokio::test]
+async fn status_401_and_403_are_denials_and_other_errors_are_outages() {
+    let (chain, state) = (chain(&["internal", "http"]).await, state(PasswordHashing::Sha256));
+    for (user, expected) in [
+        ("status-401", LoginRefusal::WrongPassword),
+        ("status-403", LoginRefusal::WrongPassword),
+        ("status-500", LoginRefusal::Unavailable),
+    ] {
+        assert_eq!(chain.authenticate(&state, login(user, EXTERNAL)).await.unwrap_err(), expected);
+    }
+}
+
+#[tokio::test]
+async fn unavailable_backend_does_not_hide_a_denial() {
+    // The HTTP backend is not configured, and therefore unavailable.
+    let chain = ["internal", "http"].map(|entry| ChainEntry::parse(entry).unwrap()).to_vec();
+    let chain = Authenticator::new(AuthConfig { chain, ..AuthConfig::default() }).unwrap();
+    let state = state(PasswordHashing::Sha256);
+    for (user, expected) in
+        [("guest", LoginRefusal::WrongPassword), ("nobody", LoginRefusal::Unavailable)]
+    {
+        assert_eq!(chain.authenticate(&state, login(user, EXTERNAL)).await.unwrap_err(), expected);
     }
 }
 

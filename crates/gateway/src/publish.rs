@@ -187,18 +187,18 @@ impl Gateway {
     }
 
     fn check_user_id(&self, properties: &Properties<'_>) -> Result<(), Error> {
-        let (Some(claimed), Some(user)) = (properties.user_id, &self.user) else { return Ok(()) };
-        if claimed == user.as_bytes() {
+        let Some(claimed) = properties.user_id else { return Ok(()) };
+        let session = self.session()?;
+        let user = &*session.principal.name;
+        let is_same_name = claimed == user.as_bytes();
+        if (is_same_name && session.principal.is_own_name(&session.state, user))
+            || session.access.user.tags.iter().any(|tag| tag == "impersonator")
+        {
             return Ok(());
         }
-        let impersonator = self.session.as_ref().is_some_and(|session| {
-            session.access.user.tags.iter().any(|tag| tag == "impersonator")
-        });
-        if impersonator {
-            return Ok(());
-        }
+        let detail = if is_same_name { " of another authentication backend" } else { "" };
         Err(Error::precondition_failed(format!(
-            "user_id property set to '{}' but authenticated user was '{user}'",
+            "user_id property set to '{}' but authenticated user was '{user}'{detail}",
             String::from_utf8_lossy(claimed)
         )))
     }

@@ -72,12 +72,13 @@ pub trait Grants: Debug + Send + Sync {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LoginRefusal {
     UnknownUser,
+    /// A backend failed or did not respond in time. Ranks below the denials, which count as failed
+    /// logins even if another backend is down.
+    Unavailable,
     /// The password is wrong, or the user has no password.
     WrongPassword,
     /// An OAuth 2 token was refused for the given reason.
     InvalidToken(&'static str),
-    /// A backend failed or did not respond in time.
-    Unavailable,
     /// The user may only connect from a loopback address.
     LoopbackOnly,
 }

@@ -118,8 +118,7 @@ impl<N: AdminApi> RequestContext<N> {
     /// Whether objects listed under `user` belong to the authenticated user. An external user does
     /// not own those of an internal user of the same name.
     pub(super) fn is_own_name(&self, user: &str) -> bool {
-        self.username() == user
-            && (self.user.account().is_some() || self.state.user(user).is_none())
+        self.user.is_own_name(&self.state, user)
     }
 
     pub(super) fn require_administrator(&self) -> ApiResult<()> {
