@@ -11,8 +11,8 @@ use queue_shard::totals::Counters;
 
 use crate::context::GatewayContext;
 
-use throttle::Outcome;
 pub use throttle::Throttle;
+use throttle::{Outcome, Subject};
 
 /// The listener that a login arrived on.
 #[derive(Debug, Clone, Copy)]
@@ -86,13 +86,20 @@ async fn check_throttled(
     login: Login<'_>,
 ) -> Option<Result<Principal, LoginRefusal>> {
     let incarnation = cx.router.state().user(login.user).map(|user| user.incarnation);
-    let key = incarnation.or_else(|| {
-        // The top bit separates these keys from incarnations.
-        let hash = || BuildHasherDefault::<DefaultHasher>::default().hash_one(login.user);
-        cx.authenticator.accepts_users_without_account().then(|| hash() | (1 << 63))
-    });
-    let ticket = cx.login_throttle.admit(login.address, key).await?;
+    let subject = match incarnation {
+        Some(incarnation) => Subject::Internal(incarnation),
+        None if cx.authenticator.accepts_users_without_account() => {
+            Subject::External(BuildHasherDefault::<DefaultHasher>::default().hash_one(login.user))
+        }
+        None => Subject::Source,
+    };
+    let ticket = cx.login_throttle.admit(login.address, subject).await;
     let state = cx.router.state();
+    let Some(ticket) = ticket else {
+        // A token cannot be guessed, so a valid one is accepted regardless of the throttle.
+        let token_only = Login { user: "", ..login };
+        return cx.authenticator.authenticate(&state, token_only).await.ok().map(Ok);
+    };
     let result = cx.authenticator.authenticate(&state, login).await;
     let is_claimed_user = |user: &Principal| match incarnation {
         Some(_) => user.account().map(|account| account.incarnation) == incarnation,

@@ -2,6 +2,9 @@
 //!
 //! Failures fill two leaky buckets: one for the source, and one for the source and user. The delay
 //! comes before the password check, so a client learns nothing by hanging up early.
+//!
+//! Any name may be an external user, so a guesser could get a new bucket for every attempt. External
+//! names that have not logged in from a source therefore share a third bucket.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -20,13 +23,28 @@ const MAX_FAILURES: u32 = 30;
 /// Concurrent checks for a user who is not established. Without a limit, any number of guesses
 /// could start before a slow backend reports the first failure.
 const MAX_PENDING: u32 = 16;
+/// The same for all new external users of a source. It matches the concurrency of the HTTP backend,
+/// so that many valid users can reconnect at once.
+const MAX_PENDING_NEW_EXTERNAL: u32 = 64;
 const PENDING_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PENDING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Buckets in each of the two generations of the table, which take about 4 MiB together.
 const GENERATION_SIZE: usize = 25_000;
 
-/// A source, and a number that identifies a user or `None` for the source as a whole.
-type Key = (IpAddr, Option<u64>);
+/// Whose failures a bucket counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(super) enum Subject {
+    /// The source as a whole. Also stands for names that cannot exist.
+    Source,
+    /// An internal user, by incarnation.
+    Internal(u64),
+    /// A name that only an external backend can know, by hash.
+    External(u64),
+    /// All external names that are not established.
+    NewExternal,
+}
+
+type Key = (IpAddr, Subject);
 
 #[derive(Debug, Clone, Copy)]
 struct Bucket {
@@ -39,13 +57,17 @@ struct Bucket {
 }
 
 impl Bucket {
+    fn empty() -> Self {
+        Self { empty_at: Instant::now(), established: false, pending: 0 }
+    }
+
     fn has_at_least(self, failures: u32) -> bool {
         self.empty_at > Instant::now() + LEAK_INTERVAL * (failures - 1)
     }
 
-    fn add_failure(&mut self) {
+    fn add_failure(&mut self, capacity: u32) {
         let now = Instant::now();
-        let full = now + LEAK_INTERVAL * MAX_FAILURES;
+        let full = now + LEAK_INTERVAL * capacity;
         self.empty_at = (self.empty_at.max(now) + LEAK_INTERVAL).min(full);
     }
 }
@@ -58,17 +80,19 @@ struct Table {
 }
 
 impl Table {
+    /// Reads without inserting, so that refused attempts cannot evict established users.
+    fn get(&self, key: Key) -> Bucket {
+        let bucket = self.current.get(&key).or_else(|| self.previous.get(&key));
+        bucket.copied().unwrap_or_else(Bucket::empty)
+    }
+
     fn bucket(&mut self, key: Key) -> &mut Bucket {
         if self.current.len() >= GENERATION_SIZE {
             self.previous = std::mem::take(&mut self.current);
         }
-        self.current.entry(key).or_insert_with(|| {
-            self.previous.remove(&key).unwrap_or(Bucket {
-                empty_at: Instant::now(),
-                established: false,
-                pending: 0,
-            })
-        })
+        self.current
+            .entry(key)
+            .or_insert_with(|| self.previous.remove(&key).unwrap_or_else(Bucket::empty))
     }
 }
 
@@ -77,14 +101,14 @@ impl Table {
 pub struct Throttle(Mutex<Table>);
 
 impl Throttle {
-    /// Waits until a password may be checked. `user` identifies the claimed user, if it can exist.
+    /// Waits until a password may be checked.
     /// Returns `None` if the attempt is refused without a check.
-    pub(super) async fn admit(&self, source: IpAddr, user: Option<u64>) -> Option<Ticket<'_>> {
+    pub(super) async fn admit(&self, source: IpAddr, user: Subject) -> Option<Ticket<'_>> {
         let source = network(source);
-        let read = |user| *self.0.lock().bucket((source, user));
+        let read = |user| self.0.lock().get((source, user));
         let user_bucket = read(user);
         // An established client is not slowed down by failures of other users at its address.
-        let relevant = if user_bucket.established { user_bucket } else { read(None) };
+        let relevant = if user_bucket.established { user_bucket } else { read(Subject::Source) };
         if relevant.has_at_least(DELAY_THRESHOLD) {
             tokio::time::sleep(DELAY).await;
         }
@@ -92,14 +116,23 @@ impl Throttle {
         while Instant::now() < deadline {
             {
                 let mut table = self.0.lock();
-                let bucket = table.bucket((source, user));
-                if !bucket.established && bucket.has_at_least(MAX_FAILURES) {
+                let (key, shared_key) = ((source, user), (source, Subject::NewExternal));
+                let (own, shared) = (table.get(key), table.get(shared_key));
+                let is_new_external = !own.established && matches!(user, Subject::External(_));
+                if (!own.established && own.has_at_least(MAX_FAILURES))
+                    || (is_new_external && shared.has_at_least(MAX_FAILURES))
+                {
                     return None;
                 }
-                if bucket.established || bucket.pending < MAX_PENDING {
-                    bucket.pending += 1;
-                    let (key, outcome) = ((source, user), Outcome::Failure);
-                    return Some(Ticket { throttle: self, key, outcome });
+                if (own.established || own.pending < MAX_PENDING)
+                    && (!is_new_external || shared.pending < MAX_PENDING_NEW_EXTERNAL)
+                {
+                    table.bucket(key).pending += 1;
+                    if is_new_external {
+                        table.bucket(shared_key).pending += 1;
+                    }
+                    let outcome = Outcome::Failure;
+                    return Some(Ticket { throttle: self, key, is_new_external, outcome });
                 }
             }
             tokio::time::sleep(PENDING_POLL_INTERVAL).await;
@@ -121,6 +154,8 @@ pub(super) enum Outcome {
 pub(super) struct Ticket<'a> {
     throttle: &'a Throttle,
     key: Key,
+    /// Whether the check also counts against [`Subject::NewExternal`].
+    is_new_external: bool,
     outcome: Outcome,
 }
 
@@ -135,13 +170,21 @@ impl Drop for Ticket<'_> {
         let (source, user) = self.key;
         let mut table = self.throttle.0.lock();
         if self.outcome == Outcome::Failure {
-            table.bucket((source, None)).add_failure();
+            table.bucket((source, Subject::Source)).add_failure(MAX_FAILURES);
+        }
+        if self.is_new_external {
+            let shared = table.bucket((source, Subject::NewExternal));
+            shared.pending = shared.pending.saturating_sub(1);
+            if self.outcome == Outcome::Failure {
+                // Remember every concurrent failure, or bursts could exceed the leak rate.
+                shared.add_failure(MAX_FAILURES + MAX_PENDING_NEW_EXTERNAL);
+            }
         }
         let bucket = table.bucket(self.key);
         bucket.pending = bucket.pending.saturating_sub(1);
         match self.outcome {
-            Outcome::Success if user.is_some() => bucket.established = true,
-            Outcome::Failure if user.is_some() => bucket.add_failure(),
+            Outcome::Success if user != Subject::Source => bucket.established = true,
+            Outcome::Failure if user != Subject::Source => bucket.add_failure(MAX_FAILURES),
             _ => {}
         }
     }
@@ -174,7 +217,7 @@ mod tests {
         correct: bool,
     ) -> (bool, Duration) {
         let start = Instant::now();
-        let ticket = throttle.admit(source.parse().unwrap(), Some(user)).await;
+        let ticket = throttle.admit(source.parse().unwrap(), Subject::Internal(user)).await;
         let Some(ticket) = ticket else { return (false, start.elapsed()) };
         ticket.finish(if correct { Outcome::Success } else { Outcome::Failure });
         (true, start.elapsed())
@@ -222,14 +265,43 @@ mod tests {
     async fn slow_checks_hold_back_only_their_own_user() {
         let throttle = Throttle::default();
         let source: IpAddr = SOURCE.parse().unwrap();
-        let _pending = join_all((0..MAX_PENDING).map(|_| throttle.admit(source, Some(1)))).await;
+        let _pending =
+            join_all((0..MAX_PENDING).map(|_| throttle.admit(source, Subject::Internal(1)))).await;
         assert_eq!(login(&throttle, SOURCE, 2, true).await, IMMEDIATE);
         assert!(!login(&throttle, SOURCE, 1, true).await.0);
     }
 
+    /// Logs in through a backend that takes 100 ms. Returns whether the password was checked.
+    async fn external_login(throttle: &Throttle, name: u64, outcome: Outcome) -> bool {
+        let ticket = throttle.admit(SOURCE.parse().unwrap(), Subject::External(name)).await;
+        let Some(ticket) = ticket else { return false };
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        ticket.finish(outcome);
+        true
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn new_external_names_share_one_limit() {
+        let throttle = Throttle::default();
+        assert!(external_login(&throttle, 0, Outcome::Success).await);
+        let spray = (1..1000).map(|name| external_login(&throttle, name, Outcome::Failure));
+        let checked = join_all(spray).await.into_iter().filter(|checked| *checked).count();
+        assert!(checked <= (MAX_FAILURES + MAX_PENDING_NEW_EXTERNAL) as usize, "{checked}");
+        assert!(!external_login(&throttle, 1000, Outcome::Failure).await);
+        assert!(external_login(&throttle, 0, Outcome::Success).await, "established user");
+        assert!(login(&throttle, SOURCE, 1, true).await.0, "internal user");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_valid_external_users_can_connect_at_once() {
+        let throttle = Throttle::default();
+        let storm = (0..2000).map(|name| external_login(&throttle, name, Outcome::Success));
+        assert!(join_all(storm).await.into_iter().all(|checked| checked));
+    }
+
     #[test]
     fn the_table_is_bounded_and_keeps_active_sources() {
-        let key = |number| (Ipv4Addr::from_bits(number).into(), None);
+        let key = |number| (Ipv4Addr::from_bits(number).into(), Subject::Source);
         let mut table = Table::default();
         table.bucket(key(0)).established = true;
         for number in 1..80_000 {
