@@ -40,6 +40,9 @@ const MAX_READ_BYTES: usize = 128 * 1024;
 /// Input after which a connection lets other tasks run. Being smaller than a consumer's window, it
 /// gives deliveries priority when the node is the bottleneck.
 const YIELD_BYTES: u64 = 64 * 1024;
+/// How long a batch may run if its permission checks wait for an external service. Confirms,
+/// heartbeats and forced closes are handled only between batches.
+const MAX_REMOTE_BATCH_MS: u64 = 10;
 const MAX_WRITE_SLICES: usize = 64;
 /// How often buffer capacity left over from a burst is released.
 const TRIM_INTERVAL_MS: u64 = 10_000;
@@ -119,7 +122,8 @@ struct Driver<S, B> {
     broker: B,
     mailbox: Mailbox,
     input: BytesMut,
-    /// The broker ran out of capacity during the batch; unprocessed bytes remain in `input`.
+    /// The batch ended early, for lack of broker capacity or of time; unprocessed bytes remain in
+    /// `input`.
     backpressured: bool,
     read_size: usize,
     read_total: u64,
@@ -171,7 +175,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
     /// Feeds time, events and input to the session and performs the resulting requests.
     async fn process_batch(&mut self) {
         let now = self.now();
-        let reading = !self.is_throttled();
+        let reading = !self.is_throttled() && !self.backpressured;
         self.session.on_tick(now, self.read_total, reading);
         if now >= self.trim_at {
             self.trim_at = now + TRIM_INTERVAL_MS;
@@ -187,7 +191,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
                 Request::Publish(publish) => {
                     let channel = publish.channel;
                     let result = if self.broker.has_remote_permissions() {
-                        self.broker.authorize_and_publish(publish).await
+                        let result = self.broker.authorize_and_publish(publish).await;
+                        self.end_batch_if_slow(now);
+                        result
                     } else {
                         self.broker.publish(publish)
                     };
@@ -203,6 +209,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
                     }
                     self.session.set_time(self.now());
                     self.session.on_reply(reply);
+                    if self.broker.has_remote_permissions() {
+                        self.end_batch_if_slow(now);
+                    }
                     if let Some(permit) = self.permit.take_if(|_| !self.session.user().is_empty()) {
                         permit.mark_authenticated();
                     }
@@ -221,6 +230,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
             // The requester may have dropped its receiver.
             drop(reply_tx.send(self.status()));
         }
+    }
+
+    fn end_batch_if_slow(&mut self, batch_started_at: u64) {
+        self.backpressured |= self.now() - batch_started_at >= MAX_REMOTE_BATCH_MS;
     }
 
     /// Performs a request that has a reply. Returns `None` for a `basic.get` that must wait for

@@ -403,7 +403,12 @@ impl Gateway {
                 self.routing_steps = 0;
                 tokio::task::yield_now().await;
             }
-            let remote_access = self.authorize_remotely(&publish.message).await;
+            // Remote checks can take minutes in total, and the connection reads no events meanwhile.
+            let remote_access = if self.record.force_closed.load(Ordering::Relaxed) {
+                Err(Error::new(code::CONNECTION_FORCED, "connection closed during tx.commit"))
+            } else {
+                self.authorize_remotely(&publish.message).await
+            };
             let result = remote_access.and_then(|remote_access| {
                 self.publish_with_mode(publish, remote_access.as_ref(), &mut mode)
             });

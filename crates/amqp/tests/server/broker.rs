@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use client_api::mailbox::Mailbox;
 use client_api::request::{
@@ -23,6 +24,8 @@ pub(crate) struct BrokerState {
     pub(crate) full: AtomicBool,
     /// The number of publishes after which `full` is set; 0 means never.
     pub(crate) full_after: AtomicUsize,
+    /// Whether each publish waits a second for permission.
+    pub(crate) slow_permissions: AtomicBool,
     pub(crate) capacity_freed: Notify,
     pub(crate) written: Mutex<Vec<WrittenDeliveries>>,
 }
@@ -93,6 +96,15 @@ impl ClientSession for EchoBroker {
             self.events.push(Event::Confirmed { channel, number, accepted: true });
         }
         Ok(())
+    }
+
+    fn has_remote_permissions(&self) -> bool {
+        self.shared.slow_permissions.load(Ordering::SeqCst)
+    }
+
+    async fn authorize_and_publish(&mut self, publish: Publish) -> Result<(), Error> {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        self.publish(publish)
     }
 
     async fn call(&mut self, request: Request) -> Reply {

@@ -189,6 +189,25 @@ async fn backpressure_applies_within_a_read() {
     client.close().await;
 }
 
+#[tokio::test(start_paused = true)]
+async fn slow_permission_checks_do_not_suspend_confirms_or_a_forced_close() {
+    let (stream, server) = start(1 << 16);
+    let mut client = Client::open(stream, "PLAIN").await;
+    client.enable_confirms().await;
+    server.shared.slow_permissions.store(true, Ordering::SeqCst);
+    let started_at = tokio::time::Instant::now();
+    for _ in 0..60 {
+        client.publish(0).await;
+    }
+    // This outlasts the heartbeat timeout, which must not expire while input is left unread.
+    for _ in 0..40 {
+        assert!(matches!(client.next_method().await, AMQPClass::Basic(basic::AMQPMethod::Ack(_))));
+    }
+    server.mailbox.post_one(Event::Close(Error::new(320, "credential expired")));
+    while !matches!(client.next_method().await, AMQPClass::Connection(_)) {}
+    assert!(started_at.elapsed() < Duration::from_secs(45));
+}
+
 #[tokio::test]
 async fn connection_loss_is_reported_to_broker() {
     let (stream, server) = start(1 << 16);

@@ -1,12 +1,13 @@
-//! Deleted users and vhosts on a node that catches up by snapshot.
+//! Forced closes, and deleted users and vhosts on a node that catches up by snapshot.
 
 use std::time::Duration;
 
-use client_api::request::{Error, Event, Reply, Request};
+use client_api::request::{Error, Event, Publish, Reply, Request};
 use client_api::session::ClientSession;
 use metadata::command::Command;
 use metadata::objects::user::User;
 use metadata::objects::vhost::Vhost;
+use model::message::Message;
 
 use super::fixture::{Fixture, queue};
 
@@ -52,4 +53,18 @@ async fn a_snapshot_closes_connections_to_a_deleted_or_recreated_vhost() {
         let delete = Command::DeleteVhost { name: "/".into() };
         check_closed_by_snapshot(delete, recreate, "vhost '/' is deleted").await;
     }
+}
+
+#[tokio::test]
+async fn a_forced_close_rolls_back_a_commit() {
+    let fixture = Fixture::start().await;
+    let mut client = fixture.client().await;
+    client.declare(queue("q")).await;
+    fixture.running.node.gateway.connections.all()[0].close("credential expired");
+    let message = Message::from_parts("", "q", &[0, 0], b"body");
+    let publishes = vec![Publish { channel: 1, confirm: None, mandatory: false, message }];
+    let commit = Request::Commit { channel: 1, publishes, settlements: Vec::new() };
+    let reply = client.gateway.call(commit).await;
+    assert!(matches!(&reply, Reply::Refused(error) if error.code == 320), "{reply:?}");
+    assert_eq!(fixture.view("q").await.ready, 0);
 }
