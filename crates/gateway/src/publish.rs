@@ -403,7 +403,7 @@ impl Gateway {
                 self.routing_steps = 0;
                 tokio::task::yield_now().await;
             }
-            // Remote checks can take minutes in total, and the connection reads no events meanwhile.
+            // Remote checks can take minutes in total, during which no events are read.
             let remote_access = if self.record.force_closed.load(Ordering::Relaxed) {
                 Err(Error::new(code::CONNECTION_FORCED, "connection closed during tx.commit"))
             } else {

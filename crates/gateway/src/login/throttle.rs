@@ -3,7 +3,7 @@
 //! Failures fill two leaky buckets: one for the source, and one for the source and user. The delay
 //! comes before the password check, so a client learns nothing by hanging up early.
 //!
-//! Any name may be an external user, so a guesser could get a new bucket for every attempt. External
+//! Any name may be an external user, so a guesser could get a new bucket for each attempt. External
 //! names that have not logged in from a source therefore share a third bucket.
 
 use std::collections::HashMap;
