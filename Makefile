@@ -3,7 +3,7 @@ SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
 .PHONY: help deps build-deps console run cluster demo build check fix test console-test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image image-base docker-test clean
-.PHONY: image-test deb deb-test chart-test
+.PHONY: book image-test deb deb-test chart-test
 
 scripts := crates/xtask/scripts
 console := crates/console
@@ -113,6 +113,10 @@ api-fuzz: $(if $(LEVERET_BIN),,build) ## run Schemathesis against three nodes: m
 
 doc: build-deps ## build the API documentation
 	cargo doc --workspace --no-deps --locked
+
+book: ## build the manual in target/book and check its links
+	@command -v mdbook >/dev/null || cargo install --locked mdbook --version '^0.5'
+	$(scripts)/book.py $(target)/book
 
 image: ## build the container image leveret:latest (BUILD_IMAGE and BASE_IMAGE override the base images)
 	docker build -f docker/Dockerfile $(if $(BUILD_IMAGE),--build-arg BUILD_IMAGE=$(BUILD_IMAGE)) $(if $(BASE_IMAGE),--build-arg BASE_IMAGE=$(BASE_IMAGE)) $(if $(STAGE),--target $(STAGE)) -t leveret:$(or $(STAGE),latest) .

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::repository::{TextFile, report, root, text_files};
+use super::repository::{TextFile, production_code, report, root, sources, text_files};
 
 fn documents() -> Vec<TextFile> {
     text_files().into_iter().filter(|file| file.has_extension("md")).collect()
@@ -78,6 +78,40 @@ fn paths_and_links_in_documents_exist() {
         }
     }
     report("paths in documents that do not exist", &findings);
+}
+
+#[test]
+fn every_page_is_in_the_table_of_contents() {
+    let summary = std::fs::read_to_string(root().join("docs/SUMMARY.md"))
+        .expect("failed to read the table of contents");
+    let mut findings = Vec::new();
+    for document in documents() {
+        let Some(page) = document.path.strip_prefix("docs/") else { continue };
+        if page != "SUMMARY.md" && !summary.contains(&format!("]({page})")) {
+            findings.push(page.to_owned());
+        }
+    }
+    report("pages that docs/SUMMARY.md does not list", &findings);
+}
+
+/// Messages are the code spans in the first column of a table. `…` stands for text that varies.
+#[test]
+fn troubleshooting_quotes_messages_from_the_source() {
+    let mut code = String::new();
+    for file in sources() {
+        if file.path.starts_with("crates/") && !file.path.contains("/tests") {
+            // Joins string literals that continue on the next line.
+            code.extend(production_code(&file.text).split("\\\n").map(str::trim_start));
+        }
+    }
+    let code = code.replace("\\\"", "\"");
+    let page = std::fs::read_to_string(root().join("docs/troubleshooting.md"))
+        .expect("failed to read the troubleshooting page");
+    let cells = page.lines().filter_map(|line| line.strip_prefix('|')?.split('|').next());
+    let mut messages: Vec<String> = cells.flat_map(code_fragments).collect();
+    assert!(!messages.is_empty(), "docs/troubleshooting.md quotes no messages");
+    messages.retain(|message| message.split('…').any(|part| !code.contains(part)));
+    report("messages in docs/troubleshooting.md that are not in the source", &messages);
 }
 
 #[test]
