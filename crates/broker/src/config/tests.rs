@@ -293,10 +293,10 @@ fn path_prefix_and_cors_origins_are_validated() {
 
 #[test]
 fn secrets_are_redacted() {
-    let (_, effective) = from_file("default_pass = \"hunter2\"").unwrap();
+    let (config, effective) = from_file("default_pass = \"hunter2\"").unwrap();
     assert!(!effective.to_string().contains("hunter2"));
     assert_errors("default_pass = 5", &["node.toml:1: default_pass: the value is not a string"]);
-    assert!(!format!("{:?}", Config::default()).contains("password"));
+    assert!(!format!("{config:?}").contains("hunter2"));
 }
 
 #[test]
