@@ -39,7 +39,7 @@ impl DefinitionFiles {
     /// Reads and validates the configured files, if any. Blocks.
     pub(crate) fn read(config: &Config) -> Result<Option<Self>, String> {
         let Some(path) = &config.definitions.path else { return Ok(None) };
-        let paths = files::list(path, "json").map_err(|error| describe(path, error))?;
+        let paths = files::list(path, "").map_err(|error| describe(path, error))?;
         let (mut files, mut hash) = (Vec::new(), Sha256::new());
         for path in paths {
             let bytes = std::fs::read(&path).map_err(|error| describe(&path, error))?;

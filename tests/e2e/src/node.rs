@@ -259,6 +259,14 @@ impl Node {
         ready && ConnectOptions::new(self.amqp).connect().is_ok_and(|client| client.close().is_ok())
     }
 
+    /// Starts the process and waits until `user` can log in, for nodes without `guest`.
+    pub fn start_for(&mut self, user: &str, password: &str) {
+        self.spawn();
+        wait::until("the user can log in", || {
+            ConnectOptions::new(self.amqp).login(user, password).connect().is_ok()
+        });
+    }
+
     /// Returns whether an AMQP handshake succeeds.
     pub fn accepts_amqp(&self) -> bool {
         ConnectOptions::new(self.amqp).connect().is_ok()

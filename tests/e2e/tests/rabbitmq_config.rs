@@ -29,11 +29,12 @@ fn node_starts_from_the_files_and_variables_of_a_rabbitmq_container() {
     let main = format!("load_definitions = {definitions}\nmqtt.vhost = /\ncluster_name = old");
     write(etc.path(), "rabbitmq.conf", main);
     write(etc.path(), "conf.d/20-name.conf", "cluster_name = shop");
-    let node = NodeBuilder::new()
+    let mut node = NodeBuilder::new()
         .environment("LEVERET_CONFIG", etc.path().to_str().unwrap())
         .environment("RABBITMQ_DEFAULT_USER", "app")
         .environment("RABBITMQ_DEFAULT_PASS_FILE", &write(etc.path(), "password", "s3cret\n"))
-        .start();
+        .prepare();
+    node.start_for("app", "s3cret");
     let api = e2e::http::Api::new(node.http);
     assert_eq!(api.get("overview").status, 401);
     let api = api.login("app", "s3cret");
@@ -49,19 +50,23 @@ fn definitions_are_imported_at_every_start_unless_unchanged() {
         "users": [{"name": "ops", "password": "pw", "tags": ["administrator"]}],
         "permissions": [{"user": "ops", "vhost": "/", "configure": ".*", "write": "", "read": ""}],
     });
-    write(etc.path(), "1-users.json", users);
+    write(etc.path(), "1-users", users);
     write(etc.path(), "2-queues.json", queue_definitions("q"));
-    let mut node = NodeBuilder::new().set("definitions.path", etc.path().to_str().unwrap()).start();
+    let mut node =
+        NodeBuilder::new().set("definitions.path", etc.path().to_str().unwrap()).prepare();
+    node.start_for("ops", "pw");
     let api = e2e::http::Api::new(node.http).login("ops", "pw");
     assert_eq!(api.get("users/guest").status, 404);
     node.set("definitions.skip_if_unchanged", "true");
     for expected in [200, 404] {
         assert_eq!(api.delete("queues/%2F/q").status, 204);
-        node.restart();
+        node.stop();
+        node.start_for("ops", "pw");
         assert_eq!(api.get("queues/%2F/q").status, expected);
     }
     write(etc.path(), "2-queues.json", queue_definitions("other"));
-    node.restart();
+    node.stop();
+    node.start_for("ops", "pw");
     assert_eq!(api.get("queues/%2F/other").status, 200);
 
     node.stop();

@@ -61,7 +61,7 @@ impl Files {
         if let Some(extra) = extra {
             files
                 .rabbitmq
-                .extend(list(&extra, "conf").map_err(|error| unreadable(&extra, &error))?);
+                .extend(list(&extra, ".conf").map_err(|error| unreadable(&extra, &error))?);
         }
         Ok(files)
     }
@@ -73,17 +73,17 @@ impl Files {
     }
 }
 
-/// Returns the files with `extension` in a directory, in name order, or `path` itself if it is not
+/// Returns the files of a directory whose names end with `suffix`, in name order, or `path` itself if it is not
 /// a directory. Hidden entries, such as those of a Kubernetes volume, are skipped.
-pub(crate) fn list(path: &Path, extension: &str) -> io::Result<Vec<PathBuf>> {
+pub(crate) fn list(path: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
     let mut files = Vec::new();
     for entry in fs::read_dir(path)? {
         let entry = entry?;
-        let is_hidden = entry.file_name().as_encoded_bytes().starts_with(b".");
-        if !is_hidden && entry.path().extension().is_some_and(|found| found == extension) {
+        let name = entry.file_name().to_string_lossy().into_owned();
+        if !name.starts_with('.') && name.ends_with(suffix) && !entry.path().is_dir() {
             files.push(entry.path());
         }
     }

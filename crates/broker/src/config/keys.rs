@@ -637,7 +637,7 @@ pub const KEYS: &[Key] = &[
         OPTIONAL_TEXT,
         "\"\"",
         "JSON file with definitions to import at every start, before AMQP clients are accepted,\n\
-         or a directory whose *.json files are imported in name order. The import needs a\n\
+         or a directory whose files are imported in name order. The import needs a\n\
          majority of the cluster. If the definitions contain users, default_user is created\n\
          only if it or default_pass is set explicitly.",
     ),
