@@ -7,6 +7,7 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import urllib.parse
 import urllib.request
 from pathlib import Path
 
@@ -22,6 +23,7 @@ VALUES = {
     "config": {"limits.connections": 1000000, "loopback_users": ["guest", "ops"]},
     "definitions": {"inline": definitions(ADMIN)},
     "tls": {"enabled": True, "existingSecret": "certificate", "allowPlaintext": True},
+    "metrics": {"serviceMonitor": {"enabled": True}},
 }
 OTHER_OPTIONS = {
     "auth": {"existingSecret": "credentials"},
@@ -48,8 +50,8 @@ def helm(*arguments, values, check=True):
     return run("helm", *arguments, CHART, "--values", file, check=check, stderr=subprocess.PIPE)
 
 
-def render(values):
-    objects = yaml.safe_load_all(helm("template", "shop", values=values).stdout)
+def render(values, release="shop"):
+    objects = yaml.safe_load_all(helm("template", release, values=values).stdout)
     return {(item["kind"], item["metadata"]["name"]): item for item in objects if item}
 
 
@@ -64,6 +66,26 @@ def validate():
         run(Path(sys.executable).with_name("kubernetes-validate"), "--strict", manifest)
     for values in ({"replica": 3}, {"replicas": 0}, {"tls": {"enabled": True}}):
         assert helm("template", values=values, check=False).returncode != 0, f"{values} was accepted"
+
+
+def scrape_jobs(objects):
+    """Returns the ServiceMonitor's endpoints by job name."""
+    (monitor,) = (item for (kind, _), item in objects.items() if kind == "ServiceMonitor")
+    return {endpoint["relabelings"][0]["replacement"]: endpoint for endpoint in monitor["spec"]["endpoints"]}
+
+
+def validate_job_names():
+    selectors = set(re.findall(r'job=~"(.*?)"', (REPOSITORY / "config/monitoring/alerts.yml").read_text()))
+    assert selectors
+    seen = set()
+    for release in ("leveret", "shop", "leveret-shop", "leveret-queues"):
+        jobs = scrape_jobs(render(VALUES, release))
+        for selector in selectors:
+            assert sum(bool(re.fullmatch(selector, job)) for job in jobs) == 1, (selector, list(jobs))
+        assert seen.isdisjoint(jobs), "two releases share a job"
+        seen.update(jobs)
+    without_queues = {"metrics": {"serviceMonitor": {"enabled": True, "perQueue": False}}}
+    assert list(scrape_jobs(render(without_queues))) == ["shop-leveret"]
 
 
 class Release:
@@ -139,6 +161,19 @@ class Release:
         self.await_ready()
         wait_until(f"{size} nodes are running", lambda: running() == size)
 
+    def scrape(self, job):
+        """Returns the metrics of all pods, from the port and path that the ServiceMonitor selects."""
+        endpoint = scrape_jobs(self.objects)[job]
+        selector = self.objects["ServiceMonitor", "shop-leveret"]["spec"]["selector"]["matchLabels"]
+        services = [item for (kind, _), item in self.objects.items() if kind == "Service"]
+        (service,) = (item for item in services if selector.items() <= item["metadata"]["labels"].items())
+        (target,) = (port["targetPort"] for port in service["spec"]["ports"] if port["name"] == endpoint["port"])
+        (port,) = (port["containerPort"] for port in self.container["ports"] if port["name"] == target)
+        path = endpoint.get("path", "/metrics") + "?" + urllib.parse.urlencode(endpoint.get("params", {}), doseq=True)
+        http = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        urls = [f"http://{pod.address}:{port}{path}" for pod in self.pods.values()]
+        return "".join(http.open(url, timeout=30).read().decode() for url in urls)
+
     def stop(self):
         for pod in self.pods.values():
             pod.stop()
@@ -167,8 +202,10 @@ def three_replicas():
     assert can_log_in(pods[1].address, ADMIN, port=5671, ssl_options=pika.SSLOptions(tls))
     http = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls))
     http.open(f"https://{pods[1].address}:15671/api/health/checks/is-in-service", timeout=30).close()
-    http.open(f"http://{pods[1].address}:15692/metrics", timeout=30).close()
     publish(pods[0].address, ADMIN, "quorum")
+    assert "rabbitmq_identity_info{" in release.scrape("shop-leveret")
+    backlog = re.compile(r'^rabbitmq_detailed_queue_messages_ready{.*queue="orders".*} 1$', re.M)
+    wait_until("the queue's backlog is scraped", lambda: backlog.search(release.scrape("shop-leveret-queues")))
 
     print("a rolling restart drains each node, which then returns to service")
     for index in (2, 1, 0):
@@ -213,6 +250,7 @@ def scale_up():
 with workspace() as work:
     print("helm lint and schema validation")
     validate()
+    validate_job_names()
     image = Image(work)
     three_replicas()
     scale_up()

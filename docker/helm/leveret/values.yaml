@@ -46,6 +46,8 @@ metrics:
     # Requires the Prometheus Operator.
     enabled: false
     interval: 30s
+    # Also scrapes series per queue, which the backlog alerts need. Disable it for very many queues.
+    perQueue: true
     labels: {}
 
 service:
