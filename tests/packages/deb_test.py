@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 from sandbox import BINARIES, REPOSITORY, TIMEOUT, Container, can_log_in, debian_root, expect_message
-from sandbox import publish, run, wait_until, workspace
+from sandbox import http_user, publish, run, wait_until, workspace
 
 ADMIN = ("shop", "only-for-this-test")
 FILES = """
@@ -78,6 +78,8 @@ with workspace() as work:
     node.exec("leveretctl", "add_user", *ADMIN)
     node.exec("leveretctl", "set_permissions", ADMIN[0], ".*", ".*", ".*")
     assert not can_log_in(node.address, ("guest", "guest"))
+    node.exec("leveretctl", "set_user_tags", ADMIN[0], "management")
+    assert http_user(node.address, ADMIN) == ADMIN[0]
     publish(node.address, ADMIN)
     config = root / "etc/leveret/leveret.toml"
     edited = config.read_text() + "heartbeat = 17\n"

@@ -3,9 +3,11 @@
 import json
 from pathlib import Path
 
-from sandbox import TIMEOUT, Image, can_log_in, definitions, expect_message, publish, wait_until, workspace, write
+from sandbox import TIMEOUT, Image, can_log_in, definitions, expect_message, http_user, publish, wait_until
+from sandbox import workspace, write
 
 ADMIN = ("shop", "only-for-this-test")
+IMPORTED = ("imported", "also-only-for-this-test")
 GUEST = ("guest", "guest")
 ADMIN_ENV = {"RABBITMQ_DEFAULT_USER": ADMIN[0], "RABBITMQ_DEFAULT_PASS": ADMIN[1]}
 GUEST_WARNING = "guest may log in from any host"
@@ -36,7 +38,7 @@ def typical_rabbitmq_service(image, work):
         "/var/lib/rabbitmq": data,
         "/etc/rabbitmq/rabbitmq.conf": write(work / "rabbitmq.conf", config),
         "/etc/rabbitmq/conf.d/20-limits.conf": write(work / "limits.conf", "channel_max = 99\n"),
-        "/etc/rabbitmq/definitions.json": write(work / "definitions.json", json.dumps(definitions(ADMIN))),
+        "/etc/rabbitmq/definitions.json": write(work / "definitions.json", json.dumps(definitions(IMPORTED))),
         "/etc/rabbitmq/enabled_plugins": write(work / "plugins", "[rabbitmq_management,rabbitmq_mqtt].\n"),
     }
     env = {**ADMIN_ENV, "RABBITMQ_ERLANG_COOKIE": "unused"}
@@ -53,7 +55,8 @@ def typical_rabbitmq_service(image, work):
     assert "imported" in node.exec("rabbitmqctl", "list_queues").stdout
     settings = node.exec("docker-entrypoint.sh", "config", "check").stdout
     assert 'heartbeat = "17s"' in settings and "channels_per_connection = 99" in settings, settings
-    assert not can_log_in(node.address, GUEST)
+    assert can_log_in(node.address, IMPORTED) and not can_log_in(node.address, GUEST)
+    assert http_user(node.address, ADMIN) == ADMIN[0]
 
     log = node.log()
     assert "enables rabbitmq_mqtt" in log and "enables rabbitmq_management" not in log

@@ -4,6 +4,7 @@ crates/xtask/scripts/package-test.sh starts each test in a private network names
 are attached to a bridge there, so they use the standard ports and see the test as a remote client.
 """
 
+import base64
 import contextlib
 import itertools
 import json
@@ -14,6 +15,7 @@ import signal
 import subprocess
 import tempfile
 import time
+import urllib.request
 from pathlib import Path
 
 import pika
@@ -211,6 +213,14 @@ def can_log_in(host, login, **options):
     except pika.exceptions.ProbableAuthenticationError:
         return False
     return True
+
+
+def http_user(host, login):
+    """Logs in to the HTTP API and returns the user name that it reports."""
+    headers = {"Authorization": "Basic " + base64.b64encode(":".join(login).encode()).decode()}
+    request = urllib.request.Request(f"http://{host}:15672/api/whoami", headers=headers)
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=30) as response:
+        return json.load(response)["name"]
 
 
 def publish(host, login, queue_type="classic"):
