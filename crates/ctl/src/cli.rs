@@ -96,7 +96,10 @@ pub struct ConnectionOptions {
     /// Control socket of a local node. Overrides the URL and the credentials.
     #[arg(long, global = true, value_name = "PATH")]
     pub socket: Option<PathBuf>,
-    /// Node to run the command on, such as `rabbit@host`. Fails if another node answers.
+    /// Node that the command is meant for, such as `rabbit@host`.
+    ///
+    /// The configuration commands and `shutdown` reach it through any node of the cluster. Other
+    /// commands fail unless it is the node that answers.
     #[arg(long = "node", short = 'n', global = true, value_name = "NODE")]
     pub target_node: Option<String>,
     /// User to authenticate as. The default is `guest`.
@@ -122,7 +125,7 @@ pub struct ConnectionOptions {
 /// Replaces the global `-n, --node` in a command that has a `--node` option of its own. Clap does
 /// not add a global option to a command that has one with the same ID.
 fn short_node_option() -> Arg {
-    Arg::new("target_node").short('n').value_name("NODE").help("Node to run the command on")
+    Arg::new("target_node").short('n').value_name("NODE").help("Fail unless this node answers")
 }
 
 fn parse_timeout(text: &str) -> Result<u32, std::num::ParseIntError> {

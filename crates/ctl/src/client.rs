@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use model::address::short_node_name;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use ureq::http::{Method, Request};
@@ -25,6 +26,8 @@ const GUEST: &str = "guest";
 pub struct Client {
     options: ConnectionOptions,
     timeout: Duration,
+    /// Whether a node other than the one that `--node` names may answer.
+    allows_relay: bool,
     /// Set once a node has answered. Until then every request looks for the node again, because a
     /// starting node has no control socket yet. Offline commands never look.
     connection: OnceLock<Connection>,
@@ -61,7 +64,32 @@ impl Response {
 impl Client {
     /// Creates a client without connecting. `timeout` applies to each request.
     pub fn new(options: ConnectionOptions, timeout: Duration) -> Self {
-        Self { options, timeout, connection: OnceLock::new() }
+        Self { options, timeout, allows_relay: false, connection: OnceLock::new() }
+    }
+
+    /// Accepts any node, for commands whose requests name [`Client::target_node`].
+    pub(crate) fn allow_relay(&mut self) {
+        self.allows_relay = true;
+    }
+
+    /// The full name of the node that `--node` names, or else of the node that answers.
+    pub(crate) fn target_node(&self) -> Result<String> {
+        if let Some(target) = &self.options.target_node {
+            let nodes = self.get("nodes")?;
+            let names = elements(&nodes).iter().filter_map(|node| node["name"].as_str());
+            let host = short_node_name(target);
+            if let Some(name) = names.clone().find(|name| short_node_name(name) == host) {
+                return Ok(name.to_owned());
+            }
+            if endpoint::target_host(&self.options).is_some() {
+                let mut similar = names.filter(|name| is_same_host(host, short_node_name(name)));
+                return match (similar.next(), similar.next()) {
+                    (Some(name), None) => Ok(name.to_owned()),
+                    _ => Err(CommandError::unknown_node(target)),
+                };
+            }
+        }
+        node_name(&self.get("overview")?)
     }
 
     pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
@@ -137,7 +165,9 @@ impl Client {
         let endpoint = Endpoint::select(&self.options)?;
         let connection =
             Connection { agent: endpoint.agent(&self.options, self.timeout)?, endpoint };
-        self.check_target_node(&connection)?;
+        if !self.allows_relay {
+            self.check_target_node(&connection)?;
+        }
         let response = self.exchange(&connection, method, path, body, headers)?;
         self.connection.get_or_init(|| connection);
         Ok(response)
@@ -148,7 +178,7 @@ impl Client {
         let Some(host) = endpoint::target_host(&self.options) else { return Ok(()) };
         let (status, body) = self.exchange(connection, Method::GET, "overview", &[], &[])?;
         let name = node_name(&error_for_status(Response::parse(status, &body))?.body)?;
-        if is_same_host(host, name.rsplit('@').next().unwrap_or_default()) {
+        if is_same_host(host, short_node_name(&name)) {
             return Ok(());
         }
         let reason = format!(

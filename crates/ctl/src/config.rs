@@ -12,6 +12,7 @@ use crate::run::CommandContext;
 /// Executes the command. Returns `false` if it belongs to another module.
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     let Command::Config(command) = &cx.arguments.command else { return Ok(false) };
+    cx.client.allow_relay();
     match command {
         ConfigCommand::Environment => print_environment(cx)?,
         ConfigCommand::Reload => reload(cx)?,
@@ -31,17 +32,20 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     Ok(true)
 }
 
-fn config_path(cx: &CommandContext<'_>) -> Result<String> {
-    Ok(format!("nodes/{}/config", encode_segment(&cx.node_name()?)))
+fn config_path(node: &str) -> String {
+    format!("nodes/{}/config", encode_segment(node))
 }
 
 pub(crate) fn print_environment(cx: &mut CommandContext<'_>) -> Result<()> {
-    let keys = cx.client.get(&config_path(cx)?)?;
+    let node = cx.client.target_node()?;
+    let keys = cx.client.get(&config_path(&node))?;
+    cx.print_info(&format!("Configuration of node {node} ..."))?;
     cx.print_columns(elements(&keys), &["key", "value", "origin", "reloadable"])
 }
 
 fn reload(cx: &mut CommandContext<'_>) -> Result<()> {
-    let path = format!("{}/reload", config_path(cx)?);
+    let node = cx.client.target_node()?;
+    let path = format!("{}/reload", config_path(&node));
     let report =
         error_for_status(cx.client.send(Method::POST, &path, Some(&json!({})), &[])?)?.body;
     if cx.arguments.formatter == Formatter::Json {
@@ -52,15 +56,17 @@ fn reload(cx: &mut CommandContext<'_>) -> Result<()> {
         rows.extend(elements(&report[field]).iter().map(|key| vec![key.clone(), json!(result)]));
     }
     if rows.is_empty() {
-        return cx.print_info("The configuration is unchanged");
+        return cx.print_info(&format!("The configuration of node {node} is unchanged"));
     }
+    cx.print_info(&format!("Reloaded the configuration of node {node}"))?;
     cx.print(&Table::new(&["key", "result"], rows))
 }
 
 fn set(cx: &mut CommandContext<'_>, key: &str, value: &str) -> Result<()> {
-    let path = format!("{}/{}", config_path(cx)?, encode_segment(key));
+    let node = cx.client.target_node()?;
+    let path = format!("{}/{}", config_path(&node), encode_segment(key));
     cx.client.put(&path, &json!({ "value": value }))?;
-    cx.print_info(&format!("Changed {key} until the next reload or restart"))
+    cx.print_info(&format!("Changed {key} on node {node} until the next reload or restart"))
 }
 
 /// Translates RabbitMQ's level names. The node validates anything else.

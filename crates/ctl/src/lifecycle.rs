@@ -86,7 +86,9 @@ fn check_running_nodes(cx: &CommandContext<'_>, count: usize) -> Result<()> {
 }
 
 fn shut_down(cx: &mut CommandContext<'_>, no_wait: bool) -> Result<()> {
-    let node = cx.node_name()?;
+    cx.client.allow_relay();
+    let node = cx.client.target_node()?;
+    let is_relayed = node != cx.node_name()?;
     cx.print_info(&format!("Shutting down node {node} ..."))?;
     let path = format!("nodes/{}", encode_segment(&node));
     let pid = cx.client.get(&path)?["os_pid"].as_str().and_then(|pid| pid.parse::<u32>().ok());
@@ -98,12 +100,17 @@ fn shut_down(cx: &mut CommandContext<'_>, no_wait: bool) -> Result<()> {
         return Ok(());
     }
     retry(cx.arguments.timeout_or(120), || {
+        let still_running = || CommandError::unavailable(format!("node {node} is still running"));
+        if is_relayed {
+            let is_running = cx.client.get(&path)?["running"] == true;
+            return if is_running { Err(still_running()) } else { Ok(()) };
+        }
         // The process holds the data directory after it has closed its listeners. The name guards
         // against an ID from another PID namespace.
         let has_process = is_local && pid.and_then(process_name).as_deref() == Some("leveret");
         match cx.client.get_response("version") {
             Err(error) if error.exit == Exit::Unavailable && !has_process => Ok(()),
-            _ => Err(CommandError::unavailable(format!("node {node} is still running"))),
+            _ => Err(still_running()),
         }
     })
 }

@@ -6,7 +6,7 @@ use crate::cli::{
     Command, ConnectionCommand, PolicyCommand, QueueCommand, StatusCommand, UserCommand,
     VhostCommand,
 };
-use crate::client::encode_segment;
+use crate::client::{encode_segment, error_for_status};
 use crate::columns::{self, Aliases, Columns};
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::Table;
@@ -14,20 +14,18 @@ use crate::run::CommandContext;
 
 /// Executes a `list_*` command. Fails for any other command.
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<()> {
-    let vhost_name = &cx.arguments.vhost;
-    let vhost = encode_segment(vhost_name);
-    let in_vhost = |noun: &str| format!("{noun} for vhost {vhost_name}");
+    let vhost = encode_segment(&cx.arguments.vhost);
     match &cx.arguments.command {
         Command::Queue(QueueCommand::ListQueues { columns }) => {
-            let items = fetch(cx, &in_vhost("queues"), &format!("queues/{vhost}"))?;
+            let items = fetch_in_vhost(cx, "queues", &format!("queues/{vhost}"))?;
             print(cx, &items, columns, &columns::QUEUES)
         }
         Command::Queue(QueueCommand::ListExchanges { columns }) => {
-            let items = fetch(cx, &in_vhost("exchanges"), &format!("exchanges/{vhost}"))?;
+            let items = fetch_in_vhost(cx, "exchanges", &format!("exchanges/{vhost}"))?;
             print(cx, &items, columns, &columns::EXCHANGES)
         }
         Command::Queue(QueueCommand::ListBindings { columns }) => {
-            let items = fetch(cx, &in_vhost("bindings"), &format!("bindings/{vhost}"))?;
+            let items = fetch_in_vhost(cx, "bindings", &format!("bindings/{vhost}"))?;
             print(cx, &items, columns, &columns::BINDINGS)
         }
         Command::Connection(ConnectionCommand::ListConnections { columns }) => {
@@ -39,7 +37,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<()> {
             print(cx, &items, columns, &columns::CHANNELS)
         }
         Command::Connection(ConnectionCommand::ListConsumers { columns }) => {
-            let items = fetch(cx, &in_vhost("consumers"), &format!("consumers/{vhost}"))?;
+            let items = fetch_in_vhost(cx, "consumers", &format!("consumers/{vhost}"))?;
             print(cx, &items, columns, &columns::CONSUMERS)
         }
         Command::Vhost(VhostCommand::ListVhosts { columns }) => {
@@ -51,8 +49,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<()> {
             print(cx, &items, &[], &columns::USERS)
         }
         Command::User(UserCommand::ListPermissions) => {
-            let items =
-                fetch(cx, &in_vhost("permissions"), &format!("vhosts/{vhost}/permissions"))?;
+            let items = fetch_in_vhost(cx, "permissions", &format!("vhosts/{vhost}/permissions"))?;
             cx.print_columns(&items, &["user", "configure", "write", "read"])
         }
         Command::User(UserCommand::ListUserPermissions { username }) => {
@@ -62,7 +59,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<()> {
         }
         Command::User(UserCommand::ListTopicPermissions) => {
             let path = format!("vhosts/{vhost}/topic-permissions");
-            let items = fetch(cx, &in_vhost("topic permissions"), &path)?;
+            let items = fetch_in_vhost(cx, "topic permissions", &path)?;
             cx.print_columns(&items, &["user", "exchange", "write", "read"])
         }
         Command::User(UserCommand::ListUserTopicPermissions { username }) => {
@@ -76,7 +73,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<()> {
                 Command::Policy(PolicyCommand::ListOperatorPolicies)
             );
             let endpoint = if operator { "operator-policies" } else { "policies" };
-            let items = fetch(cx, &in_vhost("policies"), &format!("{endpoint}/{vhost}"))?;
+            let items = fetch_in_vhost(cx, "policies", &format!("{endpoint}/{vhost}"))?;
             let columns = ["vhost", "name", "pattern", "apply-to", "definition", "priority"];
             cx.print_columns(&items, &columns)
         }
@@ -90,7 +87,22 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<()> {
 
 fn fetch(cx: &mut CommandContext<'_>, label: &str, path: &str) -> Result<Vec<Value>> {
     cx.print_info(&format!("Listing {label} ..."))?;
-    let Value::Array(items) = cx.client.get(path)? else {
+    into_items(cx.client.get(path)?)
+}
+
+fn fetch_in_vhost(cx: &mut CommandContext<'_>, noun: &str, path: &str) -> Result<Vec<Value>> {
+    let vhost = &cx.arguments.vhost;
+    cx.print_info(&format!("Listing {noun} for vhost {vhost} ..."))?;
+    let response = cx.client.get_response(path)?;
+    if response.status == 404 {
+        let reason = format!("Virtual host '{vhost}' does not exist, or the user cannot access it");
+        return Err(CommandError::data(reason));
+    }
+    into_items(error_for_status(response)?.body)
+}
+
+fn into_items(body: Value) -> Result<Vec<Value>> {
+    let Value::Array(items) = body else {
         let reason = "unexpected response from the node: expected a JSON array";
         return Err(CommandError::new(Exit::Software, reason));
     };

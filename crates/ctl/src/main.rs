@@ -1,6 +1,6 @@
 //! Entry point of `leveretctl`.
 
-use std::io::IsTerminal as _;
+use std::io::{self, IsTerminal as _, Write};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -23,8 +23,29 @@ fn main() -> ExitCode {
     };
     let program = PathBuf::from(std::env::args_os().next().unwrap_or_default());
     arguments.program = program.file_name().unwrap_or_default().to_string_lossy().into_owned();
-    if arguments.formatter == Formatter::Table && std::io::stdout().is_terminal() {
+    if arguments.formatter == Formatter::Table && io::stdout().is_terminal() {
         arguments.formatter = Formatter::PrettyTable;
     }
-    ctl::run::run(&arguments, &mut std::io::stdout().lock(), &mut std::io::stderr().lock()).into()
+    let mut out = IgnoreBrokenPipe(io::stdout().lock());
+    ctl::run::run(&arguments, &mut out, &mut io::stderr().lock()).into()
+}
+
+/// Discards output once a reader such as `head` has exited, so that the command still completes and
+/// exits with its own status.
+struct IgnoreBrokenPipe<W>(W);
+
+impl<W: Write> Write for IgnoreBrokenPipe<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match self.0.write(bytes) {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(bytes.len()),
+            result => result,
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        match self.0.flush() {
+            Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
+            result => result,
+        }
+    }
 }

@@ -126,7 +126,11 @@ fn forget(cx: &mut CommandContext<'_>, node: &str, force: bool, keep_members: bo
         return Err(CommandError::unknown_node(node));
     }
     cx.print_columns(elements(&response.body["queues"]), MEMBER_COLUMNS)?;
-    error_for_status(response).map(drop)
+    error_for_status(response).map(drop).map_err(|CommandError { exit, reason }| {
+        // The node names the fields of the request, not the options of this command.
+        let reason = reason.replace("; use force ", "; use --force ");
+        CommandError::new(exit, reason.replace("; use keep_members ", "; use --keep-members "))
+    })
 }
 
 /// Stores the seed address in the data directory. A node that already has data cannot join.

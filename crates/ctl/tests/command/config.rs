@@ -36,3 +36,26 @@ fn reload_names_the_keys_that_need_a_restart() {
     assert_eq!(exit, Exit::Success);
     assert_eq!(out, "log.level\tapplied\ndata_dir\trestart required\n");
 }
+
+const NODES: (u16, &str) = (200, r#"[{"name":"leveret@a"},{"name":"leveret@b.example"}]"#);
+
+#[test]
+fn named_node_is_changed_through_another_node() {
+    let args = ["-n", "rabbit@b", "set_log_level", "debug"];
+    let (exit, out, _, requests) = run_ctl(&args, &[NODES, (204, "")]);
+    assert_eq!(exit, Exit::Success);
+    assert!(out.contains("on node leveret@b.example"), "{out}");
+    assert!(requests[1].starts_with("PUT /api/nodes/leveret%40b.example/config/log.level"));
+    let (exit, _, _, requests) = run_ctl(&["-n", "c", "reload"], &[NODES]);
+    assert_eq!((exit, requests.len()), (Exit::Data, 1));
+}
+
+#[test]
+fn shutdown_through_another_node_waits_for_the_named_node() {
+    let (running, stopped) = ((200, r#"{"running":true}"#), (200, r#"{"running":false}"#));
+    let responses = [NODES, OVERVIEW, running, (202, ""), stopped];
+    let (exit, _, err, requests) = run_ctl(&["-n", "b", "shutdown"], &responses);
+    assert_eq!(exit, Exit::Success, "{err}");
+    assert_eq!(requests[3], "POST /api/nodes/leveret%40b.example/shutdown {}");
+    assert_eq!(requests[4], "GET /api/nodes/leveret%40b.example");
+}

@@ -58,3 +58,13 @@ fn unreadable_ca_file_is_named() {
     let (code, _, err) = run_process(binary().args(args), "");
     assert!(code == 65 && err.contains("cannot use absent.pem"), "{err}");
 }
+
+#[test]
+fn closed_standard_output_is_not_an_error() {
+    let node = MockNode::start(vec![(200, "[]")]);
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+    let mut command = binary();
+    command.env("LEVERET_URL", node.url()).arg("list_queues").stdout(writer);
+    assert_eq!(run_process(&mut command, "").0, 0);
+}

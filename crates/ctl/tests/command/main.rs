@@ -182,6 +182,8 @@ fn failures_have_exit_codes_and_reasons() {
     assert_eq!(exit, Exit::NoUser);
     assert!(err.contains("User \"u\" does not exist"));
     assert_eq!(requests, ["GET /api/users/u"]);
+    let (exit, _, err, _) = run_ctl(&["list_queues", "-p", "nope"], &not_found);
+    assert!(exit == Exit::Data && err.contains("Virtual host 'nope' does not exist"), "{err}");
     let (exit, ..) = run_ctl(&["delete_queue", "q"], &not_found);
     assert_eq!(exit, Exit::Data);
     let alarm = [(503, r#"{"status":"failed","reason":"There are alarms"}"#)];

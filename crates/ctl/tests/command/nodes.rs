@@ -147,3 +147,10 @@ fn await_online_quorum_plus_one_polls_until_not_critical() {
     assert_eq!((exit, err.as_str()), (Exit::Timeout, "Error:\nq would have no majority\n"));
     assert_eq!(requests.len(), 2);
 }
+
+#[test]
+fn refusal_to_forget_names_the_option() {
+    let refused = (412, r#"{"reason":"1 queues would be lost; use force to accept the loss"}"#);
+    let (_, _, err, _) = run_ctl(&["forget_cluster_node", "b"], &[refused]);
+    assert!(err.contains("use --force to accept"), "{err}");
+}
