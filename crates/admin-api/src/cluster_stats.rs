@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::state::State;
+use model::address::short_node_name;
 use model::id::{ConnectionId, NodeId, QueueId};
 use smallvec::{SmallVec, smallvec};
 
@@ -120,13 +121,15 @@ impl NodeNames {
     /// The IDs of all incarnations of a node: the current ID first, then the IDs from before it
     /// lost its data.
     pub fn incarnations(&self, name: &str) -> Vec<NodeId> {
-        let lost_name = format!("{name} (lost)");
-        let lost = self.by_id.iter().filter(|(_, node_name)| **node_name == lost_name);
+        let lost_name = format!("{} (lost)", short_node_name(name));
+        let lost = self.by_id.iter().filter(|(_, known)| short_node_name(known) == lost_name);
         self.find(name).into_iter().chain(lost.map(|(node, _)| *node)).collect()
     }
 
+    /// Looks up a node by `NAME`, `leveret@NAME` or `rabbit@NAME`.
     pub fn find(&self, name: &str) -> Option<NodeId> {
-        self.by_id.iter().find(|(_, node_name)| *node_name == name).map(|(node, _)| *node)
+        let name = short_node_name(name);
+        self.by_id.iter().find(|(_, known)| short_node_name(known) == name).map(|(node, _)| *node)
     }
 }
 

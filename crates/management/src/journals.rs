@@ -10,6 +10,7 @@ use journal_activation::register::{Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
 use metadata::objects::journal::Journal;
 use metadata::state::State;
+use model::address::short_node_name;
 use model::id::NodeId;
 
 /// A journal and the status of its copies.
@@ -217,9 +218,9 @@ impl<'s> JournalInfo<'s> {
     }
 }
 
-/// Whether `name` equals `node`, with or without the `prefix@` of `node`.
+/// Whether `name` equals `node`, ignoring any `prefix@`.
 pub(crate) fn node_name_matches(node: &str, name: &str) -> bool {
-    node == name || node.rsplit_once('@').is_some_and(|(_, short)| short == name)
+    short_node_name(node) == short_node_name(name)
 }
 
 impl JournalMember {

@@ -105,6 +105,11 @@ pub fn qualified_node_name(name: &str) -> String {
     format!("leveret@{name}")
 }
 
+/// Returns `NAME` for `NAME`, `leveret@NAME` or any other prefix, such as `rabbit@NAME`.
+pub fn short_node_name(name: &str) -> &str {
+    name.rsplit_once('@').map_or(name, |(_, short)| short)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -447,10 +447,7 @@ fn add_parameter(
             commands.extend(policy.map(|policy| (label, Command::PutOperatorPolicy(policy))));
         }
         // A parameter of an unsupported plugin must not fail the whole import.
-        _ => {
-            let reason = parameters::unknown_component_error(&component).reason;
-            skipped.push((label, reason));
-        }
+        _ => skipped.push((label, format!("{component} parameters are not supported"))),
     }
     Ok(())
 }
@@ -465,7 +462,12 @@ fn retain_supported(mut policy: Policy, label: &str, skipped: &mut Skipped) -> O
         skipped.extend(found.map(report));
         found.is_none()
     });
-    (was_empty || !policy.definition.is_empty()).then_some(policy)
+    if !was_empty && policy.definition.is_empty() {
+        let reason = "none of its keys is supported, so the whole policy is skipped";
+        skipped.push((label.to_owned(), reason.to_owned()));
+        return None;
+    }
+    Some(policy)
 }
 
 fn parse_exchange(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<DeclareExchange> {

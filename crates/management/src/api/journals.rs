@@ -12,6 +12,7 @@ use journal_activation::sequence::ActivationSequence;
 use metadata::command::{Command, JournalChange};
 use metadata::objects::journal::Journal;
 use metadata::state::State;
+use model::address::short_node_name;
 use model::id::NodeId;
 use serde_json::{Value, json};
 use utoipa_axum::routes;
@@ -478,8 +479,7 @@ async fn change<N: AdminApi>(cx: &RequestContext<N>, change: JournalChange) -> A
 
 /// Looks up a node by name, ignoring any `prefix@`.
 fn resolve_node<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<NodeId> {
-    let short = name.rsplit_once('@').map_or(name, |(_, short)| short);
-    let node_id = cx.state.node_by_name(short).map(|node| node.id);
+    let node_id = cx.state.node_by_name(short_node_name(name)).map(|node| node.id);
     node_id
         .ok_or_else(|| ApiError::bad_request(format!("there is no node '{name}' in the cluster")))
 }

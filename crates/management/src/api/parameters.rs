@@ -109,7 +109,7 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Shovel and federation parameters would have no effect, so they are refused as in RabbitMQ
 /// without those plugins.
-pub(super) fn unknown_component_error(component: &str) -> ApiError {
+fn unknown_component_error(component: &str) -> ApiError {
     ApiError::bad_request(format!("Validation failed\n\ncomponent {component} not found\n"))
 }
 

@@ -97,7 +97,8 @@ async fn import_skips_federation_and_mirroring_keys_of_policies() {
     let response = api.post("definitions", json!({ "policies": policies })).await;
     let skipped = response.json["skipped"].as_array().unwrap();
     assert_eq!(skipped[0]["object"], "federation-upstream-set of policy 'federated'");
-    assert_eq!(skipped[1]["object"], "ha-mode of policy 'mirrored'");
+    assert_eq!(skipped[1]["object"], "policy 'federated'");
+    assert_eq!(skipped[2]["object"], "ha-mode of policy 'mirrored'");
     let imported = api.get("policies").await;
     assert_eq!(imported.names(), ["mirrored"]);
     assert_eq!(imported.json[0]["definition"], json!({"max-length": 5}));
@@ -127,6 +128,7 @@ async fn import_reports_conflicting_and_unsupported_objects() {
     let response = api.post("definitions", changed).await;
     assert_eq!(response.status, 200);
     assert_eq!(response.json["skipped"][0]["object"], "parameter 'shovel/s'");
+    assert_eq!(response.json["skipped"][0]["reason"], "shovel parameters are not supported");
     assert_eq!(response.json["skipped"][1]["object"], "queue 'q'");
     assert_eq!(api.get("queues").await.names(), ["new", "q"]);
 }

@@ -187,6 +187,17 @@ async fn a_node_is_forgotten_with_its_members() {
 }
 
 #[tokio::test]
+async fn node_names_may_have_another_prefix_or_none() {
+    for name in ["second", "rabbit%40second"] {
+        let api = setup_cluster();
+        api.node.mark_stopped(SECOND);
+        let forgotten = api.delete_with_body(&format!("nodes/{name}"), json!({})).await;
+        assert_eq!(forgotten.status, 200, "{}", forgotten.text);
+        assert!(api.node.state().node(SECOND).is_none());
+    }
+}
+
+#[tokio::test]
 async fn forced_forget_keeps_sole_members_on_request() {
     let api = setup_cluster();
     api.node.declare_quorum_queue("sole", &[SECOND]);
