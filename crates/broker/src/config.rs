@@ -419,8 +419,11 @@ impl EffectiveConfig {
         }
         if !cluster.peers.is_empty() {
             if cluster.secret.len() < MIN_SECRET_LEN {
-                let problem = format!("must have at least {MIN_SECRET_LEN} characters");
-                reject("cluster.secret", &format!("{problem} when cluster.peers is set"));
+                let problem = format!(
+                    "must have at least {MIN_SECRET_LEN} characters when cluster.peers is set; with \
+                     cluster_formation.classic_config.nodes, RABBITMQ_ERLANG_COOKIE also sets it"
+                );
+                reject("cluster.secret", &problem);
             }
             if self.address("listeners.peer").is_none() {
                 reject("listeners.peer", "required when cluster.peers is set");

@@ -374,7 +374,10 @@ fn forgotten_node_must_be_reset_before_rejoining() {
         leveretctl(&cluster.api(0), &["forget_cluster_node", "leveret@n2", "--force"])
     };
     until("the node is forgotten", || forget(&cluster).code == 0);
-    // Configured peers are listed even if they are not members, so filter on `running`.
+    // The node is still in `cluster.peers`, but must not be reported as down.
+    until_equal("the node is no longer listed", &2, || {
+        cluster.api(0).get_json("nodes").as_array().unwrap().len()
+    });
     let running = |cluster: &Cluster| -> Vec<String> {
         let nodes = cluster.api(0).get_json("nodes");
         let running_nodes = nodes.as_array().unwrap().iter().filter(|node| node["running"] == true);

@@ -395,14 +395,20 @@ fn expires_at_ms(der: &[u8]) -> u64 {
     validity.and_then(|(_, end)| end.timestamp_millis().try_into().ok()).unwrap_or(0)
 }
 
-/// Describes the other nodes, including configured peers that have not joined yet.
+/// Describes the other members and all connected peers. Until this node is a member itself, it also
+/// includes the peers that it cannot reach, whose errors explain why it has not joined.
 pub(super) fn other_nodes(node: &Node) -> Vec<RemoteNodeStatus> {
     let links = node.cluster.transport.links().map(|links| links.peers()).unwrap_or_default();
     let state = node.router.state();
     let local_name = node.config.node.name.as_str();
     let known = state.nodes().filter(|known| !known.lost).map(|known| known.name.to_string());
     let mut names: BTreeSet<String> = known.collect();
-    names.extend(links.iter().map(|peer| peer.name.to_string()));
+    // A forgotten node keeps its link for as long as it is in the running `cluster.peers`.
+    let is_member = |name: &str| state.nodes().any(|known| *known.name == *name);
+    let has_joined = is_member(local_name);
+    let listed =
+        links.iter().filter(|peer| !has_joined || peer.up.is_some() || is_member(&peer.name));
+    names.extend(listed.map(|peer| peer.name.to_string()));
     names.remove(local_name);
     let describe = |name: String| {
         let link = links.iter().find(|peer| *peer.name == *name);

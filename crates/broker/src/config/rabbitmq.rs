@@ -273,6 +273,9 @@ impl Translation {
     }
 
     fn add_notice(&mut self, name: &str, origin: &Origin, outcome: Outcome) {
+        if matches!(&outcome, Outcome::Mapped(key) if key == name) {
+            return;
+        }
         self.notices.push(Notice { origin: origin.clone(), name: name.to_owned(), outcome });
     }
 }

@@ -205,7 +205,10 @@ fn syntax_error_does_not_hide_other_errors() {
 fn inconsistent_keys_are_rejected() {
     assert_errors(
         "node.name = \"a\"\ncluster.peers = [\"b@10.0.0.1:1\"]\n",
-        &["default: cluster.secret: must have at least 16 characters when cluster.peers is set"],
+        &[
+            "default: cluster.secret: must have at least 16 characters when cluster.peers is set; with \
+           cluster_formation.classic_config.nodes, RABBITMQ_ERLANG_COOKIE also sets it",
+        ],
     );
     assert_errors(
         "cluster.peers = [\"leveret\"]\nnode.name = \"leveret\"\n",

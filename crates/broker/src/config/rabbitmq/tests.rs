@@ -199,6 +199,11 @@ fn settings_that_affect_security_or_durability_stop_the_start() {
 }
 
 #[test]
+fn key_that_keeps_its_name_is_not_reported() {
+    assert!(translate("heartbeat = 5").notices.is_empty());
+}
+
+#[test]
 fn every_key_is_reported() {
     let text = "frame_max = 8192\ncluster_partition_handling = autoheal\nmqtt.vhost = /";
     let notices: Vec<String> = translate(text).notices.iter().map(ToString::to_string).collect();
