@@ -208,6 +208,7 @@ pub fn merge(
                 name: connection.name.clone(),
                 peer_host: connection.peer_host.clone(),
                 peer_port: connection.peer_port,
+                user_backend: connection.user_backend.clone(),
             };
             cluster_stats.clients.insert(connection.id, client);
         }
@@ -463,5 +464,6 @@ fn consumer_info(
         peer_host: client.peer_host.clone(),
         peer_port: client.peer_port,
         user: consumer.user.clone(),
+        user_backend: client.user_backend.clone(),
     }
 }

@@ -19,6 +19,8 @@ pub struct MoveRequest {
     pub ids: Option<BTreeSet<u64>>,
     /// Maximum number of messages to move.
     pub limit: Option<u64>,
+    /// The backend that owns the name of the requesting user; `None` for an internal user.
+    pub user_backend: Option<String>,
 }
 
 /// Requires what consuming from the source and publishing through the default exchange require.
@@ -61,6 +63,9 @@ pub struct MoveStatus {
     pub error: Option<String>,
     /// The user who started the move.
     pub user: String,
+    /// The backend of that user: `http`, `oauth2` or `control_socket`. Absent for an internal user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_backend: Option<String>,
     /// The node that runs the move.
     pub node: String,
     /// Milliseconds since the Unix epoch.

@@ -98,6 +98,20 @@ impl Principal {
         self.account.as_deref()
     }
 
+    /// The backend that owns the user's name; `None` for the internal backend. Two logins belong to
+    /// the same user if they have the same name and backend. The values are sent between nodes.
+    pub fn user_backend(&self) -> Option<&'static str> {
+        if self.account.is_some() {
+            return None;
+        }
+        match self.authority {
+            Authority::Metadata => None,
+            Authority::Scopes(_) => Some("oauth2"),
+            Authority::Http(_) => Some("http"),
+            Authority::Unrestricted => Some("control_socket"),
+        }
+    }
+
     /// Whether `name` refers to this user. An external user does not own its name if an internal
     /// user has the same one.
     pub fn is_own_name(&self, state: &State, name: &str) -> bool {

@@ -92,6 +92,7 @@ async fn external_user_shares_nothing_with_an_internal_user_of_the_same_name() {
     assert!(!may_read(&external, &state, "other").await);
 
     assert!(internal.is_own_name(&state, "guest") && !external.is_own_name(&state, "guest"));
+    assert_eq!((internal.user_backend(), external.user_backend()), (None, Some("http")));
 
     let mut access = external.access(&state, "/").await.unwrap();
     access.refresh(&state);
@@ -107,6 +108,7 @@ async fn mixed_entry_takes_the_permissions_of_the_internal_user() {
     let (chain, state) = (chain(&["http+internal"]).await, state(PasswordHashing::Sha256));
     let user = chain.authenticate(&state, login("guest", EXTERNAL)).await.unwrap();
     assert!(user.is_administrator() && !user.is_internal());
+    assert_eq!(user.user_backend(), None);
     assert!(may_read(&user, &state, "other").await);
     for (user, secret) in [("guest", INTERNAL), ("guest", Secret::Session), ("nobody", EXTERNAL)] {
         assert!(chain.authenticate(&state, login(user, secret)).await.is_err());

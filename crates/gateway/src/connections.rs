@@ -46,6 +46,11 @@ impl ConnectionRecord {
         self.login.lock().clone()
     }
 
+    /// See [`Principal::user_backend`]. `None` before the login.
+    pub fn user_backend(&self) -> Option<String> {
+        self.login.lock().user.as_ref().and_then(Principal::user_backend).map(str::to_owned)
+    }
+
     pub(crate) fn set_user(&self, user: Principal) {
         self.login.lock().user = Some(user);
     }

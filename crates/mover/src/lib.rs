@@ -116,6 +116,7 @@ impl Mover {
             destination: request.destination.clone(),
             replay: request.destination.is_none(),
             user: access.user.name.to_string(),
+            user_backend: request.user_backend.clone(),
             node: self.node_name.clone(),
             started_at: runtime::clock::system_time_ms(),
             ..MoveStatus::default()

@@ -57,7 +57,7 @@ impl Plan {
         access: Access,
         request: MoveRequest,
     ) -> Result<Self, Refusal> {
-        let MoveRequest { vhost, source, destination, ids, limit } = request;
+        let MoveRequest { vhost, source, destination, ids, limit, .. } = request;
         check_permissions(&access, &source)?;
         if destination.as_ref() == Some(&source) {
             return Err(Refusal::invalid(

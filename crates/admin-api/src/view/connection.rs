@@ -18,6 +18,9 @@ pub struct ConnectionInfo {
     pub name: String,
     pub vhost: String,
     pub user: String,
+    /// The backend that owns the user name; `None` for an internal user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_backend: Option<String>,
     /// Local address of the socket.
     pub host: String,
     /// Local port of the socket.
@@ -107,6 +110,9 @@ pub struct ChannelInfo {
     pub peer_port: u16,
     pub number: u16,
     pub user: String,
+    /// The backend that owns the user name; `None` for an internal user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_backend: Option<String>,
     pub vhost: String,
     /// Whether publisher confirms are enabled.
     pub confirm: bool,

@@ -24,6 +24,8 @@ pub struct ConsumerInfo {
     pub peer_host: String,
     pub peer_port: u16,
     pub user: String,
+    /// The backend that owns the user name; `None` for an internal user.
+    pub user_backend: Option<String>,
 }
 
 /// The `activity_status` field of a consumer.

@@ -134,7 +134,7 @@ pub struct ExchangeReport {
     pub counters: ExchangeCounters,
 }
 
-/// The name and peer address of a connection.
+/// The details of a connection that its consumers are listed with.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClientReport {
     #[serde(with = "connection_id")]
@@ -142,6 +142,9 @@ pub struct ClientReport {
     pub name: String,
     pub peer_host: String,
     pub peer_port: u16,
+    /// The backend that owns the user name; `None` for an internal user.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user_backend: Option<String>,
 }
 
 impl NodeReport {

@@ -113,7 +113,7 @@ fn consumer_report(queue: &QueueView, consumer: &ConsumerView) -> ConsumerReport
     }
 }
 
-/// Returns the name and peer address of each local connection.
+/// Returns a summary of each local connection.
 fn client_summaries(node: &Node) -> Vec<ClientReport> {
     let records = node.gateway.connections.all();
     let summaries = records.iter().map(|record| ClientReport {
@@ -121,6 +121,7 @@ fn client_summaries(node: &Node) -> Vec<ClientReport> {
         name: record.name.clone(),
         peer_host: record.peer.remote.ip().to_string(),
         peer_port: record.peer.remote.port(),
+        user_backend: record.user_backend(),
     });
     summaries.collect()
 }

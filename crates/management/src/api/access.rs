@@ -14,6 +14,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use admin_api::AdminApi;
+use admin_api::moves::MoveStatus;
+use admin_api::view::connection::{ChannelInfo, ConnectionInfo};
+use admin_api::view::consumer::ConsumerInfo;
 use axum::http::StatusCode;
 use futures_util::future::join_all;
 use metadata::objects::Name;
@@ -53,6 +56,36 @@ impl Access {
             Self::Monitoring => Some("monitoring"),
             Self::Administrator | Self::ReplicaOperator => Some("administrator"),
         }
+    }
+}
+
+/// An object that only its user and monitoring users may view.
+pub(super) trait UserObject {
+    /// The name of the user, and the backend that owns the name.
+    fn owner(&self) -> (&str, Option<&str>);
+}
+
+impl UserObject for ConnectionInfo {
+    fn owner(&self) -> (&str, Option<&str>) {
+        (&self.user, self.user_backend.as_deref())
+    }
+}
+
+impl UserObject for ChannelInfo {
+    fn owner(&self) -> (&str, Option<&str>) {
+        (&self.user, self.user_backend.as_deref())
+    }
+}
+
+impl UserObject for ConsumerInfo {
+    fn owner(&self) -> (&str, Option<&str>) {
+        (&self.user, self.user_backend.as_deref())
+    }
+}
+
+impl UserObject for MoveStatus {
+    fn owner(&self) -> (&str, Option<&str>) {
+        (&self.user, self.user_backend.as_deref())
     }
 }
 
@@ -115,10 +148,9 @@ impl<N: AdminApi> RequestContext<N> {
         }
     }
 
-    /// Whether objects listed under `user` belong to the authenticated user. An external user does
-    /// not own those of an internal user of the same name.
-    pub(super) fn is_own_name(&self, user: &str) -> bool {
-        self.user.is_own_name(&self.state, user)
+    /// Whether the object belongs to the authenticated user, and not merely to one of that name.
+    pub(super) fn owns(&self, object: &impl UserObject) -> bool {
+        object.owner() == (self.username(), self.user.user_backend())
     }
 
     pub(super) fn require_administrator(&self) -> ApiResult<()> {
@@ -162,13 +194,21 @@ impl<N: AdminApi> RequestContext<N> {
         self.user.is_monitor() || self.can_view_vhost(vhost)
     }
 
-    /// Whether the authenticated user may view the connections and limits of `user`.
-    pub(super) fn can_view_user(&self, user: &str) -> bool {
-        self.user.is_monitor() || self.is_own_name(user)
+    pub(super) fn can_view_object(&self, object: &impl UserObject) -> bool {
+        self.user.is_monitor() || self.owns(object)
     }
 
+    pub(super) fn require_object_visible(&self, object: &impl UserObject) -> ApiResult<()> {
+        self.require_owner_or_monitor(self.owns(object))
+    }
+
+    /// Checks that the authenticated user may view the limits of the internal user `user`.
     pub(super) fn require_user_visible(&self, user: &str) -> ApiResult<()> {
-        require(self.can_view_user(user), "User not authorised to access object")
+        self.require_owner_or_monitor(self.user.is_own_name(&self.state, user))
+    }
+
+    pub(super) fn require_owner_or_monitor(&self, is_owner: bool) -> ApiResult<()> {
+        require(is_owner || self.user.is_monitor(), "User not authorised to access object")
     }
 
     /// The virtual hosts that a listing covers: `vhost` if given, otherwise all that the user may

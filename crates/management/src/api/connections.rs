@@ -42,7 +42,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     }
     let mut connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
     connections.retain(|connection| {
-        cx.can_view_user(&connection.user) && vhost.is_none_or(|name| connection.vhost == name)
+        cx.can_view_object(connection) && vhost.is_none_or(|name| connection.vhost == name)
     });
     respond_with_connections(&cx, connections)
 }
@@ -51,9 +51,9 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(get, path = "/connections/username/{user}", params(list::ListParams, RangeParams))]
 async fn list_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
-    cx.require_user_visible(user)?;
+    cx.require_owner_or_monitor(user == cx.username())?;
     let mut connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
-    connections.retain(|connection| connection.user == user);
+    connections.retain(|connection| connection.user == user && cx.can_view_object(connection));
     respond_with_connections(&cx, connections)
 }
 
@@ -71,7 +71,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn close<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [name] = cx.params();
     let connection = find(&cx, name).await?;
-    if !cx.is_own_name(&connection.user) {
+    if !cx.owns(&connection) {
         cx.require_administrator()?;
     }
     cx.node.close_connection(name, close_reason(&cx)).await;
@@ -82,11 +82,11 @@ async fn close<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(delete, path = "/connections/username/{user}", responses((status = 204)))]
 async fn close_for_user<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [user] = cx.params();
-    if !cx.is_own_name(user) {
+    if user != cx.username() {
         cx.require_administrator()?;
     }
     for connection in cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections {
-        if connection.user == user {
+        if connection.user == user && (cx.user.is_administrator() || cx.owns(&connection)) {
             cx.node.close_connection(&connection.name, close_reason(&cx)).await;
         }
     }
@@ -112,7 +112,7 @@ async fn list_channels<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     }
     let mut channels = cx.node.cluster_stats(StatsQuery::CLIENTS).await.channels;
     channels.retain(|channel| {
-        cx.can_view_user(&channel.user) && vhost.is_none_or(|name| channel.vhost == name)
+        cx.can_view_object(channel) && vhost.is_none_or(|name| channel.vhost == name)
     });
     respond_with_channels(&cx, channels)
 }
@@ -124,7 +124,7 @@ async fn get_channel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let cluster_stats = cx.node.cluster_stats(StatsQuery::ALL).await;
     let found = cluster_stats.channels.iter().find(|channel| channel.name() == name);
     let channel = found.ok_or_else(ApiError::not_found)?;
-    cx.require_user_visible(&channel.user)?;
+    cx.require_object_visible(channel)?;
     let channel_consumers = cluster_stats.consumers().filter(|consumer| {
         consumer.connection_name == channel.connection_name && consumer.channel == channel.number
     });
@@ -161,7 +161,7 @@ async fn find<N: AdminApi>(cx: &RequestContext<N>, name: &str) -> ApiResult<Conn
     let connections = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
     let found = connections.into_iter().find(|connection| connection.name == name);
     let found = found.ok_or_else(ApiError::not_found)?;
-    cx.require_user_visible(&found.user)?;
+    cx.require_object_visible(&found)?;
     Ok(found)
 }
 

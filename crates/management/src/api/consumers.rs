@@ -24,8 +24,8 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         cx.require_vhost_monitoring(vhost)?;
     }
     let cluster_stats = cx.node.cluster_stats(StatsQuery::QUEUES).await;
-    let consumers = cluster_stats.consumers().filter(|consumer| {
-        cx.can_view_user(&consumer.user) && vhost.is_none_or(|name| consumer.vhost == name)
+    let consumers = cluster_stats.consumers().filter(|&consumer| {
+        cx.can_view_object(consumer) && vhost.is_none_or(|name| consumer.vhost == name)
     });
     list::respond(consumers.map(to_json), &cx.query)
 }

@@ -81,6 +81,7 @@ async fn start<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         destination,
         ids: ids.as_deref().map(parse_ids).transpose()?,
         limit: limit.map(NonZeroU64::get),
+        user_backend: cx.user.user_backend().map(str::to_owned),
     };
     let access = cx.user.access(&cx.state, vhost).await?;
     let access = cx
@@ -120,7 +121,7 @@ async fn status<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     responses((status = 200, body = MoveStatus)))]
 async fn cancel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let (id, found) = find(&cx).await?;
-    if !cx.is_own_name(&found.user) {
+    if !cx.owns(&found) {
         cx.require_administrator()?;
     }
     tracing::info!(target: "audit", by = cx.username(), id, "cancel move");
@@ -138,7 +139,7 @@ async fn find<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<(u64, MoveStatus
 }
 
 fn can_view<N: AdminApi>(cx: &RequestContext<N>, entry: &MoveStatus) -> bool {
-    cx.can_view_vhost(&entry.vhost) && cx.can_view_user(&entry.user)
+    cx.can_view_vhost(&entry.vhost) && cx.can_view_object(entry)
 }
 
 fn move_not_found() -> ApiError {

@@ -52,9 +52,9 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let vhosts = cx.monitored_vhosts();
     let (cluster_stats, queue_sums) = cx.node.cluster_totals().await;
     let connections = cluster_stats.connections.iter();
-    let connections = connections.filter(|connection| cx.can_view_user(&connection.user)).count();
+    let connections = connections.filter(|&connection| cx.can_view_object(connection)).count();
     let channels =
-        cluster_stats.channels.iter().filter(|channel| cx.can_view_user(&channel.user)).count();
+        cluster_stats.channels.iter().filter(|&channel| cx.can_view_object(channel)).count();
     let consumers: u64 =
         cluster_stats.channels.iter().map(|channel| u64::from(channel.consumers)).sum();
     let queues: usize = vhosts.iter().map(|vhost| cx.state.queue_count(&vhost.name)).sum();

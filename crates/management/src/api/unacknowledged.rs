@@ -103,7 +103,7 @@ async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult
     let mut connections = BTreeMap::new();
     if !page.messages.is_empty() {
         let all = cx.node.cluster_stats(StatsQuery::CLIENTS).await.connections;
-        let visible = all.into_iter().filter(|connection| cx.can_view_user(&connection.user));
+        let visible = all.into_iter().filter(|connection| cx.can_view_object(connection));
         connections.extend(visible.map(|connection| (connection.id.0, connection)));
     }
     let now = page.now;
@@ -139,8 +139,10 @@ fn describe_holder<N: AdminApi>(
         }
     };
     match holder {
-        // The queue knows its consumers even if their node does not respond.
-        Holder::Consumer { connection, channel, tag, user } if cx.can_view_user(&user) => {
+        // The queue knows its consumers even if their node does not respond, but not their backend.
+        Holder::Consumer { connection, channel, tag, user }
+            if cx.user.is_monitor() || connections.contains_key(&connection) =>
+        {
             MessageHolder {
                 consumer_tag: Some(tag),
                 channel: Some(channel),

@@ -68,6 +68,7 @@ fn delivery_is_stuck_after_five_minutes_or_a_longer_timeout() {
             peer_host: "127.0.0.1".into(),
             peer_port: 1,
             user: "guest".into(),
+            user_backend: None,
         };
         let oldest_unsettled_ms = Some(minutes_ago(minutes));
         let stats = QueueStats { unsettled: 1, oldest_unsettled_ms, ..QueueStats::default() };

@@ -191,6 +191,26 @@ async fn policy_changes_require_vhost_access() {
 }
 
 #[tokio::test]
+async fn clients_of_another_backend_belong_to_another_user() {
+    let api = test_api();
+    api.put("queues/%2F/q", json!({})).await;
+    let alice = api.create_user("alice", "management", true).await;
+    api.node.add_user_connection(5000, "alice", Some("http"));
+    for list in ["connections", "connections/username/alice", "channels", "consumers"] {
+        assert_eq!(alice.get(list).await.json, json!([]), "{list}");
+        assert_eq!(api.get(list).await.json.as_array().unwrap().len(), 1, "{list}");
+    }
+    let name = "127.0.0.1%3A5000%20-%3E%20127.0.0.1%3A5672";
+    assert_eq!(alice.get(&format!("channels/{name}%20(1)")).await.status, 401);
+    assert_eq!(alice.delete(&format!("connections/{name}")).await.status, 401);
+
+    api.node.add_user_connection(5001, "alice", None);
+    assert_eq!(alice.get("overview").await.json["object_totals"]["connections"], 1);
+    assert_eq!(alice.delete("connections/username/alice").await.status, 204);
+    assert_eq!(api.get("connections").await.names(), ["127.0.0.1:5000 -> 127.0.0.1:5672"]);
+}
+
+#[tokio::test]
 async fn connection_access_depends_on_owner_and_tags() {
     let api = test_api();
     api.node.add_connection(5000);

@@ -135,6 +135,13 @@ impl FakeNode {
         self.inner.lock().connections.push(connection(LOCAL_NAME, port));
     }
 
+    /// Like [`Self::add_connection`], for a user of the given backend.
+    pub(crate) fn add_user_connection(&self, port: u16, user: &str, backend: Option<&str>) {
+        let (user, user_backend) = (user.to_owned(), backend.map(str::to_owned));
+        let added = ConnectionInfo { user, user_backend, ..connection(LOCAL_NAME, port) };
+        self.inner.lock().connections.push(added);
+    }
+
     /// Adds a reachable peer that returns `report`.
     pub(crate) fn add_node(&self, name: &str, report: NodeReport) {
         self.inner.lock().peers.push((name.to_owned(), report));
@@ -710,11 +717,19 @@ impl AdminApi for FakeNode {
 
     fn start_move(&self, access: Access, request: MoveRequest) -> Result<MoveStatus, Refusal> {
         let user = access.user.name.to_string();
-        let MoveRequest { vhost, source, destination, ids, .. } = request;
+        let MoveRequest { vhost, source, destination, ids, user_backend, .. } = request;
         let mut inner = self.inner.lock();
         let (id, total) = (inner.moves.len().to_string(), ids.map(|ids| ids.len() as u64));
-        let status =
-            MoveStatus { id, vhost, source, destination, total, user, ..MoveStatus::default() };
+        let status = MoveStatus {
+            id,
+            vhost,
+            source,
+            destination,
+            total,
+            user,
+            user_backend,
+            ..MoveStatus::default()
+        };
         inner.moves.push(status.clone());
         Ok(status)
     }
