@@ -97,11 +97,24 @@ impl Authenticator {
         login: Login<'_>,
     ) -> Result<Principal, LoginRefusal> {
         let mut refusal = LoginRefusal::UnknownUser;
+        // A token of the issuer, even a refused one, must not be disclosed to another backend.
+        let mut is_token = false;
         for &entry in &self.chain {
+            let expects_token = entry.authentication == Backend::OAuth2;
+            if is_token && !expects_token {
+                continue;
+            }
             if matches!(login.secret, Secret::Session) && entry != ChainEntry::INTERNAL {
                 continue;
             }
-            let result = match self.identify(state, entry.authentication, login).await {
+            let identified = self.identify(state, entry.authentication, login).await;
+            // While the keys are unavailable, any token may be one of the issuer.
+            is_token |= expects_token
+                && matches!(
+                    identified,
+                    Ok(_) | Err(LoginRefusal::InvalidToken(_) | LoginRefusal::Unavailable)
+                );
+            let result = match identified {
                 Ok(identity) => self.authorize(state, entry, identity, login.address).await,
                 Err(reason) => Err(reason),
             };

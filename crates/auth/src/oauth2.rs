@@ -7,6 +7,8 @@ mod tests;
 
 use std::sync::Arc;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::{Algorithm, Header, Validation};
 use metadata::access::LoginRefusal;
 use serde_json::{Map, Value};
@@ -48,9 +50,11 @@ impl OAuth2Backend {
         // Anything else is a password for another backend.
         let token = std::str::from_utf8(token).ok().filter(|text| text.split('.').count() == 3);
         let token = token.ok_or(LoginRefusal::UnknownUser)?;
-        let header = parse_header(&self.config, token).map_err(LoginRefusal::InvalidToken)?;
+        let header = parse_header(&self.config, token).map_err(LoginRefusal::UnrecognizedToken)?;
         let keys = self.keys.find(header.kid.as_deref()).await.ok_or(LoginRefusal::Unavailable)?;
-        validate(&self.config, token, header.alg, &keys, runtime::clock::system_time_ms())
+        let claims =
+            verify_signature(token, header.alg, &keys).map_err(LoginRefusal::UnrecognizedToken)?;
+        validate(&self.config, token, &claims, runtime::clock::system_time_ms())
             .map_err(LoginRefusal::InvalidToken)
     }
 }
@@ -71,26 +75,41 @@ fn is_algorithm(name: &str, algorithm: Algorithm) -> bool {
     name.parse::<Algorithm>().is_ok_and(|named| named == algorithm)
 }
 
-/// Verifies the signature with any of `keys`, and then the claims.
-fn validate(
-    config: &OAuth2Config,
+/// Returns the claims if any of `keys` verifies the signature.
+fn verify_signature(
     token: &str,
     algorithm: Algorithm,
     keys: &[Key],
-    now_ms: u64,
-) -> Result<Token, &'static str> {
+) -> Result<Claims, &'static str> {
     // The library would read the system clock, and ignore claims that have the wrong type.
     let mut signature_only = Validation::new(algorithm);
     signature_only.required_spec_claims.clear();
     signature_only.validate_exp = false;
     signature_only.validate_aud = false;
-    let claims = keys
-        .iter()
+    keys.iter()
         .filter(|key| key.algorithm.as_deref().is_none_or(|name| is_algorithm(name, algorithm)))
         .find_map(|key| jsonwebtoken::decode::<Claims>(token, &key.public, &signature_only).ok())
-        .ok_or("it is malformed or not signed with a current key of the issuer")?
-        .claims;
+        .map(|decoded| decoded.claims)
+        .ok_or("it is malformed or not signed with a current key of the issuer")
+}
 
+/// Decodes the header including the parameters that the library discards.
+fn header_parameters(token: &str) -> Option<Map<String, Value>> {
+    let (encoded, _) = token.split_once('.')?;
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()
+}
+
+/// Checks a token whose signature has been verified.
+fn validate(
+    config: &OAuth2Config,
+    token: &str,
+    claims: &Claims,
+    now_ms: u64,
+) -> Result<Token, &'static str> {
+    // No extension is supported, so none may be critical (RFC 7515, section 4.1.11).
+    if header_parameters(token).is_none_or(|header| header.contains_key("crit")) {
+        return Err("its header requires an unsupported extension (crit)");
+    }
     let expires_at_ms = claims.get("exp").and_then(to_millis).ok_or("it has no valid exp claim")?;
     if expires_at_ms <= now_ms {
         return Err("it has expired");
@@ -118,7 +137,7 @@ fn validate(
         user: user.to_owned(),
         subject: text("sub").map(str::to_owned),
         expires_at_ms,
-        scopes: Arc::new(extract_scopes(config, &claims)),
+        scopes: Arc::new(extract_scopes(config, claims)),
     })
 }
 

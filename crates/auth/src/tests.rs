@@ -33,11 +33,12 @@ fn state(hashing: PasswordHashing) -> State {
 /// Creates a chain whose HTTP backend accepts the password `external` and the name `allowed`.
 /// For a user named `status-N`, it responds with status N.
 async fn chain(entries: &[&str]) -> Authenticator {
-    chain_with_stalls(entries, mpsc::channel(1).0).await
+    Authenticator::new(config(entries, mpsc::channel(1).0).await).unwrap()
 }
 
-/// Like [`chain`]. Requests for the user `slow` get no response; their streams go to `stalled`.
-async fn chain_with_stalls(entries: &[&str], stalled: mpsc::Sender<TcpStream>) -> Authenticator {
+/// The settings of [`chain`]. Requests for the user `slow` get no response; their streams go to
+/// `stalled`. The user `anyone` may log in with any password.
+pub(crate) async fn config(entries: &[&str], stalled: mpsc::Sender<TcpStream>) -> AuthConfig {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move {
@@ -49,7 +50,7 @@ async fn chain_with_stalls(entries: &[&str], stalled: mpsc::Sender<TcpStream>) -
                 continue;
             }
             let status = head.split_once("username=status-").map_or("200", |(_, rest)| &rest[..3]);
-            let is_allowed = ["password=external", "/vhost?", "name=allowed"]
+            let is_allowed = ["password=external", "username=anyone", "/vhost?", "name=allowed"]
                 .into_iter()
                 .any(|text| head.contains(text));
             let body = if is_allowed { "allow management" } else { "deny" };
@@ -68,10 +69,10 @@ async fn chain_with_stalls(entries: &[&str], stalled: mpsc::Sender<TcpStream>) -
         cache_ttl: Duration::ZERO,
     };
     let chain = entries.iter().map(|entry| ChainEntry::parse(entry).unwrap()).collect();
-    Authenticator::new(AuthConfig { chain, http: Some(http), ..AuthConfig::default() }).unwrap()
+    AuthConfig { chain, http: Some(http), ..AuthConfig::default() }
 }
 
-fn login<'a>(user: &'a str, secret: Secret<'a>) -> Login<'a> {
+pub(crate) fn login<'a>(user: &'a str, secret: Secret<'a>) -> Login<'a> {
     let address = Ipv4Addr::LOCALHOST.into();
     Login { user, secret, address, from_loopback: false, loopback_users: &[] }
 }
@@ -160,7 +161,7 @@ async fn only_refused_logins_wait_for_a_dummy_argon2_hash() {
 #[tokio::test]
 async fn stalled_logins_do_not_delay_permission_checks() {
     let (sender, mut stalled) = mpsc::channel(1);
-    let chain = Arc::new(chain_with_stalls(&["http"], sender).await);
+    let chain = Arc::new(Authenticator::new(config(&["http"], sender).await).unwrap());
     let state = Arc::new(state(PasswordHashing::Sha256));
     let user = chain.authenticate(&state, login("app", EXTERNAL)).await.unwrap();
     let access = user.access(&state, "/").await.unwrap();
@@ -176,9 +177,11 @@ async fn stalled_logins_do_not_delay_permission_checks() {
 }
 
 #[tokio::test]
-async fn status_401_and_403_are_denials_and_other_errors_are_outages() {
+async fn status_401_and_403_are_denials_and_others_above_201_are_outages() {
     let (chain, state) = (chain(&["internal", "http"]).await, state(PasswordHashing::Sha256));
+    assert!(chain.authenticate(&state, login("status-201", EXTERNAL)).await.is_ok());
     for (user, expected) in [
+        ("status-202", LoginRefusal::Unavailable),
         ("status-401", LoginRefusal::WrongPassword),
         ("status-403", LoginRefusal::WrongPassword),
         ("status-500", LoginRefusal::Unavailable),

@@ -77,7 +77,9 @@ pub enum LoginRefusal {
     Unavailable,
     /// The password is wrong, or the user has no password.
     WrongPassword,
-    /// An OAuth 2 token was refused for the given reason.
+    /// The password has the form of a token, but is not known to come from the OAuth 2 issuer.
+    UnrecognizedToken(&'static str),
+    /// A token that the OAuth 2 issuer has signed was refused for the given reason.
     InvalidToken(&'static str),
     /// The user may only connect from a loopback address.
     LoopbackOnly,
@@ -90,7 +92,9 @@ impl LoginRefusal {
             Self::UnknownUser | Self::WrongPassword => {
                 format!("user '{user}' - invalid credentials")
             }
-            Self::InvalidToken(reason) => format!("invalid token: {reason}"),
+            Self::UnrecognizedToken(reason) | Self::InvalidToken(reason) => {
+                format!("invalid token: {reason}")
+            }
             Self::Unavailable => "an authentication backend is unavailable".to_owned(),
             Self::LoopbackOnly => format!("user '{user}' can only connect via localhost"),
         }

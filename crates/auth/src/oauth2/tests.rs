@@ -1,13 +1,17 @@
 use std::collections::BTreeMap;
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use jsonwebtoken::EncodingKey;
 use metadata::access::{Grants as _, Resource, Right};
+use metadata::state::State;
 use ring::signature::{Ed25519KeyPair, KeyPair as _};
 use serde_json::json;
+use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
 
 use super::*;
+use crate::tests::login;
+use crate::{Authenticator, Secret};
 
 const NOW_MS: u64 = 1_000_000;
 
@@ -44,11 +48,31 @@ impl Issuer {
         jsonwebtoken::encode(&Header::new(Algorithm::EdDSA), &claims, &self.private).unwrap()
     }
 
+    fn jwk(&self) -> Value {
+        json!({"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(&self.public)})
+    }
+
+    /// Creates the chain `["oauth2+internal", "http"]`, whose key requests get `status`.
+    async fn chain(&self, status: u16) -> Authenticator {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let jwks_uri = Some(format!("http://{}/keys", listener.local_addr().unwrap()));
+        let keys = json!({"keys": [self.jwk()]});
+        let response = format!("HTTP/1.1 {status} Status\r\nconnection: close\r\n\r\n{keys}");
+        tokio::spawn(async move {
+            let mut stream = BufReader::new(listener.accept().await.unwrap().0);
+            while stream.read_line(&mut String::new()).await.unwrap() > 2 {}
+            stream.write_all(response.as_bytes()).await.unwrap();
+        });
+        let mut config =
+            crate::tests::config(&["oauth2+internal", "http"], mpsc::channel(1).0).await;
+        config.oauth2 = Some(OAuth2Config { jwks_uri, ..self.config.clone() });
+        Authenticator::new(config).unwrap()
+    }
+
     fn verify(&self, token: &str) -> Result<Token, &'static str> {
-        let jwk =
-            json!({"kty": "OKP", "crv": "Ed25519", "x": URL_SAFE_NO_PAD.encode(&self.public)});
         let header = parse_header(&self.config, token)?;
-        validate(&self.config, token, header.alg, &[Key::parse(&jwk).unwrap()], NOW_MS)
+        let claims = verify_signature(token, header.alg, &[Key::parse(&self.jwk()).unwrap()])?;
+        validate(&self.config, token, &claims, NOW_MS)
     }
 }
 
@@ -102,6 +126,47 @@ fn forged_signatures_are_refused() {
     let confused = jsonwebtoken::encode(&Header::new(Algorithm::HS256), &claims, &secret).unwrap();
     assert!(issuer.verify(&confused).is_err());
     assert!(Key::parse(&json!({"kty": "oct", "k": "c2VjcmV0"})).is_none());
+}
+
+#[test]
+fn critical_header_parameters_are_refused() {
+    let issuer = Issuer::new();
+    let valid = issuer.sign(&json!({}));
+    let payload = valid.split('.').nth(1).unwrap();
+    for (header, is_accepted) in [
+        (r#"{"alg":"EdDSA","x":1}"#, true),
+        (r#"{"alg":"EdDSA","x":1,"crit":["x"]}"#, false),
+        (r#"{"alg":"EdDSA","crit":[]}"#, false),
+    ] {
+        let message = format!("{}.{payload}", URL_SAFE_NO_PAD.encode(header));
+        let signature =
+            jsonwebtoken::crypto::sign(message.as_bytes(), &issuer.private, Algorithm::EdDSA)
+                .unwrap();
+        assert_eq!(
+            issuer.verify(&format!("{message}.{signature}")).is_ok(),
+            is_accepted,
+            "{header}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn tokens_of_the_issuer_do_not_reach_the_http_backend() {
+    let (issuer, state) = (Issuer::new(), State::new());
+    let unexpired = json!({"exp": 100_000_000_000_u64});
+    for (keys_status, password, is_forwarded) in [
+        (200, issuer.sign(&json!({"exp": 1})), false),
+        // Valid, but the internal user does not exist.
+        (200, issuer.sign(&unexpired), false),
+        (500, issuer.sign(&unexpired), false),
+        (200, Issuer::new().sign(&unexpired), true),
+        (500, "password.with.dots".to_owned(), true),
+    ] {
+        let chain = issuer.chain(keys_status).await;
+        let attempt = login("anyone", Secret::Password(password.as_bytes()));
+        let result = chain.authenticate(&state, attempt).await;
+        assert_eq!(result.is_ok(), is_forwarded, "{keys_status}, {password}");
+    }
 }
 
 fn parse_scope(scope: &str) -> Scopes {
