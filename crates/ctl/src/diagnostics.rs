@@ -162,7 +162,8 @@ fn authenticate(cx: &mut CommandContext<'_>, user: &str, password: &str) -> Resu
     if response.status == 401 && response.body["error"] == "not_authorized" {
         return Err(CommandError::data(format!("failed to authenticate user \"{user}\"")));
     }
-    if response.status != 401 {
+    // The node checks the size of the session cookie only after it has accepted the password.
+    if response.status != 401 && response.body["error"] != "cookie_too_large" {
         error_for_status(response)?;
     }
     cx.print_info("Success")

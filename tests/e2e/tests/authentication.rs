@@ -264,6 +264,21 @@ fn only_valid_tokens_are_accepted() {
 }
 
 #[test]
+fn login_is_refused_if_browsers_would_drop_the_cookie() {
+    let Some((broker, mut provider)) = Provider::start_with_broker() else { return };
+    let mut log_in = |claims: Value| {
+        let form = format!("username=app&password={}", provider.token(&claims));
+        let api = broker.api.anonymous();
+        api.request_with_headers("POST", "/api/login", &[], Some(form.as_str())).unwrap()
+    };
+    assert_eq!(log_in(json!({})).status, 200);
+    let refused = log_in(json!({"padding": "x".repeat(2500)}));
+    assert_eq!(refused.status, 400);
+    assert_eq!(refused.json()["error"], "cookie_too_large");
+    assert!(refused.header("set-cookie").is_none());
+}
+
+#[test]
 fn rotated_key_replaces_the_old_key() {
     let Some((broker, mut provider)) = Provider::start_with_broker() else { return };
     let old = provider.token(&json!({}));

@@ -506,6 +506,7 @@ fn authenticate_user_succeeds_only_if_the_password_was_accepted() {
     let exit = |response| run_ctl(&["authenticate_user", "u", "p"], &[response]).0;
     assert_eq!(exit((200, "{}")), Exit::Success);
     assert_eq!(exit((401, r#"{"error":"not_authorised"}"#)), Exit::Success, "no management tag");
+    assert_eq!(exit((400, r#"{"error":"cookie_too_large"}"#)), Exit::Success, "long token");
     assert_eq!(exit((401, r#"{"error":"not_authorized"}"#)), Exit::Data);
     assert_eq!(exit((500, "")), Exit::Software);
     assert_eq!(exit((503, "")), Exit::Unavailable);

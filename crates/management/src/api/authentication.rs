@@ -7,7 +7,7 @@ use auth::Principal;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::request::Parts;
-use axum::http::{HeaderName, header};
+use axum::http::{HeaderName, StatusCode, header};
 use metadata::access::LoginRefusal;
 use model::address::ClientAddress;
 use serde_json::json;
@@ -28,6 +28,9 @@ use crate::session::{self, Session};
 /// Maximum size of a login body. Kept small because the request is unauthenticated.
 const MAX_LOGIN_BYTES: usize = 16_384;
 
+/// Browsers need not store larger cookies, including their attributes (RFC 6265, section 6.1).
+const MAX_COOKIE_BYTES: usize = 4096;
+
 /// The name under which requests on the control socket are logged. It grants nothing by itself.
 const CONTROL_USER: &str = "(control socket)";
 
@@ -44,7 +47,8 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 /// Verifies `username` and `password` from a form and starts a login session.
 ///
 /// The response sets a cookie, which authenticates same-origin requests that have the header
-/// `X-Requested-With`.
+/// `X-Requested-With`. If the credentials are valid but the cookie would exceed 4,096 bytes, the
+/// status is 400 and the error is `cookie_too_large`.
 #[utoipa::path(post, path = "/login")]
 async fn login<N: AdminApi>(
     State(api): State<Api<N>>,
@@ -63,6 +67,15 @@ async fn login<N: AdminApi>(
         api.session_key.seal(user, password, now_ms())
     };
     let cookie = set_cookie(&api, &parts, &token, api.config.session_lifetime);
+    let [(_, value)] = &cookie;
+    if value.len() > MAX_COOKIE_BYTES {
+        let reason = format!(
+            "the password or token is too long for a login session: the cookie would have {} bytes, \
+             and browsers accept {MAX_COOKIE_BYTES}; use single sign-on or the Authorization header",
+            value.len()
+        );
+        return Err(ApiError::new(StatusCode::BAD_REQUEST, "cookie_too_large", reason));
+    }
     Ok((cookie, ApiResponse::Json(json!("ok"))))
 }
 
