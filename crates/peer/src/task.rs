@@ -25,6 +25,7 @@ use crate::outbox::Outbox;
 use crate::refusal::{Reason, Refusal};
 use crate::responder::Responder;
 use crate::shared::{Shared, SharedPeerState};
+use crate::tls::is_integrity_failure;
 
 /// Reads Tokio's clock, which also drives the timers.
 fn now() -> Instant {
@@ -134,7 +135,17 @@ impl PeerTask {
                         self.dispatch_frames(side);
                     }
                 }
-                Wakeup::Io(side, Err(error)) => self.on_lost(side, &error),
+                Wakeup::Io(side, Err(error)) => {
+                    if is_integrity_failure(&error) {
+                        tracing::warn!(
+                            peer = &*self.name,
+                            %error,
+                            "closing peer connection after a TLS integrity failure; check the \
+                             network between the nodes for corruption or tampering"
+                        );
+                    }
+                    self.on_lost(side, &error);
+                }
                 Wakeup::Tick => {
                     self.timer_deadline = None;
                     self.step(Event::Tick, None);

@@ -35,6 +35,12 @@ const WRITE_BUFFER_BYTES: usize = 512 * 1024;
 /// A connection that is ready for the peer handshake.
 pub(crate) type Established = (Box<dyn Stream>, Transport);
 
+/// Whether an error on an established connection comes from TLS rather than from the socket. After
+/// the handshake, this means that one of the nodes has received an invalid record.
+pub(crate) fn is_integrity_failure(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|source| source.downcast_ref::<rustls::Error>().is_some())
+}
+
 /// Inter-node TLS settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {

@@ -1,8 +1,10 @@
-//! Tests of certificate loading and reloading.
+//! Tests of certificate loading and error classification.
 
 use std::fs::{self, File};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
 
 use super::*;
 
@@ -49,4 +51,23 @@ fn load_errors_name_the_file() {
     assert!(load("node.key", "node.key", "ca.pem").contains("node.key: no PEM certificate found"));
     assert!(load("node.pem", "node.pem", "ca.pem").contains("node.pem: no PEM private key found"));
     assert!(load("node.pem", "untrusted.key", "ca.pem").contains("untrusted.key: "));
+}
+
+#[tokio::test]
+async fn forged_record_is_an_integrity_failure_on_both_nodes() {
+    let (dialer, acceptor) = duplex(1 << 16);
+    let name = ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
+    let (client, server) = tokio::join!(
+        TlsConnector::from(anonymous::client_config()).connect(name, dialer),
+        TlsAcceptor::from(anonymous::server_config()).accept(acceptor),
+    );
+    let (mut client, mut server) = (client.unwrap(), server.unwrap());
+    // The header of 32 bytes of application data, followed by zeros.
+    let mut record = [0_u8; 37];
+    record[..5].copy_from_slice(&[0x17, 3, 3, 0, 32]);
+    client.get_mut().0.write_all(&record).await.unwrap();
+    assert!(is_integrity_failure(&server.read_u8().await.unwrap_err()));
+    drop(server);
+    assert!(is_integrity_failure(&client.read_u8().await.unwrap_err()));
+    assert!(!is_integrity_failure(&io::Error::from(io::ErrorKind::ConnectionReset)));
 }
