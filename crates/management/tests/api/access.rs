@@ -193,7 +193,7 @@ async fn policy_changes_require_vhost_access() {
 #[tokio::test]
 async fn clients_of_another_backend_belong_to_another_user() {
     let api = test_api();
-    api.put("queues/%2F/q", json!({})).await;
+    api.put("queues/%2F/queue", json!({})).await;
     let alice = api.create_user("alice", "management", true).await;
     api.node.add_user_connection(5000, "alice", Some("http"));
     for list in ["connections", "connections/username/alice", "channels", "consumers"] {
