@@ -49,7 +49,8 @@ pub(crate) async fn config(entries: &[&str], stalled: mpsc::Sender<TcpStream>) -
                 stalled.send(stream.into_inner()).await.unwrap();
                 continue;
             }
-            let status = head.split_once("username=status-").map_or("200", |(_, rest)| &rest[..3]);
+            let status =
+                head.split_once("username=status-").map_or("200", |(_, rest)| rest.split_at(3).0);
             let is_allowed = ["password=external", "username=anyone", "/vhost?", "name=allowed"]
                 .into_iter()
                 .any(|text| head.contains(text));
