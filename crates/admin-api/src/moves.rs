@@ -19,12 +19,12 @@ pub struct MoveRequest {
     pub ids: Option<BTreeSet<u64>>,
     /// Maximum number of messages to move.
     pub limit: Option<u64>,
-    /// The backend that owns the name of the requesting user; `None` for an internal user.
+    /// The authentication backend that defines the requesting user; `None` for an internal user.
     pub user_backend: Option<String>,
 }
 
-/// Requires what consuming from the source and publishing through the default exchange require.
-/// The latter permission covers every queue of the virtual host.
+/// Requires read permission on the source, write permission on the default exchange, which covers
+/// every queue of the virtual host, and a management tag.
 pub fn check_permissions(access: &Access, source: &str) -> Result<(), Refusal> {
     access.check_queue(Right::Read, source)?;
     access.check_exchange(Right::Write, "")?;

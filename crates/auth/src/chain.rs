@@ -41,7 +41,7 @@ pub struct Login<'a> {
     pub loopback_users: &'a [String],
 }
 
-/// What an authentication backend has established.
+/// The result of authentication, before a backend authorises the user.
 enum Identity {
     Internal(Arc<User>),
     Http { name: String, tags: Vec<String> },
@@ -98,18 +98,18 @@ impl Authenticator {
     ) -> Result<Principal, LoginRefusal> {
         let mut refusal = LoginRefusal::UnknownUser;
         // A token of the issuer, even a refused one, must not be disclosed to another backend.
-        let mut is_token = false;
+        let mut is_issuer_token = false;
         for &entry in &self.chain {
             let expects_token = entry.authentication == Backend::OAuth2;
-            if is_token && !expects_token {
+            if is_issuer_token && !expects_token {
                 continue;
             }
             if matches!(login.secret, Secret::Session) && entry != ChainEntry::INTERNAL {
                 continue;
             }
             let identified = self.identify(state, entry.authentication, login).await;
-            // While the keys are unavailable, any token may be one of the issuer.
-            is_token |= expects_token
+            // While the keys are unavailable, any token may come from the issuer.
+            is_issuer_token |= expects_token
                 && matches!(
                     identified,
                     Ok(_) | Err(LoginRefusal::InvalidToken(_) | LoginRefusal::Unavailable)

@@ -90,7 +90,7 @@ pub struct HttpConfig {
     pub timeout: Duration,
     /// PEM file of the trusted CA certificates; `None` for those of the system.
     pub ca: Option<PathBuf>,
-    /// How long a connection remembers a decision.
+    /// How long a connection caches a decision.
     pub cache_ttl: Duration,
 }
 

@@ -17,7 +17,7 @@ use crate::client::{FetchError, HttpClient};
 use crate::config::HttpConfig;
 
 const MAX_RESPONSE_BYTES: usize = 4096;
-/// Maximum size of the decisions that one login remembers.
+/// Maximum size of the decisions that one login caches.
 const MAX_CACHE_BYTES: usize = 64 << 10;
 /// Estimated size of a cache entry, without its parameters.
 const CACHE_ENTRY_BYTES: usize = 96;
@@ -102,7 +102,7 @@ enum Endpoint {
     Topic,
 }
 
-/// An endpoint with its encoded parameters, except for those that identify the user.
+/// A permission check: an endpoint with its encoded parameters, except those that name the user.
 type Question = (Endpoint, String);
 
 #[derive(Debug, Default)]

@@ -47,7 +47,7 @@ impl OAuth2Backend {
     }
 
     pub(crate) async fn verify(&self, token: &[u8]) -> Result<Token, LoginRefusal> {
-        // Anything else is a password for another backend.
+        // A token has three parts. Any other input is a password for another backend.
         let token = std::str::from_utf8(token).ok().filter(|text| text.split('.').count() == 3);
         let token = token.ok_or(LoginRefusal::UnknownUser)?;
         let header = parse_header(&self.config, token).map_err(LoginRefusal::UnrecognizedToken)?;

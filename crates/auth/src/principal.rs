@@ -98,8 +98,8 @@ impl Principal {
         self.account.as_deref()
     }
 
-    /// The backend that owns the user's name; `None` for the internal backend. Two logins belong to
-    /// the same user if they have the same name and backend. The values are sent between nodes.
+    /// The backend that defines the user; `None` for the internal backend. Two logins belong to the
+    /// same user if they have the same name and backend. The values are sent between nodes.
     pub fn user_backend(&self) -> Option<&'static str> {
         if self.account.is_some() {
             return None;

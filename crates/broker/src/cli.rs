@@ -162,7 +162,7 @@ pub fn check_config(sources: &ConfigSources) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Loads the files that the configuration names, as a start would. Returns the errors.
+/// Loads the files that the configuration names, even unused ones. Returns the errors.
 fn check_files(config: &Config) -> Vec<String> {
     let mut problems = crate::listeners::check_tls_files(config);
     problems.extend(DefinitionFiles::read(config).err());

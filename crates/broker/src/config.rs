@@ -280,7 +280,7 @@ pub enum LogFormat {
 #[derive(Debug, Clone)]
 pub struct EffectiveConfig {
     settings: BTreeMap<&'static str, Setting>,
-    /// What became of each setting in RabbitMQ's format.
+    /// The outcome of translating each setting in RabbitMQ's format.
     pub notices: Vec<rabbitmq::Notice>,
 }
 

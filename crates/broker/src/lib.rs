@@ -12,6 +12,7 @@
 //!   [`reload`] changes settings at runtime.
 //! - `start` opens the data directory, recovers the queues, wires the subsystems together and stops
 //!   them in order. It also implements the offline recovery commands.
+//! - `definitions` imports `definitions.path` before clients are accepted.
 //! - `acceptor` gives each AMQP connection a gateway; `admin` implements `admin-api` for HTTP.
 //! - [`limits`] samples memory and disk usage, and [`rocksdb_store`] persists metadata.
 

@@ -19,7 +19,7 @@ use crate::platform::{Platform, ServiceState, System};
 use crate::reload::{self, Reloader};
 use crate::start;
 
-/// How long a node may take to join its cluster before the service manager is told that it waits.
+/// Time for joining the cluster, after which [`ServiceState::WaitingForCluster`] is reported.
 const JOIN_GRACE_PERIOD: Duration = Duration::from_secs(2);
 /// Time for the response to a shutdown request to be sent before the listeners and links close.
 const SHUTDOWN_RESPONSE_DELAY: Duration = Duration::from_millis(250);

@@ -173,7 +173,7 @@ impl Client {
         Ok(response)
     }
 
-    /// Fails if `--node` names another node than the one that answers.
+    /// Fails if `--node` names a node other than the one that answers.
     fn check_target_node(&self, connection: &Connection) -> Result<()> {
         let Some(host) = endpoint::target_host(&self.options) else { return Ok(()) };
         let (status, body) = self.exchange(connection, Method::GET, "overview", &[], &[])?;

@@ -8,7 +8,8 @@ use crate::exit::Result;
 use crate::run::CommandContext;
 use crate::{config, doctor};
 
-/// The listings of `report`, as API path and columns. Users and parameters may hold secrets.
+/// The listings of `report`, as API path and columns. Users and parameters are omitted, because
+/// they may hold secrets.
 const REPORT_LISTINGS: &[(&str, &str)] = &[
     ("vhosts", "name default_queue_type tracing"),
     ("connections", "name vhost user node state channels"),

@@ -107,7 +107,8 @@ async fn check_throttled(
     };
     ticket.finish(match (&result, incarnation) {
         (Ok(user), _) if is_claimed_user(user) => Outcome::Success,
-        // A token or the password of a namesake must not lift the limit on guessing this user's.
+        // A login as a different user, by token or through another backend, must not lift the limit
+        // on guessing this user's password.
         (Ok(_), _) => Outcome::Neutral,
         // An outage must not slow down the internal users at the same address.
         (Err(LoginRefusal::Unavailable), None) => Outcome::Neutral,

@@ -1,4 +1,5 @@
-//! Applies deleted users, deleted vhosts, revoked permissions and expired tokens to open connections.
+//! Applies deleted users, deleted vhosts, revoked permissions and expired tokens to open
+//! connections.
 //!
 //! A gateway checks each request against the current state. This task covers what needs no request:
 //! idle connections and running consumers. It compares connections with the state instead of

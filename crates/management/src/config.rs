@@ -18,7 +18,7 @@ pub struct ManagementConfig {
     pub oauth: Option<SingleSignOn>,
 }
 
-/// What the console needs to obtain a token from an OAuth 2 provider.
+/// The settings with which the console obtains a token from an OAuth 2 provider.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SingleSignOn {
     pub client_id: String,

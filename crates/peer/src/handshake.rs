@@ -126,7 +126,7 @@ impl HandshakeCodec {
         Self { credentials, transport, nonce, transcript: Vec::new(), preamble_received: false }
     }
 
-    /// Adds the channel binding, if any, to the transcript. Called just before `Challenge` is added.
+    /// Adds the channel binding, if any, to the transcript, just before `Challenge`.
     fn bind_to_transport(&mut self, remote_nonce: &[u8]) -> Result<(), Refusal> {
         if let Some(binding) = self.transport.binding([self.nonce.as_slice(), remote_nonce])? {
             self.transcript.extend_from_slice(BINDING_LABEL);

@@ -47,7 +47,7 @@ pub struct Options {
     pub max_queue_bytes: usize,
     /// Has no effect with `tls`, which never allows plaintext.
     pub encryption: Encryption,
-    /// `None` for TLS without certificates. Either all nodes of a cluster have certificates or none.
+    /// `None` for TLS without certificates. Either all nodes have certificates or none does.
     pub tls: Option<TlsFiles>,
 }
 

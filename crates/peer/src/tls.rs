@@ -1,8 +1,8 @@
 //! Inter-node TLS, with certificates or without.
 //!
 //! Certificates are loaded from PEM files and reloaded when the files change. The dialer verifies
-//! the acceptor's certificate. With `mutual`, the acceptor also verifies the dialer against the same
-//! CAs. The shared-secret handshake is required either way.
+//! the acceptor's certificate. With `mutual`, the acceptor also verifies the dialer against the
+//! same CAs. The shared-secret handshake is required either way.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};

@@ -82,7 +82,7 @@ impl Transport {
             let result = timeout(PROXY_HEADER_TIMEOUT, read_proxy_header(connection)).await;
             let failure = "refused a connection from a trusted proxy; enable the PROXY protocol in \
                            the proxy or remove this listener from proxy.protocol";
-            // Browsers and connection pools open connections that they never use.
+            // A timeout is not logged: browsers and connection pools open unused connections.
             connection = log_failure(result.ok()?, remote, failure)?;
             permit.set_source(connection.remote.ip());
         }

@@ -18,7 +18,7 @@ pub struct ConnectionInfo {
     pub name: String,
     pub vhost: String,
     pub user: String,
-    /// The backend that owns the user name; `None` for an internal user.
+    /// The authentication backend that defines the user; `None` for an internal user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user_backend: Option<String>,
     /// Local address of the socket.
@@ -110,7 +110,7 @@ pub struct ChannelInfo {
     pub peer_port: u16,
     pub number: u16,
     pub user: String,
-    /// The backend that owns the user name; `None` for an internal user.
+    /// The authentication backend that defines the user; `None` for an internal user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user_backend: Option<String>,
     pub vhost: String,

@@ -24,7 +24,7 @@ pub struct ConsumerInfo {
     pub peer_host: String,
     pub peer_port: u16,
     pub user: String,
-    /// The backend that owns the user name; `None` for an internal user.
+    /// The authentication backend that defines the user; `None` for an internal user.
     pub user_backend: Option<String>,
 }
 

@@ -142,7 +142,7 @@ pub struct ClientReport {
     pub name: String,
     pub peer_host: String,
     pub peer_port: u16,
-    /// The backend that owns the user name; `None` for an internal user.
+    /// The authentication backend that defines the user; `None` for an internal user.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user_backend: Option<String>,
 }

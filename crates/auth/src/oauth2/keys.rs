@@ -78,8 +78,8 @@ impl KeyStore {
         })
     }
 
-    /// Returns the keys with the given ID, or all keys if `id` is `None`. Waits for the issuer only if
-    /// no such key is known. Returns `None` if no current key set is available.
+    /// Returns the keys with the given ID, or all keys if `id` is `None`. Waits for the issuer only
+    /// if no such key is known. Returns `None` if no current key set is available.
     pub(super) async fn find(self: &Arc<Self>, id: Option<&str>) -> Option<Vec<Key>> {
         if let Some((keys, age)) = self.cached(id).filter(|(keys, _)| !keys.is_empty()) {
             if age >= REFRESH_AGE && self.last_fetch.try_lock().is_ok() {

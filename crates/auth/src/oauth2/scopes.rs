@@ -81,7 +81,7 @@ impl Scopes {
         rest.ends_with(&*last)
     }
 
-    /// Replaces `{vhost}` and `{CLAIM}`. The values are literal: a `*` in them is no wildcard.
+    /// Replaces `{vhost}` and `{CLAIM}`. The values are literal: a `*` in them is not a wildcard.
     fn expand<'a>(&self, part: &'a str, vhost: &str) -> Cow<'a, str> {
         let Some((before, rest)) = part.split_once('{') else { return Cow::Borrowed(part) };
         let mut expanded = before.to_owned();

@@ -36,7 +36,7 @@ pub(super) async fn set(
     value: &str,
     by: &str,
 ) -> Result<(), Refusal> {
-    // Any other key is refused, and its value may be a secret.
+    // Log only the value of a reloadable key. Other keys are refused, and may hold secrets.
     let action = if keys::find(key).is_some_and(Key::is_reloadable) {
         format!("set {key:?} to {value:?} on")
     } else {

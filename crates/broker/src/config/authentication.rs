@@ -40,7 +40,7 @@ impl EffectiveConfig {
         chain: &[ChainEntry],
         reject: &mut impl FnMut(&str, &str),
     ) -> HttpConfig {
-        let authorises = chain.iter().any(|entry| entry.authorization == Backend::Http);
+        let is_authorizer = chain.iter().any(|entry| entry.authorization == Backend::Http);
         let mut url = |name: &str, is_required: bool| {
             let url = self.optional_text(name);
             if url.as_deref().is_some_and(|url| !is_valid_url(url)) {
@@ -53,8 +53,8 @@ impl EffectiveConfig {
         HttpConfig {
             use_post: self.text("auth.http.method") == "post",
             user_path: url("auth.http.user_path", true).unwrap_or_default(),
-            vhost_path: url("auth.http.vhost_path", authorises),
-            resource_path: url("auth.http.resource_path", authorises),
+            vhost_path: url("auth.http.vhost_path", is_authorizer),
+            resource_path: url("auth.http.resource_path", is_authorizer),
             topic_path: url("auth.http.topic_path", false),
             timeout: self.duration("auth.http.timeout"),
             ca: self.optional_text("auth.http.ca").map(PathBuf::from),

@@ -73,8 +73,8 @@ impl Files {
     }
 }
 
-/// Returns the files of a directory whose names end with `suffix`, in name order, or `path` itself if it is not
-/// a directory. Hidden entries, such as those of a Kubernetes volume, are skipped.
+/// Returns the files of a directory whose names end with `suffix`, in name order, or `path` itself
+/// if it is not a directory. Hidden entries, such as those of a Kubernetes volume, are skipped.
 pub(crate) fn list(path: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
@@ -91,7 +91,7 @@ pub(crate) fn list(path: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-/// A `.conf` file with another name than RabbitMQ's may hold TOML.
+/// Whether `path` is in RabbitMQ's format. A `.conf` file other than `rabbitmq.conf` may hold TOML.
 fn is_rabbitmq_format(path: &Path) -> bool {
     let is_toml = |text: String| {
         let (entries, errors) = sources::parse_file(PathBuf::new(), &text);

@@ -59,7 +59,7 @@ impl Host {
     }
 }
 
-/// What became of a RabbitMQ setting that does not prevent the start.
+/// The outcome of translating a RabbitMQ setting, unless it is an error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notice {
     pub origin: Origin,
@@ -79,7 +79,7 @@ pub enum Outcome {
 }
 
 impl Notice {
-    /// Logs a warning for an ignored setting, and lower levels for the others.
+    /// Logs an ignored setting as a warning, and the other outcomes at lower levels.
     pub fn log(&self) {
         match self.outcome {
             Outcome::Mapped(_) => tracing::debug!("{self}"),

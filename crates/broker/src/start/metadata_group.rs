@@ -260,7 +260,8 @@ async fn resolve(address: &Address) -> Result<SocketAddr, StartError> {
 fn bootstrap_commands(config: &Config) -> Vec<Command> {
     let defaults = &config.first_boot;
     let password = defaults.password.as_bytes();
-    // The command has no field for the algorithm, and only an Argon2 hash names its own.
+    // `Bootstrap` always records SHA-256, so SHA-512 cannot be used. An Argon2 hash identifies its
+    // own algorithm.
     let hashing = match config.auth.backends.password_hashing {
         PasswordHashing::Argon2 => PasswordHashing::Argon2,
         PasswordHashing::Sha256 | PasswordHashing::Sha512 => PasswordHashing::Sha256,

@@ -32,7 +32,7 @@ pub(super) enum Endpoint {
 impl Endpoint {
     /// # Errors
     /// Fails if the options or the environment name a socket that cannot be used. The default URL
-    /// is no substitute then, because it may belong to another node.
+    /// is not tried then, because it may belong to another node.
     pub(super) fn select(options: &ConnectionOptions) -> Result<Self> {
         let may_use_socket =
             options.url.is_none() && options.user.is_none() && options.password.is_none();

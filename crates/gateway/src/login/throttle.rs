@@ -3,8 +3,8 @@
 //! Failures fill two leaky buckets: one for the source, and one for the source and user. The delay
 //! comes before the password check, so a client learns nothing by hanging up early.
 //!
-//! Any name may be an external user, so a guesser could get a new bucket for each attempt. External
-//! names that have not logged in from a source therefore share a third bucket.
+//! Any name may be an external user, so an attacker could get a new bucket for each attempt.
+//! External names that have not logged in from a source therefore share a third bucket.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -31,7 +31,7 @@ const PENDING_TIMEOUT: Duration = Duration::from_secs(10);
 /// Buckets in each of the two generations of the table, which take about 4 MiB together.
 const GENERATION_SIZE: usize = 25_000;
 
-/// Whose failures a bucket counts.
+/// The user or group of users for which a bucket counts failures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Subject {
     /// The source as a whole. Also stands for names that cannot exist.

@@ -61,7 +61,7 @@ impl Access {
 
 /// An object that only its user and monitoring users may view.
 pub(super) trait UserObject {
-    /// The name of the user, and the backend that owns the name.
+    /// The name of the user, and the authentication backend that defines the user.
     fn owner(&self) -> (&str, Option<&str>);
 }
 

@@ -94,7 +94,7 @@ fn set_cookie<N: AdminApi>(
     let (name, max_age) = (session::cookie_name(&api.node.state()), max_age.as_secs());
     let prefix = api.config.path_prefix.as_str();
     let path = if prefix.is_empty() { "/" } else { prefix };
-    // Behind an undeclared proxy, only the origin reveals whether the browser uses TLS.
+    // Behind a proxy that is not trusted, only the origin reveals whether the browser uses TLS.
     let origin = request.headers.get(header::ORIGIN);
     let is_https = request.extensions.get::<Https>().is_some()
         || origin.is_some_and(|origin| origin.as_bytes().starts_with(b"https://"));

@@ -84,7 +84,7 @@ fn is_cross_origin(request: &Request) -> bool {
     }
     let Some(origin) = headers.get(header::ORIGIN) else { return false };
     let origin = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-    // Without `Https`, TLS may still end at an undeclared proxy, so both schemes are accepted.
+    // Without `Https`, TLS may still end at an untrusted proxy, so both schemes are accepted.
     let is_https = request.extensions().get::<Https>().is_some();
     let origin = origin.filter(|(scheme, _)| !is_https || *scheme == "https");
     match (origin, headers.get(header::HOST)) {

@@ -318,7 +318,7 @@ pub(super) fn cluster(input: &Input<'_>) -> Converted<Entries> {
     Ok(entries)
 }
 
-/// Uses the level of the console, or else of another output, because there is only one.
+/// Leveret has one log output. It gets the console's level, or else that of another output.
 pub(super) fn log_level(input: &Input<'_>) -> Converted {
     let outputs = ["console", "file", "journald", "syslog", "default"];
     let level = outputs.iter().find_map(|output| input.get(&format!("log.{output}.level")));

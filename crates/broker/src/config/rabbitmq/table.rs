@@ -1,4 +1,4 @@
-//! The table that says what becomes of each key of `rabbitmq.conf`.
+//! The translation rule for each key of `rabbitmq.conf`.
 
 use super::convert::{self, Converted, Entries};
 use super::{Input, keys};
@@ -17,7 +17,7 @@ pub(super) enum Rule {
     Unnecessary(&'static str),
     /// Unsupported but harmless: logs a warning with the given advice.
     Ignored(&'static str),
-    /// Unsupported, and affects security or durability: stops the start with the given advice.
+    /// Unsupported, and affects security or durability: startup fails with the given advice.
     Refused(&'static str),
     /// Like `Refused`, unless the value asks for what Leveret does anyway.
     RefusedUnless(fn(&Input<'_>) -> bool, &'static str),
