@@ -86,8 +86,9 @@ impl HttpClient {
         let mut roots = RootCertStore::empty();
         if let Some(path) = ca {
             let certificates = CertificateDer::pem_file_iter(path)
+                .and_then(Iterator::collect::<Result<Vec<_>, _>>)
                 .map_err(|error| format!("failed to read {}: {error}", path.display()))?;
-            roots.add_parsable_certificates(certificates.map_while(Result::ok));
+            roots.add_parsable_certificates(certificates);
             if roots.is_empty() {
                 return Err(format!("{} contains no valid PEM certificate", path.display()));
             }

@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 use crate::cli::ConfigSources;
 use crate::config::changes::Update;
 use crate::config::error::ConfigError;
+use crate::config::rabbitmq::Notice;
 use crate::config::{Config, EffectiveConfig};
 use crate::logging;
 use crate::node::Node;
@@ -63,7 +64,10 @@ pub(crate) async fn reload(node: &Node) -> Result<ReloadReport, String> {
     let _loading = node.reloader.loading.lock().await;
     let sources = node.reloader.sources.clone();
     let result = match runtime::task::spawn_blocking(move || sources.load()).await {
-        Ok(Ok((_, loaded))) => update(node, |running| running.with_reloadable_from(&loaded)),
+        Ok(Ok((_, loaded))) => {
+            loaded.notices.iter().for_each(Notice::log);
+            update(node, |running| running.with_reloadable_from(&loaded))
+        }
         Ok(Err(errors)) => Err(join_errors(&errors)),
         Err(error) => Err(error.to_string()),
     };

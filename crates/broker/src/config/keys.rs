@@ -682,7 +682,8 @@ pub const KEYS: &[Key] = &[
         Kind::OneOf(&["sha256", "sha512", "argon2"]),
         "\"sha256\"",
         "Hash function for new passwords of internal users. Existing hashes stay valid.\n\
-         RabbitMQ and nodes of version 0.2.0 cannot verify Argon2 hashes.",
+         RabbitMQ and nodes of version 0.2.0 cannot verify Argon2 hashes. With \"sha512\",\n\
+         default_user still gets SHA-256.",
     ),
     key(
         "auth.http.method",

@@ -304,7 +304,7 @@ fn parse_line<'a>(line: &'a str, host: &Host) -> Result<Option<(&'a str, String)
         _ => value.split('#').next().unwrap_or_default().trim_end(),
     };
     if value.starts_with("encrypted:") {
-        return Err(format!("{name}: encrypted values are not supported; use {name}_file"));
+        return Err(format!("{name}: encrypted values are not supported; use $(VARIABLE) instead"));
     }
     let value = expand_variables(value, host).map_err(|problem| format!("{name}: {problem}"))?;
     Ok(Some((name, value)))

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use model::address::short_node_name;
+
 use super::Input;
 use crate::config::value::{DisplaySize, RawValue};
 
@@ -287,7 +289,7 @@ fn backend<'a>(input: &Input<'a>, key: &str, role: &str) -> Converted<&'a str> {
 
 /// Turns the nodes of classic peer discovery into peers that are named after their hosts.
 pub(super) fn cluster(input: &Input<'_>) -> Converted<Entries> {
-    let host_of = |node: &str| node.rsplit('@').next().unwrap_or_default().to_owned();
+    let host_of = |node: &str| short_node_name(node).to_owned();
     let nodes = input.children("cluster_formation.classic_config.nodes");
     let hosts: Vec<String> = nodes.iter().map(|(_, node)| host_of(node)).collect();
     if hosts.iter().collect::<BTreeSet<_>>().len() < hosts.len() {
