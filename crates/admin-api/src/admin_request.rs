@@ -7,6 +7,7 @@ use model::id::{NodeId, QueueId};
 use serde::{Deserialize, Serialize};
 
 use crate::browse::BrowseQuery;
+use crate::delayed::DelayedQuery;
 use crate::members::{MemberChangeOutcome, MemberError};
 use crate::unacknowledged::UnacknowledgedQuery;
 use crate::view::copy::CopyAmendment;
@@ -58,6 +59,9 @@ pub enum AdminRequest {
     /// Lists unacknowledged messages of a queue that the node leads or hosts. Response: an optional
     /// [`UnacknowledgedPage`](crate::unacknowledged::UnacknowledgedPage). Unknown to 0.2.0.
     Unacknowledged(UnacknowledgedQuery),
+    /// Lists pending messages of a delay queue that the node leads. Response: an optional
+    /// [`DelayedPage`](crate::delayed::DelayedPage). Unknown to 0.2.0.
+    Delayed(DelayedQuery),
     /// Lists the moves that the node runs or remembers. Response: a list of
     /// [`MoveStatus`](crate::moves::MoveStatus).
     Moves,

@@ -22,6 +22,7 @@ use model::id::{NodeId, QueueId};
 use crate::admin_request::{AdminResult, MemberChangeResult, StatsQuery};
 use crate::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use crate::cluster_stats::{self, ClusterStats, NodeNames};
+use crate::delayed::{DelayedPage, DelayedQuery};
 use crate::member_health::ClusterHealth;
 use crate::members::DrainReport;
 use crate::moves::{MoveRequest, MoveStatus};
@@ -263,6 +264,25 @@ pub trait AdminApi: Send + Sync + 'static {
         &self,
         query: UnacknowledgedQuery,
     ) -> impl Future<Output = Result<UnacknowledgedPage, Refusal>> + Send;
+
+    /// Lists the pending messages of a delay queue in due order.
+    fn delayed_messages(
+        &self,
+        query: DelayedQuery,
+    ) -> impl Future<Output = Result<DelayedPage, Refusal>> + Send;
+
+    /// Removes a message from a delay queue. Returns `false` if it is unknown or already due.
+    ///
+    /// # Errors
+    /// Fails if the queue is unavailable, in which case the message may still be removed.
+    fn cancel_delayed(
+        &self,
+        queue: QueueId,
+        id: u64,
+    ) -> impl Future<Output = Result<bool, Refusal>> + Send;
+
+    /// Removes all messages from a delay queue, including due ones, and returns their number.
+    fn purge_delayed(&self, queue: QueueId) -> impl Future<Output = Result<u64, Refusal>> + Send;
 
     /// Appends messages from a backup to a queue, restarts its `x-expires` period and waits for
     /// the confirms. A refusal of kind `Unavailable` means that nothing was enqueued.

@@ -16,6 +16,7 @@ use model::message::Message;
 use model::time::Millis;
 use serde::{Deserialize, Serialize};
 
+use crate::delayed::DelayedPosition;
 use crate::view::report::queue_id;
 
 /// The global parameter that exists while a restore is unfinished. Its value identifies the run.
@@ -41,6 +42,9 @@ pub enum Cursor {
     /// The ready message at a zero-based position in delivery order. Does not wake a hibernating
     /// queue, and may therefore be served by a deposed leader.
     Position(u64),
+    /// The pending messages of a delay queue after a position, in due order. Not sent to peers.
+    #[serde(skip)]
+    Due(DelayedPosition),
 }
 
 /// An inclusive range of sequence numbers. It stays valid across restarts and failovers.

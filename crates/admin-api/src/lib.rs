@@ -7,6 +7,7 @@ pub mod admin_request;
 mod api;
 pub mod browse;
 pub mod cluster_stats;
+pub mod delayed;
 pub mod member_health;
 pub mod members;
 pub mod moves;

@@ -9,6 +9,7 @@
 
 pub mod ack;
 pub mod content;
+pub mod delay;
 pub mod deliver;
 pub mod frame;
 pub mod method;

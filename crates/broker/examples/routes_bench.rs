@@ -64,6 +64,7 @@ fn declare_exchange(state: &mut State, name: &str, kind: &str) {
         internal: false,
         arguments: FieldTable::default(),
         user: "guest".into(),
+        members: metadata::command::InitialMembers::default(),
     };
     state.apply(Command::DeclareExchange(declare)).expect("failed to declare exchange");
 }

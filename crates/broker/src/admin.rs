@@ -4,6 +4,7 @@
 //! they are subject to the same checks as AMQP clients.
 
 mod browse;
+mod delayed;
 mod journals;
 mod member_health;
 mod moves;
@@ -22,6 +23,7 @@ use std::time::Duration;
 use admin_api::admin_request::{AdminRequest, AdminResult, MemberChangeResult, StatsQuery};
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
+use admin_api::delayed::{DelayedPage, DelayedQuery};
 use admin_api::member_health::ClusterHealth;
 use admin_api::members::DrainReport;
 use admin_api::moves::{MoveRequest, MoveStatus};
@@ -420,6 +422,18 @@ impl admin_api::AdminApi for AdminBackend {
         query: UnacknowledgedQuery,
     ) -> Result<UnacknowledgedPage, Refusal> {
         browse::unacknowledged(&self.node, query).await
+    }
+
+    async fn delayed_messages(&self, query: DelayedQuery) -> Result<DelayedPage, Refusal> {
+        delayed::list(&self.node, query).await
+    }
+
+    async fn cancel_delayed(&self, queue: QueueId, id: u64) -> Result<bool, Refusal> {
+        delayed::cancel(&self.node, queue, id).await
+    }
+
+    async fn purge_delayed(&self, queue: QueueId) -> Result<u64, Refusal> {
+        delayed::purge(&self.node, queue).await
     }
 
     async fn restore_messages(

@@ -22,6 +22,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use cluster::alarms::Alarms;
+use cluster::feature_levels::FeatureLevels;
 use cluster::identity::{self, IdentityError, NodeIdentity};
 use cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
 use cluster::proposer::Proposer;
@@ -366,6 +367,7 @@ impl OpenedStorage {
                 consumer_timeout: self.config.consumer_timeout.map(Millis::from),
                 capacity: self.resource_limits.metadata_capacity(),
                 proposer: Arc::new(Proposer::new(self.local)),
+                feature_levels: Arc::new(FeatureLevels::new(self.local.node, version::LATEST)),
             },
         };
         (Arc::new(MetadataStore::new(deps, stored)), router)

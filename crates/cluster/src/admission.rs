@@ -307,7 +307,16 @@ mod tests {
     fn put_node(id: u64, boot: u64, nonce: u64) -> Command {
         let (name, address, role) = ("c".into(), String::new(), NodeRole::Full);
         let boot_nonces = vec![nonce];
-        Command::PutNode(PutNode { id, name, address, role, boot, boot_nonces, zone: None })
+        Command::PutNode(PutNode {
+            id,
+            name,
+            address,
+            role,
+            boot,
+            boot_nonces,
+            zone: None,
+            feature_level: None,
+        })
     }
 
     fn refusal_reason(peer: &Identity, cluster_id: Option<u64>, state: &State) -> Option<Reason> {

@@ -217,6 +217,7 @@ impl ClusterController {
             boot: self.cluster.local.boot,
             boot_nonces: self.cluster.boot_nonces.clone(),
             zone: self.zone.clone(),
+            feature_level: Some(self.cluster.machine_version),
         })
     }
 
@@ -590,6 +591,7 @@ mod tests {
             boot,
             boot_nonces: Vec::new(),
             zone: None,
+            feature_level: None,
         })
     }
 
@@ -599,7 +601,16 @@ mod tests {
         for (id, name) in [(1, "a"), (2, "b"), (3, "c"), (33, "c")] {
             let (name, address) = (name.into(), String::new());
             let (role, boot_nonces) = (NodeRole::Full, Vec::new());
-            let put = PutNode { id, name, address, role, boot: 1, zone: None, boot_nonces };
+            let put = PutNode {
+                id,
+                name,
+                address,
+                role,
+                boot: 1,
+                zone: None,
+                boot_nonces,
+                feature_level: None,
+            };
             state.apply(Command::PutNode(put)).expect("register node");
         }
         let removable = |voters: &[u64], learners: &[u64]| {

@@ -73,8 +73,16 @@ mod tests {
         for (id, address) in [(1, "a:1"), (2, "b:1"), (3, "0.0.0.0:1"), (4, "[::]:1"), (5, "")] {
             let (name, role) = (format!("n{id}").into(), NodeRole::Full);
             let address = address.to_owned();
-            let put =
-                PutNode { id, name, address, role, boot: 1, boot_nonces: Vec::new(), zone: None };
+            let put = PutNode {
+                id,
+                name,
+                address,
+                role,
+                boot: 1,
+                boot_nonces: Vec::new(),
+                zone: None,
+                feature_level: None,
+            };
             state.apply(Command::PutNode(put)).unwrap();
         }
         let found = peer_addresses(&state, NodeId(1));

@@ -28,6 +28,7 @@ pub mod alarms;
 pub mod channel;
 pub mod controller;
 pub mod discovered_peers;
+pub mod feature_levels;
 mod formation;
 pub mod identity;
 pub mod metadata_replica;
@@ -117,8 +118,6 @@ pub struct Cluster {
     journal: Arc<Journal>,
     /// Highest version of the quorum queue state machine that this node supports.
     machine_version: u8,
-    /// The same for each peer that has connected since this node started.
-    peer_machine_versions: Mutex<BTreeMap<NodeId, u8>>,
     /// Indexed by channel. Handlers and the observer are held weakly because they own the cluster.
     handlers: [OnceLock<Weak<dyn ChannelHandler>>; channel::COUNT],
     observer: OnceLock<Weak<dyn PeerObserver>>,
@@ -199,7 +198,6 @@ impl Cluster {
             discovered_peers: Mutex::default(),
             journal: deps.journal,
             machine_version: deps.machine_version,
-            peer_machine_versions: Mutex::default(),
             handlers: Default::default(),
             observer: OnceLock::new(),
         }
@@ -357,10 +355,19 @@ impl Cluster {
     /// The highest version of the quorum queue state machine that `node` last announced. It is
     /// remembered while the node is down, so that queues can still upgrade.
     pub fn max_machine_version(&self, node: NodeId) -> Option<u8> {
-        if node == self.local.node {
-            return Some(self.machine_version);
-        }
-        self.peer_machine_versions.lock().get(&node).copied()
+        self.feature_levels().announced(node)
+    }
+
+    fn feature_levels(&self) -> &feature_levels::FeatureLevels {
+        &self.metadata_group.replica.metadata.local_node.feature_levels
+    }
+
+    /// Whether the local metadata has caught up since this node started, and is still being
+    /// updated by a leader with a majority.
+    pub fn has_current_metadata(&self) -> bool {
+        let state = self.metadata_group.replica.metadata.state();
+        self.metadata_group.proposer.is_available()
+            && state.node(self.local.node).is_some_and(|node| node.boot == self.local.boot)
     }
 
     /// Returns the boot of `node` if it is connected or is the local node.
@@ -385,7 +392,7 @@ impl Cluster {
     fn on_up(&self, peer: &Identity) {
         tracing::info!(node = %peer.name, id = %peer.id, boot = peer.boot, "peer connected");
         if let Some(info) = HandshakeInfo::decode(&peer.handshake_info) {
-            self.peer_machine_versions.lock().insert(peer.id, info.machine_version);
+            self.feature_levels().on_announced(peer.id, info.machine_version);
         }
         self.peers.lock().insert(peer.id, peer.clone());
         self.refused_as_foreign.store(false, Ordering::Relaxed);

@@ -19,7 +19,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bytes::Bytes;
 use journal::op::Lsn;
-use metadata::command::{Command, CommandDecodeError};
+use metadata::command::{Command, CommandDecodeError, DeclareQueue, InitialMembers, JournalChange};
 use metadata::leases::LeaseTracker;
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
@@ -38,6 +38,7 @@ use raft::offline::LogEnd;
 use runtime::lease_clock;
 use tokio::sync::{Notify, watch};
 
+use crate::feature_levels::FeatureLevels;
 use crate::observer::MetadataObserver;
 use crate::proposal::Proposal;
 use crate::proposer::{CommandResult, Proposer};
@@ -70,6 +71,7 @@ pub struct LocalNode {
     /// Memory limit for declared objects, in bytes; see [`State::check_capacity`].
     pub capacity: usize,
     pub proposer: Arc<Proposer>,
+    pub feature_levels: Arc<FeatureLevels>,
 }
 
 /// The result of processing one command from the Raft log.
@@ -259,8 +261,11 @@ impl MetadataStore {
     }
 
     /// Completes, checks and encodes a command before it is proposed.
-    fn prepare(&self, state: &State, command: Command) -> Result<(Command, Bytes), Refusal> {
-        let mut command = self.assign_placement(state, command);
+    fn prepare(&self, state: &State, mut command: Command) -> Result<(Command, Bytes), Refusal> {
+        if let Some(feature) = command.required_feature() {
+            self.local_node.feature_levels.check(state, feature)?;
+        }
+        self.assign_placement(state, &mut command);
         if let Command::PutVhost(vhost) = &mut command
             && state.vhost(&vhost.name).is_none()
         {
@@ -283,10 +288,24 @@ impl MetadataStore {
         self.local_node.proposer.submit_detached(command.encode());
     }
 
-    /// Fills in the home node and initial members of a queue declaration. Other commands are
-    /// returned unchanged.
-    fn assign_placement(&self, state: &State, mut command: Command) -> Command {
-        let Command::DeclareQueue(declare) = &mut command else { return command };
+    /// Chooses the nodes of the queues that `command` declares.
+    fn assign_placement(&self, state: &State, command: &mut Command) {
+        let exchanges = match command {
+            Command::DeclareQueue(declare) => return self.place_queue(state, declare),
+            Command::DeclareExchange(declare) => std::slice::from_mut(declare),
+            Command::ChangeJournal(JournalChange::Adopt { exchanges, .. }) => exchanges,
+            _ => return,
+        };
+        for exchange in exchanges {
+            if let Some(mut queue) = exchange.delay_queue() {
+                self.place_queue(state, &mut queue);
+                exchange.members =
+                    InitialMembers { nodes: queue.members, offline: queue.offline_members };
+            }
+        }
+    }
+
+    fn place_queue(&self, state: &State, declare: &mut DeclareQueue) {
         let local_id = self.local_id();
         let is_reachable = |node| node == local_id || self.local_node.proposer.is_connected(node);
         let kind = state.resolve_queue_kind(declare);
@@ -306,7 +325,6 @@ impl MetadataStore {
             QueueKind::Classic => placement::choose_home(state, local_id, declare, is_reachable),
             QueueKind::Quorum => local_id,
         };
-        command
     }
 
     /// Applies committed Raft entries. Malformed entries and commands are rejected identically on
@@ -496,7 +514,7 @@ fn needs_sync(state: &State, command: &Command) -> bool {
     };
     match command {
         Command::DeclareQueue(declare) => declare.durable && declare.exclusive_owner.is_none(),
-        Command::DeclareExchange(declare) => declare.durable,
+        Command::DeclareExchange(declare) => declare.durable || declare.is_delayed(),
         Command::DeleteQueue { vhost, name, .. } => is_durable_queue(vhost, name),
         Command::DeleteExchange { vhost, name, .. } => is_durable_exchange(vhost, name),
         Command::Bind(binding) | Command::Unbind(binding) => {

@@ -187,6 +187,7 @@ mod tests {
                 user_who_performed_action: "guest".into(),
                 home: NodeId(0),
                 journal: None,
+                delayed_exchange: None,
                 members: vec![member(1, MemberStage::Started), member(2, stage)],
             };
             assert_eq!(has_other_copy(&queue, NodeId(1)), expected, "{stage:?}");

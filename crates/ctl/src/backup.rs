@@ -4,6 +4,8 @@ mod dead_letter;
 mod file;
 mod plan;
 mod restore;
+#[cfg(test)]
+mod tests;
 
 use std::fs::File;
 use std::path::Path;

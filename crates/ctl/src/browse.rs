@@ -76,7 +76,7 @@ fn search_query(search: &MessageSearch) -> Vec<String> {
 }
 
 /// Follows cursors up to the limit. Prints the space-separated `columns`, or all fields as JSON.
-fn list_pages(
+pub(crate) fn list_pages(
     cx: &mut CommandContext<'_>,
     path: &str,
     query: &[String],

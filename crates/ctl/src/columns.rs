@@ -32,13 +32,13 @@ pub(crate) const QUEUES: Columns = Columns {
              single_active_consumer_tag messages_ready messages_unacknowledged messages_ram \
              messages_persistent messages_delayed messages_dlx message_bytes message_bytes_ready \
              message_bytes_unacknowledged message_bytes_ram message_bytes_persistent memory \
-             head_message_timestamp idle_since delivery_limit",
+             head_message_timestamp idle_since delivery_limit delayed_exchange",
     aliases: &[("pid", "node"), ("owner_pid", "owner_pid_details.name")],
 };
 
 pub(crate) const EXCHANGES: Columns = Columns {
     defaults: "name type",
-    others: "durable auto_delete internal arguments policy",
+    others: "durable auto_delete internal arguments policy messages_delayed messages_due delay_queue",
     aliases: &[],
 };
 

@@ -18,6 +18,7 @@ mod columns;
 mod config;
 mod connectivity;
 mod copy_state;
+mod delayed;
 mod diagnostics;
 mod doctor;
 mod journals;

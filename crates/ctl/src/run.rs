@@ -10,7 +10,7 @@ use crate::client::Client;
 use crate::exit::{CommandError, Exit, Result};
 use crate::output::{Table, to_json_text};
 use crate::{
-    activation_offline, activation_online, backup, browse, config, diagnostics, journals,
+    activation_offline, activation_online, backup, browse, config, delayed, diagnostics, journals,
     lifecycle, list, man, manage, members, moves, nodes, offline, parameters, password, reconcile,
     status,
 };
@@ -59,6 +59,7 @@ impl CommandContext<'_> {
             || manage::execute(self)?
             || backup::execute(self)?
             || browse::execute(self)?
+            || delayed::execute(self)?
             || diagnostics::execute(self)?
             || status::execute(self)?
             || config::execute(self)?

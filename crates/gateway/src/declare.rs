@@ -7,7 +7,7 @@ use std::time::Duration;
 use client_api::error::code;
 use client_api::request::{Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply};
 use cluster::proposer::no_majority;
-use metadata::command::{Command, DeclareExchange, DeclareQueue, SerdeQueueId};
+use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers, SerdeQueueId};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::queue::Queue;
@@ -50,10 +50,14 @@ impl Gateway {
             internal: declare.internal,
             arguments: declare.arguments,
             user: Arc::clone(&session.access.user.name),
+            members: InitialMembers::default(),
         };
         let existing =
             session.authorize(|access| state.check_declare_exchange(&declare, access)).await?;
         if existing.is_none() {
+            if declare.is_delayed() {
+                self.cx.check_queue_limit(state).map_err(to_amqp_error)?;
+            }
             self.change_metadata(Command::DeclareExchange(declare)).await?;
         }
         Ok(())

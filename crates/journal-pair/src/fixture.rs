@@ -44,6 +44,7 @@ pub(super) fn isolated_pair_context(
         consumer_timeout: None,
         capacity: usize::MAX,
         proposer: Arc::new(Proposer::new(local)),
+        feature_levels: Arc::new(cluster::feature_levels::FeatureLevels::new(local.node, 1)),
     };
     let parts = MetadataStoreDeps {
         published: Arc::clone(&router.state),

@@ -23,6 +23,7 @@ mod cluster;
 mod confirmation;
 mod connections;
 mod consumers;
+mod delayed;
 mod exchanges;
 mod features;
 mod health;

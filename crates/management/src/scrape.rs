@@ -117,6 +117,7 @@ async fn write_common<N: AdminApi>(node: &N, families: &mut MetricFamilies, with
         let mut sums = QueueSums::default();
         report.queues.iter().for_each(|queue| sums.add(&queue.stats));
         aggregated::write_queues(families, &sums, &counters.queues, now_ms);
+        exchanges::write_delayed(families, &state, &report.queues, &Selection::default());
         exchanges::write_routed_sum(families, counters.routed_copies);
         clients::write_sums(families, &report.connections, &report.channels, &counters.messages());
     }
@@ -178,8 +179,12 @@ async fn write_object_families<N: AdminApi>(
         }
     }
     if is_requested("exchange_metrics") {
-        for report in node.collect_reports(StatsQuery::EXCHANGES.local_only()).await {
+        let delay_queues = state.all_queues().filter(|queue| queue.delayed_exchange.is_some());
+        let only_queues = Some(delay_queues.map(|queue| queue.id.0).collect());
+        let query = StatsQuery { queues: true, only_queues, ..StatsQuery::EXCHANGES.local_only() };
+        for report in node.collect_reports(query).await {
             exchanges::write_exchanges(families, &report.exchanges, selection);
+            exchanges::write_delayed(families, &state, &report.queues, selection);
         }
     }
     if is_requested("queue_exchange_metrics") {

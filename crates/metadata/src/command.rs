@@ -1,7 +1,7 @@
 //! Commands of the metadata state machine and their encoding.
 //!
 //! ```text
-//!  [version: u8 = 1][the command as JSON]
+//!  [version: u8][the command as JSON]
 //! ```
 //!
 //! Field tables are embedded as base64 of their AMQP encoding, so that floats, decimals and
@@ -256,6 +256,9 @@ pub struct PutNode {
     /// The failure domain, such as a rack, used to spread quorum queue members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub zone: Option<Name>,
+    /// See [`Node::feature_level`](crate::objects::node::Node::feature_level).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub feature_level: Option<u8>,
 }
 
 /// The parameters of `exchange.declare`.
@@ -275,6 +278,24 @@ pub struct DeclareExchange {
     pub arguments: FieldTable,
     /// The declaring user.
     pub user: Name,
+    /// The members of a delayed exchange's queue, assigned by the metadata store.
+    #[serde(default, skip_serializing_if = "InitialMembers::is_empty")]
+    pub members: InitialMembers,
+}
+
+/// See [`DeclareQueue::members`] and [`DeclareQueue::offline_members`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InitialMembers {
+    #[serde(with = "ids::nodes")]
+    pub nodes: Vec<NodeId>,
+    #[serde(with = "ids::nodes")]
+    pub offline: Vec<NodeId>,
+}
+
+impl InitialMembers {
+    fn is_empty(&self) -> bool {
+        self.nodes.is_empty()
+    }
 }
 
 /// The parameters of `queue.declare`.
@@ -333,7 +354,7 @@ pub struct SerdeQueueId(#[serde(with = "ids::Queue")] pub QueueId);
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommandDecodeError {
     /// Written by another release. Other replicas may have applied it, so it must not be skipped.
-    #[error("unsupported version {0} (expected {expected})", expected = Command::VERSION)]
+    #[error("unsupported version {0} (expected at most {expected})", expected = Command::VERSION)]
     UnknownVersion(u8),
     /// Invalid in a known version. Every replica rejects it.
     #[error("{0}")]
@@ -341,13 +362,18 @@ pub enum CommandDecodeError {
 }
 
 impl Command {
-    /// The version that [`Command::encode`] writes. A release that adds a command or changes a
+    /// The highest version that this release applies. A release that adds a command or changes a
     /// limit must increment it, or older replicas would reject commands that newer replicas apply.
-    pub const VERSION: u8 = 1;
+    pub const VERSION: u8 = 2;
+
+    /// The lowest version that can express the command.
+    fn version(&self) -> u8 {
+        self.required_feature().map_or(1, |feature| feature.command_version)
+    }
 
     /// Encodes the command for the journal.
     pub fn encode(&self) -> Bytes {
-        let mut out = vec![Self::VERSION];
+        let mut out = vec![self.version()];
         serde_json::to_writer(&mut out, self).expect("commands contain only string map keys");
         Bytes::from(out)
     }
@@ -361,8 +387,16 @@ impl Command {
     /// Decodes the output of [`Command::encode`].
     pub fn decode(bytes: &[u8]) -> Result<Self, CommandDecodeError> {
         match bytes.split_first() {
-            Some((&Self::VERSION, json)) => serde_json::from_slice(json)
-                .map_err(|error| CommandDecodeError::Malformed(error.to_string())),
+            Some((&version @ 1..=Self::VERSION, json)) => {
+                let command: Self = serde_json::from_slice(json)
+                    .map_err(|error| CommandDecodeError::Malformed(error.to_string()))?;
+                // An older release proposed this command, and its replicas have refused it.
+                if command.version() > version {
+                    let reason = format!("the command is not valid in version {version}");
+                    return Err(CommandDecodeError::Malformed(reason));
+                }
+                Ok(command)
+            }
             Some((version, _)) => Err(CommandDecodeError::UnknownVersion(*version)),
             None => Err(CommandDecodeError::Malformed("empty command".into())),
         }

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::command::{Command, DeclareExchange, JournalChange};
+use crate::command::{Command, DeclareExchange, InitialMembers, JournalChange};
 use crate::objects::Name;
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::queue::Queue;
@@ -69,6 +69,7 @@ impl Declarations {
                     internal: source.internal,
                     arguments: source.arguments.clone(),
                     user: Name::clone(&source.user_who_performed_action),
+                    members: InitialMembers::default(),
                 });
             }
         }
@@ -133,7 +134,16 @@ mod tests {
         let mut state = state();
         let (name, address) = ("a".into(), "x:1".to_owned());
         let (role, boot_nonces) = (NodeRole::Full, Vec::new());
-        let put = PutNode { id: 7, name, address, role, boot: 1, zone: None, boot_nonces };
+        let put = PutNode {
+            id: 7,
+            name,
+            address,
+            role,
+            boot: 1,
+            zone: None,
+            feature_level: None,
+            boot_nonces,
+        };
         state.apply(Command::PutNode(put)).unwrap();
         state
     }

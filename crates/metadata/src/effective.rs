@@ -54,7 +54,7 @@ pub struct QueueSettings {
 }
 
 /// The policies that apply to a queue.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct QueuePolicies {
     policy: Option<Name>,
     operator_policy: Option<Name>,
@@ -79,6 +79,15 @@ impl State {
     /// Computes the current effective settings of a queue.
     pub fn effective_queue(&self, queue: &Queue) -> QueueSettings {
         let Some(vhost) = self.vhosts.get(&queue.vhost) else { return QueueSettings::default() };
+        if let Some(exchange) = &queue.delayed_exchange {
+            // A policy meant for ordinary queues, such as a TTL, must not drop pending messages.
+            return QueueSettings {
+                overflow: Overflow::RejectPublish,
+                dead_letter_exchange: Some(Name::clone(exchange)),
+                dead_letters_at_least_once: true,
+                ..resolve_settings(queue.kind, &queue.arguments, QueuePolicies::default())
+            };
+        }
         let policies = vhost.queue_policies(queue);
         resolve_settings(queue.kind, &queue.arguments, policies)
     }

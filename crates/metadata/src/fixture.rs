@@ -6,7 +6,7 @@ use amq_protocol_types::{AMQPValue, FieldTable, LongString, ShortString};
 use model::id::{ConnectionId, NodeId};
 
 use crate::boot::{self, DefaultUser};
-use crate::command::{Command, DeclareExchange, DeclareQueue, PutNode};
+use crate::command::{Command, DeclareExchange, DeclareQueue, InitialMembers, PutNode};
 use crate::objects::binding::{Binding, Destination};
 use crate::objects::node::NodeRole;
 use crate::objects::permission::Permission;
@@ -63,6 +63,7 @@ pub(crate) fn exchange(name: &str, kind: &str) -> DeclareExchange {
         internal: false,
         arguments: FieldTable::default(),
         user: "guest".into(),
+        members: InitialMembers::default(),
     }
 }
 
@@ -212,5 +213,6 @@ pub(crate) fn put_node(id: u64, name: &str, boot: u64) -> Command {
         boot,
         boot_nonces: Vec::new(),
         zone: None,
+        feature_level: None,
     })
 }

@@ -24,6 +24,7 @@ pub mod access;
 pub mod arguments;
 pub mod checks;
 pub mod effective;
+pub mod features;
 pub mod limits;
 pub mod pattern;
 pub mod state;

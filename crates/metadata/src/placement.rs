@@ -167,6 +167,7 @@ mod tests {
                 boot: 1,
                 boot_nonces: Vec::new(),
                 zone: None,
+                feature_level: None,
             };
             state.apply(Command::PutNode(put)).unwrap();
         }
@@ -244,6 +245,7 @@ mod tests {
                 boot: 1,
                 boot_nonces: Vec::new(),
                 zone,
+                feature_level: None,
             };
             state.apply(Command::PutNode(put)).unwrap();
         }

@@ -142,7 +142,14 @@ impl VhostRoutes {
         walk::walk(self, exchange, routing_keys, content, out, |_| {})
     }
 
+    /// A delay queue is reachable only through its exchange, which must have been added.
     pub(crate) fn add_queue(&mut self, queue: &Queue) {
+        if let Some(exchange) = &queue.delayed_exchange {
+            if let Some(routes) = self.exchanges.get_mut(exchange) {
+                Arc::make_mut(routes).delay_queue = Some(Target { id: queue.id, durable: true });
+            }
+            return;
+        }
         let route =
             QueueRoute { id: queue.id, durable: queue.durable, name: Arc::clone(&queue.name) };
         self.queues.insert(Arc::clone(&queue.name), route);

@@ -189,6 +189,12 @@ impl State {
         self.vhosts.get(vhost)?.queues.get(name)
     }
 
+    /// Returns the queue that stores the pending messages of a delayed exchange.
+    pub fn delay_queue(&self, vhost: &str, exchange: &str) -> Option<&Arc<Queue>> {
+        let queue = self.queue(vhost, &Queue::delay_queue_name(exchange));
+        queue.filter(|queue| queue.delayed_exchange.is_some())
+    }
+
     pub fn queue_by_id(&self, id: QueueId) -> Option<&Arc<Queue>> {
         self.queues_by_id.get(&id.0)
     }

@@ -1,5 +1,6 @@
 //! Golden tests of the formats that are stored or sent to other nodes.
 
+mod delayed;
 mod examples;
 
 use model::id::{NodeId, QueueId};

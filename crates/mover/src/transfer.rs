@@ -67,7 +67,8 @@ impl Plan {
         let source = state.check_use_queue(&vhost, &source, None, None)?;
         let find = |name: String| {
             let missing = || Refusal::not_found(format!("no queue '{name}' in vhost '{vhost}'"));
-            state.queue(&vhost, &name).cloned().ok_or_else(missing)
+            let queue = state.queue(&vhost, &name).ok_or_else(missing)?;
+            queue.check_not_internal().map(|()| Arc::clone(queue))
         };
         let destination = destination.map(find).transpose()?;
         Ok(Self { access, source, destination, ids, limit: limit.unwrap_or(u64::MAX) })

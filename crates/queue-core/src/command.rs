@@ -78,6 +78,9 @@ pub enum Command {
     },
     /// Releases a pending dead letter that was forwarded or dropped. No-op if it is unknown.
     AckDeadLetter { seq: Seq },
+    /// Removes a delayed message before it is due. Replies [`Reply::Count`] with 1, or with 0 if
+    /// the message is not delayed.
+    CancelDelayed { seq: Seq },
     /// Removes ready and delayed messages and pending dead letters. Replies [`Reply::Count`], which
     /// excludes the dead letters: only the driver knows which of them were already forwarded.
     Purge,
@@ -124,7 +127,7 @@ pub struct NewMessage {
     pub properties_bytes: usize,
     /// The `priority` property.
     pub priority: Option<u8>,
-    /// The `expiration` property.
+    /// The `expiration` property, or the delay in a delay queue.
     pub ttl: Option<Millis>,
     /// Set for a message from a backup. Like a requeued message, it is never refused, and `ttl` is
     /// its remaining TTL regardless of the queue's TTL.
@@ -233,7 +236,7 @@ pub enum Reply {
     Empty,
     /// `basic.get` is refused on a quorum queue with `x-single-active-consumer`.
     SingleActiveConsumer,
-    /// Number of ready and delayed messages that were purged or deleted.
+    /// Number of ready and delayed messages that were purged, cancelled or deleted.
     Count(u64),
     /// The queue was not deleted because it has consumers.
     InUse,

@@ -1,6 +1,7 @@
-//! Requeued messages that wait for a delayed retry.
+//! Messages that wait for a delayed retry, or for their due time in a delay queue.
 
 use std::collections::BTreeMap;
+use std::ops::Bound;
 
 use model::id::Seq;
 use model::time::Timestamp;
@@ -56,9 +57,14 @@ impl DelayedMessages {
         if self.next_due > now {
             return None;
         }
-        let (_, message) = self.waiting.pop_first()?;
+        let (&(_, seq), _) = self.waiting.first_key_value()?;
+        self.remove(seq)
+    }
+
+    pub(crate) fn remove(&mut self, seq: Seq) -> Option<Message> {
+        let due = self.due_by_seq.remove(&seq)?;
+        let message = self.waiting.remove(&(due, seq))?;
         self.next_due = self.waiting.first_key_value().map_or(NEVER, |((due, _), _)| *due);
-        self.due_by_seq.remove(&message.seq);
         self.bytes -= u64::from(message.bytes);
         Some(message)
     }
@@ -81,6 +87,13 @@ impl DelayedMessages {
     /// Iterates in order of due time.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Message> {
         self.waiting.values()
+    }
+
+    /// Iterates in order of due time, starting after `position`.
+    pub(crate) fn iter_after(&self, position: (Timestamp, Seq)) -> impl Iterator<Item = &Message> {
+        self.waiting
+            .range((Bound::Excluded(position), Bound::Unbounded))
+            .map(|(_, message)| message)
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {

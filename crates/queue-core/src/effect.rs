@@ -82,6 +82,8 @@ pub struct Removals {
     pub purged: u64,
     /// Ready, delayed and unsettled messages removed by deleting the queue.
     pub deleted: u64,
+    /// Delayed messages that were cancelled or replaced.
+    pub cancelled: u64,
 }
 
 /// The reason a message is dead-lettered or dropped.

@@ -30,6 +30,7 @@ mod acquire;
 pub mod browse;
 mod flow;
 mod lifecycle;
+mod schedule;
 mod settle;
 mod snapshot;
 
@@ -142,6 +143,7 @@ impl Queue {
         message.delivered |= redelivered;
         match meta.dead_letter_reason {
             Some(reason) => self.dead_letters.push(message, reason),
+            None if self.settings.is_delay_queue => self.schedule(self.last_used_at, message),
             None => self.ready.push(message),
         }
         Ok(())
@@ -154,7 +156,7 @@ impl Queue {
     /// with earlier ones. If `now` runs backwards, the only consequence is that deadlines fire
     /// late.
     pub fn apply(&mut self, now: Timestamp, command: Command, effects: &mut Vec<Effect>) -> Reply {
-        let needs_catch_up = self.dispatch_deferred || self.delayed.deadline() <= now;
+        let needs_catch_up = self.dispatch_deferred || self.retry_deadline() <= now;
         if needs_catch_up && !matches!(command, Command::Settle { .. }) {
             self.catch_up(now, effects);
         }
@@ -184,6 +186,7 @@ impl Queue {
                     release(effects, seq);
                 }
             }
+            Command::CancelDelayed { seq } => return self.cancel_delayed(seq, effects),
             Command::Purge => return self.purge(effects),
             Command::Delete { if_unused, if_empty } => {
                 return self.delete(if_unused, if_empty, effects);
@@ -237,7 +240,7 @@ impl Queue {
         self.ready.bytes()
     }
 
-    /// Number of messages waiting for a delayed retry.
+    /// Number of messages waiting for a delayed retry, or for their due time in a delay queue.
     pub fn delayed_count(&self) -> u64 {
         self.delayed.len()
     }
@@ -421,6 +424,10 @@ impl Queue {
             return Reply::Rejected;
         }
         self.last_seq = Some(new.seq);
+        if self.settings.is_delay_queue {
+            self.schedule(now, message);
+            return Reply::Enqueued;
+        }
         self.record_arrival(new.seq, now);
         if let Some(slot) = burst_consumer {
             self.assign(now, slot, message, effects);
@@ -628,7 +635,9 @@ impl Queue {
     /// dispatches.
     fn catch_up(&mut self, now: Timestamp, effects: &mut Vec<Effect>) {
         self.dispatch_deferred = false;
-        while let Some(message) = self.delayed.pop_due(now) {
+        while self.retry_deadline() <= now
+            && let Some(message) = self.delayed.pop_due(now)
+        {
             self.ready.requeue(message);
         }
         self.expire(now, effects);

@@ -52,6 +52,10 @@ pub struct Settings {
     /// Delete the queue when its last consumer is cancelled. A queue that never had a consumer is
     /// kept.
     pub auto_delete: bool,
+    /// The queue stores the pending messages of a delayed exchange. A message is then never ready:
+    /// it is delayed until its TTL has elapsed, and then becomes a pending dead letter. Quorum
+    /// queues only.
+    pub is_delay_queue: bool,
     pub semantics: Semantics,
 }
 
@@ -93,6 +97,7 @@ impl Settings {
             single_active_consumer: false,
             consumer_timeout: None,
             auto_delete: false,
+            is_delay_queue: false,
             semantics,
         }
     }
@@ -105,6 +110,7 @@ impl Settings {
         }
         if self.semantics == Semantics::Classic {
             self.delayed_retry = None;
+            self.is_delay_queue = false;
         }
         let supported =
             self.semantics == Semantics::Quorum && self.overflow == Overflow::RejectPublish;
@@ -132,6 +138,9 @@ impl Settings {
     }
 
     const VERSION: u8 = 1;
+    /// Appends a third flag byte. Written only if one of its flags is set.
+    const EXTENDED_VERSION: u8 = 2;
+    const DELAY_QUEUE: u8 = 1;
 
     /// Encodes the version, two flag bytes and a varint for each numeric setting that is present.
     pub fn encode(&self) -> Vec<u8> {
@@ -173,6 +182,10 @@ impl Settings {
             varint::put(&mut out, retry.min.0);
             varint::put(&mut out, retry.max.0);
         }
+        if self.is_delay_queue {
+            out[0] = Self::EXTENDED_VERSION;
+            out.push(Self::DELAY_QUEUE);
+        }
         out
     }
 
@@ -180,14 +193,15 @@ impl Settings {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let version = reader.byte()?;
-        if version != Self::VERSION {
+        if !matches!(version, Self::VERSION | Self::EXTENDED_VERSION) {
             return Err(DecodeError::Version(version));
         }
         let flags = reader.byte()?;
         let presence_mask = reader.byte()?;
         let flag = |bit: u8| flags >> bit & 1 != 0;
         let has = |bit: u8| presence_mask >> bit & 1 != 0;
-        let settings = Self {
+        let mut settings = Self {
+            is_delay_queue: false,
             semantics: if flag(0) { Semantics::Quorum } else { Semantics::Classic },
             overflow: match (flag(1), flag(2)) {
                 (false, false) => Overflow::DropHead,
@@ -219,6 +233,9 @@ impl Settings {
                 }),
             },
         };
+        if version == Self::EXTENDED_VERSION {
+            settings.is_delay_queue = reader.flags(Self::DELAY_QUEUE)? != 0;
+        }
         reader.finish()?;
         Ok(settings)
     }
@@ -250,6 +267,7 @@ mod tests {
                 single_active_consumer: bit(9),
                 consumer_timeout: bit(10).then_some(Millis(1)),
                 auto_delete: bit(9) != bit(6),
+                is_delay_queue: bit(0) != bit(11),
                 delayed_retry: match bits >> 12 {
                     0 => None,
                     1 => Some(RetryType::Failed),
@@ -299,7 +317,7 @@ mod tests {
     #[test]
     fn decode_rejects_corrupt_input() {
         assert_eq!(Settings::decode(&[]), Err(DecodeError::Truncated));
-        assert_eq!(Settings::decode(&[2, 0, 0]), Err(DecodeError::Version(2)));
+        assert_eq!(Settings::decode(&[3, 0, 0]), Err(DecodeError::Version(3)));
         assert_eq!(Settings::decode(&[1, 0b110, 0]), Err(DecodeError::Flags(0b110)));
         assert!(
             Settings::decode(&[1, 0, 0x80]).is_ok(),

@@ -78,6 +78,10 @@ impl ClusterStatus for NodeClusterHandle {
         self.cluster.alarms.is_blocked()
     }
 
+    fn has_current_metadata(&self) -> bool {
+        self.cluster.has_current_metadata()
+    }
+
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {
         // Only the consumer's own node knows the permissions of an external user.
         if incarnation == User::EXTERNAL_INCARNATION {

@@ -195,7 +195,7 @@ impl LocalReplicas {
         let loss = format!("the log of queue '{}' in vhost '{}' is damaged", spec.name, spec.vhost);
         let record_loss = Arc::clone(&self.0.record_loss);
         let result = match runtime::task::spawn_blocking(move || record_loss(&loss)).await {
-            Ok(Ok(())) => Box::pin(salvage(&mut replica.log)).await,
+            Ok(Ok(())) => Box::pin(salvage(&mut replica.log, &spec.settings)).await,
             Ok(Err(error)) => Err(error),
             Err(_) => return,
         };

@@ -114,6 +114,7 @@ impl QuorumQueue {
             group: group_id(spec.id, member),
             initial_members: initial_members(members),
             initial_leader: *initial_leader,
+            settings: spec.settings.clone(),
         })
     }
 
@@ -276,7 +277,8 @@ impl QuorumQueue {
         let members = self.voters.iter().chain(&self.learners);
         // `None`, for a member that has not announced a version, is the minimum.
         let lowest = members.map(|node| self.host.max_machine_version(*node)).min();
-        replica.upgrade_machine_version(lowest.flatten().unwrap_or(version::INITIAL));
+        let required = version::required_by(&self.proxy.spec.settings);
+        replica.upgrade_machine_version(lowest.flatten().unwrap_or_default().max(required));
     }
 
     /// Handles an event from the Raft host. If this node has just become leader, returns the leader
@@ -619,6 +621,7 @@ impl RpcQueue for QuorumQueue {
             ready_by_priority: queue.ready_by_priority().collect(),
             is_leaderless: self.is_leaderless(),
             machine_version: Some(machine.version()),
+            forwarding_stalled_at: replica.forwarding_stalled_since().map(|at| at.0),
             commit_latency: replica.commit_latency(),
             active_consumer: queue.active_consumer(),
             term: self.leader_term(),

@@ -61,8 +61,8 @@ use crate::replica_host::ReplicaHost;
 use crate::state_machine::{GetDelivery, Output, QueueStateMachine};
 
 const MAX_IN_FLIGHT_ENTRIES: usize = 2;
-/// No more batches are added to an entry once it reaches this size.
-const TARGET_ENTRY_BYTES: usize = 2 << 20;
+/// A delay queue does not cache the body of a new message that is due later than this.
+const CACHED_DELAY: Millis = Millis(10_000);
 /// Delay before retrying the read of a record that was not yet durable.
 const DURABILITY_DELAY_MS: u64 = 20;
 const MAX_READ_MESSAGES: usize = 512;
@@ -90,6 +90,8 @@ impl Outgoing {
 #[derive(Debug, Default)]
 struct LeaderState {
     term: u64,
+    /// See [`command::target_entry_bytes`].
+    target_entry_bytes: usize,
     /// When each uncommitted entry was proposed.
     in_flight: VecDeque<Instant>,
     commit_latency: Option<Duration>,
@@ -236,7 +238,8 @@ impl Replica {
         self.step_down();
         // Earlier entries are counted in the totals of the node that was leader then.
         self.reported = self.counters();
-        let mut leader = LeaderState { term, ..LeaderState::default() };
+        let target_entry_bytes = command::target_entry_bytes(&spec.settings);
+        let mut leader = LeaderState { term, target_entry_bytes, ..LeaderState::default() };
         let configure = QueueCommand::Configure(spec.settings.encode().into());
         if self.machine.is_new() && spec.settings.expires.is_none() {
             leader.initial_configure = Some(configure);
@@ -388,20 +391,23 @@ impl Replica {
         }
         leader.proposed_version = leader.pending_version.unwrap_or(leader.proposed_version);
         let version = leader.pending_version.take().map(QueueCommand::Version);
-        let deferred = leader.initial_configure.take().into_iter().chain(version);
+        // The settings may need the new version.
+        let deferred = version.into_iter().chain(leader.initial_configure.take());
         leader.internal_commands.splice(0..0, deferred);
         let size: usize = leader.pending_batches.iter().map(Bytes::len).sum();
-        let mut entry =
-            BytesMut::with_capacity(command::ENTRY_HEADER_LEN + size.min(TARGET_ENTRY_BYTES) + 64);
+        let target = leader.target_entry_bytes;
+        let mut entry = BytesMut::with_capacity(command::ENTRY_HEADER_LEN + size.min(target) + 64);
         leader.clock_offset = leader.clock_offset.max(self.machine.time_ahead_of(now));
         command::begin_entry(&mut entry, self.machine.version(), now + leader.clock_offset);
         if !leader.internal_commands.is_empty() {
             command::write_batch(&mut entry, LEADER_SENDER, 0, leader.internal_commands.iter());
             leader.internal_commands.clear();
         }
-        while entry.len() < TARGET_ENTRY_BYTES
-            && let Some(batch) = leader.pending_batches.pop_front()
-        {
+        // An oversized batch is a single large message, which must not be read with small ones.
+        let header_len = entry.len();
+        while let Some(batch) = leader.pending_batches.pop_front_if(|batch| {
+            entry.len() == header_len || (entry.len() < target && batch.len() <= target)
+        }) {
             entry.put_slice(&batch);
         }
         if leader.pending_batches.is_empty() {
@@ -502,7 +508,7 @@ impl Replica {
                         "rejected a malformed command");
                 }
                 Output::Stored { seq, publish: PublishedMessage { message, .. } } => {
-                    if self.leader.is_some() {
+                    if self.leader.is_some() && self.is_worth_caching(seq) {
                         self.bodies.insert(seq, CachedBody { message, journalled: true });
                     }
                 }
@@ -558,6 +564,13 @@ impl Replica {
             }
         }
         self.forward_dead_letters(cx, spec);
+    }
+
+    fn is_worth_caching(&self, seq: Seq) -> bool {
+        let queue = self.machine.queue();
+        !queue.settings().is_delay_queue
+            || queue.message_meta(seq).and_then(|meta| meta.expires_at)
+                <= Some(self.machine.timestamp() + CACHED_DELAY)
     }
 
     fn execute_effect(&mut self, cx: &mut ShardContext, spec: &QueueSpec, effect: Effect) {
@@ -838,7 +851,7 @@ impl Replica {
         let ahead = ahead.map(Seq).filter(|seq| self.machine.queue().message_meta(*seq).is_some());
         let needed = waiting.chain(dead_letters).map(|seq| (seq, None));
         let read_ahead_limit = cx.cache_free_bytes().min(read::MAX_READ_BYTES);
-        let mut batch = read::ReadBatch::default();
+        let mut batch = read::ReadBatch::new(leader.target_entry_bytes);
         for (seq, read_ahead_limit) in needed.chain(ahead.map(|seq| (seq, Some(read_ahead_limit))))
         {
             if self.bodies.get(seq).is_some() || self.fetch.contains(seq) {

@@ -8,6 +8,7 @@ use metadata::objects::member::MemberStage;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
+use queue_core::settings::Settings;
 use queue_rpc::client::Leader;
 use queue_rpc::transport::QueueTransport;
 use raft::api::StateMachine;
@@ -90,6 +91,8 @@ pub struct ReplicaSpec {
     pub initial_members: Vec<NodeId>,
     /// The boot that leads a newly bootstrapped group without an election.
     pub initial_leader: Option<NodeBoot>,
+    /// Used by a salvage if the log has lost the queue's settings.
+    pub settings: Settings,
 }
 
 impl ReplicaSpec {
@@ -121,6 +124,7 @@ mod tests {
         let (stream, group, stage) = (StreamId(9), GroupId(9), MemberStage::Initial);
         let initial_members = vec![NodeId(1), NodeId(2)];
         let replica_spec = ReplicaSpec {
+            settings: Settings::new(queue_core::settings::Semantics::Quorum),
             vhost: "/".into(),
             name: "q".into(),
             stream,

@@ -16,7 +16,7 @@ use client_api::request::Outcome;
 use model::id::Seq;
 use model::message::Message;
 use model::time::Timestamp;
-use queue_core::command::{Command, NewMessage};
+use queue_core::command::Command;
 use queue_core::meta::MessageMeta;
 use queue_core::queue::Queue;
 use queue_core::settings::Settings;
@@ -31,6 +31,8 @@ use crate::body_index::{BodyIndex, decode_body_key, encode_body_key};
 use crate::entry_span::EntrySpan;
 use crate::replica::snapshot;
 use crate::state_machine::QueueStateMachine;
+use crate::state_machine::keys::MessageKeys;
+use crate::state_machine::publish::PublishAction;
 
 /// Sequence numbers skipped, because clients may still settle those that lost entries assigned.
 const SEQ_GAP: u64 = 1 << 30;
@@ -84,11 +86,12 @@ pub(crate) async fn replay(log: &StoredLog) -> io::Result<Replayed> {
 }
 
 /// Rewrites `log` for a group with only the local member. Returns the number of messages.
-pub(crate) async fn salvage(log: &mut StoredLog) -> io::Result<usize> {
+/// `settings` apply if the log has lost its own.
+pub(crate) async fn salvage(log: &mut StoredLog, settings: &Settings) -> io::Result<usize> {
     let Replayed { machine, body_index, to_copy } = replay(log).await?;
     // An interrupted salvage leaves bodies behind, whose keys must not be used again.
     let last_key = log.bodies().iter().max().map_or(Seq(0), |(key, _)| decode_body_key(*key).0);
-    let mut found = FoundMessages::new(&machine, &body_index, last_key);
+    let mut found = FoundMessages::new(&machine, settings, &body_index, last_key);
     let mut spans: Vec<EntrySpan> = body_index.spans().collect();
     let mut end = log.unused_id();
     for (position, is_entry) in to_copy {
@@ -105,11 +108,12 @@ pub(crate) async fn salvage(log: &mut StoredLog) -> io::Result<usize> {
             end.index += 1;
         }
     }
-    let FoundMessages { mut queue, messages, last_seq, .. } = found;
+    let FoundMessages { mut queue, messages, mut keys, last_seq, .. } = found;
+    keys.retain(|seq| messages.contains_key(&seq));
     for (seq, meta) in &messages {
         queue.restore_message(*seq, &meta.encode(), true).map_err(io::Error::other)?;
     }
-    let state = snapshot::encode(&machine.with_queue(queue, last_seq), spans.into_iter());
+    let state = snapshot::encode(&machine.with_queue(queue, keys, last_seq), spans.into_iter());
     log.replace(end, &state).await?;
     Ok(messages.len())
 }
@@ -119,18 +123,28 @@ struct FoundMessages {
     /// An empty queue with the latest known settings.
     queue: Queue,
     messages: BTreeMap<Seq, MessageMeta>,
+    keys: MessageKeys,
     /// The messages up to this number have their original numbers.
     last_replayed: Seq,
     last_seq: Seq,
+    now: Timestamp,
 }
 
 impl FoundMessages {
-    fn new(machine: &QueueStateMachine, body_index: &BodyIndex, last_key: Seq) -> Self {
+    fn new(
+        machine: &QueueStateMachine,
+        settings: &Settings,
+        body_index: &BodyIndex,
+        last_key: Seq,
+    ) -> Self {
+        let settings = if machine.is_new() { settings } else { machine.queue().settings() };
         let stored =
             machine.queue().browse(Seq(0)).filter(|(seq, ..)| body_index.locate(*seq).is_some());
         Self {
-            queue: Queue::new(machine.queue().settings().clone(), machine.timestamp()),
+            queue: Queue::new(settings.clone(), machine.timestamp()),
+            keys: machine.keys().clone(),
             messages: stored.map(|(seq, meta, _)| (seq, meta)).collect(),
+            now: Timestamp(runtime::clock::system_time_ms()),
             last_replayed: machine.last_seq(),
             last_seq: Seq(machine.last_seq().max(last_key).0 + SEQ_GAP),
         }
@@ -148,8 +162,11 @@ impl FoundMessages {
                 is_forwarded: false,
                 message,
             };
-            // The time of the publish is unknown.
-            self.add_publish(Timestamp(0), &publish).expires_at = None;
+            // The time of the publish is unknown. A delay starts again, so that it cannot end early.
+            let is_delay_queue = self.queue.settings().is_delay_queue;
+            if let Some(meta) = self.add_publish(self.now, &publish) {
+                meta.expires_at = meta.expires_at.filter(|_| is_delay_queue);
+            }
             return Ok(());
         }
         let (timestamp, batches) = command::read_entry(payload, version::LATEST)?;
@@ -191,17 +208,17 @@ impl FoundMessages {
         &mut self,
         timestamp: Timestamp,
         publish: &PublishedMessage,
-    ) -> &mut MessageMeta {
+    ) -> Option<&mut MessageMeta> {
         self.last_seq = self.last_seq.next();
-        let message = NewMessage {
-            seq: self.last_seq,
-            bytes: u32::try_from(publish.message.body().len()).unwrap_or(u32::MAX),
-            properties_bytes: publish.message.properties().len(),
-            priority: publish.priority,
-            ttl: publish.ttl,
-            restored: publish.restored,
-        };
-        self.messages.entry(message.seq).or_insert(self.queue.initial_meta(timestamp, &message))
+        // Cancellations and replacements are not replayed: they may be resent duplicates, which
+        // would remove a later message.
+        let action = PublishAction::new(self.queue.settings(), self.last_seq, publish);
+        let PublishAction::Enqueue(message, key) = action else { return None };
+        if let Some(key) = key {
+            self.keys.insert(key, message.seq);
+        }
+        let meta = self.queue.initial_meta(timestamp, &message);
+        Some(self.messages.entry(message.seq).or_insert(meta))
     }
 }
 
@@ -272,13 +289,14 @@ mod tests {
         let host = Host::new(Options::new(NodeId(1)), journal, Arc::default(), backend);
         let mut log = StoredLog::new(host, StreamId(9), RecoveredLog::default());
         // This writes a snapshot whose last sequence number is `SEQ_GAP`.
-        assert_eq!(salvage(&mut log).await.unwrap(), 0);
+        let settings = Settings::new(queue_core::settings::Semantics::Quorum);
+        assert_eq!(salvage(&mut log, &settings).await.unwrap(), 0);
         let mut body = BytesMut::new();
         Message::from_parts("", "q", &[0, 0], b"body").encode_into(&mut body);
         let (settled, published_later, left_by_salvage) = (SEQ_GAP, SEQ_GAP + 1, 2 * SEQ_GAP + 1);
         for seq in [settled, published_later, left_by_salvage] {
             log.store_body(encode_body_key(Seq(seq), false), body.clone().freeze()).await.unwrap();
         }
-        assert_eq!(salvage(&mut log).await.unwrap(), 1);
+        assert_eq!(salvage(&mut log, &settings).await.unwrap(), 1);
     }
 }

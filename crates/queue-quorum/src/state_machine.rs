@@ -12,7 +12,9 @@
 //! numbers map directly to locations in the log.
 
 mod codec;
+pub(crate) mod keys;
 mod moves;
+pub(crate) mod publish;
 pub mod stats;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +26,7 @@ use model::id::{ConnectionId, ConsumerId, NodeId, Seq};
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
 use model::time::{Millis, Timestamp};
 use queue_core::command::{
-    Command, Detach, NewMessage, Outcome as CoreOutcome, Reply as CoreReply, Subscription,
+    Command, Detach, Outcome as CoreOutcome, Reply as CoreReply, Subscription,
 };
 use queue_core::effect::{Effect, Removals};
 use queue_core::queue::Queue;
@@ -40,6 +42,7 @@ use queue_shard::command::{
 use queue_shard::unacknowledged::Holder;
 
 use crate::refusals::RefusedCommands;
+use crate::state_machine::keys::MessageKeys;
 use crate::state_machine::stats::Stats;
 
 /// A result of applying an entry. Outputs must be executed in order.
@@ -113,6 +116,8 @@ pub struct QueueStateMachine {
     cancelled: BTreeMap<ConsumerId, (NodeBoot, ConnectionId)>,
     /// Unsettled messages that were fetched with `basic.get` or acquired for a move.
     gets: BTreeMap<Seq, GetDelivery>,
+    /// The `x-delay-id` of each message in a delay queue that has one.
+    keys: MessageKeys,
     /// Reusable buffer for the effects of `queue-core`; empty between commands.
     effects: Vec<Effect>,
 }
@@ -134,16 +139,22 @@ impl QueueStateMachine {
             subscriptions: BTreeMap::new(),
             cancelled: BTreeMap::new(),
             gets: BTreeMap::new(),
+            keys: MessageKeys::default(),
             effects: Vec::new(),
         }
     }
 
     /// Replaces the queue with a salvaged one, which has no consumers or unsettled messages.
-    pub(crate) fn with_queue(mut self, queue: Queue, last_seq: Seq) -> Self {
+    pub(crate) fn with_queue(mut self, queue: Queue, keys: MessageKeys, last_seq: Seq) -> Self {
         self.subscriptions.clear();
         self.cancelled.clear();
         self.gets.clear();
-        Self { queue, last_seq, is_new: false, ..self }
+        let version = self.version.max(version::required_by(queue.settings()));
+        Self { version, queue, keys, last_seq, is_new: false, ..self }
+    }
+
+    pub(crate) fn keys(&self) -> &MessageKeys {
+        &self.keys
     }
 
     /// The effective state machine version of the group.
@@ -514,6 +525,11 @@ impl QueueStateMachine {
 
     fn emit_effects(&mut self, outputs: &mut Vec<Output>) {
         for effect in &self.effects {
+            if let Effect::Release { first, last } = effect
+                && !self.keys.is_empty()
+            {
+                self.keys.release(*first, *last);
+            }
             if let Effect::Deliver { consumer, redelivered, .. } = effect {
                 let no_ack =
                     self.subscriptions.get(consumer).is_some_and(|spec| spec.acks.no_ack());
@@ -523,41 +539,6 @@ impl QueueStateMachine {
             }
         }
         outputs.extend(self.effects.drain(..).map(Output::Effect));
-    }
-
-    fn publish(
-        &mut self,
-        sender: NodeBoot,
-        number: u64,
-        publish: PublishedMessage,
-        outputs: &mut Vec<Output>,
-    ) {
-        self.last_seq = self.last_seq.next();
-        let seq = self.last_seq;
-        if self.is_deleted {
-            outputs.push(Output::Dropped { seq });
-            let reply = Reply::Deleted(DeleteResult::NoQueue);
-            outputs.push(Output::Reply { sender, number, reply });
-            return;
-        }
-        let message = NewMessage {
-            seq,
-            bytes: u32::try_from(publish.message.body().len()).unwrap_or(u32::MAX),
-            properties_bytes: publish.message.properties().len(),
-            priority: publish.priority,
-            ttl: publish.ttl,
-            restored: publish.restored,
-        };
-        let reply = self.queue.apply(self.timestamp, Command::Enqueue(message), &mut self.effects);
-        if reply == CoreReply::Rejected {
-            outputs.push(Output::Dropped { seq });
-            outputs.push(Output::Refused { sender, number });
-            self.record_refusal(sender, number);
-        } else {
-            self.stats.enqueued += 1;
-            outputs.push(Output::Stored { seq, publish });
-        }
-        self.emit_effects(outputs);
     }
 
     /// Records a refusal so that it can be repeated if the response is lost.

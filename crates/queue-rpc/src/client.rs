@@ -37,7 +37,6 @@ use crate::local_consumer::LocalConsumer;
 use crate::response::{QueueEvent, QueueResponse, Reply};
 
 const MAX_BATCH_COMMANDS: usize = 4096;
-const MAX_BATCH_BYTES: usize = 2 << 20;
 
 /// Maximum number of ranges that a new leader is asked not to resend. Messages beyond the limit are
 /// resent and then skipped by the client.
@@ -121,6 +120,8 @@ pub struct QueueClient {
     /// the queue is removed from the metadata, or time out if it stays visible there.
     after_deletion: Vec<PendingCommand>,
     refused: u64,
+    /// Only a single command may exceed this size.
+    pub(crate) max_batch_bytes: usize,
 }
 
 impl QueueClient {
@@ -144,6 +145,7 @@ impl QueueClient {
             deferred_subscriptions: Vec::new(),
             after_deletion: Vec::new(),
             refused: 0,
+            max_batch_bytes: command::TARGET_ENTRY_BYTES,
         }
     }
 
@@ -401,7 +403,7 @@ impl QueueClient {
         let leader = self.leader?;
         let (first, pending) = self.resend_buffer.take_unsent_within(
             MAX_BATCH_COMMANDS,
-            MAX_BATCH_BYTES,
+            self.max_batch_bytes,
             |pending| pending.command.size_hint(),
         )?;
         let pending: Vec<&QueueCommand> = pending.map(|pending| &pending.command).collect();

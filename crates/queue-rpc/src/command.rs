@@ -22,6 +22,7 @@ use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_core::command::{Detach, RestoredState};
 use queue_core::effect::DeadLetterReason;
+use queue_core::settings::Settings;
 use queue_shard::command::{DeleteConditions, MoveCommand, MoveStep, Settlement};
 
 use crate::version::{self, FormatError};
@@ -33,6 +34,17 @@ pub const ENTRY_HEADER_LEN: usize = 9;
 pub(crate) const BATCH_HEADER_LEN: usize = 28;
 /// The sender of the leader's internal commands.
 pub const LEADER_SENDER: NodeBoot = NodeBoot { node: NodeId(0), boot: 0 };
+
+/// The size in bytes at which a batch or an entry is complete, except in a delay queue.
+pub const TARGET_ENTRY_BYTES: usize = 2 << 20;
+
+/// The size in bytes at which a batch or an entry of a queue is complete. An entry with several
+/// messages is less than twice as large.
+///
+/// Reading one message reads its whole entry, and a delay queue reads in no particular order.
+pub fn target_entry_bytes(settings: &Settings) -> usize {
+    if settings.is_delay_queue { 32 << 10 } else { TARGET_ENTRY_BYTES }
+}
 
 /// An operation on a quorum queue or a remote classic queue.
 #[derive(Debug, Clone)]

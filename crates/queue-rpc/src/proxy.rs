@@ -52,7 +52,8 @@ pub struct QueueProxy {
 impl QueueProxy {
     /// Creates a proxy without a leader. `no_ack_mode` applies to `no_ack` consumers and gets.
     pub fn new(spec: QueueSpec, local: NodeBoot, no_ack_mode: AckMode, now: Timestamp) -> Self {
-        let client = QueueClient::new(spec.id, local);
+        let mut client = QueueClient::new(spec.id, local);
+        client.max_batch_bytes = command::target_entry_bytes(&spec.settings);
         Self {
             spec,
             client,

@@ -15,7 +15,9 @@
 //! (its node was downgraded, or joined with an older release) logs an error, stops and produces no
 //! snapshots. It resumes after its node is upgraded.
 
+use metadata::features::Feature;
 use model::DecodeError;
+use queue_core::settings::Settings;
 
 /// The version of a new group.
 pub const INITIAL: u8 = 1;
@@ -24,8 +26,17 @@ pub const INITIAL: u8 = 1;
 /// messages in snapshots.
 pub const MOVES: u8 = 2;
 
+/// The version that adds delay queues, and message keys in snapshots.
+pub const DELAYS: u8 = Feature::DELAYED_EXCHANGES.level;
+
 /// The newest version that this node supports.
-pub const LATEST: u8 = MOVES;
+pub const LATEST: u8 = DELAYS;
+
+/// The lowest version that can run a queue with these settings. The metadata accepts such a queue
+/// only if every node supports that version.
+pub fn required_by(settings: &Settings) -> u8 {
+    if settings.is_delay_queue { DELAYS } else { INITIAL }
+}
 
 /// The reason a log entry or snapshot cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -3,6 +3,8 @@
 //! A queue selects a batch and reads the uncached bodies in the background. The bodies go straight
 //! to the caller, which accounts for their memory, so browsing does not disturb the body cache.
 
+use std::collections::BTreeMap;
+
 use admin_api::browse::Cursor;
 use model::id::Seq;
 use model::message::Message;
@@ -31,7 +33,7 @@ pub struct BrowseRequest {
 /// The reply to a [`BrowseRequest`].
 #[derive(Debug)]
 pub struct BrowseBatch {
-    /// In sequence number order. Empty only if the cursor selects no message.
+    /// In the order of the cursor. Empty only if the cursor selects no message.
     pub entries: Vec<BrowseEntry>,
     /// No message in the queue has a higher sequence number.
     pub last_seq: Seq,
@@ -42,9 +44,10 @@ pub struct BrowseBatch {
 impl BrowseBatch {
     /// Adds bodies to their entries.
     pub fn fill(&mut self, bodies: impl IntoIterator<Item = (Seq, Option<Message>)>) {
-        for (seq, message) in bodies {
-            if let Ok(index) = self.entries.binary_search_by_key(&seq, |entry| entry.seq) {
-                self.entries[index].message = message;
+        let mut bodies: BTreeMap<Seq, Option<Message>> = bodies.into_iter().collect();
+        for entry in &mut self.entries {
+            if let Some(message) = bodies.remove(&entry.seq) {
+                entry.message = message;
             }
         }
     }
@@ -67,22 +70,27 @@ impl BrowseRequest {
             let message = bodies.get(seq).map(|body| body.message.clone());
             BrowseEntry { seq, meta, stage, message }
         };
+        let mut bytes = 0;
+        let fits = |(_, meta, _): &(Seq, MessageMeta, Stage)| {
+            let fits = bytes <= self.max_bytes;
+            bytes += meta.size();
+            fits
+        };
+        let count = self.max_messages.clamp(1, MAX_BATCH_MESSAGES);
         let entries = match self.cursor {
             Cursor::Position(position) => {
                 let found = queue.peek(position).into_iter();
                 found.map(|(seq, meta)| to_entry((seq, meta, Stage::Ready))).collect()
             }
             Cursor::Range(range) => {
-                let mut bytes = 0;
-                let selected = queue.browse(Seq(range.first)).take_while(|(seq, meta, _)| {
-                    let fits = bytes <= self.max_bytes;
-                    bytes += meta.size();
-                    fits && seq.0 <= range.last
-                });
-                selected
-                    .take(self.max_messages.clamp(1, MAX_BATCH_MESSAGES))
-                    .map(to_entry)
-                    .collect()
+                let selected =
+                    queue.browse(Seq(range.first)).take_while(|(seq, ..)| seq.0 <= range.last);
+                selected.take_while(fits).take(count).map(to_entry).collect()
+            }
+            Cursor::Due(after) => {
+                let selected = queue.scheduled_after((Timestamp(after.due_ms), Seq(after.id)));
+                let selected = selected.map(|(seq, meta)| (seq, meta, Stage::Delayed));
+                selected.take_while(fits).take(count).map(to_entry).collect()
             }
         };
         BrowseBatch { entries, last_seq: queue.last_seq().unwrap_or(Seq(0)), now }

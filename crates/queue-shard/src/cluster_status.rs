@@ -9,6 +9,11 @@ pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
     /// Whether any node of the cluster has a memory or disk alarm.
     fn has_alarm(&self) -> bool;
 
+    /// Whether this node's routing table can be trusted to contain every confirmed binding.
+    fn has_current_metadata(&self) -> bool {
+        true
+    }
+
     /// Whether this node's metadata lets the given incarnation of `user` consume from `queue`.
     ///
     /// Checked when a consumer resumes, because its own node may have missed a revocation while it

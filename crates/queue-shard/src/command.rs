@@ -312,7 +312,8 @@ pub struct MoveCommand {
 pub enum MoveStep {
     /// Acquires the ready messages for the connection, which hides them from consumers.
     Acquire,
-    /// Removes the messages that the connection has acquired.
+    /// Removes the messages that the connection has acquired. In a delay queue, cancels the
+    /// messages that are not due yet.
     Remove,
 }
 

@@ -9,6 +9,7 @@
 pub mod replay;
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable};
+use amqp_codec::delay::{DELAY_HEADER, DelayRequest};
 use amqp_codec::properties::Properties;
 use amqp_codec::table::{self, Value};
 use model::message::Message;
@@ -90,6 +91,22 @@ pub(crate) fn build_dead_letter(
     let (exchange, key) = (truncate_short_string(exchange), truncate_short_string(key));
     let message = Message::from_parts(exchange, key, &properties.encode(), message.body());
     DeadLetter { message: message.mark_dead_lettered(), routing_keys }
+}
+
+/// Prepares a due message of a delay queue for routing. Its delay is negated, which also keeps
+/// delayed exchanges from holding it again.
+pub(crate) fn build_due_message(message: &Message) -> DeadLetter {
+    let headers = Properties::find_headers(message.properties()).unwrap_or_default();
+    let ExtraRoutingKeys { cc, bcc } = ExtraRoutingKeys::from_headers(headers);
+    let routing_keys =
+        [message.routing_key().to_owned()].into_iter().chain(cc).chain(bcc).collect();
+    let Some(DelayRequest::Schedule { delay, .. }) = DelayRequest::parse(headers) else {
+        return DeadLetter { message: message.detach(), routing_keys };
+    };
+    let negated = -delay.0.cast_signed();
+    // Older versions of Spring AMQP read the header only as a 32-bit integer.
+    let value = i32::try_from(negated).map_or(AMQPValue::LongLongInt(negated), AMQPValue::LongInt);
+    DeadLetter { message: with_header(message, DELAY_HEADER, value), routing_keys }
 }
 
 /// Truncates to the 255 bytes of an AMQP short string. Arguments and policies can contain longer

@@ -65,6 +65,7 @@ impl Discards {
         }
         self.add(DiscardReason::Purged, removals.purged);
         self.add(DiscardReason::QueueDeleted, removals.deleted);
+        self.add(DiscardReason::DelayedCancelled, removals.cancelled);
     }
 
     pub fn get(&self) -> DiscardCounters {

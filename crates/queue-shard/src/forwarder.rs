@@ -1,4 +1,5 @@
-//! Forwards the pending dead letters of a classic queue or of a quorum queue's leader.
+//! Forwards the pending dead letters of a classic queue or of a quorum queue's leader. The due
+//! messages of a delay queue are pending dead letters too, addressed to the delayed exchange.
 //!
 //! ```text
 //!  unrouted ─► route ─┬─► one lane per target ─► every target has answered ─► finished
@@ -178,6 +179,11 @@ impl Forwarder {
         self.unrouted.is_empty()
     }
 
+    /// Since when the slowest target with waiting dead letters has confirmed none.
+    pub fn stalled_since(&self) -> Option<Timestamp> {
+        self.lanes.values().map(|lane| lane.progress_at).min()
+    }
+
     /// When to call [`Forwarder::pump`] again at the latest.
     pub fn deadline(&self) -> Option<Timestamp> {
         self.deadline
@@ -253,7 +259,7 @@ impl Forwarder {
             return;
         }
         self.finish(seq);
-        if at_least_once {
+        if at_least_once && !source.spec.settings.is_delay_queue {
             cx.discards.add_confirmed();
         }
     }
@@ -400,7 +406,7 @@ impl Forwarder {
             }
         } else if !fanout.targets.is_empty() {
             self.finish(letter.seq);
-        } else if routed.is_some() && source.queue.settings().at_least_once {
+        } else if routed.is_some() && route::keeps_unroutable(cx, source) {
             self.unroutable.push(letter);
         } else {
             let reason =
@@ -459,10 +465,14 @@ impl Forwarder {
         cx.discards.add(reason, 1);
         if self.warn_dropped_at <= cx.now {
             self.warn_dropped_at = cx.now + WARN_INTERVAL;
-            tracing::warn!(
-                queue = %source.spec.name, vhost = %source.spec.vhost, reason = reason.label(),
-                "dropping dead letters; check the dead letter exchange, its bindings and its queues"
-            );
+            let (queue, vhost, reason) = (&source.spec.name, &source.spec.vhost, reason.label());
+            if source.spec.settings.is_delay_queue {
+                tracing::warn!(%queue, %vhost, reason,
+                    "dropping delayed messages that are due; check the bindings of their exchange");
+            } else {
+                tracing::warn!(%queue, %vhost, reason,
+                    "dropping dead letters; check the dead letter exchange, its bindings and its queues");
+            }
         }
     }
 
@@ -484,11 +494,15 @@ impl Forwarder {
     fn warn_pending(&mut self, cx: &ShardContext, source: SourceQueue<'_>, cause: &str) {
         if self.warn_pending_at <= cx.now {
             self.warn_pending_at = cx.now + WARN_INTERVAL;
-            tracing::warn!(
-                queue = %source.spec.name, vhost = %source.spec.vhost,
-                pending = source.queue.dead_letter_count(), cause,
-                "cannot forward dead letters; they are kept until this is resolved or the queue is purged"
-            );
+            let (queue, vhost) = (&source.spec.name, &source.spec.vhost);
+            let pending = source.queue.dead_letter_count();
+            if source.spec.settings.is_delay_queue {
+                tracing::warn!(%queue, %vhost, pending, cause,
+                    "cannot forward delayed messages that are due; they are kept until this is resolved");
+            } else {
+                tracing::warn!(%queue, %vhost, pending, cause,
+                    "cannot forward dead letters; they are kept until this is resolved or the queue is purged");
+            }
         }
     }
 }
@@ -527,7 +541,7 @@ fn publish(
         content: routed.content.clone(),
         persistent: routed.options.persistent,
         priority: routed.options.priority,
-        ttl: None,
+        ttl: routed.options.ttl,
         restored: None,
         confirm_target: ConfirmTarget::DeadLetter(Box::new(receipt)),
     };

@@ -4,6 +4,7 @@ use std::cell::OnceCell;
 use std::sync::Arc;
 
 use amq_protocol_types::FieldTable;
+use amqp_codec::delay::DelayRequest;
 use amqp_codec::properties::Properties;
 use arc_swap::ArcSwap;
 use metadata::objects::Name;
@@ -109,6 +110,10 @@ impl Content for MessageContent<'_> {
 
     fn random(&self) -> u64 {
         rand::random()
+    }
+
+    fn is_delayed(&self) -> bool {
+        self.properties.headers.and_then(DelayRequest::parse).is_some()
     }
 }
 

@@ -61,6 +61,7 @@ impl QueueSpec {
                 single_active_consumer: effective.single_active_consumer,
                 consumer_timeout: effective.consumer_timeout.or(default_consumer_timeout),
                 auto_delete: queue.auto_delete,
+                is_delay_queue: queue.delayed_exchange.is_some(),
                 ..Settings::new(match queue.kind {
                     QueueKind::Classic => Semantics::Classic,
                     QueueKind::Quorum => Semantics::Quorum,

@@ -34,6 +34,8 @@ pub struct QueueView {
     pub oldest_ready_at: Option<u64>,
     /// Time of the earliest unsettled delivery, in the same unit.
     pub oldest_unsettled_at: Option<u64>,
+    /// Since when a target has confirmed none of a quorum queue's dead letters, in the same unit.
+    pub forwarding_stalled_at: Option<u64>,
     pub head_timestamp: HeadTimestamp,
     pub capacity: ConsumerCapacity,
     /// Consumers that are suspended because they did not settle in time.

@@ -359,6 +359,7 @@ mod tests {
             user_who_performed_action: "guest".into(),
             home: NodeId(1),
             journal: None,
+            delayed_exchange: None,
             members: members.iter().map(member).collect(),
         }
     }
@@ -374,7 +375,16 @@ mod tests {
 
     fn put_node(state: &mut State, id: u64, name: &str, role: NodeRole) {
         let (name, address, boot_nonces) = (name.into(), String::new(), Vec::new());
-        let put = PutNode { id, name, address, role, boot: 1, boot_nonces, zone: None };
+        let put = PutNode {
+            id,
+            name,
+            address,
+            role,
+            boot: 1,
+            boot_nonces,
+            zone: None,
+            feature_level: None,
+        };
         state.apply(Command::PutNode(put)).expect("register node");
     }
 

@@ -337,7 +337,16 @@ mod tests {
         let mut state = State::new();
         let (name, address) = ("a".into(), String::new());
         let (role, boot_nonces) = (NodeRole::Full, Vec::new());
-        let put = PutNode { id: 1, name, address, role, boot: 1, zone: None, boot_nonces };
+        let put = PutNode {
+            id: 1,
+            name,
+            address,
+            role,
+            boot: 1,
+            zone: None,
+            feature_level: None,
+            boot_nonces,
+        };
         state.apply(Command::PutNode(put)).unwrap();
         let before = ReconcileInputs::from_state(&state);
         assert!(ReconcileInputs::from_state(&state.clone()).same_metadata(&before));

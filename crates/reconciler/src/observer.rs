@@ -156,6 +156,7 @@ mod tests {
                 boot: 1,
                 boot_nonces: Vec::new(),
                 zone,
+                feature_level: None,
             };
             state.apply(Command::PutNode(put)).unwrap();
         }

@@ -33,10 +33,14 @@ pub enum DiscardReason {
     DeadLetterCycle,
     /// A dead letter refused by a full target queue.
     DeadLetterRefused,
+    /// A delayed message that was routed to no queue when it was due.
+    DelayedUnroutable,
+    /// A delayed message that was cancelled or replaced.
+    DelayedCancelled,
 }
 
 impl DiscardReason {
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 17] = [
         Self::Rejected,
         Self::Expired,
         Self::MaxLen,
@@ -52,6 +56,8 @@ impl DiscardReason {
         Self::DeadLetterUnroutable,
         Self::DeadLetterCycle,
         Self::DeadLetterRefused,
+        Self::DelayedUnroutable,
+        Self::DelayedCancelled,
     ];
 
     /// The reasons for which a queue dead-letters, in the order of the queue state machine.
@@ -76,6 +82,8 @@ impl DiscardReason {
             Self::DeadLetterUnroutable => "dead_letter_unroutable",
             Self::DeadLetterCycle => "dead_letter_cycle",
             Self::DeadLetterRefused => "dead_letter_refused",
+            Self::DelayedUnroutable => "delayed_unroutable",
+            Self::DelayedCancelled => "delayed_cancelled",
         }
     }
 }

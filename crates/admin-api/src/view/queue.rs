@@ -27,7 +27,8 @@ pub struct QueueStats {
     /// requeued messages.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ready_by_priority: Vec<(u8, u64)>,
-    /// Requeued messages waiting for their redelivery delay.
+    /// Requeued messages waiting for their redelivery delay, or the pending messages of a delay
+    /// queue.
     #[serde(skip_serializing_if = "is_zero")]
     pub delayed: u64,
     /// Body bytes of `delayed`.
@@ -70,6 +71,9 @@ pub struct QueueStats {
     /// When the oldest unsettled message was delivered.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub oldest_unsettled_ms: Option<u64>,
+    /// Since when a target queue has confirmed none of the dead letters of a quorum queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub forwarding_stalled_ms: Option<u64>,
     /// Seconds from proposal to commit of the last entry of a quorum queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commit_latency: Option<f64>,

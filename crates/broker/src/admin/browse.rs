@@ -32,11 +32,11 @@ use crate::admin::rpc;
 use crate::node::Node;
 
 /// How long a queue may take to respond to one operation.
-const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long another node may take to return a page.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const PAGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// An estimate of the memory for a page and for the journal records that contain its messages.
-const READ_BYTES: u64 = 4 * Page::TARGET_BYTES as u64;
+pub(super) const READ_BYTES: u64 = 4 * Page::TARGET_BYTES as u64;
 /// A read also fails if the message is settled or relocated meanwhile. A message counts as
 /// unreadable only if the queue keeps listing it.
 const MAX_READ_ATTEMPTS: u32 = 3;
@@ -93,7 +93,7 @@ pub(super) async fn unacknowledged_local(
     call_local(node, &queue, QueueOp::Unacknowledged(Box::new(request)), reply_rx).await
 }
 
-async fn find_server(node: &Node, queue: QueueId, may_wake: bool) -> Option<NodeId> {
+pub(super) async fn find_server(node: &Node, queue: QueueId, may_wake: bool) -> Option<NodeId> {
     let state = node.router.state();
     let queue = state.queue_by_id(queue)?;
     match (queue.kind, &queue.journal) {
@@ -113,7 +113,7 @@ async fn find_server(node: &Node, queue: QueueId, may_wake: bool) -> Option<Node
 
 /// Sends a queue a command without effect, as a client would. A reply requires the majority of a
 /// quorum queue or the lease of a journal pair, so this also serves as a read barrier.
-async fn probe(node: &Node, queue: QueueId) -> Option<()> {
+pub(super) async fn probe(node: &Node, queue: QueueId) -> Option<()> {
     let count = |reply_tx| Command::Queue(queue, QueueOp::Count { reply_tx });
     timeout(QUEUE_TIMEOUT, node.gateway.call_shard(queue, count)).await.ok()??.map(drop)
 }
@@ -160,7 +160,7 @@ pub(super) async fn browse_local(node: &Node, mut query: BrowseQuery) -> Result<
     }
 }
 
-async fn read_batch(
+pub(super) async fn read_batch(
     node: &Node,
     queue: &Queue,
     BrowseQuery { cursor, max_messages, .. }: BrowseQuery,

@@ -324,6 +324,7 @@ pub(super) async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> V
         AdminRequest::Unacknowledged(query) => {
             encode(&browse::unacknowledged_local(node, query).await)
         }
+        AdminRequest::Delayed(query) => encode(&super::delayed::list_local(node, query).await),
         AdminRequest::Moves => encode(&node.mover.list()),
         AdminRequest::Move { id, cancel } => encode(&node.mover.status(ConnectionId(id), cancel)),
         AdminRequest::SyncMetadata => encode(&super::sync_metadata(node).await.map_err(to_text)),

@@ -17,6 +17,7 @@ use admin_api::view::queue::{QueueState, QueueStats};
 use admin_api::view::report::ExchangeReport;
 use client_api::status::ConnectionStatus;
 use gateway::connections::ConnectionRecord;
+use metadata::objects::exchange::ExchangeKind;
 use model::address::qualified_node_name;
 use queue_shard::totals::Counters;
 use queue_shard::view::QueueView;
@@ -62,6 +63,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         head_message_timestamp: view.head_timestamp.get(),
         oldest_ready_ms: view.oldest_ready_at,
         oldest_unsettled_ms: view.oldest_unsettled_at,
+        forwarding_stalled_ms: view.forwarding_stalled_at,
         commit_latency: view.commit_latency.map(|latency| latency.as_secs_f64()),
     }
 }
@@ -314,18 +316,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         certificates: Vec::new(),
         links: cluster_links(node),
         auth_mechanisms: mechanisms.map(|mechanism| mechanism.name().to_owned()).collect(),
-        exchange_types: [
-            "direct",
-            "fanout",
-            "topic",
-            "headers",
-            "x-consistent-hash",
-            "x-modulus-hash",
-            "x-random",
-            "x-local-random",
-        ]
-        .map(str::to_owned)
-        .to_vec(),
+        exchange_types: ExchangeKind::ALL.map(|kind| kind.as_str().to_owned()).to_vec(),
         default_queue_type: node.config.default_queue_type.as_str().to_owned(),
         journal_loss: journal_pair::loss_log::unacknowledged(&config.data_dir),
         journal_stalled: node.journal.is_stalled(),

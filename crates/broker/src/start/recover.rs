@@ -144,6 +144,7 @@ pub(crate) fn recover(
         boot: local.boot,
         boot_nonces,
         zone: local_record.zone.clone(),
+        feature_level: Some(queue_rpc::version::LATEST),
     };
     let commands = plan.commands(put, cluster_id);
     let mut after = State::clone(&state);
@@ -368,6 +369,7 @@ mod tests {
             boot,
             boot_nonces: boot_nonces.to_vec(),
             zone: None,
+            feature_level: None,
         }
     }
 

@@ -11,6 +11,8 @@ use super::describe;
 
 /// Returns the queues that may receive the dead letters of `queue`. Binding keys are compared only
 /// for direct exchanges, and the default exchange is followed only with a dead letter routing key.
+///
+/// The due messages of a delay queue are dead letters for its exchange.
 pub(super) fn find_targets<'a>(state: &'a State, queue: &Queue) -> Vec<&'a Arc<Queue>> {
     let (settings, vhost) = (state.effective_queue(queue), &queue.vhost);
     let key = settings.dead_letter_routing_key;
@@ -24,7 +26,11 @@ pub(super) fn find_targets<'a>(state: &'a State, queue: &Queue) -> Vec<&'a Arc<Q
         {
             let routes = state.routes().vhost(vhost).and_then(|routes| routes.exchange(&name));
             pending.extend(routes.and_then(|routes| routes.alternate.clone()));
-            let exact_key = key.as_ref().filter(|_| exchange.kind.as_str() == "direct");
+            // A due message has a negative `x-delay`, so no exchange delays it again.
+            if queue.delayed_exchange.is_none() {
+                targets.extend(state.delay_queue(vhost, &name).map(|delay| delay.name.clone()));
+            }
+            let exact_key = key.as_ref().filter(|_| exchange.routing_kind().as_str() == "direct");
             for binding in state.bindings_from(vhost, &name) {
                 if exact_key.is_some_and(|key| *key != binding.routing_key) {
                     continue;
@@ -44,6 +50,8 @@ pub(super) fn find_targets<'a>(state: &'a State, queue: &Queue) -> Vec<&'a Arc<Q
 /// Returns the durable queues, each before its dead-letter targets, and warns about cycles.
 pub(super) fn sort_queues(state: &State) -> Vec<&Arc<Queue>> {
     let mut stack: Vec<_> = state.all_queues().map(|queue| (queue, false)).collect();
+    // Enters a cycle at its delay queue, whose messages move on without any client.
+    stack.sort_by_key(|(queue, _)| queue.delayed_exchange.is_some());
     let (mut visited, mut ancestors, mut sorted) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
     while let Some((queue, is_expanded)) = stack.pop() {
         if is_expanded {

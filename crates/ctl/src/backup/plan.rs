@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use admin_api::browse::RESTORE_PARAMETER;
 use amq_protocol_types::AMQPValue;
 use metadata::boot::INTERNAL_CLUSTER_ID;
-use metadata::command::{Command, DeclareExchange, DeclareQueue, JournalChange};
+use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers, JournalChange};
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
 use metadata::objects::exchange::Exchange;
@@ -117,8 +117,11 @@ impl Plan {
     fn clear_vhost(&mut self, source: &State, target: &State, vhost: &Name) {
         for queue in target.queues(vhost) {
             if source.queue(vhost, &queue.name).is_some_and(|queue| queue.durable) {
-                let (vhost, name) = (vhost.clone(), queue.name.clone());
-                self.objects.push(Command::DeleteQueue { vhost, name, id: None });
+                let vhost = vhost.clone();
+                self.objects.push(match queue.delayed_exchange.clone() {
+                    Some(name) => Command::DeleteExchange { vhost, name, if_unused: false },
+                    None => Command::DeleteQueue { vhost, name: queue.name.clone(), id: None },
+                });
             }
         }
         for policy in target.policies(vhost) {
@@ -133,7 +136,9 @@ impl Plan {
     /// arguments, and spreads the other queues over the nodes.
     fn add_queues(&mut self, source: &State, vhost: &Name) {
         let mut by_journal: BTreeMap<Option<&str>, Vec<Command>> = BTreeMap::new();
-        for queue in source.queues(vhost).filter(|queue| queue.durable) {
+        // The declaration of a delayed exchange creates its delay queue.
+        let declared = source.queues(vhost).filter(|queue| queue.delayed_exchange.is_none());
+        for queue in declared.filter(|queue| queue.durable) {
             by_journal.entry(queue.journal.as_deref()).or_default().push(declare_queue(queue));
         }
         for (journal, declarations) in by_journal {
@@ -166,6 +171,7 @@ impl Plan {
                 internal: exchange.internal,
                 arguments: exchange.arguments.clone(),
                 user: exchange.user_who_performed_action.clone(),
+                members: InitialMembers::default(),
             }));
         }
         let bindings = source.bindings(vhost).filter(|binding| match &binding.destination {

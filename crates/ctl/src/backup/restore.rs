@@ -249,9 +249,12 @@ impl Restore {
                     break;
                 }
                 let page = decode_page(payload)?;
-                let ready = page.messages.iter().filter(|entry| !entry.state.is_dead_letter());
-                *sent.entry((queue.vhost.to_string(), queue.name.to_string())).or_default() +=
-                    ready.count() as u64;
+                // Messages leave a delay queue as they become due, so its count proves nothing.
+                if queue.delayed_exchange.is_none() {
+                    let ready = page.messages.iter().filter(|entry| !entry.state.is_dead_letter());
+                    *sent.entry((queue.vhost.to_string(), queue.name.to_string())).or_default() +=
+                        ready.count() as u64;
+                }
                 progress.add(cx, queue, &page)?;
             }
         }

@@ -64,6 +64,31 @@ pub enum QueueCommand {
         #[command(flatten)]
         paging: Paging,
     },
+    /// Lists the pending messages of a delayed exchange in order of their due time.
+    ///
+    /// The column `due` is in milliseconds since the Unix epoch.
+    ListDelayedMessages {
+        /// Exchange name.
+        exchange: String,
+        /// Maximum number of messages to print.
+        #[arg(long, default_value_t = 100)]
+        limit: usize,
+        /// The cursor that an earlier run printed.
+        #[arg(long)]
+        cursor: Option<String>,
+    },
+    /// Removes a pending message from a delayed exchange.
+    CancelDelayedMessage {
+        /// Exchange name.
+        exchange: String,
+        /// ID of the message, as printed in the column `id` by `list_delayed_messages`.
+        id: u64,
+    },
+    /// Removes all pending and due messages from a delayed exchange.
+    PurgeDelayedMessages {
+        /// Exchange name.
+        exchange: String,
+    },
     /// Prints the queues that a message would be routed to, without publishing it.
     TestRoute {
         /// Exchange name, or `amq.default`.

@@ -4,6 +4,7 @@ mod activation;
 mod browse;
 mod config;
 mod connection;
+mod delayed;
 mod doctor;
 mod fixtures;
 mod help;

@@ -140,6 +140,7 @@ fn is_definition(command: &Command) -> bool {
             | Command::DeletePermission { .. }
             | Command::PutTopicPermission(_)
             | Command::DeclareExchange(_)
+            | Command::DeleteExchange { .. }
             | Command::DeclareQueue(_)
             | Command::DeleteQueue { .. }
             | Command::Bind(_)

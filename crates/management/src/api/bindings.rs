@@ -5,6 +5,7 @@ use std::sync::Arc;
 use admin_api::AdminApi;
 use admin_api::view::declaration::BindingRequest;
 use metadata::objects::binding::{Binding, Destination};
+use metadata::objects::queue::Queue;
 use metadata::state::State;
 use serde_json::{Value, json};
 use utoipa_axum::routes;
@@ -40,7 +41,7 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let mut items = Vec::new();
     for vhost in cx.visible_vhosts(cx.param("vhost"))? {
         let queues = cx.state.queues(&vhost.name);
-        items.extend(queues.map(|queue| to_json(&State::default_binding(queue))));
+        items.extend(queues.filter_map(default_binding).map(|binding| to_json(&binding)));
         items.extend(cx.state.bindings(&vhost.name).map(|binding| to_json(binding)));
     }
     list::respond(items, &cx.query)
@@ -55,7 +56,7 @@ async fn list_for_queue<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         return list::respond(Vec::<Value>::new(), &cx.query);
     };
     let destination = Destination::Queue(Arc::clone(&queue.name));
-    let mut items = vec![to_json(&State::default_binding(queue))];
+    let mut items: Vec<Value> = default_binding(queue).iter().map(to_json).collect();
     items.extend(cx.state.bindings_to(vhost, &destination).map(|binding| to_json(binding)));
     list::respond(items, &cx.query)
 }
@@ -70,8 +71,8 @@ async fn list_from_exchange<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
     cx.require_vhost_visible(vhost)?;
     if name.is_empty() {
-        let items = cx.state.queues(vhost).map(|queue| to_json(&State::default_binding(queue)));
-        return list::respond(items, &cx.query);
+        let bindings = cx.state.queues(vhost).filter_map(default_binding);
+        return list::respond(bindings.map(|binding| to_json(&binding)), &cx.query);
     }
     list::respond(cx.state.bindings_from(vhost, name).map(|binding| to_json(binding)), &cx.query)
 }
@@ -150,6 +151,11 @@ impl BindingEndpoints {
     }
 }
 
+/// The implicit binding of a queue. The default exchange does not route to delay queues.
+fn default_binding(queue: &Arc<Queue>) -> Option<Binding> {
+    queue.delayed_exchange.is_none().then(|| State::default_binding(queue))
+}
+
 fn build_request<N>(cx: &RequestContext<N>, binding: &Binding) -> BindingRequest {
     BindingRequest {
         vhost: binding.vhost.to_string(),
@@ -179,7 +185,7 @@ fn find_between<N: AdminApi>(
         && endpoints.source.is_empty()
         && let Some(queue) = cx.state.queue(&endpoints.vhost, &endpoints.destination)
     {
-        found.push(State::default_binding(queue));
+        found.extend(default_binding(queue));
     }
     let stored = cx.state.bindings_to(&endpoints.vhost, &destination);
     let from_source = stored.filter(|binding| *binding.source == *endpoints.source);

@@ -314,6 +314,7 @@ mod tests {
             user_who_performed_action: "guest".into(),
             home: NodeId(1),
             journal: None,
+            delayed_exchange: None,
             members: (1..=3).map(|node| Member::initial(QueueId(id), NodeId(node))).collect(),
         };
         (1..=count).map(queue).collect()

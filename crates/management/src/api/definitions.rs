@@ -9,7 +9,7 @@ mod dry_run;
 
 use admin_api::AdminApi;
 use axum::http::{HeaderMap, StatusCode, header};
-use metadata::command::{Command, DeclareExchange, DeclareQueue};
+use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::policy::Policy;
@@ -127,7 +127,9 @@ fn add_objects<N: AdminApi>(
         value
     };
     let queues = vhosts.iter().flat_map(|vhost| state.queues(vhost));
-    let queues = queues.filter(|queue| queue.exclusive_owner.is_none());
+    // The declaration of a delayed exchange recreates its delay queue.
+    let queues =
+        queues.filter(|queue| queue.exclusive_owner.is_none() && queue.delayed_exchange.is_none());
     item["queues"] = queues.map(|queue| strip(queue_to_json(queue))).collect();
     let exchanges = vhosts.iter().flat_map(|vhost| state.exchanges(vhost));
     let user_defined = exchanges
@@ -480,6 +482,7 @@ fn parse_exchange(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<Declar
         internal: entry.bool_or("internal", false)?,
         arguments: table::from_json(&entry.object("arguments")?)?,
         user: user.into(),
+        members: InitialMembers::default(),
     })
 }
 

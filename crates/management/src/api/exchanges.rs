@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
-use admin_api::cluster_stats;
+use admin_api::cluster_stats::{self, QueueInfoMap};
 use admin_api::view::declaration::{ExchangeDeclaration, ExchangeDeletion};
 use metadata::objects::exchange::Exchange;
 use serde_json::{Value, json};
@@ -106,12 +106,23 @@ async fn to_json<'a, N: AdminApi>(
     cx: &RequestContext<N>,
     exchanges: impl IntoIterator<Item = &'a Exchange>,
 ) -> Vec<Value> {
+    let exchanges: Vec<&Exchange> = exchanges.into_iter().collect();
     let rates = &*cx.rates;
     let with_stats = !cx.query.is_true("disable_stats");
     let counters = if with_stats {
         cluster_stats::sum_exchange_counters(&cx.node.collect_reports(StatsQuery::EXCHANGES).await)
     } else {
         BTreeMap::new()
+    };
+    let delay_queue = |exchange: &Exchange| cx.state.delay_queue(&exchange.vhost, &exchange.name);
+    let ids: Vec<u64> =
+        exchanges.iter().copied().filter_map(delay_queue).map(|queue| queue.id.0).collect();
+    let delay_queues = if with_stats && !ids.is_empty() {
+        let query =
+            StatsQuery { only_queues: Some(ids), head_timestamps: false, ..StatsQuery::QUEUES };
+        cx.node.cluster_stats(query).await.queues
+    } else {
+        QueueInfoMap::default()
     };
     let to_json = |exchange: &Exchange| {
         let mut item = definition_to_json(exchange);
@@ -123,6 +134,13 @@ async fn to_json<'a, N: AdminApi>(
             let exchange_counters = counters.get(&key).copied().unwrap_or_default();
             item["message_stats"] =
                 stats::for_exchange(&exchange_counters, rates, |sample| sample.exchanges.get(&key));
+        }
+        if let Some(queue) = delay_queue(exchange) {
+            item["delay_queue"] = json!(&*queue.name);
+            if let Some(info) = delay_queues.get(&queue.id).filter(|info| info.has_stats) {
+                item["messages_delayed"] = json!(info.stats.delayed);
+                item["messages_due"] = json!(info.stats.dead_letters);
+            }
         }
         item
     };

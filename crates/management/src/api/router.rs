@@ -91,6 +91,7 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         ("connections", super::connections::routes()),
         ("consumers", super::consumers::routes()),
         ("definitions", super::definitions::routes()),
+        ("delayed", super::delayed::routes()),
         ("exchanges", super::exchanges::routes()),
         ("features", super::features::routes()),
         ("health", super::health::routes()),

@@ -2,6 +2,7 @@
 
 use admin_api::AdminApi;
 use amq_protocol_types::FieldTable;
+use amqp_codec::delay::DelayRequest;
 use amqp_codec::properties::Properties;
 use metadata::objects::binding::Binding;
 use metadata::objects::exchange::ExchangeKind;
@@ -112,6 +113,10 @@ struct TestMessage {
 }
 
 impl Content for TestMessage {
+    fn is_delayed(&self) -> bool {
+        DelayRequest::parse(&amqp_codec::table::encode(&self.headers)[size_of::<u32>()..]).is_some()
+    }
+
     fn headers(&self) -> Option<&FieldTable> {
         Some(&self.headers)
     }
@@ -189,7 +194,7 @@ fn collect_keys(message: &TestMessage) -> ApiResult<Vec<RouteTestKey>> {
 }
 
 fn describe_step(step: &Step, keys: &[&str]) -> RouteTestStep {
-    let kind = step.exchange.kind;
+    let kind = step.exchange.routing_kind();
     let describe = |binding: &Binding, key: usize| RouteTestBinding {
         destination: binding.destination.name().to_string(),
         destination_type: binding.destination.type_name().to_owned(),
@@ -200,11 +205,12 @@ fn describe_step(step: &Step, keys: &[&str]) -> RouteTestStep {
     };
     RouteTestStep {
         exchange: step.exchange.name.to_string(),
-        exchange_type: kind.as_str().to_owned(),
+        exchange_type: step.exchange.kind.as_str().to_owned(),
         selection: match kind {
             ExchangeKind::Direct
             | ExchangeKind::Fanout
             | ExchangeKind::Topic
+            | ExchangeKind::Delayed
             | ExchangeKind::Headers => RouteTestSelection::Match,
             ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash => RouteTestSelection::Hash,
             ExchangeKind::Random | ExchangeKind::LocalRandom => RouteTestSelection::Random,

@@ -1,11 +1,12 @@
-//! Publishes of this node's clients, per exchange and per pair of an exchange and a queue.
+//! Publishes of this node's clients, per exchange and per pair of an exchange and a queue, and the
+//! messages of delayed exchanges.
 
 use admin_api::view::counters::{ExchangeCounters, QueueExchangeCounter};
-use admin_api::view::report::ExchangeReport;
+use admin_api::view::report::{ExchangeReport, QueueReport};
 use metadata::state::State;
 
-use super::detailed::Selection;
-use super::family::MetricFamilies;
+use super::detailed::{QueueMetric, Selection};
+use super::family::{MetricFamilies, to_f64};
 
 /// A metric's name suffix, help text and accessor.
 type ExchangeMetric = (&'static str, &'static str, fn(&ExchangeCounters) -> u64);
@@ -19,6 +20,11 @@ const EXCHANGE_TOTALS: [ExchangeMetric; 4] = [
     ("unroutable_dropped", "Unroutable messages that an exchange dropped", |counters| {
         counters.drop_unroutable
     }),
+];
+
+const DELAYED_GAUGES: [QueueMetric; 2] = [
+    ("delayed", "Messages of a delayed exchange that are not due yet", |queue| queue.delayed),
+    ("due", "Due messages that their target queues have not confirmed", |queue| queue.dead_letters),
 ];
 
 const ROUTED_NAME: &str = "rabbitmq_queue_exchange_messages_published_total";
@@ -36,6 +42,24 @@ pub fn write_exchanges(
             (vec![("vhost", &*report.vhost), ("exchange", &*report.name)], value(&report.counters))
         });
         families.counters(&format!("rabbitmq_exchange_messages_{name}_total"), help, series);
+    }
+}
+
+/// Writes one series per selected exchange whose delay queue is among `queues`.
+pub fn write_delayed(
+    families: &mut MetricFamilies,
+    state: &State,
+    queues: &[QueueReport],
+    selection: &Selection,
+) {
+    for (name, help, value) in DELAYED_GAUGES {
+        let series = queues.iter().filter_map(|report| {
+            let queue = state.queue_by_id(report.id)?;
+            let (vhost, exchange) = (&*queue.vhost, queue.delayed_exchange.as_deref()?);
+            let labels = vec![("vhost", vhost), ("exchange", exchange)];
+            selection.includes_vhost(vhost).then_some((labels, to_f64(value(&report.stats))))
+        });
+        families.gauges(&format!("leveret_exchange_messages_{name}"), help, series);
     }
 }
 

@@ -63,6 +63,7 @@ pub(super) enum ProblemKind {
     QueueBelowTarget,
     QueueWithoutConsumers,
     ConsumerStuck,
+    DelayedMessagesOverdue,
     CertificateExpired,
     CertificateExpiring,
     StopNotAssessed,
@@ -269,6 +270,14 @@ impl ProblemKind {
                 "Fix the consumer, or close its connection to requeue the messages. If it needs \
                  this long, set a longer consumer-timeout in a policy.",
                 "list_consumers --vhost={vhost}",
+            ),
+            Self::DelayedMessagesOverdue => (
+                Warning,
+                Queue,
+                "Overdue delayed messages in",
+                "Check the queues that the exchange routes to. Make room in those that are full, \
+                 and start the nodes of those that are unavailable.",
+                "list_queues --vhost={vhost} name state messages",
             ),
             Self::CertificateExpired => {
                 (Critical, Node, "Expired certificate on", CERTIFICATE_REMEDY, "")

@@ -31,6 +31,8 @@ const MIN_BACKLOG_AGE_MS: u64 = MINUTE_MS;
 const MAX_BACKLOG_IDLE_MS: u64 = 60 * MINUTE_MS;
 /// How long a delivery may stay unacknowledged, unless a consumer has a longer timeout.
 const MAX_UNSETTLED_AGE_MS: u64 = 5 * MINUTE_MS;
+/// How long a delayed message may be due. Longer than a failover of its target queue.
+const MAX_OVERDUE_MS: u64 = MINUTE_MS;
 /// Shorter than the 30 days at which certificates are commonly renewed.
 const CERTIFICATE_NOTICE_MS: u64 = 14 * DAY_MS;
 
@@ -263,13 +265,22 @@ fn check_queue(
     if queue.kind.capabilities().raft_group {
         check_members(facts, queue, target, findings);
     }
-    // A delay queue has no consumers by design: its messages expire into another queue.
-    let is_delay_queue = || {
+    if queue.delayed_exchange.is_some() {
+        if let Some(detail) = overdue_messages(&info.stats, facts.now_ms) {
+            let cause = "Messages of a delayed exchange are due, but their target queues have not \
+                         confirmed them.";
+            let object = ProblemExample::queue(queue).with_detail(detail);
+            findings.add(ProblemKind::DelayedMessagesOverdue, cause, object);
+        }
+        return;
+    }
+    // A queue whose messages expire into another queue has no consumers by design.
+    let expires_into_queue = || {
         let settings = facts.state.effective_queue(queue);
         settings.ttl.is_some() && settings.dead_letter_exchange.is_some()
     };
     if let Some(detail) = unconsumed_backlog(&info.stats, facts.now_ms)
-        && !is_delay_queue()
+        && !expires_into_queue()
     {
         let cause = "Messages are waiting in a queue that is in use but has no consumers.";
         let object = ProblemExample::queue(queue).with_detail(detail);
@@ -386,6 +397,13 @@ pub(super) fn stuck_delivery(
     let suspended =
         consumers.iter().find(|consumer| consumer.activity == ConsumerActivity::TimedOut)?;
     Some(format!("consumer '{}' is suspended after a timeout", suspended.tag))
+}
+
+/// Describes the due messages of a delay queue if a target queue has confirmed none for too long.
+pub(super) fn overdue_messages(stats: &QueueStats, now_ms: u64) -> Option<String> {
+    let age_ms = now_ms.saturating_sub(stats.forwarding_stalled_ms?);
+    (stats.dead_letters > 0 && age_ms >= MAX_OVERDUE_MS)
+        .then(|| format!("{} due, stalled for {}", stats.dead_letters, format_duration(age_ms)))
 }
 
 fn format_duration(millis: u64) -> String {

@@ -5,7 +5,9 @@ use admin_api::view::queue::QueueStats;
 use amq_protocol_types::FieldTable;
 
 use super::kind::ProblemKind;
-use super::rules::{DAY_MS, MINUTE_MS, check_node_stats, stuck_delivery, unconsumed_backlog};
+use super::rules::{
+    DAY_MS, MINUTE_MS, check_node_stats, overdue_messages, stuck_delivery, unconsumed_backlog,
+};
 use super::{Findings, ProblemExample, command};
 
 const NOW: u64 = 1000 * DAY_MS;
@@ -47,6 +49,17 @@ fn backlog_is_reported_between_rare_publishes() {
     ] {
         assert_eq!(unconsumed_backlog(&harmless, NOW), None, "{harmless:?}");
     }
+}
+
+#[test]
+fn delayed_messages_are_overdue_after_a_minute() {
+    let check = |dead_letters: u64, since_ms: u64| {
+        let forwarding_stalled_ms = Some(since_ms);
+        let stats = QueueStats { dead_letters, forwarding_stalled_ms, ..QueueStats::default() };
+        overdue_messages(&stats, NOW)
+    };
+    assert_eq!(check(2, minutes_ago(1)).as_deref(), Some("2 due, stalled for 1 min"));
+    assert_eq!((check(2, minutes_ago(1) + 1), check(0, minutes_ago(9))), (None, None));
 }
 
 #[test]

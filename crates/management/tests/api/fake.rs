@@ -8,6 +8,7 @@ use admin_api::AdminApi;
 use admin_api::admin_request::{MemberChangeResult, StatsQuery};
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Page};
 use admin_api::cluster_stats::NodeNames;
+use admin_api::delayed::{DelayedPage, DelayedPosition, DelayedQuery};
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
@@ -52,6 +53,7 @@ pub(crate) use self::clients::{connection, consumer};
 
 mod browse;
 mod clients;
+mod delayed;
 mod faults;
 
 pub(crate) const LOCAL_NAME: &str = "leveret@test";
@@ -71,6 +73,10 @@ pub(crate) struct FakeNode {
 struct Inner {
     state: State,
     queues: BTreeMap<QueueId, VecDeque<(Message, bool)>>,
+    /// The pending messages of delay queues.
+    delayed: BTreeMap<QueueId, BTreeSet<DelayedPosition>>,
+    /// Replaces the default statistics of quorum queues that this node leads.
+    leader_stats: BTreeMap<QueueId, QueueStats>,
     /// The ID of a move is its index.
     moves: Vec<MoveStatus>,
     connections: Vec<ConnectionInfo>,
@@ -174,6 +180,7 @@ impl FakeNode {
             role: NodeRole::Full,
             boot: 1,
             zone: None,
+            feature_level: None,
             boot_nonces: Vec::new(),
         };
         self.apply(Command::PutNode(put)).unwrap();
@@ -246,6 +253,11 @@ impl FakeNode {
         self.inner.lock().members.push(member);
     }
 
+    /// Sets the statistics of a quorum queue that this node leads.
+    pub(crate) fn set_leader_stats(&self, queue: QueueId, stats: QueueStats) {
+        self.inner.lock().leader_stats.insert(queue, stats);
+    }
+
     /// Returns the local member of `queue`.
     pub(crate) fn member(&self, queue: QueueId) -> RaftMember {
         *self.inner.lock().members.iter().find(|replica| replica.queue == queue).unwrap()
@@ -280,9 +292,16 @@ impl FakeNode {
         let leaders = leaders.map(|replica| QueueReport {
             id: replica.queue,
             term: replica.term,
-            stats: QueueStats { ready: replica.last_index, ..QueueStats::default() },
+            stats: inner.leader_stats.get(&replica.queue).cloned().unwrap_or_else(|| QueueStats {
+                ready: replica.last_index,
+                ..QueueStats::default()
+            }),
+            // A delay queue is declared without placement, so its member has no real node.
             voters: find_queue(replica.queue)
-                .map(|queue| queue.nodes().collect())
+                .map(|queue| match queue.delayed_exchange {
+                    Some(_) => vec![LOCAL_ID],
+                    None => queue.nodes().collect(),
+                })
                 .unwrap_or_default(),
             learners: Vec::new(),
             consumers: Vec::new(),
@@ -473,6 +492,7 @@ impl AdminApi for FakeNode {
             internal: declaration.internal,
             arguments: declaration.arguments,
             user: Arc::clone(&declaration.user.name),
+            members: metadata::command::InitialMembers::default(),
         }))?;
         Ok(outcome.created)
     }
@@ -709,6 +729,18 @@ impl AdminApi for FakeNode {
 
     async fn unacknowledged(&self, _: UnacknowledgedQuery) -> Result<UnacknowledgedPage, Refusal> {
         Ok(self.held_messages())
+    }
+
+    async fn delayed_messages(&self, query: DelayedQuery) -> Result<DelayedPage, Refusal> {
+        self.read_delayed(&query)
+    }
+
+    async fn cancel_delayed(&self, queue: QueueId, id: u64) -> Result<bool, Refusal> {
+        Ok(self.remove_delayed(queue, Some(id))? > 0)
+    }
+
+    async fn purge_delayed(&self, queue: QueueId) -> Result<u64, Refusal> {
+        self.remove_delayed(queue, None)
     }
 
     async fn restore_messages(&self, _: QueueId, _: Vec<BrowsedMessage>) -> Result<(), Refusal> {

@@ -8,6 +8,7 @@ mod browse;
 mod browsers;
 mod cluster;
 mod definitions;
+mod delayed;
 mod description;
 mod fake;
 mod history;

@@ -29,6 +29,7 @@ fn setup_cluster() -> TestApi {
             boot: 1,
             boot_nonces: Vec::new(),
             zone: None,
+            feature_level: None,
         };
         api.node.apply(Command::PutNode(put)).unwrap();
     }
@@ -38,6 +39,11 @@ fn setup_cluster() -> TestApi {
 /// Declares a quorum queue with a running local member.
 fn declare(api: &TestApi, name: &str, members: &[NodeId], role: RaftRole) -> QueueId {
     let queue = api.node.declare_quorum_queue(name, members);
+    add_running_member(api, queue, role);
+    queue
+}
+
+pub(crate) fn add_running_member(api: &TestApi, queue: QueueId, role: RaftRole) {
     api.node.add_member(RaftMember {
         queue,
         role,
@@ -52,7 +58,6 @@ fn declare(api: &TestApi, name: &str, members: &[NodeId], role: RaftRole) -> Que
         damaged: false,
         machine_version: None,
     });
-    queue
 }
 
 /// The report of a peer with running members of `queues`.

@@ -23,6 +23,7 @@ fn register_node(api: &TestApi, node: NodeId, name: &str) {
         boot: 1,
         boot_nonces: Vec::new(),
         zone: None,
+        feature_level: None,
     };
     api.node.apply(Command::PutNode(put)).unwrap();
 }

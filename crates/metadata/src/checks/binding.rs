@@ -31,6 +31,7 @@ impl State {
         match &binding.destination {
             Destination::Queue(name) => {
                 let queue = self.require_queue(&binding.vhost, name)?;
+                queue.check_not_internal()?;
                 // Exclusivity is enforced only for client requests.
                 if access.is_some() {
                     check_exclusive(queue, connection)?;
@@ -82,7 +83,7 @@ impl State {
         if let Some(access) = access {
             access.check_exchange(Right::Read, &binding.source)?;
             let source = self.exchange(&binding.vhost, &binding.source);
-            if source.is_some_and(|source| source.kind == ExchangeKind::Topic) {
+            if source.is_some_and(|source| source.routing_kind() == ExchangeKind::Topic) {
                 access.check_topic(Right::Read, &binding.source, &binding.routing_key)?;
             }
         }
@@ -92,14 +93,15 @@ impl State {
 
 /// Applies the exchange type's restrictions on binding keys and arguments.
 fn check_for_exchange_type(source: &Exchange, binding: &Binding) -> Result {
-    match source.kind {
+    match source.routing_kind() {
         ExchangeKind::Topic => check_wildcards(&binding.routing_key),
         ExchangeKind::Headers => check_x_match(binding),
         ExchangeKind::ConsistentHash => check_weight(binding),
         ExchangeKind::Direct
         | ExchangeKind::Fanout
         | ExchangeKind::ModulusHash
-        | ExchangeKind::Random => Ok(()),
+        | ExchangeKind::Random
+        | ExchangeKind::Delayed => Ok(()),
         ExchangeKind::LocalRandom => check_empty_key(&binding.routing_key),
     }
 }

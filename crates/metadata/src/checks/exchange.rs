@@ -38,6 +38,16 @@ impl State {
         }
         check_not_reserved("exchange", &declare.name)?;
         check_new_exchange(declare, kind, access)?;
+        if let Some(queue) = declare.delay_queue() {
+            if self.queue(&queue.vhost, &queue.name).is_some() {
+                return Err(Refusal::precondition(format!(
+                    "{} needs the name of {}; delete that queue first",
+                    quoted::exchange(&declare.vhost, &declare.name),
+                    quoted::queue(&queue.vhost, &queue.name)
+                )));
+            }
+            self.check_declare_queue(&queue, None)?;
+        }
         Ok(None)
     }
 
@@ -114,10 +124,16 @@ fn check_new_exchange(
         access.check_exchange(Right::Read, &declare.name)?;
         access.check_exchange(Right::Write, &alternate)?;
     }
-    if kind == ExchangeKind::ConsistentHash {
-        check_hash_source(declare, &object)?;
+    match kind.routing_kind(&declare.arguments) {
+        None => Err(Refusal::precondition(
+            "Invalid argument, 'x-delayed-type' must be an existing exchange type",
+        )),
+        Some(ExchangeKind::Delayed) => Err(Refusal::precondition(
+            "Invalid argument, 'x-delayed-message' can't be used for 'x-delayed-type'",
+        )),
+        Some(ExchangeKind::ConsistentHash) => check_hash_source(declare, &object),
+        Some(_) => Ok(()),
     }
-    Ok(())
 }
 
 /// A consistent-hash exchange hashes the routing key, a header, or one of three properties.

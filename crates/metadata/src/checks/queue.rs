@@ -38,6 +38,7 @@ impl State {
             access.check_queue(Right::Configure, &declare.name)?;
         }
         if let Some(existing) = self.queue(&declare.vhost, &declare.name) {
+            existing.check_not_internal()?;
             check_equivalent(existing, declare)?;
             return Ok(Some(Arc::clone(existing)));
         }
@@ -79,7 +80,9 @@ impl State {
         if let Some(access) = access {
             access.check_queue(Right::Read, name)?;
         }
-        self.check_existing_queue(vhost, name, connection)
+        let queue = self.check_existing_queue(vhost, name, connection)?;
+        queue.check_not_internal()?;
+        Ok(queue)
     }
 
     /// Validates `queue.delete`. Returns `None` if the queue does not exist. The caller must check
@@ -98,6 +101,7 @@ impl State {
             access.check_queue(Right::Configure, name)?;
         }
         let Some(queue) = self.queue(vhost, name) else { return Ok(None) };
+        queue.check_not_internal()?;
         check_exclusive(queue, connection)?;
         Ok(Some(Arc::clone(queue)))
     }

@@ -180,6 +180,7 @@ fn new_boot_releases_locks_of_previous_boot() {
             boot,
             boot_nonces: Vec::new(),
             zone: None,
+            feature_level: None,
         })
     };
     run_with_round_trips(|state| {

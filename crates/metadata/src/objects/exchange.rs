@@ -5,6 +5,7 @@ use std::fmt;
 use amq_protocol_types::FieldTable;
 use serde::{Deserialize, Serialize};
 
+use crate::arguments;
 use crate::objects::Name;
 
 /// A declared exchange.
@@ -23,6 +24,14 @@ pub struct Exchange {
     pub arguments: FieldTable,
     /// The declaring user.
     pub user_who_performed_action: Name,
+}
+
+impl Exchange {
+    /// The type that determines how bindings match. It differs from `kind` only for a delayed
+    /// exchange.
+    pub fn routing_kind(&self) -> ExchangeKind {
+        self.kind.routing_kind(&self.arguments).unwrap_or(ExchangeKind::Direct)
+    }
 }
 
 /// The exchange type, which determines the routing algorithm.
@@ -50,11 +59,15 @@ pub enum ExchangeKind {
     /// restricted to queues on the local node.
     #[serde(rename = "x-local-random")]
     LocalRandom,
+    /// Holds messages in its delay queue until they are due, then routes them like the type in the
+    /// `x-delayed-type` argument.
+    #[serde(rename = "x-delayed-message")]
+    Delayed,
 }
 
 impl ExchangeKind {
     /// All exchange types, in listing order.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::Direct,
         Self::Fanout,
         Self::Headers,
@@ -63,6 +76,7 @@ impl ExchangeKind {
         Self::ModulusHash,
         Self::Random,
         Self::LocalRandom,
+        Self::Delayed,
     ];
 
     /// Returns the type name used in `exchange.declare`.
@@ -76,11 +90,20 @@ impl ExchangeKind {
             Self::ModulusHash => "x-modulus-hash",
             Self::Random => "x-random",
             Self::LocalRandom => "x-local-random",
+            Self::Delayed => "x-delayed-message",
         }
     }
 
     pub fn parse(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| kind.as_str() == name)
+    }
+
+    /// Returns `None` if a delayed exchange lacks a known `x-delayed-type`.
+    pub(crate) fn routing_kind(self, arguments: &FieldTable) -> Option<Self> {
+        match self {
+            Self::Delayed => Self::parse(&arguments::string(arguments, "x-delayed-type")?),
+            kind => Some(kind),
+        }
     }
 }
 

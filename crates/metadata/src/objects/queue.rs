@@ -6,9 +6,10 @@ use amq_protocol_types::FieldTable;
 use model::id::{ConnectionId, NodeId, QueueId, StreamId};
 use serde::{Deserialize, Serialize};
 
-use crate::ids;
 use crate::objects::Name;
 use crate::objects::member::Member;
+use crate::refusal::{Refusal, Result};
+use crate::{ids, quoted};
 
 /// A declared queue.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -40,9 +41,29 @@ pub struct Queue {
     /// The members of a quorum queue, initial leader first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Member>,
+    /// Set for a delay queue: the exchange whose pending messages it stores.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delayed_exchange: Option<Name>,
 }
 
 impl Queue {
+    /// The name of the queue that stores the pending messages of a delayed exchange.
+    pub fn delay_queue_name(exchange: &str) -> Name {
+        format!("amq.delayed.{exchange}").into()
+    }
+
+    /// Checks that clients may address the queue.
+    ///
+    /// # Errors
+    /// 403 for a delay queue.
+    pub fn check_not_internal(&self) -> Result {
+        let Some(exchange) = &self.delayed_exchange else { return Ok(()) };
+        Err(Refusal::access_refused(format!(
+            "{} belongs to delayed exchange '{exchange}' and cannot be used directly",
+            quoted::queue(&self.vhost, &self.name)
+        )))
+    }
+
     /// Returns the member on `node`, if any.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.node == node)

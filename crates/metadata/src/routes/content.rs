@@ -16,6 +16,11 @@ pub trait Content {
 
     /// Returns a per-message random number for the random exchange types.
     fn random(&self) -> u64;
+
+    /// Whether a delayed exchange must pass the message to its delay queue instead of routing it.
+    fn is_delayed(&self) -> bool {
+        false
+    }
 }
 
 /// A message without properties. Its random number is always 0.

@@ -28,9 +28,9 @@ pub(crate) enum BindingTable {
 
 impl BindingTable {
     pub(crate) fn new(exchange: &Exchange) -> Self {
-        match exchange.kind {
+        match exchange.routing_kind() {
             ExchangeKind::Direct if exchange.name.is_empty() => Self::Default,
-            ExchangeKind::Direct => Self::Direct(DirectTable::default()),
+            ExchangeKind::Direct | ExchangeKind::Delayed => Self::Direct(DirectTable::default()),
             ExchangeKind::Fanout => Self::Fanout(HopSet::default()),
             ExchangeKind::Topic => Self::Topic(TopicTrie::default()),
             ExchangeKind::Headers => Self::Headers(HeadersTable::default()),

@@ -124,7 +124,7 @@ impl BindingMatcher<'_> {
             ExchangeRoutes::new(exchange, None)
         };
         single.table.bind(Hop::Queue(Target { id: QueueId(0), durable: false }), binding);
-        let key_count = if matches_keys(exchange.kind) { usize::MAX } else { 1 };
+        let key_count = if matches_keys(exchange.routing_kind()) { usize::MAX } else { 1 };
         let (vhost, mut targets) = (VhostRoutes::default(), RouteSet::new());
         let (routing_keys, content) = (self.routing_keys, self.content);
         let index = routing_keys.iter().take(key_count).position(|key| {

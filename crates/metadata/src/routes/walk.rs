@@ -51,8 +51,12 @@ pub(super) fn walk(
     while sink.charge(EXCHANGE_STEPS) {
         let (queues_before, exchanges_before) =
             (sink.out.targets().len(), sink.pending_exchanges.len());
-        depends_only_on_keys &= exchange.table.depends_only_on_keys();
-        exchange.table.route(routing_keys, content, &mut sink);
+        depends_only_on_keys &=
+            exchange.table.depends_only_on_keys() && exchange.delay_queue.is_none();
+        match exchange.delay_queue {
+            Some(queue) if content.is_delayed() => sink.add_queue(queue),
+            _ => exchange.table.route(routing_keys, content, &mut sink),
+        }
         let queues = &sink.out.targets()[queues_before..];
         let exchanges = &sink.pending_exchanges[exchanges_before..];
         let alternate = exchange.alternate.as_deref().filter(|name| {
@@ -122,10 +126,14 @@ impl<'r> RouteSink<'r, '_> {
 
     pub(crate) fn add_queue_by_name(&mut self, name: &str) {
         if let Some(queue) = self.vhost.queues.get(name) {
-            self.set_count += 1;
-            self.queue_matches += 1;
-            self.out.push(Target { id: queue.id, durable: queue.durable });
+            self.add_queue(Target { id: queue.id, durable: queue.durable });
         }
+    }
+
+    fn add_queue(&mut self, queue: Target) {
+        self.set_count += 1;
+        self.queue_matches += 1;
+        self.out.push(queue);
     }
 
     pub(crate) fn add_hops(&mut self, hops: &'r HopSet) {

@@ -2,13 +2,54 @@
 
 use std::sync::Arc;
 
-use crate::command::DeclareExchange;
+use amq_protocol_types::{AMQPValue, FieldTable};
+use model::id::NodeId;
+
+use crate::command::{DeclareExchange, DeclareQueue};
 use crate::objects::binding::Binding;
 use crate::objects::exchange::{Exchange, ExchangeKind};
+use crate::objects::queue::Queue;
 use crate::outcome::Outcome;
 use crate::refusal::Result;
 use crate::state::State;
 use crate::store::record::Record;
+
+/// The arguments of a delayed exchange that apply to its delay queue.
+const DELAY_QUEUE_ARGUMENTS: [&str; 4] = [
+    "x-max-length",
+    "x-max-length-bytes",
+    "x-quorum-initial-group-size",
+    "x-quorum-target-group-size",
+];
+
+impl DeclareExchange {
+    /// The queue that is created with a delayed exchange; `None` for other types.
+    pub fn delay_queue(&self) -> Option<DeclareQueue> {
+        if !self.is_delayed() {
+            return None;
+        }
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+        for key in DELAY_QUEUE_ARGUMENTS {
+            if let Some(value) = self.arguments.inner().get(key) {
+                arguments.insert(key.into(), value.clone());
+            }
+        }
+        Some(DeclareQueue {
+            vhost: Arc::clone(&self.vhost),
+            name: Queue::delay_queue_name(&self.name),
+            generated: true,
+            durable: true,
+            auto_delete: false,
+            exclusive_owner: None,
+            arguments,
+            user: Arc::clone(&self.user),
+            home: NodeId(0),
+            members: self.members.nodes.clone(),
+            offline_members: self.members.offline.clone(),
+        })
+    }
+}
 
 impl State {
     pub(super) fn declare_exchange(
@@ -19,6 +60,7 @@ impl State {
         if self.check_declare_exchange(&declare, None)?.is_some() {
             return Ok(());
         }
+        let delay_queue = declare.delay_queue();
         let exchange = Arc::new(Exchange {
             vhost: declare.vhost,
             name: declare.name,
@@ -33,6 +75,12 @@ impl State {
         out.routes_changed = true;
         out.put_record(Record::Exchange(&exchange));
         self.insert_exchange(&exchange);
+        if let Some(mut queue) = delay_queue {
+            // The home is the only member if the command lists none, as in a dry run.
+            let first_host = self.nodes().find(|node| node.can_host_queues());
+            queue.home = first_host.map_or(NodeId(0), |node| node.id);
+            self.create_queue(queue, Some(Arc::clone(&exchange.name)), out)?;
+        }
         out.exchanges_created.push(exchange);
         Ok(())
     }

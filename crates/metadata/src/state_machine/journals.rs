@@ -47,12 +47,14 @@ impl State {
             } => {
                 // Work on a copy, so that a refused exchange or binding leaves the state unchanged.
                 let mut adopted = self.clone();
+                // The queue of a delayed exchange must not take the ID of an adopted queue.
+                let used_ids = queues.iter().map(|queue| queue.id.0).chain([last_queue_id]);
+                adopted.last_queue_id = used_ids.fold(self.last_queue_id, u64::max);
                 for exchange in exchanges {
                     if adopted.exchange(&exchange.vhost, &exchange.name).is_none() {
                         adopted.declare_exchange(exchange, out)?;
                     }
                 }
-                adopted.last_queue_id = adopted.last_queue_id.max(last_queue_id);
                 adopted.adopt_journal(name, uid, NodeId(node), queues, out)?;
                 for binding in bindings {
                     adopted.bind(binding, out)?;

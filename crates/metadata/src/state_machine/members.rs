@@ -185,6 +185,7 @@ mod tests {
             boot: 1,
             boot_nonces: Vec::new(),
             zone: None,
+            feature_level: None,
         };
         state.apply(Command::PutNode(put)).unwrap();
     }
@@ -398,6 +399,7 @@ mod tests {
             boot: 1,
             boot_nonces: Vec::new(),
             zone: None,
+            feature_level: None,
         };
         state.apply(Command::PutNode(put(33))).unwrap();
         for (queue, node, expected) in [

@@ -18,7 +18,7 @@ impl State {
     pub const MAX_NODES: u16 = 4095;
 
     pub(super) fn put_node(&mut self, put: PutNode, out: &mut Outcome) -> Result {
-        let PutNode { id, name, address, role, boot, boot_nonces, zone } = put;
+        let PutNode { id, name, address, role, boot, boot_nonces, zone, feature_level } = put;
         let id = NodeId(id);
         if self.was_forgotten(id) {
             return Err(Refusal::not_allowed(format!("node '{name}' was forgotten")));
@@ -72,8 +72,19 @@ impl State {
         // A command without nonces keeps the recorded nonce.
         let recorded_nonce = same_boot.map_or(0, |existing| existing.boot_nonce);
         let boot_nonce = boot_nonces.last().copied().unwrap_or(recorded_nonce);
-        let node =
-            Node { id, name, number, address, role, boot, boot_nonce, zone, lost, maintenance };
+        let node = Node {
+            id,
+            name,
+            number,
+            address,
+            role,
+            boot,
+            boot_nonce,
+            zone,
+            lost,
+            maintenance,
+            feature_level,
+        };
         let (can_host, name) = (node.can_host_queues(), Arc::clone(&node.name));
         self.insert_node(node, out);
         if can_host {

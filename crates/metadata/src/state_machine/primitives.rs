@@ -83,12 +83,16 @@ impl State {
         }
     }
 
-    /// Removes an exchange without outgoing bindings; returns the bindings that lead to it.
+    /// Removes an exchange without outgoing bindings, and its delay queue. Returns the bindings
+    /// that lead to the exchange.
     fn remove_exchange(
         &mut self,
         exchange: &Arc<Exchange>,
         out: &mut Outcome,
     ) -> Vec<Arc<Binding>> {
+        if let Some(queue) = self.delay_queue(&exchange.vhost, &exchange.name).cloned() {
+            self.drop_queue(&queue, out);
+        }
         let vhost = self.vhost_mut(&exchange.vhost).expect("an exchange has a vhost");
         vhost.footprint -= vhost.exchanges.remove(&exchange.name).map_or(0, |old| old.footprint());
         let destination = Destination::Exchange(Arc::clone(&exchange.name));

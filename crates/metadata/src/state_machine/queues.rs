@@ -6,6 +6,7 @@ use model::id::{ConnectionId, NodeId, QueueId};
 
 use crate::checks::arguments as queue_arguments;
 use crate::command::DeclareQueue;
+use crate::objects::Name;
 use crate::objects::binding::Destination;
 use crate::objects::member::Member;
 use crate::objects::queue::{Queue, QueueKind};
@@ -20,6 +21,16 @@ impl State {
             out.queue = Some(existing);
             return Ok(());
         }
+        self.create_queue(declare, None, out)
+    }
+
+    /// Adds a queue whose declaration has been checked.
+    pub(super) fn create_queue(
+        &mut self,
+        declare: DeclareQueue,
+        delayed_exchange: Option<Name>,
+        out: &mut Outcome,
+    ) -> Result {
         let id = QueueId(self.last_queue_id + 1);
         let arguments = self.resolve_queue_arguments(&declare);
         let kind = queue_arguments::requested_kind(&arguments);
@@ -56,6 +67,7 @@ impl State {
             home: journal_home.unwrap_or(declare.home),
             journal,
             members,
+            delayed_exchange,
         });
         out.created = true;
         out.routes_changed = true;
@@ -115,7 +127,11 @@ impl State {
             return;
         }
         let queue = Arc::clone(queue);
-        self.drop_queue(&queue, out);
+        match queue.delayed_exchange.as_ref().and_then(|name| self.exchange(vhost, name)) {
+            // A delayed exchange cannot work without its queue, and takes the queue with it.
+            Some(exchange) => self.drop_exchange(&Arc::clone(exchange), out),
+            None => self.drop_queue(&queue, out),
+        }
         out.deleted = true;
     }
 

@@ -14,3 +14,4 @@ mod proptests;
 mod regressions;
 mod requeue;
 mod rules;
+mod schedule;

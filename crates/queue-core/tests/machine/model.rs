@@ -492,6 +492,7 @@ impl Model {
         }
         match command {
             Command::Enqueue(incoming) => self.enqueue(incoming),
+            Command::CancelDelayed { .. } => unreachable!("delay queues are not modelled"),
             Command::Consume(subscription) => self.consume(subscription),
             Command::Cancel { consumer } if self.find(consumer).is_none() => Reply::Done,
             Command::Cancel { consumer } => self.cancel(|id| id == consumer),

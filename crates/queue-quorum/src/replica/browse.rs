@@ -18,7 +18,8 @@ impl Replica {
         let Some(leader) = &self.leader else { return };
         let now = cx.now + leader.clock_offset;
         let mut batch = request.select(self.machine.queue(), &self.bodies, now);
-        let (mut reads, body_index) = (ReadBatch::default(), self.body_index.lock());
+        let (mut reads, body_index) =
+            (ReadBatch::new(leader.target_entry_bytes), self.body_index.lock());
         let fitting = batch.entries.iter().take_while(|entry| {
             entry.message.is_some()
                 || reads.add(&body_index, entry.seq, entry.meta.size(), MAX_READ_BYTES)

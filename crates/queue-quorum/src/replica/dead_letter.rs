@@ -21,6 +21,11 @@ impl Replica {
         self.read_retry_at.into_iter().chain(forward_deadline).chain(self.fetch.deadline()).min()
     }
 
+    /// See [`Forwarder::stalled_since`].
+    pub(crate) fn forwarding_stalled_since(&self) -> Option<Timestamp> {
+        self.leader.as_ref()?.dead_letters.stalled_since()
+    }
+
     /// Clears the retry timers that are due. [`Replica::poll`] then performs the retries.
     pub(crate) fn expire_retry_timers(&mut self, now: Timestamp) {
         if self.read_retry_at.is_some_and(|due| due <= now) {

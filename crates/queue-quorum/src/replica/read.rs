@@ -9,20 +9,20 @@ use memory_budget::Reservation;
 use model::id::{QueueId, Seq};
 use model::message::Message;
 use parking_lot::Mutex;
-use queue_rpc::command;
+use queue_rpc::command::{self, TARGET_ENTRY_BYTES};
 use queue_shard::command::{Batch, Command};
 use queue_shard::context::ShardContext;
 use queue_shard::read_retry::{ReadAction, ReadFailures};
 
-use super::{MAX_READ_MESSAGES, Replica, TARGET_ENTRY_BYTES};
+use super::{MAX_READ_MESSAGES, Replica};
 use crate::body_index::{BodyIndex, BodyLocation};
 use crate::queue::QuorumEvent;
 
 /// Bytes of messages in one batch, unless a single message is larger.
 pub(super) const MAX_READ_BYTES: u64 = TARGET_ENTRY_BYTES as u64;
-/// A record is read whole even if one message of it is needed. At most this many such records
-/// are in a batch.
-const MAX_PARTIAL_RECORDS: usize = 4;
+/// A record is read whole even if one message of it is needed. This bounds the estimated size of
+/// such records in a batch.
+const MAX_PARTIAL_BYTES: usize = 4 * TARGET_ENTRY_BYTES;
 
 /// A body, or why it was not read and whether to read it again.
 pub type ReadResult = Result<Message, (ReadError, ReadAction)>;
@@ -31,8 +31,10 @@ pub type ReadResult = Result<Message, (ReadError, ReadAction)>;
 pub(super) type FailedRecords = Mutex<BTreeMap<Seq, ReadFailures>>;
 
 /// A batch that is bounded in messages and bytes.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct ReadBatch {
+    /// The estimated size of a record with several messages.
+    record_bytes: usize,
     locations: Vec<(Seq, BodyLocation)>,
     bytes: u64,
     /// For each partly selected record, the number of its other messages.
@@ -40,13 +42,17 @@ pub(super) struct ReadBatch {
 }
 
 impl ReadBatch {
+    pub(super) fn new(record_bytes: usize) -> Self {
+        Self { record_bytes, locations: Vec::new(), bytes: 0, partial: BTreeMap::new() }
+    }
+
     /// Adds a message of `size` bytes unless the batch would exceed `limit` or is full; returns
     /// whether more may be added. The first message always fits.
     pub(super) fn add(&mut self, body_index: &BodyIndex, seq: Seq, size: u64, limit: u64) -> bool {
         let Some(location) = body_index.locate(seq) else { return true };
         let is_full = self.locations.len() >= MAX_READ_MESSAGES
             || self.bytes + size > limit
-            || (self.partial.len() >= MAX_PARTIAL_RECORDS
+            || (self.partial.len() * self.record_bytes >= MAX_PARTIAL_BYTES
                 && !self.partial.contains_key(&location.position));
         if is_full && !self.locations.is_empty() {
             return false;
@@ -72,7 +78,7 @@ impl ReadBatch {
     pub(super) fn finish(mut self) -> (Vec<(Seq, BodyLocation)>, u64) {
         self.locations.sort_unstable_by_key(|(_, location)| *location);
         self.locations.dedup();
-        (self.locations, self.bytes + self.partial.len() as u64 * MAX_READ_BYTES)
+        (self.locations, self.bytes + (self.partial.len() * self.record_bytes) as u64)
     }
 }
 
@@ -187,7 +193,7 @@ mod tests {
             let span = EntrySpan { index, term: 1, first: Seq(2 * index - 1), count: 2 };
             body_index.add_entry(span, Seq(index));
         }
-        let mut batch = ReadBatch::default();
+        let mut batch = ReadBatch::new(TARGET_ENTRY_BYTES);
         let seqs = (1..=2_000).step_by(step).map(Seq);
         seqs.take_while(|seq| batch.add(&body_index, *seq, size, MAX_READ_BYTES)).count()
     }
@@ -197,6 +203,6 @@ mod tests {
         assert_eq!(count_selected(100, 1), MAX_READ_MESSAGES);
         assert_eq!(count_selected(MAX_READ_BYTES / 8, 1), 8);
         assert_eq!(count_selected(16 << 20, 1), 1);
-        assert_eq!(count_selected(100, 2), MAX_PARTIAL_RECORDS);
+        assert_eq!(count_selected(100, 2), 4);
     }
 }

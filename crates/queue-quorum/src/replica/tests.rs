@@ -352,7 +352,9 @@ impl DeferringLeader {
     /// Consumer 1, with a prefetch of 1, holds the first of `count` messages.
     fn with_messages(count: usize) -> Self {
         let mut replica = Replica::new(StreamId(1), Arc::default()).with_ack_delay(Millis(20));
-        replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+        let target_entry_bytes = command::TARGET_ENTRY_BYTES;
+        replica.leader =
+            Some(LeaderState { term: 1, target_entry_bytes, ..LeaderState::default() });
         let mut leader = Self { replica, next_number: 1 };
         leader.submit(&consume(LOST_BOOT, 1));
         (0..count).for_each(|_| leader.publish(1));

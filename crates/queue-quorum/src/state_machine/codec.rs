@@ -19,7 +19,10 @@ impl QueueStateMachine {
         out.put_u8(self.version);
         out.put_u64_le(self.last_seq.0);
         out.put_u64_le(self.timestamp.0);
-        out.put_u8(u8::from(self.is_new) | (u8::from(self.is_deleted) << 1));
+        let has_keys = !self.keys.is_empty();
+        out.put_u8(
+            u8::from(self.is_new) | (u8::from(self.is_deleted) << 1) | (u8::from(has_keys) << 2),
+        );
         let entries = self.dedup.entries();
         put_len(&mut out, entries.len());
         for (sender, last) in entries {
@@ -48,7 +51,10 @@ impl QueueStateMachine {
             out.put_u64_le(get.remaining);
         }
         self.stats.encode(&mut out);
-        let mut out = out.to_vec();
+        if has_keys {
+            self.keys.encode(&mut out);
+        }
+        let mut out = Vec::from(out);
         self.queue.encode(&mut out);
         out
     }
@@ -100,6 +106,9 @@ impl QueueStateMachine {
             machine.gets.insert(get.seq, get);
         }
         machine.stats = super::Stats::decode(bytes)?;
+        if flags & 4 != 0 {
+            machine.keys = super::MessageKeys::decode(bytes)?;
+        }
         machine.queue = Queue::decode(bytes).map_err(|_| DecodeError("invalid queue state"))?;
         Ok(machine)
     }

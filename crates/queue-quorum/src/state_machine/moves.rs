@@ -50,6 +50,10 @@ impl QueueStateMachine {
                     }
                     reply == Reply::Acquired
                 }
+                MoveStep::Remove if self.queue.settings().is_delay_queue => {
+                    let cancel = Command::CancelDelayed { seq };
+                    self.queue.apply(self.timestamp, cancel, &mut self.effects) == Reply::Count(1)
+                }
                 MoveStep::Remove if is_held => {
                     self.gets.remove(&seq);
                     let remove = Command::RemoveAcquired { seq };

@@ -535,3 +535,34 @@ fn snapshot_matches_golden() {
     golden::assert_bytes("queue-snapshots", &[("State", state.clone())]);
     assert_eq!(state, QueueStateMachine::decode(state.clone(), LATEST).unwrap().encode());
 }
+
+fn publish_with_headers(headers: &[(&str, &str)]) -> QueueCommand {
+    let QueueCommand::Publish(mut publish) = publish() else { unreachable!() };
+    for (name, value) in headers {
+        let value = amq_protocol_types::AMQPValue::LongString((*value).into());
+        publish.message = queue_shard::dead_letter::with_header(&publish.message, name, value);
+    }
+    QueueCommand::Publish(publish)
+}
+
+#[test]
+fn delay_ids_replace_and_cancel_once_and_survive_a_snapshot() {
+    let settings = Settings { is_delay_queue: true, ..Settings::new(Semantics::Quorum) };
+    let mut fixture = Fixture::with_settings(&settings);
+    let schedule = |id| publish_with_headers(&[("x-delay", "50"), ("x-delay-id", id)]);
+    let cancel = |id| publish_with_headers(&[("x-delay-cancel", id)]);
+    let pending = |fixture: &Fixture| -> Vec<u64> {
+        fixture.machine.queue().browse(Seq(0)).map(|(seq, ..)| seq.0).collect()
+    };
+    let commands = [cancel("a"), schedule("a"), schedule("b"), schedule("a")];
+    fixture.apply_next(A, &commands);
+    assert_eq!(pending(&fixture), [3, 4]);
+    fixture.apply(A, 1, &commands);
+    assert_eq!(pending(&fixture), [3, 4], "resent commands have no effect");
+
+    fixture.machine = QueueStateMachine::decode(fixture.machine.encode().into(), LATEST).unwrap();
+    fixture.apply_next(B, &[cancel("a")]);
+    assert_eq!(pending(&fixture), [3]);
+    fixture.apply_next(B, &[QueueCommand::Purge]);
+    assert!(fixture.machine.keys().is_empty());
+}

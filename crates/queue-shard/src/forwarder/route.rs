@@ -42,6 +42,9 @@ impl RoutedLetter {
         message: &Message,
     ) -> Self {
         let PendingLetter { seq, reason } = letter;
+        if spec.settings.is_delay_queue {
+            return Self::for_due_message(cx, spec, &destination.exchange, seq, message);
+        }
         let routing_key = destination.routing_key.as_deref();
         let death = DeathInfo { queue: &spec.name, reason, time: cx.now.0 / 1000, routing_key };
         let dead = dead_letter::build_dead_letter(message, &destination.exchange, death);
@@ -74,6 +77,38 @@ impl RoutedLetter {
             targets,
         }
     }
+
+    /// Needs no cycle detection, because a message passes through a delay queue only once.
+    fn for_due_message(
+        cx: &ShardContext,
+        spec: &QueueSpec,
+        exchange: &str,
+        seq: Seq,
+        message: &Message,
+    ) -> Self {
+        let due = dead_letter::build_due_message(message);
+        let (matched, routing_steps) = cx.router.dead_letter_targets(&spec.vhost, exchange, &due);
+        Self {
+            seq,
+            routing_steps,
+            options: Router::delivery_options(&due.message),
+            content: Content::for_targets(due.message, matched.len()),
+            discard_reason: DiscardReason::DelayedUnroutable,
+            multiplies_dead_letter: false,
+            targets: matched.into_iter().map(|(id, _)| id).collect(),
+        }
+    }
+}
+
+/// Whether unroutable messages are kept and routed again. A delay queue drops them, as an exchange
+/// does, unless this node may not know their bindings yet.
+pub(super) fn keeps_unroutable(cx: &ShardContext, source: SourceQueue<'_>) -> bool {
+    let settings = source.queue.settings();
+    if settings.is_delay_queue {
+        !cx.cluster.has_current_metadata()
+    } else {
+        settings.at_least_once
+    }
 }
 
 /// Whether a fan-out loop must be cut early. When n queues dead-letter to each other, cycle
@@ -95,7 +130,7 @@ pub(super) fn target_settings(cx: &ShardContext, queue: QueueId) -> QueueSetting
 pub(super) struct RoutingVersion {
     routes: Weak<VhostRoutes>,
     target: Option<DeadLetterTarget>,
-    at_least_once: bool,
+    keeps_unroutable: bool,
 }
 
 impl RoutingVersion {
@@ -105,7 +140,7 @@ impl RoutingVersion {
         Self {
             routes: routes.map(Arc::downgrade).unwrap_or_default(),
             target: source.spec.dead_letter.clone(),
-            at_least_once: source.queue.settings().at_least_once,
+            keeps_unroutable: keeps_unroutable(cx, source),
         }
     }
 }
@@ -114,6 +149,6 @@ impl PartialEq for RoutingVersion {
     fn eq(&self, other: &Self) -> bool {
         self.routes.ptr_eq(&other.routes)
             && self.target == other.target
-            && self.at_least_once == other.at_least_once
+            && self.keeps_unroutable == other.keeps_unroutable
     }
 }

@@ -33,6 +33,7 @@ pub(super) struct RowBuilder {
 /// A row without statistics: the metadata and placement of a queue.
 pub(super) struct DefinitionRow<'a> {
     name: &'a str,
+    delayed_exchange: Option<&'a str>,
     common: CommonFields<'a>,
 }
 
@@ -150,7 +151,7 @@ impl<'a> DefinitionRow<'a> {
             settings: state.effective_queue(queue),
             placement,
         };
-        Self { name: &queue.name, common }
+        Self { name: &queue.name, delayed_exchange: queue.delayed_exchange.as_deref(), common }
     }
 
     fn write_fields(
@@ -159,6 +160,7 @@ impl<'a> DefinitionRow<'a> {
         writer: &mut ObjectWriter<'_>,
     ) {
         writer.field("name", self.name);
+        writer.optional_field("delayed_exchange", self.delayed_exchange);
         writer.cached_fields(cache, self.common, CommonFields::write_fields);
     }
 }

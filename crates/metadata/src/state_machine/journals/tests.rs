@@ -16,7 +16,16 @@ fn three_node_state() -> State {
         [(A, "a", NodeRole::Full), (B, "b", NodeRole::Full), (C, "c", NodeRole::Witness)]
     {
         let (name, address) = (name.into(), "x:1".to_owned());
-        let put = PutNode { id, name, address, role, boot: 1, zone: None, boot_nonces: Vec::new() };
+        let put = PutNode {
+            id,
+            name,
+            address,
+            role,
+            boot: 1,
+            zone: None,
+            feature_level: None,
+            boot_nonces: Vec::new(),
+        };
         state.apply(Command::PutNode(put)).unwrap();
     }
     state
@@ -316,6 +325,7 @@ fn put_node(id: u64, name: &str, role: NodeRole) -> Command {
         role,
         boot: 1,
         zone: None,
+        feature_level: None,
         boot_nonces: Vec::new(),
     })
 }

@@ -1,0 +1,118 @@
+//! The headers with which a publisher addresses an `x-delayed-message` exchange.
+//!
+//! Every member of a delay queue parses these headers when it applies a publish, so changing their
+//! meaning requires a new queue state machine version.
+
+use std::borrow::Cow;
+
+use model::time::Millis;
+
+use crate::table::{self, Value};
+
+/// The delay in milliseconds. Negated when the message is released.
+pub const DELAY_HEADER: &str = "x-delay";
+const ID_HEADER: &str = "x-delay-id";
+const CANCEL_HEADER: &str = "x-delay-cancel";
+
+/// Longer delays are shortened to 100 years.
+const MAX_DELAY_MS: u64 = 100 * 365 * 24 * 3600 * 1000;
+
+/// What a message asks of a delayed exchange.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum DelayRequest<'a> {
+    /// Hold the message for a positive `delay`, in place of any pending message with this `id`.
+    Schedule { delay: Millis, id: Option<Cow<'a, [u8]>> },
+    /// Remove the pending message with this `id`.
+    Cancel { id: Cow<'a, [u8]> },
+}
+
+impl<'a> DelayRequest<'a> {
+    /// Parses encoded headers. Returns `None` for a message that is to be routed at once.
+    pub fn parse(headers: &'a [u8]) -> Option<Self> {
+        if let Some(id) = table::get(headers, CANCEL_HEADER).and_then(parse_id) {
+            return Some(Self::Cancel { id });
+        }
+        let delay = parse_delay(table::get(headers, DELAY_HEADER)?)?;
+        Some(Self::Schedule { delay, id: table::get(headers, ID_HEADER).and_then(parse_id) })
+    }
+}
+
+/// An integer equals its decimal text. A void value, which clients send for null, is no ID.
+fn parse_id(value: Value<'_>) -> Option<Cow<'_, [u8]>> {
+    match value.as_integer() {
+        Some(number) => Some(number.to_string().into_bytes().into()),
+        None => (value.tag != b'V').then_some(value.bytes.into()),
+    }
+}
+
+/// Accepts the types that RabbitMQ's plugin accepts. Fractions are rounded up.
+#[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
+fn parse_delay(value: Value<'_>) -> Option<Millis> {
+    let float = match value.tag {
+        b'f' => Some(f32::from_be_bytes(value.bytes.try_into().ok()?).into()),
+        b'd' => Some(f64::from_be_bytes(value.bytes.try_into().ok()?)),
+        b'S' | b'x' => Some(std::str::from_utf8(value.bytes).ok()?.parse().ok()?),
+        _ => None,
+    };
+    let delay = match float {
+        Some(float) if f64::is_finite(float) => float.ceil() as u64,
+        _ => value.as_integer()?.try_into().ok()?,
+    };
+    (delay > 0).then_some(Millis(delay.min(MAX_DELAY_MS)))
+}
+
+#[cfg(test)]
+mod tests {
+    use amq_protocol::types::{AMQPValue, FieldTable};
+
+    use super::*;
+
+    fn encode(fields: &[(&str, AMQPValue)]) -> Vec<u8> {
+        let mut headers = FieldTable::default();
+        for (name, value) in fields {
+            headers.insert((*name).into(), value.clone());
+        }
+        table::encode(&headers).split_off(4)
+    }
+
+    fn text(text: &str) -> AMQPValue {
+        AMQPValue::LongString(text.into())
+    }
+
+    #[test]
+    fn delay_is_a_positive_number_or_numeric_string() {
+        for (value, expected) in [
+            (AMQPValue::ShortShortInt(5), Some(5)),
+            (AMQPValue::LongLongInt(1 << 33), Some(1 << 33)),
+            (AMQPValue::LongLongInt(i64::MAX), Some(MAX_DELAY_MS)),
+            (AMQPValue::Double(1.5), Some(2)),
+            (AMQPValue::Float(3.0), Some(3)),
+            (text("250"), Some(250)),
+            (text("2.5"), Some(3)),
+            (AMQPValue::LongInt(0), None),
+            (AMQPValue::LongInt(-5), None),
+            (AMQPValue::Double(-5.0), None),
+            (AMQPValue::Double(f64::NAN), None),
+            (text("inf"), None),
+            (text("soon"), None),
+            (AMQPValue::Boolean(true), None),
+        ] {
+            let expected =
+                expected.map(|ms| DelayRequest::Schedule { delay: Millis(ms), id: None });
+            let headers = encode(&[(DELAY_HEADER, value.clone())]);
+            assert_eq!(DelayRequest::parse(&headers), expected, "{value:?}");
+        }
+    }
+
+    #[test]
+    fn cancellation_takes_precedence_unless_it_is_void() {
+        let parse = |cancel| {
+            let delay = (DELAY_HEADER, AMQPValue::LongInt(1));
+            let headers = encode(&[delay, (ID_HEADER, text("a")), (CANCEL_HEADER, cancel)]);
+            format!("{:?}", DelayRequest::parse(&headers))
+        };
+        assert!(parse(text("7")).contains("Cancel"));
+        assert_eq!(parse(AMQPValue::LongInt(7)), parse(text("7")));
+        assert!(parse(AMQPValue::Void).contains("Schedule"));
+    }
+}

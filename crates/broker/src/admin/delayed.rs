@@ -1,0 +1,114 @@
+//! Lists, cancels and purges the pending messages of a delayed exchange.
+
+use admin_api::admin_request::{self, AdminRequest};
+use admin_api::browse::{BrowseQuery, Cursor, Page};
+use admin_api::delayed::{DelayedMessage, DelayedPage, DelayedPosition, DelayedQuery};
+use amqp_codec::delay::DelayRequest;
+use amqp_codec::properties::Properties;
+use metadata::refusal::Refusal;
+use model::id::{ConnectionId, QueueId, Seq};
+use model::message::Message;
+use queue_shard::command::{Command, MoveCommand, MoveResult, MoveStep, QueueOp};
+use tokio::sync::oneshot;
+use tokio::time::timeout;
+
+use super::browse::{self, PAGE_TIMEOUT, QUEUE_TIMEOUT, READ_BYTES};
+use super::rpc;
+use crate::node::Node;
+
+/// A page ends after this many reads, because large messages are read one at a time.
+const MAX_BATCHES: usize = 16;
+
+/// See [`admin_api::AdminApi::delayed_messages`].
+pub(super) async fn list(node: &Node, query: DelayedQuery) -> Result<DelayedPage, Refusal> {
+    let page = match browse::find_server(node, query.queue, true).await {
+        None => None,
+        Some(leader) if leader == node.cluster.local.node => list_local(node, query).await,
+        Some(leader) => {
+            let response =
+                rpc::send(node, leader, AdminRequest::Delayed(query), PAGE_TIMEOUT).await;
+            response.and_then(|bytes| admin_request::decode(&bytes).ok()).flatten()
+        }
+    };
+    page.ok_or_else(|| unavailable(node, query.queue))
+}
+
+/// Like [`list`]. Returns `None` unless this node leads the queue.
+pub(super) async fn list_local(node: &Node, query: DelayedQuery) -> Option<DelayedPage> {
+    let DelayedQuery { queue, mut after, max_messages } = query;
+    let record = node.router.state().queue_by_id(queue).cloned()?;
+    browse::probe(node, queue).await?;
+    let _memory = node.memory.reads.reserve(READ_BYTES).await;
+    let mut messages = Vec::new();
+    for _ in 0..MAX_BATCHES {
+        // One more than requested shows whether another page follows.
+        let wanted = (max_messages - messages.len()).saturating_add(1);
+        let cursor = Cursor::Due(after);
+        let query = BrowseQuery { queue, cursor, max_messages: wanted, max_body_bytes: None };
+        let batch = browse::read_batch(node, &record, query, Page::TARGET_BYTES).await?;
+        if batch.entries.is_empty() {
+            return Some(DelayedPage { messages, next: None });
+        }
+        for entry in batch.entries {
+            if messages.len() == max_messages {
+                return Some(DelayedPage { messages, next: Some(after) });
+            }
+            after = DelayedPosition { due_ms: entry.meta.expires_at?.0, id: entry.seq.0 };
+            // A message that could not be read is listed too, so that it can be cancelled.
+            messages.push(describe(after, entry.meta.bytes, entry.message.as_ref()));
+        }
+    }
+    Some(DelayedPage { messages, next: Some(after) })
+}
+
+fn describe(
+    position: DelayedPosition,
+    body_bytes: u32,
+    message: Option<&Message>,
+) -> DelayedMessage {
+    let properties = message.and_then(|message| Properties::parse(message.properties()).ok());
+    let properties = properties.unwrap_or_default();
+    let text = |bytes: &[u8]| String::from_utf8_lossy(&bytes[..bytes.len().min(255)]).into_owned();
+    DelayedMessage {
+        position,
+        routing_key: message.map_or("", Message::routing_key).to_owned(),
+        message_id: properties.message_id.map(text),
+        delay_id: match properties.headers.and_then(DelayRequest::parse) {
+            Some(DelayRequest::Schedule { id, .. }) => id.as_deref().map(text),
+            _ => None,
+        },
+        body_bytes,
+    }
+}
+
+/// See [`admin_api::AdminApi::cancel_delayed`].
+pub(super) async fn cancel(node: &Node, queue: QueueId, id: u64) -> Result<bool, Refusal> {
+    let command =
+        MoveCommand { connection: ConnectionId(0), step: MoveStep::Remove, seqs: vec![Seq(id)] };
+    match call(node, queue, |reply_tx| QueueOp::Move { command, reply_tx }).await {
+        Some(MoveResult::Applied(removed)) => Ok(!removed.is_empty()),
+        _ => Err(unavailable(node, queue)),
+    }
+}
+
+/// See [`admin_api::AdminApi::purge_delayed`].
+pub(super) async fn purge(node: &Node, queue: QueueId) -> Result<u64, Refusal> {
+    let count = call(node, queue, |reply_tx| QueueOp::Purge { reply_tx }).await;
+    count.flatten().ok_or_else(|| unavailable(node, queue))
+}
+
+async fn call<T>(
+    node: &Node,
+    queue: QueueId,
+    op: impl FnOnce(oneshot::Sender<T>) -> QueueOp,
+) -> Option<T> {
+    let reply = node.gateway.call_shard(queue, |reply_tx| Command::Queue(queue, op(reply_tx)));
+    timeout(QUEUE_TIMEOUT, reply).await.ok()?
+}
+
+fn unavailable(node: &Node, queue: QueueId) -> Refusal {
+    let (vhost, name) = node.router.state().queue_label(queue);
+    Refusal::unavailable(format!(
+        "delay queue '{name}' in vhost '{vhost}' has no leader or did not respond; try again"
+    ))
+}

@@ -1,0 +1,157 @@
+//! `/exchanges/VHOST/NAME/delayed`: the pending messages of an `x-delayed-message` exchange.
+
+use admin_api::AdminApi;
+use admin_api::delayed::{DelayedMessage, DelayedPosition, DelayedQuery};
+use axum::extract::OriginalUri;
+use axum::http::StatusCode;
+use metadata::access::Right;
+use model::id::QueueId;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::access::Access;
+use super::browse::parse_query;
+use super::context::RequestContext;
+use super::exchanges;
+use super::router::Route;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::reserved;
+use crate::http::response::ApiResponse;
+
+const DEFAULT_COUNT: usize = 50;
+const MAX_COUNT: usize = 500;
+/// An estimate of the memory for a full page with long routing keys and IDs.
+const PAGE_BYTES: usize = 1 << 20;
+
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::VhostPermission, routes!(list)),
+        Route::new(Access::VhostPermission, routes!(purge)),
+        Route::new(Access::VhostPermission, routes!(cancel)),
+    ]
+}
+
+/// The query of a listing of pending messages.
+#[derive(Debug, Deserialize, utoipa::IntoParams)]
+#[into_params(parameter_in = Query)]
+struct DelayedParams {
+    /// The `next` value of the previous page.
+    cursor: Option<String>,
+    /// Maximum number of messages to return: 50 by default, at most 500.
+    count: Option<usize>,
+}
+
+/// The pending messages of a delayed exchange, in order of their due time.
+#[derive(Debug, Serialize, ToSchema)]
+struct PendingMessagePage {
+    items: Vec<PendingMessage>,
+    /// The `cursor` of the next page, or null on the last page. Any page can be shorter than
+    /// `count`.
+    next: Option<String>,
+}
+
+/// A message whose delay has not elapsed.
+#[derive(Debug, Serialize, ToSchema)]
+struct PendingMessage {
+    /// The sequence number in the delay queue, in decimal.
+    id: String,
+    /// When the message will be routed, in milliseconds since the Unix epoch.
+    due: u64,
+    routing_key: String,
+    /// The `message_id` property.
+    message_id: Option<String>,
+    /// The `x-delay-id` header.
+    delay_id: Option<String>,
+    /// The size of the body.
+    payload_bytes: u32,
+}
+
+impl From<DelayedMessage> for PendingMessage {
+    fn from(message: DelayedMessage) -> Self {
+        Self {
+            id: message.position.id.to_string(),
+            due: message.position.due_ms,
+            routing_key: message.routing_key,
+            message_id: message.message_id,
+            delay_id: message.delay_id,
+            payload_bytes: message.body_bytes,
+        }
+    }
+}
+
+/// Lists the pending messages of a delayed exchange.
+///
+/// Requires read permission on the exchange. Fails with 400 for an exchange of another type.
+#[utoipa::path(get, path = "/exchanges/{vhost}/{exchange}/delayed", params(DelayedParams),
+    responses((status = 200, body = PendingMessagePage), (status = 400), (status = 503)))]
+async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
+    let queue = find_delay_queue(&cx, Right::Read).await?;
+    let params: DelayedParams = parse_query(&uri.0)?;
+    let after = params.cursor.as_deref().map(parse_cursor).transpose()?.unwrap_or_default();
+    let max_messages = params.count.unwrap_or(DEFAULT_COUNT).clamp(1, MAX_COUNT);
+    let memory = reserved::reserve(&cx.node.memory().http, PAGE_BYTES).await?;
+    let page = cx.node.delayed_messages(DelayedQuery { queue, after, max_messages }).await?;
+    let response = PendingMessagePage {
+        items: page.messages.into_iter().map(PendingMessage::from).collect(),
+        next: page.next.map(|next| format!("{}-{}", next.due_ms, next.id)),
+    };
+    Ok(reserved::json(&response, memory))
+}
+
+/// Removes all messages of a delayed exchange, including those that are due.
+///
+/// Requires configure permission on the exchange. Fails with 400 for an exchange of another type.
+#[utoipa::path(delete, path = "/exchanges/{vhost}/{exchange}/delayed", responses((status = 204)))]
+async fn purge<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let queue = find_delay_queue(&cx, Right::Configure).await?;
+    let count = cx.node.purge_delayed(queue).await?;
+    let [vhost, exchange] = cx.params();
+    let by = cx.username();
+    tracing::info!(target: "audit", by, vhost, exchange, count, "purged delayed messages");
+    Ok(ApiResponse::NoContent)
+}
+
+/// Cancels a pending message of a delayed exchange.
+///
+/// Requires configure permission on the exchange. Fails with 404 if the message is unknown or
+/// already due, and with 400 for an exchange of another type.
+#[utoipa::path(delete, path = "/exchanges/{vhost}/{exchange}/delayed/{id}",
+    responses((status = 204)))]
+async fn cancel<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let queue = find_delay_queue(&cx, Right::Configure).await?;
+    let [vhost, exchange, text] = cx.params();
+    let not_pending = || {
+        let reason =
+            format!("no pending message '{text}' in exchange '{exchange}' in vhost '{vhost}'");
+        ApiError::new(StatusCode::NOT_FOUND, "not_found", reason)
+    };
+    let id: u64 = text.parse().map_err(|_| not_pending())?;
+    if !cx.node.cancel_delayed(queue, id).await? {
+        return Err(not_pending());
+    }
+    let by = cx.username();
+    tracing::info!(target: "audit", by, vhost, exchange, id, "cancelled a delayed message");
+    Ok(ApiResponse::NoContent)
+}
+
+/// Checks `right` on the exchange in the path, and looks up its delay queue.
+async fn find_delay_queue<N: AdminApi>(cx: &RequestContext<N>, right: Right) -> ApiResult<QueueId> {
+    let [vhost, name] = cx.params();
+    let access = cx.user.access(&cx.state, vhost).await?;
+    cx.user.authorize(&access, |access| access.check_exchange(right, name)).await?;
+    exchanges::find(cx, vhost, name)?;
+    cx.state.delay_queue(vhost, name).map(|queue| queue.id).ok_or_else(|| {
+        ApiError::bad_request(format!(
+            "exchange '{name}' in vhost '{vhost}' is not of type x-delayed-message"
+        ))
+    })
+}
+
+/// Parses `DUE-ID`.
+fn parse_cursor(cursor: &str) -> ApiResult<DelayedPosition> {
+    let position = cursor.split_once('-').and_then(|(due, id)| {
+        Some(DelayedPosition { due_ms: due.parse().ok()?, id: id.parse().ok()? })
+    });
+    position.ok_or_else(|| ApiError::bad_request("cursor must be the next value of a page"))
+}

@@ -1,0 +1,49 @@
+//! Features that every node must support before any node may use them.
+//!
+//! A release has a *feature level*, which equals its highest queue state machine version. Nodes
+//! announce it when they connect. The node that proposes a command checks the levels; applying a
+//! command never depends on them.
+
+use crate::command::{Command, DeclareExchange, JournalChange};
+use crate::objects::exchange::ExchangeKind;
+
+/// A feature that release 0.2.0 lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Feature {
+    /// A plural noun for error messages.
+    pub name: &'static str,
+    /// The lowest feature level that includes the feature.
+    pub level: u8,
+    /// The version of the commands that use the feature.
+    pub(crate) command_version: u8,
+}
+
+impl Feature {
+    pub const DELAYED_EXCHANGES: Self =
+        Self { name: "delayed exchanges", level: 3, command_version: 2 };
+}
+
+impl Command {
+    /// The newest feature that the command uses, if any.
+    pub fn required_feature(&self) -> Option<Feature> {
+        match self {
+            Self::DeclareExchange(declare) => declare.required_feature(),
+            Self::ChangeJournal(JournalChange::Adopt { exchanges, .. }) => {
+                let features = exchanges.iter().filter_map(DeclareExchange::required_feature);
+                features.max_by_key(|feature| feature.level)
+            }
+            _ => None,
+        }
+    }
+}
+
+impl DeclareExchange {
+    /// Whether this declares an `x-delayed-message` exchange.
+    pub fn is_delayed(&self) -> bool {
+        *self.kind == *ExchangeKind::Delayed.as_str()
+    }
+
+    fn required_feature(&self) -> Option<Feature> {
+        self.is_delayed().then_some(Feature::DELAYED_EXCHANGES)
+    }
+}

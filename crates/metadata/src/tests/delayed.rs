@@ -1,0 +1,68 @@
+//! Delayed exchanges and their delay queues.
+
+use serde_json::json;
+
+use crate::command::{Command, CommandDecodeError, DeclareExchange};
+use crate::fixture::{StateExt, exchange, policy, records, state, table, text, to_queue};
+use crate::routes::content::NoContent;
+use crate::state::State;
+use crate::store::dump;
+
+const QUEUE: &str = "amq.delayed.x";
+
+fn declare(auto_delete: bool) -> Command {
+    let arguments = table([("x-delayed-type", text("topic"))]);
+    let delayed = exchange("x", "x-delayed-message");
+    Command::DeclareExchange(DeclareExchange { arguments, auto_delete, ..delayed })
+}
+
+fn state_with_exchange(auto_delete: bool) -> State {
+    let mut state = state();
+    state.apply(declare(auto_delete)).unwrap();
+    state.add_queue("q");
+    state.add_binding(to_queue("x", "a.*", "q"));
+    state
+}
+
+#[test]
+fn undelayed_messages_are_routed_by_the_inner_type_after_a_reload() {
+    let state = state_with_exchange(false);
+    let mut bytes = bytes::BytesMut::new();
+    dump::write(&state, &mut bytes);
+    let loaded = dump::read(&bytes).unwrap();
+    assert_eq!(records(&loaded), records(&state));
+    assert_eq!(loaded.route_to_names("x", "a.b", &NoContent), ["q"]);
+    assert_eq!(loaded.route_to_names("", QUEUE, &NoContent), [""; 0]);
+}
+
+#[test]
+fn exchange_and_delay_queue_are_deleted_together() {
+    let (vhost, name) = ("/".into(), "x".into());
+    for (auto_delete, command) in [
+        (false, Command::DeleteExchange { vhost, name, if_unused: false }),
+        (false, Command::DeleteQueue { vhost: "/".into(), name: QUEUE.into(), id: None }),
+        (true, Command::Unbind(to_queue("x", "a.*", "q"))),
+    ] {
+        let mut state = state_with_exchange(auto_delete);
+        let outcome = state.apply(command).unwrap();
+        assert_eq!((outcome.queues_deleted.len(), outcome.exchanges_deleted.len()), (1, 1));
+        assert!(state.queue("/", QUEUE).is_none() && state.exchange("/", "x").is_none());
+    }
+}
+
+#[test]
+fn policies_do_not_change_a_delay_queue() {
+    let mut state = state_with_exchange(false);
+    let settings = |state: &State| state.effective_queue(state.delay_queue("/", "x").unwrap());
+    let before = settings(&state);
+    let definition = json!({"message-ttl": 1, "expires": 1, "dead-letter-exchange": "other"});
+    state.apply(Command::PutPolicy(policy("all", ".*", 0, definition))).unwrap();
+    assert_eq!(settings(&state), before);
+}
+
+#[test]
+fn declaration_from_an_older_release_stays_refused() {
+    let mut bytes = declare(false).encode().to_vec();
+    assert_eq!(std::mem::replace(&mut bytes[0], 1), 2);
+    assert!(matches!(Command::decode(&bytes), Err(CommandDecodeError::Malformed(_))));
+}

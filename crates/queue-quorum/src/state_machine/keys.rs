@@ -1,0 +1,73 @@
+//! The keys that publishers have attached to the messages of a queue.
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::DecodeError;
+use model::id::Seq;
+use queue_rpc::command::put_len;
+use sha2::{Digest, Sha256};
+
+/// The first 128 bits of a key's SHA-256, so that every key takes the same memory.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct MessageKey([u8; 16]);
+
+impl MessageKey {
+    pub(crate) fn new(key: &[u8]) -> Self {
+        let digest = Sha256::digest(key);
+        Self(std::array::from_fn(|index| digest[index]))
+    }
+}
+
+/// A one-to-one map between keys and the messages that hold them.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct MessageKeys {
+    by_key: BTreeMap<MessageKey, Seq>,
+    by_seq: BTreeMap<Seq, MessageKey>,
+}
+
+impl MessageKeys {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.by_seq.is_empty()
+    }
+
+    pub(crate) fn get(&self, key: MessageKey) -> Option<Seq> {
+        self.by_key.get(&key).copied()
+    }
+
+    /// Gives `key` to the new message `seq`, and returns the previous holder.
+    pub(crate) fn insert(&mut self, key: MessageKey, seq: Seq) -> Option<Seq> {
+        self.by_seq.insert(seq, key);
+        self.by_key.insert(key, seq).inspect(|previous| _ = self.by_seq.remove(previous))
+    }
+
+    /// Frees the keys of the messages `first..=last`.
+    pub(crate) fn release(&mut self, first: Seq, last: Seq) {
+        for (_, key) in self.by_seq.extract_if(first..=last, |_, _| true) {
+            self.by_key.remove(&key);
+        }
+    }
+
+    /// Frees the keys of the messages for which `is_live` is false.
+    pub(crate) fn retain(&mut self, is_live: impl Fn(Seq) -> bool) {
+        self.by_seq.retain(|seq, _| is_live(*seq));
+        self.by_key.retain(|_, seq| is_live(*seq));
+    }
+
+    pub(crate) fn encode(&self, out: &mut BytesMut) {
+        put_len(out, self.by_seq.len());
+        for (seq, key) in &self.by_seq {
+            out.put_u64_le(seq.0);
+            out.put_slice(&key.0);
+        }
+    }
+
+    pub(crate) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        let mut keys = Self::default();
+        for _ in 0..bytes.try_get_u32_le()? {
+            let (seq, key) = (Seq(bytes.try_get_u64_le()?), bytes.try_get_u128()?);
+            keys.insert(MessageKey(key.to_be_bytes()), seq);
+        }
+        Ok(keys)
+    }
+}
