@@ -95,6 +95,12 @@ export interface Queue extends Scoped, Depths {
   consumer_details?: Consumer[];
   delivery_limit?: number | "unlimited";
   delayed_retry?: string;
+  /** The exchange that owns this queue, if it is a delay queue. */
+  delayed_exchange?: string | null;
+  /** In a delay queue, the messages that are pending. */
+  messages_delayed?: number;
+  /** In a delay queue, the messages that are due. */
+  messages_dlx?: number;
   messages_by_priority?: Record<string, number>;
   memory?: number;
   message_bytes?: number;
@@ -111,6 +117,10 @@ export interface Exchange extends Scoped {
   arguments: Table;
   policy?: string | null;
   message_stats?: MessageStats;
+  /** Only delayed exchanges have this field and the counts below. */
+  delay_queue?: string;
+  messages_delayed?: number;
+  messages_due?: number;
 }
 
 export interface Binding {

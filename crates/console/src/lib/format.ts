@@ -34,6 +34,9 @@ export const age = optional((since) => duration(Date.now() - since));
 
 export const plural = (amount: number, noun: string) =>
   `${count(amount)} ${noun}${amount === 1 ? "" : "s"}`;
+/** A queue that is down reports no counts, but may hold messages. */
+export const amount = (messages: number | undefined, noun: string) =>
+  messages === undefined ? `all ${noun}s` : plural(messages, noun);
 export const yesNo = (flag: boolean) => (flag ? "Yes" : "No");
 
 /** Escapes the invisible characters with which one name could pose as another. */

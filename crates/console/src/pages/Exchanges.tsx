@@ -2,16 +2,24 @@ import { useState } from "preact/hooks";
 import { send } from "../api/client";
 import { useResource } from "../api/resource";
 import type { Binding, Exchange, Overview, Paged, Scoped } from "../api/types";
-import { rate } from "../lib/format";
+import { count, rate } from "../lib/format";
 import { navigate } from "../lib/router";
 import { BindingDiagram } from "../parts/BindingDiagram";
 import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";
 import { Activity, counter, History, useHistory } from "../parts/charts";
-import { DEFAULT_EXCHANGE, ExchangeLink, exchangePath, useScope, VhostLink } from "../parts/links";
+import { DELAYED_TYPE, DelayedCounts, DelayedLoss, PendingMessages } from "../parts/delayed";
+import {
+  DEFAULT_EXCHANGE,
+  ExchangeLink,
+  exchangePath,
+  QueueLink,
+  useScope,
+  VhostLink,
+} from "../parts/links";
 import { Publish } from "../parts/Publish";
 import { RouteForm, RouteResult, type Trace } from "../parts/RouteTester";
 import { VhostSelect } from "../parts/selects";
-import { EXCHANGE_ARGUMENTS } from "../parts/suggestions";
+import { DELAYED_EXCHANGE_ARGUMENTS, EXCHANGE_ARGUMENTS } from "../parts/suggestions";
 import { numeric } from "../ui/DataTable";
 import { Action, Confirm, FormDialog } from "../ui/dialog";
 import { Check, Input, Row, Select } from "../ui/fields";
@@ -26,6 +34,7 @@ const DIAGRAM_BINDINGS = 20;
 
 const features = (exchange: Exchange) => [
   exchange.type,
+  exchange.type === DELAYED_TYPE && String(exchange.arguments["x-delayed-type"]),
   !exchange.durable && "transient",
   exchange.auto_delete && "auto-delete",
   exchange.internal && "internal",
@@ -47,6 +56,11 @@ export function Exchanges() {
           { title: "Type", sort: "type", cell: (row) => <Badges of={features(row)} /> },
           { title: "Policy", sort: "policy", cell: (row) => <Name of={row.policy} /> },
           numeric(
+            "Pending",
+            (row) => row.type === DELAYED_TYPE && count(row.messages_delayed),
+            "messages_delayed",
+          ),
+          numeric(
             "In",
             (row) => rate(row.message_stats?.publish_in_details?.rate),
             "message_stats.publish_in_details.rate",
@@ -67,6 +81,7 @@ export function ExchangePage({ vhost, name }: Scoped) {
   const resource = useHistory<Exchange>(url, "msg_rates");
   const exchange = resource.data;
   const isDefault = name === DEFAULT_EXCHANGE;
+  const isDelayed = exchange?.type === DELAYED_TYPE;
   const bindings = (end: string) => (
     <Listing<Binding>
       url={`${url}/bindings/${end}`}
@@ -85,7 +100,7 @@ export function ExchangePage({ vhost, name }: Scoped) {
           <>
             {!name.startsWith("amq.") && <Delete exchange={exchange} />}
             {!isDefault && <AddBinding vhost={vhost} source={name} />}
-            {!exchange.internal && <Publish exchange={exchange} />}
+            {!exchange.internal && <Publish exchange={exchange} delayed={isDelayed} />}
           </>
         )
       }
@@ -99,6 +114,12 @@ export function ExchangePage({ vhost, name }: Scoped) {
                 label: "Overview",
                 content: (
                   <>
+                    {isDelayed && (
+                      <DelayedCounts
+                        pending={exchange.messages_delayed}
+                        due={exchange.messages_due}
+                      />
+                    )}
                     {isDefault ? (
                       <Notice tone="idle">
                         This exchange routes each message to the queue that its routing key names.
@@ -110,6 +131,11 @@ export function ExchangePage({ vhost, name }: Scoped) {
                     <Summary exchange={exchange} />
                   </>
                 ),
+              },
+              isDelayed && {
+                id: "pending",
+                label: "Pending messages",
+                content: <PendingMessages exchange={exchange} />,
               },
               { id: "test", label: "Test routing", content: <Tester exchange={exchange} /> },
               !isDefault && { id: "bindings", label: "Bindings", content: bindings("source") },
@@ -213,6 +239,9 @@ function Summary({ exchange }: { exchange: Exchange }) {
         <Facts
           of={{
             "Virtual host": <VhostLink name={exchange.vhost} />,
+            "Delay queue": !!exchange.delay_queue && (
+              <QueueLink vhost={exchange.vhost} name={exchange.delay_queue} />
+            ),
             Policy: <Name of={exchange.policy} to="policies" />,
             Arguments: <Pairs of={exchange.arguments} />,
           }}
@@ -224,13 +253,19 @@ function Summary({ exchange }: { exchange: Exchange }) {
 
 function Declare() {
   const { data } = useResource<Overview>("overview?columns=exchange_types", { poll: false });
+  const types = data?.exchange_types.map((type) => type.name) ?? [];
+  const [type, setType] = useState<string>();
+  const isDelayed = (type ?? types[0]) === DELAYED_TYPE;
   const declare = (values: Values) =>
     send("PUT", exchangePath({ vhost: values.text("vhost"), name: values.text("name") }), {
       type: values.text("type"),
       durable: values.has("durable"),
       auto_delete: values.has("auto_delete"),
       internal: values.has("internal"),
-      arguments: readTable(values, "arguments"),
+      arguments: {
+        ...(isDelayed && { "x-delayed-type": values.text("delayed_type") }),
+        ...readTable(values, "arguments"),
+      },
     });
   return (
     <FormDialog
@@ -242,19 +277,28 @@ function Declare() {
       <Input label="Name" name="name" required />
       <Row>
         <VhostSelect />
-        <Select
-          label="Type"
-          name="type"
-          required
-          choices={data?.exchange_types.map((type) => type.name) ?? []}
-        />
+        <Select label="Type" name="type" required choices={types} onChange={setType} />
       </Row>
+      {isDelayed && (
+        <Select
+          label="Route as"
+          name="delayed_type"
+          required
+          choices={types.filter((type) => type !== DELAYED_TYPE)}
+          initial="direct"
+          hint="Sets x-delayed-type, the exchange type that routes messages when they are due."
+        />
+      )}
       <Row>
         <Check label="Durable" name="durable" initial />
         <Check label="Auto-delete" name="auto_delete" />
         <Check label="Internal" name="internal" />
       </Row>
-      <TableEditor label="Arguments" name="arguments" suggestions={EXCHANGE_ARGUMENTS} />
+      <TableEditor
+        label="Arguments"
+        name="arguments"
+        suggestions={isDelayed ? DELAYED_EXCHANGE_ARGUMENTS : EXCHANGE_ARGUMENTS}
+      />
     </FormDialog>
   );
 }
@@ -274,6 +318,11 @@ function Delete({ exchange }: { exchange: Exchange }) {
         and all its bindings will be deleted, and publishing to it will fail. Messages that are
         already in queues remain.
       </p>
+      {exchange.type === DELAYED_TYPE && (
+        <p>
+          Its delay queue will be permanently deleted with <DelayedLoss exchange={exchange} />.
+        </p>
+      )}
     </Confirm>
   );
 }

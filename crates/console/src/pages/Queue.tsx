@@ -1,11 +1,12 @@
 import { send } from "../api/client";
 import type { Binding, Queue, Scoped } from "../api/types";
-import { age, bytes, count, percent, plural } from "../lib/format";
+import { age, amount, bytes, count, percent } from "../lib/format";
 import { navigate, withQuery } from "../lib/router";
 import { AddBinding, BINDING_COLUMNS } from "../parts/bindings";
 import { Activity, DepthChart, RateChart, useHistory } from "../parts/charts";
+import { DelayedCounts } from "../parts/delayed";
 import { GetMessages } from "../parts/GetMessages";
-import { NodeLink, queuePath, State, VhostLink } from "../parts/links";
+import { ExchangeLink, NodeLink, queuePath, State, VhostLink } from "../parts/links";
 import { Members } from "../parts/Members";
 import { Messages } from "../parts/Messages";
 import { StartedMoves } from "../parts/moves";
@@ -14,7 +15,7 @@ import { Unacknowledged } from "../parts/Unacknowledged";
 import { Confirm } from "../ui/dialog";
 import { Check } from "../ui/fields";
 import type { Values } from "../ui/Form";
-import { Facts, Page, Section, Stats, Tabs } from "../ui/layout";
+import { Facts, Notice, Page, Section, Stats, Tabs, type Tab } from "../ui/layout";
 import { Listing } from "../ui/Listing";
 import { Loaded } from "../ui/Loaded";
 import { Name, Pairs } from "../ui/text";
@@ -38,7 +39,8 @@ export function QueuePage({ vhost, name }: Scoped) {
         )
       }
       actions={
-        queue && (
+        queue &&
+        !queue.delayed_exchange && (
           <>
             <Purge queue={queue} />
             <Delete queue={queue} />
@@ -53,41 +55,7 @@ export function QueuePage({ vhost, name }: Scoped) {
           <Tabs
             tabs={[
               { id: "overview", label: "Overview", content: <Summary queue={queue} /> },
-              !queue.exclusive && {
-                id: "messages",
-                label: "Messages",
-                content: <Messages queue={queue} />,
-              },
-              {
-                id: "unacknowledged",
-                label: "Unacknowledged",
-                content: <Unacknowledged queue={queue} />,
-              },
-              { id: "get", label: "Get messages", content: <GetMessages queue={queue} /> },
-              {
-                id: "consumers",
-                label: "Consumers",
-                content: <ConsumerTable consumers={queue.consumer_details} />,
-              },
-              {
-                id: "bindings",
-                label: "Bindings",
-                content: (
-                  <Section
-                    title="Bindings"
-                    actions={
-                      <AddBinding vhost={vhost} destination={name} destination_type="queue" />
-                    }
-                  >
-                    <Listing<Binding>
-                      url={`${url}/bindings`}
-                      label="bindings"
-                      named={false}
-                      columns={BINDING_COLUMNS}
-                    />
-                  </Section>
-                ),
-              },
+              ...(queue.delayed_exchange ? [] : clientTabs(queue)),
               queue.type === "quorum" && {
                 id: "members",
                 label: "Members",
@@ -101,20 +69,72 @@ export function QueuePage({ vhost, name }: Scoped) {
   );
 }
 
+/** The views of a queue that clients can use directly, which a delay queue is not. */
+function clientTabs(queue: Queue): (Tab | false)[] {
+  return [
+    !queue.exclusive && {
+      id: "messages",
+      label: "Messages",
+      content: <Messages queue={queue} />,
+    },
+    {
+      id: "unacknowledged",
+      label: "Unacknowledged",
+      content: <Unacknowledged queue={queue} />,
+    },
+    { id: "get", label: "Get messages", content: <GetMessages queue={queue} /> },
+    {
+      id: "consumers",
+      label: "Consumers",
+      content: <ConsumerTable consumers={queue.consumer_details} />,
+    },
+    {
+      id: "bindings",
+      label: "Bindings",
+      content: (
+        <Section
+          title="Bindings"
+          actions={
+            <AddBinding vhost={queue.vhost} destination={queue.name} destination_type="queue" />
+          }
+        >
+          <Listing<Binding>
+            url={`${queuePath(queue)}/bindings`}
+            label="bindings"
+            named={false}
+            columns={BINDING_COLUMNS}
+          />
+        </Section>
+      ),
+    },
+  ];
+}
+
 function Summary({ queue }: { queue: Queue }) {
   const isQuorum = queue.type === "quorum";
   return (
     <>
-      <Stats
-        of={{
-          Ready: count(queue.messages_ready),
-          Unacknowledged: count(queue.messages_unacknowledged),
-          Consumers: count(queue.consumers),
-          "Oldest ready": age(queue.oldest_ready_at),
-          "Oldest unacked": age(queue.oldest_unacknowledged_at),
-          "Message bodies": bytes(queue.message_bytes),
-        }}
-      />
+      {queue.delayed_exchange ? (
+        <>
+          <Notice tone="idle">
+            This queue stores the messages of the delayed exchange{" "}
+            <ExchangeLink vhost={queue.vhost} name={queue.delayed_exchange} /> and is deleted with
+            it. Open the exchange to publish, list, cancel or purge messages.
+          </Notice>
+          <DelayedCounts pending={queue.messages_delayed} due={queue.messages_dlx} />
+        </>
+      ) : (
+        <Stats
+          of={{
+            Ready: count(queue.messages_ready),
+            Unacknowledged: count(queue.messages_unacknowledged),
+            Consumers: count(queue.consumers),
+            "Oldest ready": age(queue.oldest_ready_at),
+            "Oldest unacked": age(queue.oldest_unacknowledged_at),
+            "Message bodies": bytes(queue.message_bytes),
+          }}
+        />
+      )}
       <Activity>
         <DepthChart of={queue} />
         <RateChart of={queue.message_stats} />
@@ -145,10 +165,6 @@ function Summary({ queue }: { queue: Queue }) {
     </>
   );
 }
-
-/** A queue that is down reports no counts, but may hold messages. */
-const amount = (messages: number | undefined, noun: string) =>
-  messages === undefined ? `all ${noun}s` : plural(messages, noun);
 
 function Purge({ queue }: { queue: Queue }) {
   return (

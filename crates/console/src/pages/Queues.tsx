@@ -26,6 +26,7 @@ const FIELDS = [
   "auto_delete",
   "exclusive",
   "arguments.x-journal",
+  "delayed_exchange",
   "consumers",
   "messages_ready",
   "messages_unacknowledged",
@@ -79,6 +80,7 @@ export function QueueBadges({ queue }: { queue: Queue }) {
     <Badges
       of={[
         queue.type,
+        !!queue.delayed_exchange && "delay queue",
         !!queue.arguments?.["x-journal"] && "journal",
         !queue.durable && "transient",
         queue.exclusive && "exclusive",

@@ -5,11 +5,19 @@ import { Check, Input, Row, Select, TextArea } from "../ui/fields";
 import type { Values } from "../ui/Form";
 import { readTable, TableEditor } from "../ui/TableEditor";
 import { exchangePath } from "./links";
-import { MESSAGE_PROPERTIES } from "./suggestions";
+import { DELAY_HEADERS, MESSAGE_PROPERTIES } from "./suggestions";
 
-/** `routingKey` fixes the key, to publish to one queue through the default exchange. */
-export function Publish({ exchange, routingKey }: { exchange: Scoped; routingKey?: string }) {
+interface Props {
+  exchange: Scoped;
+  /** Fixes the key, to publish to one queue through the default exchange. */
+  routingKey?: string;
+  /** Whether the exchange is a delayed exchange. */
+  delayed?: boolean;
+}
+
+export function Publish({ exchange, routingKey, delayed }: Props) {
   const publish = async (values: Values) => {
+    const delay = values.text("delay");
     const { routed } = await send<{ routed: boolean }>(
       "POST",
       `${exchangePath(exchange)}/publish`,
@@ -20,7 +28,7 @@ export function Publish({ exchange, routingKey }: { exchange: Scoped; routingKey
         properties: {
           delivery_mode: values.has("persistent") ? 2 : 1,
           ...readTable(values, "properties"),
-          headers: readTable(values, "headers"),
+          headers: { ...readTable(values, "headers"), ...(delay && { "x-delay": Number(delay) }) },
         },
       },
     );
@@ -53,9 +61,18 @@ export function Publish({ exchange, routingKey }: { exchange: Scoped; routingKey
               ]}
             />
           </Row>
+          {delayed && (
+            <Input
+              label="Delay (ms)"
+              name="delay"
+              type="number"
+              min={0}
+              hint="Sets the x-delay header. Without a delay, the message is routed at once."
+            />
+          )}
           <TextArea label="Payload" name="payload" />
           <Check label="Persistent" name="persistent" initial />
-          <TableEditor label="Headers" name="headers" />
+          <TableEditor label="Headers" name="headers" suggestions={delayed ? DELAY_HEADERS : []} />
           <TableEditor label="Properties" name="properties" suggestions={MESSAGE_PROPERTIES} />
         </FormDialog>
       }

@@ -46,6 +46,12 @@ export const QUORUM_ARGUMENTS: Suggestion[] = [
   ["x-quorum-initial-group-size", "number", "Members"],
 ];
 export const EXCHANGE_ARGUMENTS = [ALTERNATE_EXCHANGE];
+export const DELAYED_EXCHANGE_ARGUMENTS: Suggestion[] = [
+  ...EXCHANGE_ARGUMENTS,
+  ["x-max-length", "number", "Messages in the delay queue"],
+  ["x-max-length-bytes", "number", "Bytes in the delay queue"],
+  ["x-quorum-initial-group-size", "number", "Members of the delay queue"],
+];
 export const BINDING_ARGUMENTS: Suggestion[] = [
   ["x-match", "string", "For headers exchanges", ["all", "any", "all-with-x", "any-with-x"]],
 ];
@@ -62,6 +68,11 @@ export const POLICY_KEYS = [
 export const OPERATOR_POLICY_KEYS = POLICY_KEYS.filter(
   ([key, type]) => type === "number" && key !== "consumer-timeout",
 );
+
+export const DELAY_HEADERS: Suggestion[] = [
+  ["x-delay-id", "string", "Replaces the pending message with this ID"],
+  ["x-delay-cancel", "string", "Delay ID of the message to cancel"],
+];
 
 export const MESSAGE_PROPERTIES: Suggestion[] = [
   ["content_type", "string", "MIME type", ["application/json", "text/plain"]],
