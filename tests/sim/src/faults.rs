@@ -170,7 +170,9 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
         Fault::ConnectionReset if !network().has_peer_link(node) => return false,
         Fault::ConnectionReset => reset_peer_links(node),
         Fault::ClockJump => {
-            host.clock_skew.set(rand::random_range(-20_000..20_000));
+            let skew: i64 = rand::random_range(-20_000..20_000);
+            host.clock_skew.set(skew);
+            operator.clock_skew_range.update(|(low, high)| (low.min(skew), high.max(skew)));
             // A running node slews towards the new time, whereas a restart adopts it at once.
             if one_in(2) {
                 host.kill().await;

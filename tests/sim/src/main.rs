@@ -5,12 +5,14 @@
 //!
 //! ```text
 //!  sweep ─► one process per seed ─► scenario ─┬─ workload ─► oracle
+//!                                             ├─ delayed
 //!                                             ├─ faults
 //!                                             └─ operator
 //!  world ─► steps each host (clock, disk, store) and the network
 //! ```
 
 mod client;
+mod delayed;
 mod entropy;
 mod faults;
 mod host;

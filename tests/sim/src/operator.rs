@@ -71,11 +71,18 @@ pub(crate) struct Operator {
     pub(crate) size: Cell<usize>,
     /// Whether the victim's disk may be damaged, which entitles its node to exit.
     pub(crate) is_victim_damaged: Cell<bool>,
+    /// The lowest and highest clock skew that any node has had, in milliseconds.
+    pub(crate) clock_skew_range: Cell<(i64, i64)>,
 }
 
 impl Operator {
     pub(crate) fn new(plan: Plan) -> Self {
-        Self { size: Cell::new(plan.nodes), plan, is_victim_damaged: Cell::new(false) }
+        Self {
+            size: Cell::new(plan.nodes),
+            plan,
+            is_victim_damaged: Cell::new(false),
+            clock_skew_range: Cell::new((0, 0)),
+        }
     }
 
     pub(crate) fn nodes(&self) -> Vec<usize> {

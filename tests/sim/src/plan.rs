@@ -2,6 +2,7 @@
 //! reaches deeper states than enabling everything at once (swarm testing).
 
 use broker::config::{Config, sources};
+use journal::sim::SimRng;
 use rand::seq::IteratorRandom;
 
 use crate::client::{AMQP_PORT, HTTP_PORT};
@@ -24,6 +25,8 @@ pub(crate) struct Plan {
     pub(crate) first_fault: Fault,
     pub(crate) faults: Vec<Fault>,
     pub(crate) group_size: usize,
+    /// The seed of the delayed-message workload, if the run includes it.
+    pub(crate) delayed_seed: Option<u64>,
     segment_size: u64,
     settings: Vec<String>,
 }
@@ -58,6 +61,8 @@ impl Plan {
             format!("{reconciliation}.target_group_size={group_size}"),
         ];
         let pair = (0..nodes).choose_multiple(&mut rand::rng(), 2).try_into().ok();
+        // A separate generator leaves the runs without delayed messages unaffected.
+        let mut delayed_rng = SimRng(!seed);
         Self {
             nodes,
             victim: rand::random_range(0..nodes),
@@ -71,6 +76,7 @@ impl Plan {
             first_fault,
             faults,
             group_size,
+            delayed_seed: delayed_rng.one_in(3).then(|| delayed_rng.next_u64()),
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
             segment_size: pick(&[128 << 10, 512 << 10]),
             settings,

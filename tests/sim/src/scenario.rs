@@ -3,12 +3,13 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join_all, join3};
+use futures_util::future::{join_all, join4};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::client::amqp::Client;
 use crate::client::http;
+use crate::delayed::DelayedFlow;
 use crate::entropy::{one_in, pick, sleep_up_to};
 use crate::faults::{self, Fault};
 use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
@@ -32,6 +33,7 @@ pub(crate) async fn run(plan: Plan) {
         )
         .await;
     operator.declare_queue("restricted", operator.random_kind(), json!({})).await;
+    let delayed = Box::pin(DelayedFlow::declare(operator)).await;
 
     check_new_queues(operator).await;
     operator.wait_until_healthy().await;
@@ -39,19 +41,26 @@ pub(crate) async fn run(plan: Plan) {
     check.await.expect("a new queue does not respond").expect("a client failed without a fault");
 
     let (has_churn, has_revocations) = (Cell::new(one_in(2)), Cell::new(one_in(3)));
-    let clients = join3(
+    let clients = join4(
         join_all(flows.iter().map(|flow| flow.run(operator))),
         repeat(operator, &has_churn, async |node| workload::churn(operator, node).await),
         repeat(operator, &has_revocations, async |node| {
             workload::revoke_access(operator, node, "restricted").await
         }),
+        join_all(delayed.iter().map(DelayedFlow::run)),
     );
     let script = async {
         sleep_up_to(2000).await;
         inject_faults(operator).await;
         has_churn.set(false);
         has_revocations.set(false);
+        if let Some(delayed) = &delayed {
+            delayed.is_publishing.set(false);
+        }
         check_outcome(operator, &flows).await;
+        if let Some(delayed) = &delayed {
+            Box::pin(delayed.check_outcome()).await;
+        }
     };
     tokio::select! {
         _ = Box::pin(clients) => unreachable!("clients run forever"),

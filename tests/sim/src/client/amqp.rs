@@ -2,6 +2,7 @@
 
 use amq_protocol::frame::{AMQPContentHeader, AMQPFrame, WriteContext, gen_frame, parse_frame};
 use amq_protocol::protocol::{AMQPClass, BasicProperties, basic, channel, confirm, connection, tx};
+use amq_protocol::types::FieldTable;
 use anyhow::{Result, bail, ensure};
 use bytes::BytesMut;
 use runtime::net::TcpStream;
@@ -30,6 +31,7 @@ pub(crate) struct Client {
 pub(crate) struct Delivery {
     pub(crate) tag: u64,
     pub(crate) redelivered: bool,
+    pub(crate) headers: FieldTable,
     pub(crate) body: Vec<u8>,
 }
 
@@ -78,8 +80,19 @@ impl Client {
 
     /// Publishes a persistent, mandatory message.
     pub(crate) async fn publish(&mut self, exchange: &str, key: &str, body: Vec<u8>) -> Result<()> {
+        self.publish_with(exchange, key, body, BasicProperties::default()).await
+    }
+
+    /// Like [`Self::publish`], with further properties.
+    pub(crate) async fn publish_with(
+        &mut self,
+        exchange: &str,
+        key: &str,
+        body: Vec<u8>,
+        properties: BasicProperties,
+    ) -> Result<()> {
         let publish = method!(Basic, basic::Publish, exchange: exchange.into(), routing_key: key.into(), mandatory: true);
-        let properties = BasicProperties::default().with_delivery_mode(2);
+        let properties = properties.with_delivery_mode(2);
         let header = AMQPContentHeader { class_id: 60, body_size: body.len() as u64, properties };
         let mut frames = vec![AMQPFrame::Method(1, publish), AMQPFrame::Header(1, header)];
         let chunks = body.chunks(FRAME_MAX as usize - FRAME_OVERHEAD);
@@ -118,7 +131,8 @@ impl Client {
             };
             body.extend_from_slice(&chunk);
         }
-        Ok(Delivery { tag: deliver.delivery_tag, redelivered: deliver.redelivered, body })
+        let headers = header.properties.headers().clone().unwrap_or_default();
+        Ok(Delivery { tag: deliver.delivery_tag, redelivered: deliver.redelivered, headers, body })
     }
 
     pub(crate) async fn ack(&mut self, tag: u64) -> Result<()> {
