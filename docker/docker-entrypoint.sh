@@ -65,7 +65,7 @@ warn_about_rabbitmq_files() {
   sed 's/%.*//' "$plugins" | grep -oE '[a-z][a-z0-9_]*' | while read -r plugin; do
     case ${plugin#rabbitmq_} in
       management | management_agent | web_dispatch | prometheus) ;;
-      consistent_hash_exchange | random_exchange) ;;
+      consistent_hash_exchange | delayed_message_exchange | random_exchange) ;;
       auth_backend_http | auth_backend_oauth2 | auth_backend_cache | auth_mechanism_ssl) ;;
       *) log "warning: $plugins enables $plugin, which Leveret does not provide" ;;
     esac
