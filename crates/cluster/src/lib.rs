@@ -362,14 +362,6 @@ impl Cluster {
         &self.metadata_group.replica.metadata.local_node.feature_levels
     }
 
-    /// Whether the local metadata has caught up since this node started, and is still being
-    /// updated by a leader with a majority.
-    pub fn has_current_metadata(&self) -> bool {
-        let state = self.metadata_group.replica.metadata.state();
-        self.metadata_group.proposer.is_available()
-            && state.node(self.local.node).is_some_and(|node| node.boot == self.local.boot)
-    }
-
     /// Returns the boot of `node` if it is connected or is the local node.
     pub fn boot_of(&self, node: NodeId) -> Option<NodeBoot> {
         if node == self.local.node {

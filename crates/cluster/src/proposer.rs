@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use metadata::command::Command;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use model::id::NodeId;
@@ -104,6 +105,9 @@ struct State {
     pending_replies: VecDeque<PendingReply>,
     /// Start of the resend timeout for the in-flight commands.
     sent_at: Instant,
+    /// The number of the first command submitted since the local replica may have fallen behind.
+    /// Once that is applied, the replica has caught up.
+    barrier_number: u64,
 }
 
 impl State {
@@ -112,6 +116,9 @@ impl State {
     }
 
     fn update_availability(&mut self, local_id: NodeId) {
+        if !self.is_available() {
+            self.barrier_number = self.resend_buffer.next_number();
+        }
         let reachable = self.voters.iter().filter(|voter| self.is_up(local_id, **voter)).count();
         let has_majority = reachable > self.voters.len() / 2;
         let has_leader = self.leader.is_some_and(|(_, leader)| self.is_up(local_id, leader));
@@ -182,6 +189,7 @@ impl Proposer {
             cut_off_since: None,
             pending_replies: VecDeque::new(),
             sent_at: now,
+            barrier_number: 1,
         };
         Self { local, state: Mutex::new(state), wake: Notify::new() }
     }
@@ -257,6 +265,7 @@ impl Proposer {
         let leader = leader.map(|leader| (term, leader));
         if state.leader != leader {
             state.leader = leader;
+            state.barrier_number = state.resend_buffer.next_number();
             state.resend_buffer.rewind();
         }
         state.update_availability(self.local.node);
@@ -292,6 +301,19 @@ impl Proposer {
     /// Returns whether both the leader and a majority are reachable.
     pub fn is_available(&self) -> bool {
         self.state.lock().is_available()
+    }
+
+    /// Returns whether the local replica follows a leader and has caught up since it last did not.
+    /// If that is unknown, submits a barrier, after which this returns `true`.
+    pub fn confirm_caught_up(&self) -> bool {
+        let state = self.state.lock();
+        let (is_available, barrier) = (state.is_available(), state.barrier_number);
+        let (first, next) = (state.resend_buffer.first_number(), state.resend_buffer.next_number());
+        drop(state);
+        if is_available && next == barrier {
+            self.submit_detached(Command::barrier().encode());
+        }
+        is_available && first > barrier
     }
 
     /// Returns whether a majority, but no leader, has been reachable for some time.

@@ -68,7 +68,7 @@ impl Plan {
         let find = |name: String| {
             let missing = || Refusal::not_found(format!("no queue '{name}' in vhost '{vhost}'"));
             let queue = state.queue(&vhost, &name).ok_or_else(missing)?;
-            queue.check_not_internal().map(|()| Arc::clone(queue))
+            queue.check_client_access().map(|()| Arc::clone(queue))
         };
         let destination = destination.map(find).transpose()?;
         Ok(Self { access, source, destination, ids, limit: limit.unwrap_or(u64::MAX) })

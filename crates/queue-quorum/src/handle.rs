@@ -79,7 +79,7 @@ impl ClusterStatus for NodeClusterHandle {
     }
 
     fn has_current_metadata(&self) -> bool {
-        self.cluster.has_current_metadata()
+        self.cluster.metadata_group.proposer.confirm_caught_up()
     }
 
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {

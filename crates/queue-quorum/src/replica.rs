@@ -128,6 +128,24 @@ struct LeaderState {
     unattached: BTreeSet<NodeBoot>,
 }
 
+impl LeaderState {
+    /// The number and total size of the pending batches that make up the next entry.
+    ///
+    /// A batch above the target size is a single large message. It gets an entry of its own,
+    /// because reading any message loads its whole entry.
+    fn batches_for_entry(&self) -> (usize, usize) {
+        let target = self.target_entry_bytes;
+        let (mut count, mut size) = (0, 0);
+        for batch in &self.pending_batches {
+            if count > 0 && (size >= target || batch.len() > target) {
+                break;
+            }
+            (count, size) = (count + 1, size + batch.len());
+        }
+        (count, size)
+    }
+}
+
 /// Applies committed entries and, on the leader, builds proposals and sends deliveries.
 #[derive(Debug)]
 pub(crate) struct Replica {
@@ -394,20 +412,15 @@ impl Replica {
         // The settings may need the new version.
         let deferred = version.into_iter().chain(leader.initial_configure.take());
         leader.internal_commands.splice(0..0, deferred);
-        let size: usize = leader.pending_batches.iter().map(Bytes::len).sum();
-        let target = leader.target_entry_bytes;
-        let mut entry = BytesMut::with_capacity(command::ENTRY_HEADER_LEN + size.min(target) + 64);
+        let (count, size) = leader.batches_for_entry();
+        let mut entry = BytesMut::with_capacity(command::ENTRY_HEADER_LEN + size + 64);
         leader.clock_offset = leader.clock_offset.max(self.machine.time_ahead_of(now));
         command::begin_entry(&mut entry, self.machine.version(), now + leader.clock_offset);
         if !leader.internal_commands.is_empty() {
             command::write_batch(&mut entry, LEADER_SENDER, 0, leader.internal_commands.iter());
             leader.internal_commands.clear();
         }
-        // An oversized batch is a single large message, which must not be read with small ones.
-        let header_len = entry.len();
-        while let Some(batch) = leader.pending_batches.pop_front_if(|batch| {
-            entry.len() == header_len || (entry.len() < target && batch.len() <= target)
-        }) {
+        for batch in leader.pending_batches.drain(..count) {
             entry.put_slice(&batch);
         }
         if leader.pending_batches.is_empty() {

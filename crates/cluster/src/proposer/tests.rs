@@ -143,3 +143,18 @@ async fn command_covered_by_snapshot_has_unknown_outcome() {
     fixture.proposer.on_snapshot_installed(dedup.last_applied(LOCAL));
     assert!(submitted.await.unwrap().unwrap_err().text.contains("not known"));
 }
+
+#[test]
+fn catching_up_needs_a_barrier_after_each_reconnection() {
+    let proposer = Proposer::new(LOCAL);
+    proposer.on_members_changed(vec![LOCAL.node, OTHER, THIRD], Vec::new());
+    proposer.on_leader_changed(1, Some(OTHER));
+    for barrier in [1, 2] {
+        assert!(!proposer.confirm_caught_up());
+        proposer.on_up(OTHER);
+        assert!(!proposer.confirm_caught_up() && !proposer.confirm_caught_up());
+        proposer.on_command_applied(barrier, barrier, Ok(Outcome::default()));
+        assert!(proposer.confirm_caught_up());
+        proposer.on_down(OTHER);
+    }
+}

@@ -31,7 +31,7 @@ impl State {
         match &binding.destination {
             Destination::Queue(name) => {
                 let queue = self.require_queue(&binding.vhost, name)?;
-                queue.check_not_internal()?;
+                queue.check_client_access()?;
                 // Exclusivity is enforced only for client requests.
                 if access.is_some() {
                     check_exclusive(queue, connection)?;

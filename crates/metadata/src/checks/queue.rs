@@ -38,7 +38,7 @@ impl State {
             access.check_queue(Right::Configure, &declare.name)?;
         }
         if let Some(existing) = self.queue(&declare.vhost, &declare.name) {
-            existing.check_not_internal()?;
+            existing.check_client_access()?;
             check_equivalent(existing, declare)?;
             return Ok(Some(Arc::clone(existing)));
         }
@@ -81,7 +81,7 @@ impl State {
             access.check_queue(Right::Read, name)?;
         }
         let queue = self.check_existing_queue(vhost, name, connection)?;
-        queue.check_not_internal()?;
+        queue.check_client_access()?;
         Ok(queue)
     }
 
@@ -101,7 +101,7 @@ impl State {
             access.check_queue(Right::Configure, name)?;
         }
         let Some(queue) = self.queue(vhost, name) else { return Ok(None) };
-        queue.check_not_internal()?;
+        queue.check_client_access()?;
         check_exclusive(queue, connection)?;
         Ok(Some(Arc::clone(queue)))
     }

@@ -56,7 +56,7 @@ impl Queue {
     ///
     /// # Errors
     /// 403 for a delay queue.
-    pub fn check_not_internal(&self) -> Result {
+    pub fn check_client_access(&self) -> Result {
         let Some(exchange) = &self.delayed_exchange else { return Ok(()) };
         Err(Refusal::access_refused(format!(
             "{} belongs to delayed exchange '{exchange}' and cannot be used directly",

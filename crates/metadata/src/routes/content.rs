@@ -17,7 +17,8 @@ pub trait Content {
     /// Returns a per-message random number for the random exchange types.
     fn random(&self) -> u64;
 
-    /// Whether a delayed exchange must pass the message to its delay queue instead of routing it.
+    /// Whether a delayed exchange must pass the message to its delay queue instead of routing it,
+    /// because it has a delay or cancels another message.
     fn is_delayed(&self) -> bool {
         false
     }

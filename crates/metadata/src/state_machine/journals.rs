@@ -47,9 +47,13 @@ impl State {
             } => {
                 // Work on a copy, so that a refused exchange or binding leaves the state unchanged.
                 let mut adopted = self.clone();
-                // The queue of a delayed exchange must not take the ID of an adopted queue.
+                // The queue of a delayed exchange must not take the ID of a queue in this journal,
+                // or in one that is adopted later.
                 let used_ids = queues.iter().map(|queue| queue.id.0).chain([last_queue_id]);
                 adopted.last_queue_id = used_ids.fold(self.last_queue_id, u64::max);
+                if exchanges.iter().any(DeclareExchange::is_delayed) {
+                    adopted.last_queue_id += ADOPTION_ID_GAP;
+                }
                 for exchange in exchanges {
                     if adopted.exchange(&exchange.vhost, &exchange.name).is_none() {
                         adopted.declare_exchange(exchange, out)?;

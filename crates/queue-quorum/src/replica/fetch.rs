@@ -357,7 +357,7 @@ impl Replica {
         let is_behind = seqs.iter().any(|seq| *seq > self.machine.last_seq())
             || cx.journal.durable() < self.applied_lsn;
         let mut resolved: Vec<(Seq, Option<Message>)> = Vec::new();
-        let mut batch = ReadBatch::new(queue_rpc::command::TARGET_ENTRY_BYTES);
+        let mut batch = ReadBatch::new(queue_rpc::command::target_entry_bytes(&spec.settings));
         let body_index = self.body_index.lock();
         for seq in seqs {
             match (self.bodies.get(seq), body_index.locate(seq)) {

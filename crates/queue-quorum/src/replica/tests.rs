@@ -39,7 +39,7 @@ fn batch(from: NodeBoot, command: &QueueCommand) -> Bytes {
 /// Runs `setup` on a leader, applies all its proposals and returns the nodes that have consumers.
 fn holders_after(setup: impl Fn(&mut Replica)) -> BTreeSet<NodeId> {
     let mut replica = Replica::new(StreamId(1), Arc::default());
-    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    replica.leader = Some(leader_state());
     setup(&mut replica);
     let mut machine = QueueStateMachine::new(LATEST);
     while let Some(entry) = replica.next_proposal(Timestamp(1)) {
@@ -80,7 +80,7 @@ fn node_loss_is_ordered_after_pending_commands() {
 #[test]
 fn loss_of_uninvolved_node_is_not_proposed() {
     let mut replica = Replica::new(StreamId(1), Arc::default());
-    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    replica.leader = Some(leader_state());
     replica.on_node_lost(LOST_BOOT.node);
     replica.on_node_up(LOST_BOOT);
     assert!(replica.next_proposal(Timestamp(1)).is_none());
@@ -89,7 +89,7 @@ fn loss_of_uninvolved_node_is_not_proposed() {
 #[test]
 fn node_loss_is_proposed_while_entry_is_in_flight() {
     let mut replica = Replica::new(StreamId(1), Arc::default());
-    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    replica.leader = Some(leader_state());
     replica.on_commands(batch(LOST_BOOT, &consume(LOST_BOOT, 1))).expect("valid batch");
     let mut machine = QueueStateMachine::new(LATEST);
     let entry = replica.next_proposal(Timestamp(1)).expect("a command is pending");
@@ -223,7 +223,7 @@ fn leader_proposes_common_version_once() {
     let mut replica = Replica::new(StreamId(1), Arc::default());
     replica.machine = QueueStateMachine::new(3);
     replica.upgrade_machine_version(3);
-    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    replica.leader = Some(leader_state());
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "a follower schedules no upgrade");
     for common_version in [1, 2, 2] {
         replica.upgrade_machine_version(common_version);
@@ -250,7 +250,7 @@ fn leader_proposes_common_version_once() {
 fn scheduled_upgrade_is_withdrawn_when_a_member_lacks_the_version() {
     let mut replica = Replica::new(StreamId(1), Arc::default());
     replica.machine = QueueStateMachine::new(2);
-    replica.leader = Some(LeaderState { term: 1, ..LeaderState::default() });
+    replica.leader = Some(leader_state());
     for common_version in [1, 2] {
         replica.upgrade_machine_version(2);
         replica.upgrade_machine_version(common_version);
@@ -342,6 +342,21 @@ fn empty_batch_skips_lost_commands() {
     }
 }
 
+fn leader_state() -> LeaderState {
+    let target_entry_bytes = command::TARGET_ENTRY_BYTES;
+    LeaderState { term: 1, target_entry_bytes, ..LeaderState::default() }
+}
+
+#[test]
+fn large_message_gets_an_entry_of_its_own() {
+    let mut leader = LeaderState { target_entry_bytes: 10, ..leader_state() };
+    leader.pending_batches = [4, 4, 4, 4, 99, 4].map(|size| Bytes::from(vec![0; size])).into();
+    for expected in [(3, 12), (1, 4), (1, 99), (1, 4)] {
+        assert_eq!(leader.batches_for_entry(), expected);
+        leader.pending_batches.drain(..expected.0);
+    }
+}
+
 /// A leader that applies its proposals at once and lets acknowledgements wait for 20 ms.
 struct DeferringLeader {
     replica: Replica,
@@ -352,9 +367,7 @@ impl DeferringLeader {
     /// Consumer 1, with a prefetch of 1, holds the first of `count` messages.
     fn with_messages(count: usize) -> Self {
         let mut replica = Replica::new(StreamId(1), Arc::default()).with_ack_delay(Millis(20));
-        let target_entry_bytes = command::TARGET_ENTRY_BYTES;
-        replica.leader =
-            Some(LeaderState { term: 1, target_entry_bytes, ..LeaderState::default() });
+        replica.leader = Some(leader_state());
         let mut leader = Self { replica, next_number: 1 };
         leader.submit(&consume(LOST_BOOT, 1));
         (0..count).for_each(|_| leader.publish(1));
