@@ -45,12 +45,17 @@ fn parse_id(value: Value<'_>) -> Option<Cow<'_, [u8]>> {
     }
 }
 
-/// Accepts the types that RabbitMQ's plugin accepts. Fractions are rounded up.
+/// Accepts any number, also as a string. Fractions are rounded up.
 #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the cast saturates")]
 fn parse_delay(value: Value<'_>) -> Option<Millis> {
     let float = match value.tag {
         b'f' => Some(f32::from_be_bytes(value.bytes.try_into().ok()?).into()),
         b'd' => Some(f64::from_be_bytes(value.bytes.try_into().ok()?)),
+        b'D' => {
+            let (scale, digits) = value.bytes.split_first()?;
+            let digits = u32::from_be_bytes(digits.try_into().ok()?);
+            Some(f64::from(digits) / 10_f64.powi((*scale).into()))
+        }
         b'S' | b'x' => Some(std::str::from_utf8(value.bytes).ok()?.parse().ok()?),
         _ => None,
     };
@@ -63,7 +68,7 @@ fn parse_delay(value: Value<'_>) -> Option<Millis> {
 
 #[cfg(test)]
 mod tests {
-    use amq_protocol::types::{AMQPValue, FieldTable};
+    use amq_protocol::types::{AMQPValue, DecimalValue, FieldTable};
 
     use super::*;
 
@@ -87,6 +92,7 @@ mod tests {
             (AMQPValue::LongLongInt(i64::MAX), Some(MAX_DELAY_MS)),
             (AMQPValue::Double(1.5), Some(2)),
             (AMQPValue::Float(3.0), Some(3)),
+            (AMQPValue::DecimalValue(DecimalValue { scale: 1, value: 15 }), Some(2)),
             (text("250"), Some(250)),
             (text("2.5"), Some(3)),
             (AMQPValue::LongInt(0), None),

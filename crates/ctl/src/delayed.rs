@@ -23,7 +23,8 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
         }
         Command::Queue(QueueCommand::PurgeDelayedMessages { exchange }) => {
             cx.print_info(&format!("Purging the delayed messages of exchange '{exchange}' ..."))?;
-            cx.client.delete(&path(exchange))?;
+            cx.client
+                .delete(&format!("exchanges/{vhost}/{}/contents", encode_segment(exchange)))?;
         }
         _ => return Ok(false),
     }

@@ -240,7 +240,7 @@ fn pending_messages_are_listed_cancelled_and_purged_through_a_follower() {
     assert_eq!(api.delete(&second).status, 204);
     assert_eq!(api.delete(&second).status, 404);
     assert_eq!(list(), [items[0].clone(), items[2].clone()]);
-    assert_eq!(api.delete(PENDING_PATH).status, 204);
+    assert_eq!(api.delete("exchanges/%2F/later/contents").status, 204);
     assert_eq!(list().len(), 0);
     await_counts(&api, 0, 0);
     assert_eq!(client.get(1, "target", true).unwrap(), None);
@@ -259,7 +259,11 @@ fn delay_queue_refuses_clients_and_is_not_exported() {
     assert_channel_error(connect().consume(1, DELAY_QUEUE, ""), 403, &text);
     assert_channel_error(connect().get(1, DELAY_QUEUE, true), 403, &text);
     assert_channel_error(connect().purge(1, DELAY_QUEUE), 403, &text);
-    assert_channel_error(connect().delete_queue(1, DELAY_QUEUE), 403, &text);
+    assert_channel_error(
+        connect().delete_queue(1, DELAY_QUEUE),
+        403,
+        &format!("{text}; delete the exchange instead"),
+    );
     assert_channel_error(connect().bind(1, DELAY_QUEUE, "amq.direct", "", &table! {}), 403, &text);
     let path = format!("queues/%2F/{DELAY_QUEUE}");
     for response in [

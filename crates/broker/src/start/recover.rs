@@ -340,6 +340,11 @@ impl RecoveryPlan {
         print(&format!("Queues to delete, with all their messages: {}.", self.lost.len()));
         for (queue, reason) in self.lost.iter().take(MAX_LISTED_QUEUES) {
             print(&format!("  queue '{}' in vhost '{}': {reason}", queue.name, queue.vhost));
+            if let Some(exchange) = &queue.delayed_exchange {
+                print(&format!(
+                    "    with its delayed exchange '{exchange}' and the bindings of that"
+                ));
+            }
         }
         if self.lost.len() > MAX_LISTED_QUEUES {
             print(&format!("  … and {} more", self.lost.len() - MAX_LISTED_QUEUES));

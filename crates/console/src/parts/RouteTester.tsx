@@ -12,7 +12,7 @@ import { ExchangeLink, exchangePath, QueueLink } from "./links";
 export interface Step {
   exchange: string;
   exchange_type: string;
-  selection: "match" | "hash" | "random";
+  selection: "match" | "hash" | "random" | "delay";
   bindings: Pick<Binding, "destination" | "destination_type" | "routing_key" | "arguments">[];
   alternate_exchange: string | null;
 }
@@ -107,7 +107,8 @@ export function RouteResult({ vhost, trace }: { vhost: string; trace: Trace }) {
                 <Badges
                   of={[
                     step.exchange_type,
-                    step.selection !== "match" && `${step.selection} choice`,
+                    step.selection === "delay" && "delayed",
+                    ["hash", "random"].includes(step.selection) && `${step.selection} choice`,
                   ]}
                 />
               </>

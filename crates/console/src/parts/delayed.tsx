@@ -94,7 +94,7 @@ function Purge({ exchange }: { exchange: Exchange }) {
       label="Purge"
       title="Purge the delayed messages?"
       done="Delayed messages purged"
-      onSubmit={() => send("DELETE", delayedPath(exchange))}
+      onSubmit={() => send("DELETE", `${exchangePath(exchange)}/contents`)}
     >
       <p>
         <strong>

@@ -30,5 +30,5 @@ fn cancel_delayed_message_fails_if_it_is_not_pending() {
 fn purge_delayed_messages_deletes_the_collection() {
     let (exit, _, _, requests) = run_ctl(&["purge_delayed_messages", "later"], &[(204, "")]);
     assert_eq!(exit, Exit::Success);
-    assert_eq!(requests, ["DELETE /api/exchanges/%2F/later/delayed"]);
+    assert_eq!(requests, ["DELETE /api/exchanges/%2F/later/contents"]);
 }

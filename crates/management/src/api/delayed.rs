@@ -102,7 +102,8 @@ async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult
 /// Removes all messages of a delayed exchange, including those that are due.
 ///
 /// Requires configure permission on the exchange. Fails with 400 for an exchange of another type.
-#[utoipa::path(delete, path = "/exchanges/{vhost}/{exchange}/delayed", responses((status = 204)))]
+// Not `…/delayed`, which a cancellation with an empty ID would reach.
+#[utoipa::path(delete, path = "/exchanges/{vhost}/{exchange}/contents", responses((status = 204)))]
 async fn purge<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queue = find_delay_queue(&cx, Right::Configure).await?;
     let count = cx.node.purge_delayed(queue).await?;

@@ -81,13 +81,15 @@ struct RouteTestStep {
 }
 
 /// Whether an exchange uses every matching binding, or chooses one by `hash` or at `random`. A
-/// choice by hash can change when bindings change.
+/// choice by hash can change when bindings change. With `delay`, the message is routed only when
+/// it is due, and the delay queue is listed in place of a binding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 enum RouteTestSelection {
     Match,
     Hash,
     Random,
+    Delay,
 }
 
 /// A binding that the message follows.
@@ -207,6 +209,7 @@ fn describe_step(step: &Step, keys: &[&str]) -> RouteTestStep {
         exchange: step.exchange.name.to_string(),
         exchange_type: step.exchange.kind.as_str().to_owned(),
         selection: match kind {
+            _ if step.delay_queue.is_some() => RouteTestSelection::Delay,
             ExchangeKind::Direct
             | ExchangeKind::Fanout
             | ExchangeKind::Topic
@@ -215,7 +218,17 @@ fn describe_step(step: &Step, keys: &[&str]) -> RouteTestStep {
             ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash => RouteTestSelection::Hash,
             ExchangeKind::Random | ExchangeKind::LocalRandom => RouteTestSelection::Random,
         },
-        bindings: step.bindings.iter().map(|(binding, key)| describe(binding, *key)).collect(),
+        bindings: match &step.delay_queue {
+            Some(queue) => vec![RouteTestBinding {
+                destination: queue.name.to_string(),
+                destination_type: "queue".to_owned(),
+                routing_key: String::new(),
+                arguments: Value::Object(serde_json::Map::new()),
+                properties_key: String::new(),
+                matched_key: None,
+            }],
+            None => step.bindings.iter().map(|(binding, key)| describe(binding, *key)).collect(),
+        },
         alternate_exchange: step.alternate.as_deref().map(str::to_owned),
     }
 }

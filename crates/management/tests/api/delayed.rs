@@ -54,14 +54,16 @@ async fn pending_messages_can_be_cancelled_and_purged() {
         assert_eq!(api.delete(&format!("{PENDING}/{id}")).await.status, status, "{id}");
     }
     assert_eq!(ids(&api.get(PENDING).await.json), ["2", "1"]);
-    assert_eq!(api.delete(PENDING).await.status, 204);
+    assert_eq!(api.delete(&format!("{PENDING}/")).await.status, 405);
+    assert_eq!(api.delete("exchanges/%2F/later/contents").await.status, 204);
     assert!(ids(&api.get(PENDING).await.json).is_empty());
 }
 
 /// The statuses of listing, cancelling and purging.
 async fn statuses(api: &TestApi, path: &str) -> [u16; 3] {
     let listed = api.get(path).await.status;
-    [listed, api.delete(&format!("{path}/1")).await.status, api.delete(path).await.status]
+    let cancelled = api.delete(&format!("{path}/1")).await.status;
+    [listed, cancelled, api.delete(&path.replace("/delayed", "/contents")).await.status]
 }
 
 #[tokio::test]

@@ -42,6 +42,8 @@ pub struct Step {
     /// Each matching binding with the index of the first routing key that it matches. Exchange
     /// types that select one destination list all bindings to that destination.
     pub bindings: Vec<(Arc<Binding>, usize)>,
+    /// The queue in which a delayed exchange holds the message, instead of routing it.
+    pub delay_queue: Option<Arc<Queue>>,
     /// The alternate exchange, if the message was forwarded to it.
     pub alternate: Option<Name>,
 }
@@ -79,7 +81,9 @@ impl State {
                 }
             }
             let alternate = visit.alternate.map(Name::from);
-            steps.push(Step { exchange: Arc::clone(exchange), bindings, alternate });
+            let delay_queue = visit.exchange.delay_queue.filter(|_| content.is_delayed());
+            let delay_queue = delay_queue.as_ref().and_then(find_queue);
+            steps.push(Step { exchange: Arc::clone(exchange), bindings, delay_queue, alternate });
         });
         let mut queues: Vec<_> = targets.targets().iter().filter_map(find_queue).collect();
         queues.sort_by(|left, right| left.name.cmp(&right.name));

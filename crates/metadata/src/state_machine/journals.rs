@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use model::id::{NodeId, QueueId};
 
-use crate::command::{JournalChange, SerdeQueueId};
+use crate::command::{DeclareExchange, JournalChange, SerdeQueueId};
 use crate::objects::Name;
 use crate::objects::journal::{ActiveBoot, Journal};
 use crate::objects::queue::Queue;
@@ -14,6 +14,9 @@ use crate::refusal::{Refusal, Result};
 use crate::state::State;
 use crate::state_machine::primitives::not_found;
 use crate::store::record::Record;
+
+/// Queue IDs left free for other journals of the same lost cluster.
+const ADOPTION_ID_GAP: u64 = 1 << 32;
 
 impl State {
     /// Maximum length of a journal name, which becomes part of a directory name.

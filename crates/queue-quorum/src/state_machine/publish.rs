@@ -72,7 +72,11 @@ impl QueueStateMachine {
                 outputs.push(Output::Dropped { seq });
                 self.keys.get(key)
             }
-            PublishAction::Enqueue(message, key) => {
+            PublishAction::Enqueue(mut message, key) => {
+                if key.is_some_and(|key| self.replaces_without_growth(key, &message)) {
+                    // Like a restored message, it is exempt from the length limits.
+                    message.restored.get_or_insert_default();
+                }
                 let enqueue = Command::Enqueue(message);
                 let reply = self.queue.apply(self.timestamp, enqueue, &mut self.effects);
                 if reply == CoreReply::Rejected {
@@ -91,5 +95,14 @@ impl QueueStateMachine {
             self.queue.apply(self.timestamp, Command::CancelDelayed { seq }, &mut self.effects);
         }
         self.emit_effects(outputs);
+    }
+
+    /// Whether `new` replaces a pending message without bringing the queue closer to a limit.
+    fn replaces_without_growth(&self, key: MessageKey, new: &NewMessage) -> bool {
+        let old = self.keys.get(key).and_then(|seq| self.queue.message_meta(seq));
+        old.is_some_and(|old| {
+            old.dead_letter_reason.is_none()
+                && (new.bytes <= old.bytes || self.queue.settings().max_length_bytes.is_none())
+        })
     }
 }

@@ -547,14 +547,19 @@ fn publish_with_headers(headers: &[(&str, &str)]) -> QueueCommand {
 
 #[test]
 fn delay_ids_replace_and_cancel_once_and_survive_a_snapshot() {
-    let settings = Settings { is_delay_queue: true, ..Settings::new(Semantics::Quorum) };
+    let settings = Settings {
+        is_delay_queue: true,
+        max_length: Some(2),
+        overflow: model::settings::Overflow::RejectPublish,
+        ..Settings::new(Semantics::Quorum)
+    };
     let mut fixture = Fixture::with_settings(&settings);
     let schedule = |id| publish_with_headers(&[("x-delay", "50"), ("x-delay-id", id)]);
     let cancel = |id| publish_with_headers(&[("x-delay-cancel", id)]);
     let pending = |fixture: &Fixture| -> Vec<u64> {
         fixture.machine.queue().browse(Seq(0)).map(|(seq, ..)| seq.0).collect()
     };
-    let commands = [cancel("a"), schedule("a"), schedule("b"), schedule("a")];
+    let commands = [cancel("a"), schedule("a"), schedule("b"), schedule("a"), schedule("c")];
     fixture.apply_next(A, &commands);
     assert_eq!(pending(&fixture), [3, 4]);
     fixture.apply(A, 1, &commands);
