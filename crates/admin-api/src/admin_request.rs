@@ -68,6 +68,11 @@ pub enum AdminRequest {
     /// Reads one of the node's moves, after cancelling it if requested. Response: an optional
     /// [`MoveStatus`](crate::moves::MoveStatus).
     Move { id: u64, cancel: bool },
+    /// Lists the shovels that the node runs. Response: a list of
+    /// [`ShovelStatus`](crate::shovels::ShovelStatus). Unknown to 0.2.0.
+    Shovels,
+    /// Restarts a shovel. Response: whether the node runs it. Unknown to 0.2.0.
+    RestartShovel { vhost: String, name: String },
     /// Waits until the node has applied all committed metadata. Response: [`AdminResult`].
     SyncMetadata,
     /// Enters maintenance mode. Response: [`DrainReport`](crate::members::DrainReport) or an error.

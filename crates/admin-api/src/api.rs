@@ -26,6 +26,7 @@ use crate::delayed::{DelayedPage, DelayedQuery};
 use crate::member_health::ClusterHealth;
 use crate::members::DrainReport;
 use crate::moves::{MoveRequest, MoveStatus};
+use crate::shovels::ShovelStatus;
 use crate::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use crate::view::config::{ConfigSetting, ReloadReport};
 use crate::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
@@ -313,6 +314,23 @@ pub trait AdminApi: Send + Sync + 'static {
         id: u64,
         cancel: bool,
     ) -> impl Future<Output = Result<Option<MoveStatus>, Refusal>> + Send;
+
+    /// Collects the shovels of all nodes that respond, in no particular order. A shovel that is
+    /// changing nodes may be missing or appear twice.
+    fn shovels(&self) -> impl Future<Output = Vec<ShovelStatus>> + Send;
+
+    /// The shovels that run on this node.
+    fn local_shovels(&self) -> Vec<ShovelStatus>;
+
+    /// Begins to restart a shovel on the node that runs it.
+    ///
+    /// # Errors
+    /// `NotFound` if the shovel is not defined, and `Unavailable` if no reachable node runs it.
+    fn restart_shovel(
+        &self,
+        vhost: &str,
+        name: &str,
+    ) -> impl Future<Output = Result<(), Refusal>> + Send;
 
     /// Runs [`Self::sync_metadata`] on every other connected node.
     fn sync_peer_metadata(&self) -> impl Future<Output = Result<(), Refusal>> + Send;

@@ -8,9 +8,11 @@ mod api;
 pub mod browse;
 pub mod cluster_stats;
 pub mod delayed;
+pub mod from_json;
 pub mod member_health;
 pub mod members;
 pub mod moves;
+pub mod shovels;
 pub mod unacknowledged;
 pub mod view;
 

@@ -12,6 +12,7 @@ use admin_api::admin_request::{AdminRequest, MemberChangeResult, decode, encode}
 use admin_api::browse::BrowseError;
 use admin_api::member_health::NodeProgress;
 use admin_api::members::DrainReport;
+use admin_api::shovels::ShovelStatus;
 use admin_api::view::copy::{NodeAbandonedJournals, NodeCopies};
 use admin_api::view::raft::RaftMember;
 use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
@@ -61,6 +62,7 @@ fn responses_match_golden() {
     assert_compatible::<PlanReport>("admin-reconciliation-plans");
     assert_compatible::<NodeCopies>("admin-journal-copies");
     assert_compatible::<NodeAbandonedJournals>("admin-abandoned-journals");
+    assert_compatible::<ShovelStatus>("admin-shovels");
 }
 
 #[test]

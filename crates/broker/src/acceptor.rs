@@ -99,6 +99,7 @@ impl ConnectionHandler for AmqpAcceptor {
             sink,
             totals: Arc::clone(&self.node.totals),
             in_flight: InFlightBytes::default(),
+            nacks_if_deleted: false,
         });
         Some(Connection {
             broker: Gateway::new(Arc::clone(&self.node.gateway), record),

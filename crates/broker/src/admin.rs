@@ -13,6 +13,7 @@ mod rebalance_lock;
 mod reconciliation;
 mod report;
 pub(crate) mod rpc;
+mod shovels;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,6 +28,7 @@ use admin_api::delayed::{DelayedPage, DelayedQuery};
 use admin_api::member_health::ClusterHealth;
 use admin_api::members::DrainReport;
 use admin_api::moves::{MoveRequest, MoveStatus};
+use admin_api::shovels::ShovelStatus;
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
@@ -454,6 +456,18 @@ impl admin_api::AdminApi for AdminBackend {
 
     async fn move_status(&self, id: u64, cancel: bool) -> Result<Option<MoveStatus>, Refusal> {
         moves::status(&self.node, id, cancel).await
+    }
+
+    async fn shovels(&self) -> Vec<ShovelStatus> {
+        shovels::list(&self.node).await
+    }
+
+    fn local_shovels(&self) -> Vec<ShovelStatus> {
+        self.node.shovels.list()
+    }
+
+    async fn restart_shovel(&self, vhost: &str, name: &str) -> Result<(), Refusal> {
+        shovels::restart(&self.node, vhost, name).await
     }
 
     async fn sync_peer_metadata(&self) -> Result<(), Refusal> {

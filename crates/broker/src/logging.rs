@@ -51,10 +51,16 @@ pub(crate) fn set_level(level: &str) {
 }
 
 fn build_filter(level: &str) -> EnvFilter {
-    // openraft warns about routine events such as broken links and deleted queues. Real failures
-    // are returned as errors and logged by the caller, so silence it unless the filter names it.
-    let openraft_filter = if level.contains("openraft") { "" } else { ",openraft=off" };
-    EnvFilter::try_new(format!("{level}{openraft_filter}")).expect("log.level was checked")
+    // These libraries log routine events, such as broken links and missing queues, as warnings or
+    // errors, and lapin can quote frames. Real failures are returned as errors and logged by the
+    // caller, so silence each library unless the filter names it.
+    let mut filter = level.to_owned();
+    for library in ["openraft", "lapin"] {
+        if !level.contains(library) {
+            filter.extend([",", library, "=off"]);
+        }
+    }
+    EnvFilter::try_new(filter).expect("log.level was checked")
 }
 
 /// Formats the message and fields with control characters escaped, so that text from a client

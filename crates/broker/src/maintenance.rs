@@ -1,8 +1,8 @@
 //! Maintenance mode, which moves work off a node before it is stopped.
 //!
 //! ```text
-//!  drain   close client listeners ─► close connections ─► move leaders and active journals
-//!  revive  reopen client listeners; the node is eligible for new queues and members again
+//!  drain   close listeners ─► hand over shovels ─► close connections ─► move leaders and journals
+//!  revive  reopen client listeners; the node is eligible for new queues, members and shovels
 //! ```
 //!
 //! The mode is recorded in the metadata so that all nodes exclude this node from placement. It does
@@ -31,6 +31,8 @@ pub(crate) async fn drain(node: &Arc<Node>) -> Result<DrainReport, Refusal> {
         "entering maintenance mode: closing client connections and transferring leadership"
     );
     node.maintenance.send_replace(true);
+    // The supervisor follows the metadata. Shovels settle their messages before connections close.
+    node.shovels.wait_for_handover().await;
     let connections = node.gateway.connections.close(CLOSE_REASON, |_| true);
     let (leaders_moved, failed_transfers) = node.members.transfer_all_leadership().await;
     drop(guard);

@@ -15,6 +15,7 @@ use metadata::state::State;
 use model::address::qualified_node_name;
 use model::id::QueueId;
 use mover::Mover;
+use mover::shovel::supervisor::Supervisor;
 use queue_shard::command::{Batch, Command};
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
@@ -71,6 +72,7 @@ pub(crate) struct Node {
     pub(crate) reconciler: Arc<Reconciler>,
     /// Moves and replays messages.
     pub(crate) mover: Mover,
+    pub(crate) shovels: Supervisor,
     /// The node number assigned by the cluster: `None` until the node has joined.
     pub(crate) number: watch::Receiver<Option<u16>>,
     pub(crate) journal: Arc<Journal>,
@@ -92,6 +94,18 @@ impl Node {
     /// Returns whether the node has its node number and can therefore accept clients.
     pub(crate) fn is_joined(&self) -> bool {
         self.number.borrow().is_some()
+    }
+
+    /// Runs this node's share of the shovels. Their connection IDs need the node number.
+    pub(crate) async fn run_shovels(self: Arc<Self>) {
+        let is_joined = self.number.clone().wait_for(Option::is_some).await.is_ok();
+        if is_joined {
+            let (gateway, name) =
+                (Arc::clone(&self.gateway), qualified_node_name(&self.config.node.name));
+            self.shovels
+                .run(gateway, name, |state: &State| cluster_name(state, &self.config))
+                .await;
+        }
     }
 
     /// Warns if `default_queue_type` was set after the default virtual host had been created.

@@ -44,6 +44,7 @@ use model::id::{QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use mover::Mover;
+use mover::shovel::supervisor::Supervisor;
 use queue_classic::ClassicQueue;
 use queue_rpc::version;
 use queue_shard::body_cache::MemoryUsage;
@@ -482,6 +483,7 @@ impl OpenedStorage {
             members: Arc::clone(&members),
             reconciler: Arc::clone(&reconciler),
             mover: Mover::new(qualified_node_name(&config.node.name)),
+            shovels: Supervisor::default(),
             gateway: Arc::clone(&gateway),
             config_file: self.config_file,
             sockets: SocketBudget::new(resource_limits.open_files, memory.handshakes.clone()),
@@ -592,6 +594,7 @@ impl OpenedStorage {
             spawn_critical("resource monitor", failed, monitor),
             spawn_critical("membership change recovery", failed, change_recovery::run(members)),
             spawn_critical("reconciler", failed, reconciler.run()),
+            spawn_critical("shovel supervisor", failed, Arc::clone(&node).run_shovels()),
             spawn_critical("alarm forwarder", failed, forward_alarms(alarms, resource_alarms)),
         ];
         tasks.extend(components.tasks);
@@ -771,6 +774,7 @@ impl RunningNode {
             node, kv, shard_tasks, queue_reaper, tasks, pair_supervisor, stop_pairs, ..
         } = self;
         node.gateway.stopping.store(true, Ordering::Release);
+        node.shovels.stop().await;
         node.mover.stop().await;
         let reason = "broker forced connection closure with reason 'shutdown'";
         node.gateway.connections.close(reason, |_| true);

@@ -56,6 +56,7 @@ pub struct MetadataStore {
     durable: watch::Receiver<Lsn>,
     pub local_node: LocalNode,
     access_changed: Notify,
+    assignments_changed: Notify,
 }
 
 /// Identity and settings of the local node that determine how it interprets the metadata.
@@ -151,6 +152,7 @@ impl MetadataStore {
             durable,
             local_node,
             access_changed,
+            assignments_changed: Notify::new(),
         }
     }
 
@@ -338,7 +340,7 @@ impl MetadataStore {
         entries: &[CommittedEntry],
     ) -> Result<Vec<ApplyResult>, ApplyError> {
         let (mut results, mut records) = (Vec::new(), Vec::new());
-        let mut access_changed = false;
+        let (mut access_changed, mut assignments_changed) = (false, false);
         let mut inner = self.inner.lock();
         for entry in entries.iter().filter(|entry| Some(entry.index) > self.loaded_index) {
             inner.applied.last = LogEnd { term: entry.term, index: entry.index };
@@ -375,7 +377,10 @@ impl MetadataStore {
                     Ok(Outcome::default())
                 } else {
                     match Command::decode(&bytes) {
-                        Ok(command) => self.apply_command(&mut inner, command),
+                        Ok(command) => {
+                            assignments_changed |= affects_assignments(&command);
+                            self.apply_command(&mut inner, command)
+                        }
                         Err(CommandDecodeError::Malformed(reason)) => Err(reject(&reason)),
                         Err(error @ CommandDecodeError::UnknownVersion(_)) => {
                             return Err(unreadable(&error));
@@ -394,7 +399,7 @@ impl MetadataStore {
         writer.append(applied, records);
         leases.on_applied(&applied.state, lease_clock::now());
         // Publish once per batch, before any caller receives its result.
-        self.publish(&inner.applied.state, access_changed);
+        self.publish(&inner.applied.state, access_changed, assignments_changed);
         Ok(results)
     }
 
@@ -419,11 +424,14 @@ impl MetadataStore {
     }
 
     /// Makes `state` visible to connections.
-    fn publish(&self, state: &State, access_changed: bool) {
+    fn publish(&self, state: &State, access_changed: bool, assignments_changed: bool) {
         self.published.store(Arc::new(state.clone()));
         self.observer.after_publish();
         if access_changed {
             self.access_changed.notify_one();
+        }
+        if assignments_changed {
+            self.assignments_changed.notify_one();
         }
     }
 
@@ -431,6 +439,12 @@ impl MetadataStore {
     /// Supports one waiter; changes since the previous call are coalesced, not lost.
     pub async fn access_changed(&self) {
         self.access_changed.notified().await;
+    }
+
+    /// Resolves once a state has been published in which parameters, locks or nodes may have
+    /// changed. Supports one waiter, like [`Self::access_changed`].
+    pub async fn assignments_changed(&self) {
+        self.assignments_changed.notified().await;
     }
 
     /// Returns the last applied log index.
@@ -458,7 +472,7 @@ impl MetadataStore {
             inner.rewrite_store_if_stale();
             self.observer.before_publish(&self.local_node, &inner.applied.state, &outcome, false);
         }
-        self.publish(&inner.applied.state, true);
+        self.publish(&inner.applied.state, true, true);
         Ok(inner.applied.dedup.clone())
     }
 
@@ -482,6 +496,21 @@ fn must_apply(command: &Command) -> bool {
     matches!(
         command,
         Command::DeleteQueue { id: Some(_), .. } | Command::DeleteExclusiveQueues { .. }
+    )
+}
+
+/// Returns whether `command` can change which node runs a shovel. Declarations cannot, so their
+/// churn does not wake the supervisor.
+fn affects_assignments(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::PutParameter(_)
+            | Command::DeleteParameter { .. }
+            | Command::DeleteVhost { .. }
+            | Command::Coordinate(_)
+            | Command::PutNode(_)
+            | Command::ForgetNode { .. }
+            | Command::SetMaintenance { .. }
     )
 }
 

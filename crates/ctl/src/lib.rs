@@ -33,4 +33,5 @@ mod offline;
 mod parameters;
 mod password;
 mod reconcile;
+mod shovels;
 mod status;

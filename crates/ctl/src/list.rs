@@ -90,7 +90,11 @@ fn fetch(cx: &mut CommandContext<'_>, label: &str, path: &str) -> Result<Vec<Val
     into_items(cx.client.get(path)?)
 }
 
-fn fetch_in_vhost(cx: &mut CommandContext<'_>, noun: &str, path: &str) -> Result<Vec<Value>> {
+pub(crate) fn fetch_in_vhost(
+    cx: &mut CommandContext<'_>,
+    noun: &str,
+    path: &str,
+) -> Result<Vec<Value>> {
     let vhost = &cx.arguments.vhost;
     cx.print_info(&format!("Listing {noun} for vhost {vhost} ..."))?;
     let response = cx.client.get_response(path)?;

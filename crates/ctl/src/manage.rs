@@ -208,7 +208,12 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
             let response = cx.client.send(Method::POST, "definitions", Some(&body), &[])?;
             for skipped in elements(&error_for_status(response)?.body["skipped"]) {
                 let text = |key: &str| format_cell(&skipped[key]);
-                writeln!(cx.out, "skipped {}: {}", text("object"), text("reason"))?;
+                // Version 0.2.0 does not report the virtual host.
+                let location = match skipped.get("vhost") {
+                    Some(vhost) => format!(" in vhost '{}'", format_cell(vhost)),
+                    None => String::new(),
+                };
+                writeln!(cx.out, "skipped {}{location}: {}", text("object"), text("reason"))?;
             }
         }
         _ => return Ok(false),

@@ -25,9 +25,10 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     };
     match &cx.arguments.command {
         Command::Policy(PolicyCommand::SetParameter { component, name, value }) => {
+            // Unlike `rabbitmqctl`, omit the value: the URIs of a shovel can contain passwords.
             cx.print_info(&format!(
-                "Setting runtime parameter \"{name}\" for component \"{component}\" to \
-                 \"{value}\" in vhost \"{vhost_name}\" ..."
+                "Setting runtime parameter \"{name}\" for component \"{component}\" in vhost \
+                 \"{vhost_name}\" ..."
             ))?;
             let path = parameter_path(component, name);
             cx.client.put(&path, &json!({ "value": parse_json(value)? }))?;

@@ -12,7 +12,7 @@ use crate::output::{Table, to_json_text};
 use crate::{
     activation_offline, activation_online, backup, browse, config, delayed, diagnostics, journals,
     lifecycle, list, man, manage, members, moves, nodes, offline, parameters, password, reconcile,
-    status,
+    shovels, status,
 };
 
 /// The client, arguments and output stream of one invocation.
@@ -69,6 +69,7 @@ impl CommandContext<'_> {
             || moves::execute(self)?
             || nodes::execute(self)?
             || parameters::execute(self)?
+            || shovels::execute(self)?
             || reconcile::execute(self)?
             || journals::execute(self)?
             || activation_online::execute(self)?;

@@ -135,6 +135,7 @@ impl Connections {
                 sink: EventSink::new(Mailbox::new()),
                 totals: Arc::default(),
                 in_flight: InFlightBytes::default(),
+                nacks_if_deleted: false,
             }),
             connected_at_ms: 0,
             force_closed: AtomicBool::new(false),

@@ -121,6 +121,7 @@ impl Gateway {
             return self.declare_reply_to(&declare).await;
         }
         self.pending_counters.queues_declared += u64::from(!declare.passive);
+        self.may_own_queues |= declare.exclusive;
         let id = self.id();
         let session @ VhostSession { state, vhost, .. } = self.session()?;
         if declare.passive {

@@ -24,6 +24,7 @@ pub mod declare;
 pub mod exchange_counts;
 mod firehose;
 pub mod id_generator;
+mod in_process;
 mod lifecycle;
 pub mod login;
 pub mod message_sizes;
@@ -124,6 +125,7 @@ const MAX_ROUTING_STEPS_PER_BATCH: usize = 100_000;
 
 /// Implements [`client_api::session::ClientSession`] for one client connection or management request.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Gateway {
     cx: Arc<GatewayContext>,
     handle: Arc<ConnectionHandle>,
@@ -165,8 +167,13 @@ pub struct Gateway {
     last_publisher: Option<ChannelId>,
     /// Replies are withheld until this LSN is durable.
     unsynced_lsn: Option<Lsn>,
-    /// Whether the gateway serves a management request, which is not counted as a connection.
+    /// Whether the gateway serves a management request or an in-process client, which are not
+    /// counted as connections.
     internal: bool,
+    /// Whether messages may carry the `user_id` of any user.
+    trusts_user_id: bool,
+    /// Whether an exclusive queue has been requested. Its declaration may still be pending.
+    may_own_queues: bool,
     /// Whether the connection has shut down cleanly and released its resources.
     disconnected: bool,
     /// Number of shard requests that have not received a reply.
@@ -217,6 +224,8 @@ impl Gateway {
             last_publisher: None,
             unsynced_lsn: None,
             internal: false,
+            trusts_user_id: false,
+            may_own_queues: false,
             disconnected: false,
             pending_requests: 0,
             client_name: None,
@@ -234,9 +243,18 @@ impl Gateway {
         user: &Principal,
         vhost: &str,
     ) -> Result<Self, Refusal> {
+        let record = Arc::new(cx.connections.internal());
+        Self::open_internal(cx, record, user, vhost).await
+    }
+
+    async fn open_internal(
+        cx: Arc<GatewayContext>,
+        record: Arc<ConnectionRecord>,
+        user: &Principal,
+        vhost: &str,
+    ) -> Result<Self, Refusal> {
         let state = cx.router.state();
         let access = user.access(&state, vhost).await?;
-        let record = Arc::new(cx.connections.internal());
         let mut gateway = Self::new(cx, record);
         gateway.meter.open(&gateway.cx.totals.traffic, vhost);
         gateway.internal = true;
@@ -642,6 +660,7 @@ impl Drop for Gateway {
             self.clean_up_after_abort();
         }
         if self.internal {
+            self.release_exclusive_queues();
             return;
         }
         self.cx.publishers.fetch_sub(self.publishers.len() as u64, Ordering::Relaxed);

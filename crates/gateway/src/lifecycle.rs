@@ -174,7 +174,7 @@ impl Gateway {
     }
 
     /// The command that deletes the connection's exclusive queues, if it has any.
-    fn cleanup_command(&self) -> Option<Command> {
+    pub(super) fn cleanup_command(&self) -> Option<Command> {
         let owner = self.id();
         let has_exclusive = self.cx.router.state().exclusive_queues(owner).next().is_some();
         has_exclusive.then_some(Command::DeleteExclusiveQueues { owner })

@@ -36,6 +36,15 @@ enum ConfirmMode {
     Transaction(Vec<oneshot::Receiver<bool>>),
 }
 
+impl ConfirmMode {
+    fn of(publish: &Publish) -> Self {
+        match publish.confirm {
+            Some(number) => Self::Confirm { channel: publish.channel, number },
+            None => Self::Disabled,
+        }
+    }
+}
+
 impl Gateway {
     /// Validates, routes and stages a message. Nacks and returns reach the client later as events.
     /// `remote_access` holds the decisions of the HTTP backend, from [`Self::authorize_remotely`].
@@ -48,11 +57,53 @@ impl Gateway {
         publish: Publish,
         remote_access: Option<&Access>,
     ) -> Result<(), Error> {
-        let mut mode = match publish.confirm {
-            Some(number) => ConfirmMode::Confirm { channel: publish.channel, number },
-            None => ConfirmMode::Disabled,
-        };
+        let mut mode = ConfirmMode::of(&publish);
         self.publish_with_mode(publish, remote_access, &mut mode)
+    }
+
+    /// Publishes a message to `queue` alone, whatever its exchange, routing key and `CC` header,
+    /// which it keeps. A durable queue stores it durably, whatever its delivery mode. If the queue
+    /// does not exist, the message is unroutable. Buffered until the end of the batch.
+    ///
+    /// # Errors
+    /// 403 without write permission on the default exchange or for an internal queue, and 406 for
+    /// an invalid `user_id` or `expiration`. Nothing is staged in that case.
+    pub async fn publish_to_queue(&mut self, queue: &str, publish: Publish) -> Result<(), Error> {
+        self.stage_detached();
+        self.refresh_metadata();
+        let session = self.session()?;
+        let check = |access: &Access| access.check_exchange(Right::Write, "");
+        session.principal.authorize(&session.access, check).await.map_err(to_amqp_error)?;
+        let properties = parse_properties(&publish.message)?;
+        self.check_user_id(&properties)?;
+        let options = DeliveryOptions {
+            persistent: true,
+            ..delivery_options(&properties, expiration(&properties)?)
+        };
+        let mut target = None;
+        if let Some(queue) = session.state.queue(&session.vhost, queue) {
+            queue.check_client_access().map_err(to_amqp_error)?;
+            target = Some(Target { id: queue.id, durable: queue.durable });
+        }
+        let vhost = Arc::clone(&session.vhost);
+        if self.exchange_meter.switch_to(&self.cx.exchange_counts, &vhost, "") {
+            self.last_route.route.clear();
+        }
+        self.count_received(&publish);
+        let mut mode = ConfirmMode::of(&publish);
+        // `BCC` has not been validated, and would affect dead-lettering.
+        let publish = Publish { message: cc_bcc::strip_bcc(publish.message), ..publish };
+        self.dispatch_routed(publish, &options, target.as_slice(), &mut mode);
+        Ok(())
+    }
+
+    #[inline]
+    fn count_received(&mut self, publish: &Publish) {
+        self.meter.publishes().publish += 1;
+        let size = publish.message.body().len() as u64;
+        self.pending_counters.published_bytes += size;
+        self.sizes.record(size);
+        self.pending_counters.published_confirm += u64::from(publish.confirm.is_some());
     }
 
     /// Obtains the decisions of the HTTP backend for a publish; `None` for users of other backends.
@@ -92,11 +143,7 @@ impl Gateway {
                 self.cx.publishers.fetch_add(1, Ordering::Relaxed);
             }
         }
-        self.meter.publishes().publish += 1;
-        let size = publish.message.body().len() as u64;
-        self.pending_counters.published_bytes += size;
-        self.sizes.record(size);
-        self.pending_counters.published_confirm += u64::from(publish.confirm.is_some());
+        self.count_received(&publish);
         // Fast path: the route is cached and no property affects routing or authorization.
         if !self.last_route.route.is_empty() && self.last_route.route == publish.message.route() {
             let properties = parse_properties(&publish.message)?;
@@ -191,7 +238,8 @@ impl Gateway {
         let session = self.session()?;
         let user = &*session.principal.name;
         let is_same_name = claimed == user.as_bytes();
-        if (is_same_name && session.principal.is_own_name(&session.state, user))
+        if self.trusts_user_id
+            || (is_same_name && session.principal.is_own_name(&session.state, user))
             || session.access.user.tags.iter().any(|tag| tag == "impersonator")
         {
             return Ok(());

@@ -44,6 +44,7 @@ mod quorum;
 mod reconciliation;
 mod replicas;
 mod routing;
+mod shovels;
 mod stats;
 mod unacknowledged;
 mod users;

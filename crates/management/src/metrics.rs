@@ -13,3 +13,4 @@ pub mod journals;
 pub mod memory;
 pub mod raft;
 pub mod reconciliation;
+pub mod shovels;

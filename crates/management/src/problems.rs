@@ -45,7 +45,7 @@ pub(crate) struct Problem {
 struct ProblemObject {
     #[serde(rename = "type")]
     kind: ProblemObjectType,
-    /// Null unless `name` is that of a queue.
+    /// Null unless `name` is that of a queue or shovel.
     vhost: Option<String>,
     /// Null for the cluster, for several objects, and for a queue that the user may not see.
     name: Option<String>,
@@ -54,7 +54,7 @@ struct ProblemObject {
 /// An affected object.
 #[derive(Debug, Clone, Default, Serialize, ToSchema)]
 struct ProblemExample {
-    /// Null unless the object is a queue.
+    /// Null unless the object is a queue or shovel.
     vhost: Option<String>,
     name: String,
     /// Facts that apply only to this object, as text.
@@ -119,6 +119,10 @@ impl Findings {
 }
 
 impl Problem {
+    pub(crate) fn concerns_shovels(&self) -> bool {
+        self.object.kind == ProblemObjectType::Shovel
+    }
+
     fn new(
         kind: ProblemKind,
         cause: &str,

@@ -19,7 +19,7 @@ use crate::metrics::aggregated::{self, QueueSums};
 use crate::metrics::detailed::{self, Selection};
 use crate::metrics::family::{MetricFamilies, to_f64};
 use crate::metrics::{
-    clients, exchanges, health, identity, journals, memory, raft, reconciliation,
+    clients, exchanges, health, identity, journals, memory, raft, reconciliation, shovels,
 };
 
 const PER_OBJECT_FAMILIES: [&str; 9] = [
@@ -124,6 +124,7 @@ async fn write_common<N: AdminApi>(node: &N, families: &mut MetricFamilies, with
     let members = node.raft_members();
     raft::write_node(families, &members, node.hibernations());
     reconciliation::write(families, &node.local_reconciliation_report());
+    shovels::write(families, &node.local_shovels());
     journals::write(families, &state, &node.journal_copies());
     if with_sums {
         raft::write_sums(families, &members);

@@ -31,6 +31,8 @@ pub struct MemoryBudget {
     pub dead_letters: Pool,
     /// Messages that are being moved to another queue: 1/16.
     pub moves: Pool,
+    /// Messages that shovels have received and that are not yet confirmed: 1/16.
+    pub shovels: Pool,
 }
 
 impl MemoryBudget {
@@ -47,11 +49,12 @@ impl MemoryBudget {
             reads: share(16),
             dead_letters: share(16),
             moves: share(16),
+            shovels: share(16),
         }
     }
 
     /// Every pool with its metric label.
-    pub fn pools(&self) -> [(&'static str, &Pool); 9] {
+    pub fn pools(&self) -> [(&'static str, &Pool); 10] {
         [
             ("handshakes", &self.handshakes),
             ("http", &self.http),
@@ -62,6 +65,7 @@ impl MemoryBudget {
             ("reads", &self.reads),
             ("dead_letters", &self.dead_letters),
             ("moves", &self.moves),
+            ("shovels", &self.shovels),
         ]
     }
 }

@@ -21,6 +21,8 @@ pub struct Feature {
 impl Feature {
     pub const DELAYED_EXCHANGES: Self =
         Self { name: "delayed exchanges", level: 3, command_version: 2 };
+    /// Release 0.2.0 would store the parameter, but neither run nor list the shovel.
+    pub const SHOVELS: Self = Self { name: "shovels", level: 3, command_version: 1 };
 }
 
 impl Command {
@@ -31,6 +33,9 @@ impl Command {
             Self::ChangeJournal(JournalChange::Adopt { exchanges, .. }) => {
                 let features = exchanges.iter().filter_map(DeclareExchange::required_feature);
                 features.max_by_key(|feature| feature.level)
+            }
+            Self::PutParameter(parameter) if &*parameter.component == "shovel" => {
+                Some(Feature::SHOVELS)
             }
             _ => None,
         }

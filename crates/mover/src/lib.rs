@@ -1,4 +1,8 @@
-//! Moves messages to another queue, or replays dead letters to the queues that they came from.
+//! Moves messages to another queue, replays dead letters to the queues that they came from, and
+//! runs [shovels](shovel). All three send through a `SendWindow`, and remove a message from its
+//! source only after its target has confirmed it.
+//!
+//! The rest of this module is about moves and replays:
 //!
 //! ```text
 //!  browse a page ─► acquire in the source ─► enqueue in the targets ─► remove the confirmed
@@ -10,9 +14,11 @@
 //! their types and nodes do not matter, and it stores nothing: if it stops for any reason, every
 //! message is in its source, its target or both.
 
+pub mod shovel;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod window;
 
 use std::sync::Arc;
 use std::time::Duration;

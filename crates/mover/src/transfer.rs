@@ -25,6 +25,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::MoveHost;
+use crate::window::{RetryDelay, SendWindow};
 
 /// Maximum messages in a batch. A batch also ends at [`Page::TARGET_BYTES`].
 pub(crate) const BATCH_MESSAGES: usize = 1024;
@@ -37,8 +38,6 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const UNAVAILABLE_TIMEOUT: Duration = Duration::from_mins(5);
 /// A move fails after this long without progress if a target is full.
 const FULL_TIMEOUT: Duration = Duration::from_secs(30);
-const MIN_BACKOFF: Duration = Duration::from_millis(50);
-const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// An authorised request, with its queues resolved.
 #[derive(Debug)]
@@ -204,12 +203,12 @@ struct Stall {
 #[derive(Debug)]
 struct Backoff {
     since: Instant,
-    delay: Duration,
+    delay: RetryDelay,
 }
 
 impl Backoff {
     fn new() -> Self {
-        Self { since: Instant::now(), delay: MIN_BACKOFF }
+        Self { since: Instant::now(), delay: RetryDelay::new() }
     }
 }
 
@@ -239,7 +238,7 @@ impl<H: MoveHost> Transfer<H> {
         self.result = self.move_all().await;
         if self.put_back() {
             // A move that is started right after this one must find the messages ready.
-            drop(timeout(MAX_BACKOFF, self.count_ready()).await);
+            drop(timeout(RetryDelay::MAX, self.count_ready()).await);
         }
     }
 
@@ -353,27 +352,24 @@ impl<H: MoveHost> Transfer<H> {
 
     /// Enqueues acquired messages in their targets, and removes each from the source once its
     /// target has confirmed it.
-    async fn deliver(&mut self, mut pending: VecDeque<MessageCopy>) -> Result<(), Stop> {
-        let (mut window, mut backoff) = (pending.len(), Backoff::new());
-        while !pending.is_empty() {
+    async fn deliver(&mut self, copies: VecDeque<MessageCopy>) -> Result<(), Stop> {
+        let (mut window, mut backoff) = (SendWindow::new(copies), Backoff::new());
+        while window.len() > 0 {
             let state = self.wait_until_allowed(&mut backoff).await?;
-            let count = pending.len();
-            pending.retain(|copy| state.queue_by_id(copy.target.id).is_some());
-            let queue_deleted = (count - pending.len()) as u64;
-            let round: Vec<MessageCopy> = pending.drain(..window.min(pending.len())).collect();
-            let receipts = self.enqueue(&round);
-            let (mut confirmed, mut failed, mut stall) = (Vec::new(), Vec::new(), None);
-            let mut stop = None;
+            let count = window.len();
+            window.backlog_mut().retain(|copy| state.queue_by_id(copy.target.id).is_some());
+            let queue_deleted = (count - window.len()) as u64;
+            let (mut confirmed, mut stall, mut stop) = (Vec::new(), None, None);
             // Cancellation does not interrupt this: a message whose confirm is ignored would be
             // duplicated.
-            for (copy, receipt) in round.into_iter().zip(receipts) {
+            for (number, target, receipt) in self.enqueue(&mut window) {
                 let (problem, timeout) = match receipt.await {
-                    Ok(false) if dead_letters_refusals(&state, &copy.target) => {
+                    Ok(false) if dead_letters_refusals(&state, &target) => {
                         self.count_possible_duplicates(1);
                         stop = Some(Stop::Failed(format!(
                             "target queue '{}' is full and may have dead-lettered copies of the \
                              messages that it refused; make room and start the move again",
-                            copy.target.name
+                            target.name
                         )));
                         continue;
                     }
@@ -383,15 +379,15 @@ impl<H: MoveHost> Transfer<H> {
                         ("is unavailable", UNAVAILABLE_TIMEOUT)
                     }
                     Ok(true) => {
-                        confirmed.push(copy.seq);
+                        confirmed.extend(window.on_confirmed(number).map(|copy| copy.seq));
                         continue;
                     }
                 };
                 stall.get_or_insert_with(|| {
-                    let reason = format!("target queue '{}' {problem}", copy.target.name);
+                    let reason = format!("target queue '{}' {problem}", target.name);
                     Stall { reason, timeout }
                 });
-                failed.push(copy);
+                window.on_failed(number);
             }
             if !confirmed.is_empty() || queue_deleted > 0 {
                 let skipped = SkipReasons { queue_deleted, ..SkipReasons::default() };
@@ -404,11 +400,6 @@ impl<H: MoveHost> Transfer<H> {
             if let Some(stop) = stop {
                 return Err(stop);
             }
-            // A failing target is probed with as many messages as it has just accepted.
-            window = (confirmed.len() * if failed.is_empty() { 2 } else { 1 }).max(1);
-            for copy in failed.into_iter().rev() {
-                pending.push_front(copy);
-            }
             if let Some(stall) = stall {
                 self.pause(&mut backoff, stall).await?;
             }
@@ -416,14 +407,17 @@ impl<H: MoveHost> Transfer<H> {
         Ok(())
     }
 
-    /// Posts the copies to their targets, and returns one receipt for each.
-    fn enqueue(&self, copies: &[MessageCopy]) -> Vec<oneshot::Receiver<bool>> {
+    /// Posts the copies that the window allows. Returns the send number, target and receipt of each.
+    fn enqueue(
+        &self,
+        window: &mut SendWindow<MessageCopy>,
+    ) -> Vec<(u64, Arc<Queue>, oneshot::Receiver<bool>)> {
         let mut commands: BTreeMap<QueueId, Vec<Command>> = BTreeMap::new();
-        let mut receivers = Vec::with_capacity(copies.len());
-        for MessageCopy { seq, target, message } in copies {
+        let mut receivers = Vec::new();
+        while let Some((number, MessageCopy { seq, target, message })) = window.send() {
             let (receipt, receiver) = ForwardReceipt::channel(*seq, target.id);
             let options = Router::delivery_options(message);
-            receivers.push(receiver);
+            receivers.push((number, Arc::clone(target), receiver));
             commands.entry(target.id).or_default().push(Command::Publish(Enqueue {
                 queue: target.id,
                 content: Content::Owned(message.clone()),
@@ -545,9 +539,7 @@ impl<H: MoveHost> Transfer<H> {
             return Err(Stop::Failed(format!("{reason}; gave up after {seconds} seconds")));
         }
         self.status.send_modify(|status| status.waiting = Some(reason));
-        let delay = backoff.delay;
-        backoff.delay = (delay * 2).min(MAX_BACKOFF);
-        self.unless_cancelled(sleep(delay)).await
+        self.unless_cancelled(sleep(backoff.delay.take())).await
     }
 
     async fn unless_cancelled<T>(&self, step: impl Future<Output = T>) -> Result<T, Stop> {

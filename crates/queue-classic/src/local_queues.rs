@@ -159,7 +159,12 @@ impl QueueType for ClassicQueues {
         self.mark_dirty(cx, id);
     }
 
-    fn publish(&mut self, cx: &mut ShardContext, _: Publisher<'_>, enqueue: Enqueue) -> Enqueued {
+    fn publish(
+        &mut self,
+        cx: &mut ShardContext,
+        publisher: Publisher<'_>,
+        enqueue: Enqueue,
+    ) -> Enqueued {
         let (accepted, needs_sync) = match self.mark_dirty(cx, enqueue.queue) {
             Some(queue) => {
                 let (accepted, needs_sync) = queue.publish(cx, &enqueue, enqueue.is_dead_letter());
@@ -170,6 +175,9 @@ impl QueueType for ClassicQueues {
             }
             // Dropping the receipt makes the source queue route the message again.
             None if enqueue.is_dead_letter() => return Enqueued::Deferred { bytes: 0 },
+            None if publisher.connection.is_some_and(|connection| connection.nacks_if_deleted) => {
+                (false, false)
+            }
             // The queue was deleted after routing. Confirm as if the publish had come first.
             None => {
                 cx.discards.add(DiscardReason::QueueDeleted, 1);

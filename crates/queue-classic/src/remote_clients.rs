@@ -362,6 +362,7 @@ impl ClassicQueues {
             sink: EventSink::Remote(sink.queue, Arc::new(sink.clone())),
             totals: Arc::clone(&cx.totals),
             in_flight: InFlightBytes::default(),
+            nacks_if_deleted: false,
         };
         let consume = ConsumeRequest {
             queue: sink.queue,

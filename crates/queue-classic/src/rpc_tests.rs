@@ -116,6 +116,7 @@ impl Fixture {
             sink: EventSink::new(self.mailbox.clone()),
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
+            nacks_if_deleted: false,
         });
         let enqueue = Enqueue {
             queue: QUEUE,

@@ -885,6 +885,11 @@ impl QueueClient {
         let after_deletion = std::mem::take(&mut self.after_deletion);
         for pending in after_deletion.into_iter().chain(self.resend_buffer.take_all()) {
             match pending.waiter {
+                Waiter::Publisher { connection: Some(connection), bytes, confirm }
+                    if connection.nacks_if_deleted =>
+                {
+                    nack_unavailable(Some(&connection), bytes, confirm);
+                }
                 Waiter::Publisher { connection, bytes, confirm } => {
                     if let Some(connection) = &connection {
                         connection.totals.discards.add(DiscardReason::QueueDeleted, 1);

@@ -18,6 +18,9 @@ pub struct ConnectionHandle {
     /// The node's counters, for counting discarded publishes.
     pub totals: Arc<Totals>,
     pub in_flight: InFlightBytes,
+    /// Whether a publish to a queue that was deleted after routing is nacked. For AMQP clients it
+    /// is confirmed, as if it had arrived just before the deletion.
+    pub nacks_if_deleted: bool,
 }
 
 /// Bytes published by a connection that the queues have not yet stored. The connection stops

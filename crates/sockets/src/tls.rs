@@ -2,6 +2,8 @@
 //!
 //! If changed files are invalid, the previous configuration stays in use.
 
+mod client;
+
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -15,6 +17,8 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
+
+pub use self::client::client_config;
 
 /// Minimum interval between the file checks triggered by [`TlsLoader::current`].
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);

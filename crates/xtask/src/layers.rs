@@ -13,9 +13,9 @@ const LAYERS: &[&[&str]] = &[
     &["journal", "journal-replication", "peer", "queue-core", "reconciler-planner"],
     &["raft"],
     &["cluster", "queue-shard"],
-    &["gateway", "mover", "queue-rpc"],
+    &["gateway", "queue-rpc"],
     &["queue-classic", "queue-quorum"],
-    &["journal-pair", "reconciler"],
+    &["journal-pair", "mover", "reconciler"],
     FRONT_ENDS,
     &["broker", "ctl", "perf"],
 ];

@@ -327,6 +327,8 @@ pub(super) async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> V
         AdminRequest::Delayed(query) => encode(&super::delayed::list_local(node, query).await),
         AdminRequest::Moves => encode(&node.mover.list()),
         AdminRequest::Move { id, cancel } => encode(&node.mover.status(ConnectionId(id), cancel)),
+        AdminRequest::Shovels => encode(&node.shovels.list()),
+        AdminRequest::RestartShovel { vhost, name } => encode(&node.shovels.restart(&vhost, &name)),
         AdminRequest::SyncMetadata => encode(&super::sync_metadata(node).await.map_err(to_text)),
         AdminRequest::Drain => encode(&maintenance::drain(node).await.map_err(to_text)),
         AdminRequest::Revive => encode(&maintenance::revive(node).await.map_err(to_text)),

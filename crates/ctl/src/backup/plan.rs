@@ -25,7 +25,8 @@ pub(super) struct Plan {
     pub(super) objects: Vec<Command>,
     /// Applied after the messages, so that applications cannot log in to a partial restore.
     pub(super) access: Vec<Command>,
-    /// Sent as one request, because it may invalidate the credentials in use.
+    /// The operator's own user, then the shovels. Sent as one request, because it may invalidate
+    /// the credentials in use.
     pub(super) finish: Vec<Command>,
     pub(super) warnings: Vec<String>,
 }
@@ -43,6 +44,7 @@ pub(super) fn find_existing_object(target: &State) -> Option<String> {
             .map(|exchange| ("exchange", &exchange.name))
             .chain(policies.map(|policy| ("policy", &policy.name)))
             .chain(target.bindings(vhost).map(|binding| ("a binding from", &binding.source)))
+            .chain(target.parameters(vhost).map(|parameter| ("shovel", &parameter.name)))
             .next()?;
         Some(format!("{kind} '{name}' in vhost '{vhost}'"))
     })
@@ -56,6 +58,7 @@ impl Plan {
     /// Plans a restore by `operator`, and checks that a copy of `target` accepts every command.
     pub(super) fn new(source: &State, target: &State, operator: &str) -> Result<Self> {
         let mut plan = Self::default();
+        plan.add_shovel_deletions(source, target);
         plan.add_journals(source, target)?;
         for vhost in source.vhosts() {
             plan.objects.push(Command::PutVhost((**vhost).clone()));
@@ -68,6 +71,9 @@ impl Plan {
         plan.objects
             .extend(parameters.map(|parameter| Command::PutGlobalParameter((**parameter).clone())));
         plan.add_users(source, target, operator);
+        // A shovel starts at once, so it needs the messages and the users to be in place.
+        let shovels = source.vhosts().flat_map(|vhost| source.parameters(&vhost.name));
+        plan.finish.extend(shovels.map(|shovel| Command::PutParameter((**shovel).clone())));
 
         let mut trial = target.clone();
         for command in plan.objects.iter().chain(&plan.access).chain(&plan.finish) {
@@ -82,6 +88,20 @@ impl Plan {
         }
         plan.finish.push(Command::DeleteGlobalParameter { name: RESTORE_PARAMETER.into() });
         Ok(plan)
+    }
+
+    /// Removes the shovels of an interrupted restore, which would consume the restored messages.
+    /// Shovels are the only parameters that the metadata stores per vhost.
+    fn add_shovel_deletions(&mut self, source: &State, target: &State) {
+        for shovel in target.vhosts().flat_map(|vhost| target.parameters(&vhost.name)) {
+            if source.parameter(&shovel.component, &shovel.vhost, &shovel.name).is_some() {
+                self.objects.push(Command::DeleteParameter {
+                    component: shovel.component.clone(),
+                    vhost: shovel.vhost.clone(),
+                    name: shovel.name.clone(),
+                });
+            }
+        }
     }
 
     /// Spreads the named journals that the target lacks over its nodes.
@@ -158,7 +178,7 @@ impl Plan {
         }
     }
 
-    /// Adds the exchanges, bindings, policies, parameters and limits of a vhost.
+    /// Adds the exchanges, bindings, policies and limits of a vhost.
     fn add_routing(&mut self, source: &State, vhost: &Name) {
         let commands = &mut self.objects;
         for exchange in source.exchanges(vhost).filter(|exchange| !is_predeclared(exchange)) {
@@ -183,9 +203,6 @@ impl Plan {
         commands.extend(bindings.map(|binding| Command::Bind((**binding).clone())));
         commands.extend(source.policies(vhost).cloned().map(Command::PutPolicy));
         commands.extend(source.operator_policies(vhost).cloned().map(Command::PutOperatorPolicy));
-        for parameter in source.parameters(vhost) {
-            commands.push(Command::PutParameter((**parameter).clone()));
-        }
         for (limit, value) in source.vhost_limits(vhost) {
             commands.push(Command::PutVhostLimit { vhost: vhost.clone(), limit, value });
         }

@@ -2,12 +2,13 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::binding::{Binding, Destination};
+use metadata::objects::parameter::Parameter;
 use metadata::objects::user::HashingAlgorithm;
 use metadata::state::State;
 use model::id::NodeId;
 
 use super::dead_letter::{find_targets, sort_queues};
-use super::plan::Plan;
+use super::plan::{Plan, find_existing_object};
 
 const DELAY_QUEUE: &str = "amq.delayed.later";
 
@@ -102,4 +103,27 @@ fn restore_and_restart_create_a_new_delay_queue_through_its_exchange() {
         target.delay_queue("/", "later").unwrap().id
     });
     assert_ne!(ids[0], ids[1]);
+}
+
+#[test]
+fn shovels_exist_only_at_the_end_of_a_restore() {
+    let shovel = Command::PutParameter(Parameter {
+        component: "shovel".into(),
+        vhost: "/".into(),
+        name: "s".into(),
+        value: serde_json::json!({}),
+    });
+    let mut source = empty_state();
+    apply(&mut source, [shovel]);
+    assert_eq!(find_existing_object(&source).as_deref(), Some("shovel 's' in vhost '/'"));
+    // The second target is left by a restore that was interrupted after it created the shovel.
+    for mut target in [empty_state(), source.clone()] {
+        let plan = Plan::new(&source, &target, "guest").unwrap();
+        apply(&mut target, plan.objects.into_iter().chain(plan.access));
+        assert_eq!(target.parameters("/").count(), 0);
+        assert!(matches!(
+            plan.finish.as_slice(),
+            [Command::PutUser(_), Command::PutParameter(_), Command::DeleteGlobalParameter { .. }]
+        ));
+    }
 }

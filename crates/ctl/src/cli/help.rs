@@ -17,7 +17,7 @@ const TOPICS: &[Topic] = &[
     ("Configuration of a running node", ConfigCommand::has_subcommand),
     ("Users and permissions", UserCommand::has_subcommand),
     ("Virtual hosts", VhostCommand::has_subcommand),
-    ("Policies and runtime parameters", PolicyCommand::has_subcommand),
+    ("Policies, runtime parameters and shovels", PolicyCommand::has_subcommand),
     ("Queues, exchanges and messages", QueueCommand::has_subcommand),
     ("Client connections", ConnectionCommand::has_subcommand),
     ("Quorum queues", |name| QuorumCommand::has_subcommand(name) || name == "reconcile"),

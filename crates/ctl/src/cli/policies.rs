@@ -1,10 +1,10 @@
-//! Command-line definition: policies and runtime parameters.
+//! Command-line definition: policies, runtime parameters and shovels.
 
 use clap::Subcommand;
 
 use super::help::examples;
 
-/// Policies and runtime parameters.
+/// Policies, runtime parameters and shovels.
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub enum PolicyCommand {
@@ -56,8 +56,9 @@ pub enum PolicyCommand {
     /// Lists runtime parameters of a virtual host.
     ListParameters,
     /// Sets a runtime parameter of a virtual host.
+    #[command(after_help = examples(&[r#"set_parameter shovel orders "$(cat shovel.json)""#]))]
     SetParameter {
-        /// Component name, such as `vhost-limits`.
+        /// `shovel`, `vhost-limits` or `operator_policy`.
         component: String,
         /// Parameter name.
         name: String,
@@ -66,9 +67,21 @@ pub enum PolicyCommand {
     },
     /// Removes a runtime parameter of a virtual host.
     ClearParameter {
-        /// Component name, such as `vhost-limits`.
+        /// `shovel`, `vhost-limits` or `operator_policy`.
         component: String,
         /// Parameter name.
+        name: String,
+    },
+    /// Lists the shovels of a virtual host with their state.
+    ShovelStatus,
+    /// Restarts a shovel.
+    RestartShovel {
+        /// Shovel name.
+        name: String,
+    },
+    /// Deletes a shovel.
+    DeleteShovel {
+        /// Shovel name.
         name: String,
     },
     /// Lists runtime parameters of the cluster.

@@ -13,6 +13,7 @@ mod members;
 mod mock_node;
 mod moves;
 mod nodes;
+mod shovels;
 mod users;
 
 use std::io::{Seek as _, Write as _};

@@ -3,7 +3,7 @@
 //! | Tag | Access |
 //! |---|---|
 //! | `management` | operations allowed by the user's AMQP permissions, in the user's virtual hosts |
-//! | `policymaker` | also policies and parameters in those virtual hosts |
+//! | `policymaker` | also policies, parameters and shovels in those virtual hosts |
 //! | `monitoring` | also nodes, all clients, and the names, limits and totals of all virtual hosts |
 //! | `administrator` | everything |
 //!
@@ -41,6 +41,8 @@ pub(super) enum Access {
     /// A policymaker who may view the `{vhost}` of the path.
     VhostPolicymaker,
     Monitoring,
+    /// Either tag. The handler restricts the request to the user's virtual hosts.
+    MonitoringOrPolicymaker,
     Administrator,
     /// An administrator, on a node that allows quorum queue replica operations.
     ReplicaOperator,
@@ -53,7 +55,7 @@ impl Access {
             Self::Public => None,
             Self::Management | Self::VhostPermission => Some("management"),
             Self::Policymaker | Self::VhostPolicymaker => Some("policymaker"),
-            Self::Monitoring => Some("monitoring"),
+            Self::Monitoring | Self::MonitoringOrPolicymaker => Some("monitoring"),
             Self::Administrator | Self::ReplicaOperator => Some("administrator"),
         }
     }
@@ -101,6 +103,9 @@ impl<N: AdminApi> RequestContext<N> {
                 self.require_vhost_visible(vhost()?)
             }
             Access::Monitoring => require(self.user.is_monitor(), "Not monitor user"),
+            Access::MonitoringOrPolicymaker => {
+                require(self.user.is_monitor() || self.user.is_policymaker(), "Not monitor user")
+            }
             Access::ReplicaOperator if !self.node.allows_replica_operations() => {
                 let reason = "Broker settings disallow quorum queue replica operations.";
                 Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", reason))

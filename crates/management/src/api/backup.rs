@@ -148,6 +148,7 @@ fn is_definition(command: &Command) -> bool {
             | Command::DeletePolicy { .. }
             | Command::PutOperatorPolicy(_)
             | Command::PutParameter(_)
+            | Command::DeleteParameter { .. }
             | Command::PutGlobalParameter(_)
             | Command::DeleteGlobalParameter { .. }
             | Command::ChangeJournal(JournalChange::Create { .. })

@@ -3,11 +3,12 @@
 //! An import adds and replaces objects but never deletes any. Queues, exchanges and bindings that
 //! already exist with different properties are left unchanged and reported, as are bindings with a
 //! missing endpoint. Names with the reserved `amq.` prefix, which other brokers may export, are
-//! skipped.
+//! skipped. Shovels that are invalid or unsupported are skipped and reported.
 
 mod dry_run;
 
 use admin_api::AdminApi;
+use admin_api::shovels::{COMPONENT as SHOVEL, StoredShovel};
 use axum::http::{HeaderMap, StatusCode, header};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::binding::{Binding, Destination};
@@ -17,6 +18,7 @@ use metadata::objects::queue::Queue;
 use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use model::id::NodeId;
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 use utoipa_axum::routes;
 
@@ -25,7 +27,7 @@ use super::context::RequestContext;
 use super::exchanges::definition_to_json;
 use super::overview::format_timestamp;
 use super::router::{BodyKind, Route};
-use super::{limits, parameters, permissions, policies, users, vhosts};
+use super::{limits, parameters, permissions, policies, shovels, users, vhosts};
 use crate::clock::now_ms;
 use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
@@ -209,15 +211,28 @@ async fn import<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         return Ok(ApiResponse::NoContent);
     }
     // A partial import succeeds, but reports the skipped objects.
-    let to_json = |(object, reason)| json!({"object": object, "reason": reason});
-    let skipped: Vec<Value> = skipped.into_iter().map(to_json).collect();
     Ok(ApiResponse::Json(json!({ "skipped": skipped })))
 }
 
 /// Metadata commands, each with a description of its object for error messages.
 type LabeledCommands = Vec<(String, Command)>;
-/// Descriptions of objects that are not imported, each with the reason.
-pub type Skipped = Vec<(String, String)>;
+/// The objects that are not imported.
+pub type Skipped = Vec<SkippedDefinition>;
+
+/// An object that is not imported.
+#[derive(Debug, Serialize)]
+pub struct SkippedDefinition {
+    /// The type and name, such as `queue 'orders'`.
+    object: String,
+    vhost: String,
+    reason: String,
+}
+
+impl SkippedDefinition {
+    fn new(object: impl Into<String>, vhost: &str, reason: impl Into<String>) -> Self {
+        Self { object: object.into(), vhost: vhost.to_owned(), reason: reason.into() }
+    }
+}
 
 /// Parsed definitions. Everything is parsed first, so that malformed input changes nothing.
 pub struct ImportPlan {
@@ -225,8 +240,8 @@ pub struct ImportPlan {
     /// The plain password of each `PutUser` command, until it is hashed.
     passwords: Vec<Option<String>>,
     skipped: Skipped,
-    /// Descriptions of objects with reserved names, which the response does not report.
-    reserved: Vec<String>,
+    /// Objects with reserved names, which the response does not report.
+    reserved: Skipped,
 }
 
 impl ImportPlan {
@@ -246,21 +261,24 @@ impl ImportPlan {
     /// Stops at the first refusal that cannot be skipped; earlier changes remain.
     pub async fn apply(self, node: &impl AdminApi, user: &str) -> ApiResult<Skipped> {
         let Self { commands, mut skipped, reserved, .. } = self.hash_passwords(node).await?;
-        for object in reserved {
-            tracing::info!(object, "skipping definition with a reserved name");
+        for SkippedDefinition { object, vhost, .. } in reserved {
+            tracing::info!(object, vhost, "skipping definition with a reserved name");
         }
         for (label, command) in commands {
             let skipped_refusals = skipped_refusals(&command);
+            let vhost = vhost_of(&command).unwrap_or_default().to_owned();
             let Err(refusal) = node.submit(command, user).await else { continue };
             let reason = refusal.text;
             match refusal.kind {
-                kind if skipped_refusals.contains(&kind) => skipped.push((label, reason)),
+                kind if skipped_refusals.contains(&kind) => {
+                    skipped.push(SkippedDefinition { object: label, vhost, reason });
+                }
                 RefusalKind::Unavailable => return Err(ApiError::unavailable(reason)),
                 _ => return Err(ApiError::bad_request(format!("{label}: {reason}"))),
             }
         }
-        for (object, reason) in &skipped {
-            tracing::warn!(object, reason, "definition was not imported");
+        for SkippedDefinition { object, vhost, reason } in &skipped {
+            tracing::warn!(object, vhost, reason, "definition was not imported");
         }
         Ok(skipped)
     }
@@ -269,11 +287,27 @@ impl ImportPlan {
 /// The refusals of `command` after which an import continues.
 fn skipped_refusals(command: &Command) -> &'static [RefusalKind] {
     match command {
-        Command::DeclareQueue(_) | Command::DeclareExchange(_) | Command::Bind(_) => {
-            &[RefusalKind::Precondition, RefusalKind::NotFound]
-        }
+        Command::DeclareQueue(_)
+        | Command::DeclareExchange(_)
+        | Command::Bind(_)
+        | Command::PutParameter(_) => &[RefusalKind::Precondition, RefusalKind::NotFound],
         _ => &[],
     }
+}
+
+fn vhost_of(command: &Command) -> Option<&str> {
+    let vhost = match command {
+        Command::PutVhostLimit { vhost, .. } => vhost,
+        Command::PutPermission(put) => &put.vhost,
+        Command::PutTopicPermission(put) => &put.vhost,
+        Command::PutPolicy(put) | Command::PutOperatorPolicy(put) => &put.vhost,
+        Command::PutParameter(put) => &put.vhost,
+        Command::DeclareExchange(declare) => &declare.vhost,
+        Command::DeclareQueue(declare) => &declare.vhost,
+        Command::Bind(binding) => &binding.vhost,
+        _ => return None,
+    };
+    Some(&**vhost)
 }
 
 fn plan_request<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
@@ -309,7 +343,7 @@ pub fn plan_import(
                 let reason = "streams are not supported; the default queue type is unchanged (classic for \
                      a new vhost)";
                 let object = format!("default_queue_type of vhost '{name}'");
-                skipped.push((object, reason.to_owned()));
+                skipped.push(SkippedDefinition::new(object, &name, reason));
                 entry = rest;
             }
             let old = state.vhost(&name).map(AsRef::as_ref);
@@ -338,7 +372,7 @@ pub fn plan_import(
         }
     }
     for entry in entries(body, "parameters")? {
-        add_parameter(&mut commands, &entry, &target_vhost(&entry, vhost)?, &mut skipped)?;
+        add_parameter(state, &mut commands, &entry, &target_vhost(&entry, vhost)?, &mut skipped)?;
     }
     for entry in entries(body, "policies")? {
         let (vhost, name) = (target_vhost(&entry, vhost)?, entry.string("name")?);
@@ -347,12 +381,12 @@ pub fn plan_import(
             retain_supported(policies::parse(&entry, &vhost, &name)?, &label, &mut skipped);
         commands.extend(policy.map(|policy| (label, Command::PutPolicy(policy))));
     }
-    for entry in unreserved_entries(body, "exchange", &mut reserved)? {
+    for entry in unreserved_entries(body, "exchange", vhost, &mut reserved)? {
         let declaration = parse_exchange(&entry, &target_vhost(&entry, vhost)?, user)?;
         let label = format!("exchange '{}'", declaration.name);
         commands.push((label, Command::DeclareExchange(declaration)));
     }
-    for entry in unreserved_entries(body, "queue", &mut reserved)? {
+    for entry in unreserved_entries(body, "queue", vhost, &mut reserved)? {
         let declaration = parse_queue(&entry, &target_vhost(&entry, vhost)?, user)?;
         let label = format!("queue '{}'", declaration.name);
         commands.push((label, Command::DeclareQueue(declaration)));
@@ -364,6 +398,8 @@ pub fn plan_import(
             commands.push((label, Command::Bind(binding)));
         }
     }
+    // Shovels come last, because they start at once and declare the queues that they do not find.
+    commands.sort_by_key(|(_, command)| matches!(command, Command::PutParameter(_)));
     Ok(ImportPlan { commands, passwords, skipped, reserved })
 }
 
@@ -384,14 +420,17 @@ fn entries(body: &JsonBody, key: &str) -> ApiResult<Vec<JsonBody>> {
 fn unreserved_entries(
     body: &JsonBody,
     kind: &str,
-    reserved: &mut Vec<String>,
+    vhost: Option<&str>,
+    reserved: &mut Skipped,
 ) -> ApiResult<Vec<JsonBody>> {
     let mut entries = entries(body, &format!("{kind}s"))?;
     entries.retain(|entry| {
         let name = entry.get("name").and_then(Value::as_str).unwrap_or_default();
         let is_unreserved = !name.starts_with("amq.");
         if !is_unreserved {
-            reserved.push(format!("{kind} '{name}'"));
+            let vhost = target_vhost(entry, vhost).unwrap_or_default();
+            let reason = "names that begin with amq. are reserved";
+            reserved.push(SkippedDefinition::new(format!("{kind} '{name}'"), &vhost, reason));
         }
         is_unreserved
     });
@@ -431,6 +470,7 @@ fn add_limits(commands: &mut LabeledCommands, vhost: &str, limits: &JsonBody) ->
 
 /// Adds a parameter. Definitions also encode limits and operator policies as parameters.
 fn add_parameter(
+    state: &State,
     commands: &mut LabeledCommands,
     entry: &JsonBody,
     vhost: &str,
@@ -448,8 +488,22 @@ fn add_parameter(
             let policy = retain_supported(policies::parse(&values, vhost, &name)?, &label, skipped);
             commands.extend(policy.map(|policy| (label, Command::PutOperatorPolicy(policy))));
         }
+        (SHOVEL, _) => match shovels::validate(&name, &value) {
+            Ok(_) => {
+                // An import must not lift the restrictions of a shovel's creator.
+                let old = shovels::find(state, vhost, &name).filter(|old| old.definition == value);
+                let exported = entry.get("owner").and_then(Value::as_str).map(str::to_owned);
+                let owner = exported.or_else(|| old?.owner);
+                let shovel = StoredShovel { definition: value.clone(), owner };
+                commands.push((label, Command::PutParameter(shovel.into_parameter(vhost, &name))));
+            }
+            Err(reason) => skipped.push(SkippedDefinition::new(label, vhost, reason)),
+        },
         // A parameter of an unsupported plugin must not fail the whole import.
-        _ => skipped.push((label, format!("{component} parameters are not supported"))),
+        _ => {
+            let reason = format!("{component} parameters are not supported");
+            skipped.push(SkippedDefinition::new(label, vhost, reason));
+        }
     }
     Ok(())
 }
@@ -457,16 +511,18 @@ fn add_parameter(
 /// Removes and reports the keys of RabbitMQ features that Leveret lacks. Returns `None` if no other
 /// key remains.
 fn retain_supported(mut policy: Policy, label: &str, skipped: &mut Skipped) -> Option<Policy> {
+    let vhost = policy.vhost.to_string();
     let was_empty = policy.definition.is_empty();
     policy.definition.retain(|key, _| {
         let found = UNSUPPORTED_POLICY_KEYS.iter().find(|(prefix, _)| key.starts_with(prefix));
-        let report = |(_, reason): &(&str, &str)| (format!("{key} of {label}"), (*reason).into());
-        skipped.extend(found.map(report));
+        if let Some((_, reason)) = found {
+            skipped.push(SkippedDefinition::new(format!("{key} of {label}"), &vhost, *reason));
+        }
         found.is_none()
     });
     if !was_empty && policy.definition.is_empty() {
         let reason = "none of its keys is supported, so the whole policy is skipped";
-        skipped.push((label.to_owned(), reason.to_owned()));
+        skipped.push(SkippedDefinition::new(label, &vhost, reason));
         return None;
     }
     Some(policy)

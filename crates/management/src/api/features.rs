@@ -32,8 +32,6 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
         Route::new(Access::Management, routes!(list_unsupported))
             .alias("/trace-files")
             .alias("/connections/{name}/sessions")
-            .alias("/shovels")
-            .alias("/shovels/{vhost}")
             .alias("/federation-links")
             .alias("/federation-links/{vhost}")
             .alias("/traces")

@@ -1,6 +1,7 @@
 //! `/parameters` and `/global-parameters`.
 
 use admin_api::AdminApi;
+use admin_api::shovels::{COMPONENT as SHOVEL, StoredShovel};
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use serde_json::{Value, json};
@@ -9,7 +10,7 @@ use utoipa_axum::routes;
 use super::access::Access;
 use super::context::RequestContext;
 use super::router::Route;
-use super::{limits, policies};
+use super::{limits, policies, shovels};
 use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
@@ -53,25 +54,37 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 /// The parameters of a virtual host, for listings and exports. Includes limits and operator
 /// policies, which RabbitMQ models as parameters.
 pub(super) fn vhost_parameters<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> Vec<Value> {
-    let to_json = |component: &str, name: &str, value: Value| -> Value {
-        json!({"component": component, "vhost": vhost, "name": name, "value": value})
-    };
     let mut items = Vec::new();
     let limits = limits::vhost_limits(cx, vhost);
     if !limits.is_empty() {
-        items.push(to_json("vhost-limits", "limits", Value::Object(limits)));
+        items.push(to_json("vhost-limits", vhost, "limits", &Value::Object(limits)));
     }
     items.extend(cx.state.operator_policies(vhost).map(|policy| {
         let mut value = policies::to_json(policy);
         if let Value::Object(fields) = &mut value {
             fields.retain(|name, _| name != "vhost" && name != "name");
         }
-        to_json("operator_policy", &policy.name, value)
+        to_json("operator_policy", vhost, &policy.name, &value)
+    }));
+    items.extend(cx.state.parameters(vhost).filter_map(|parameter| {
+        let shovel = StoredShovel::from_parameter(parameter)?;
+        let mut item = to_json(SHOVEL, vhost, &parameter.name, &shovel.definition);
+        if let Some(owner) = shovel.owner {
+            item["owner"] = owner.into();
+        }
+        Some(item)
     }));
     items
 }
 
-/// Sets a `vhost-limits` or `operator_policy` parameter to `value`. Both need an administrator.
+pub(super) fn to_json(component: &str, vhost: &str, name: &str, value: &Value) -> Value {
+    json!({"component": component, "vhost": vhost, "name": name, "value": value})
+}
+
+/// Sets a parameter to `value`.
+///
+/// The component is `shovel`, `vhost-limits` or `operator_policy`. The last two need an
+/// administrator.
 #[utoipa::path(put, path = "/parameters/{component}/{vhost}/{name}",
     responses((status = 201), (status = 204)))]
 async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
@@ -89,11 +102,13 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             let command = Command::PutOperatorPolicy(policy);
             Ok(ApiResponse::for_put(cx.submit(command).await?))
         }
-        _ => Err(unknown_component_error(component)),
+        (SHOVEL, _) => shovels::put(&cx, vhost, name, value.clone()).await,
+        // Other parameters would have no effect. RabbitMQ refuses those of missing plugins too.
+        _ => Err(validation_error(&format!("component {component} not found"))),
     }
 }
 
-/// Deletes a `vhost-limits` or `operator_policy` parameter. Both need an administrator.
+/// Deletes a parameter. The components `vhost-limits` and `operator_policy` need an administrator.
 #[utoipa::path(delete, path = "/parameters/{component}/{vhost}/{name}", responses((status = 204)))]
 async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [component, vhost, name] = cx.params();
@@ -103,14 +118,14 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             cx.require_administrator()?;
             policies::remove_operator(&cx, vhost, name).await
         }
+        SHOVEL => shovels::remove(&cx, vhost, name).await,
         _ => Err(ApiError::not_found()),
     }
 }
 
-/// Shovel and federation parameters would have no effect, so they are refused as in RabbitMQ
-/// without those plugins.
-fn unknown_component_error(component: &str) -> ApiError {
-    ApiError::bad_request(format!("Validation failed\n\ncomponent {component} not found\n"))
+/// 400 for an invalid parameter, in RabbitMQ's format.
+pub(super) fn validation_error(reason: &str) -> ApiError {
+    ApiError::bad_request(format!("Validation failed\n\n{reason}\n"))
 }
 
 /// Lists global parameters.

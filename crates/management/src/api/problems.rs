@@ -61,7 +61,8 @@ struct ProblemList {
 /// Lists what needs attention, with cause and remedy.
 ///
 /// Users without the `monitoring` tag get only the problems of queues in their virtual hosts, and
-/// `publishers_blocked` during an alarm. The result can be 30 seconds old, unless `fresh=true`.
+/// `publishers_blocked` during an alarm; policymakers also get those of shovels. The result can be
+/// 30 seconds old, unless `fresh=true`.
 #[utoipa::path(get, path = "/problems", params(("fresh" = Option<bool>, Query)),
     responses((status = 200, body = ProblemList)))]
 async fn list<N: AdminApi>(
@@ -124,7 +125,11 @@ async fn stop_check<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 fn visible_problems<N: AdminApi>(cx: &RequestContext<N>, findings: &Findings) -> Vec<Problem> {
-    findings.problems(cx.user.is_monitor(), |vhost| cx.can_view_vhost(vhost))
+    let mut problems = findings.problems(cx.user.is_monitor(), |vhost| cx.can_view_vhost(vhost));
+    if cx.authorize(Access::MonitoringOrPolicymaker).is_err() {
+        problems.retain(|problem| !problem.concerns_shovels());
+    }
+    problems
 }
 
 /// The result of one round of queries to all nodes.
@@ -218,11 +223,12 @@ async fn collect_facts<N: AdminApi>(node: &N) -> Facts {
     sleep(STARTUP_GRACE).await;
     let started_at_ms = now_ms();
     let query = StatsQuery { clients: false, ..StatsQuery::ALL };
-    let (stats, health, lost_members, copies) = tokio::join!(
+    let (stats, health, lost_members, copies, shovels) = tokio::join!(
         timeout(STATS_TIMEOUT, node.cluster_stats(query)),
         node.member_health(None),
         node.lost_members(),
         node.all_journal_copies(),
+        node.shovels(),
     );
     let state = node.state();
     // A queue that was declared or deleted meanwhile would seem to lack members.
@@ -242,5 +248,6 @@ async fn collect_facts<N: AdminApi>(node: &N) -> Facts {
         health,
         lost_members,
         copies,
+        shovels,
     }
 }

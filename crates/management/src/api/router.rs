@@ -112,6 +112,7 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         ("reconciliation", super::reconciliation::routes()),
         ("replicas", super::replicas::routes()),
         ("routing", super::routing::routes()),
+        ("shovels", super::shovels::routes()),
         ("unacknowledged", super::unacknowledged::routes()),
         ("users", super::users::routes()),
         ("vhosts", super::vhosts::routes()),

@@ -223,7 +223,7 @@ fn describe_step(step: &Step, keys: &[&str]) -> RouteTestStep {
                 destination: queue.name.to_string(),
                 destination_type: "queue".to_owned(),
                 routing_key: String::new(),
-                arguments: Value::Object(serde_json::Map::new()),
+                arguments: Value::Object(Map::new()),
                 properties_key: String::new(),
                 matched_key: None,
             }],

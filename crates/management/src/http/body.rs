@@ -1,5 +1,6 @@
 //! Lenient parsing of JSON request bodies. Tools may send numbers and booleans as strings.
 
+use admin_api::from_json;
 use serde_json::{Map, Value};
 
 use super::error::{ApiError, ApiResult};
@@ -49,12 +50,7 @@ impl JsonBody {
 
     /// Returns a required string field. Numbers and booleans are converted.
     pub fn string(&self, key: &str) -> ApiResult<String> {
-        match self.required(key)? {
-            Value::String(text) => Ok(text.clone()),
-            Value::Number(number) => Ok(number.to_string()),
-            Value::Bool(flag) => Ok(flag.to_string()),
-            _ => Err(ApiError::bad_request(format!("{key} must be a string"))),
-        }
+        from_json::string(key, self.required(key)?).map_err(ApiError::bad_request)
     }
 
     /// Returns a string field, or `default` if it is missing.
@@ -79,11 +75,7 @@ impl JsonBody {
     }
 
     pub fn required_integer(&self, key: &str) -> ApiResult<i64> {
-        let number = match self.required(key)? {
-            Value::String(text) => text.trim().parse().ok(),
-            other => other.as_i64(),
-        };
-        number.ok_or_else(|| ApiError::bad_request(format!("not_integer: {key}")))
+        from_json::integer(key, self.required(key)?).map_err(ApiError::bad_request)
     }
 
     /// Returns an object field, which may be JSON-encoded in a string. A missing field yields an

@@ -5,7 +5,6 @@ use serde_json::{Map, Value};
 
 use super::body::JsonBody;
 use super::error::{ApiError, ApiResult};
-use super::name::validate_short_string;
 use super::table;
 
 /// The properties that are present, under their AMQP names with underscores.
@@ -47,46 +46,12 @@ pub fn to_json(encoded: &[u8]) -> Value {
 /// Encodes the `properties` field of a request. Unknown names are ignored.
 pub fn from_json(body: &JsonBody) -> ApiResult<Vec<u8>> {
     let fields = JsonBody::from(body.object("properties")?);
-    let text = |key: &str| -> ApiResult<Option<Vec<u8>>> {
-        if fields.get(key).is_none() {
-            return Ok(None);
-        }
-        Ok(Some(validate_short_string(key, fields.string(key)?)?.into_bytes()))
+    let headers = match fields.get("headers") {
+        Some(_) => Some(table::from_json(&fields.object("headers")?)?),
+        None => None,
     };
-    let byte = |key: &str| -> ApiResult<Option<u8>> {
-        let Some(number) = fields.integer(key)? else { return Ok(None) };
-        u8::try_from(number)
-            .map(Some)
-            .map_err(|_| ApiError::bad_request(format!("{key} must be 0 to 255")))
-    };
-    let headers = || -> ApiResult<Option<Vec<u8>>> {
-        if fields.get("headers").is_none() {
-            return Ok(None);
-        }
-        let encoded = amqp_codec::table::encode(&table::from_json(&fields.object("headers")?)?);
-        // `Properties` takes the entries without the length prefix.
-        Ok(Some(encoded[size_of::<u32>()..].to_vec()))
-    };
-    let timestamp = || -> ApiResult<Option<u64>> {
-        let seconds = fields.integer("timestamp")?.map(u64::try_from).transpose();
-        seconds.map_err(|_| ApiError::bad_request("timestamp must not be negative"))
-    };
-    Ok(Properties::encode(&Properties {
-        content_type: text("content_type")?.as_deref(),
-        content_encoding: text("content_encoding")?.as_deref(),
-        headers: headers()?.as_deref(),
-        delivery_mode: byte("delivery_mode")?,
-        priority: byte("priority")?,
-        correlation_id: text("correlation_id")?.as_deref(),
-        reply_to: text("reply_to")?.as_deref(),
-        expiration: text("expiration")?.as_deref(),
-        message_id: text("message_id")?.as_deref(),
-        timestamp: timestamp()?,
-        kind: text("type")?.as_deref(),
-        user_id: text("user_id")?.as_deref(),
-        app_id: text("app_id")?.as_deref(),
-        cluster_id: text("cluster_id")?.as_deref(),
-    }))
+    admin_api::from_json::properties(fields.fields(), headers.as_ref())
+        .map_err(ApiError::bad_request)
 }
 
 #[cfg(test)]

@@ -1,12 +1,9 @@
 //! Conversion between AMQP field tables and JSON.
 
-use amq_protocol_types::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
+use amq_protocol_types::{AMQPValue, FieldTable};
 use serde_json::{Map, Number, Value};
 
 use super::error::{ApiError, ApiResult};
-
-/// Maximum nesting depth of a table from a client.
-const MAX_DEPTH: usize = 32;
 
 /// `serde_json` fails to parse an object whose first key is one of its own markers.
 pub const RESERVED_KEY_PREFIX: &str = "$serde_json::private::";
@@ -55,44 +52,9 @@ pub fn value_to_json(value: &AMQPValue) -> Value {
     }
 }
 
-/// Converts JSON to a table. Strings become long strings, integers become 64-bit integers, and
-/// other numbers become doubles.
-///
-/// # Errors
-/// Returns 400 for null values, keys longer than 255 bytes, or excessive nesting.
+/// Converts JSON to a table, or returns 400. See [`admin_api::from_json::table`].
 pub fn from_json(object: &Map<String, Value>) -> ApiResult<FieldTable> {
-    table_from_json(object, 0)
-}
-
-fn table_from_json(object: &Map<String, Value>, depth: usize) -> ApiResult<FieldTable> {
-    let mut table = FieldTable::default();
-    for (key, field) in object {
-        let key = ShortString::try_new(key.as_str())
-            .map_err(|_| ApiError::bad_request("argument names must be at most 255 bytes"))?;
-        table.insert(key, value_from_json(field, depth + 1)?);
-    }
-    Ok(table)
-}
-
-fn value_from_json(json: &Value, depth: usize) -> ApiResult<AMQPValue> {
-    if depth > MAX_DEPTH {
-        return Err(ApiError::bad_request("arguments are nested too deeply"));
-    }
-    Ok(match json {
-        Value::Null => return Err(ApiError::bad_request("null_not_allowed")),
-        Value::Bool(flag) => AMQPValue::Boolean(*flag),
-        Value::Number(number) => match (number.as_i64(), number.as_f64()) {
-            (Some(integer), _) => AMQPValue::LongLongInt(integer),
-            (None, Some(number)) => AMQPValue::Double(number),
-            (None, None) => return Err(ApiError::bad_request("number out of range")),
-        },
-        Value::String(text) => AMQPValue::LongString(LongString::from(text.as_str())),
-        Value::Array(items) => {
-            let values = items.iter().map(|item| value_from_json(item, depth + 1));
-            AMQPValue::FieldArray(FieldArray::from(values.collect::<ApiResult<Vec<_>>>()?))
-        }
-        Value::Object(object) => AMQPValue::FieldTable(table_from_json(object, depth)?),
-    })
+    admin_api::from_json::table(object).map_err(ApiError::bad_request)
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ pub(super) enum ProblemObjectType {
     Journal,
     Queue,
     Connection,
+    Shovel,
 }
 
 impl ProblemObjectType {
@@ -30,6 +31,7 @@ impl ProblemObjectType {
             Self::Journal => "journal",
             Self::Queue => "queue",
             Self::Connection => "connection",
+            Self::Shovel => "shovel",
         }
     }
 }
@@ -64,6 +66,7 @@ pub(super) enum ProblemKind {
     QueueWithoutConsumers,
     ConsumerStuck,
     DelayedMessagesOverdue,
+    ShovelStalled,
     CertificateExpired,
     CertificateExpiring,
     StopNotAssessed,
@@ -101,7 +104,7 @@ const STOP_MAJORITY_REMEDY: &str =
 
 impl ProblemKind {
     pub(super) fn description(self) -> KindDescription {
-        use ProblemObjectType::{Cluster, Connection, Journal, Node, Queue};
+        use ProblemObjectType::{Cluster, Connection, Journal, Node, Queue, Shovel};
         use ProblemSeverity::{Critical, Warning};
         let (severity, object, title, remedy, command) = match self {
             Self::PublishersBlocked => (
@@ -278,6 +281,14 @@ impl ProblemKind {
                 "Check the queues that the exchange routes to. Make room in those that are full, \
                  and start the nodes of those that are unavailable.",
                 "list_queues --vhost={vhost} name state messages",
+            ),
+            Self::ShovelStalled => (
+                Warning,
+                Shovel,
+                "No messages are forwarded by",
+                "Fix the reported reason. The shovel then resumes by itself, unless its \
+                 reconnect-delay is 0 or its destination queue was deleted; restart it in that case.",
+                "shovel_status --vhost={vhost}",
             ),
             Self::CertificateExpired => {
                 (Critical, Node, "Expired certificate on", CERTIFICATE_REMEDY, "")

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use admin_api::cluster_stats::{ClusterStats, NodeInfo, NodeNames, QueueInfo, QueuePlacement};
 use admin_api::member_health::{ClusterHealth, MemberHealth};
+use admin_api::shovels::{COMPONENT, ShovelState, ShovelStatus};
 use admin_api::view::consumer::{ConsumerActivity, ConsumerInfo};
 use admin_api::view::copy::NodeCopies;
 use admin_api::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
@@ -52,6 +53,7 @@ pub(crate) struct Facts {
     pub(crate) health: ClusterHealth,
     pub(crate) lost_members: BTreeSet<QueueId>,
     pub(crate) copies: Vec<NodeCopies>,
+    pub(crate) shovels: Vec<ShovelStatus>,
 }
 
 impl Facts {
@@ -74,6 +76,7 @@ pub(crate) fn evaluate(facts: &Facts) -> Findings {
     check_nodes(facts, &mut findings);
     check_metadata(facts, &mut findings);
     check_journals(facts, &mut findings);
+    check_shovels(facts, &mut findings);
     for (queue, target) in &facts.queues {
         if let Some(info) = facts.stats.queues.get(&queue.id) {
             check_queue(facts, queue, *target, info, &mut findings);
@@ -247,6 +250,23 @@ fn check_journals(facts: &Facts, findings: &mut Findings) {
         let reasons: Vec<String> = info.members.iter().filter_map(reason).collect();
         let object = ProblemExample::named(&journal.name).with_detail(info.summary());
         findings.add(kind, reasons.join(" "), object);
+    }
+}
+
+fn check_shovels(facts: &Facts, findings: &mut Findings) {
+    for ShovelStatus { vhost, name, progress, .. } in &facts.shovels {
+        let Some(reason) = &progress.reason else { continue };
+        if facts.state.parameter(COMPONENT, vhost, name).is_none() {
+            continue;
+        }
+        let cause = match progress.state {
+            ShovelState::Running => "The shovel is connected, but cannot forward its messages.",
+            ShovelState::Starting | ShovelState::Terminated => {
+                "The source or the destination of the shovel has failed."
+            }
+        };
+        let object = ProblemExample { vhost: Some(vhost.clone()), ..ProblemExample::named(name) };
+        findings.add(ProblemKind::ShovelStalled, cause, object.with_detail(reason.clone()));
     }
 }
 

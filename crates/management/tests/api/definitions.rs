@@ -119,7 +119,7 @@ async fn imported_queue_keeps_its_type_despite_the_default() {
 async fn import_reports_conflicting_and_unsupported_objects() {
     let api = populated_api().await;
     let changed = json!({
-        "parameters": [{"component": "shovel", "vhost": "/", "name": "s", "value": {}}],
+        "parameters": [{"component": "federation-upstream", "vhost": "/", "name": "s", "value": {}}],
         "queues": [
             {"name": "q", "vhost": "/", "durable": true, "arguments": {"x-max-length": 6}},
             {"name": "new", "vhost": "/", "durable": true},
@@ -127,9 +127,13 @@ async fn import_reports_conflicting_and_unsupported_objects() {
     });
     let response = api.post("definitions", changed).await;
     assert_eq!(response.status, 200);
-    assert_eq!(response.json["skipped"][0]["object"], "parameter 'shovel/s'");
-    assert_eq!(response.json["skipped"][0]["reason"], "shovel parameters are not supported");
+    assert_eq!(response.json["skipped"][0]["object"], "parameter 'federation-upstream/s'");
+    assert_eq!(
+        response.json["skipped"][0]["reason"],
+        "federation-upstream parameters are not supported"
+    );
     assert_eq!(response.json["skipped"][1]["object"], "queue 'q'");
+    assert_eq!(response.json["skipped"][1]["vhost"], "/");
     assert_eq!(api.get("queues").await.names(), ["new", "q"]);
 }
 

@@ -12,6 +12,7 @@ use admin_api::delayed::{DelayedPage, DelayedPosition, DelayedQuery};
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
+use admin_api::shovels::ShovelStatus;
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 use admin_api::view::connection::ConnectionInfo;
@@ -55,6 +56,7 @@ mod browse;
 mod clients;
 mod delayed;
 mod faults;
+mod shovels;
 
 pub(crate) const LOCAL_NAME: &str = "leveret@test";
 pub(crate) const LOCAL_ID: NodeId = NodeId(100);
@@ -79,6 +81,7 @@ struct Inner {
     leader_stats: BTreeMap<QueueId, QueueStats>,
     /// The ID of a move is its index.
     moves: Vec<MoveStatus>,
+    shovels: Vec<ShovelStatus>,
     connections: Vec<ConnectionInfo>,
     peers: Vec<(String, NodeReport)>,
     unreachable: BTreeMap<NodeId, String>,
@@ -729,6 +732,20 @@ impl AdminApi for FakeNode {
 
     async fn unacknowledged(&self, _: UnacknowledgedQuery) -> Result<UnacknowledgedPage, Refusal> {
         Ok(self.held_messages())
+    }
+
+    async fn shovels(&self) -> Vec<ShovelStatus> {
+        self.inner.lock().shovels.clone()
+    }
+
+    fn local_shovels(&self) -> Vec<ShovelStatus> {
+        let inner = self.inner.lock();
+        inner.shovels.iter().filter(|status| status.node == LOCAL_NAME).cloned().collect()
+    }
+
+    async fn restart_shovel(&self, vhost: &str, name: &str) -> Result<(), Refusal> {
+        self.inner.lock().shovels.retain(|status| status.vhost != vhost || status.name != name);
+        Ok(())
     }
 
     async fn delayed_messages(&self, query: DelayedQuery) -> Result<DelayedPage, Refusal> {

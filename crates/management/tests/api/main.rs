@@ -24,6 +24,7 @@ mod replicas;
 mod routes;
 mod routing;
 mod sessions;
+mod shovels;
 mod sockets;
 mod support;
 mod topology;

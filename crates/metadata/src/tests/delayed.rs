@@ -13,7 +13,7 @@ const QUEUE: &str = "amq.delayed.x";
 fn declare(auto_delete: bool) -> Command {
     let arguments = table([("x-delayed-type", text("topic"))]);
     let delayed = exchange("x", "x-delayed-message");
-    Command::DeclareExchange(DeclareExchange { arguments, auto_delete, ..delayed })
+    Command::DeclareExchange(DeclareExchange { auto_delete, arguments, ..delayed })
 }
 
 fn state_with_exchange(auto_delete: bool) -> State {

@@ -43,6 +43,7 @@ impl Fixture {
             sink: EventSink::new(mailbox.clone()),
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
+            nacks_if_deleted: false,
         });
         let mut client = QueueClient::new(QueueId(9), LOCAL);
         client.set_leader(NOW, Some(LEADER));

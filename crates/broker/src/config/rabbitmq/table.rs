@@ -164,7 +164,8 @@ static RULES: Rules = &[
 
     // Plugins
     ("mqtt.* web_mqtt.* stomp.* web_stomp.* stream.* amqp1_0.* session_max_per_connection link_max_per_session", Ignored("only AMQP 0.9.1 is served")),
-    ("shovel.* federation.* amqp_client.* amqp10_client.* event_exchange.* tracing.*", Ignored("Leveret does not have this plugin")),
+    ("shovel.*", Ignored("static shovels and shovel defaults are not supported; define each shovel with leveretctl set_parameter shovel")),
+    ("federation.* amqp_client.* amqp10_client.* event_exchange.* tracing.*", Ignored("Leveret does not have this plugin")),
 ];
 
 /// The prefixes under which RabbitMQ accepts [`TLS_RULES`], and Leveret's prefixes.

@@ -710,6 +710,7 @@ impl TestNode {
             sink: EventSink::new(mailbox.clone()),
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
+            nacks_if_deleted: false,
         });
         TestClient { shards: Arc::clone(&self.shards), origin, mailbox }
     }

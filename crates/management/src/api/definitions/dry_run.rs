@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use super::{ImportPlan, plan_request, skipped_refusals};
+use super::{ImportPlan, SkippedDefinition, plan_request, skipped_refusals, vhost_of};
 use crate::api::access::Access;
 use crate::api::context::RequestContext;
 use crate::api::router::{BodyKind, Route};
@@ -39,7 +39,7 @@ struct ImportDryRun {
 struct ImportDryRunObject {
     /// The type and name, such as `queue 'orders'`.
     object: String,
-    /// Null for cluster-wide objects, unsupported objects and reserved names.
+    /// Null for cluster-wide objects.
     vhost: Option<String>,
     result: ImportDryRunResult,
     /// The names of the fields that would change. A `password` always changes `password_hash`,
@@ -66,16 +66,13 @@ enum ImportDryRunResult {
 #[utoipa::path(post, path = "/dry-run/definitions",
     responses((status = 200, body = ImportDryRun)))]
 async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let ImportPlan { commands, mut skipped, reserved: reserved_names, .. } =
+    let ImportPlan { commands, skipped, reserved: reserved_names, .. } =
         plan_request(&cx)?.hash_passwords(&*cx.node).await?;
-    for object in reserved_names {
-        skipped.push((object, "names that begin with amq. are reserved".to_owned()));
-    }
     let mut objects = Vec::new();
-    for (object, reason) in skipped {
+    for SkippedDefinition { object, vhost, reason } in skipped.into_iter().chain(reserved_names) {
         objects.push(ImportDryRunObject {
             object,
-            vhost: None,
+            vhost: Some(vhost),
             result: ImportDryRunResult::Skipped,
             changed_fields: Vec::new(),
             reason: Some(reason),
@@ -146,22 +143,9 @@ fn stored_object(state: &State, command: &Command) -> Value {
             json!(all.find(|old| old.user == put.user && old.exchange == put.exchange))
         }
         Command::PutGlobalParameter(put) => json!(state.global_parameter(&put.name)),
+        Command::PutParameter(put) => json!(state.parameter(&put.component, &put.vhost, &put.name)),
         Command::PutPolicy(put) => json!(state.policy(&put.vhost, &put.name)),
         Command::PutOperatorPolicy(put) => json!(state.operator_policy(&put.vhost, &put.name)),
         _ => Value::Null,
     }
-}
-
-fn vhost_of(command: &Command) -> Option<&str> {
-    let vhost = match command {
-        Command::PutVhostLimit { vhost, .. } => vhost,
-        Command::PutPermission(put) => &put.vhost,
-        Command::PutTopicPermission(put) => &put.vhost,
-        Command::PutPolicy(put) | Command::PutOperatorPolicy(put) => &put.vhost,
-        Command::DeclareExchange(declare) => &declare.vhost,
-        Command::DeclareQueue(declare) => &declare.vhost,
-        Command::Bind(binding) => &binding.vhost,
-        _ => return None,
-    };
-    Some(&**vhost)
 }

@@ -1,0 +1,148 @@
+//! Definitions and status of shovels, which move messages from a source to a destination.
+//!
+//! A shovel is a runtime parameter of the component [`COMPONENT`]. The metadata stores it as a
+//! [`StoredShovel`], and every node derives the same [`ShovelSpec`] from that.
+
+mod parse;
+mod stored;
+#[cfg(test)]
+mod tests;
+mod uri;
+
+use std::time::Duration;
+
+use amq_protocol_types::FieldTable;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+pub use self::uri::{Credentials, EndpointUri, RemoteUri, TlsOptions};
+
+/// The parameter component of shovels.
+pub const COMPONENT: &str = "shovel";
+
+/// The value of a shovel's parameter in the metadata.
+#[derive(Clone, PartialEq, Serialize, Deserialize)]
+pub struct StoredShovel {
+    /// The `value` that the user submitted, with RabbitMQ's keys. May contain credentials.
+    pub definition: Value,
+    /// The internal user whose current permissions apply to local URIs without credentials. `None`
+    /// if an administrator created the shovel, which is then not restricted.
+    pub owner: Option<String>,
+}
+
+/// A validated definition.
+#[derive(Debug, Clone, PartialEq)]
+pub struct ShovelSpec {
+    pub source: SourceSpec,
+    pub destination: DestinationSpec,
+    /// The pause after an endpoint has failed; 5 s by default. `None`: do not reconnect.
+    pub reconnect_delay: Option<Duration>,
+}
+
+/// Where a shovel consumes.
+#[derive(Debug, Clone, PartialEq)]
+pub struct SourceSpec {
+    /// Alternatives, which are tried in turn. Never empty.
+    pub uris: Vec<EndpointUri>,
+    pub origin: Origin,
+    /// Maximum unacknowledged messages: 1,000 by default, and never 0.
+    pub prefetch: u16,
+    /// Empty if the broker is to generate a tag.
+    pub consumer_tag: String,
+    pub consumer_arguments: FieldTable,
+    pub delete_after: DeleteAfter,
+    /// The shovel deletes itself once it has run for this long.
+    pub delete_after_duration: Option<Duration>,
+}
+
+/// The queue or exchange from which messages are taken.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Origin {
+    Queue(QueueTarget),
+    /// An exclusive queue is bound to the exchange for as long as the source is connected.
+    Exchange {
+        name: String,
+        binding_key: String,
+    },
+}
+
+/// A queue at either end of a shovel.
+#[derive(Debug, Clone, PartialEq)]
+pub struct QueueTarget {
+    pub name: String,
+    /// The arguments with which a missing queue is declared, as a durable queue. `None` if the
+    /// queue is predeclared, so that its absence is an error.
+    pub arguments: Option<FieldTable>,
+}
+
+/// When a shovel deletes itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum DeleteAfter {
+    Never,
+    /// After as many messages as were ready in the source when the shovel started.
+    QueueLength,
+    Count(u64),
+}
+
+/// Where a shovel publishes, and how it changes messages.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DestinationSpec {
+    /// Alternatives, which are tried in turn. Never empty.
+    pub uris: Vec<EndpointUri>,
+    pub target: Target,
+    /// Adds the `x-shovelled` header.
+    pub add_forward_headers: bool,
+    /// Adds the `x-shovelled-timestamp` header.
+    pub add_timestamp_header: bool,
+    /// Validated properties that replace those of each message, by their names in the HTTP API.
+    pub publish_properties: Map<String, Value>,
+}
+
+/// The queue or exchange to which messages are published.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Target {
+    /// With `keeps_route`, which needs local URIs, messages keep their exchange and routing key.
+    /// Otherwise these become the default exchange and the name of the queue.
+    Queue { queue: QueueTarget, keeps_route: bool },
+    /// `None` keeps the exchange or routing key of each message.
+    Exchange { name: Option<String>, routing_key: Option<String> },
+}
+
+/// The status of a shovel on the node that runs it. Contains no credentials.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShovelStatus {
+    pub vhost: String,
+    pub name: String,
+    /// The qualified name of the node.
+    pub node: String,
+    /// When `progress.state` last changed, in milliseconds since the Unix epoch.
+    pub since_ms: u64,
+    pub progress: ShovelProgress,
+}
+
+/// The state and counters of a shovel. The counters restart when the shovel does.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ShovelProgress {
+    pub state: ShovelState,
+    /// Why the shovel has terminated, or why a running shovel is held up.
+    pub reason: Option<String>,
+    /// Messages that have been received and are not yet confirmed.
+    pub pending: u64,
+    /// Messages that the destination has confirmed.
+    pub forwarded: u64,
+    /// Messages to forward until the shovel deletes itself.
+    pub remaining: Option<u64>,
+}
+
+/// The states that RabbitMQ reports.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ShovelState {
+    #[default]
+    Starting,
+    Running,
+    /// An endpoint has failed. The shovel reconnects unless that is disabled.
+    Terminated,
+}

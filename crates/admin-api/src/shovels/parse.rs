@@ -1,0 +1,313 @@
+//! Validates the definition of a shovel.
+//!
+//! Errors never quote a string value, because a misplaced one could be a URI with credentials.
+
+use std::time::Duration;
+
+use amqp_codec::properties::Properties;
+use serde_json::{Map, Value};
+
+use super::{
+    DeleteAfter, DestinationSpec, EndpointUri, Origin, QueueTarget, ShovelSpec, SourceSpec, Target,
+};
+use crate::from_json;
+
+const DEFAULT_PREFETCH: u16 = 1000;
+const DEFAULT_RECONNECT_DELAY: Duration = Duration::from_secs(5);
+/// Shorter delays are raised to this, so that a failing shovel does not spin.
+const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(100);
+/// Longer durations are lowered to this, so that deadlines cannot overflow.
+const MAX_DURATION: Duration = Duration::from_hours(10 * 365 * 24);
+
+/// The properties that a shovel can replace: all but the headers.
+const PROPERTIES: [&str; 13] = [
+    "app_id",
+    "cluster_id",
+    "content_encoding",
+    "content_type",
+    "correlation_id",
+    "delivery_mode",
+    "expiration",
+    "message_id",
+    "priority",
+    "reply_to",
+    "timestamp",
+    "type",
+    "user_id",
+];
+
+impl ShovelSpec {
+    /// Validates the `value` of the shovel parameter `name`. Null values count as absent.
+    ///
+    /// # Errors
+    /// Returns the first problem, in RabbitMQ's words where it has the same check.
+    pub fn parse(name: &str, definition: &Value) -> Result<Self, String> {
+        if name.is_empty() || name.len() > usize::from(u8::MAX) {
+            return Err("the name of a shovel must have 1 to 255 bytes".to_owned());
+        }
+        let mut fields = Fields { name, remaining: object("the definition", definition)? };
+        fields.take("src-protocol", protocol)?;
+        fields.take("dest-protocol", protocol)?;
+        let source = fields.source()?;
+        let destination = fields.destination()?;
+        let is_no_ack = fields.take("ack-mode", is_no_ack_mode)? == Some(true);
+        if is_no_ack && matches!(source.delete_after, DeleteAfter::Count(_)) {
+            return Err("Cannot specify 'no-ack' and numerical 'delete-after'".to_owned());
+        }
+        let delay = fields.take("reconnect-delay", seconds)?.unwrap_or(DEFAULT_RECONNECT_DELAY);
+        let reconnect_delay = (!delay.is_zero()).then_some(delay.max(MIN_RECONNECT_DELAY));
+        // RabbitMQ's plugins mark their own shovels with these. They have no effect here.
+        fields.take("internal", boolean)?;
+        fields.take("internal_owner", object)?;
+        refuse_unknown(name, fields.remaining.iter())?;
+        let spec = Self { source, destination, reconnect_delay };
+        if spec.is_loop() {
+            return Err("the source and the destination are the same queue".to_owned());
+        }
+        Ok(spec)
+    }
+
+    /// The URIs of the source, followed by those of the destination.
+    pub fn uris(&self) -> impl Iterator<Item = &EndpointUri> {
+        self.source.uris.iter().chain(&self.destination.uris)
+    }
+
+    /// Whether the shovel could publish directly to the local queue from which it consumes.
+    fn is_loop(&self) -> bool {
+        let Origin::Queue(source) = &self.source.origin else { return false };
+        let destination = match &self.destination.target {
+            Target::Queue { queue, .. } => &queue.name,
+            Target::Exchange { name: Some(name), routing_key: Some(key) } if name.is_empty() => key,
+            Target::Exchange { .. } => return false,
+        };
+        let is_destination = |from: &EndpointUri| {
+            self.destination.uris.iter().any(|to| to.remote.is_none() && to.vhost == from.vhost)
+        };
+        source.name == *destination
+            && self.source.uris.iter().any(|from| from.remote.is_none() && is_destination(from))
+    }
+}
+
+/// Converts the value of a key. The key is passed for the error text.
+type Convert<T> = fn(&str, &Value) -> Result<T, String>;
+
+/// The keys of a definition that have not been read yet.
+struct Fields<'a> {
+    name: &'a str,
+    remaining: Map<String, Value>,
+}
+
+impl Fields<'_> {
+    fn take<T>(&mut self, key: &str, convert: Convert<T>) -> Result<Option<T>, String> {
+        self.remaining.remove(key).map(|value| convert(key, &value)).transpose()
+    }
+
+    /// Takes `SIDE-KEY`, or else its legacy alias `KEY`.
+    fn take_aliased<T>(
+        &mut self,
+        side: &str,
+        key: &str,
+        convert: Convert<T>,
+    ) -> Result<Option<T>, String> {
+        let legacy = self.take(key, convert)?;
+        Ok(self.take(&format!("{side}-{key}"), convert)?.or(legacy))
+    }
+
+    fn uris(&mut self, key: &str) -> Result<Vec<EndpointUri>, String> {
+        self.take(key, uri_list)?.ok_or_else(|| format!("Key \"{key}\" not found in {}", self.name))
+    }
+
+    fn queue(&mut self, side: &str) -> Result<Option<QueueTarget>, String> {
+        let arguments_key = format!("{side}-queue-args");
+        let arguments = self.take(&arguments_key, object)?.unwrap_or_default();
+        let arguments =
+            from_json::table(&arguments).map_err(|error| format!("{arguments_key}: {error}"))?;
+        let is_predeclared = self.take(&format!("{side}-predeclared"), boolean)? == Some(true);
+        let name = self.take(&format!("{side}-queue"), nonempty_name)?;
+        Ok(name.map(|name| QueueTarget { name, arguments: (!is_predeclared).then_some(arguments) }))
+    }
+
+    fn source(&mut self) -> Result<SourceSpec, String> {
+        let binding_key = self.take("src-exchange-key", from_json::short_string)?;
+        let origin = match (self.queue("src")?, self.take("src-exchange", nonempty_name)?) {
+            (Some(queue), None) => Origin::Queue(queue),
+            (None, Some(name)) => {
+                Origin::Exchange { name, binding_key: binding_key.unwrap_or_default() }
+            }
+            (None, None) => return Err("Must specify 'src-exchange' or 'src-queue'".to_owned()),
+            (Some(_), Some(_)) => {
+                return Err("Cannot specify 'src-exchange' and 'src-queue'".to_owned());
+            }
+        };
+        let mut arguments = self.take("src-consumer-args", object)?.unwrap_or_default();
+        // RabbitMQ's "Move messages" form adds this key for any type of queue.
+        if arguments.remove("x-stream-offset").is_some_and(|offset| offset.as_str() != Some("")) {
+            return Err("stream sources are not supported, because a reconnect would repeat or \
+                        skip messages; remove 'x-stream-offset' from 'src-consumer-args'"
+                .to_owned());
+        }
+        let consumer_tag = self.take("src-consumer-name", from_json::short_string)?;
+        let limit = self.take_aliased("src", "delete-after", delete_after)?;
+        Ok(SourceSpec {
+            uris: self.uris("src-uri")?,
+            origin,
+            prefetch: self
+                .take_aliased("src", "prefetch-count", prefetch)?
+                .unwrap_or(DEFAULT_PREFETCH),
+            consumer_tag: consumer_tag.unwrap_or_default(),
+            consumer_arguments: from_json::table(&arguments)
+                .map_err(|error| format!("src-consumer-args: {error}"))?,
+            delete_after: limit.unwrap_or(DeleteAfter::Never),
+            delete_after_duration: self.take_aliased("src", "delete-after-duration", lifetime)?,
+        })
+    }
+
+    fn destination(&mut self) -> Result<DestinationSpec, String> {
+        let keeps_route = self.take("dest-keep-route", boolean)? == Some(true);
+        let routing_key = self.take("dest-exchange-key", from_json::short_string)?;
+        let exchange = self.take("dest-exchange", from_json::short_string)?;
+        let target = match (self.queue("dest")?, exchange) {
+            (Some(queue), None) => Target::Queue { queue, keeps_route },
+            (None, name) => Target::Exchange { name, routing_key },
+            (Some(_), Some(_)) => {
+                return Err("Cannot specify 'dest-exchange' and 'dest-queue'".to_owned());
+            }
+        };
+        let uris = self.uris("dest-uri")?;
+        let is_local_queue =
+            matches!(target, Target::Queue { .. }) && uris.iter().all(|uri| uri.remote.is_none());
+        if keeps_route && !is_local_queue {
+            let reason = "'dest-keep-route' needs 'dest-queue' and a 'dest-uri' without a host";
+            return Err(reason.to_owned());
+        }
+        let forward = self.take_aliased("dest", "add-forward-headers", boolean)?;
+        let timestamp = self.take_aliased("dest", "add-timestamp-header", boolean)?;
+        let replaced = self.take_aliased("dest", "publish-properties", properties)?;
+        Ok(DestinationSpec {
+            uris,
+            target,
+            add_forward_headers: forward == Some(true),
+            add_timestamp_header: timestamp == Some(true),
+            publish_properties: replaced.unwrap_or_default(),
+        })
+    }
+}
+
+/// Fails unless `unknown` is empty. The entries are listed as Erlang terms, as in RabbitMQ.
+fn refuse_unknown<'a>(
+    container: &str,
+    unknown: impl Iterator<Item = (&'a String, &'a Value)>,
+) -> Result<(), String> {
+    let terms: Vec<String> = unknown
+        .map(|(key, value)| {
+            let key = if key.contains('@') { "..." } else { key.as_str() };
+            match value {
+                Value::Number(_) | Value::Bool(_) => format!("{{<<{key:?}>>,{value}}}"),
+                _ => format!("{{<<{key:?}>>,...}}"),
+            }
+        })
+        .collect();
+    if terms.is_empty() {
+        return Ok(());
+    }
+    Err(format!("Unrecognised terms [{}] in {container}", terms.join(",")))
+}
+
+/// Returns an object without its null values. RabbitMQ exports an empty object as `[]`.
+fn object(key: &str, value: &Value) -> Result<Map<String, Value>, String> {
+    match value {
+        Value::Object(entries) => {
+            let mut entries = entries.clone();
+            entries.retain(|_, value| !value.is_null());
+            Ok(entries)
+        }
+        Value::Array(items) if items.is_empty() => Ok(Map::new()),
+        _ => Err(format!("{key} should be an object")),
+    }
+}
+
+fn boolean(key: &str, value: &Value) -> Result<bool, String> {
+    value.as_bool().ok_or_else(|| format!("{key} should be boolean"))
+}
+
+fn nonempty_name(key: &str, value: &Value) -> Result<String, String> {
+    let name = from_json::short_string(key, value)?;
+    if name.is_empty() { Err(format!("{key} should not be empty")) } else { Ok(name) }
+}
+
+fn protocol(key: &str, value: &Value) -> Result<(), String> {
+    match value.as_str() {
+        Some("amqp091" | "local") => Ok(()),
+        Some("amqp10") => Err(format!("{key}: AMQP 1.0 is not supported; use amqp091")),
+        _ => Err(format!("{key} should be one of [amqp091,local]")),
+    }
+}
+
+fn is_no_ack_mode(key: &str, value: &Value) -> Result<bool, String> {
+    match value.as_str() {
+        Some("no-ack") => Ok(true),
+        Some("on-publish" | "on-confirm") => Ok(false),
+        _ => Err(format!("{key} should be one of ['no-ack','on-publish','on-confirm']")),
+    }
+}
+
+fn uri_list(key: &str, value: &Value) -> Result<Vec<EndpointUri>, String> {
+    let items = match value {
+        Value::Array(items) if !items.is_empty() => items.as_slice(),
+        other => std::slice::from_ref(other),
+    };
+    let parse = |item: &Value| -> Result<EndpointUri, String> {
+        let text =
+            item.as_str().ok_or_else(|| format!("{key} should be a URI or a list of URIs"))?;
+        text.parse::<EndpointUri>().map_err(|error| format!("{key} is not a valid URI: {error}"))
+    };
+    items.iter().map(parse).collect()
+}
+
+fn count(key: &str, value: &Value) -> Result<u64, String> {
+    let number = from_json::integer(key, value).ok().and_then(|number| u64::try_from(number).ok());
+    number.ok_or_else(|| format!("{key} should be an integer greater than or equal to 0"))
+}
+
+/// In AMQP, 0 means no limit. Here it selects the highest one.
+fn prefetch(key: &str, value: &Value) -> Result<u16, String> {
+    Ok(u16::try_from(count(key, value)?).ok().filter(|limit| *limit > 0).unwrap_or(u16::MAX))
+}
+
+fn delete_after(key: &str, value: &Value) -> Result<DeleteAfter, String> {
+    match value.as_str() {
+        Some("never") => Ok(DeleteAfter::Never),
+        Some("queue-length") => Ok(DeleteAfter::QueueLength),
+        _ => count(key, value).map(DeleteAfter::Count).map_err(|_| {
+            format!(
+                "{key} should be a number greater than or equal to 0, \"never\" or \"queue-length\""
+            )
+        }),
+    }
+}
+
+fn seconds(key: &str, value: &Value) -> Result<Duration, String> {
+    let number = value.as_f64().or_else(|| value.as_str()?.parse::<f64>().ok());
+    let duration = number.and_then(|number| Duration::try_from_secs_f64(number).ok());
+    let duration = duration.ok_or_else(|| format!("{key} should be a number of seconds"))?;
+    Ok(duration.min(MAX_DURATION))
+}
+
+fn lifetime(key: &str, value: &Value) -> Result<Duration, String> {
+    let duration = seconds(key, value)?;
+    if duration.is_zero() { Err(format!("{key} should be greater than 0")) } else { Ok(duration) }
+}
+
+fn properties(key: &str, value: &Value) -> Result<Map<String, Value>, String> {
+    let fields = object(key, value)?;
+    refuse_unknown(key, fields.iter().filter(|(name, _)| !PROPERTIES.contains(&name.as_str())))?;
+    let encoded =
+        from_json::properties(&fields, None).map_err(|error| format!("{key}: {error}"))?;
+    // The destination would refuse every message.
+    if let Ok(Properties { expiration: Some(text), .. }) = Properties::parse(&encoded)
+        && String::from_utf8_lossy(text).parse::<u64>().is_err()
+    {
+        return Err(format!("{key}: expiration should be a number of milliseconds"));
+    }
+    Ok(fields)
+}

@@ -1,0 +1,40 @@
+//! Commands for shovels.
+
+use ctl::exit::Exit;
+
+use crate::run_ctl;
+
+#[test]
+fn shovel_status_shows_endpoints_and_reason() {
+    let shovels = r#"[{"name":"s","state":"running","node":"leveret@a","src_uri":"amqp://old",
+        "src_queue":"q","dest_uri":"amqp://","dest_exchange":"x","pending":2,"forwarded":7,
+        "reason":"unroutable"}]"#;
+    let (exit, out, _, requests) =
+        run_ctl(&["-s", "shovel_status", "-p", "shop"], &[(200, shovels)]);
+    assert_eq!(exit, Exit::Success);
+    assert_eq!(requests, ["GET /api/shovels/shop"]);
+    let endpoints = "queue 'q' at amqp://old\texchange 'x' at amqp://";
+    assert_eq!(out, format!("s\trunning\tleveret@a\t{endpoints}\t2\t7\tunroutable\n"));
+}
+
+#[test]
+fn restart_and_delete_fail_for_an_unknown_shovel() {
+    for (command, suffix) in [("restart_shovel", "/restart"), ("delete_shovel", "")] {
+        let (exit, _, _, requests) = run_ctl(&[command, "a/b"], &[(204, "")]);
+        assert_eq!(exit, Exit::Success);
+        assert_eq!(requests, [format!("DELETE /api/shovels/vhost/%2F/a%2Fb{suffix}")]);
+        let (exit, _, error, _) = run_ctl(&[command, "s"], &[(404, "{}")]);
+        assert_eq!(exit, Exit::Data);
+        assert_eq!(error, "Error:\nShovel 's' was not found in vhost '/'\n");
+    }
+}
+
+#[test]
+fn set_parameter_does_not_print_credentials() {
+    let args = ["set_parameter", "shovel", "s", r#"{"src-uri":"amqp://u:secret@old"}"#];
+    let (exit, out, _, requests) = run_ctl(&args, &[(201, "")]);
+    assert_eq!(exit, Exit::Success);
+    assert!(out.starts_with("Setting") && !out.contains("secret"), "{out}");
+    assert!(requests[0].starts_with("PUT /api/parameters/shovel/%2F/s "), "{requests:?}");
+    assert!(requests[0].contains("secret"), "{requests:?}");
+}

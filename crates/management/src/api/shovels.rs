@@ -1,0 +1,261 @@
+//! `/shovels`, and the validation of shovel parameters.
+
+use std::collections::BTreeMap;
+
+use admin_api::AdminApi;
+use admin_api::shovels::{
+    COMPONENT, EndpointUri, Origin, ShovelSpec, ShovelState, ShovelStatus, StoredShovel, Target,
+};
+use chrono::DateTime;
+use metadata::command::Command;
+use metadata::state::State;
+use serde::Serialize;
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+use utoipa_axum::routes;
+
+use super::access::Access;
+use super::context::RequestContext;
+use super::parameters;
+use super::router::Route;
+use crate::clock::now_ms;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::list;
+use crate::http::name::validate_name;
+use crate::http::response::ApiResponse;
+
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::MonitoringOrPolicymaker, routes!(list)).alias("/shovels/{vhost}"),
+        Route::new(Access::MonitoringOrPolicymaker, routes!(get)),
+        Route::new(Access::VhostPolicymaker, routes!(delete)),
+        Route::new(Access::VhostPolicymaker, routes!(restart)),
+    ]
+}
+
+/// The status of a shovel. Its counters restart when the shovel restarts or moves to another node.
+#[derive(Debug, Serialize, ToSchema)]
+struct Shovel {
+    vhost: String,
+    name: String,
+    /// Always `dynamic`.
+    #[serde(rename = "type")]
+    kind: &'static str,
+    /// The node that runs the shovel; empty if no node reports it.
+    node: String,
+    /// `starting`, `running` or `terminated`.
+    #[schema(value_type = String)]
+    state: ShovelState,
+    /// When the state last changed, in UTC, such as `2026-12-25 0:07:50`.
+    timestamp: String,
+    /// `blocked` if the shovel is running but cannot forward messages, otherwise `running`.
+    blocked_status: &'static str,
+    /// Why the shovel has terminated or is blocked.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+    /// Messages that have been received and are not yet confirmed.
+    pending: u64,
+    /// Messages that the destination has confirmed.
+    forwarded: u64,
+    /// The number of messages to forward until the shovel deletes itself, or `unlimited`.
+    remaining: Value,
+    /// The same as `remaining`.
+    remaining_unacked: Value,
+    #[serde(flatten)]
+    endpoints: ShovelEndpoints,
+}
+
+/// The source and destination of a shovel. Fields that do not apply are omitted.
+#[derive(Debug, Default, Serialize, ToSchema)]
+struct ShovelEndpoints {
+    /// The first URI of the source, without credentials and query parameters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    src_uri: Option<String>,
+    /// `amqp091` or `local`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    src_protocol: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    src_queue: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    src_exchange: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    src_exchange_key: Option<String>,
+    /// The first URI of the destination, without credentials and query parameters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dest_uri: Option<String>,
+    /// `amqp091` or `local`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dest_protocol: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dest_queue: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dest_exchange: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    dest_exchange_key: Option<String>,
+}
+
+impl Shovel {
+    fn new(status: ShovelStatus, definition: &Value) -> Self {
+        let ShovelStatus { vhost, name, node, since_ms, progress } = status;
+        let since = i64::try_from(since_ms).ok().and_then(DateTime::from_timestamp_millis);
+        let is_blocked = progress.state == ShovelState::Running && progress.reason.is_some();
+        let remaining = progress.remaining.map_or_else(|| json!("unlimited"), Value::from);
+        let spec = ShovelSpec::parse(&name, definition);
+        Self {
+            vhost,
+            name,
+            kind: "dynamic",
+            node,
+            state: progress.state,
+            timestamp: since.unwrap_or_default().format("%Y-%m-%d %-H:%M:%S").to_string(),
+            blocked_status: if is_blocked { "blocked" } else { "running" },
+            reason: progress.reason,
+            pending: progress.pending,
+            forwarded: progress.forwarded,
+            remaining_unacked: remaining.clone(),
+            remaining,
+            endpoints: spec.map(|spec| ShovelEndpoints::new(spec, definition)).unwrap_or_default(),
+        }
+    }
+}
+
+impl ShovelEndpoints {
+    fn new(spec: ShovelSpec, definition: &Value) -> Self {
+        let protocol = |key: &str| definition[key].as_str().unwrap_or("amqp091").to_owned();
+        let (src_queue, src_exchange, src_exchange_key) = match spec.source.origin {
+            Origin::Queue(queue) => (Some(queue.name), None, None),
+            Origin::Exchange { name, binding_key } => (None, Some(name), Some(binding_key)),
+        };
+        let (dest_queue, dest_exchange, dest_exchange_key) = match spec.destination.target {
+            Target::Queue { queue, .. } => (Some(queue.name), None, None),
+            Target::Exchange { name, routing_key } => (None, name, routing_key),
+        };
+        Self {
+            src_uri: spec.source.uris.first().map(ToString::to_string),
+            src_protocol: Some(protocol("src-protocol")),
+            src_queue,
+            src_exchange,
+            src_exchange_key,
+            dest_uri: spec.destination.uris.first().map(ToString::to_string),
+            dest_protocol: Some(protocol("dest-protocol")),
+            dest_queue,
+            dest_exchange,
+            dest_exchange_key,
+        }
+    }
+}
+
+/// Lists the status of shovels. A shovel that no node reports is `starting`.
+///
+/// Needs the `monitoring` or `policymaker` tag, and covers the user's virtual hosts.
+#[utoipa::path(get, path = "/shovels", params(list::ListParams),
+    responses((status = 200, body = Vec<Shovel>)))]
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let vhosts = cx.visible_vhosts(cx.param("vhost"))?;
+    let mut reported = BTreeMap::new();
+    for status in cx.node.shovels().await {
+        reported.insert((status.vhost.clone(), status.name.clone()), status);
+    }
+    let mut items = Vec::new();
+    // The metadata decides which shovels exist: a node may still report one that was deleted.
+    for parameter in vhosts.iter().flat_map(|vhost| cx.state.parameters(&vhost.name)) {
+        let Some(stored) = StoredShovel::from_parameter(parameter) else { continue };
+        let key = (parameter.vhost.to_string(), parameter.name.to_string());
+        let status = reported.remove(&key).unwrap_or_else(|| ShovelStatus {
+            vhost: key.0,
+            name: key.1,
+            since_ms: now_ms(),
+            ..ShovelStatus::default()
+        });
+        items.push(json!(Shovel::new(status, &stored.definition)));
+    }
+    list::respond(items, &cx.query)
+}
+
+/// Returns the parameter that defines a shovel, without the credentials in its URIs.
+///
+/// Needs the `monitoring` or `policymaker` tag, and access to the virtual host.
+#[utoipa::path(get, path = "/shovels/vhost/{vhost}/{name}")]
+async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let [vhost, name] = cx.params();
+    cx.require_vhost_visible(vhost)?;
+    let stored = find(&cx.state, vhost, name).ok_or_else(ApiError::not_found)?;
+    let item = parameters::to_json(COMPONENT, vhost, name, &stored.redacted_definition());
+    Ok(list::respond_one(item, &cx.query))
+}
+
+/// Deletes a shovel. Its unconfirmed messages return to the source queue.
+#[utoipa::path(delete, path = "/shovels/vhost/{vhost}/{name}", responses((status = 204)))]
+async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let [vhost, name] = cx.params();
+    remove(&cx, vhost, name).await
+}
+
+/// Restarts a shovel, which reconnects both endpoints and resets its counters.
+#[utoipa::path(delete, path = "/shovels/vhost/{vhost}/{name}/restart", responses((status = 204)))]
+async fn restart<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let [vhost, name] = cx.params();
+    find(&cx.state, vhost, name).ok_or_else(ApiError::not_found)?;
+    cx.node.restart_shovel(vhost, name).await?;
+    tracing::info!(target: "audit", by = cx.username(), vhost, shovel = name, "restart shovel");
+    Ok(ApiResponse::NoContent)
+}
+
+pub(super) fn find(state: &State, vhost: &str, name: &str) -> Option<StoredShovel> {
+    StoredShovel::from_parameter(state.parameter(COMPONENT, vhost, name)?)
+}
+
+/// Validates the name and definition of a shovel. The error contains no credentials.
+pub(super) fn validate(name: &str, definition: &Value) -> Result<ShovelSpec, String> {
+    validate_name("shovel", name.to_owned()).map_err(|error| error.reason)?;
+    ShovelSpec::parse(name, definition)
+}
+
+/// Creates or replaces a shovel, which the user then owns. The caller checks access to `vhost`.
+pub(super) async fn put<N: AdminApi>(
+    cx: &RequestContext<N>,
+    vhost: &str,
+    name: &str,
+    definition: Value,
+) -> ApiResult {
+    let invalid = |reason: String| parameters::validation_error(&reason);
+    let spec = validate(name, &definition).map_err(invalid)?;
+    let owner = (!cx.user.is_administrator()).then(|| cx.username().to_owned());
+    if owner.is_some() {
+        spec.uris().try_for_each(|uri| authorize_uri(cx, uri)).map_err(invalid)?;
+    }
+    let parameter = StoredShovel { definition, owner }.into_parameter(vhost, name);
+    Ok(ApiResponse::for_put(cx.submit(Command::PutParameter(parameter)).await?))
+}
+
+/// Checks that a user who is not an administrator may use `uri`.
+fn authorize_uri<N: AdminApi>(cx: &RequestContext<N>, uri: &EndpointUri) -> Result<(), String> {
+    let (user, vhost) = (cx.username(), uri.vhost.as_str());
+    if let Some(remote) = &uri.remote {
+        // These files could give the user the identity of the node.
+        if remote.tls.as_ref().is_some_and(|tls| tls.ca.is_some() || tls.identity.is_some()) {
+            return Err("only administrators may use cacertfile, certfile and keyfile".to_owned());
+        }
+        return Ok(());
+    }
+    // The permissions of an external user cannot be checked once this request has ended.
+    let has_access =
+        cx.user.has_internal_permissions() && cx.state.permission(vhost, user).is_some();
+    if has_access || uri.credentials.is_some() {
+        Ok(())
+    } else {
+        Err(format!("user \"{user}\" may not connect to vhost \"{vhost}\""))
+    }
+}
+
+/// Deletes a shovel. The caller checks access to `vhost`.
+pub(super) async fn remove<N: AdminApi>(
+    cx: &RequestContext<N>,
+    vhost: &str,
+    name: &str,
+) -> ApiResult {
+    cx.state.parameter(COMPONENT, vhost, name).ok_or_else(ApiError::not_found)?;
+    let (component, vhost, name) = (COMPONENT.into(), vhost.into(), name.into());
+    cx.submit(Command::DeleteParameter { component, vhost, name }).await?;
+    Ok(ApiResponse::NoContent)
+}

@@ -1,0 +1,22 @@
+//! Shovels: long-running transfers from a queue or exchange to another, in this cluster or on
+//! another broker.
+//!
+//! ```text
+//!  supervisor ─ one task per shovel that this node owns
+//!                 │
+//!   source ── events ──► Link ── commands ──► destination
+//!   (local or remote)  ◄─ acks ─┘ ▲─ confirms ─┘ (local or remote)
+//! ```
+//!
+//! `link` is the state machine, `task` drives it, and the endpoints in `local` and `remote` speak
+//! the protocol in `endpoint`. A shovel stores no messages: whatever is not confirmed is still
+//! unacknowledged in the source.
+
+mod endpoint;
+mod link;
+mod local;
+mod ownership;
+mod remote;
+mod rewrite;
+pub mod supervisor;
+mod task;

@@ -1,0 +1,189 @@
+//! The local destination.
+
+use std::collections::VecDeque;
+
+use admin_api::shovels::{EndpointUri, Target};
+use amq_protocol_types::FieldTable;
+use client_api::request::{self, Event, ExchangeDeclare, Request};
+use client_api::session::ClientSession;
+use metadata::access::{Resource, Right};
+
+use super::{CHANNEL, Connection, LocalContext, MAX_COMMANDS_PER_BATCH, failure};
+use crate::shovel::endpoint::{
+    DestinationChannels, DestinationEvent, EndpointResult, Publish, PublishRefusal,
+};
+
+/// Runs a destination in this cluster; see [`crate::shovel::endpoint`].
+///
+/// Once the command channel has closed, it reports the outstanding results, but does not wait for a
+/// resource alarm to clear.
+pub(in crate::shovel) async fn run_destination(
+    cx: &LocalContext,
+    uri: &EndpointUri,
+    target: &Target,
+    mut channels: DestinationChannels,
+) -> EndpointResult {
+    let mut connection = Connection::open(cx, uri).await?;
+    if cx.trusts_user_id {
+        connection.gateway.trust_user_id();
+    }
+    check_access(&mut connection, uri, target)?;
+    ensure_target(&mut connection, target).await?;
+    channels.emit(DestinationEvent::Opened);
+
+    let mut alarms = cx.gateway.cluster.alarms.subscribe();
+    let (mut alarm, mut is_open) = (None, true);
+    let (mut received, mut backlog) = (Vec::new(), VecDeque::new());
+    let mut confirms = PendingConfirms::default();
+    loop {
+        check_access(&mut connection, uri, target)?;
+        let current = *alarms.borrow_and_update();
+        if std::mem::replace(&mut alarm, current) != current {
+            channels.emit(DestinationEvent::Blocked(current.map(str::to_owned)));
+        }
+        backlog.extend(received.drain(..));
+        while alarm.is_none()
+            && connection.gateway.has_capacity()
+            && let Some(command) = backlog.pop_front()
+        {
+            publish(&mut connection, target, command).await?;
+            confirms.count += 1;
+        }
+        connection.gateway.end_of_batch();
+        let has_publishes = alarm.is_none() && !backlog.is_empty();
+        if !is_open && !has_publishes && (confirms.count == 0 || channels.events.is_closed()) {
+            connection.close().await;
+            return Ok(());
+        }
+        tokio::select! {
+            biased;
+            events = connection.wait(has_publishes) => {
+                for result in events.iter().filter_map(|event| confirms.on_event(event)) {
+                    if matches!(result, DestinationEvent::Confirmed { .. }) {
+                        connection.gateway.on_confirm_sent();
+                    }
+                    channels.emit(result);
+                }
+            }
+            count = channels.commands.recv_many(&mut received, MAX_COMMANDS_PER_BATCH), if is_open => {
+                is_open = count > 0;
+            }
+            Ok(()) = alarms.changed() => {}
+        }
+    }
+}
+
+fn check_access(connection: &mut Connection, uri: &EndpointUri, target: &Target) -> EndpointResult {
+    let resource = match target {
+        Target::Queue { .. } => Some(Resource::Exchange("")),
+        Target::Exchange { name: Some(exchange), routing_key: Some(routing_key) } => {
+            Some(Resource::Topic { exchange, routing_key })
+        }
+        // What depends on the message is checked when that is published.
+        Target::Exchange { name, .. } => name.as_deref().map(Resource::Exchange),
+    };
+    let result = connection.gateway.check_access(Right::Write, resource.as_slice());
+    result.map_err(|error| failure("publish in vhost", &uri.vhost, &error))
+}
+
+/// Declares a missing queue, and fails for a missing exchange before any message is consumed.
+async fn ensure_target(connection: &mut Connection, target: &Target) -> EndpointResult {
+    match target {
+        Target::Queue { queue, .. } => {
+            connection.ensure_queue(queue).await?;
+        }
+        Target::Exchange { name: Some(name), .. } if !name.is_empty() => {
+            let declare = ExchangeDeclare {
+                channel: CHANNEL,
+                exchange: name.clone(),
+                kind: String::new(),
+                passive: true,
+                durable: false,
+                auto_delete: false,
+                internal: false,
+                arguments: FieldTable::default(),
+            };
+            let reply = connection.call(Request::ExchangeDeclare(declare)).await;
+            reply.map_err(|error| failure("open exchange", name, &error))?;
+        }
+        Target::Exchange { .. } => {}
+    }
+    Ok(())
+}
+
+async fn publish(connection: &mut Connection, target: &Target, command: Publish) -> EndpointResult {
+    let publish = request::Publish {
+        channel: CHANNEL,
+        confirm: Some(command.number),
+        mandatory: true,
+        message: command.message.clone(),
+    };
+    if let Target::Queue { queue, .. } = target {
+        let result = connection.gateway.publish_to_queue(&queue.name, publish).await;
+        return result.map_err(|error| failure("publish to queue", &queue.name, &error));
+    }
+    let result = connection.gateway.authorize_and_publish(publish).await;
+    result.map_err(|error| failure("publish to exchange", command.message.exchange(), &error))
+}
+
+/// Turns the events of the gateway into one result per publish.
+#[derive(Debug, Default)]
+struct PendingConfirms {
+    /// Publishes without a result.
+    count: usize,
+    /// The next `ConfirmedUnrouted` belongs to a returned message. Otherwise it belongs to a direct
+    /// reply, which is delivered without a queue.
+    is_returned: bool,
+}
+
+impl PendingConfirms {
+    fn on_event(&mut self, event: &Event) -> Option<DestinationEvent> {
+        let (number, refusal) = match *event {
+            Event::Returned { .. } => {
+                self.is_returned = true;
+                return None;
+            }
+            Event::ConfirmedUnrouted { number, .. } => {
+                let is_returned = std::mem::take(&mut self.is_returned);
+                (number, is_returned.then_some(PublishRefusal::Unroutable))
+            }
+            Event::Confirmed { number, accepted, .. } => {
+                (number, (!accepted).then_some(PublishRefusal::Nacked))
+            }
+            _ => return None,
+        };
+        self.count = self.count.saturating_sub(1);
+        Some(match refusal {
+            Some(refusal) => DestinationEvent::Refused { number, refusal },
+            None => DestinationEvent::Confirmed { number },
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use model::message::Message;
+
+    use super::*;
+
+    #[test]
+    fn the_confirm_of_a_returned_message_is_a_refusal() {
+        let (channel, message) = (CHANNEL, Message::from_parts("", "q", &[0, 0], b""));
+        let events = [
+            Event::Returned { channel, reply_code: 312, reply_text: "NO_ROUTE", message },
+            Event::Confirmed { channel, number: 1, accepted: true },
+            Event::ConfirmedUnrouted { channel, number: 3 },
+            Event::ConfirmedUnrouted { channel, number: 4 },
+            Event::Confirmed { channel, number: 2, accepted: false },
+        ];
+        let mut confirms = PendingConfirms { count: 4, is_returned: false };
+        let results: Vec<_> = events.iter().filter_map(|event| confirms.on_event(event)).collect();
+        let expected = [
+            DestinationEvent::Confirmed { number: 1 },
+            DestinationEvent::Refused { number: 3, refusal: PublishRefusal::Unroutable },
+            DestinationEvent::Confirmed { number: 4 },
+            DestinationEvent::Refused { number: 2, refusal: PublishRefusal::Nacked },
+        ];
+        assert_eq!((results, confirms.count), (expected.to_vec(), 0));
+    }
+}

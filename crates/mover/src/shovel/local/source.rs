@@ -1,0 +1,330 @@
+//! The local source.
+//!
+//! A delivery is passed on, and reported to its queue as written, only while the budget has room.
+//! Until then it occupies the consumer's window and credit, so the queue soon stops sending.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use admin_api::shovels::{EndpointUri, Origin, SourceSpec};
+use amq_protocol_types::{AMQPValue, FieldTable};
+use client_api::request::{
+    Binding, Consume, CreditRequest, Delivery, Error, Event, Flow, Outcome, QueueDeclare, Reply,
+    Request, Unsettled, WrittenDeliveries,
+};
+use client_api::session::ClientSession;
+use metadata::access::{Resource, Right};
+use model::id::{ConsumerId, QueueId};
+
+use super::{CHANNEL, Connection, LocalContext, MAX_COMMANDS_PER_BATCH, durable_queue, failure};
+use crate::shovel::endpoint::{
+    DeliveryBudget, EndpointResult, SourceChannels, SourceCommand, SourceEvent,
+};
+
+const DEFAULT_CONSUMER_TAG: &str = "amq.ctag-shovel";
+const CONSUMER_TIMEOUT_ARGUMENT: &str = "x-consumer-timeout";
+/// A shovel holds messages for as long as its destination refuses them.
+const CONSUMER_TIMEOUT_MS: i64 = 365 * 24 * 60 * 60 * 1000;
+
+/// Runs a source in this cluster; see [`crate::shovel::endpoint`].
+pub(in crate::shovel) async fn run_source(
+    cx: &LocalContext,
+    uri: &EndpointUri,
+    spec: &SourceSpec,
+    budget: DeliveryBudget,
+    channels: SourceChannels,
+) -> EndpointResult {
+    let mut connection = Connection::open(cx, uri).await?;
+    let (queue_name, ready) = match &spec.origin {
+        Origin::Queue(queue) => (queue.name.clone(), connection.ensure_queue(queue).await?),
+        Origin::Exchange { name, binding_key } => {
+            let queue = bind_exclusive_queue(&mut connection, name, binding_key).await;
+            (queue.map_err(|error| failure("bind a queue to exchange", name, &error))?, 0)
+        }
+    };
+    let mut source = Source {
+        cx,
+        spec,
+        queue_name,
+        connection,
+        budget,
+        channels,
+        active: None,
+        suspended: None,
+        buffered: VecDeque::new(),
+        credit_request: None,
+        unsettled: BTreeMap::new(),
+        acks: Vec::new(),
+        last_tag: 0,
+    };
+    source.check_access()?;
+    source.channels.emit(SourceEvent::Opened { ready });
+    source.serve().await?;
+    source.release();
+    source.connection.close().await;
+    Ok(())
+}
+
+/// Returns the generated name of the queue.
+async fn bind_exclusive_queue(
+    connection: &mut Connection,
+    exchange: &str,
+    binding_key: &str,
+) -> Result<String, Error> {
+    let declare = QueueDeclare { durable: false, exclusive: true, ..durable_queue("") };
+    let (queue, _) = connection.declare(declare).await?;
+    let binding = Binding {
+        channel: CHANNEL,
+        source: exchange.to_owned(),
+        destination: queue.clone(),
+        to_queue: true,
+        routing_key: binding_key.to_owned(),
+        arguments: FieldTable::default(),
+    };
+    connection.call(Request::Bind(binding)).await?;
+    Ok(queue)
+}
+
+/// A consumer and its queue.
+type Subscription = (ConsumerId, QueueId);
+
+struct Source<'a> {
+    cx: &'a LocalContext,
+    spec: &'a SourceSpec,
+    queue_name: String,
+    connection: Connection,
+    budget: DeliveryBudget,
+    channels: SourceChannels,
+    active: Option<Subscription>,
+    /// A consumer that takes no messages, and keeps an auto-delete queue alive during a pause.
+    suspended: Option<Subscription>,
+    /// Deliveries to the active consumer that wait for room in the budget.
+    buffered: VecDeque<Delivery>,
+    /// The unanswered request of the active consumer.
+    credit_request: Option<CreditRequest>,
+    /// The deliveries that have been passed on, by tag.
+    unsettled: BTreeMap<u64, Unsettled>,
+    /// Acknowledgements that are submitted together at the end of the batch.
+    acks: Vec<Unsettled>,
+    last_tag: u64,
+}
+
+impl Source<'_> {
+    /// Serves commands until their channel closes.
+    async fn serve(&mut self) -> EndpointResult {
+        let mut commands = Vec::new();
+        loop {
+            let needs_room = !self.buffered.is_empty() || self.credit_request.is_some();
+            tokio::select! {
+                biased;
+                count = self.channels.commands.recv_many(&mut commands, MAX_COMMANDS_PER_BATCH) => {
+                    if count == 0 {
+                        return Ok(());
+                    }
+                }
+                events = self.connection.wait(false) => self.on_events(events)?,
+                () = self.budget.wait_for_room(), if needs_room => {}
+            }
+            for command in commands.drain(..) {
+                match command {
+                    SourceCommand::Subscribe => self.subscribe().await?,
+                    SourceCommand::Ack(tag) => self.acks.extend(self.unsettled.remove(&tag)),
+                    SourceCommand::Pause { keep } => self.pause(keep).await?,
+                }
+            }
+            self.submit_acks();
+            self.check_access()?;
+            self.forward_deliveries();
+            self.connection.gateway.end_of_batch();
+        }
+    }
+
+    fn check_access(&mut self) -> EndpointResult {
+        let queue = Resource::Queue(&self.queue_name);
+        let gateway = &mut self.connection.gateway;
+        match &self.spec.origin {
+            Origin::Queue(_) => gateway
+                .check_access(Right::Read, &[queue])
+                .map_err(|error| failure("consume from queue", &self.queue_name, &error)),
+            Origin::Exchange { name, binding_key } => {
+                let topic = Resource::Topic { exchange: name, routing_key: binding_key };
+                gateway
+                    .check_access(Right::Read, &[topic, queue])
+                    .map_err(|error| failure("consume from exchange", name, &error))
+            }
+        }
+    }
+
+    async fn subscribe(&mut self) -> EndpointResult {
+        if self.active.is_some() {
+            return Ok(());
+        }
+        let mut arguments = self.spec.consumer_arguments.clone();
+        if !arguments.inner().contains_key(CONSUMER_TIMEOUT_ARGUMENT) {
+            let timeout = AMQPValue::LongLongInt(CONSUMER_TIMEOUT_MS);
+            arguments.insert(CONSUMER_TIMEOUT_ARGUMENT.into(), timeout);
+        }
+        let tag = self.spec.consumer_tag.as_str();
+        let consume = Consume {
+            channel: CHANNEL,
+            queue: self.queue_name.clone(),
+            tag: if tag.is_empty() { DEFAULT_CONSUMER_TAG } else { tag }.to_owned(),
+            no_ack: false,
+            exclusive: false,
+            arguments,
+            flow: Flow::Prefetch(self.spec.prefetch),
+        };
+        let reply = self.connection.call(Request::Consume(consume)).await;
+        let reply =
+            reply.map_err(|error| failure("consume from queue", &self.queue_name, &error))?;
+        let Reply::Consuming { consumer, queue, .. } = reply else {
+            return Err(format!("unexpected reply to basic.consume on '{}'", self.queue_name));
+        };
+        self.active = Some((consumer, queue));
+        if let Some(suspended) = self.suspended {
+            self.cancel(suspended).await?;
+            self.suspended = None;
+        }
+        Ok(())
+    }
+
+    async fn pause(&mut self, mut keep: Vec<u64>) -> EndpointResult {
+        self.submit_acks();
+        if let Some((consumer, queue)) = self.active {
+            let state = self.cx.gateway.router.state();
+            if state.queue_by_id(queue).is_some_and(|queue| queue.auto_delete) {
+                // Cancelling would delete the queue with its messages.
+                self.connection.gateway.cast(Request::RequireGrants { consumer, queue });
+                self.suspended = self.active;
+            } else {
+                self.cancel((consumer, queue)).await?;
+            }
+            self.active = None;
+        }
+        keep.sort_unstable();
+        let mut requeued = Vec::new();
+        self.unsettled.retain(|tag, message| {
+            let is_kept = keep.binary_search(tag).is_ok();
+            if !is_kept {
+                requeued.push(*message);
+            }
+            is_kept
+        });
+        requeued.extend(self.buffered.drain(..).map(|delivery| unsettled(&delivery)));
+        self.settle(requeued, Outcome::Return);
+        if let Some(request) = self.credit_request.take() {
+            self.connection.gateway.grant_credit(request);
+        }
+        self.channels.emit(SourceEvent::Paused);
+        Ok(())
+    }
+
+    /// Cancels a consumer and handles the deliveries that were in transit.
+    async fn cancel(&mut self, (consumer, queue): Subscription) -> EndpointResult {
+        let cancel = Request::Cancel { channel: CHANNEL, consumer, queue };
+        let reply = self.connection.call(cancel).await;
+        reply.map_err(|error| failure("cancel the consumer of queue", &self.queue_name, &error))?;
+        let mut events = Vec::new();
+        self.connection.mailbox.take_events(&mut events);
+        self.on_events(events)
+    }
+
+    fn on_events(&mut self, events: Vec<Event>) -> EndpointResult {
+        let active = self.active.map(|(consumer, _)| consumer);
+        for event in events {
+            match event {
+                Event::Deliver(delivery) if delivery.consumer == active => {
+                    self.buffered.push_back(delivery);
+                }
+                Event::Deliver(late) => self.settle(vec![unsettled(&late)], Outcome::Return),
+                Event::CreditRequest(request) if Some(request.consumer) == active => {
+                    self.credit_request = Some(request);
+                }
+                // A suspended consumer must receive its assigned messages to return them.
+                Event::CreditRequest(request) => self.connection.gateway.grant_credit(request),
+                Event::ConsumerCancelled { consumer, .. } if Some(consumer) == active => {
+                    return Err(format!(
+                        "the consumer of queue '{}' was cancelled: the queue was deleted or is \
+                         unavailable",
+                        self.queue_name
+                    ));
+                }
+                Event::ConsumerTimedOut { error, .. }
+                | Event::CloseChannel { error, .. }
+                | Event::Close(error) => {
+                    return Err(failure("consume from queue", &self.queue_name, &error));
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Passes on buffered deliveries and grants credit, as far as the budget has room.
+    fn forward_deliveries(&mut self) {
+        let Some((consumer, queue)) = self.active else { return };
+        let gateway = &mut self.connection.gateway;
+        let mut written = WrittenDeliveries { consumer, queue, count: 0, bytes: 0 };
+        while self.budget.has_room()
+            && let Some(delivery) = self.buffered.pop_front()
+        {
+            gateway.before_delivery(&delivery);
+            gateway.on_delivery_sent(&delivery, false);
+            written.count += 1;
+            written.bytes += delivery.message.body().len() as u64;
+            self.last_tag += 1;
+            self.unsettled.insert(self.last_tag, unsettled(&delivery));
+            let message = self.budget.hold(delivery.message);
+            self.channels.emit(SourceEvent::Delivery { tag: self.last_tag, message });
+        }
+        if written.count > 0 {
+            gateway.on_written(written);
+        }
+        if self.buffered.is_empty()
+            && self.budget.has_room()
+            && let Some(request) = self.credit_request.take()
+        {
+            gateway.grant_credit(request);
+        }
+    }
+
+    fn submit_acks(&mut self) {
+        let acks = std::mem::take(&mut self.acks);
+        self.settle(acks, Outcome::Accept);
+    }
+
+    fn settle(&mut self, unsettled: Vec<Unsettled>, outcome: Outcome) {
+        self.connection.gateway.cast(Request::Settle { channel: CHANNEL, unsettled, outcome });
+    }
+
+    /// Ends all consumers, oldest first. This requeues their messages, including those in transit,
+    /// without counting failed deliveries.
+    fn release(&mut self) {
+        // Acknowledgements that were not read would otherwise cause duplicates.
+        while let Ok(command) = self.channels.commands.try_recv() {
+            if let SourceCommand::Ack(tag) = command {
+                self.acks.extend(self.unsettled.remove(&tag));
+            }
+        }
+        self.submit_acks();
+        let consumers: BTreeSet<Subscription> = std::mem::take(&mut self.unsettled)
+            .into_values()
+            .filter_map(|message| Some((message.consumer?, message.queue)))
+            .chain(self.suspended.take())
+            .chain(self.active.take())
+            .collect();
+        for (consumer, queue) in consumers {
+            self.connection.gateway.cast(Request::ConsumerEnded { consumer, queue });
+        }
+        self.connection.gateway.end_of_batch();
+    }
+}
+
+impl Drop for Source<'_> {
+    fn drop(&mut self) {
+        self.release();
+    }
+}
+
+fn unsettled(delivery: &Delivery) -> Unsettled {
+    Unsettled { queue: delivery.queue, seq: delivery.seq, consumer: delivery.consumer }
+}

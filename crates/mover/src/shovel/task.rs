@@ -1,0 +1,285 @@
+//! Drives the [`Link`] of one shovel and runs its endpoints.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use admin_api::shovels::{EndpointUri, ShovelProgress, ShovelSpec, ShovelStatus};
+use memory_budget::Pool;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use super::endpoint::{
+    Channels, DeliveryBudget, DestinationEvent, EndpointResult, HeldMessage, Publish,
+    SourceCommand, SourceEvent,
+};
+use super::link::{Action, Link};
+use super::local::{self, LocalContext};
+use super::remote::{self, ClientOptions};
+use super::rewrite::Rewriter;
+
+/// How long a stopping shovel waits for confirms, and then for its endpoints to close.
+const STOP_TIMEOUT: Duration = Duration::from_millis(1400);
+/// Minimum time between two warnings about a shovel.
+const WARNING_INTERVAL: Duration = Duration::from_mins(1);
+/// Maximum events of one endpoint between two polls of the link.
+const MAX_EVENTS: usize = 1024;
+
+/// Everything that one shovel needs.
+#[derive(Debug)]
+pub(super) struct TaskContext {
+    pub(super) spec: Arc<ShovelSpec>,
+    pub(super) local: LocalContext,
+    pub(super) rewriter: Rewriter,
+    /// The node's pool for the messages of all shovels.
+    pub(super) memory: Pool,
+    pub(super) status: watch::Sender<ShovelStatus>,
+}
+
+/// Why a shovel has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Exit {
+    Stopped,
+    /// It has reached its `delete-after` limit.
+    Finished,
+}
+
+/// The task of an endpoint, which is aborted on drop.
+#[derive(Debug)]
+struct Endpoint<Command, Event> {
+    commands: Option<mpsc::UnboundedSender<Command>>,
+    events: mpsc::UnboundedReceiver<Event>,
+    task: JoinHandle<EndpointResult>,
+}
+
+impl<Command, Event> Endpoint<Command, Event> {
+    fn spawn<F>(run: impl FnOnce(Channels<Command, Event>) -> F) -> Self
+    where
+        F: Future<Output = EndpointResult> + Send + 'static,
+    {
+        let (command_tx, commands) = mpsc::unbounded_channel();
+        let (events, event_rx) = mpsc::unbounded_channel();
+        let task = runtime::task::spawn(run(Channels { commands, events }));
+        Self { commands: Some(command_tx), events: event_rx, task }
+    }
+
+    /// A failed endpoint drops the command; the link learns of the failure from [`next_events`].
+    fn send(&self, command: Command) {
+        if let Some(commands) = &self.commands {
+            drop(commands.send(command));
+        }
+    }
+}
+
+impl<Command, Event> Drop for Endpoint<Command, Event> {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Waits for events, or for the error that follows the last one. Cancel safe.
+async fn next_events<Command, Event>(
+    slot: &mut Option<Endpoint<Command, Event>>,
+) -> Result<Vec<Event>, String> {
+    let Some(endpoint) = slot else { return std::future::pending().await };
+    let mut events = Vec::new();
+    if endpoint.events.recv_many(&mut events, MAX_EVENTS).await > 0 {
+        return Ok(events);
+    }
+    let result = (&mut endpoint.task).await;
+    *slot = None;
+    Err(result.ok().and_then(Result::err).unwrap_or_else(|| "ended unexpectedly".to_owned()))
+}
+
+/// Lets an endpoint finish its commands and disconnect.
+async fn close<Command, Event>(endpoint: Option<Endpoint<Command, Event>>) {
+    let Some(mut endpoint) = endpoint else { return };
+    endpoint.commands = None;
+    // Dropping the deliveries frees the budget, for which the source may be waiting.
+    let drained = async {
+        while endpoint.events.recv().await.is_some() {}
+        drop((&mut endpoint.task).await);
+    };
+    drop(timeout(STOP_TIMEOUT, drained).await);
+}
+
+/// Runs a shovel until it has finished or `stop` resolves.
+pub(super) async fn run(cx: TaskContext, stop: impl Future<Output = ()> + Send) -> Exit {
+    let (started_at, spec) = (Instant::now(), Arc::clone(&cx.spec));
+    let mut driver = Driver {
+        link: Link::new(spec.reconnect_delay, spec.source.delete_after),
+        budget: DeliveryBudget::new(cx.memory.clone()),
+        cx,
+        started_at,
+        source: None,
+        destination: None,
+        source_attempts: 0,
+        destination_attempts: 0,
+        warned_at: None,
+    };
+    let expires_at = spec.source.delete_after_duration.and_then(|at| started_at.checked_add(at));
+    let mut stop = pin!(stop);
+    let exit = loop {
+        driver.poll();
+        if driver.link.is_finished() {
+            break Exit::Finished;
+        }
+        tokio::select! {
+            biased;
+            () = &mut stop => break Exit::Stopped,
+            () = wait_until(expires_at) => break Exit::Finished,
+            () = driver.wait_for_input() => {}
+        }
+    };
+    driver.link.stop();
+    let confirmed = async {
+        while driver.link.has_in_flight() {
+            driver.wait_for_input().await;
+            driver.poll();
+        }
+    };
+    drop(timeout(STOP_TIMEOUT, confirmed).await);
+    drop(driver.link);
+    tokio::join!(close(driver.source), close(driver.destination));
+    exit
+}
+
+async fn wait_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}
+
+struct Driver {
+    cx: TaskContext,
+    link: Link<HeldMessage>,
+    budget: DeliveryBudget,
+    started_at: Instant,
+    source: Option<Endpoint<SourceCommand, SourceEvent<HeldMessage>>>,
+    destination: Option<Endpoint<Publish, DestinationEvent>>,
+    source_attempts: usize,
+    destination_attempts: usize,
+    warned_at: Option<Instant>,
+}
+
+impl Driver {
+    /// Passes the next events to the link, or returns at its deadline. Cancel safe.
+    async fn wait_for_input(&mut self) {
+        let Self { link, source, destination, started_at, .. } = self;
+        let deadline = link.deadline().and_then(|deadline| started_at.checked_add(deadline));
+        tokio::select! {
+            biased;
+            result = next_events(destination) => match (result, started_at.elapsed()) {
+                (Ok(events), now) => {
+                    for event in events {
+                        link.on_destination_event(now, event);
+                    }
+                }
+                (Err(error), now) => link.on_destination_failed(now, &error),
+            },
+            result = next_events(source) => match (result, started_at.elapsed()) {
+                (Ok(events), now) => {
+                    for event in events {
+                        link.on_source_event(now, event);
+                    }
+                }
+                (Err(error), now) => link.on_source_failed(now, &error),
+            },
+            () = wait_until(deadline) => {}
+        }
+    }
+
+    /// Performs the link's actions and publishes its progress.
+    fn poll(&mut self) {
+        let now_secs = runtime::clock::system_time_ms() / 1000;
+        for action in self.link.poll(self.started_at.elapsed()) {
+            match (action, &self.source, &self.destination) {
+                (Action::OpenSource, ..) => self.open_source(),
+                (Action::OpenDestination, ..) => self.open_destination(),
+                (Action::CloseDestination, ..) => self.destination = None,
+                (Action::Source(command), Some(source), _) => source.send(command),
+                (Action::Publish { number, message }, _, Some(destination)) => {
+                    let message = self.cx.rewriter.apply(&message, now_secs);
+                    destination.send(Publish { number, message });
+                }
+                (Action::Source(_) | Action::Publish { .. }, ..) => {}
+            }
+        }
+        self.report(self.link.progress());
+    }
+
+    fn open_source(&mut self) {
+        let uri = next_uri(&self.cx.spec.source.uris, &mut self.source_attempts);
+        let (spec, cx, budget) =
+            (Arc::clone(&self.cx.spec), self.cx.local.clone(), self.budget.clone());
+        let client = self.client_options();
+        self.source = Some(Endpoint::spawn(|channels| async move {
+            let spec = &spec.source;
+            match &uri.remote {
+                None => Box::pin(local::run_source(&cx, &uri, spec, budget, channels)).await,
+                Some(address) => {
+                    Box::pin(remote::run_source(&client, &uri, address, spec, budget, channels))
+                        .await
+                }
+            }
+        }));
+    }
+
+    fn open_destination(&mut self) {
+        let uri = next_uri(&self.cx.spec.destination.uris, &mut self.destination_attempts);
+        let (spec, cx, client) =
+            (Arc::clone(&self.cx.spec), self.cx.local.clone(), self.client_options());
+        self.destination = Some(Endpoint::spawn(|channels| async move {
+            let target = &spec.destination.target;
+            match &uri.remote {
+                None => Box::pin(local::run_destination(&cx, &uri, target, channels)).await,
+                Some(address) => {
+                    Box::pin(remote::run_destination(&client, &uri, address, target, channels))
+                        .await
+                }
+            }
+        }));
+    }
+
+    fn client_options(&self) -> ClientOptions {
+        ClientOptions {
+            connection_name: format!("Shovel {}", self.cx.status.borrow().name),
+            allows_loopback: self.cx.local.owner.is_none(),
+        }
+    }
+
+    fn report(&mut self, progress: ShovelProgress) {
+        let Self { cx, warned_at, .. } = self;
+        cx.status.send_modify(|status| {
+            let (vhost, shovel, state) = (&status.vhost, &status.name, progress.state);
+            let has_new_state = state != status.progress.state;
+            match &progress.reason {
+                Some(reason) if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) => {
+                    *warned_at = Some(Instant::now());
+                    tracing::warn!(
+                        vhost,
+                        shovel,
+                        reason,
+                        "shovel cannot forward messages; they stay in its source"
+                    );
+                }
+                None if has_new_state => {
+                    tracing::info!(vhost, shovel, ?state, "shovel state changed");
+                }
+                _ => {}
+            }
+            if has_new_state {
+                status.since_ms = runtime::clock::system_time_ms();
+            }
+            status.progress = progress;
+        });
+    }
+}
+
+/// Takes the alternatives in turn.
+fn next_uri(uris: &[EndpointUri], attempts: &mut usize) -> EndpointUri {
+    *attempts += 1;
+    uris[(*attempts - 1) % uris.len()].clone()
+}
