@@ -8,7 +8,8 @@ const NO_MANAGEMENT_TAG =
 export type Tag = "management" | "policymaker" | "monitoring" | "administrator";
 
 /** Whether the user's tags include the rights of `tag`. The broker makes the real decision. */
-export function can(tag: Tag): boolean {
+export function can(tag: Tag | Tag[]): boolean {
+  if (Array.isArray(tag)) return tag.some(can);
   const tags = session.value?.tags ?? [];
   return tag === "management" || tags.includes(tag) || tags.includes("administrator");
 }

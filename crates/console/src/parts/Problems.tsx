@@ -166,6 +166,7 @@ function ProblemList({ problems }: { problems: Problem[] }) {
 }
 
 function ExampleLink({ type, example: { vhost, name } }: { type: string; example: Example }) {
+  if (type === "shovel") return <Name of={name} to="shovels" />;
   if (vhost !== null) return <Name of={name} to={queuePath({ vhost, name })} />;
   if (type === "node") return <NodeLink name={name} />;
   if (type === "connection") return <Name of={name} to={path`connections/${name}`} />;

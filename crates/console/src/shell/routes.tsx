@@ -16,6 +16,7 @@ import { Policies } from "../pages/Policies";
 import { QueuePage } from "../pages/Queue";
 import { Queues } from "../pages/Queues";
 import { Reconciliation } from "../pages/Reconciliation";
+import { Shovels } from "../pages/Shovels";
 import { UserPage, Users } from "../pages/Users";
 import { VhostPage, Vhosts } from "../pages/Vhosts";
 import type { IconName } from "../ui/Icon";
@@ -24,13 +25,19 @@ interface Route {
   /** Each `*` matches a name, which is passed to `view`. */
   pattern: string;
   view: (...names: string[]) => VNode;
-  /** The user tag that the page requires; `management` by default. */
-  tag?: Tag;
+  /** The user tag that the page requires, or alternatives; `management` by default. */
+  tag?: Tag | Tag[];
 }
 
 type Item = Route & { label: string; icon: IconName };
 
-function item(label: string, icon: IconName, pattern: string, View: () => VNode, tag?: Tag): Item {
+function item(
+  label: string,
+  icon: IconName,
+  pattern: string,
+  View: () => VNode,
+  tag?: Route["tag"],
+): Item {
   return { label, icon, pattern, view: () => <View />, tag };
 }
 
@@ -43,6 +50,7 @@ export const NAVIGATION: { title?: string; items: Item[] }[] = [
       item("Exchanges", "exchange", "exchanges", Exchanges),
       item("Bindings", "binding", "bindings", Bindings),
       item("Moves", "move", "moves", Moves),
+      item("Shovels", "shovel", "shovels", Shovels, ["monitoring", "policymaker"]),
     ],
   },
   {
