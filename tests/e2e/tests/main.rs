@@ -61,6 +61,7 @@ mod reload;
 mod requeue;
 mod routing;
 mod runbooks;
+mod shovels;
 mod single_node;
 mod statistics;
 mod tls;

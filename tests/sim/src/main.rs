@@ -6,6 +6,7 @@
 //! ```text
 //!  sweep ─► one process per seed ─► scenario ─┬─ workload ─► oracle
 //!                                             ├─ delayed
+//!                                             ├─ shovel
 //!                                             ├─ faults
 //!                                             └─ operator
 //!  world ─► steps each host (clock, disk, store) and the network
@@ -21,6 +22,7 @@ mod operator;
 mod oracle;
 mod plan;
 mod scenario;
+mod shovel;
 mod sweep;
 mod trace;
 mod workload;

@@ -27,6 +27,8 @@ pub(crate) struct Plan {
     pub(crate) group_size: usize,
     /// The seed of the delayed-message workload, if the run includes it.
     pub(crate) delayed_seed: Option<u64>,
+    /// The seed of the shovel workload, if the run includes it.
+    pub(crate) shovel_seed: Option<u64>,
     segment_size: u64,
     settings: Vec<String>,
 }
@@ -61,8 +63,9 @@ impl Plan {
             format!("{reconciliation}.target_group_size={group_size}"),
         ];
         let pair = (0..nodes).choose_multiple(&mut rand::rng(), 2).try_into().ok();
-        // A separate generator leaves the runs without delayed messages unaffected.
+        // Separate generators leave the runs without these workloads unaffected.
         let mut delayed_rng = SimRng(!seed);
+        let mut shovel_rng = SimRng((!seed).rotate_left(32) ^ u64::from_be_bytes(*b"shovels!"));
         Self {
             nodes,
             victim: rand::random_range(0..nodes),
@@ -77,10 +80,20 @@ impl Plan {
             faults,
             group_size,
             delayed_seed: delayed_rng.one_in(3).then(|| delayed_rng.next_u64()),
+            shovel_seed: shovel_rng.one_in(3).then(|| shovel_rng.next_u64()),
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
             segment_size: pick(&[128 << 10, 512 << 10]),
             settings,
         }
+    }
+
+    /// Returns the time after which a quorum queue nacks a publish, in milliseconds.
+    pub(crate) fn publish_timeout_ms(&self) -> u64 {
+        let seconds = self.settings.iter().find_map(|setting| {
+            let value = setting.strip_prefix("quorum_queue.publish_timeout=")?;
+            value.strip_suffix('s')?.parse::<u64>().ok()
+        });
+        seconds.expect("the plan sets a publish timeout") * 1000
     }
 
     /// Returns the configuration of `node` in a cluster of `members`.

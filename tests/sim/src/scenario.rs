@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join_all, join4};
+use futures_util::future::{join_all, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -14,6 +14,7 @@ use crate::entropy::{one_in, pick, sleep_up_to};
 use crate::faults::{self, Fault};
 use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
 use crate::plan::Plan;
+use crate::shovel::ShovelFlow;
 use crate::workload::{self, Flow, repeat};
 use crate::world::{self, MAX_NODES, host};
 
@@ -34,6 +35,7 @@ pub(crate) async fn run(plan: Plan) {
         .await;
     operator.declare_queue("restricted", operator.random_kind(), json!({})).await;
     let delayed = Box::pin(DelayedFlow::declare(operator)).await;
+    let shovel = Box::pin(ShovelFlow::declare(operator)).await;
 
     check_new_queues(operator).await;
     operator.wait_until_healthy().await;
@@ -41,13 +43,14 @@ pub(crate) async fn run(plan: Plan) {
     check.await.expect("a new queue does not respond").expect("a client failed without a fault");
 
     let (has_churn, has_revocations) = (Cell::new(one_in(2)), Cell::new(one_in(3)));
-    let clients = join4(
+    let clients = join5(
         join_all(flows.iter().map(|flow| flow.run(operator))),
         repeat(operator, &has_churn, async |node| workload::churn(operator, node).await),
         repeat(operator, &has_revocations, async |node| {
             workload::revoke_access(operator, node, "restricted").await
         }),
         join_all(delayed.iter().map(DelayedFlow::run)),
+        join_all(shovel.iter().map(ShovelFlow::run)),
     );
     let script = async {
         sleep_up_to(2000).await;
@@ -57,9 +60,15 @@ pub(crate) async fn run(plan: Plan) {
         if let Some(delayed) = &delayed {
             delayed.is_publishing.set(false);
         }
+        if let Some(shovel) = &shovel {
+            shovel.is_publishing.set(false);
+        }
         check_outcome(operator, &flows).await;
         if let Some(delayed) = &delayed {
             Box::pin(delayed.check_outcome()).await;
+        }
+        if let Some(shovel) = &shovel {
+            Box::pin(shovel.check_outcome()).await;
         }
     };
     tokio::select! {
