@@ -66,6 +66,7 @@ warn_about_rabbitmq_files() {
     case ${plugin#rabbitmq_} in
       management | management_agent | web_dispatch | prometheus) ;;
       consistent_hash_exchange | delayed_message_exchange | random_exchange) ;;
+      shovel | shovel_management | shovel_prometheus) ;;
       auth_backend_http | auth_backend_oauth2 | auth_backend_cache | auth_mechanism_ssl) ;;
       *) log "warning: $plugins enables $plugin, which Leveret does not provide" ;;
     esac
