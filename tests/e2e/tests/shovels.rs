@@ -587,3 +587,30 @@ fn exported_shovel_runs_after_an_import() {
     take_exactly(&mut client, "destination", 0..5);
     assert_eq!(api.get_json("definitions")["parameters"], exported["parameters"]);
 }
+
+#[test]
+fn waiting_source_does_not_expire() {
+    let (node, api, mut client) = start_node(NodeBuilder::new());
+    for (queue, uri) in [("local", LOCAL.to_owned()), ("remote", remote_uri(node.amqp))] {
+        client.declare_queue(1, queue, DURABLE, &table! { "x-expires" => 3000 }).unwrap();
+        let source = json!({"src-uri": uri, "src-queue": queue, "dest-predeclared": true,
+            "dest-queue": "missing"});
+        let value = json!({ "value": definition(&source) });
+        assert_success(&api.put(&format!("parameters/shovel/%2F/{queue}"), &value));
+    }
+    client.declare_queue(1, "unused", DURABLE, &table! { "x-expires" => 4000 }).unwrap();
+    until("an unused queue expires", || api.get("queues/%2F/unused").status == 404);
+    for queue in ["local", "remote"] {
+        assert_eq!(api.get(&format!("queues/%2F/{queue}")).status, 200, "{queue}");
+    }
+}
+
+#[test]
+fn policymaker_cannot_log_in_as_guest_over_loopback() {
+    let (node, api, _client) = start_node(NodeBuilder::new());
+    assert_success(&api.put("users/maker", &json!({"password": "secret", "tags": "policymaker"})));
+    let permissions = json!({"configure": ".*", "write": ".*", "read": ".*"});
+    assert_success(&api.put("permissions/%2F/maker", &permissions));
+    put_shovel(&api.login("maker", "secret"), &json!({"src-uri": remote_uri(node.amqp)}));
+    await_status(&api, |status| reason(status).contains("loopback"));
+}

@@ -78,6 +78,8 @@ impl ShovelSpec {
         let destination = match &self.destination.target {
             Target::Queue { queue, .. } => &queue.name,
             Target::Exchange { name: Some(name), routing_key: Some(key) } if name.is_empty() => key,
+            // Each message would be routed as it was into the source.
+            Target::Exchange { name: None, routing_key: None } => &source.name,
             Target::Exchange { .. } => return false,
         };
         let is_destination = |from: &EndpointUri| {

@@ -7,6 +7,7 @@
 //! dropped.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use memory_budget::{Pool, Reservation};
 use model::message::Message;
@@ -16,6 +17,10 @@ use tokio::sync::{Notify, mpsc};
 const MAX_SHOVEL_BYTES: u64 = 16 << 20;
 /// Bytes charged per message in addition to its encoded size.
 const MESSAGE_OVERHEAD: u64 = 256;
+
+/// How often a source without a consumer redeclares its queue, so that `x-expires` does not delete
+/// the messages that wait for the destination.
+pub(super) const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The error text is shown in the status and logged, so it must contain no credentials.
 pub(super) type EndpointResult = Result<(), String>;

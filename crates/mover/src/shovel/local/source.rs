@@ -14,10 +14,11 @@ use client_api::request::{
 use client_api::session::ClientSession;
 use metadata::access::{Resource, Right};
 use model::id::{ConsumerId, QueueId};
+use tokio::time::Instant;
 
 use super::{CHANNEL, Connection, LocalContext, MAX_COMMANDS_PER_BATCH, durable_queue, failure};
 use crate::shovel::endpoint::{
-    DeliveryBudget, EndpointResult, SourceChannels, SourceCommand, SourceEvent,
+    DeliveryBudget, EndpointResult, SourceChannels, SourceCommand, SourceEvent, TOUCH_INTERVAL,
 };
 
 const DEFAULT_CONSUMER_TAG: &str = "amq.ctag-shovel";
@@ -112,7 +113,14 @@ impl Source<'_> {
     /// Serves commands until their channel closes.
     async fn serve(&mut self) -> EndpointResult {
         let mut commands = Vec::new();
+        let mut touch_at = Instant::now() + TOUCH_INTERVAL;
         loop {
+            if self.active.is_none() && touch_at <= Instant::now() {
+                let declare = QueueDeclare { passive: true, ..durable_queue(&self.queue_name) };
+                let declared = self.connection.declare(declare).await;
+                declared.map_err(|error| failure("look up queue", &self.queue_name, &error))?;
+                touch_at = Instant::now() + TOUCH_INTERVAL;
+            }
             let needs_room = !self.buffered.is_empty() || self.credit_request.is_some();
             tokio::select! {
                 biased;

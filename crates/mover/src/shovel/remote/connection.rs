@@ -82,7 +82,14 @@ pub(super) async fn run<F: Future<Output = EndpointResult>>(
             Err(reason) => Err(format!("the connection to {uri} failed: {reason}")),
         },
     };
-    result.map_err(|error| error.replace(&user, "the user"))
+    result.map_err(|error| {
+        let error = error.replace(&user, "the user");
+        // The text may come from the broker. Replacing a very short password would garble it.
+        match &uri.credentials {
+            Some(login) if login.password.len() > 5 => error.replace(&login.password, "***"),
+            _ => error,
+        }
+    })
 }
 
 fn login_options(uri: &EndpointUri, remote: &RemoteUri) -> AMQPUri {

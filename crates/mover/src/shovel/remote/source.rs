@@ -19,7 +19,9 @@ use super::connection::{
     Session, close, failed, open_channel, open_queue, short_string, wait_for_failure,
 };
 use super::relay::Incoming;
-use crate::shovel::endpoint::{EndpointResult, SourceChannels, SourceCommand, SourceEvent};
+use crate::shovel::endpoint::{
+    EndpointResult, SourceChannels, SourceCommand, SourceEvent, TOUCH_INTERVAL,
+};
 
 pub(super) async fn serve(
     session: Session,
@@ -48,6 +50,9 @@ pub(super) async fn serve(
                     break;
                 }
                 source.execute(take(&mut commands), spec, &channels).await?;
+            }
+            () = tokio::time::sleep(TOUCH_INTERVAL), if source.consumer.is_none() => {
+                source.touch().await?;
             }
             Some(incoming) = source.incoming.recv() => {
                 let Incoming::Delivery { tag, message } = incoming else { continue };
@@ -172,6 +177,15 @@ impl Source {
         }
         let keep: BTreeSet<u64> = keep.iter().copied().collect();
         self.requeue(&self.unsettled - &keep)
+    }
+
+    async fn touch(&self) -> EndpointResult {
+        let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+        let declared =
+            self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default()).await;
+        declared
+            .map(drop)
+            .map_err(|error| failed(&format!("look up queue '{}'", self.queue), &error))
     }
 
     fn discard(&mut self, incoming: &Incoming) {
