@@ -21,6 +21,8 @@ pub struct Feature {
 impl Feature {
     pub const DELAYED_EXCHANGES: Self =
         Self { name: "delayed exchanges", level: 3, command_version: 2 };
+    pub const FEDERATION_UPSTREAMS: Self =
+        Self { name: "federation upstream exchanges", level: 3, command_version: 2 };
     /// Release 0.2.0 would store the parameter, but neither run nor list the shovel.
     pub const SHOVELS: Self = Self { name: "shovels", level: 3, command_version: 1 };
 }
@@ -49,6 +51,10 @@ impl DeclareExchange {
     }
 
     fn required_feature(&self) -> Option<Feature> {
-        self.is_delayed().then_some(Feature::DELAYED_EXCHANGES)
+        match ExchangeKind::parse(&self.kind)? {
+            ExchangeKind::Delayed => Some(Feature::DELAYED_EXCHANGES),
+            ExchangeKind::FederationUpstream => Some(Feature::FEDERATION_UPSTREAMS),
+            _ => None,
+        }
     }
 }

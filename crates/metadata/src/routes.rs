@@ -11,6 +11,7 @@
 //! Readers therefore see a consistent snapshot without locking.
 
 mod direct;
+pub(crate) mod federation;
 mod headers;
 mod hop;
 mod index;

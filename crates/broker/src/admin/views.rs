@@ -316,7 +316,12 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         certificates: Vec::new(),
         links: cluster_links(node),
         auth_mechanisms: mechanisms.map(|mechanism| mechanism.name().to_owned()).collect(),
-        exchange_types: ExchangeKind::ALL.map(|kind| kind.as_str().to_owned()).to_vec(),
+        // As in RabbitMQ, the type that only federation links declare is not offered.
+        exchange_types: ExchangeKind::ALL
+            .into_iter()
+            .filter(|kind| *kind != ExchangeKind::FederationUpstream)
+            .map(|kind| kind.as_str().to_owned())
+            .collect(),
         default_queue_type: node.config.default_queue_type.as_str().to_owned(),
         journal_loss: journal_pair::loss_log::unacknowledged(&config.data_dir),
         journal_stalled: node.journal.is_stalled(),

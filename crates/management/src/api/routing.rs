@@ -214,6 +214,7 @@ fn describe_step(step: &Step, keys: &[&str]) -> RouteTestStep {
             | ExchangeKind::Fanout
             | ExchangeKind::Topic
             | ExchangeKind::Delayed
+            | ExchangeKind::FederationUpstream
             | ExchangeKind::Headers => RouteTestSelection::Match,
             ExchangeKind::ConsistentHash | ExchangeKind::ModulusHash => RouteTestSelection::Hash,
             ExchangeKind::Random | ExchangeKind::LocalRandom => RouteTestSelection::Random,

@@ -101,6 +101,7 @@ fn check_for_exchange_type(source: &Exchange, binding: &Binding) -> Result {
         | ExchangeKind::Fanout
         | ExchangeKind::ModulusHash
         | ExchangeKind::Random
+        | ExchangeKind::FederationUpstream
         | ExchangeKind::Delayed => Ok(()),
         ExchangeKind::LocalRandom => check_empty_key(&binding.routing_key),
     }

@@ -8,6 +8,7 @@ use crate::checks::{check_not_default_exchange, check_not_reserved, string_argum
 use crate::command::DeclareExchange;
 use crate::objects::exchange::{Exchange, ExchangeKind};
 use crate::refusal::{Refusal, Result};
+use crate::routes::federation::MAX_HOPS_KEY;
 use crate::state::State;
 use crate::{arguments, quoted};
 
@@ -109,6 +110,9 @@ fn check_equivalent(existing: &Exchange, declare: &DeclareExchange, kind: Exchan
     check_property("durable", &object, &existing.durable, &declare.durable)?;
     check_property("auto_delete", &object, &existing.auto_delete, &declare.auto_delete)?;
     check_property("internal", &object, &existing.internal, &declare.internal)?;
+    if kind == ExchangeKind::FederationUpstream {
+        check_argument(MAX_HOPS_KEY, &object, &existing.arguments, &declare.arguments)?;
+    }
     check_argument("alternate-exchange", &object, &existing.arguments, &declare.arguments)
 }
 
@@ -132,6 +136,11 @@ fn check_new_exchange(
             "Invalid argument, 'x-delayed-message' can't be used for 'x-delayed-type'",
         )),
         Some(ExchangeKind::ConsistentHash) => check_hash_source(declare, &object),
+        Some(ExchangeKind::FederationUpstream) => {
+            let hops = arguments::integer(&declare.arguments, MAX_HOPS_KEY);
+            let missing = || Refusal::precondition(format!("Argument {MAX_HOPS_KEY} missing"));
+            hops.map(drop).ok_or_else(missing)
+        }
         Some(_) => Ok(()),
     }
 }

@@ -63,11 +63,15 @@ pub enum ExchangeKind {
     /// `x-delayed-type` argument.
     #[serde(rename = "x-delayed-message")]
     Delayed,
+    /// A fanout that RabbitMQ's federation links declare on their upstream. It drops messages that
+    /// have made too many hops or that come from the downstream.
+    #[serde(rename = "x-federation-upstream")]
+    FederationUpstream,
 }
 
 impl ExchangeKind {
     /// All exchange types, in listing order.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Direct,
         Self::Fanout,
         Self::Headers,
@@ -77,6 +81,7 @@ impl ExchangeKind {
         Self::Random,
         Self::LocalRandom,
         Self::Delayed,
+        Self::FederationUpstream,
     ];
 
     /// Returns the type name used in `exchange.declare`.
@@ -91,6 +96,7 @@ impl ExchangeKind {
             Self::Random => "x-random",
             Self::LocalRandom => "x-local-random",
             Self::Delayed => "x-delayed-message",
+            Self::FederationUpstream => "x-federation-upstream",
         }
     }
 

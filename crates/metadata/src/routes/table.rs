@@ -6,6 +6,7 @@ use crate::objects::binding::Binding;
 use crate::objects::exchange::{Exchange, ExchangeKind};
 use crate::routes::content::Content;
 use crate::routes::direct::DirectTable;
+use crate::routes::federation::HopFilter;
 use crate::routes::headers::HeadersTable;
 use crate::routes::hop::{Hop, HopSet};
 use crate::routes::modulo::ModuloTable;
@@ -24,6 +25,7 @@ pub(crate) enum BindingTable {
     ConsistentHash(RendezvousTable),
     ModulusHash(ModuloTable),
     Random(ModuloTable),
+    FederationUpstream(HopSet, HopFilter),
 }
 
 impl BindingTable {
@@ -32,6 +34,9 @@ impl BindingTable {
             ExchangeKind::Direct if exchange.name.is_empty() => Self::Default,
             ExchangeKind::Direct | ExchangeKind::Delayed => Self::Direct(DirectTable::default()),
             ExchangeKind::Fanout => Self::Fanout(HopSet::default()),
+            ExchangeKind::FederationUpstream => {
+                Self::FederationUpstream(HopSet::default(), HopFilter::new(&exchange.arguments))
+            }
             ExchangeKind::Topic => Self::Topic(TopicTrie::default()),
             ExchangeKind::Headers => Self::Headers(HeadersTable::default()),
             ExchangeKind::ConsistentHash => {
@@ -48,7 +53,7 @@ impl BindingTable {
         match self {
             Self::Default => {}
             Self::Direct(direct) => direct.bind(Arc::clone(&binding.routing_key), hop),
-            Self::Fanout(hops) => hops.add(hop),
+            Self::Fanout(hops) | Self::FederationUpstream(hops, _) => hops.add(hop),
             Self::Topic(topic) => topic.bind(&binding.routing_key, hop),
             Self::Headers(headers) => headers.bind(&binding.arguments, hop),
             Self::ConsistentHash(rendezvous) => rendezvous.bind(hop, binding),
@@ -60,7 +65,7 @@ impl BindingTable {
         match self {
             Self::Default => {}
             Self::Direct(direct) => direct.unbind(&binding.routing_key, hop),
-            Self::Fanout(hops) => hops.remove(hop),
+            Self::Fanout(hops) | Self::FederationUpstream(hops, _) => hops.remove(hop),
             Self::Topic(topic) => topic.unbind(&binding.routing_key, hop),
             Self::Headers(headers) => headers.unbind(&binding.arguments, hop),
             Self::ConsistentHash(rendezvous) => rendezvous.unbind(hop, binding),
@@ -77,7 +82,7 @@ impl BindingTable {
             | Self::Topic(_)
             | Self::ModulusHash(_) => true,
             Self::ConsistentHash(rendezvous) => rendezvous.depends_only_on_keys(),
-            Self::Headers(_) | Self::Random(_) => false,
+            Self::Headers(_) | Self::Random(_) | Self::FederationUpstream(..) => false,
         }
     }
 
@@ -97,6 +102,11 @@ impl BindingTable {
                 }
             }),
             Self::Fanout(hops) => sink.add_hops(hops),
+            Self::FederationUpstream(hops, filter) => {
+                if filter.allows(content) {
+                    sink.add_hops(hops);
+                }
+            }
             Self::Topic(topic) => {
                 sink.for_each_key(routing_keys, |sink, key| topic.route(key, sink));
             }

@@ -485,3 +485,30 @@ fn modulus_and_random_exchanges_distribute_evenly() {
         assert_eq!(count_per_queue(&state, "m", &["q1", "q2", "q3", "q4"])[1], 0);
     }
 }
+
+#[test]
+fn federation_upstream_drops_messages_that_would_loop() {
+    let mut state = state();
+    let declare = exchange("up", "x-federation-upstream");
+    let refusal = state.expect_refusal(Command::DeclareExchange(declare.clone()));
+    assert_eq!(refusal.text, "Argument x-max-hops missing");
+    let arguments = table([
+        ("x-max-hops", integer(2)),
+        ("x-downstream-name", text("down")),
+        ("x-downstream-vhost", text("v")),
+    ]);
+    state.apply(Command::DeclareExchange(DeclareExchange { arguments, ..declare })).unwrap();
+    state.add_queue("q");
+    state.add_binding(to_queue("up", "", "q"));
+    let is_routed = |hops: &[(&str, &str)]| {
+        let hop = |(cluster, vhost): &(&str, &str)| {
+            AMQPValue::FieldTable(table([("cluster-name", text(cluster)), ("vhost", text(vhost))]))
+        };
+        let hops = AMQPValue::FieldArray(hops.iter().map(hop).collect::<Vec<_>>().into());
+        let content =
+            Properties { headers: table([("x-received-from", hops)]), ..Properties::default() };
+        !state.route_to_names("up", "k", &content).is_empty()
+    };
+    assert!(is_routed(&[]) && is_routed(&[("down", "other")]));
+    assert!(!is_routed(&[("down", "v")]) && !is_routed(&[("a", "v"), ("b", "v")]));
+}
