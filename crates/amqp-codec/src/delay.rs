@@ -29,19 +29,14 @@ pub enum DelayRequest<'a> {
 impl<'a> DelayRequest<'a> {
     /// Parses encoded headers. Returns `None` for a message that is to be routed at once.
     pub fn parse(headers: &'a [u8]) -> Option<Self> {
-        if let Some(id) = table::get(headers, CANCEL_HEADER).and_then(parse_id) {
+        if let Some(id) = table::get(headers, CANCEL_HEADER).and_then(|id| id.as_key()) {
             return Some(Self::Cancel { id });
         }
         let delay = parse_delay(table::get(headers, DELAY_HEADER)?)?;
-        Some(Self::Schedule { delay, id: table::get(headers, ID_HEADER).and_then(parse_id) })
-    }
-}
-
-/// An integer equals its decimal text. A void value, which clients send for null, is no ID.
-fn parse_id(value: Value<'_>) -> Option<Cow<'_, [u8]>> {
-    match value.as_integer() {
-        Some(number) => Some(number.to_string().into_bytes().into()),
-        None => (value.tag != b'V').then_some(value.bytes.into()),
+        Some(Self::Schedule {
+            delay,
+            id: table::get(headers, ID_HEADER).and_then(|id| id.as_key()),
+        })
     }
 }
 

@@ -12,6 +12,8 @@
 //! The `amq-protocol` parser recurses without a limit, so [`validate`] runs first and rejects
 //! unknown tags and nesting deeper than [`MAX_DEPTH`].
 
+use std::borrow::Cow;
+
 use amq_protocol::frame::WriteContext;
 use amq_protocol::types::FieldTable;
 use amq_protocol::types::generation::gen_field_table;
@@ -100,6 +102,15 @@ impl<'a> Value<'a> {
             b'l' | b'L' => i64::from_be_bytes(to_array(self.bytes)?),
             _ => return None,
         })
+    }
+
+    /// The bytes that identify a message when a header is used as its key. An integer equals its
+    /// decimal text. A void value, which clients send for null, is no key.
+    pub fn as_key(&self) -> Option<Cow<'a, [u8]>> {
+        match self.as_integer() {
+            Some(number) => Some(number.to_string().into_bytes().into()),
+            None => (self.tag != b'V').then_some(self.bytes.into()),
+        }
     }
 
     /// The items of an array, up to the first malformed one.

@@ -264,6 +264,9 @@ impl MetadataStore {
 
     /// Completes, checks and encodes a command before it is proposed.
     fn prepare(&self, state: &State, mut command: Command) -> Result<(Command, Bytes), Refusal> {
+        if let Command::DeclareQueue(declare) = &command {
+            state.check_deduplication(declare)?;
+        }
         if let Some(feature) = command.required_feature() {
             self.local_node.feature_levels.check(state, feature)?;
         }

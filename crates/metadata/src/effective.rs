@@ -7,17 +7,17 @@
 //! ```
 
 use amq_protocol_types::FieldTable;
-use model::settings::{DelayedRetry, Overflow, RetryType};
+use model::settings::{Deduplication, DelayedRetry, Overflow, RetryType};
 use model::time::Millis;
 use serde_json::{Map, Value};
 
-use crate::arguments;
 use crate::checks::policy::is_supported_by;
 use crate::objects::Name;
 use crate::objects::exchange::Exchange;
 use crate::objects::policy::Policy;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::state::{CompiledPolicy, State, VhostState};
+use crate::{arguments, deduplication};
 
 /// The effective settings of a queue.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -47,6 +47,8 @@ pub struct QueueSettings {
     pub single_active_consumer: bool,
     /// Delivery acknowledgement timeout; `None` uses the node's configuration.
     pub consumer_timeout: Option<Millis>,
+    /// `None` enqueues every message.
+    pub deduplication: Option<Deduplication>,
     pub policy: Option<Name>,
     pub operator_policy: Option<Name>,
     /// The policy merged with the operator policy.
@@ -265,6 +267,8 @@ fn resolve_settings(
         single_active_consumer: arguments::boolean(arguments, "x-single-active-consumer")
             .unwrap_or(false),
         consumer_timeout: millis("x-consumer-timeout", "consumer-timeout"),
+        deduplication: deduplication::resolve(arguments, &definition)
+            .filter(|_| kind.capabilities().deduplication),
         policy,
         operator_policy,
         effective_policy_definition: definition,

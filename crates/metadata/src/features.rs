@@ -5,6 +5,7 @@
 //! command never depends on them.
 
 use crate::command::{Command, DeclareExchange, JournalChange};
+use crate::deduplication;
 use crate::objects::exchange::ExchangeKind;
 
 /// A feature that release 0.2.0 lacks.
@@ -23,6 +24,11 @@ impl Feature {
         Self { name: "delayed exchanges", level: 3, command_version: 2 };
     pub const FEDERATION_UPSTREAMS: Self =
         Self { name: "federation upstream exchanges", level: 3, command_version: 2 };
+    /// Release 0.2.0 would store the argument, but not deduplicate.
+    pub const DEDUPLICATION: Self =
+        Self { name: "deduplicating queues", level: 3, command_version: 1 };
+    pub const DEDUPLICATION_POLICIES: Self =
+        Self { name: "deduplication policies", level: 3, command_version: 2 };
     /// Release 0.2.0 would store the parameter, but neither run nor list the shovel.
     pub const SHOVELS: Self = Self { name: "shovels", level: 3, command_version: 1 };
 }
@@ -38,6 +44,12 @@ impl Command {
             }
             Self::PutParameter(parameter) if &*parameter.component == "shovel" => {
                 Some(Feature::SHOVELS)
+            }
+            Self::DeclareQueue(declare) if deduplication::is_requested(&declare.arguments) => {
+                Some(Feature::DEDUPLICATION)
+            }
+            Self::PutPolicy(policy) if deduplication::is_in_policy(&policy.definition) => {
+                Some(Feature::DEDUPLICATION_POLICIES)
             }
             _ => None,
         }

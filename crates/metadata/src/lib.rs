@@ -23,6 +23,7 @@ pub mod refusal;
 pub mod access;
 pub mod arguments;
 pub mod checks;
+pub mod deduplication;
 pub mod effective;
 pub mod features;
 pub mod limits;

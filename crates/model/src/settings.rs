@@ -84,3 +84,21 @@ impl RetryType {
         }
     }
 }
+
+/// How a queue recognizes a published message as a duplicate (`x-message-deduplication`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Deduplication {
+    /// The name of the header that holds the key (`x-deduplication-header`).
+    pub header: String,
+    /// `None` remembers a key only while its message is in the queue.
+    pub window: Option<DeduplicationWindow>,
+}
+
+/// The keys that a queue remembers even after their messages have left it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DeduplicationWindow {
+    /// The maximum number of keys (`x-cache-size`). The oldest is forgotten first.
+    pub size: u32,
+    /// The maximum age of a key (`x-cache-ttl`). `None` means no limit.
+    pub ttl: Option<Millis>,
+}

@@ -235,7 +235,7 @@ impl ClassicQueues {
         queue: QueueId,
         publish: PublishedMessage,
     ) -> Option<(bool, bool)> {
-        let PublishedMessage { persistent, priority, ttl, restored, is_forwarded, message } =
+        let PublishedMessage { persistent, priority, ttl, restored, is_forwarded, message, .. } =
             publish;
         let content = Content::Owned(message);
         let confirm_target = ConfirmTarget::None;
@@ -497,6 +497,7 @@ mod tests {
                 ttl: None,
                 restored: None,
                 is_forwarded: false,
+                is_moved: false,
                 message,
             })
         };
@@ -531,6 +532,7 @@ mod tests {
                 ttl: None,
                 restored: None,
                 is_forwarded,
+                is_moved: false,
                 message: model::message::Message::from_parts("", "q", &[0, 0], b"x"),
             });
             command::write_batch(&mut encoded, command::LEADER_SENDER, 1, [publish].iter());

@@ -1,6 +1,8 @@
 //! Effective queue settings: declaration arguments merged with policies.
 
-use model::settings::{DelayedRetry, Overflow, RetryType};
+use std::sync::Arc;
+
+use model::settings::{Deduplication, DeduplicationWindow, DelayedRetry, Overflow, RetryType};
 use model::time::Millis;
 
 use crate::error::DecodeError;
@@ -56,6 +58,9 @@ pub struct Settings {
     /// it is delayed until its TTL has elapsed, and then becomes a pending dead letter. Quorum
     /// queues only.
     pub is_delay_queue: bool,
+    /// Drop published messages whose key is already known. Applied by the quorum queue state
+    /// machine, which sees the headers.
+    pub deduplication: Option<Arc<Deduplication>>,
     pub semantics: Semantics,
 }
 
@@ -98,6 +103,7 @@ impl Settings {
             consumer_timeout: None,
             auto_delete: false,
             is_delay_queue: false,
+            deduplication: None,
             semantics,
         }
     }
@@ -141,6 +147,8 @@ impl Settings {
     /// Appends a third flag byte. Written only if one of its flags is set.
     const EXTENDED_VERSION: u8 = 2;
     const DELAY_QUEUE: u8 = 1;
+    /// The header name, the window size and the TTL follow. A size or TTL of 0 means none.
+    const DEDUPLICATION: u8 = 2;
 
     /// Encodes the version, two flag bytes and a varint for each numeric setting that is present.
     pub fn encode(&self) -> Vec<u8> {
@@ -182,9 +190,17 @@ impl Settings {
             varint::put(&mut out, retry.min.0);
             varint::put(&mut out, retry.max.0);
         }
-        if self.is_delay_queue {
+        let extended_flags = (u8::from(self.is_delay_queue) * Self::DELAY_QUEUE)
+            | (u8::from(self.deduplication.is_some()) * Self::DEDUPLICATION);
+        if extended_flags != 0 {
             out[0] = Self::EXTENDED_VERSION;
-            out.push(Self::DELAY_QUEUE);
+            out.push(extended_flags);
+        }
+        if let Some(Deduplication { header, window }) = self.deduplication.as_deref() {
+            varint::put(&mut out, header.len() as u64);
+            out.extend_from_slice(header.as_bytes());
+            varint::put(&mut out, window.map_or(0, |window| window.size.into()));
+            varint::put(&mut out, window.and_then(|window| window.ttl).map_or(0, |ttl| ttl.0));
         }
         out
     }
@@ -202,6 +218,7 @@ impl Settings {
         let has = |bit: u8| presence_mask >> bit & 1 != 0;
         let mut settings = Self {
             is_delay_queue: false,
+            deduplication: None,
             semantics: if flag(0) { Semantics::Quorum } else { Semantics::Classic },
             overflow: match (flag(1), flag(2)) {
                 (false, false) => Overflow::DropHead,
@@ -234,11 +251,24 @@ impl Settings {
             },
         };
         if version == Self::EXTENDED_VERSION {
-            settings.is_delay_queue = reader.flags(Self::DELAY_QUEUE)? != 0;
+            let flags = reader.flags(Self::DELAY_QUEUE | Self::DEDUPLICATION)?;
+            settings.is_delay_queue = flags & Self::DELAY_QUEUE != 0;
+            if flags & Self::DEDUPLICATION != 0 {
+                settings.deduplication = Some(Arc::new(decode_deduplication(&mut reader)?));
+            }
         }
         reader.finish()?;
         Ok(settings)
     }
+}
+
+fn decode_deduplication(reader: &mut Reader<'_>) -> Result<Deduplication, DecodeError> {
+    let len = reader.take_as()?;
+    let header = String::from_utf8(reader.bytes(len)?.to_vec())
+        .map_err(|_| DecodeError::Value("header name is not UTF-8"))?;
+    let size: u32 = reader.take_as()?;
+    let ttl = Some(reader.millis()?).filter(|ttl| ttl.0 > 0);
+    Ok(Deduplication { header, window: (size > 0).then_some(DeduplicationWindow { size, ttl }) })
 }
 
 #[cfg(test)]
@@ -268,6 +298,11 @@ mod tests {
                 consumer_timeout: bit(10).then_some(Millis(1)),
                 auto_delete: bit(9) != bit(6),
                 is_delay_queue: bit(0) != bit(11),
+                deduplication: bit(1).then(|| {
+                    let window = DeduplicationWindow { size: 7, ttl: bit(5).then_some(Millis(1)) };
+                    let window = bit(4).then_some(window);
+                    Arc::new(Deduplication { header: "id".to_owned(), window })
+                }),
                 delayed_retry: match bits >> 12 {
                     0 => None,
                     1 => Some(RetryType::Failed),

@@ -182,8 +182,44 @@ impl QuorumQueue {
         {
             self.host.change_group(self.proxy.spec.id, member);
         }
+        self.propose_settings();
+    }
+
+    /// On the leader, proposes the settings if they have changed, after the version they need.
+    fn propose_settings(&mut self) {
+        self.upgrade_machine_version();
+        let spec = self.supported_spec();
         if let Some(replica) = &mut self.replica {
-            replica.configure(&self.proxy.spec);
+            replica.configure(&spec);
+        }
+    }
+
+    /// The spec without deduplication while a member is known to run a release that lacks it.
+    ///
+    /// This concerns only queues declared with the argument under release 0.2.0. Any other queue
+    /// got the setting after every node was upgraded, and must deduplicate even if a member is down.
+    fn supported_spec(&self) -> QueueSpec {
+        let mut spec = self.proxy.spec.clone();
+        let is_supported = |version| version >= version::DEDUPLICATION;
+        let mut announced = spec
+            .placement
+            .members()
+            .iter()
+            .filter_map(|member| self.host.max_machine_version(member.node));
+        if !self.replica.as_ref().is_some_and(|replica| is_supported(replica.machine().version()))
+            && !announced.all(is_supported)
+        {
+            spec.settings.deduplication = None;
+        }
+        spec
+    }
+
+    /// Upgrades the state machine if the members now allow it, and applies settings that had to wait.
+    fn on_members_changed(&mut self) {
+        if self.proxy.spec.settings.deduplication.is_some() {
+            self.propose_settings();
+        } else {
+            self.upgrade_machine_version();
         }
     }
 
@@ -217,7 +253,7 @@ impl QuorumQueue {
         if let Some(replica) = &mut self.replica {
             replica.on_node_up(node);
         }
-        self.upgrade_machine_version();
+        self.on_members_changed();
         // An earlier attempt may have failed because the metadata group had no majority.
         self.finish_deletion(cx);
     }
@@ -270,15 +306,16 @@ impl QuorumQueue {
 
     /// On the leader, upgrades to the newest state machine version that all members support.
     fn upgrade_machine_version(&mut self) {
-        let Some(replica) = self.replica.as_mut().filter(|replica| replica.leader_term().is_some())
-        else {
+        if self.leader_term().is_none() {
             return;
-        };
+        }
         let members = self.voters.iter().chain(&self.learners);
         // `None`, for a member that has not announced a version, is the minimum.
         let lowest = members.map(|node| self.host.max_machine_version(*node)).min();
-        let required = version::required_by(&self.proxy.spec.settings);
-        replica.upgrade_machine_version(lowest.flatten().unwrap_or_default().max(required));
+        let required = version::required_by(&self.supported_spec().settings);
+        if let Some(replica) = &mut self.replica {
+            replica.upgrade_machine_version(lowest.flatten().unwrap_or_default().max(required));
+        }
     }
 
     /// Handles an event from the Raft host. If this node has just become leader, returns the leader
@@ -305,7 +342,8 @@ impl QuorumQueue {
                 }
             }
             RaftEvent::Role(Role::Leader { term }) => {
-                replica.become_leader(cx.now, term, &self.proxy.spec);
+                let spec = self.supported_spec();
+                self.replica.as_mut()?.become_leader(cx.now, term, &spec);
                 let leader = Leader { node: self.proxy.client.local_boot().node, term };
                 self.proxy.client.set_leader(cx.now, Some(leader));
                 self.check_holder_nodes(cx);
@@ -350,7 +388,7 @@ impl QuorumQueue {
             RaftEvent::Members { voters, learners } => {
                 self.voters = voters;
                 self.learners = learners;
-                self.upgrade_machine_version();
+                self.on_members_changed();
             }
             RaftEvent::Failed(error) => {
                 tracing::error!(queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, error,

@@ -45,6 +45,7 @@ use queue_shard::cc_bcc;
 use queue_shard::command::{DeleteConditions, Settlement};
 use queue_shard::context::ShardContext;
 use queue_shard::dead_letter::with_header;
+use queue_shard::discards::DiscardReason;
 use queue_shard::forwarder::Forwarder;
 use queue_shard::memory::PoolKind;
 use queue_shard::read_retry::{READ_RETRY_DELAY, ReadAction};
@@ -470,15 +471,19 @@ impl Replica {
                 leader.tick_pending = leader.internal_commands.iter().any(is_tick);
             }
             let mut outputs = std::mem::take(&mut self.outputs);
+            let duplicates = self.machine.duplicate_count();
             let count = self.machine.apply(payload, &mut outputs).inspect_err(|error| {
                 self.stop_reason = Some(error.to_string());
             })?;
             self.body_index.lock().add_entry(EntrySpan { index, term, first, count }, position);
             // Only the node that proposed an entry counts it: not followers, and not a replay.
-            if let Some(removals) = self.machine.take_removals()
-                && self.last_leader_term == Some(term)
-            {
-                cx.discards.add_removals(self.machine.queue().settings(), &removals);
+            let removals = self.machine.take_removals();
+            if self.last_leader_term == Some(term) {
+                cx.discards
+                    .add(DiscardReason::Duplicate, self.machine.duplicate_count() - duplicates);
+                if let Some(removals) = removals {
+                    cx.discards.add_removals(self.machine.queue().settings(), &removals);
+                }
             }
             if let Some(leader) = &mut self.leader
                 && let Some(latency) = leader.commit_latency

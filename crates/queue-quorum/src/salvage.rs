@@ -160,6 +160,7 @@ impl FoundMessages {
                 ttl: None,
                 restored: None,
                 is_forwarded: false,
+                is_moved: false,
                 message,
             };
             // The time of the publish is unknown. A delay starts again, so that it cannot end early.

@@ -12,6 +12,7 @@
 //! numbers map directly to locations in the log.
 
 mod codec;
+mod deduplication;
 pub(crate) mod keys;
 mod moves;
 pub(crate) mod publish;
@@ -42,6 +43,7 @@ use queue_shard::command::{
 use queue_shard::unacknowledged::Holder;
 
 use crate::refusals::RefusedCommands;
+use crate::state_machine::deduplication::RecentKeys;
 use crate::state_machine::keys::MessageKeys;
 use crate::state_machine::stats::Stats;
 
@@ -116,8 +118,11 @@ pub struct QueueStateMachine {
     cancelled: BTreeMap<ConsumerId, (NodeBoot, ConnectionId)>,
     /// Unsettled messages that were fetched with `basic.get` or acquired for a move.
     gets: BTreeMap<Seq, GetDelivery>,
-    /// The `x-delay-id` of each message in a delay queue that has one.
+    /// The keys of queued messages: `x-delay-id` in a delay queue, and deduplication keys in a queue
+    /// without a window.
     keys: MessageKeys,
+    recent_keys: RecentKeys,
+    duplicate_count: u64,
     /// Reusable buffer for the effects of `queue-core`; empty between commands.
     effects: Vec<Effect>,
 }
@@ -140,6 +145,8 @@ impl QueueStateMachine {
             cancelled: BTreeMap::new(),
             gets: BTreeMap::new(),
             keys: MessageKeys::default(),
+            recent_keys: RecentKeys::default(),
+            duplicate_count: 0,
             effects: Vec::new(),
         }
     }
@@ -272,6 +279,7 @@ impl QueueStateMachine {
             decoded.push((sender, first, commands));
         }
         self.timestamp = self.timestamp.max(timestamp);
+        self.trim_window();
         let before = self.last_seq;
         for (sender, first, commands) in decoded {
             self.apply_batch(sender, first, commands, outputs);
@@ -489,12 +497,7 @@ impl QueueStateMachine {
             QueueCommand::Configure(settings) => {
                 // The leader encoded the settings in a version that all members support.
                 if let Ok(settings) = Settings::decode(&settings) {
-                    if self.is_new {
-                        // The queue's timers start now, not when the replica was created.
-                        self.is_new = false;
-                        self.queue = Queue::new(settings.clone(), self.timestamp);
-                    }
-                    self.apply_to_queue(Command::Configure(settings), outputs);
+                    self.configure(settings, outputs);
                 }
             }
             QueueCommand::Touch => {
@@ -515,6 +518,17 @@ impl QueueStateMachine {
                 }
             }
         }
+    }
+
+    fn configure(&mut self, settings: Settings, outputs: &mut Vec<Output>) {
+        if self.is_new {
+            // The queue's timers start now, not when the replica was created.
+            self.is_new = false;
+            self.queue = Queue::new(settings.clone(), self.timestamp);
+        }
+        let previous = self.queue.settings().deduplication.clone();
+        self.apply_to_queue(Command::Configure(settings), outputs);
+        self.on_deduplication_changed(previous.as_deref());
     }
 
     fn apply_to_queue(&mut self, command: Command, outputs: &mut Vec<Output>) -> CoreReply {

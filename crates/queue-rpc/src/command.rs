@@ -162,6 +162,8 @@ pub struct PublishedMessage {
     /// A dead letter or a moved message. A classic queue that dead-letters it instead of enqueueing
     /// it does not report a refusal. Version 0.2.0 ignores this flag.
     pub is_forwarded: bool,
+    /// An operator moved the message here from another queue. It is never dropped as a duplicate.
+    pub is_moved: bool,
     pub message: Message,
 }
 
@@ -406,15 +408,23 @@ impl QueueCommand {
     fn encode_body(&self, out: &mut BytesMut) {
         match self {
             Self::Publish(publish) => {
-                let PublishedMessage { persistent, priority, ttl, restored, is_forwarded, message } =
-                    publish;
+                let PublishedMessage {
+                    persistent,
+                    priority,
+                    ttl,
+                    restored,
+                    is_forwarded,
+                    is_moved,
+                    message,
+                } = publish;
                 out.put_u8(kind::PUBLISH);
                 out.put_u8(
                     u8::from(priority.is_some())
                         | (u8::from(ttl.is_some()) << 1)
                         | (u8::from(*persistent) << 2)
                         | (u8::from(restored.is_some()) << 3)
-                        | (u8::from(*is_forwarded) << 4),
+                        | (u8::from(*is_forwarded) << 4)
+                        | (u8::from(*is_moved) << 5),
                 );
                 if let Some(priority) = priority {
                     out.put_u8(*priority);
@@ -536,6 +546,7 @@ impl QueueCommand {
                     ttl,
                     restored,
                     is_forwarded: flags & 16 != 0,
+                    is_moved: flags & 32 != 0,
                     message,
                 }));
             }

@@ -106,7 +106,7 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             queue.on_dead_letter_deferred(cx.now);
             return Enqueued::Deferred { bytes };
         }
-        let is_forwarded = enqueue.is_dead_letter();
+        let (is_forwarded, is_moved) = (enqueue.is_dead_letter(), enqueue.is_moved());
         let Enqueue {
             content, persistent, priority, ttl, restored, confirm_target: confirm, ..
         } = enqueue;
@@ -116,6 +116,7 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             ttl,
             restored,
             is_forwarded,
+            is_moved,
             message: content.message().clone(),
         };
         let waiter =

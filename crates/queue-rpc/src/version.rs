@@ -29,13 +29,21 @@ pub const MOVES: u8 = 2;
 /// The version that adds delay queues, and message keys in snapshots.
 pub const DELAYS: u8 = Feature::DELAYED_EXCHANGES.level;
 
+/// The version that adds message deduplication.
+pub const DEDUPLICATION: u8 = Feature::DEDUPLICATION.level;
+
 /// The newest version that this node supports.
 pub const LATEST: u8 = DELAYS;
 
-/// The lowest version that can run a queue with these settings. The metadata accepts such a queue
-/// only if every node supports that version.
+/// The lowest version that can run a queue with these settings.
 pub fn required_by(settings: &Settings) -> u8 {
-    if settings.is_delay_queue { DELAYS } else { INITIAL }
+    if settings.deduplication.is_some() {
+        DEDUPLICATION
+    } else if settings.is_delay_queue {
+        DELAYS
+    } else {
+        INITIAL
+    }
 }
 
 /// The reason a log entry or snapshot cannot be decoded.

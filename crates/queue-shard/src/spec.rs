@@ -62,6 +62,7 @@ impl QueueSpec {
                 consumer_timeout: effective.consumer_timeout.or(default_consumer_timeout),
                 auto_delete: queue.auto_delete,
                 is_delay_queue: queue.delayed_exchange.is_some(),
+                deduplication: effective.deduplication.map(Arc::new),
                 ..Settings::new(match queue.kind {
                     QueueKind::Classic => Semantics::Classic,
                     QueueKind::Quorum => Semantics::Quorum,

@@ -37,10 +37,12 @@ pub enum DiscardReason {
     DelayedUnroutable,
     /// A delayed message that was cancelled or replaced.
     DelayedCancelled,
+    /// Published to a deduplicating queue that already had its key; acked in confirm mode.
+    Duplicate,
 }
 
 impl DiscardReason {
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::Rejected,
         Self::Expired,
         Self::MaxLen,
@@ -58,6 +60,7 @@ impl DiscardReason {
         Self::DeadLetterRefused,
         Self::DelayedUnroutable,
         Self::DelayedCancelled,
+        Self::Duplicate,
     ];
 
     /// The reasons for which a queue dead-letters, in the order of the queue state machine.
@@ -84,6 +87,7 @@ impl DiscardReason {
             Self::DeadLetterRefused => "dead_letter_refused",
             Self::DelayedUnroutable => "delayed_unroutable",
             Self::DelayedCancelled => "delayed_cancelled",
+            Self::Duplicate => "duplicate",
         }
     }
 }

@@ -2,9 +2,9 @@
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 
-use crate::arguments;
 use crate::objects::queue::QueueKind;
 use crate::refusal::{Refusal, Result};
+use crate::{arguments, deduplication};
 
 /// Maximum value of a duration argument: ten years.
 const MAX_DURATION_MS: i64 = 10 * 365 * 24 * 3600 * 1000;
@@ -35,6 +35,10 @@ pub(super) const EQUIVALENCE_KEYS: &[&str] = &[
     "x-delayed-retry-min",
     "x-delayed-retry-max",
     JOURNAL_KEY,
+    deduplication::ENABLED,
+    deduplication::SIZE,
+    deduplication::TTL,
+    deduplication::HEADER,
 ];
 
 /// The argument and policy key that selects a queue's named journal.

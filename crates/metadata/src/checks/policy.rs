@@ -2,7 +2,8 @@
 
 use serde_json::{Map, Value};
 
-use self::Constraint::{Age, AtLeast, Integer, OneOf, Positive, Text};
+use self::Constraint::{Age, AtLeast, Boolean, Integer, OneOf, Positive, Text, UpTo};
+use crate::deduplication;
 use crate::limits::MAX_NAME_BYTES;
 use crate::objects::policy::Policy;
 use crate::objects::queue::QueueKind;
@@ -15,7 +16,10 @@ enum Constraint {
     AtLeast(i64),
     /// Like `AtLeast(1)`, with a more specific error message.
     Positive,
+    /// From 1 to this maximum.
+    UpTo(i64),
     Integer,
+    Boolean,
     Text,
     OneOf(&'static [&'static str]),
     /// A number with a unit, such as `7D`.
@@ -101,6 +105,10 @@ const SETTINGS: &[Setting] = &[
     setting("delayed-retry-max", Positive, "delayed retry maximum delay")
         .for_operators()
         .not_classic(),
+    setting("message-deduplication", Boolean, "message deduplication flag").not_classic(),
+    setting("cache-size", UpTo(deduplication::MAX_SIZE), "deduplication cache size").not_classic(),
+    setting("cache-ttl", UpTo(deduplication::MAX_TTL_MS), "deduplication cache TTL").not_classic(),
+    setting("deduplication-header", Text, "deduplication header name").not_classic(),
     setting("x-journal", Text, "journal name").not_quorum(),
 ];
 
@@ -139,8 +147,9 @@ fn check_definition(definition: &Map<String, Value>, operator: bool) -> Result<(
             None => unknown.push(format!("{{<<\"{key}\">>,{}}}", format_erlang_term(value))),
             Some(setting) if !satisfies(setting.constraint, value) => {
                 let hint = match setting.constraint {
-                    Positive => ". Must be a positive integer",
-                    _ => "",
+                    Positive => ". Must be a positive integer".to_owned(),
+                    UpTo(max) => format!(". Must be an integer from 1 to {max}"),
+                    _ => String::new(),
                 };
                 let value = format_erlang_term(value);
                 return Err(format!("{value} is not a valid {}{hint}", setting.description));
@@ -178,6 +187,8 @@ fn satisfies(constraint: Constraint, value: &Value) -> bool {
     match constraint {
         AtLeast(min) => value.as_i64().is_some_and(|value| value >= min),
         Positive => value.as_i64().is_some_and(|value| value > 0),
+        UpTo(max) => value.as_i64().is_some_and(|value| (1..=max).contains(&value)),
+        Boolean => value.is_boolean(),
         Integer => value.is_i64() || value.is_u64(),
         // Limit the length, because every matching queue stores a copy.
         Text => value.as_str().is_some_and(|text| text.len() <= MAX_NAME_BYTES),

@@ -118,6 +118,8 @@ pub struct Capabilities {
     pub at_least_once_dead_letters: bool,
     /// Has a delivery limit even if none is configured.
     pub default_delivery_limit: bool,
+    /// Supports `x-message-deduplication`.
+    pub deduplication: bool,
 }
 
 impl QueueKind {
@@ -131,6 +133,7 @@ impl QueueKind {
                 delayed_retry: false,
                 at_least_once_dead_letters: false,
                 default_delivery_limit: false,
+                deduplication: false,
             },
             Self::Quorum => Capabilities {
                 home_node: false,
@@ -140,6 +143,7 @@ impl QueueKind {
                 delayed_retry: true,
                 at_least_once_dead_letters: true,
                 default_delivery_limit: true,
+                deduplication: true,
             },
         }
     }

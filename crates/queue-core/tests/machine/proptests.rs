@@ -88,6 +88,7 @@ fn settings(semantics: Semantics) -> impl Strategy<Value = Settings> {
         at_least_once: rest.2.is_some(),
         single_active_consumer: rest.4,
         is_delay_queue: false,
+        deduplication: None,
         semantics,
     })
 }

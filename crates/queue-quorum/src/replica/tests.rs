@@ -169,6 +169,7 @@ fn new_leader_takes_over_pending_dead_letters() {
             ttl: None,
             restored: None,
             is_forwarded: false,
+            is_moved: false,
             message,
         }),
         QueueCommand::Settle {
@@ -391,6 +392,7 @@ impl DeferringLeader {
             ttl,
             restored,
             is_forwarded: false,
+            is_moved: false,
             message,
         };
         self.submit(&QueueCommand::Publish(publish));

@@ -20,8 +20,12 @@ impl QueueStateMachine {
         out.put_u64_le(self.last_seq.0);
         out.put_u64_le(self.timestamp.0);
         let has_keys = !self.keys.is_empty();
+        let has_deduplicated = self.recent_keys.len() > 0 || self.duplicate_count > 0;
         out.put_u8(
-            u8::from(self.is_new) | (u8::from(self.is_deleted) << 1) | (u8::from(has_keys) << 2),
+            u8::from(self.is_new)
+                | (u8::from(self.is_deleted) << 1)
+                | (u8::from(has_keys) << 2)
+                | (u8::from(has_deduplicated) << 3),
         );
         let entries = self.dedup.entries();
         put_len(&mut out, entries.len());
@@ -53,6 +57,10 @@ impl QueueStateMachine {
         self.stats.encode(&mut out);
         if has_keys {
             self.keys.encode(&mut out);
+        }
+        if has_deduplicated {
+            out.put_u64_le(self.duplicate_count);
+            self.recent_keys.encode(&mut out);
         }
         let mut out = Vec::from(out);
         self.queue.encode(&mut out);
@@ -108,6 +116,10 @@ impl QueueStateMachine {
         machine.stats = super::Stats::decode(bytes)?;
         if flags & 4 != 0 {
             machine.keys = super::MessageKeys::decode(bytes)?;
+        }
+        if flags & 8 != 0 {
+            machine.duplicate_count = bytes.try_get_u64_le()?;
+            machine.recent_keys = super::RecentKeys::decode(bytes)?;
         }
         machine.queue = Queue::decode(bytes).map_err(|_| DecodeError("invalid queue state"))?;
         Ok(machine)

@@ -17,6 +17,14 @@ impl MessageKey {
         let digest = Sha256::digest(key);
         Self(std::array::from_fn(|index| digest[index]))
     }
+
+    pub(super) fn encode(self, out: &mut BytesMut) {
+        out.put_slice(&self.0);
+    }
+
+    pub(super) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        Ok(Self(bytes.try_get_u128()?.to_be_bytes()))
+    }
 }
 
 /// A one-to-one map between keys and the messages that hold them.
@@ -29,6 +37,10 @@ pub(crate) struct MessageKeys {
 impl MessageKeys {
     pub(crate) fn is_empty(&self) -> bool {
         self.by_seq.is_empty()
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.by_seq.len()
     }
 
     pub(crate) fn get(&self, key: MessageKey) -> Option<Seq> {
@@ -58,15 +70,15 @@ impl MessageKeys {
         put_len(out, self.by_seq.len());
         for (seq, key) in &self.by_seq {
             out.put_u64_le(seq.0);
-            out.put_slice(&key.0);
+            key.encode(out);
         }
     }
 
     pub(crate) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
         let mut keys = Self::default();
         for _ in 0..bytes.try_get_u32_le()? {
-            let (seq, key) = (Seq(bytes.try_get_u64_le()?), bytes.try_get_u128()?);
-            keys.insert(MessageKey(key.to_be_bytes()), seq);
+            let seq = Seq(bytes.try_get_u64_le()?);
+            keys.insert(MessageKey::decode(bytes)?, seq);
         }
         Ok(keys)
     }

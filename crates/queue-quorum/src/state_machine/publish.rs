@@ -11,6 +11,7 @@ use queue_rpc::command::PublishedMessage;
 use queue_rpc::response::Reply;
 use queue_shard::command::DeleteResult;
 
+use super::deduplication::PublishKey;
 use super::keys::MessageKey;
 use super::{Output, QueueStateMachine};
 
@@ -67,6 +68,14 @@ impl QueueStateMachine {
             outputs.push(Output::Reply { sender, number, reply });
             return;
         }
+        let deduplication = self.queue.settings().deduplication.as_deref();
+        let publish_key = deduplication.and_then(|settings| PublishKey::new(settings, &publish));
+        if publish_key.is_some_and(|key| self.is_duplicate(key)) {
+            // Without a refusal the publish is confirmed, like the original earlier in the log.
+            self.duplicate_count += 1;
+            outputs.push(Output::Dropped { seq });
+            return;
+        }
         let cancelled = match PublishAction::new(self.queue.settings(), seq, &publish) {
             PublishAction::Cancel(key) => {
                 outputs.push(Output::Dropped { seq });
@@ -86,6 +95,10 @@ impl QueueStateMachine {
                     None
                 } else {
                     self.stats.enqueued += 1;
+                    // Only now, so that a refused publish can be retried.
+                    if let Some(key) = publish_key {
+                        self.remember_key(key, seq);
+                    }
                     outputs.push(Output::Stored { seq, publish });
                     key.and_then(|key| self.keys.insert(key, seq))
                 }

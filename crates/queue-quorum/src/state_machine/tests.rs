@@ -63,6 +63,7 @@ fn publish() -> QueueCommand {
         ttl: None,
         restored: None,
         is_forwarded: false,
+        is_moved: false,
         message,
     })
 }
@@ -571,3 +572,5 @@ fn delay_ids_replace_and_cancel_once_and_survive_a_snapshot() {
     fixture.apply_next(B, &[QueueCommand::Purge]);
     assert!(fixture.machine.keys().is_empty());
 }
+
+mod deduplication;

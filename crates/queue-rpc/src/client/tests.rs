@@ -118,6 +118,7 @@ impl Fixture {
             ttl: None,
             restored: None,
             is_forwarded: false,
+            is_moved: false,
             message,
         });
         let confirm = ConfirmTarget::Confirm { channel: 1, number };

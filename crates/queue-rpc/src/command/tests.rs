@@ -22,6 +22,7 @@ fn sample_commands() -> Vec<QueueCommand> {
             ttl: Some(Millis(5)),
             restored: None,
             is_forwarded: false,
+            is_moved: false,
             message: message.clone(),
         }),
         QueueCommand::Publish(PublishedMessage {
@@ -30,6 +31,7 @@ fn sample_commands() -> Vec<QueueCommand> {
             ttl: None,
             restored: None,
             is_forwarded: false,
+            is_moved: false,
             message,
         }),
         QueueCommand::Settle {
@@ -232,6 +234,7 @@ fn commands_match_golden() {
             ttl: None,
             restored: Some(state),
             is_forwarded: false,
+            is_moved: false,
             message: golden::sample_message(),
         }));
     }

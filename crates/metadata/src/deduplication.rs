@@ -1,0 +1,164 @@
+//! The arguments and policy keys that configure message deduplication.
+//!
+//! A policy key is the argument's name without `x-`.
+
+use amq_protocol_types::{AMQPValue, FieldTable};
+use model::settings::{Deduplication, DeduplicationWindow};
+use model::time::Millis;
+use serde_json::{Map, Value};
+
+use crate::arguments;
+use crate::command::DeclareQueue;
+use crate::limits::MAX_NAME_BYTES;
+use crate::quoted;
+use crate::refusal::{Refusal, Result};
+use crate::state::State;
+
+/// Enables deduplication: a boolean, or the string `true` or `false`.
+pub const ENABLED: &str = "x-message-deduplication";
+/// The number of keys in the window.
+pub(crate) const SIZE: &str = "x-cache-size";
+/// How long a key stays in the window, in milliseconds.
+pub(crate) const TTL: &str = "x-cache-ttl";
+/// The name of the header that holds the key. This is also the default name.
+pub(crate) const HEADER: &str = "x-deduplication-header";
+
+/// The size of a window that is configured with a TTL only.
+const DEFAULT_SIZE: u32 = 1_000_000;
+/// Bounds the memory of a replica and the size of its snapshots.
+pub(crate) const MAX_SIZE: i64 = 10_000_000;
+/// Ten years.
+pub(crate) const MAX_TTL_MS: i64 = 10 * 365 * 24 * 3600 * 1000;
+
+fn policy_key(argument: &str) -> &str {
+    argument.trim_start_matches("x-")
+}
+
+/// The plugin for RabbitMQ also accepts a string, and clients rely on that.
+fn parse_flag(value: &AMQPValue) -> Option<bool> {
+    match value {
+        AMQPValue::Boolean(flag) => Some(*flag),
+        _ => std::str::from_utf8(arguments::as_bytes(value)?).ok()?.parse().ok(),
+    }
+}
+
+fn enabled_argument(arguments: &FieldTable) -> Option<bool> {
+    arguments.inner().get(ENABLED).and_then(parse_flag)
+}
+
+fn is_header_name(name: &str) -> bool {
+    (1..=MAX_NAME_BYTES).contains(&name.len())
+}
+
+/// Whether a declaration enables deduplication.
+pub(crate) fn is_requested(arguments: &FieldTable) -> bool {
+    enabled_argument(arguments) == Some(true)
+}
+
+/// Whether a policy definition has a deduplication key.
+pub(crate) fn is_in_policy(definition: &Map<String, Value>) -> bool {
+    [ENABLED, SIZE, TTL, HEADER].iter().any(|key| definition.contains_key(policy_key(key)))
+}
+
+/// Merges a queue's arguments with its policy. Invalid arguments, which release 0.2.0 stored
+/// without a check, are ignored.
+pub(crate) fn resolve(table: &FieldTable, policy: &Map<String, Value>) -> Option<Deduplication> {
+    let from_policy = |key| policy.get(policy_key(key));
+    if !enabled_argument(table).or_else(|| from_policy(ENABLED)?.as_bool())? {
+        return None;
+    }
+    let number = |key, max| {
+        let values = [arguments::integer(table, key), from_policy(key).and_then(Value::as_i64)];
+        values.into_iter().flatten().filter(|value| (1..=max).contains(value)).min()
+    };
+    let size = number(SIZE, MAX_SIZE).and_then(|size| u32::try_from(size).ok());
+    let ttl = number(TTL, MAX_TTL_MS).map(|ttl| Millis(ttl.unsigned_abs()));
+    let window = (size.is_some() || ttl.is_some())
+        .then_some(DeduplicationWindow { size: size.unwrap_or(DEFAULT_SIZE), ttl });
+    let argument = arguments::string(table, HEADER);
+    let names = [argument.as_deref(), from_policy(HEADER).and_then(Value::as_str)];
+    let header = names.into_iter().flatten().find(|name| is_header_name(name)).unwrap_or(HEADER);
+    Some(Deduplication { header: header.to_owned(), window })
+}
+
+impl State {
+    /// Validates the deduplication arguments of a new queue. Only the proposing node does this,
+    /// because release 0.2.0 applies a declaration whatever their values.
+    ///
+    /// # Errors
+    /// 406 if a value is invalid or the queue type cannot deduplicate.
+    pub fn check_deduplication(&self, declare: &DeclareQueue) -> Result {
+        if self.queue(&declare.vhost, &declare.name).is_some() {
+            return Ok(());
+        }
+        let table = &declare.arguments;
+        let require = |key: &str, is_valid: bool, expected: &str| {
+            if is_valid || !table.contains_key(key) {
+                return Ok(());
+            }
+            let object = quoted::queue(&declare.vhost, &declare.name);
+            Err(Refusal::precondition(format!("invalid arg '{key}' for {object}: {expected}")))
+        };
+        require(ENABLED, enabled_argument(table).is_some(), "expected true or false")?;
+        if !self.resolve_queue_kind(declare).capabilities().deduplication {
+            let advice = "only quorum queues deduplicate messages; set x-queue-type to quorum";
+            return require(ENABLED, !is_requested(table), advice);
+        }
+        for (key, max) in [(SIZE, MAX_SIZE), (TTL, MAX_TTL_MS)] {
+            let is_valid = arguments::integer(table, key).is_some_and(|n| (1..=max).contains(&n));
+            require(key, is_valid, &format!("expected an integer from 1 to {max}"))?;
+        }
+        let is_valid = arguments::string(table, HEADER).is_some_and(|name| is_header_name(&name));
+        require(HEADER, is_valid, &format!("expected a name of 1 to {MAX_NAME_BYTES} bytes"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::fixture::{integer, queue, state, table, text};
+
+    const TRUE: AMQPValue = AMQPValue::Boolean(true);
+
+    #[test]
+    fn arguments_and_policy_are_merged() {
+        let merge = |arguments, policy: Value| {
+            let settings = resolve(&arguments, policy.as_object().unwrap())?;
+            let window = settings.window.map(|window| (window.size, window.ttl.map(|ttl| ttl.0)));
+            Some((settings.header, window))
+        };
+        let enabled = json!({"message-deduplication": true});
+        assert_eq!(merge(table([(SIZE, integer(5))]), json!({})), None);
+        assert_eq!(merge(table([(ENABLED, text("false"))]), enabled.clone()), None);
+        assert_eq!(merge(table([(SIZE, integer(-1))]), enabled), Some((HEADER.into(), None)));
+        assert_eq!(
+            merge(table([(ENABLED, text("true"))]), json!({"cache-ttl": 9})),
+            Some((HEADER.into(), Some((DEFAULT_SIZE, Some(9)))))
+        );
+        let arguments = table([(ENABLED, TRUE), (SIZE, integer(5)), (HEADER, text("id"))]);
+        assert_eq!(
+            merge(arguments, json!({"cache-size": 3, "deduplication-header": "other"})),
+            Some(("id".into(), Some((3, None))))
+        );
+    }
+
+    #[test]
+    fn invalid_values_and_classic_queues_are_refused() {
+        for (kind, key, value, is_valid) in [
+            ("quorum", ENABLED, TRUE, true),
+            ("quorum", ENABLED, integer(1), false),
+            ("quorum", SIZE, integer(0), false),
+            ("quorum", SIZE, integer(10_000_001), false),
+            ("quorum", TTL, text("5"), false),
+            ("quorum", HEADER, text(""), false),
+            ("classic", ENABLED, TRUE, false),
+            ("classic", ENABLED, AMQPValue::Boolean(false), true),
+        ] {
+            let arguments = table([("x-queue-type", text(kind)), (key, value)]);
+            let result = state().check_deduplication(&DeclareQueue { arguments, ..queue("q") });
+            assert_eq!(result.is_ok(), is_valid, "{kind} {key}: {result:?}");
+        }
+    }
+}

@@ -1,0 +1,153 @@
+//! Drops published messages whose key the queue has already accepted.
+//!
+//! Keys are part of the replicated state and are recorded by the log entry that enqueues the
+//! message. A key is therefore known on every future leader if and only if its message was
+//! committed, which makes it safe to retry a publish across a failover.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use amqp_codec::properties::Properties;
+use amqp_codec::table;
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use model::DecodeError;
+use model::id::Seq;
+use model::settings::{Deduplication, DeduplicationWindow};
+use model::time::Timestamp;
+use queue_rpc::command::{PublishedMessage, put_len};
+
+use super::QueueStateMachine;
+use super::keys::MessageKey;
+
+/// The deduplication key of a publish.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PublishKey {
+    key: MessageKey,
+    /// The message is dead-lettered, moved or restored. It may be returning to this queue, so its
+    /// key does not make it a duplicate.
+    is_exempt: bool,
+}
+
+impl PublishKey {
+    /// Returns `None` if the header is missing, void or empty.
+    pub(super) fn new(settings: &Deduplication, publish: &PublishedMessage) -> Option<Self> {
+        let headers = Properties::find_headers(publish.message.properties())?;
+        let key = table::get(headers, &settings.header)?.as_key().filter(|key| !key.is_empty())?;
+        // `x-death` also covers dead letters that a client or a shovel publishes back.
+        let is_exempt = publish.is_moved
+            || publish.restored.is_some()
+            || table::get(headers, "x-death").is_some();
+        Some(Self { key: MessageKey::new(&key), is_exempt })
+    }
+}
+
+/// The keys in the deduplication window.
+#[derive(Debug, Clone, Default)]
+pub(super) struct RecentKeys {
+    keys: BTreeSet<MessageKey>,
+    /// Each key with the time at which it was accepted, oldest first.
+    order: VecDeque<(Timestamp, MessageKey)>,
+}
+
+impl RecentKeys {
+    pub(super) fn len(&self) -> usize {
+        self.order.len()
+    }
+
+    /// Adds a key. A key that is already present keeps its age.
+    fn insert(&mut self, now: Timestamp, key: MessageKey) {
+        if self.keys.insert(key) {
+            self.order.push_back((now, key));
+        }
+    }
+
+    /// Removes the keys that are too old or too many for `window`.
+    fn trim(&mut self, now: Timestamp, window: DeduplicationWindow) {
+        while let Some(&(accepted_at, key)) = self.order.front()
+            && (self.order.len() > window.size as usize
+                || window.ttl.is_some_and(|ttl| accepted_at + ttl < now))
+        {
+            self.order.pop_front();
+            self.keys.remove(&key);
+        }
+        if self.order.len() < self.order.capacity() / 4 {
+            self.order.shrink_to(self.order.len() * 2);
+        }
+    }
+
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        put_len(out, self.order.len());
+        for (accepted_at, key) in &self.order {
+            out.put_u64_le(accepted_at.0);
+            key.encode(out);
+        }
+    }
+
+    pub(super) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
+        let mut recent = Self::default();
+        for _ in 0..bytes.try_get_u32_le()? {
+            recent.insert(Timestamp(bytes.try_get_u64_le()?), MessageKey::decode(bytes)?);
+        }
+        Ok(recent)
+    }
+}
+
+impl QueueStateMachine {
+    /// The number of publishes dropped as duplicates since the queue was created.
+    pub(crate) fn duplicate_count(&self) -> u64 {
+        self.duplicate_count
+    }
+
+    /// The number of keys that currently make a publish a duplicate. `None` unless deduplication is
+    /// in effect.
+    pub(crate) fn deduplication_key_count(&self) -> Option<u64> {
+        let is_enabled = self.queue.settings().deduplication.is_some();
+        is_enabled.then(|| (self.recent_keys.len() + self.keys.len()) as u64)
+    }
+
+    fn window(&self) -> Option<DeduplicationWindow> {
+        self.queue.settings().deduplication.as_ref()?.window
+    }
+
+    pub(super) fn is_duplicate(&self, PublishKey { key, is_exempt }: PublishKey) -> bool {
+        if is_exempt {
+            return false;
+        }
+        if self.window().is_some() {
+            return self.recent_keys.keys.contains(&key);
+        }
+        // A message that will no longer be delivered cannot stand in for the new one.
+        self.keys.get(key).and_then(|seq| self.queue.message_meta(seq)).is_some_and(|holder| {
+            holder.dead_letter_reason.is_none()
+                && holder.expires_at.is_none_or(|expires_at| expires_at > self.timestamp)
+        })
+    }
+
+    /// Records the key of the accepted message `seq`.
+    pub(super) fn remember_key(&mut self, PublishKey { key, .. }: PublishKey, seq: Seq) {
+        if self.window().is_some() {
+            self.recent_keys.insert(self.timestamp, key);
+            self.trim_window();
+        } else {
+            self.keys.insert(key, seq);
+        }
+    }
+
+    pub(super) fn trim_window(&mut self) {
+        if let Some(window) = self.window() {
+            self.recent_keys.trim(self.timestamp, window);
+        }
+    }
+
+    /// Adapts the keys to the current settings. Keys of another header or mode are meaningless,
+    /// whereas a resized window keeps those that still fit.
+    pub(super) fn on_deduplication_changed(&mut self, previous: Option<&Deduplication>) {
+        fn mode(settings: &Deduplication) -> (&str, bool) {
+            (&settings.header, settings.window.is_some())
+        }
+        if previous.map(mode) != self.queue.settings().deduplication.as_deref().map(mode) {
+            self.recent_keys = RecentKeys::default();
+            self.keys = super::MessageKeys::default();
+        }
+        self.trim_window();
+    }
+}

@@ -1,0 +1,130 @@
+//! Tests of message deduplication.
+
+use std::sync::Arc;
+
+use model::settings::{Deduplication, DeduplicationWindow, Overflow};
+
+use super::*;
+
+fn settings(window: Option<(u32, Option<u64>)>) -> Settings {
+    let window = window.map(|(size, ttl)| DeduplicationWindow { size, ttl: ttl.map(Millis) });
+    let deduplication = Some(Arc::new(Deduplication { header: "id".to_owned(), window }));
+    Settings { deduplication, ..Settings::new(Semantics::Quorum) }
+}
+
+fn keyed(key: &str) -> QueueCommand {
+    publish_with_headers(&[("id", key)])
+}
+
+impl Fixture {
+    /// Publishes each key, and returns those that were enqueued.
+    fn enqueued(&mut self, keys: &str) -> String {
+        let is_stored = |output: &Output| matches!(output, Output::Stored { .. });
+        keys.matches(|_| true)
+            .filter(|key| self.apply_next(A, &[keyed(key)]).iter().any(is_stored))
+            .collect()
+    }
+
+    fn reload(&mut self) {
+        self.machine = QueueStateMachine::decode(self.machine.encode().into(), LATEST).unwrap();
+    }
+
+    fn configure(&mut self, settings: &Settings) {
+        self.apply_internal(QueueCommand::Configure(settings.encode().into()));
+    }
+}
+
+#[test]
+fn duplicate_is_confirmed_but_not_enqueued() {
+    let mut fixture = Fixture::with_settings(&settings(Some((9, None))));
+    fixture.apply_next(A, &[keyed("a"), publish(), publish(), keyed(""), keyed("")]);
+    let outputs = fixture.apply_next(B, &[keyed("a")]);
+    assert!(matches!(outputs[..], [Output::Dropped { .. }, Output::Applied { .. }]), "{outputs:?}");
+    assert_eq!(fixture.machine.queue().ready_count(), 5, "messages without a key pass");
+}
+
+#[test]
+fn window_outlives_messages_and_snapshots_until_it_is_full() {
+    let mut fixture = Fixture::with_settings(&settings(Some((2, None))));
+    assert_eq!(fixture.enqueued("aba"), "ab");
+    fixture.apply_next(A, &[QueueCommand::Purge]);
+    fixture.reload();
+    assert_eq!(fixture.enqueued("bacba"), "ca");
+    assert_eq!(fixture.machine.duplicate_count(), 4);
+}
+
+#[test]
+fn key_expires_from_its_first_publish() {
+    let mut fixture = Fixture::with_settings(&settings(Some((9, Some(10)))));
+    assert_eq!(fixture.enqueued("a"), "a");
+    fixture.machine.timestamp = Timestamp(11);
+    assert_eq!(fixture.enqueued("ab"), "b");
+    fixture.machine.timestamp = Timestamp(12);
+    assert_eq!(fixture.enqueued("ab"), "a");
+}
+
+#[test]
+fn refused_publish_can_be_retried() {
+    for window in [None, Some((9, None))] {
+        let overflow = Overflow::RejectPublish;
+        let full = Settings { max_length: Some(0), overflow, ..settings(window) };
+        let mut fixture = Fixture::with_settings(&full);
+        assert_eq!(fixture.enqueued("a"), "");
+        fixture.configure(&settings(window));
+        assert_eq!(fixture.enqueued("aa"), "a");
+    }
+}
+
+#[test]
+fn key_without_a_window_is_held_until_the_message_is_acknowledged() {
+    let mut fixture = Fixture::with_settings(&settings(None));
+    fixture.apply_next(A, &[consume(A, 1, 1)]);
+    assert_eq!(fixture.enqueued("aa"), "a");
+    fixture.reload();
+    fixture.apply_next(A, &[settle(Some(1), 1, Outcome::Return)]);
+    assert_eq!(fixture.enqueued("a"), "");
+    fixture.apply_next(A, &[settle(Some(1), 1, Outcome::Accept)]);
+    assert_eq!(fixture.machine.deduplication_key_count(), Some(0));
+    assert_eq!(fixture.enqueued("aa"), "a");
+}
+
+#[test]
+fn key_without_a_window_is_freed_when_the_message_is_dropped_or_dead_lettered() {
+    for dead_letter in [false, true] {
+        let limited = Settings { max_length: Some(1), dead_letter, ..settings(None) };
+        assert_eq!(Fixture::with_settings(&limited).enqueued("abba"), "aba");
+
+        let expiring = Settings { message_ttl: Some(Millis(5)), dead_letter, ..settings(None) };
+        let mut fixture = Fixture::with_settings(&expiring);
+        assert_eq!(fixture.enqueued("aa"), "a");
+        fixture.machine.timestamp = Timestamp(7);
+        assert_eq!(fixture.enqueued("aa"), "a");
+    }
+}
+
+#[test]
+fn returning_messages_are_not_duplicates() {
+    let mut fixture = Fixture::with_settings(&settings(Some((9, None))));
+    let QueueCommand::Publish(original) = keyed("a") else { unreachable!() };
+    let restored = Some(queue_core::command::RestoredState::default());
+    let commands = [
+        keyed("a"),
+        publish_with_headers(&[("id", "a"), ("x-death", "")]),
+        QueueCommand::Publish(PublishedMessage { is_moved: true, ..original.clone() }),
+        QueueCommand::Publish(PublishedMessage { restored, ..original }),
+    ];
+    fixture.apply_next(A, &commands);
+    assert_eq!(fixture.machine.queue().ready_count(), 4);
+}
+
+#[test]
+fn resizing_keeps_keys_and_disabling_forgets_them() {
+    let mut fixture = Fixture::with_settings(&settings(Some((9, None))));
+    assert_eq!(fixture.enqueued("abc"), "abc");
+    fixture.configure(&settings(Some((2, None))));
+    assert_eq!(fixture.enqueued("cba"), "a");
+    fixture.configure(&Settings::new(Semantics::Quorum));
+    assert_eq!(fixture.enqueued("aa"), "aa");
+    fixture.configure(&settings(Some((2, None))));
+    assert_eq!(fixture.enqueued("aa"), "a");
+}
