@@ -27,6 +27,7 @@ mod list;
 mod man;
 mod manage;
 mod members;
+mod migrate;
 mod moves;
 mod nodes;
 mod offline;

@@ -11,8 +11,8 @@ use crate::exit::{CommandError, Exit, Result};
 use crate::output::{Table, to_json_text};
 use crate::{
     activation_offline, activation_online, backup, browse, config, delayed, diagnostics, journals,
-    lifecycle, list, man, manage, members, moves, nodes, offline, parameters, password, reconcile,
-    shovels, status,
+    lifecycle, list, man, manage, members, migrate, moves, nodes, offline, parameters, password,
+    reconcile, shovels, status,
 };
 
 /// The client, arguments and output stream of one invocation.
@@ -66,6 +66,7 @@ impl CommandContext<'_> {
             || lifecycle::execute(self)?
             || man::execute(self)?
             || members::execute(self)?
+            || migrate::execute(self)?
             || moves::execute(self)?
             || nodes::execute(self)?
             || parameters::execute(self)?

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 
+use super::MigrateOptions;
 use super::help::examples;
 
 /// Definitions and backups.
@@ -45,4 +46,15 @@ pub enum BackupCommand {
         #[arg(long = "accept-message-loss", conflicts_with = "verify_only")]
         accept_message_loss: bool,
     },
+    /// Copies the definitions of a RabbitMQ cluster and moves its messages.
+    ///
+    /// Shovels drain the queues until RabbitMQ is empty and idle, and then the message counts are
+    /// compared. After an interruption, run the same command again. Fails if messages are missing
+    /// or are left on RabbitMQ.
+    #[command(after_help = examples(&[
+        "migrate http://rabbit:15672 --source-user admin --dry-run",
+        "migrate http://rabbit:15672 --source-user admin --only-vhost shop",
+        "migrate --abort",
+    ]))]
+    Migrate(MigrateOptions),
 }

@@ -10,6 +10,7 @@ mod fixtures;
 mod help;
 mod lifecycle;
 mod members;
+mod migrate;
 mod mock_node;
 mod moves;
 mod nodes;

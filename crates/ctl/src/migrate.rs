@@ -1,0 +1,210 @@
+//! `migrate`: imports the definitions of a RabbitMQ cluster and drains its queues with shovels.
+//!
+//! `check`, `definitions`, `plan` and `compare` make the decisions without I/O.
+
+mod check;
+mod compare;
+mod definitions;
+mod drain;
+mod http;
+mod plan;
+mod queues;
+mod source;
+mod state;
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use serde_json::{Value, json};
+use ureq::http::Method;
+
+use self::check::{Finding, Inventory, Level};
+use self::compare::Outcome;
+use self::definitions::Operator;
+use self::drain::Drain;
+use self::plan::Snapshot;
+use self::source::Source;
+use self::state::{Phase, Record, State};
+use crate::cli::{BackupCommand, Command, MigrateOptions};
+use crate::client::{Client, elements, encode_segment};
+use crate::exit::{CommandError, Result};
+use crate::output::{Table, format_cell};
+use crate::run::CommandContext;
+
+/// An import makes one metadata change per object.
+const IMPORT_TIMEOUT_SECS: u32 = 600;
+
+/// Executes the command. Returns `false` if it belongs to another module.
+///
+/// # Errors
+/// The exit status is `Data` if the check fails, or if messages are missing or left behind, and
+/// `Unavailable` or `Timeout` if a broker stays unreachable.
+pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
+    let Command::Backup(BackupCommand::Migrate(options)) = &cx.arguments.command else {
+        return Ok(false);
+    };
+    if options.abort {
+        abort(cx)?;
+    } else {
+        migrate(cx, options)?;
+    }
+    Ok(true)
+}
+
+fn migrate(cx: &mut CommandContext<'_>, options: &MigrateOptions) -> Result<()> {
+    let started_at = Instant::now();
+    let source = Source::connect(options, cx.arguments.request_timeout())?;
+    let parameters = http::get(&cx.client, "global-parameters")?;
+    let header = source.header(&parameters)?;
+    let saved = State::parse(&parameters)?;
+    let is_resumed = header.resumes(saved.as_ref().map(|state| &state.header))?;
+    let mut state = saved.filter(|_| is_resumed).unwrap_or_else(|| State::new(header));
+    let source_queues = source.queues()?;
+
+    let needs_import = state.header.phase == Phase::Importing;
+    if needs_import || options.dry_run {
+        let importer = cx.client.with_timeout(cx.arguments.timeout_or(IMPORT_TIMEOUT_SECS));
+        let inventory = source.inventory(source_queues.clone())?;
+        let definitions = run_check(cx, &importer, options, &inventory)?;
+        if options.dry_run {
+            return Ok(());
+        }
+        print_line(cx, "Importing definitions ...")?;
+        if !is_resumed {
+            http::retry(|| state::delete(&cx.client))?;
+        }
+        http::retry(|| state.save(&cx.client))?;
+        let skipped = http::retry(|| import(&importer, definitions.clone()))?;
+        let skipped = definitions::skipped_queues(elements(&skipped));
+        for key in skipped {
+            state.insert(key, Record { is_skipped: true, ..Record::default() });
+        }
+    } else {
+        print_line(cx, "Resuming the migration. Definitions are not imported again.")?;
+    }
+    state.header.phase = Phase::Draining;
+    http::retry(|| state.save(&cx.client))?;
+
+    let snapshot = Drain::new(&source, options, source_queues, started_at).run(cx, &mut state)?;
+    for finding in check::delayed_messages(&http::retry(|| source.exchanges())?) {
+        eprintln!("Warning: {finding}");
+    }
+    state.header.phase = Phase::Finished;
+    http::retry(|| state.save(&cx.client))?;
+    print_comparison(cx, &state, &snapshot)
+}
+
+/// Prints the findings, and returns the definitions to import.
+fn run_check(
+    cx: &mut CommandContext<'_>,
+    importer: &Client,
+    options: &MigrateOptions,
+    inventory: &Inventory,
+) -> Result<Value> {
+    let operator = fetch_operator(&cx.client)?;
+    let (definitions, mut findings) =
+        definitions::prepare(inventory, &options.only_vhosts, operator.as_ref());
+    let report = http::send(importer, Method::POST, "dry-run/definitions", Some(&definitions))?;
+    findings.extend(check::check(inventory, &options.source_user, elements(&report["objects"])));
+    findings.sort_by_key(|finding| finding.level);
+    if options.dry_run || cx.arguments.formatter.is_table() {
+        let rows = findings.iter().map(Finding::to_row).collect();
+        cx.print(&Table::new(&Finding::COLUMNS, rows))?;
+        cx.out.flush()?;
+    } else {
+        // Machine-readable output is a single table, the comparison.
+        for finding in &findings {
+            eprintln!("{}: {finding}", finding.level.as_str());
+        }
+    }
+    if findings.iter().any(|finding| finding.level == Level::Error) {
+        return Err(CommandError::data("the check found errors; fix them and run it again"));
+    }
+    Ok(definitions)
+}
+
+/// The user who runs the command, if an import could change that user.
+fn fetch_operator(client: &Client) -> Result<Option<Operator>> {
+    if client.user()?.is_empty() {
+        return Ok(None);
+    }
+    let user = http::get(client, "whoami")?;
+    if user["is_internal_user"] == false {
+        return Ok(None);
+    }
+    let name = text(&user, "name").to_owned();
+    let permissions = http::get(client, "permissions")?;
+    let own = elements(&permissions).iter().filter(|entry| text(entry, "user") == name);
+    let vhosts = own.map(|entry| text(entry, "vhost").to_owned()).collect();
+    Ok(Some(Operator { name, vhosts }))
+}
+
+/// Returns the array of skipped objects, or null.
+fn import(client: &Client, mut definitions: Value) -> Result<Value> {
+    let existing = http::get(client, "queues?columns=vhost&disable_stats=true")?;
+    let in_use: BTreeSet<&str> =
+        elements(&existing).iter().map(|queue| text(queue, "vhost")).collect();
+    definitions::add_placement_policies(&mut definitions, &in_use);
+    let response = http::send(client, Method::POST, "definitions", Some(&definitions));
+    delete_placement_policies(client)?;
+    Ok(response?["skipped"].clone())
+}
+
+fn delete_placement_policies(client: &Client) -> Result<()> {
+    let name = definitions::PLACEMENT_POLICY;
+    let policies = http::get(client, "policies")?;
+    for policy in elements(&policies).iter().filter(|policy| policy["name"] == name) {
+        let vhost = encode_segment(text(policy, "vhost"));
+        http::delete(client, &format!("policies/{vhost}/{name}"))?;
+    }
+    Ok(())
+}
+
+fn abort(cx: &mut CommandContext<'_>) -> Result<()> {
+    let shovels = plan::parse_shovels(&http::get(&cx.client, "shovels")?);
+    for key in shovels.keys() {
+        http::delete(&cx.client, &plan::shovel_path(key))?;
+    }
+    delete_placement_policies(&cx.client)?;
+    state::delete(&cx.client)?;
+    cx.print_info(&format!(
+        "Deleted {} shovels and the saved state. Imported definitions and moved messages stay.",
+        shovels.len()
+    ))
+}
+
+fn print_comparison(cx: &mut CommandContext<'_>, state: &State, snapshot: &Snapshot) -> Result<()> {
+    let rows = compare::compare(&state.records, snapshot);
+    let is_table = cx.arguments.formatter.is_table();
+    let shown = rows.iter().filter(|row| !is_table || row.outcome != Outcome::Equal);
+    let shown: Vec<Value> = shown.map(|row| json!(row)).collect();
+    cx.print_columns(&shown, &compare::COLUMNS)?;
+    cx.print_result(&compare::totals(&rows))?;
+    cx.print_info(compare::ACCURACY)?;
+    let count = |outcome| rows.iter().filter(|row| row.outcome == outcome).count();
+    match (count(Outcome::Missing), count(Outcome::LeftBehind)) {
+        (0, 0) => cx.print_info("The migration has finished."),
+        (missing, left) => Err(CommandError::data(format!(
+            "messages are missing from {missing} queues, and {left} queues were left behind with \
+             messages. Keep RabbitMQ until these queues are dealt with"
+        ))),
+    }
+}
+
+/// Prints a progress line at once, escaping control characters in the names that it contains.
+fn print_line(cx: &mut CommandContext<'_>, line: &str) -> Result<()> {
+    cx.print_info(&format_cell(&Value::from(line)))?;
+    Ok(cx.out.flush()?)
+}
+
+/// A string field of a JSON object; empty if it is missing.
+fn text<'a>(object: &'a Value, field: &str) -> &'a str {
+    object[field].as_str().unwrap_or_default()
+}
+
+/// Whether `--only-vhost` includes `vhost`.
+fn is_selected(only_vhosts: &[String], vhost: &str) -> bool {
+    only_vhosts.is_empty() || only_vhosts.iter().any(|name| name == vhost)
+}

@@ -1,0 +1,188 @@
+//! Reports what a migration would do, and what needs attention.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+use serde_json::Value;
+
+use super::definitions::skipped_queues;
+use super::queues::{self, Key, Queue, Queues};
+use super::text;
+use crate::client::elements;
+use crate::output::format_cell;
+
+/// What RabbitMQ reports. The listings cover only the selected virtual hosts.
+#[derive(Default)]
+pub(super) struct Inventory {
+    pub(super) definitions: Value,
+    pub(super) queues: Queues,
+    pub(super) exchanges: Vec<Value>,
+    pub(super) connections: Vec<Value>,
+}
+
+/// An `Error` prevents the migration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Level {
+    Info,
+    Warning,
+    Error,
+}
+
+impl Level {
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Info => "info",
+            Self::Warning => "warning",
+            Self::Error => "error",
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Finding {
+    pub(super) level: Level,
+    /// Empty for cluster-wide objects.
+    vhost: String,
+    object: String,
+    detail: String,
+}
+
+impl Finding {
+    pub(super) const COLUMNS: [&'static str; 4] = ["level", "vhost", "object", "detail"];
+
+    pub(super) fn new(level: Level, vhost: &str, object: &str, detail: &str) -> Self {
+        Self { level, vhost: vhost.into(), object: object.into(), detail: detail.into() }
+    }
+
+    pub(super) fn about(level: Level, kind: &str, (vhost, name): &Key, detail: &str) -> Self {
+        Self::new(level, vhost, &format!("{kind} '{name}'"), detail)
+    }
+
+    pub(super) fn to_row(&self) -> Vec<Value> {
+        let cells: [&str; 4] = [self.level.as_str(), &self.vhost, &self.object, &self.detail];
+        cells.map(Value::from).to_vec()
+    }
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { vhost, object, detail, .. } = self;
+        let place = if vhost.is_empty() { String::new() } else { format!(" in vhost '{vhost}'") };
+        f.write_str(&format_cell(&Value::from(format!("{object}{place}: {detail}"))))
+    }
+}
+
+/// `objects` is the result of Leveret's import dry run.
+pub(super) fn check(inventory: &Inventory, source_user: &str, objects: &[Value]) -> Vec<Finding> {
+    let mut findings = check_import(objects);
+    let skipped = skipped_queues(objects.iter().filter(|entry| entry["result"] == "skipped"));
+    let mut drained = Vec::new();
+    for (key, queue) in &inventory.queues {
+        let mut warn = |detail: &str| {
+            findings.push(Finding::about(Level::Warning, "queue", key, detail));
+        };
+        let obstacle = queue.obstacle();
+        if let Some(reason) = obstacle.or(skipped.contains(key).then_some("it is not imported")) {
+            let count = queue.messages().map_or_else(|| "unknown".to_owned(), |n| n.to_string());
+            warn(&format!("not drained: {reason} (messages: {count})"));
+            continue;
+        }
+        for detail in queue_warnings(queue) {
+            warn(detail);
+        }
+        drained.push((key.0.as_str(), queue.messages().unwrap_or(0)));
+    }
+    let messages: u64 = drained.iter().map(|(_, messages)| messages).sum();
+    let detail = format!("{} to drain, with about {messages} messages", drained.len());
+    findings.push(Finding::new(Level::Info, "", "queues", &detail));
+    let vhosts: BTreeSet<&str> = drained.iter().map(|(vhost, _)| *vhost).collect();
+    let access = |vhost| check_access(&inventory.definitions, source_user, vhost);
+    findings.extend(vhosts.into_iter().filter_map(access));
+    findings.extend(delayed_messages(&inventory.exchanges));
+    findings.extend(check_protocols(&inventory.connections));
+    findings
+}
+
+fn check_import(objects: &[Value]) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for entry in objects {
+        let reason = text(entry, "reason");
+        let (level, detail) = match text(entry, "result") {
+            "refused" => (Level::Error, format!("the import would be refused: {reason}")),
+            "skipped" => (Level::Warning, format!("not imported: {reason}")),
+            "changed" => {
+                let fields = format_cell(&entry["changed_fields"]);
+                (Level::Warning, format!("exists on Leveret; the import changes {fields}"))
+            }
+            _ => continue,
+        };
+        findings.push(Finding::new(level, text(entry, "vhost"), text(entry, "object"), &detail));
+    }
+    let count = |result: &str| objects.iter().filter(|entry| entry["result"] == result).count();
+    let [created, changed, unchanged] = ["created", "changed", "unchanged"].map(count);
+    let detail = format!("{created} to create, {changed} to change, {unchanged} unchanged");
+    findings.push(Finding::new(Level::Info, "", "definitions", &detail));
+    findings
+}
+
+fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
+    let is_single_active = queue.0["arguments"]["x-single-active-consumer"] == true;
+    let is_exclusive = !text(&queue.0, "exclusive_consumer_tag").is_empty();
+    let has_consumers = queue.consumers() > 0;
+    let keeps_waiting = is_exclusive || (is_single_active && has_consumers);
+    let warnings = [
+        (queue.messages().is_none(), "has no statistics; the migration waits for them"),
+        (keeps_waiting, "the shovel waits until its exclusive or single active consumer stops"),
+        (has_consumers && !keeps_waiting, "its consumers compete with the shovel"),
+        (queue.setting("message-ttl").is_some(), "the TTL of its messages restarts on Leveret"),
+        (
+            queue.has_length_limit(),
+            "its length limit applies on Leveret too, and drops messages or holds up the shovel",
+        ),
+        (
+            queue.expires().is_some(),
+            "expires on Leveret if it is unused while this command is not running",
+        ),
+    ];
+    warnings.into_iter().filter_map(|(applies, detail)| applies.then_some(detail)).collect()
+}
+
+fn check_access(definitions: &Value, user: &str, vhost: &str) -> Option<Finding> {
+    let is_internal = elements(&definitions["users"]).iter().any(|entry| entry["name"] == user);
+    let mut permissions = elements(&definitions["permissions"]).iter();
+    let own = permissions.find(|entry| entry["user"] == user && entry["vhost"] == vhost);
+    let (level, detail) = match own.map(|entry| text(entry, "read")) {
+        Some(".*" | "^.*" | "^.*$") => return None,
+        None if !is_internal => (Level::Warning, "is external, so its permissions are not checked"),
+        None | Some("" | "^$") => (Level::Error, "cannot read; grant it read permission"),
+        Some(_) => (Level::Warning, "may read only some names; other queues hold up the migration"),
+    };
+    Some(Finding::new(level, vhost, &format!("RabbitMQ user '{user}'"), detail))
+}
+
+pub(super) fn delayed_messages(exchanges: &[Value]) -> Vec<Finding> {
+    let finding = |exchange: &Value| {
+        let count = exchange["messages_delayed"].as_u64().filter(|count| *count > 0)?;
+        let detail = format!(
+            "{count} delayed messages cannot be moved yet; run the command again when they are due"
+        );
+        Some(Finding::about(Level::Warning, "exchange", &queues::key(exchange), &detail))
+    };
+    exchanges.iter().filter_map(finding).collect()
+}
+
+fn check_protocols(connections: &[Value]) -> Vec<Finding> {
+    let mut counts: BTreeMap<(&str, &str), u64> = BTreeMap::new();
+    for connection in connections {
+        let protocol = text(connection, "protocol");
+        // The plugins of RabbitMQ connect with `Direct 0-9-1`.
+        if !protocol.is_empty() && !protocol.ends_with("0-9-1") {
+            *counts.entry((text(connection, "vhost"), protocol)).or_default() += 1;
+        }
+    }
+    let finding = |((vhost, protocol), count): ((&str, &str), u64)| {
+        let detail = format!("{count} use {protocol}, which Leveret does not support");
+        Finding::new(Level::Warning, vhost, "connections", &detail)
+    };
+    counts.into_iter().map(finding).collect()
+}

@@ -1,0 +1,166 @@
+//! The loop that polls both brokers and applies each [`Plan`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+use std::{mem, thread};
+
+use ureq::http::Method;
+
+use super::plan::{self, Completion, Plan, Snapshot, Step};
+use super::queues::{self, Key, Queues};
+use super::source::Source;
+use super::state::State;
+use super::{http, is_selected, print_line};
+use crate::cli::MigrateOptions;
+use crate::client::{Client, encode_segment};
+use crate::exit::Result;
+use crate::run::CommandContext;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval of progress reports and of saving the counters.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) struct Drain<'a> {
+    source: &'a Source<'a>,
+    options: &'a MigrateOptions,
+    started_at: Instant,
+    snapshot: Snapshot,
+    completion: Completion,
+    /// When each expiring queue was last redeclared.
+    redeclared_at: BTreeMap<Key, Instant>,
+    /// The queues that could not be redeclared, so that each is reported once.
+    unprotected: BTreeSet<Key>,
+    /// The shovels that this run has defined.
+    defined: BTreeSet<Key>,
+}
+
+impl<'a> Drain<'a> {
+    pub(super) fn new(
+        source: &'a Source<'a>,
+        options: &'a MigrateOptions,
+        source_queues: Queues,
+        started_at: Instant,
+    ) -> Self {
+        Self {
+            source,
+            options,
+            started_at,
+            snapshot: Snapshot { source: source_queues, ..Snapshot::default() },
+            completion: Completion::default(),
+            redeclared_at: BTreeMap::new(),
+            unprotected: BTreeSet::new(),
+            defined: BTreeSet::new(),
+        }
+    }
+
+    /// Returns the last reading, once the source is drained and the shovels are deleted.
+    pub(super) fn run(
+        mut self,
+        cx: &mut CommandContext<'_>,
+        state: &mut State,
+    ) -> Result<Snapshot> {
+        let period = Duration::from_secs(self.options.quiet_period.into());
+        // The baselines must include everything that was published before the command started.
+        if state.records.values().all(|record| record.is_skipped) {
+            print_line(cx, "Waiting for current statistics from RabbitMQ ...")?;
+            while self.started_at.elapsed() < plan::statistics_lag(period) {
+                http::retry(|| self.read_target(&cx.client))?;
+                thread::sleep(POLL_INTERVAL);
+            }
+        }
+        let mut reported_at: Option<Instant> = None;
+        let mut recently_published = BTreeSet::new();
+        loop {
+            http::retry(|| self.read(&cx.client))?;
+            let known = state.records.len();
+            let published = plan::observe(state, &self.snapshot);
+            let mut plan = Plan::new(&state.records, &self.snapshot, self.options.parallel.get());
+            let is_quiet = plan.is_drained() && published.is_empty();
+            recently_published.extend(published);
+            let shovels = &self.snapshot.shovels;
+            let now = self.started_at.elapsed();
+            match self.completion.advance(now, period, is_quiet, !shovels.is_empty()) {
+                Step::Continue => {}
+                Step::DeleteShovels => plan.delete = shovels.keys().cloned().collect(),
+                Step::Finish => return Ok(self.snapshot),
+            }
+            let is_report_due = reported_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL);
+            if is_report_due {
+                reported_at = Some(Instant::now());
+                let published: Vec<Key> = mem::take(&mut recently_published).into_iter().collect();
+                for line in plan.progress(&state.records, shovels, &published) {
+                    print_line(cx, &line)?;
+                }
+            }
+            // Baselines are saved before a shovel starts, and its counter before it is deleted.
+            if is_report_due || state.records.len() > known || !plan.delete.is_empty() {
+                http::retry(|| state.save(&cx.client))?;
+            }
+            http::retry(|| self.apply(&cx.client, &plan))?;
+            thread::sleep(POLL_INTERVAL.min(period));
+        }
+    }
+
+    fn read(&mut self, client: &Client) -> Result<()> {
+        // The time of an outage does not count as quiet.
+        let completion = mem::take(&mut self.completion);
+        // Leveret is first, so that its queues do not expire while RabbitMQ is unavailable.
+        self.read_target(client)?;
+        self.snapshot.source = self.source.queues()?;
+        let mut shovels = plan::parse_shovels(&http::get(client, "shovels")?);
+        shovels.retain(|(vhost, _), _| is_selected(&self.options.only_vhosts, vhost));
+        self.snapshot.shovels = shovels;
+        self.completion = completion;
+        Ok(())
+    }
+
+    /// Lists Leveret's queues and redeclares those that expire, because publishing is not a use.
+    fn read_target(&mut self, client: &Client) -> Result<()> {
+        let listing = http::get(client, queues::PATH)?;
+        self.snapshot.target = queues::parse(&listing, &self.options.only_vhosts);
+        for (key, queue) in &self.snapshot.target {
+            let Some(expires) = queue.expires() else { continue };
+            let is_due = self.redeclared_at.get(key).is_none_or(|at| at.elapsed() >= expires / 4);
+            // A queue that has left RabbitMQ may have been drained before.
+            let is_migrated =
+                self.redeclared_at.contains_key(key) || self.snapshot.source.contains_key(key);
+            if !is_due || !is_migrated || queue.obstacle().is_some() {
+                continue;
+            }
+            let path = format!("queues/{}/{}", encode_segment(&key.0), encode_segment(&key.1));
+            if let Err(error) = http::send(client, Method::PUT, &path, Some(&queue.declaration())) {
+                if http::is_transient(&error) {
+                    continue;
+                }
+                if self.unprotected.insert(key.clone()) {
+                    eprintln!(
+                        "Warning: a queue may expire on Leveret: {}. Grant this user permission to \
+                         declare it",
+                        error.reason
+                    );
+                }
+            }
+            self.redeclared_at.insert(key.clone(), Instant::now());
+        }
+        Ok(())
+    }
+
+    fn apply(&mut self, client: &Client, plan: &Plan) -> Result<()> {
+        for key in &plan.delete {
+            http::delete(client, &plan::shovel_path(key))?;
+        }
+        // A failing shovel of an earlier run may have an address or password that is now corrected.
+        let outdated = self.snapshot.shovels.iter().filter(|(key, shovel)| {
+            shovel["state"] == "terminated"
+                && !self.defined.contains(*key)
+                && !plan.delete.contains(*key)
+        });
+        let keys: Vec<&Key> = plan.start.iter().chain(outdated.map(|(key, _)| key)).collect();
+        for key in keys {
+            let parameter = plan::shovel_parameter(key, &self.source.amqp.uri(&key.0));
+            http::send(client, Method::PUT, &plan::shovel_path(key), Some(&parameter))?;
+            self.defined.insert(key.clone());
+        }
+        Ok(())
+    }
+}

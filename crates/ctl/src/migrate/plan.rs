@@ -1,0 +1,241 @@
+//! Decides which shovels to start and delete, and when the migration has finished.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::queues::{Key, Queue, Queues, describe};
+use super::state::{Record, Records, State};
+use super::text;
+use crate::client::{elements, encode_segment};
+
+const MAX_NAME_BYTES: usize = 255;
+/// RabbitMQ emits statistics every 5 seconds. Those of a quorum queue can take twice as long.
+const STATISTICS_LAG: Duration = Duration::from_secs(10);
+
+/// The status of the migration's shovels, by the queue that each drains.
+pub(super) type Shovels = BTreeMap<Key, Value>;
+
+/// One reading of both brokers.
+#[derive(Debug, Default)]
+pub(super) struct Snapshot {
+    pub(super) source: Queues,
+    pub(super) target: Queues,
+    pub(super) shovels: Shovels,
+}
+
+impl Snapshot {
+    /// Why the source queue cannot be drained.
+    pub(super) fn obstacle(&self, key: &Key, records: &Records) -> Option<&'static str> {
+        let Some(queue) = self.source.get(key) else { return Some("it was deleted on RabbitMQ") };
+        let is_skipped = records.get(key).is_some_and(|record| record.is_skipped);
+        queue
+            .obstacle()
+            .or(is_skipped.then_some("it was not imported"))
+            .or((!self.target.contains_key(key)).then_some("it does not exist on Leveret"))
+    }
+}
+
+pub(super) fn shovel_name(queue: &str) -> String {
+    let mut name = format!("migrate.{queue}");
+    if name.len() > MAX_NAME_BYTES {
+        let suffix = format!(".{:08x}", crc32fast::hash(queue.as_bytes()));
+        name.truncate(name.floor_char_boundary(MAX_NAME_BYTES - suffix.len()));
+        name.push_str(&suffix);
+    }
+    name
+}
+
+pub(super) fn shovel_path((vhost, queue): &Key) -> String {
+    format!("parameters/shovel/{}/{}", encode_segment(vhost), encode_segment(&shovel_name(queue)))
+}
+
+/// The body of the request that creates a shovel.
+pub(super) fn shovel_parameter((vhost, queue): &Key, source_uri: &str) -> Value {
+    json!({"value": {
+        "src-uri": source_uri,
+        "src-queue": queue,
+        "src-predeclared": true,
+        "dest-uri": format!("amqp:///{}", encode_segment(vhost)),
+        "dest-queue": queue,
+        "dest-predeclared": true,
+        "dest-keep-route": true,
+    }})
+}
+
+/// Selects the migration's shovels from a listing.
+pub(super) fn parse_shovels(listing: &Value) -> Shovels {
+    let own = |shovel: &Value| {
+        let queue = shovel["src_queue"].as_str()?;
+        let is_own = text(shovel, "name") == shovel_name(queue) && shovel["dest_queue"] == queue;
+        is_own.then(|| ((text(shovel, "vhost").to_owned(), queue.to_owned()), shovel.clone()))
+    };
+    elements(listing).iter().filter_map(own).collect()
+}
+
+/// Updates the records, and adds those of queues that can be drained. Returns the queues that have
+/// been published to on RabbitMQ since the last reading.
+pub(super) fn observe(state: &mut State, snapshot: &Snapshot) -> Vec<Key> {
+    for (key, source) in &snapshot.source {
+        if snapshot.obstacle(key, &state.records).is_none()
+            && let Some(record) = snapshot.target.get(key).and_then(|to| Record::new(source, to))
+        {
+            state.insert(key.clone(), record);
+        }
+    }
+    let mut published = Vec::new();
+    for (key, record) in state.records.iter_mut().filter(|(_, record)| !record.is_skipped) {
+        if let Some(source) = snapshot.source.get(key) {
+            if record.published.observe(source.counter("publish")) {
+                published.push(key.clone());
+            }
+            record.consumed.observe(source.consumed());
+            // The statistics may still count the consumer of a deleted shovel.
+            record.had_other_consumers |= source.consumers() > 1;
+        }
+        record.arrived.observe(snapshot.target.get(key).and_then(|queue| queue.counter("publish")));
+        record.forwarded.observe(match snapshot.shovels.get(key) {
+            // No node reports the shovel, so its counter is unknown.
+            Some(shovel) if text(shovel, "node").is_empty() => None,
+            Some(shovel) => shovel["forwarded"].as_u64(),
+            None => Some(0),
+        });
+    }
+    published
+}
+
+/// The next changes, and what remains to be done.
+#[derive(Debug, Default)]
+pub(super) struct Plan {
+    pub(super) start: Vec<Key>,
+    pub(super) delete: Vec<Key>,
+    /// Queues that have messages to forward.
+    backlog: Vec<Key>,
+    messages: u64,
+    /// Queues for which either broker has no statistics.
+    unknown: Vec<Key>,
+}
+
+impl Plan {
+    pub(super) fn new(records: &Records, snapshot: &Snapshot, parallel: usize) -> Self {
+        let mut plan = Self::default();
+        let mut waiting: Vec<&Key> = Vec::new();
+        let mut idle: Vec<&Key> = Vec::new();
+        for (key, source) in &snapshot.source {
+            if snapshot.obstacle(key, records).is_some() {
+                continue;
+            }
+            let shovel = snapshot.shovels.get(key);
+            let pending = shovel.and_then(|shovel| shovel["pending"].as_u64()).unwrap_or(0);
+            let is_target_up = snapshot.target.get(key).and_then(Queue::messages).is_some();
+            match source.messages().filter(|_| is_target_up).map(|count| count.max(pending)) {
+                None => plan.unknown.push(key.clone()),
+                Some(0) => idle.extend(shovel.map(|_| key)),
+                Some(count) => {
+                    plan.messages += count;
+                    plan.backlog.push(key.clone());
+                    waiting.extend(shovel.is_none().then_some(key));
+                }
+            }
+        }
+        let obsolete = |key: &&Key| snapshot.obstacle(key, records).is_some();
+        plan.delete = snapshot.shovels.keys().filter(obsolete).cloned().collect();
+        // An idle shovel stays for late messages, unless another queue needs its place.
+        let wanted = snapshot.shovels.len() - plan.delete.len() + waiting.len();
+        plan.delete.extend(idle.into_iter().take(wanted.saturating_sub(parallel)).cloned());
+        let free = parallel.saturating_sub(snapshot.shovels.len() - plan.delete.len());
+        plan.start = waiting.into_iter().take(free).cloned().collect();
+        plan
+    }
+
+    pub(super) fn is_drained(&self) -> bool {
+        self.backlog.is_empty() && self.unknown.is_empty()
+    }
+
+    /// The lines of a progress report. `published` are the queues with active publishers.
+    pub(super) fn progress(
+        &self,
+        records: &Records,
+        shovels: &Shovels,
+        published: &[Key],
+    ) -> Vec<String> {
+        let forwarded: u64 = records.values().map(|record| record.forwarded.total).sum();
+        let mut lines = vec![format!(
+            "Forwarded {forwarded} messages; {} remain in {} queues",
+            self.messages,
+            self.backlog.len()
+        )];
+        let mut by_reason: BTreeMap<&str, Vec<Key>> = BTreeMap::new();
+        for (key, shovel) in shovels {
+            if let Some(reason) = shovel["reason"].as_str() {
+                by_reason.entry(reason).or_default().push(key.clone());
+            }
+        }
+        for (reason, keys) in by_reason {
+            lines.push(format!("  held up: {}: {reason}", describe_some(&keys)));
+        }
+        if !self.unknown.is_empty() {
+            lines.push(format!("  waiting for statistics: {}", describe_some(&self.unknown)));
+        }
+        if !published.is_empty() {
+            lines.push(format!("  still published to on RabbitMQ: {}", describe_some(published)));
+        } else if self.is_drained() {
+            lines.push("  verifying that RabbitMQ stays empty and idle".to_owned());
+        }
+        lines
+    }
+}
+
+fn describe_some(keys: &[Key]) -> String {
+    const SHOWN: usize = 5;
+    let mut names: Vec<String> = keys.iter().take(SHOWN).map(describe).collect();
+    if keys.len() > SHOWN {
+        names.push(format!("and {} more", keys.len() - SHOWN));
+    }
+    names.join(", ")
+}
+
+/// How long it takes until RabbitMQ's statistics show a change.
+pub(super) fn statistics_lag(quiet_period: Duration) -> Duration {
+    quiet_period.min(STATISTICS_LAG)
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Continue,
+    DeleteShovels,
+    Finish,
+}
+
+/// Waits for the quiet period, and then verifies that nothing returns once the shovels are gone.
+#[derive(Debug, Default)]
+pub(super) struct Completion {
+    quiet_since: Option<Duration>,
+    is_verifying: bool,
+}
+
+impl Completion {
+    /// `now` is the time since the command started.
+    pub(super) fn advance(
+        &mut self,
+        now: Duration,
+        period: Duration,
+        is_quiet: bool,
+        has_shovels: bool,
+    ) -> Step {
+        if !is_quiet {
+            *self = Self::default();
+            return Step::Continue;
+        }
+        let required = if self.is_verifying { statistics_lag(period) } else { period };
+        if now < *self.quiet_since.get_or_insert(now) + required {
+            Step::Continue
+        } else if has_shovels {
+            *self = Self { quiet_since: None, is_verifying: true };
+            Step::DeleteShovels
+        } else {
+            Step::Finish
+        }
+    }
+}

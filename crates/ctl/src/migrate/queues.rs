@@ -1,0 +1,102 @@
+//! Queue listings, which have the same format on both brokers.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::{is_selected, text};
+use crate::client::elements;
+
+pub(super) const PATH: &str = "queues?columns=vhost,name,type,durable,auto_delete,exclusive,\
+    arguments,effective_policy_definition,state,messages,consumers,exclusive_consumer_tag,\
+    message_stats.publish,message_stats.ack,message_stats.deliver_get,\
+    message_stats.deliver_no_ack,message_stats.get_no_ack";
+
+/// The virtual host and name of a queue.
+pub(super) type Key = (String, String);
+pub(super) type Queues = BTreeMap<Key, Queue>;
+
+/// One row of a listing.
+#[derive(Debug, Clone)]
+pub(super) struct Queue(pub(super) Value);
+
+pub(super) fn key(object: &Value) -> Key {
+    (text(object, "vhost").to_owned(), text(object, "name").to_owned())
+}
+
+pub(super) fn describe((vhost, name): &Key) -> String {
+    format!("queue '{name}' in vhost '{vhost}'")
+}
+
+pub(super) fn parse(listing: &Value, only_vhosts: &[String]) -> Queues {
+    let rows = elements(listing).iter().filter(|row| is_selected(only_vhosts, text(row, "vhost")));
+    rows.map(|row| (key(row), Queue(row.clone()))).collect()
+}
+
+impl Queue {
+    /// Ready and unacknowledged messages, or `None` without current statistics.
+    pub(super) fn messages(&self) -> Option<u64> {
+        let is_down = matches!(text(&self.0, "state"), "down" | "crashed" | "stopped" | "minority");
+        self.0["messages"].as_u64().filter(|_| !is_down)
+    }
+
+    pub(super) fn consumers(&self) -> u64 {
+        self.0["consumers"].as_u64().unwrap_or(0)
+    }
+
+    /// A counter of `message_stats`. Both brokers omit counters that have never been incremented.
+    pub(super) fn counter(&self, name: &str) -> Option<u64> {
+        self.0["message_stats"][name].as_u64()
+    }
+
+    /// The number of messages that consumers have removed.
+    pub(super) fn consumed(&self) -> Option<u64> {
+        let names = ["ack", "deliver_no_ack", "get_no_ack"];
+        names.into_iter().filter_map(|name| self.counter(name)).reduce(u64::saturating_add)
+    }
+
+    /// The lower of an argument and the policy key of the same name, such as `message-ttl`.
+    pub(super) fn setting(&self, name: &str) -> Option<u64> {
+        let argument = self.0["arguments"][format!("x-{name}")].as_u64();
+        argument.into_iter().chain(self.0["effective_policy_definition"][name].as_u64()).min()
+    }
+
+    pub(super) fn expires(&self) -> Option<Duration> {
+        self.setting("expires").map(Duration::from_millis)
+    }
+
+    pub(super) fn has_length_limit(&self) -> bool {
+        self.setting("max-length").or_else(|| self.setting("max-length-bytes")).is_some()
+    }
+
+    /// Whether the queue's settings remove messages without a consumer.
+    pub(super) fn may_discard(&self) -> bool {
+        self.has_length_limit() || self.setting("message-ttl").is_some()
+    }
+
+    /// Why a shovel must not consume from this queue.
+    pub(super) fn obstacle(&self) -> Option<&'static str> {
+        if self.0["type"] == "stream" {
+            Some("streams are not supported")
+        } else if self.0["exclusive"] == true {
+            Some("it is exclusive to a connection")
+        } else if self.0["auto_delete"] == true {
+            Some("it is auto-delete, so a shovel's consumer could delete it")
+        } else if self.0["durable"] == false {
+            Some("it is transient")
+        } else {
+            None
+        }
+    }
+
+    /// The body of a request that declares the queue again.
+    pub(super) fn declaration(&self) -> Value {
+        let Self(row) = self;
+        json!({
+            "durable": row["durable"],
+            "auto_delete": row["auto_delete"],
+            "arguments": row["arguments"],
+        })
+    }
+}

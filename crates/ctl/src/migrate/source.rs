@@ -1,0 +1,159 @@
+//! The RabbitMQ cluster that is migrated.
+
+use std::time::Duration;
+
+use admin_api::shovels::EndpointUri;
+use serde_json::Value;
+use ureq::http::Uri;
+
+use super::check::Inventory;
+use super::queues::{self, Queues};
+use super::state::{Header, Phase};
+use super::{http, is_selected, text};
+use crate::cli::{ConnectionOptions, MigrateOptions};
+use crate::client::{Client, elements, encode_segment};
+use crate::exit::{CommandError, Exit, Result};
+
+const DEFAULT_PASSWORD: &str = "guest";
+
+pub(super) struct Source<'a> {
+    options: &'a MigrateOptions,
+    client: Client,
+    overview: Value,
+    pub(super) amqp: AmqpAddress,
+}
+
+/// The parts of an AMQP URI before and after the virtual host. Contains the password.
+pub(super) struct AmqpAddress {
+    base: String,
+    query: String,
+}
+
+impl AmqpAddress {
+    /// Adds credentials to `amqp[s]://HOST[:PORT][?QUERY]`.
+    pub(super) fn new(uri: &str, user: &str, password: &str) -> Result<Self> {
+        let invalid = |reason: &str| usage(format!("invalid --source-amqp-uri: {reason}"));
+        let parsed: EndpointUri = uri.parse().map_err(|reason: String| invalid(&reason))?;
+        let (address, query) = uri.split_at(uri.find('?').unwrap_or(uri.len()));
+        let (scheme, host) = address.split_once("://").unwrap_or_default();
+        let host = host.trim_end_matches('/');
+        if parsed.remote.is_none() || host.contains(['@', '/']) {
+            return Err(invalid("it needs a host, and must have no credentials or virtual host"));
+        }
+        let (user, password) = (encode_segment(user), encode_segment(password));
+        Ok(Self { base: format!("{scheme}://{user}:{password}@{host}"), query: query.to_owned() })
+    }
+
+    pub(super) fn uri(&self, vhost: &str) -> String {
+        format!("{}/{}{}", self.base, encode_segment(vhost), self.query)
+    }
+}
+
+impl<'a> Source<'a> {
+    pub(super) fn connect(options: &'a MigrateOptions, timeout: Duration) -> Result<Self> {
+        let url = options.source_url.as_deref().unwrap_or_default();
+        // Errors show the URL, so it must not contain a password.
+        let uri =
+            url.parse::<Uri>().ok().filter(|uri| uri.scheme().is_some() && !url.contains('@'));
+        let host = uri.as_ref().and_then(Uri::host).ok_or_else(|| {
+            usage("the source must be a URL without credentials, such as http://rabbit:15672")
+        })?;
+        let password = options.source_password.as_deref().unwrap_or(DEFAULT_PASSWORD);
+        let connection = ConnectionOptions {
+            url: Some(url.to_owned()),
+            socket: None,
+            target_node: None,
+            user: Some(options.source_user.clone()),
+            password: Some(password.to_owned()),
+            password_stdin: false,
+            ca_cert: options.source_cacert.clone(),
+            client_cert: None,
+            client_key: None,
+        };
+        let client = Client::new(connection, timeout);
+        let overview = get(&client, "overview")?;
+        if overview["disable_stats"] == true {
+            return Err(CommandError::data(
+                "RabbitMQ reports no statistics; enable them in its management plugin",
+            ));
+        }
+        let amqp_uri = options.source_amqp_uri.clone().or_else(|| listener_uri(&overview, host));
+        let amqp_uri = amqp_uri
+            .ok_or_else(|| usage("RabbitMQ reports no AMQP listener; give --source-amqp-uri"))?;
+        let amqp = AmqpAddress::new(&amqp_uri, &options.source_user, password)?;
+        Ok(Self { options, client, overview, amqp })
+    }
+
+    /// The header of a new migration. Fails if the source is the target, whose global parameters
+    /// are given.
+    pub(super) fn header(&self, target_parameters: &Value) -> Result<Header> {
+        let parameters = get(&self.client, "global-parameters")?;
+        let id = cluster_id(&parameters);
+        // An earlier import of RabbitMQ's definitions may have copied the ID.
+        let is_leveret = text(&self.overview, "node").starts_with("leveret@");
+        if is_leveret && id.is_some() && id == cluster_id(target_parameters) {
+            return Err(usage("the source is this cluster; give RabbitMQ's management URL"));
+        }
+        let mut vhosts = self.options.only_vhosts.clone();
+        vhosts.sort();
+        vhosts.dedup();
+        Ok(Header {
+            source_id: id.unwrap_or_else(|| text(&self.overview, "cluster_name")).to_owned(),
+            source_url: self.options.source_url.clone().unwrap_or_default(),
+            vhosts,
+            phase: Phase::Importing,
+        })
+    }
+
+    pub(super) fn queues(&self) -> Result<Queues> {
+        Ok(queues::parse(&get(&self.client, queues::PATH)?, &self.options.only_vhosts))
+    }
+
+    pub(super) fn exchanges(&self) -> Result<Vec<Value>> {
+        self.list("exchanges?columns=vhost,name,messages_delayed")
+    }
+
+    pub(super) fn inventory(&self, queues: Queues) -> Result<Inventory> {
+        Ok(Inventory {
+            definitions: get(&self.client, "definitions")?,
+            queues,
+            exchanges: self.exchanges()?,
+            connections: self.list("connections?columns=vhost,protocol")?,
+        })
+    }
+
+    fn list(&self, path: &str) -> Result<Vec<Value>> {
+        let listing = get(&self.client, path)?;
+        let is_included = |row: &&Value| is_selected(&self.options.only_vhosts, text(row, "vhost"));
+        Ok(elements(&listing).iter().filter(is_included).cloned().collect())
+    }
+}
+
+fn get(client: &Client, path: &str) -> Result<Value> {
+    http::get(client, path).map_err(|error| {
+        let advice = match error.exit {
+            Exit::NoUser => ". Give --source-user and the password of an administrator",
+            _ => "",
+        };
+        CommandError::new(error.exit, format!("RabbitMQ: {}{advice}", error.reason))
+    })
+}
+
+fn listener_uri(overview: &Value, host: &str) -> Option<String> {
+    let listeners = elements(&overview["listeners"]);
+    [("amqp", "amqp"), ("amqp/ssl", "amqps")].into_iter().find_map(|(protocol, scheme)| {
+        let matching = listeners.iter().filter(|listener| listener["protocol"] == protocol);
+        // Nodes that share a host have different ports.
+        let listener = matching.min_by_key(|listener| listener["node"] != overview["node"])?;
+        Some(format!("{scheme}://{host}:{}", listener["port"]))
+    })
+}
+
+fn cluster_id(parameters: &Value) -> Option<&str> {
+    let found = elements(parameters).iter().find(|entry| entry["name"] == "internal_cluster_id");
+    found?["value"].as_str()
+}
+
+fn usage(reason: impl Into<String>) -> CommandError {
+    CommandError::new(Exit::Usage, reason)
+}

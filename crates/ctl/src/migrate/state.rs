@@ -1,0 +1,199 @@
+//! The state of a migration, which is saved in global parameters so that the command can resume.
+//!
+//! [`PARAMETER`] holds the header, and `PARAMETER.N` holds page N of the per-queue records.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use ureq::http::Method;
+
+use super::queues::{Key, Queue};
+use super::{http, text};
+use crate::client::{Client, elements, encode_segment};
+use crate::exit::{CommandError, Result};
+
+pub(super) const PARAMETER: &str = "leveret_migration";
+/// Keeps a page below the 256 KiB limit of a parameter, even if every name byte is escaped.
+const RECORDS_PER_PAGE: usize = 64;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Phase {
+    Importing,
+    Draining,
+    Finished,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct Header {
+    /// The source's internal cluster ID, which is the same through all of its nodes.
+    pub(super) source_id: String,
+    pub(super) source_url: String,
+    /// The sorted values of `--only-vhost`.
+    pub(super) vhosts: Vec<String>,
+    pub(super) phase: Phase,
+}
+
+impl Header {
+    /// Whether this run continues the saved migration. Fails if another one is unfinished.
+    pub(super) fn resumes(&self, saved: Option<&Self>) -> Result<bool> {
+        match saved {
+            Some(saved) if saved.source_id == self.source_id && saved.vhosts == self.vhosts => {
+                Ok(true)
+            }
+            Some(saved) if saved.phase != Phase::Finished => {
+                let vhosts =
+                    saved.vhosts.iter().flat_map(|vhost| [" --only-vhost ", vhost.as_str()]);
+                Err(CommandError::data(format!(
+                    "another migration is unfinished. Continue it with `migrate {}{}`, or end it \
+                     with `migrate --abort`",
+                    saved.source_url,
+                    vhosts.collect::<String>()
+                )))
+            }
+            _ => Ok(false),
+        }
+    }
+}
+
+/// The growth of a broker's counter, which may restart from zero.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(super) struct Counter {
+    /// The last value that was read.
+    pub(super) last: u64,
+    /// A lower bound, because increments between the last reading and a restart are not seen.
+    pub(super) total: u64,
+}
+
+impl Counter {
+    fn starting_at(value: Option<u64>) -> Self {
+        Self { last: value.unwrap_or(0), total: 0 }
+    }
+
+    /// Returns whether the counter has grown.
+    pub(super) fn observe(&mut self, value: Option<u64>) -> bool {
+        let Some(value) = value else { return false };
+        let growth = value.checked_sub(self.last).unwrap_or(value);
+        *self = Self { last: value, total: self.total + growth };
+        growth > 0
+    }
+}
+
+/// What has been observed of one queue.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Record {
+    /// A record never changes its page, so an interrupted save loses none.
+    pub(super) page: usize,
+    /// The import skipped the queue, so a queue of this name on Leveret is a different one.
+    pub(super) is_skipped: bool,
+    /// Messages on RabbitMQ at the start.
+    pub(super) initial: u64,
+    /// Messages on Leveret at the start.
+    pub(super) target_initial: u64,
+    /// Publishes on RabbitMQ.
+    pub(super) published: Counter,
+    /// Messages that any consumer, including the shovel, removed on RabbitMQ.
+    pub(super) consumed: Counter,
+    pub(super) forwarded: Counter,
+    /// Publishes on Leveret, including the shovel's.
+    pub(super) arrived: Counter,
+    pub(super) had_other_consumers: bool,
+}
+
+impl Record {
+    /// Takes the baselines. Returns `None` unless both queues have statistics.
+    pub(super) fn new(source: &Queue, target: &Queue) -> Option<Self> {
+        Some(Self {
+            initial: source.messages()?,
+            target_initial: target.messages()?,
+            published: Counter::starting_at(source.counter("publish")),
+            consumed: Counter::starting_at(source.consumed()),
+            arrived: Counter::starting_at(target.counter("publish")),
+            had_other_consumers: source.consumers() > 0,
+            ..Self::default()
+        })
+    }
+}
+
+pub(super) type Records = BTreeMap<Key, Record>;
+
+#[derive(Debug)]
+pub(super) struct State {
+    pub(super) header: Header,
+    pub(super) records: Records,
+    /// The values on Leveret, by parameter name.
+    saved: BTreeMap<String, Value>,
+}
+
+impl State {
+    pub(super) fn new(header: Header) -> Self {
+        Self { header, records: Records::new(), saved: BTreeMap::new() }
+    }
+
+    /// Reads the state from a listing of global parameters.
+    pub(super) fn parse(parameters: &Value) -> Result<Option<Self>> {
+        let invalid = |error: serde_json::Error| {
+            CommandError::data(format!(
+                "the global parameter {PARAMETER} or one of its pages is invalid: {error}. Delete \
+                 them with `migrate --abort`"
+            ))
+        };
+        let saved = select(parameters);
+        let Some(header) = saved.get(PARAMETER) else { return Ok(None) };
+        let header = Header::deserialize(header).map_err(invalid)?;
+        let mut records = Records::new();
+        for (_, page) in saved.iter().filter(|(name, _)| *name != PARAMETER) {
+            records.extend(Vec::<(Key, Record)>::deserialize(page).map_err(invalid)?);
+        }
+        Ok(Some(Self { header, records, saved }))
+    }
+
+    /// Adds a record, unless the queue has one.
+    pub(super) fn insert(&mut self, key: Key, mut record: Record) {
+        record.page = self.records.len() / RECORDS_PER_PAGE;
+        self.records.entry(key).or_insert(record);
+    }
+
+    /// The names and values of the parameters. The header is last, because its phase depends on
+    /// the records.
+    pub(super) fn to_parameters(&self) -> Vec<(String, Value)> {
+        let mut pages: BTreeMap<usize, Vec<(&Key, &Record)>> = BTreeMap::new();
+        for (key, record) in &self.records {
+            pages.entry(record.page).or_default().push((key, record));
+        }
+        let pages = pages.iter().map(|(index, page)| (format!("{PARAMETER}.{index}"), json!(page)));
+        pages.chain([(PARAMETER.to_owned(), json!(self.header))]).collect()
+    }
+
+    /// Writes the parameters that have changed.
+    pub(super) fn save(&mut self, client: &Client) -> Result<()> {
+        for (name, value) in self.to_parameters() {
+            if self.saved.get(&name) != Some(&value) {
+                http::send(client, Method::PUT, &path(&name), Some(&json!({"value": value})))?;
+                self.saved.insert(name, value);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Deletes the saved state. The header goes first, so that partial state is never resumed.
+pub(super) fn delete(client: &Client) -> Result<()> {
+    let saved = select(&http::get(client, "global-parameters")?);
+    saved.keys().try_for_each(|name| http::delete(client, &path(name)))
+}
+
+pub(super) fn is_state_parameter(name: &str) -> bool {
+    name.split('.').next() == Some(PARAMETER)
+}
+
+fn select(parameters: &Value) -> BTreeMap<String, Value> {
+    let own = elements(parameters).iter().filter(|entry| is_state_parameter(text(entry, "name")));
+    own.map(|entry| (text(entry, "name").to_owned(), entry["value"].clone())).collect()
+}
+
+fn path(name: &str) -> String {
+    format!("global-parameters/{}", encode_segment(name))
+}

@@ -1,0 +1,251 @@
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde_json::{Value, json};
+
+use super::check::{self, Finding, Inventory, Level};
+use super::compare::{Outcome, Row, compare};
+use super::definitions::{self, Operator};
+use super::plan::{self, Completion, Plan, Snapshot, Step};
+use super::queues::{self, Key, Queue, Queues};
+use super::source::AmqpAddress;
+use super::state::{Counter, Header, Phase, Record, State};
+
+fn key(name: &str) -> Key {
+    ("/".to_owned(), name.to_owned())
+}
+
+fn listing(rows: &[(&str, Value)]) -> Queues {
+    rows.iter().map(|(name, row)| (key(name), Queue(row.clone()))).collect()
+}
+
+fn depth(messages: u64) -> Value {
+    json!({"messages": messages})
+}
+
+fn header(source_id: &str, phase: Phase) -> Header {
+    Header { source_id: source_id.into(), source_url: "http://r".into(), vhosts: vec![], phase }
+}
+
+fn new_state() -> State {
+    State::new(header("id", Phase::Draining))
+}
+
+/// Every source queue has an empty target.
+fn snapshot(source: &[(&str, Value)], shovels: &[&str]) -> Snapshot {
+    Snapshot {
+        source: listing(source),
+        target: source.iter().map(|(name, _)| (key(name), Queue(depth(0)))).collect(),
+        shovels: shovels.iter().map(|name| (key(name), json!({"node": "a"}))).collect(),
+    }
+}
+
+fn lines(findings: &[Finding], level: Level) -> String {
+    let selected = findings.iter().filter(|finding| finding.level == level);
+    selected.map(ToString::to_string).collect::<Vec<_>>().join("\n")
+}
+
+#[test]
+fn import_keeps_the_operator_and_the_cluster_identity() {
+    let inventory = Inventory {
+        definitions: json!({
+            "vhosts": [{"name": "/"}, {"name": "v"}, {"name": "other"}],
+            "users": [{"name": "me"}, {"name": "app"}, {"name": "stranger"}],
+            "permissions": [{"user": "me", "vhost": "/"}, {"user": "app", "vhost": "v"},
+                            {"user": "stranger", "vhost": "other"}],
+            "global_parameters": [{"name": "cluster_name"}, {"name": "internal_cluster_id"}],
+            "parameters": [{"component": "shovel", "vhost": "v", "name": "s"}],
+            "queues": [{"vhost": "v", "name": "q"}, {"vhost": "other", "name": "q"}],
+        }),
+        queues: queues::parse(
+            &json!([{"vhost": "v", "name": "q", "type": "classic", "arguments": {"x-expires": 9}}]),
+            &[],
+        ),
+        ..Inventory::default()
+    };
+    let operator = Operator { name: "me".into(), vhosts: BTreeSet::from(["/".to_owned()]) };
+    let only = ["/", "v", "typo"].map(String::from);
+    let (mut result, findings) = definitions::prepare(&inventory, &only, Some(&operator));
+    assert_eq!(result["users"], json!([{"name": "app"}]));
+    let granted =
+        json!({"user": "me", "vhost": "v", "configure": ".*", "write": ".*", "read": ".*"});
+    assert_eq!(result["permissions"], json!([{"user": "app", "vhost": "v"}, granted]));
+    assert_eq!(result["global_parameters"], json!([]));
+    assert_eq!(result["parameters"], json!([]));
+    assert_eq!(result["queues"], json!([{"vhost": "v", "name": "q", "type": "classic"}]));
+    assert_eq!(lines(&findings, Level::Error), "'typo': no such virtual host on RabbitMQ");
+    assert_eq!(lines(&findings, Level::Warning).lines().count(), 3);
+
+    definitions::add_placement_policies(&mut result, &BTreeSet::from(["v"]));
+    assert_eq!(result["policies"], json!([]));
+    definitions::add_placement_policies(&mut result, &BTreeSet::new());
+    assert_eq!(result["policies"][0]["vhost"], "v");
+}
+
+#[test]
+fn check_reports_what_needs_attention() {
+    let busy = json!({"messages": 2, "consumers": 1,
+                      "effective_policy_definition": {"message-ttl": 1},
+                      "arguments": {"x-single-active-consumer": true, "x-max-length": 5}});
+    let inventory = Inventory {
+        definitions: json!({"users": [{"name": "u"}]}),
+        queues: listing(&[("busy", busy), ("s", json!({"type": "stream"})), ("old", depth(7))]),
+        exchanges: vec![json!({"vhost": "/", "name": "x", "messages_delayed": 4})],
+        connections: vec![json!({"protocol": "MQTT 5-0"}), json!({"protocol": "AMQP 0-9-1"})],
+    };
+    let objects = [json!({"result": "skipped", "vhost": "/", "object": "queue 'old'"})];
+    let findings = check::check(&inventory, "u", &objects);
+    let warnings = lines(&findings, Level::Warning);
+    let expected =
+        ["single active", "TTL", "length limit", "streams", "(messages: 7)", "4 delayed", "MQTT"];
+    for text in expected {
+        assert!(warnings.contains(text), "{text} is missing in {warnings}");
+    }
+    assert!(!warnings.contains("0-9-1"));
+    assert!(lines(&findings, Level::Info).contains("1 to drain, with about 2 messages"));
+    assert!(lines(&findings, Level::Error).contains("cannot read"));
+}
+
+#[test]
+fn amqp_uri_gets_encoded_credentials_and_vhost() {
+    let address = AmqpAddress::new("amqps://mq:5671/?verify=verify_none", "u", "p@/").ok().unwrap();
+    assert_eq!(address.uri("/"), "amqps://u:p%40%2F@mq:5671/%2F?verify=verify_none");
+    for uri in ["amqp://u:secret@mq", "amqp://mq/v", "amqp://", "http://mq"] {
+        assert!(!AmqpAddress::new(uri, "u", "p").err().unwrap().reason.contains("secret"));
+    }
+}
+
+#[test]
+fn long_shovel_names_are_shortened_and_distinct() {
+    let [a, b] = ["a", "b"].map(|end| plan::shovel_name(&format!("x{}{end}", "é".repeat(126))));
+    assert!(a != b && a.len() <= 255);
+}
+
+#[test]
+fn idle_shovels_make_room_for_waiting_queues() {
+    let queues = [("a", depth(0)), ("b", depth(1)), ("c", depth(1)), ("d", depth(1))];
+    let snapshot = snapshot(&queues, &["a", "b"]);
+    let plan = Plan::new(&new_state().records, &snapshot, 2);
+    assert_eq!((plan.delete, plan.start), (vec![key("a")], vec![key("c")]));
+    let plan = Plan::new(&new_state().records, &snapshot, 4);
+    assert_eq!((plan.delete, plan.start), (vec![], vec![key("c"), key("d")]));
+}
+
+#[test]
+fn queues_without_a_safe_target_are_left_behind() {
+    let auto_delete = json!({"messages": 1, "auto_delete": true});
+    let queues = [("auto", auto_delete), ("missing", depth(1)), ("skipped", depth(1))];
+    let mut snapshot = snapshot(&queues, &["missing"]);
+    snapshot.target.remove(&key("missing"));
+    let mut state = new_state();
+    state.insert(key("skipped"), Record { is_skipped: true, ..Record::default() });
+    plan::observe(&mut state, &snapshot);
+    let plan = Plan::new(&state.records, &snapshot, 9);
+    assert!(plan.is_drained() && plan.start.is_empty());
+    assert_eq!(plan.delete, [key("missing")]);
+    let rows = compare(&state.records, &snapshot);
+    assert_eq!(rows.iter().map(|row| row.outcome).collect::<Vec<_>>(), [Outcome::LeftBehind; 3]);
+}
+
+#[test]
+fn missing_statistics_are_not_zero() {
+    for row in [json!({}), json!({"messages": 0, "state": "down"})] {
+        let snapshot = snapshot(&[("q", row)], &[]);
+        let mut state = new_state();
+        plan::observe(&mut state, &snapshot);
+        assert!(state.records.is_empty());
+        assert!(!Plan::new(&state.records, &snapshot, 1).is_drained());
+    }
+}
+
+#[test]
+fn publishes_are_noticed_in_an_empty_queue() {
+    let mut state = new_state();
+    let mut observe = |count: u64| {
+        let row = json!({"messages": 0, "message_stats": {"publish": count}});
+        plan::observe(&mut state, &snapshot(&[("q", row)], &[])).len()
+    };
+    assert_eq!([observe(5), observe(6), observe(6)], [0, 1, 0]);
+}
+
+#[test]
+fn completion_needs_a_quiet_period_and_a_verification() {
+    let mut completion = Completion::default();
+    let steps = [
+        (0, true, true, Step::Continue),
+        (14, false, true, Step::Continue),
+        (15, true, true, Step::Continue),
+        (30, true, true, Step::DeleteShovels),
+        (31, true, false, Step::Continue),
+        (40, true, false, Step::Continue),
+        (41, true, false, Step::Finish),
+    ];
+    for (secs, is_quiet, has_shovels, step) in steps {
+        let (now, period) = (Duration::from_secs(secs), Duration::from_secs(15));
+        assert_eq!(completion.advance(now, period, is_quiet, has_shovels), step, "at {secs}");
+    }
+}
+
+#[test]
+fn counter_accumulates_across_restarts() {
+    let mut counter = Counter { last: 10, total: 0 };
+    for value in [Some(15), None, Some(2), Some(3)] {
+        counter.observe(value);
+    }
+    assert_eq!(counter.total, 8);
+}
+
+/// Compares a queue that had 10 messages, given the final rows of both brokers.
+fn compare_final(source: Value, target: Option<Value>) -> Row {
+    let mut state = new_state();
+    let mut snapshot = snapshot(&[("q", depth(10))], &[]);
+    plan::observe(&mut state, &snapshot);
+    snapshot.source.insert(key("q"), Queue(source));
+    snapshot.target = target.map(|row| (key("q"), Queue(row))).into_iter().collect();
+    plan::observe(&mut state, &snapshot);
+    compare(&state.records, &snapshot).remove(0)
+}
+
+#[test]
+fn comparison_separates_losses_from_other_differences() {
+    let acked = |count: u64| json!({"messages": 0, "message_stats": {"ack": count}});
+    let consumed = json!({"messages": 4, "message_stats": {"publish": 10, "deliver_get": 6}});
+    let row = compare_final(acked(10), Some(consumed));
+    assert_eq!((row.outcome, row.arrived), (Outcome::Equal, 10));
+    let row = compare_final(acked(10), Some(depth(12)));
+    assert_eq!((row.outcome, row.surplus), (Outcome::Differs, 2));
+    let row = compare_final(acked(10), Some(depth(7)));
+    assert_eq!((row.outcome, row.taken_by_others), (Outcome::Differs, 3));
+    let row = compare_final(acked(7), Some(depth(7)));
+    assert_eq!((row.outcome, row.unaccounted), (Outcome::Missing, 3));
+    let purged = json!({"messages": 0, "message_stats": {"publish": 10}});
+    assert_eq!(compare_final(acked(10), Some(purged)).outcome, Outcome::Missing);
+    let expiring = json!({"messages": 0, "arguments": {"x-message-ttl": 1}});
+    assert_eq!(compare_final(expiring, Some(depth(7))).outcome, Outcome::Differs);
+    assert_eq!(compare_final(acked(10), None).outcome, Outcome::Missing);
+}
+
+#[test]
+fn state_is_split_into_parameters_within_the_size_limit() {
+    let mut state = new_state();
+    let escaped = "\u{1}".repeat(252);
+    for initial in 0..130 {
+        let key = (escaped.clone(), format!("{escaped}{initial}"));
+        state.insert(key, Record { initial, ..Record::default() });
+    }
+    let parameters = state.to_parameters();
+    assert_eq!(parameters.len(), 4);
+    assert!(parameters.iter().all(|(_, value)| value.to_string().len() < 256 * 1024));
+    let listing: Value =
+        parameters.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
+    assert_eq!(State::parse(&listing).unwrap().unwrap().to_parameters(), parameters);
+}
+
+#[test]
+fn another_source_is_refused_until_the_migration_has_finished() {
+    let new = header("a", Phase::Importing);
+    assert_eq!(new.resumes(None), Ok(false));
+    assert_eq!(new.resumes(Some(&header("a", Phase::Draining))), Ok(true));
+    assert_eq!(new.resumes(Some(&header("b", Phase::Finished))), Ok(false));
+    assert!(new.resumes(Some(&header("b", Phase::Draining))).is_err());
+}

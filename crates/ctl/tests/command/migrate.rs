@@ -1,0 +1,99 @@
+//! Migration from RabbitMQ, with a second mock node as the source.
+
+use ctl::exit::Exit;
+
+use crate::mock_node::{CannedResponse, MockNode};
+use crate::run_ctl;
+
+const OVERVIEW: CannedResponse = (200, r#"{"listeners":[{"protocol":"amqp","port":5673}]}"#);
+const IDENTITY: CannedResponse = (200, r#"[{"name":"internal_cluster_id","value":"id"}]"#);
+const DEFINITIONS: CannedResponse =
+    (200, r#"{"permissions":[{"user":"guest","vhost":"/","read":".*"}]}"#);
+const FULL: CannedResponse = (200, r#"[{"vhost":"/","name":"q","messages":3}]"#);
+const EMPTY: CannedResponse = (200, r#"[{"vhost":"/","name":"q","messages":0}]"#);
+const SHOVEL: CannedResponse = (
+    200,
+    r#"[{"vhost":"/","name":"migrate.q","src_queue":"q","dest_queue":"q","node":"a","forwarded":3},
+        {"vhost":"/","name":"migrate.other","src_queue":"a","dest_queue":"b"}]"#,
+);
+const SAVED: CannedResponse = (
+    200,
+    r#"[{"name":"leveret_migration",
+         "value":{"source_id":"id","source_url":"http://r","vhosts":[],"phase":"draining"}},
+        {"name":"leveret_migration.0","value":[[["/","q"],{"initial":5}]]}]"#,
+);
+const EXTERNAL_USER: CannedResponse = (200, r#"{"is_internal_user":false}"#);
+const NONE: CannedResponse = (200, "[]");
+const DONE: CannedResponse = (204, "");
+
+/// Returns the exit status, the output and the requests to Leveret other than `GET`.
+fn migrate(
+    args: &[&str],
+    source: &[CannedResponse],
+    target: &[CannedResponse],
+) -> (Exit, String, Vec<String>) {
+    let rabbitmq = MockNode::start(source.to_vec());
+    let url = rabbitmq.url();
+    let common = ["migrate", url.as_str(), "--source-password", "secret", "--quiet-period", "0"];
+    let (exit, out, err, mut requests) = run_ctl(&[common.as_slice(), args].concat(), target);
+    assert!(rabbitmq.into_requests().iter().all(|request| request.starts_with("GET ")));
+    let output = format!("{out}{err}");
+    assert!(!output.contains("secret"), "{output}");
+    requests.retain(|request| !request.starts_with("GET "));
+    (exit, output, requests)
+}
+
+#[test]
+fn dry_run_changes_nothing_and_fails_if_the_import_would() {
+    let source = [OVERVIEW, IDENTITY, FULL, DEFINITIONS, NONE, NONE];
+    let refused = r#"{"objects":[{"result":"refused","object":"policy 'p'","reason":"bad"}]}"#;
+    for (report, expected) in [("{}", Exit::Success), (refused, Exit::Data)] {
+        let (exit, output, changes) =
+            migrate(&["--dry-run"], &source, &[NONE, EXTERNAL_USER, (200, report)]);
+        assert_eq!(exit, expected, "{output}");
+        assert!(output.contains("1 to drain, with about 3 messages"), "{output}");
+        assert!(changes.len() == 1 && changes[0].starts_with("POST /api/dry-run/"), "{changes:?}");
+    }
+}
+
+#[test]
+fn migration_imports_drains_and_compares() {
+    let source = [OVERVIEW, IDENTITY, FULL, DEFINITIONS, NONE, NONE, FULL, EMPTY, EMPTY, NONE];
+    let check = [NONE, EXTERNAL_USER, (200, "{}")];
+    let import = [NONE, DONE, NONE, DONE, NONE, DONE];
+    let start = [EMPTY, NONE, DONE, DONE];
+    let delete = [FULL, SHOVEL, DONE, DONE];
+    let finish = [FULL, NONE, DONE, DONE];
+    let target = [check.as_slice(), &import, &start, &delete, &finish].concat();
+    let (exit, output, changes) = migrate(&[], &source, &target);
+    assert_eq!(exit, Exit::Success, "{output}");
+    assert!(output.contains("3 forwarded, 3 arrived"), "{output}");
+    assert!(changes[2].starts_with("POST /api/definitions "), "{changes:?}");
+    assert!(changes[5].starts_with("PUT /api/parameters/shovel/%2F/migrate.q "), "{changes:?}");
+    assert!(changes[5].contains("amqp://guest:secret@127.0.0.1:5673/%2F"), "{changes:?}");
+    assert_eq!(changes[7], "DELETE /api/parameters/shovel/%2F/migrate.q");
+    assert!(changes[9].contains("finished"), "{changes:?}");
+}
+
+#[test]
+fn resumed_migration_keeps_its_baselines_and_fails_for_missing_messages() {
+    let source = [OVERVIEW, IDENTITY, EMPTY, EMPTY, NONE];
+    let (exit, output, changes) = migrate(&[], &source, &[SAVED, DONE, FULL, NONE, DONE]);
+    assert_eq!(exit, Exit::Data, "{output}");
+    assert!(output.contains("2 unaccounted for"), "{output}");
+    assert!(changes.iter().all(|change| change.contains("/global-parameters/")), "{changes:?}");
+}
+
+#[test]
+fn abort_deletes_only_its_own_shovels_and_the_state() {
+    let responses = [SHOVEL, DONE, NONE, SAVED, DONE, DONE];
+    let (exit, _, _, mut requests) = run_ctl(&["migrate", "--abort"], &responses);
+    assert_eq!(exit, Exit::Success);
+    requests.retain(|request| !request.starts_with("GET "));
+    let expected = [
+        "DELETE /api/parameters/shovel/%2F/migrate.q",
+        "DELETE /api/global-parameters/leveret_migration",
+        "DELETE /api/global-parameters/leveret_migration.0",
+    ];
+    assert_eq!(requests, expected);
+}
