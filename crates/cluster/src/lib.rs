@@ -352,10 +352,11 @@ impl Cluster {
         self.peers.lock().values().cloned().collect()
     }
 
-    /// The highest version of the quorum queue state machine that `node` last announced. It is
-    /// remembered while the node is down, so that queues can still upgrade.
+    /// The highest version of the quorum queue state machine that `node` last announced or
+    /// registered. It is remembered while the node is down, so that queues can still upgrade.
     pub fn max_machine_version(&self, node: NodeId) -> Option<u8> {
-        self.feature_levels().announced(node)
+        let registered = || self.metadata_group.replica.metadata.state().node(node)?.feature_level;
+        self.feature_levels().announced(node).or_else(registered)
     }
 
     fn feature_levels(&self) -> &feature_levels::FeatureLevels {

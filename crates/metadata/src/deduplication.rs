@@ -10,12 +10,13 @@ use serde_json::{Map, Value};
 use crate::arguments;
 use crate::command::DeclareQueue;
 use crate::limits::MAX_NAME_BYTES;
+use crate::objects::queue::{Queue, QueueKind};
 use crate::quoted;
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
 
 /// Enables deduplication: a boolean, or the string `true` or `false`.
-pub const ENABLED: &str = "x-message-deduplication";
+pub(crate) const ENABLED: &str = "x-message-deduplication";
 /// The number of keys in the window.
 pub(crate) const SIZE: &str = "x-cache-size";
 /// How long a key stays in the window, in milliseconds.
@@ -81,6 +82,39 @@ pub(crate) fn resolve(table: &FieldTable, policy: &Map<String, Value>) -> Option
     Some(Deduplication { header: header.to_owned(), window })
 }
 
+/// The arguments that a queue of this type cannot accept, each with advice for the client.
+fn invalid_arguments(table: &FieldTable, kind: QueueKind) -> Vec<(&'static str, String)> {
+    let mut invalid = Vec::new();
+    let mut require = |key, is_valid: bool, advice: String| {
+        if !is_valid && table.contains_key(key) {
+            invalid.push((key, advice));
+        }
+    };
+    require(ENABLED, enabled_argument(table).is_some(), "expected true or false".to_owned());
+    if !kind.capabilities().deduplication {
+        let advice = "only quorum queues deduplicate messages; set x-queue-type to quorum";
+        require(ENABLED, !is_requested(table), advice.to_owned());
+        return invalid;
+    }
+    for (key, max) in [(SIZE, MAX_SIZE), (TTL, MAX_TTL_MS)] {
+        let is_valid = arguments::integer(table, key).is_some_and(|n| (1..=max).contains(&n));
+        require(key, is_valid, format!("expected an integer from 1 to {max}"));
+    }
+    let is_valid = arguments::string(table, HEADER).is_some_and(|name| is_header_name(&name));
+    require(HEADER, is_valid, format!("expected a name of 1 to {MAX_NAME_BYTES} bytes"));
+    invalid
+}
+
+/// A queue's arguments without those that have no effect and that a new declaration must not have.
+/// Only a queue declared under release 0.2.0 can have any.
+pub fn without_invalid_arguments(queue: &Queue) -> FieldTable {
+    let mut table = queue.arguments.inner().clone();
+    for (key, _) in invalid_arguments(&queue.arguments, queue.kind) {
+        table.remove(key);
+    }
+    table.into()
+}
+
 impl State {
     /// Validates the deduplication arguments of a new queue. Only the proposing node does this,
     /// because release 0.2.0 applies a declaration whatever their values.
@@ -88,28 +122,14 @@ impl State {
     /// # Errors
     /// 406 if a value is invalid or the queue type cannot deduplicate.
     pub fn check_deduplication(&self, declare: &DeclareQueue) -> Result {
-        if self.queue(&declare.vhost, &declare.name).is_some() {
-            return Ok(());
-        }
-        let table = &declare.arguments;
-        let require = |key: &str, is_valid: bool, expected: &str| {
-            if is_valid || !table.contains_key(key) {
-                return Ok(());
+        let DeclareQueue { vhost, name, arguments, .. } = declare;
+        match invalid_arguments(arguments, self.resolve_queue_kind(declare)).first() {
+            Some((key, advice)) if self.queue(vhost, name).is_none() => {
+                let object = quoted::queue(vhost, name);
+                Err(Refusal::precondition(format!("invalid arg '{key}' for {object}: {advice}")))
             }
-            let object = quoted::queue(&declare.vhost, &declare.name);
-            Err(Refusal::precondition(format!("invalid arg '{key}' for {object}: {expected}")))
-        };
-        require(ENABLED, enabled_argument(table).is_some(), "expected true or false")?;
-        if !self.resolve_queue_kind(declare).capabilities().deduplication {
-            let advice = "only quorum queues deduplicate messages; set x-queue-type to quorum";
-            return require(ENABLED, !is_requested(table), advice);
+            _ => Ok(()),
         }
-        for (key, max) in [(SIZE, MAX_SIZE), (TTL, MAX_TTL_MS)] {
-            let is_valid = arguments::integer(table, key).is_some_and(|n| (1..=max).contains(&n));
-            require(key, is_valid, &format!("expected an integer from 1 to {max}"))?;
-        }
-        let is_valid = arguments::string(table, HEADER).is_some_and(|name| is_header_name(&name));
-        require(HEADER, is_valid, &format!("expected a name of 1 to {MAX_NAME_BYTES} bytes"))
     }
 }
 

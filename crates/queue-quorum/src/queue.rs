@@ -194,21 +194,14 @@ impl QuorumQueue {
         }
     }
 
-    /// The spec without deduplication while a member is known to run a release that lacks it.
-    ///
-    /// This concerns only queues declared with the argument under release 0.2.0. Any other queue
-    /// got the setting after every node was upgraded, and must deduplicate even if a member is down.
+    /// The spec without deduplication while a member may run a release that lacks it. This concerns
+    /// queues that were declared with the argument under release 0.2.0, which ignored it.
     fn supported_spec(&self) -> QueueSpec {
         let mut spec = self.proxy.spec.clone();
-        let is_supported = |version| version >= version::DEDUPLICATION;
-        let mut announced = spec
-            .placement
-            .members()
-            .iter()
-            .filter_map(|member| self.host.max_machine_version(member.node));
-        if !self.replica.as_ref().is_some_and(|replica| is_supported(replica.machine().version()))
-            && !announced.all(is_supported)
-        {
+        let members = spec.placement.members().iter();
+        let common = members.map(|member| self.host.max_machine_version(member.node)).min();
+        let current = self.replica.as_ref().map(|replica| replica.machine().version());
+        if common.flatten().max(current) < Some(version::DEDUPLICATION) {
             spec.settings.deduplication = None;
         }
         spec

@@ -370,7 +370,8 @@ impl Replica {
     /// When the state machine needs its next tick, by the local clock.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
         let leader = self.leader.as_ref()?;
-        let deadline = self.machine.queue().next_deadline().filter(|_| !leader.tick_pending);
+        let deadlines = [self.machine.queue().next_deadline(), self.machine.trim_deadline()];
+        let deadline = deadlines.into_iter().flatten().min().filter(|_| !leader.tick_pending);
         deadline.map(|deadline| Timestamp(deadline.0.saturating_sub(leader.clock_offset.0)))
     }
 

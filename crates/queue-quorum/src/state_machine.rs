@@ -1,4 +1,4 @@
-//! The replicated state machine of a quorum queue: `queue-core` plus command deduplication.
+//! The replicated state machine of a quorum queue: `queue-core` plus the detection of resent commands.
 //!
 //! ```text
 //!  log entry ─► DedupTable: new, duplicate, gap ─► queue-core ─► outputs
@@ -100,7 +100,7 @@ pub struct QueueStateMachine {
     /// The newest version that this node supports.
     max_version: u8,
     queue: Queue,
-    dedup: DedupTable,
+    applied_commands: DedupTable,
     refusals: RefusedCommands,
     stats: Stats,
     /// Sequence number of the last publish.
@@ -134,7 +134,7 @@ impl QueueStateMachine {
             version: version::INITIAL,
             max_version,
             queue: Queue::new(Settings::new(Semantics::Quorum), Timestamp(0)),
-            dedup: DedupTable::default(),
+            applied_commands: DedupTable::default(),
             refusals: RefusedCommands::default(),
             stats: Stats::default(),
             last_seq: Seq(0),
@@ -157,7 +157,10 @@ impl QueueStateMachine {
         self.cancelled.clear();
         self.gets.clear();
         let version = self.version.max(version::required_by(queue.settings()));
-        Self { version, queue, keys, last_seq, is_new: false, ..self }
+        // A deduplication key may belong to a lost message, which must not make a retry a duplicate.
+        self.recent_keys = RecentKeys::default();
+        self.keys = if queue.settings().is_delay_queue { keys } else { MessageKeys::default() };
+        Self { version, queue, last_seq, is_new: false, ..self }
     }
 
     pub(crate) fn keys(&self) -> &MessageKeys {
@@ -302,14 +305,14 @@ impl QueueStateMachine {
             return;
         }
         if commands.is_empty() {
-            self.dedup.skip_to(sender, first);
+            self.applied_commands.skip_to(sender, first);
         }
         let mut gap = None;
         let mut last_applied = None;
         for (number, command) in (first..).zip(commands) {
             let check = match gap {
                 Some(expected) => SeqCheck::Gap { expected },
-                None => self.dedup.check_and_record(sender, number),
+                None => self.applied_commands.check_and_record(sender, number),
             };
             match check {
                 SeqCheck::New => self.apply_command(sender, number, command, outputs),
@@ -734,7 +737,7 @@ impl QueueStateMachine {
     /// Requeues the messages of a restarted node's earlier boots and drops their state.
     fn on_hello(&mut self, sender: NodeBoot, outputs: &mut Vec<Output>) {
         self.detach_earlier_boots(sender, outputs);
-        self.dedup.remove_earlier_boots(sender);
+        self.applied_commands.remove_earlier_boots(sender);
         self.refusals.remove_earlier_boots(sender);
     }
 

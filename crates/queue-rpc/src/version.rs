@@ -33,7 +33,7 @@ pub const DELAYS: u8 = Feature::DELAYED_EXCHANGES.level;
 pub const DEDUPLICATION: u8 = Feature::DEDUPLICATION.level;
 
 /// The newest version that this node supports.
-pub const LATEST: u8 = DELAYS;
+pub const LATEST: u8 = 3;
 
 /// The lowest version that can run a queue with these settings.
 pub fn required_by(settings: &Settings) -> u8 {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use admin_api::browse::RESTORE_PARAMETER;
-use amq_protocol_types::{AMQPValue, FieldTable};
+use amq_protocol_types::AMQPValue;
 use metadata::boot::INTERNAL_CLUSTER_ID;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers, JournalChange};
 use metadata::deduplication;
@@ -249,12 +249,7 @@ impl Plan {
 }
 
 fn declare_queue(queue: &Queue) -> Command {
-    let mut arguments = queue.arguments.inner().clone();
-    if !queue.kind.capabilities().deduplication {
-        // Release 0.2.0 accepted and ignored the argument, which is now refused.
-        arguments.remove(deduplication::ENABLED);
-    }
-    let mut arguments = FieldTable::from(arguments);
+    let mut arguments = deduplication::without_invalid_arguments(queue);
     if !arguments.contains_key("x-queue-type") {
         arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue.kind.as_str().into()));
     }

@@ -27,7 +27,7 @@ impl QueueStateMachine {
                 | (u8::from(has_keys) << 2)
                 | (u8::from(has_deduplicated) << 3),
         );
-        let entries = self.dedup.entries();
+        let entries = self.applied_commands.entries();
         put_len(&mut out, entries.len());
         for (sender, last) in entries {
             put_sender(&mut out, sender);
@@ -87,7 +87,7 @@ impl QueueStateMachine {
             timestamp,
             is_new: flags & 1 != 0,
             is_deleted: flags & 2 != 0,
-            dedup: DedupTable::restore(entries),
+            applied_commands: DedupTable::restore(entries),
             ..Self::new(max_version)
         };
         machine.refusals = RefusedCommands::decode(bytes)?;

@@ -12,11 +12,14 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::DecodeError;
 use model::id::Seq;
 use model::settings::{Deduplication, DeduplicationWindow};
-use model::time::Timestamp;
+use model::time::{Millis, Timestamp};
 use queue_rpc::command::{PublishedMessage, put_len};
 
 use super::QueueStateMachine;
 use super::keys::MessageKey;
+
+/// How long expired keys may stay in memory, so that an idle queue removes them in batches.
+const TRIM_DELAY: Millis = Millis(1000);
 
 /// The deduplication key of a publish.
 #[derive(Debug, Clone, Copy)]
@@ -83,11 +86,11 @@ impl RecentKeys {
     }
 
     pub(super) fn decode(bytes: &mut Bytes) -> Result<Self, DecodeError> {
-        let mut recent = Self::default();
+        let mut order = VecDeque::new();
         for _ in 0..bytes.try_get_u32_le()? {
-            recent.insert(Timestamp(bytes.try_get_u64_le()?), MessageKey::decode(bytes)?);
+            order.push_back((Timestamp(bytes.try_get_u64_le()?), MessageKey::decode(bytes)?));
         }
-        Ok(recent)
+        Ok(Self { keys: order.iter().map(|(_, key)| *key).collect(), order })
     }
 }
 
@@ -102,6 +105,12 @@ impl QueueStateMachine {
     pub(crate) fn deduplication_key_count(&self) -> Option<u64> {
         let is_enabled = self.queue.settings().deduplication.is_some();
         is_enabled.then(|| (self.recent_keys.len() + self.keys.len()) as u64)
+    }
+
+    /// When an entry should be applied to remove expired keys.
+    pub(crate) fn trim_deadline(&self) -> Option<Timestamp> {
+        let (accepted_at, _) = self.recent_keys.order.front()?;
+        Some(*accepted_at + self.window()?.ttl? + TRIM_DELAY)
     }
 
     fn window(&self) -> Option<DeduplicationWindow> {

@@ -57,6 +57,7 @@ fn window_outlives_messages_and_snapshots_until_it_is_full() {
 fn key_expires_from_its_first_publish() {
     let mut fixture = Fixture::with_settings(&settings(Some((9, Some(10)))));
     assert_eq!(fixture.enqueued("a"), "a");
+    assert_eq!(fixture.machine.trim_deadline(), Some(Timestamp(1011)));
     fixture.machine.timestamp = Timestamp(11);
     assert_eq!(fixture.enqueued("ab"), "b");
     fixture.machine.timestamp = Timestamp(12);
@@ -126,5 +127,15 @@ fn resizing_keeps_keys_and_disabling_forgets_them() {
     fixture.configure(&Settings::new(Semantics::Quorum));
     assert_eq!(fixture.enqueued("aa"), "aa");
     fixture.configure(&settings(Some((2, None))));
+    assert_eq!(fixture.enqueued("aa"), "a");
+}
+
+#[test]
+fn salvaged_queue_accepts_a_lost_message_again() {
+    let settings = settings(Some((9, None)));
+    let mut fixture = Fixture::with_settings(&settings);
+    assert_eq!(fixture.enqueued("a"), "a");
+    let empty = Queue::new(settings, Timestamp(1));
+    fixture.machine = fixture.machine.with_queue(empty, MessageKeys::default(), Seq(9));
     assert_eq!(fixture.enqueued("aa"), "a");
 }
