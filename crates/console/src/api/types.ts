@@ -102,6 +102,9 @@ export interface Queue extends Scoped, Depths {
   /** In a delay queue, the messages that are due. */
   messages_dlx?: number;
   messages_by_priority?: Record<string, number>;
+  /** Present, like `deduplication_keys`, only while deduplication is in effect. */
+  messages_deduplicated?: number;
+  deduplication_keys?: number;
   memory?: number;
   message_bytes?: number;
   message_stats?: MessageStats;

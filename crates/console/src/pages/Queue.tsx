@@ -149,6 +149,10 @@ function Summary({ queue }: { queue: Queue }) {
             "Consumer capacity": percent(queue.consumer_capacity),
             "Delivery limit": queue.delivery_limit ?? false,
             "Delayed retry": queue.delayed_retry ?? false,
+            ...(queue.deduplication_keys !== undefined && {
+              "Deduplication keys": count(queue.deduplication_keys),
+              "Duplicates dropped": count(queue.messages_deduplicated),
+            }),
             "Ready by priority": Object.keys(queue.messages_by_priority ?? {}).length > 1 && (
               <Pairs of={queue.messages_by_priority} />
             ),

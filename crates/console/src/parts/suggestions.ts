@@ -21,6 +21,12 @@ const QUORUM_SETTINGS: Suggestion[] = [
   ["dead-letter-strategy", "string", "Delivery guarantee", ["at-most-once", "at-least-once"]],
   ["queue-leader-locator", "string", "Leader placement", ["client-local", "balanced"]],
 ];
+const DEDUPLICATION: Suggestion[] = [
+  ["message-deduplication", "boolean", "Drop messages with a known key"],
+  ["cache-size", "number", "Deduplication keys to remember"],
+  ["cache-ttl", "number", "Milliseconds to remember a key"],
+  ["deduplication-header", "string", "Header that holds the key"],
+];
 const JOURNAL: Suggestion = ["x-journal", "string", "Name of a journal or journal pair"];
 const ALTERNATE_EXCHANGE: Suggestion = [
   "alternate-exchange",
@@ -44,6 +50,7 @@ export const QUORUM_ARGUMENTS: Suggestion[] = [
   ...COMMON,
   ...QUORUM_SETTINGS.map(asArgument),
   ["x-quorum-initial-group-size", "number", "Members"],
+  ...DEDUPLICATION.map(asArgument),
 ];
 export const EXCHANGE_ARGUMENTS = [ALTERNATE_EXCHANGE];
 export const DELAYED_EXCHANGE_ARGUMENTS: Suggestion[] = [
@@ -62,10 +69,11 @@ export const POLICY_KEYS = [
   ...QUEUE_SETTINGS,
   ...QUORUM_SETTINGS,
   TARGET_SIZE,
+  ...DEDUPLICATION,
   JOURNAL,
   ALTERNATE_EXCHANGE,
 ];
-export const OPERATOR_POLICY_KEYS = POLICY_KEYS.filter(
+export const OPERATOR_POLICY_KEYS = [...QUEUE_SETTINGS, ...QUORUM_SETTINGS, TARGET_SIZE].filter(
   ([key, type]) => type === "number" && key !== "consumer-timeout",
 );
 
