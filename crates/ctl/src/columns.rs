@@ -32,7 +32,8 @@ pub(crate) const QUEUES: Columns = Columns {
              single_active_consumer_tag messages_ready messages_unacknowledged messages_ram \
              messages_persistent messages_delayed messages_dlx message_bytes message_bytes_ready \
              message_bytes_unacknowledged message_bytes_ram message_bytes_persistent memory \
-             head_message_timestamp idle_since delivery_limit delayed_exchange",
+             head_message_timestamp idle_since delivery_limit delayed_exchange \
+             messages_deduplicated deduplication_keys",
     aliases: &[("pid", "node"), ("owner_pid", "owner_pid_details.name")],
 };
 

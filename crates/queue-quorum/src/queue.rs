@@ -650,6 +650,8 @@ impl RpcQueue for QuorumQueue {
             in_memory_bytes,
             capacity: self.capacity,
             ready_by_priority: queue.ready_by_priority().collect(),
+            deduplication_keys: machine.deduplication_key_count(),
+            duplicates: machine.duplicate_count(),
             is_leaderless: self.is_leaderless(),
             machine_version: Some(machine.version()),
             forwarding_stalled_at: replica.forwarding_stalled_since().map(|at| at.0),

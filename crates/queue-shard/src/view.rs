@@ -25,6 +25,10 @@ pub struct QueueView {
     /// Dead letters that their targets have not confirmed yet.
     pub dead_letters: u64,
     pub dead_letter_bytes: u64,
+    /// Keys that make a publish a duplicate. `None` unless deduplication is in effect.
+    pub deduplication_keys: Option<u64>,
+    /// Publishes dropped as duplicates since the queue was created.
+    pub duplicates: u64,
     /// Messages whose bodies are in memory.
     pub in_memory: u64,
     pub in_memory_bytes: u64,

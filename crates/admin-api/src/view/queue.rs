@@ -40,6 +40,13 @@ pub struct QueueStats {
     /// Body bytes of `dead_letters`.
     #[serde(skip_serializing_if = "is_zero")]
     pub dead_letter_bytes: u64,
+    /// Keys that make a publish a duplicate. `None` unless deduplication is in effect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub deduplication_keys: Option<u64>,
+    /// Publishes dropped as duplicates since the queue was created. The count is replicated, so
+    /// unlike `counters` it survives restarts and leader changes.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub duplicates: u64,
     /// Messages in any state that survive a restart.
     #[serde(skip_serializing_if = "is_zero")]
     pub persistent: u64,
@@ -103,6 +110,11 @@ impl QueueStats {
     /// Body bytes of all messages.
     pub fn message_bytes(&self) -> u64 {
         self.ready_bytes + self.unsettled_bytes + self.delayed_bytes + self.dead_letter_bytes
+    }
+
+    /// The number of dropped duplicates, if deduplication is in effect.
+    pub fn messages_deduplicated(&self) -> Option<u64> {
+        self.deduplication_keys.and(Some(self.duplicates))
     }
 }
 

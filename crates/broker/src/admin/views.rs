@@ -50,6 +50,8 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         delayed_bytes: view.delayed_bytes,
         dead_letters: view.dead_letters,
         dead_letter_bytes: view.dead_letter_bytes,
+        deduplication_keys: view.deduplication_keys,
+        duplicates: view.duplicates,
         persistent,
         persistent_bytes: if persistent > 0 { persistent_bytes } else { 0 },
         in_memory: view.in_memory,

@@ -73,7 +73,7 @@ const DETAILED_GAUGES: [QueueMetric; 8] = [
 /// A gauge by its full name. Queues for which it is undefined have no series.
 type OptionalGauge = (&'static str, &'static str, fn(&QueueStats) -> Option<f64>);
 
-const OPTIONAL_GAUGES: [OptionalGauge; 5] = [
+const OPTIONAL_GAUGES: [OptionalGauge; 6] = [
     (
         "rabbitmq_queue_head_message_timestamp",
         "Timestamp property of the oldest message",
@@ -95,6 +95,9 @@ const OPTIONAL_GAUGES: [OptionalGauge; 5] = [
         "Time since the earliest delivery that is not acknowledged",
         |queue| Some(age_seconds(queue.oldest_unsettled_ms, now_ms())),
     ),
+    ("leveret_queue_deduplication_keys", "Keys that make a publish a duplicate", |queue| {
+        queue.deduplication_keys.map(to_f64)
+    }),
 ];
 
 /// Seconds elapsed since `since_ms`, or 0 for `None`.
@@ -197,6 +200,14 @@ pub fn write_queues(
         for (name, help, value) in OPTIONAL_GAUGES {
             families.gauges(name, help, defined(value));
         }
+        let series = selected
+            .iter()
+            .filter_map(|queue| Some((queue.labels.clone(), queue.stats.messages_deduplicated()?)));
+        families.counters(
+            "leveret_queue_messages_deduplicated_total",
+            "Total number of messages that a queue dropped as duplicates",
+            series,
+        );
     }
     if is_requested("ra_metrics") {
         raft::write_commit_latency(families, defined(|queue| queue.commit_latency));

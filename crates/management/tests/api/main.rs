@@ -7,6 +7,7 @@ mod activation;
 mod browse;
 mod browsers;
 mod cluster;
+mod deduplication;
 mod definitions;
 mod delayed;
 mod description;
