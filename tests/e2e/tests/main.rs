@@ -24,6 +24,7 @@ mod consumers;
 mod control_socket;
 mod dead_letter_safety;
 mod dead_letters;
+mod deduplication;
 mod delayed;
 mod durability;
 mod extensions;
