@@ -13,6 +13,7 @@
 //! ```
 
 mod client;
+mod deduplication;
 mod delayed;
 mod entropy;
 mod faults;

@@ -29,6 +29,8 @@ pub(crate) struct Plan {
     pub(crate) delayed_seed: Option<u64>,
     /// The seed of the shovel workload, if the run includes it.
     pub(crate) shovel_seed: Option<u64>,
+    /// The seed of the deduplication workload, if the run includes it.
+    pub(crate) deduplication_seed: Option<u64>,
     segment_size: u64,
     settings: Vec<String>,
 }
@@ -66,6 +68,7 @@ impl Plan {
         // Separate generators leave the runs without these workloads unaffected.
         let mut delayed_rng = SimRng(!seed);
         let mut shovel_rng = SimRng((!seed).rotate_left(32) ^ u64::from_be_bytes(*b"shovels!"));
+        let mut key_rng = SimRng((!seed).rotate_left(16) ^ u64::from_be_bytes(*b"dedupkey"));
         Self {
             nodes,
             victim: rand::random_range(0..nodes),
@@ -81,6 +84,7 @@ impl Plan {
             group_size,
             delayed_seed: delayed_rng.one_in(3).then(|| delayed_rng.next_u64()),
             shovel_seed: shovel_rng.one_in(3).then(|| shovel_rng.next_u64()),
+            deduplication_seed: key_rng.one_in(3).then(|| key_rng.next_u64()),
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
             segment_size: pick(&[128 << 10, 512 << 10]),
             settings,

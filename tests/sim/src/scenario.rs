@@ -3,12 +3,13 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join_all, join5};
+use futures_util::future::{join, join_all, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::client::amqp::Client;
 use crate::client::http;
+use crate::deduplication::DeduplicationFlow;
 use crate::delayed::DelayedFlow;
 use crate::entropy::{one_in, pick, sleep_up_to};
 use crate::faults::{self, Fault};
@@ -36,6 +37,7 @@ pub(crate) async fn run(plan: Plan) {
     operator.declare_queue("restricted", operator.random_kind(), json!({})).await;
     let delayed = Box::pin(DelayedFlow::declare(operator)).await;
     let shovel = Box::pin(ShovelFlow::declare(operator)).await;
+    let deduplication = Box::pin(DeduplicationFlow::declare(operator)).await;
 
     check_new_queues(operator).await;
     operator.wait_until_healthy().await;
@@ -50,7 +52,10 @@ pub(crate) async fn run(plan: Plan) {
             workload::revoke_access(operator, node, "restricted").await
         }),
         join_all(delayed.iter().map(DelayedFlow::run)),
-        join_all(shovel.iter().map(ShovelFlow::run)),
+        join(
+            join_all(shovel.iter().map(ShovelFlow::run)),
+            join_all(deduplication.iter().map(DeduplicationFlow::run)),
+        ),
     );
     let script = async {
         sleep_up_to(2000).await;
@@ -63,12 +68,18 @@ pub(crate) async fn run(plan: Plan) {
         if let Some(shovel) = &shovel {
             shovel.is_publishing.set(false);
         }
+        if let Some(deduplication) = &deduplication {
+            deduplication.is_publishing.set(false);
+        }
         check_outcome(operator, &flows).await;
         if let Some(delayed) = &delayed {
             Box::pin(delayed.check_outcome()).await;
         }
         if let Some(shovel) = &shovel {
             Box::pin(shovel.check_outcome()).await;
+        }
+        if let Some(deduplication) = &deduplication {
+            Box::pin(deduplication.check_outcome()).await;
         }
     };
     tokio::select! {
