@@ -7,6 +7,7 @@ mod backlog;
 mod chaos;
 mod crash_recovery;
 mod damage;
+mod deduplication;
 mod delayed;
 mod disk_reclaim;
 mod full_disk;
@@ -61,6 +62,7 @@ fn main() -> ExitCode {
             let seed = arguments.next().and_then(|text| text.parse().ok()).unwrap_or(1);
             vec![damage::measure(argument.unwrap_or(100), seed)]
         }
+        "deduplication" => vec![deduplication::measure(argument.unwrap_or(50))],
         "delayed" => delayed::measure(argument.unwrap_or(1_000_000)),
         "grow" => vec![grow::measure(argument.unwrap_or(1_000_000))],
         "leader-failover" => leader_failover::measure(argument),
@@ -80,7 +82,8 @@ fn main() -> ExitCode {
                  scenarios: crash-recovery, disk-reclaim, backlog, resource-limits, chaos, \
                  leader-failover, many-queues, quorum-disk-reclaim, rolling-restart, \
                  pair-failover, pair-throughput, wiped-node, forget-node, idle-reconciliation, \
-                 restarts, damage, delayed, grow, upgrade (see tests/e2e/README.md)"
+                 restarts, damage, deduplication, delayed, grow, upgrade \
+                 (see tests/e2e/README.md)"
             );
             return ExitCode::from(64);
         }

@@ -1,5 +1,7 @@
 //! `upgrade`: follows the upgrade runbook from the binary in `OLD_BIN`, under confirmed load.
 
+mod deduplication;
+
 use std::fs;
 use std::path::Path;
 
@@ -38,6 +40,7 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
     let mut names = exercise(&cluster, &loads, 0);
     // Version numbers do not identify a build's features, so ask the old build.
     let old_supports_delays = declare_delayed_exchange(&cluster, 0).is_ok();
+    deduplication::declare(&cluster, 0, deduplication::OLD_QUEUE).expect("declare");
 
     let mut runbook = Runbook::open("upgrade.md");
     let new_version = env!("CARGO_PKG_VERSION");
@@ -56,8 +59,11 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
         assert!(runbook.run("Restart the node").contains(new_version), "wrong version");
         assert_binaries(&cluster, node + 1, &old, &new);
         names.extend(exercise(&cluster, &loads, node + 1));
+        deduplication::assert_old_queue_works(&cluster, node + 1);
         if node < 2 && !old_supports_delays {
             assert_delayed_exchange_is_refused(&cluster, node);
+            // Both features have the same feature level.
+            deduplication::assert_is_refused(&cluster, node);
         }
         if node == 0 {
             // The old version has replicated the pair to the new version. Reverse the direction.
@@ -70,6 +76,7 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
         }
     }
     assert_delayed_exchange_works(&cluster);
+    deduplication::assert_works(&cluster);
     for node in 0..3 {
         eprintln!("requiring encryption on {}", node_name(node));
         runbook.target(&cluster, node);
@@ -114,12 +121,8 @@ fn exercise(cluster: &Cluster, loads: &[Workload], stage: usize) -> Vec<String> 
     until_ok_within(SYNC_TIMEOUT, || check_health(cluster)).expect("healthy cluster");
     let mut names = Vec::new();
     for node in 0..3 {
-        let leader = format!("leveret@{}", node_name(node));
         for queue in QUORUM_QUEUES {
-            until("the leader has moved", || {
-                leveretctl(&cluster.api(node), &["transfer_leadership", queue, &leader]);
-                cluster.queue_info(node, queue)["leader"] == leader.as_str()
-            });
+            transfer_leadership(cluster, queue, node);
         }
         run_until_success(cluster, node, &["force_checkpoint"]);
 
@@ -139,6 +142,14 @@ fn exercise(cluster: &Cluster, loads: &[Workload], stage: usize) -> Vec<String> 
         names.push(name);
     }
     names
+}
+
+fn transfer_leadership(cluster: &Cluster, queue: &str, node: usize) {
+    let leader = format!("leveret@{}", node_name(node));
+    until("the leader has moved", || {
+        leveretctl(&cluster.api(node), &["transfer_leadership", queue, &leader]);
+        cluster.queue_info(node, queue)["leader"] == leader.as_str()
+    });
 }
 
 fn declare_delayed_exchange(cluster: &Cluster, node: usize) -> ClientResult<()> {
