@@ -47,13 +47,18 @@ fn enabled_argument(arguments: &FieldTable) -> Option<bool> {
     arguments.inner().get(ENABLED).and_then(parse_flag)
 }
 
-fn is_header_name(name: &str) -> bool {
+pub(crate) fn is_header_name(name: &str) -> bool {
     (1..=MAX_NAME_BYTES).contains(&name.len())
 }
 
 /// Whether a declaration enables deduplication.
 pub(crate) fn is_requested(arguments: &FieldTable) -> bool {
     enabled_argument(arguments) == Some(true)
+}
+
+/// Whether both declarations enable deduplication or neither does, however they spell it.
+pub(crate) fn have_same_flag(left: &FieldTable, right: &FieldTable) -> bool {
+    is_requested(left) == is_requested(right)
 }
 
 /// Whether a policy definition has a deduplication key.
@@ -138,6 +143,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::command::Command;
     use crate::fixture::{integer, queue, state, table, text};
 
     const TRUE: AMQPValue = AMQPValue::Boolean(true);
@@ -162,6 +168,18 @@ mod tests {
             merge(arguments, json!({"cache-size": 3, "deduplication-header": "other"})),
             Some(("id".into(), Some((3, None))))
         );
+    }
+
+    #[test]
+    fn redeclaration_compares_the_meaning_of_the_flag() {
+        let declare = |flag| {
+            let arguments = table([("x-queue-type", text("quorum")), (ENABLED, flag)]);
+            Command::DeclareQueue(DeclareQueue { arguments, ..queue("q") })
+        };
+        let mut state = state();
+        state.apply(declare(text("true"))).unwrap();
+        state.apply(declare(TRUE)).unwrap();
+        state.apply(declare(text("false"))).unwrap_err();
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value};
 
-use self::Constraint::{Age, AtLeast, Boolean, Integer, OneOf, Positive, Text, UpTo};
+use self::Constraint::{Age, AtLeast, Boolean, HeaderName, Integer, OneOf, Positive, Text, UpTo};
 use crate::deduplication;
 use crate::limits::MAX_NAME_BYTES;
 use crate::objects::policy::Policy;
@@ -21,6 +21,7 @@ enum Constraint {
     Integer,
     Boolean,
     Text,
+    HeaderName,
     OneOf(&'static [&'static str]),
     /// A number with a unit, such as `7D`.
     Age,
@@ -108,7 +109,7 @@ const SETTINGS: &[Setting] = &[
     setting("message-deduplication", Boolean, "message deduplication flag").not_classic(),
     setting("cache-size", UpTo(deduplication::MAX_SIZE), "deduplication cache size").not_classic(),
     setting("cache-ttl", UpTo(deduplication::MAX_TTL_MS), "deduplication cache TTL").not_classic(),
-    setting("deduplication-header", Text, "deduplication header name").not_classic(),
+    setting("deduplication-header", HeaderName, "deduplication header name").not_classic(),
     setting("x-journal", Text, "journal name").not_quorum(),
 ];
 
@@ -192,6 +193,7 @@ fn satisfies(constraint: Constraint, value: &Value) -> bool {
         Integer => value.is_i64() || value.is_u64(),
         // Limit the length, because every matching queue stores a copy.
         Text => value.as_str().is_some_and(|text| text.len() <= MAX_NAME_BYTES),
+        HeaderName => value.as_str().is_some_and(deduplication::is_header_name),
         OneOf(allowed) => value.as_str().is_some_and(|value| allowed.contains(&value)),
         Age => value.as_str().is_some_and(is_age),
     }

@@ -13,9 +13,9 @@ use crate::checks::{
 use crate::command::DeclareQueue;
 use crate::objects::limit::VhostLimit;
 use crate::objects::queue::{Queue, QueueKind};
-use crate::quoted;
 use crate::refusal::{Refusal, Result};
 use crate::state::State;
+use crate::{deduplication, quoted};
 
 impl State {
     /// Validates `queue.declare`. Returns the existing queue if it is equivalent, or `None` if
@@ -219,6 +219,9 @@ fn check_equivalent(existing: &Queue, declare: &DeclareQueue) -> Result {
     for key in queue_arguments::EQUIVALENCE_KEYS {
         let (current, received) = (&existing.arguments, &declare.arguments);
         if *key == "x-queue-type" && queue_arguments::matches_kind(received, existing.kind) {
+            continue;
+        }
+        if *key == deduplication::ENABLED && deduplication::have_same_flag(current, received) {
             continue;
         }
         if !queue_arguments::is_allowed(existing.kind, key) {
