@@ -1,6 +1,7 @@
 //! `check_port_connectivity`: opens a TCP connection to each listener of a node.
+//! `migrate` probes the AMQP address of its source in the same way.
 
-use std::io;
+use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
@@ -49,11 +50,31 @@ fn select_host<'a>(bound: &'a str, remote_host: Option<&'a str>) -> &'a str {
     }
 }
 
-fn connect(host: &str, port: u16, timeout: Duration) -> io::Result<()> {
+/// Returns the payload of the first frame of an AMQP 0.9.1 server, up to 64 KiB.
+pub(crate) fn read_connection_start(
+    host: &str,
+    port: u16,
+    timeout: Duration,
+) -> io::Result<Vec<u8>> {
+    let mut stream = connect(host, port, timeout)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.write_all(b"AMQP\x00\x00\x09\x01")?;
+    let mut header = [0_u8; 7];
+    stream.read_exact(&mut header)?;
+    // A method frame on channel 0.
+    let [1, 0, 0, 0, 0, high, low] = header else {
+        return Err(io::Error::other("the response is not AMQP 0.9.1"));
+    };
+    let mut payload = vec![0; usize::from(u16::from_be_bytes([high, low]))];
+    stream.read_exact(&mut payload)?;
+    Ok(payload)
+}
+
+pub(crate) fn connect(host: &str, port: u16, timeout: Duration) -> io::Result<TcpStream> {
     let mut last_error = io::Error::other("the host has no address");
     for address in (host, port).to_socket_addrs()? {
         match TcpStream::connect_timeout(&address, timeout) {
-            Ok(_) => return Ok(()),
+            Ok(stream) => return Ok(stream),
             Err(error) => last_error = error,
         }
     }

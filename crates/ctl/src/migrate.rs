@@ -61,13 +61,14 @@ fn migrate(cx: &mut CommandContext<'_>, options: &MigrateOptions) -> Result<()> 
     let saved = State::parse(&parameters)?;
     let is_resumed = header.resumes(saved.as_ref().map(|state| &state.header))?;
     let mut state = saved.filter(|_| is_resumed).unwrap_or_else(|| State::new(header));
+    let amqp_findings = source.probe_amqp()?;
     let source_queues = source.queues()?;
 
     let needs_import = state.header.phase == Phase::Importing;
     if needs_import || options.dry_run {
         let importer = cx.client.with_timeout(cx.arguments.timeout_or(IMPORT_TIMEOUT_SECS));
         let inventory = source.inventory(source_queues.clone())?;
-        let definitions = run_check(cx, &importer, options, &inventory)?;
+        let definitions = run_check(cx, &importer, options, &inventory, amqp_findings)?;
         if options.dry_run {
             return Ok(());
         }
@@ -82,18 +83,31 @@ fn migrate(cx: &mut CommandContext<'_>, options: &MigrateOptions) -> Result<()> 
             state.insert(key, Record { is_skipped: true, ..Record::default() });
         }
     } else {
+        print_warnings(&amqp_findings);
         print_line(cx, "Resuming the migration. Definitions are not imported again.")?;
     }
     state.header.phase = Phase::Draining;
     http::retry(|| state.save(&cx.client))?;
 
     let snapshot = Drain::new(&source, options, source_queues, started_at).run(cx, &mut state)?;
-    for finding in check::delayed_messages(&http::retry(|| source.exchanges())?) {
-        eprintln!("Warning: {finding}");
-    }
+    let delayed = check::delayed_messages(&http::retry(|| source.exchanges())?);
+    print_warnings(&delayed);
     state.header.phase = Phase::Finished;
     http::retry(|| state.save(&cx.client))?;
-    print_comparison(cx, &state, &snapshot)
+    print_comparison(cx, &state, &snapshot)?;
+    if !delayed.is_empty() {
+        return Err(CommandError::data(
+            "the queues are drained, but delayed messages are pending on RabbitMQ. Keep RabbitMQ, \
+             and run the command again when they are due",
+        ));
+    }
+    cx.print_info("The migration has finished.")
+}
+
+fn print_warnings(findings: &[Finding]) {
+    for finding in findings {
+        eprintln!("Warning: {finding}");
+    }
 }
 
 /// Prints the findings, and returns the definitions to import.
@@ -102,12 +116,14 @@ fn run_check(
     importer: &Client,
     options: &MigrateOptions,
     inventory: &Inventory,
+    amqp_findings: Vec<Finding>,
 ) -> Result<Value> {
     let operator = fetch_operator(&cx.client)?;
     let (definitions, mut findings) =
         definitions::prepare(inventory, &options.only_vhosts, operator.as_ref());
     let report = http::send(importer, Method::POST, "dry-run/definitions", Some(&definitions))?;
     findings.extend(check::check(inventory, &options.source_user, elements(&report["objects"])));
+    findings.extend(amqp_findings);
     findings.sort_by_key(|finding| finding.level);
     if options.dry_run || cx.arguments.formatter.is_table() {
         let rows = findings.iter().map(Finding::to_row).collect();
@@ -163,12 +179,13 @@ fn delete_placement_policies(client: &Client) -> Result<()> {
 }
 
 fn abort(cx: &mut CommandContext<'_>) -> Result<()> {
+    // The state goes first, so that a running command stops instead of replacing the shovels.
+    state::delete(&cx.client)?;
     let shovels = plan::parse_shovels(&http::get(&cx.client, "shovels")?);
     for key in shovels.keys() {
         http::delete(&cx.client, &plan::shovel_path(key))?;
     }
     delete_placement_policies(&cx.client)?;
-    state::delete(&cx.client)?;
     cx.print_info(&format!(
         "Deleted {} shovels and the saved state. Imported definitions and moved messages stay.",
         shovels.len()
@@ -185,7 +202,7 @@ fn print_comparison(cx: &mut CommandContext<'_>, state: &State, snapshot: &Snaps
     cx.print_info(compare::ACCURACY)?;
     let count = |outcome| rows.iter().filter(|row| row.outcome == outcome).count();
     match (count(Outcome::Missing), count(Outcome::LeftBehind)) {
-        (0, 0) => cx.print_info("The migration has finished."),
+        (0, 0) => Ok(()),
         (missing, left) => Err(CommandError::data(format!(
             "messages are missing from {missing} queues, and {left} queues were left behind with \
              messages. Keep RabbitMQ until these queues are dealt with"

@@ -11,6 +11,9 @@ use super::text;
 use crate::client::elements;
 use crate::output::format_cell;
 
+/// RabbitMQ's default for quorum queues.
+const DEFAULT_DELIVERY_LIMIT: u64 = 20;
+
 /// What RabbitMQ reports. The listings cover only the selected virtual hosts.
 #[derive(Default)]
 pub(super) struct Inventory {
@@ -81,8 +84,9 @@ pub(super) fn check(inventory: &Inventory, source_user: &str, objects: &[Value])
         let mut warn = |detail: &str| {
             findings.push(Finding::about(Level::Warning, "queue", key, detail));
         };
-        let obstacle = queue.obstacle();
-        if let Some(reason) = obstacle.or(skipped.contains(key).then_some("it is not imported")) {
+        let skip_reason = queue.skip_reason();
+        if let Some(reason) = skip_reason.or(skipped.contains(key).then_some("it is not imported"))
+        {
             let count = queue.messages().map_or_else(|| "unknown".to_owned(), |n| n.to_string());
             warn(&format!("not drained: {reason} (messages: {count})"));
             continue;
@@ -93,7 +97,10 @@ pub(super) fn check(inventory: &Inventory, source_user: &str, objects: &[Value])
         drained.push((key.0.as_str(), queue.messages().unwrap_or(0)));
     }
     let messages: u64 = drained.iter().map(|(_, messages)| messages).sum();
-    let detail = format!("{} to drain, with about {messages} messages", drained.len());
+    let detail = format!(
+        "{} to drain, with about {messages} messages (counts lag by up to 10 s)",
+        drained.len()
+    );
     findings.push(Finding::new(Level::Info, "", "queues", &detail));
     let vhosts: BTreeSet<&str> = drained.iter().map(|(vhost, _)| *vhost).collect();
     let access = |vhost| check_access(&inventory.definitions, source_user, vhost);
@@ -130,14 +137,25 @@ fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
     let is_exclusive = !text(&queue.0, "exclusive_consumer_tag").is_empty();
     let has_consumers = queue.consumers() > 0;
     let keeps_waiting = is_exclusive || (is_single_active && has_consumers);
+    let has_low_delivery_limit = queue.0["type"] == "quorum"
+        && queue.setting("delivery-limit").is_some_and(|limit| limit < DEFAULT_DELIVERY_LIMIT);
     let warnings = [
+        (
+            has_low_delivery_limit,
+            "has a low delivery limit, so RabbitMQ drops prefetched messages if the shovel \
+             disconnects repeatedly; raise the limit or set a dead letter exchange by policy",
+        ),
+        (
+            queue.expires().is_some(),
+            "can expire on RabbitMQ, with its messages, before its shovel starts; keep it in use",
+        ),
         (queue.messages().is_none(), "has no statistics; the migration waits for them"),
         (keeps_waiting, "the shovel waits until its exclusive or single active consumer stops"),
         (has_consumers && !keeps_waiting, "its consumers compete with the shovel"),
         (queue.setting("message-ttl").is_some(), "the TTL of its messages restarts on Leveret"),
         (
             queue.has_length_limit(),
-            "its length limit applies on Leveret too, and drops messages or holds up the shovel",
+            "its length limit applies on Leveret too, and drops messages or blocks the shovel",
         ),
         (
             queue.expires().is_some(),
@@ -155,7 +173,7 @@ fn check_access(definitions: &Value, user: &str, vhost: &str) -> Option<Finding>
         Some(".*" | "^.*" | "^.*$") => return None,
         None if !is_internal => (Level::Warning, "is external, so its permissions are not checked"),
         None | Some("" | "^$") => (Level::Error, "cannot read; grant it read permission"),
-        Some(_) => (Level::Warning, "may read only some names; other queues hold up the migration"),
+        Some(_) => (Level::Warning, "may read only some names; other queues block the migration"),
     };
     Some(Finding::new(level, vhost, &format!("RabbitMQ user '{user}'"), detail))
 }

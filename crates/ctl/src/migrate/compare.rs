@@ -26,6 +26,11 @@ pub(super) const ACCURACY: &str = "RabbitMQ's figures are exact only if its clie
     the start. `forwarded` and `arrived` are too low if a shovel or node restarted. `arrived` and \
     `surplus` include messages that clients published to Leveret.";
 
+/// The most messages that clients are assumed to publish or consume while the statistics lag.
+const MAX_BASELINE_ERROR: u64 = 200_000;
+/// With active clients, a shortfall up to this size never counts as a loss.
+const MIN_TOLERANCE: u64 = 1000;
+
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Outcome {
@@ -73,7 +78,7 @@ pub(super) fn compare(records: &Records, snapshot: &Snapshot) -> Vec<Row> {
         row.left = snapshot.source.get(key).map_or(Some(0), Queue::messages);
         if row.left != Some(0) && row.outcome != Outcome::Missing {
             row.outcome = Outcome::LeftBehind;
-            row.note = snapshot.obstacle(key, records).unwrap_or_default();
+            row.note = snapshot.skip_reason(key, records).unwrap_or_default();
         }
         if record.is_some() || row.outcome != Outcome::Equal {
             rows.push(row);
@@ -96,24 +101,32 @@ fn count(key: &Key, record: &Record, snapshot: &Snapshot) -> Row {
     let surplus = arrived.saturating_sub(expected);
 
     // With active clients, the baselines were not read at one instant.
-    let is_exact =
-        published == 0 && !record.had_other_consumers && !source.is_some_and(Queue::may_discard);
-    let has_shrunk = in_queue.is_some_and(|count| count < arrived);
-    let is_unconsumed = target.is_some_and(|queue| queue.counter("deliver_get").unwrap_or(0) == 0);
+    let is_exact = published == 0 && !record.had_other_consumers;
+    // Other consumers may have rejected what was delivered to them.
+    let undelivered = unaccounted.min(expected.saturating_sub(record.delivered.total));
+    let is_lost = if is_exact { unaccounted > 0 } else { undelivered > tolerance(record, source) };
+    let removed = in_queue.map_or(0, |count| arrived.saturating_sub(count));
+    let deliveries = target.and_then(|queue| queue.counter("deliver_get")).unwrap_or(0);
     // After a restart, the counters no longer show whether messages were consumed.
-    let must_hold_all = target.is_some_and(|queue| {
-        !queue.may_discard() && queue.counter("publish").is_some_and(|count| count >= arrived)
+    let should_retain_all_messages = target.is_some_and(|queue| {
+        // The counter may include publishes that a length limit rejected.
+        !queue.may_discard()
+            && !queue.has_length_limit()
+            && queue.counter("publish").is_some_and(|count| count >= arrived)
     });
     let (outcome, note) = if target.is_none() && arrived + taken_by_others > 0 {
         (Outcome::Missing, "the queue has expired or was deleted on Leveret")
-    } else if has_shrunk && is_unconsumed && must_hold_all {
+    } else if removed > 0 && deliveries == 0 && should_retain_all_messages {
         (Outcome::Missing, "messages have expired or were removed on Leveret, but not consumed")
-    } else if unaccounted > 0 && is_exact {
-        (Outcome::Missing, "messages expired, were purged or were deleted on RabbitMQ")
+    } else if is_lost && !source.is_some_and(Queue::may_discard) {
+        (Outcome::Missing, "expired, purged, deleted or dropped at the delivery limit on RabbitMQ")
     } else if unaccounted > 0 {
         (Outcome::Differs, "expired, dropped or rejected on RabbitMQ, or its statistics lagged")
-    } else if has_shrunk && is_unconsumed {
-        (Outcome::Differs, "expired, dropped or purged on Leveret, or consumed before a restart")
+    } else if removed > deliveries {
+        (
+            Outcome::Differs,
+            "expired, dropped or purged on Leveret, or its counters restarted or lagged",
+        )
     } else if taken_by_others > 0 {
         (Outcome::Differs, "other consumers took messages on RabbitMQ, or a counter restarted")
     } else if surplus > 0 {
@@ -134,6 +147,20 @@ fn count(key: &Key, record: &Record, snapshot: &Snapshot) -> Row {
         note,
         ..Row::default()
     }
+}
+
+/// The shortfall that the statistics of a queue with active clients can explain.
+fn tolerance(record: &Record, source: Option<&Queue>) -> u64 {
+    let Record { published, consumed, delivered, .. } = record;
+    if consumed.has_restarted || delivered.has_restarted {
+        return u64::MAX;
+    }
+    // `initial` may include messages that were already delivered, or that `published` counts too.
+    let delivered_before =
+        if record.had_other_consumers { delivered.last.saturating_sub(delivered.total) } else { 0 };
+    let baseline_error = (published.total + delivered_before).min(MAX_BASELINE_ERROR);
+    let rejected = if source.is_some_and(Queue::has_length_limit) { published.total } else { 0 };
+    MIN_TOLERANCE + baseline_error + rejected
 }
 
 pub(super) fn totals(rows: &[Row]) -> String {

@@ -99,7 +99,7 @@ fn protect_operator(
             .retain(|entry| text(entry, "user") != name || !vhosts.contains(text(entry, "vhost")));
     }
     // Even an administrator needs permissions to redeclare a queue.
-    let expiring = inventory.queues.iter().filter(|(_, queue)| queue.obstacle().is_none());
+    let expiring = inventory.queues.iter().filter(|(_, queue)| queue.skip_reason().is_none());
     let expiring = expiring.filter(|(_, queue)| queue.expires().is_some());
     let permissions = section(definitions, "permissions");
     for vhost in expiring.map(|((vhost, _), _)| vhost).collect::<BTreeSet<_>>() {

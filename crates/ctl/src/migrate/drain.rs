@@ -17,6 +17,8 @@ use crate::exit::Result;
 use crate::run::CommandContext;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Applies with `--quiet-period 0`.
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval of progress reports and of saving the counters.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -68,11 +70,13 @@ impl<'a> Drain<'a> {
                 thread::sleep(POLL_INTERVAL);
             }
         }
+        let first_listing = self.snapshot.source.clone();
         let mut reported_at: Option<Instant> = None;
         let mut recently_published = BTreeSet::new();
         loop {
             http::retry(|| self.read(&cx.client))?;
             let known = state.records.len();
+            plan::record_deleted(state, &first_listing, &self.snapshot);
             let published = plan::observe(state, &self.snapshot);
             let mut plan = Plan::new(&state.records, &self.snapshot, self.options.parallel.get());
             let is_quiet = plan.is_drained() && published.is_empty();
@@ -93,11 +97,13 @@ impl<'a> Drain<'a> {
                 }
             }
             // Baselines are saved before a shovel starts, and its counter before it is deleted.
-            if is_report_due || state.records.len() > known || !plan.delete.is_empty() {
+            // Saving also detects an abort, whose shovels must not be started again.
+            let has_changes = !plan.start.is_empty() || !plan.delete.is_empty();
+            if is_report_due || state.records.len() > known || has_changes {
                 http::retry(|| state.save(&cx.client))?;
             }
             http::retry(|| self.apply(&cx.client, &plan))?;
-            thread::sleep(POLL_INTERVAL.min(period));
+            thread::sleep(period.clamp(MIN_POLL_INTERVAL, POLL_INTERVAL));
         }
     }
 
@@ -114,17 +120,18 @@ impl<'a> Drain<'a> {
         Ok(())
     }
 
-    /// Lists Leveret's queues and redeclares those that expire, because publishing is not a use.
+    /// Lists Leveret's queues and redeclares those that expire, because publishing does not reset
+    /// the expiry timer.
     fn read_target(&mut self, client: &Client) -> Result<()> {
         let listing = http::get(client, queues::PATH)?;
         self.snapshot.target = queues::parse(&listing, &self.options.only_vhosts);
         for (key, queue) in &self.snapshot.target {
             let Some(expires) = queue.expires() else { continue };
             let is_due = self.redeclared_at.get(key).is_none_or(|at| at.elapsed() >= expires / 4);
-            // A queue that has left RabbitMQ may have been drained before.
+            // Keep redeclaring a drained queue after it is deleted on RabbitMQ.
             let is_migrated =
                 self.redeclared_at.contains_key(key) || self.snapshot.source.contains_key(key);
-            if !is_due || !is_migrated || queue.obstacle().is_some() {
+            if !is_due || !is_migrated || queue.skip_reason().is_some() {
                 continue;
             }
             let path = format!("queues/{}/{}", encode_segment(&key.0), encode_segment(&key.1));

@@ -37,6 +37,11 @@ pub(super) fn delete(client: &Client, path: &str) -> Result<()> {
     if response.status == 404 { Ok(()) } else { into_body(response, path).map(drop) }
 }
 
+pub(super) fn exists(client: &Client, path: &str) -> Result<bool> {
+    let response = client.send(Method::GET, path, None, &[])?;
+    if response.status == 404 { Ok(false) } else { into_body(response, path).map(|_| true) }
+}
+
 fn into_body(response: Response, path: &str) -> Result<Value> {
     // Includes the 502 and 504 of a load balancer.
     let is_transient = response.status >= 500 || response.status == 429;

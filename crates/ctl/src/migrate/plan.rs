@@ -13,6 +13,7 @@ use crate::client::{elements, encode_segment};
 const MAX_NAME_BYTES: usize = 255;
 /// RabbitMQ emits statistics every 5 seconds. Those of a quorum queue can take twice as long.
 const STATISTICS_LAG: Duration = Duration::from_secs(10);
+const NO_TARGET: &str = "it does not exist on Leveret";
 
 /// The status of the migration's shovels, by the queue that each drains.
 pub(super) type Shovels = BTreeMap<Key, Value>;
@@ -27,13 +28,13 @@ pub(super) struct Snapshot {
 
 impl Snapshot {
     /// Why the source queue cannot be drained.
-    pub(super) fn obstacle(&self, key: &Key, records: &Records) -> Option<&'static str> {
+    pub(super) fn skip_reason(&self, key: &Key, records: &Records) -> Option<&'static str> {
         let Some(queue) = self.source.get(key) else { return Some("it was deleted on RabbitMQ") };
         let is_skipped = records.get(key).is_some_and(|record| record.is_skipped);
         queue
-            .obstacle()
+            .skip_reason()
             .or(is_skipped.then_some("it was not imported"))
-            .or((!self.target.contains_key(key)).then_some("it does not exist on Leveret"))
+            .or((!self.target.contains_key(key)).then_some(NO_TARGET))
     }
 }
 
@@ -74,11 +75,22 @@ pub(super) fn parse_shovels(listing: &Value) -> Shovels {
     elements(listing).iter().filter_map(own).collect()
 }
 
+/// Adds a record for each queue that had messages in the `first` listing and disappeared from
+/// RabbitMQ before its baseline, so that the comparison reports them as missing.
+pub(super) fn record_deleted(state: &mut State, first: &Queues, snapshot: &Snapshot) {
+    for (key, queue) in first {
+        let initial = queue.messages().unwrap_or(0);
+        if initial > 0 && queue.skip_reason().is_none() && !snapshot.source.contains_key(key) {
+            state.insert(key.clone(), Record { initial, ..Record::default() });
+        }
+    }
+}
+
 /// Updates the records, and adds those of queues that can be drained. Returns the queues that have
 /// been published to on RabbitMQ since the last reading.
 pub(super) fn observe(state: &mut State, snapshot: &Snapshot) -> Vec<Key> {
     for (key, source) in &snapshot.source {
-        if snapshot.obstacle(key, &state.records).is_none()
+        if snapshot.skip_reason(key, &state.records).is_none()
             && let Some(record) = snapshot.target.get(key).and_then(|to| Record::new(source, to))
         {
             state.insert(key.clone(), record);
@@ -91,6 +103,7 @@ pub(super) fn observe(state: &mut State, snapshot: &Snapshot) -> Vec<Key> {
                 published.push(key.clone());
             }
             record.consumed.observe(source.consumed());
+            record.delivered.observe(source.counter("deliver_get"));
             // The statistics may still count the consumer of a deleted shovel.
             record.had_other_consumers |= source.consumers() > 1;
         }
@@ -115,15 +128,19 @@ pub(super) struct Plan {
     messages: u64,
     /// Queues for which either broker has no statistics.
     unknown: Vec<Key>,
+    /// Queues that could be drained if they existed on Leveret.
+    without_target: Vec<Key>,
 }
 
 impl Plan {
     pub(super) fn new(records: &Records, snapshot: &Snapshot, parallel: usize) -> Self {
         let mut plan = Self::default();
         let mut waiting: Vec<&Key> = Vec::new();
+        let mut expiring: Vec<&Key> = Vec::new();
         let mut idle: Vec<&Key> = Vec::new();
         for (key, source) in &snapshot.source {
-            if snapshot.obstacle(key, records).is_some() {
+            if let Some(reason) = snapshot.skip_reason(key, records) {
+                plan.without_target.extend((reason == NO_TARGET).then(|| key.clone()));
                 continue;
             }
             let shovel = snapshot.shovels.get(key);
@@ -135,17 +152,21 @@ impl Plan {
                 Some(count) => {
                     plan.messages += count;
                     plan.backlog.push(key.clone());
-                    waiting.extend(shovel.is_none().then_some(key));
+                    let list =
+                        if source.expires().is_some() { &mut expiring } else { &mut waiting };
+                    list.extend(shovel.is_none().then_some(key));
                 }
             }
         }
-        let obsolete = |key: &&Key| snapshot.obstacle(key, records).is_some();
+        let obsolete = |key: &&Key| snapshot.skip_reason(key, records).is_some();
         plan.delete = snapshot.shovels.keys().filter(obsolete).cloned().collect();
+        // A queue that could expire on RabbitMQ while it waits starts regardless of `parallel`.
+        let running = snapshot.shovels.len() + expiring.len();
         // An idle shovel stays for late messages, unless another queue needs its place.
-        let wanted = snapshot.shovels.len() - plan.delete.len() + waiting.len();
+        let wanted = running - plan.delete.len() + waiting.len();
         plan.delete.extend(idle.into_iter().take(wanted.saturating_sub(parallel)).cloned());
-        let free = parallel.saturating_sub(snapshot.shovels.len() - plan.delete.len());
-        plan.start = waiting.into_iter().take(free).cloned().collect();
+        let free = parallel.saturating_sub(running - plan.delete.len());
+        plan.start = expiring.into_iter().chain(waiting.into_iter().take(free)).cloned().collect();
         plan
     }
 
@@ -173,13 +194,20 @@ impl Plan {
             }
         }
         for (reason, keys) in by_reason {
-            lines.push(format!("  held up: {}: {reason}", describe_some(&keys)));
+            lines.push(format!("  blocked: {}: {reason}", describe_some(&keys)));
+        }
+        if !self.without_target.is_empty() {
+            let names = describe_some(&self.without_target);
+            lines.push(format!("  not drained, because they do not exist on Leveret: {names}"));
         }
         if !self.unknown.is_empty() {
             lines.push(format!("  waiting for statistics: {}", describe_some(&self.unknown)));
         }
         if !published.is_empty() {
-            lines.push(format!("  still published to on RabbitMQ: {}", describe_some(published)));
+            lines.push(format!(
+                "  still receiving messages on RabbitMQ: {}",
+                describe_some(published)
+            ));
         } else if self.is_drained() {
             lines.push("  verifying that RabbitMQ stays empty and idle".to_owned());
         }
@@ -208,7 +236,8 @@ pub(super) enum Step {
     Finish,
 }
 
-/// Waits for the quiet period, and then verifies that nothing returns once the shovels are gone.
+/// Waits for the quiet period, and then verifies that no messages are requeued once the shovels
+/// are gone.
 #[derive(Debug, Default)]
 pub(super) struct Completion {
     quiet_since: Option<Duration>,

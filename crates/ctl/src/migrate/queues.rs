@@ -72,11 +72,14 @@ impl Queue {
 
     /// Whether the queue's settings remove messages without a consumer.
     pub(super) fn may_discard(&self) -> bool {
-        self.has_length_limit() || self.setting("message-ttl").is_some()
+        let argument = self.0["arguments"]["x-overflow"].as_str();
+        let overflow = argument.unwrap_or(text(&self.0["effective_policy_definition"], "overflow"));
+        let drops_head = self.has_length_limit() && !overflow.starts_with("reject-publish");
+        drops_head || self.setting("message-ttl").is_some()
     }
 
     /// Why a shovel must not consume from this queue.
-    pub(super) fn obstacle(&self) -> Option<&'static str> {
+    pub(super) fn skip_reason(&self) -> Option<&'static str> {
         if self.0["type"] == "stream" {
             Some("streams are not supported")
         } else if self.0["exclusive"] == true {

@@ -2,24 +2,27 @@
 
 use std::time::Duration;
 
-use admin_api::shovels::EndpointUri;
+use admin_api::shovels::{EndpointUri, RemoteUri};
 use serde_json::Value;
 use ureq::http::Uri;
 
-use super::check::Inventory;
+use super::check::{Finding, Inventory, Level};
 use super::queues::{self, Queues};
 use super::state::{Header, Phase};
 use super::{http, is_selected, text};
 use crate::cli::{ConnectionOptions, MigrateOptions};
 use crate::client::{Client, elements, encode_segment};
+use crate::connectivity;
 use crate::exit::{CommandError, Exit, Result};
 
 const DEFAULT_PASSWORD: &str = "guest";
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Source<'a> {
     options: &'a MigrateOptions,
     client: Client,
     overview: Value,
+    is_https: bool,
     pub(super) amqp: AmqpAddress,
 }
 
@@ -27,6 +30,7 @@ pub(super) struct Source<'a> {
 pub(super) struct AmqpAddress {
     base: String,
     query: String,
+    remote: RemoteUri,
 }
 
 impl AmqpAddress {
@@ -37,11 +41,50 @@ impl AmqpAddress {
         let (address, query) = uri.split_at(uri.find('?').unwrap_or(uri.len()));
         let (scheme, host) = address.split_once("://").unwrap_or_default();
         let host = host.trim_end_matches('/');
-        if parsed.remote.is_none() || host.contains(['@', '/']) {
+        let Some(remote) = parsed.remote.filter(|_| !host.contains(['@', '/'])) else {
             return Err(invalid("it needs a host, and must have no credentials or virtual host"));
-        }
+        };
         let (user, password) = (encode_segment(user), encode_segment(password));
-        Ok(Self { base: format!("{scheme}://{user}:{password}@{host}"), query: query.to_owned() })
+        Ok(Self {
+            base: format!("{scheme}://{user}:{password}@{host}"),
+            query: query.to_owned(),
+            remote,
+        })
+    }
+
+    /// Connects to the address and returns warnings. Fails if the address is Leveret's although
+    /// the source is not, because each shovel would then feed its own queue forever.
+    pub(super) fn probe(&self, is_source_leveret: bool, is_https: bool) -> Result<Vec<Finding>> {
+        let (host, port) = (self.remote.host.as_str(), self.remote.port);
+        let object = format!("AMQP address {host}:{port}");
+        let warning = |detail: &str| Finding::new(Level::Warning, "", &object, detail);
+        let mut findings = Vec::new();
+        let is_leveret = if self.remote.tls.is_some() {
+            // The certificate files of the URI are on the nodes, so there is no handshake.
+            connectivity::connect(host, port, PROBE_TIMEOUT).map(|_| false)
+        } else {
+            // Leveret's `product` property is "RabbitMQ".
+            connectivity::read_connection_start(host, port, PROBE_TIMEOUT)
+                .map(|start| String::from_utf8_lossy(&start).contains("leveret_version"))
+        };
+        match is_leveret {
+            Ok(true) if !is_source_leveret => {
+                return Err(usage(format!(
+                    "the {object} belongs to Leveret; give RabbitMQ's with --source-amqp-uri"
+                )));
+            }
+            Ok(_) => {}
+            Err(error) => findings.push(warning(&format!(
+                "failed to connect: {error}. If the nodes cannot reach it either, give \
+                 --source-amqp-uri"
+            ))),
+        }
+        if is_https && self.remote.tls.is_none() {
+            findings.push(warning(
+                "the password and the messages travel unencrypted; give an amqps --source-amqp-uri",
+            ));
+        }
+        Ok(findings)
     }
 
     pub(super) fn uri(&self, vhost: &str) -> String {
@@ -77,11 +120,21 @@ impl<'a> Source<'a> {
                 "RabbitMQ reports no statistics; enable them in its management plugin",
             ));
         }
-        let amqp_uri = options.source_amqp_uri.clone().or_else(|| listener_uri(&overview, host));
+        let is_https = uri.as_ref().and_then(Uri::scheme_str) == Some("https");
+        let amqp_uri =
+            options.source_amqp_uri.clone().or_else(|| listener_uri(&overview, host, is_https));
         let amqp_uri = amqp_uri
             .ok_or_else(|| usage("RabbitMQ reports no AMQP listener; give --source-amqp-uri"))?;
         let amqp = AmqpAddress::new(&amqp_uri, &options.source_user, password)?;
-        Ok(Self { options, client, overview, amqp })
+        Ok(Self { options, client, overview, is_https, amqp })
+    }
+
+    fn is_leveret(&self) -> bool {
+        text(&self.overview, "node").starts_with("leveret@")
+    }
+
+    pub(super) fn probe_amqp(&self) -> Result<Vec<Finding>> {
+        self.amqp.probe(self.is_leveret(), self.is_https)
     }
 
     /// The header of a new migration. Fails if the source is the target, whose global parameters
@@ -90,8 +143,7 @@ impl<'a> Source<'a> {
         let parameters = get(&self.client, "global-parameters")?;
         let id = cluster_id(&parameters);
         // An earlier import of RabbitMQ's definitions may have copied the ID.
-        let is_leveret = text(&self.overview, "node").starts_with("leveret@");
-        if is_leveret && id.is_some() && id == cluster_id(target_parameters) {
+        if self.is_leveret() && id.is_some() && id == cluster_id(target_parameters) {
             return Err(usage("the source is this cluster; give RabbitMQ's management URL"));
         }
         let mut vhosts = self.options.only_vhosts.clone();
@@ -100,6 +152,7 @@ impl<'a> Source<'a> {
         Ok(Header {
             source_id: id.unwrap_or_else(|| text(&self.overview, "cluster_name")).to_owned(),
             source_url: self.options.source_url.clone().unwrap_or_default(),
+            source_user: self.options.source_user.clone(),
             vhosts,
             phase: Phase::Importing,
         })
@@ -139,9 +192,13 @@ fn get(client: &Client, path: &str) -> Result<Value> {
     })
 }
 
-fn listener_uri(overview: &Value, host: &str) -> Option<String> {
+pub(super) fn listener_uri(overview: &Value, host: &str, prefers_tls: bool) -> Option<String> {
     let listeners = elements(&overview["listeners"]);
-    [("amqp", "amqp"), ("amqp/ssl", "amqps")].into_iter().find_map(|(protocol, scheme)| {
+    let mut protocols = [("amqp", "amqp"), ("amqp/ssl", "amqps")];
+    if prefers_tls {
+        protocols.reverse();
+    }
+    protocols.into_iter().find_map(|(protocol, scheme)| {
         let matching = listeners.iter().filter(|listener| listener["protocol"] == protocol);
         // Nodes that share a host have different ports.
         let listener = matching.min_by_key(|listener| listener["node"] != overview["node"])?;

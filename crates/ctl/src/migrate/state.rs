@@ -30,6 +30,7 @@ pub(super) struct Header {
     /// The source's internal cluster ID, which is the same through all of its nodes.
     pub(super) source_id: String,
     pub(super) source_url: String,
+    pub(super) source_user: String,
     /// The sorted values of `--only-vhost`.
     pub(super) vhosts: Vec<String>,
     pub(super) phase: Phase,
@@ -46,9 +47,10 @@ impl Header {
                 let vhosts =
                     saved.vhosts.iter().flat_map(|vhost| [" --only-vhost ", vhost.as_str()]);
                 Err(CommandError::data(format!(
-                    "another migration is unfinished. Continue it with `migrate {}{}`, or end it \
-                     with `migrate --abort`",
+                    "another migration is unfinished. Continue it with `migrate {} --source-user \
+                     {}{}`, or end it with `migrate --abort`",
                     saved.source_url,
+                    saved.source_user,
                     vhosts.collect::<String>()
                 )))
             }
@@ -64,18 +66,22 @@ pub(super) struct Counter {
     pub(super) last: u64,
     /// A lower bound, because increments between the last reading and a restart are not seen.
     pub(super) total: u64,
+    #[serde(default)]
+    pub(super) has_restarted: bool,
 }
 
 impl Counter {
     fn starting_at(value: Option<u64>) -> Self {
-        Self { last: value.unwrap_or(0), total: 0 }
+        Self { last: value.unwrap_or(0), ..Self::default() }
     }
 
     /// Returns whether the counter has grown.
     pub(super) fn observe(&mut self, value: Option<u64>) -> bool {
         let Some(value) = value else { return false };
         let growth = value.checked_sub(self.last).unwrap_or(value);
-        *self = Self { last: value, total: self.total + growth };
+        self.has_restarted |= value < self.last;
+        self.last = value;
+        self.total += growth;
         growth > 0
     }
 }
@@ -96,6 +102,8 @@ pub(super) struct Record {
     pub(super) published: Counter,
     /// Messages that any consumer, including the shovel, removed on RabbitMQ.
     pub(super) consumed: Counter,
+    /// Deliveries on RabbitMQ, including those that were rejected.
+    pub(super) delivered: Counter,
     pub(super) forwarded: Counter,
     /// Publishes on Leveret, including the shovel's.
     pub(super) arrived: Counter,
@@ -110,6 +118,7 @@ impl Record {
             target_initial: target.messages()?,
             published: Counter::starting_at(source.counter("publish")),
             consumed: Counter::starting_at(source.consumed()),
+            delivered: Counter::starting_at(source.counter("deliver_get")),
             arrived: Counter::starting_at(target.counter("publish")),
             had_other_consumers: source.consumers() > 0,
             ..Self::default()
@@ -167,8 +176,14 @@ impl State {
         pages.chain([(PARAMETER.to_owned(), json!(self.header))]).collect()
     }
 
-    /// Writes the parameters that have changed.
+    /// Writes the parameters that have changed. Fails if the migration has been aborted.
     pub(super) fn save(&mut self, client: &Client) -> Result<()> {
+        if self.saved.contains_key(PARAMETER) && !http::exists(client, &path(PARAMETER))? {
+            return Err(CommandError::data(
+                "the migration was aborted: its saved state is gone. Run `migrate --abort` again \
+                 to delete any shovel that was started meanwhile",
+            ));
+        }
         for (name, value) in self.to_parameters() {
             if self.saved.get(&name) != Some(&value) {
                 http::send(client, Method::PUT, &path(&name), Some(&json!({"value": value})))?;

@@ -1,4 +1,7 @@
 use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
+use std::thread;
 use std::time::Duration;
 
 use serde_json::{Value, json};
@@ -8,7 +11,7 @@ use super::compare::{Outcome, Row, compare};
 use super::definitions::{self, Operator};
 use super::plan::{self, Completion, Plan, Snapshot, Step};
 use super::queues::{self, Key, Queue, Queues};
-use super::source::AmqpAddress;
+use super::source::{AmqpAddress, listener_uri};
 use super::state::{Counter, Header, Phase, Record, State};
 
 fn key(name: &str) -> Key {
@@ -24,7 +27,13 @@ fn depth(messages: u64) -> Value {
 }
 
 fn header(source_id: &str, phase: Phase) -> Header {
-    Header { source_id: source_id.into(), source_url: "http://r".into(), vhosts: vec![], phase }
+    Header {
+        source_id: source_id.into(),
+        source_url: "http://r".into(),
+        source_user: "u".into(),
+        vhosts: vec![],
+        phase,
+    }
 }
 
 fn new_state() -> State {
@@ -84,8 +93,9 @@ fn import_keeps_the_operator_and_the_cluster_identity() {
 
 #[test]
 fn check_reports_what_needs_attention() {
-    let busy = json!({"messages": 2, "consumers": 1,
-                      "effective_policy_definition": {"message-ttl": 1},
+    let busy = json!({"messages": 2, "consumers": 1, "type": "quorum",
+                      "effective_policy_definition": {"message-ttl": 1, "delivery-limit": 3,
+                                                      "expires": 9},
                       "arguments": {"x-single-active-consumer": true, "x-max-length": 5}});
     let inventory = Inventory {
         definitions: json!({"users": [{"name": "u"}]}),
@@ -96,8 +106,17 @@ fn check_reports_what_needs_attention() {
     let objects = [json!({"result": "skipped", "vhost": "/", "object": "queue 'old'"})];
     let findings = check::check(&inventory, "u", &objects);
     let warnings = lines(&findings, Level::Warning);
-    let expected =
-        ["single active", "TTL", "length limit", "streams", "(messages: 7)", "4 delayed", "MQTT"];
+    let expected = [
+        "single active",
+        "TTL",
+        "length limit",
+        "streams",
+        "(messages: 7)",
+        "4 delayed",
+        "MQTT",
+        "delivery limit",
+        "expire on RabbitMQ",
+    ];
     for text in expected {
         assert!(warnings.contains(text), "{text} is missing in {warnings}");
     }
@@ -143,6 +162,8 @@ fn queues_without_a_safe_target_are_left_behind() {
     let plan = Plan::new(&state.records, &snapshot, 9);
     assert!(plan.is_drained() && plan.start.is_empty());
     assert_eq!(plan.delete, [key("missing")]);
+    let progress = plan.progress(&state.records, &snapshot.shovels, &[]).concat();
+    assert!(progress.contains("on Leveret: queue 'missing'"), "{progress}");
     let rows = compare(&state.records, &snapshot);
     assert_eq!(rows.iter().map(|row| row.outcome).collect::<Vec<_>>(), [Outcome::LeftBehind; 3]);
 }
@@ -188,7 +209,7 @@ fn completion_needs_a_quiet_period_and_a_verification() {
 
 #[test]
 fn counter_accumulates_across_restarts() {
-    let mut counter = Counter { last: 10, total: 0 };
+    let mut counter = Counter { last: 10, ..Counter::default() };
     for value in [Some(15), None, Some(2), Some(3)] {
         counter.observe(value);
     }
@@ -247,5 +268,86 @@ fn another_source_is_refused_until_the_migration_has_finished() {
     assert_eq!(new.resumes(None), Ok(false));
     assert_eq!(new.resumes(Some(&header("a", Phase::Draining))), Ok(true));
     assert_eq!(new.resumes(Some(&header("b", Phase::Finished))), Ok(false));
-    assert!(new.resumes(Some(&header("b", Phase::Draining))).is_err());
+    let error = new.resumes(Some(&header("b", Phase::Draining))).unwrap_err();
+    assert!(error.reason.contains("`migrate http://r --source-user u`"), "{error:?}");
+}
+
+#[test]
+fn reject_publish_does_not_explain_a_loss() {
+    for (overflow, outcome) in
+        [("reject-publish", Outcome::Missing), ("drop-head", Outcome::Differs)]
+    {
+        let source =
+            json!({"messages": 0, "arguments": {"x-max-length": 10, "x-overflow": overflow}});
+        assert_eq!(compare_final(source, Some(depth(9))).outcome, outcome);
+    }
+}
+
+#[test]
+fn one_delivery_does_not_explain_other_removals_on_leveret() {
+    let target = json!({"messages": 4, "message_stats": {"publish": 10, "deliver_get": 1}});
+    assert_eq!(compare_final(depth(0), Some(target)).outcome, Outcome::Differs);
+}
+
+#[test]
+fn large_shortfall_with_clients_is_missing_unless_counters_explain_it() {
+    let outcome = |initial: u64, deliveries: &[u64]| {
+        let mut state = new_state();
+        let mut reading = snapshot(&[("q", depth(initial))], &[]);
+        plan::observe(&mut state, &reading);
+        for count in deliveries {
+            let row = json!({"messages": 0, "message_stats": {"publish": 1, "deliver_get": count}});
+            reading = snapshot(&[("q", row)], &[]);
+            plan::observe(&mut state, &reading);
+        }
+        compare(&state.records, &reading).remove(0).outcome
+    };
+    assert_eq!(outcome(1_000_000, &[5]), Outcome::Missing);
+    assert_eq!(outcome(500, &[5]), Outcome::Differs);
+    assert_eq!(outcome(1_000_000, &[1_000_000]), Outcome::Differs);
+    assert_eq!(outcome(1_000_000, &[5, 2]), Outcome::Differs);
+}
+
+#[test]
+fn expiring_queues_start_first_regardless_of_the_limit() {
+    let expiring = json!({"messages": 1, "arguments": {"x-expires": 9}});
+    let snapshot = snapshot(&[("a", depth(1)), ("b", expiring.clone()), ("c", expiring)], &[]);
+    assert_eq!(Plan::new(&new_state().records, &snapshot, 1).start, [key("b"), key("c")]);
+}
+
+#[test]
+fn queue_deleted_before_its_baseline_is_missing() {
+    let first = listing(&[("empty", depth(0)), ("full", depth(3))]);
+    let (mut state, snapshot) = (new_state(), Snapshot::default());
+    plan::record_deleted(&mut state, &first, &snapshot);
+    let rows = compare(&state.records, &snapshot);
+    assert_eq!((rows.len(), rows[0].outcome, rows[0].unaccounted), (1, Outcome::Missing, 3));
+}
+
+#[test]
+fn https_source_prefers_the_tls_listener() {
+    let overview = json!({"listeners": [{"protocol": "amqp", "port": 1},
+                                        {"protocol": "amqp/ssl", "port": 2}]});
+    assert_eq!(listener_uri(&overview, "mq", false).unwrap(), "amqp://mq:1");
+    assert_eq!(listener_uri(&overview, "mq", true).unwrap(), "amqps://mq:2");
+}
+
+#[test]
+fn probe_refuses_leveret_and_warns_about_other_problems() {
+    let probe = |response: &'static [u8], is_https: bool| {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let uri = format!("amqp://{}", listener.local_addr().unwrap());
+        let server = thread::spawn(move || {
+            let mut stream = listener.accept().unwrap().0;
+            stream.read_exact(&mut [0; 8]).unwrap();
+            stream.write_all(response).unwrap();
+        });
+        let result = AmqpAddress::new(&uri, "u", "p").ok().unwrap().probe(false, is_https);
+        server.join().unwrap();
+        result.map(|findings| lines(&findings, Level::Warning))
+    };
+    assert!(probe(b"\x01\0\0\0\0\0\x0fleveret_version", false).is_err());
+    assert_eq!(probe(b"\x01\0\0\0\0\0\x06Erlang", false).unwrap(), "");
+    assert!(probe(b"\x01\0\0\0\0\0\x06Erlang", true).unwrap().contains("unencrypted"));
+    assert!(probe(b"", false).unwrap().contains("failed to connect"));
 }

@@ -5,7 +5,7 @@ use ctl::exit::Exit;
 use crate::mock_node::{CannedResponse, MockNode};
 use crate::run_ctl;
 
-const OVERVIEW: CannedResponse = (200, r#"{"listeners":[{"protocol":"amqp","port":5673}]}"#);
+const OVERVIEW: CannedResponse = (200, r#"{"listeners":[{"protocol":"amqp","port":1}]}"#);
 const IDENTITY: CannedResponse = (200, r#"[{"name":"internal_cluster_id","value":"id"}]"#);
 const DEFINITIONS: CannedResponse =
     (200, r#"{"permissions":[{"user":"guest","vhost":"/","read":".*"}]}"#);
@@ -19,10 +19,13 @@ const SHOVEL: CannedResponse = (
 const SAVED: CannedResponse = (
     200,
     r#"[{"name":"leveret_migration",
-         "value":{"source_id":"id","source_url":"http://r","vhosts":[],"phase":"draining"}},
+         "value":{"source_id":"id","source_url":"http://r","source_user":"guest",
+                  "vhosts":[],"phase":"draining"}},
         {"name":"leveret_migration.0","value":[[["/","q"],{"initial":5}]]}]"#,
 );
 const EXTERNAL_USER: CannedResponse = (200, r#"{"is_internal_user":false}"#);
+/// The response to the check for an abort that precedes each save.
+const FOUND: CannedResponse = (200, "{}");
 const NONE: CannedResponse = (200, "[]");
 const DONE: CannedResponse = (204, "");
 
@@ -60,17 +63,17 @@ fn dry_run_changes_nothing_and_fails_if_the_import_would() {
 fn migration_imports_drains_and_compares() {
     let source = [OVERVIEW, IDENTITY, FULL, DEFINITIONS, NONE, NONE, FULL, EMPTY, EMPTY, NONE];
     let check = [NONE, EXTERNAL_USER, (200, "{}")];
-    let import = [NONE, DONE, NONE, DONE, NONE, DONE];
-    let start = [EMPTY, NONE, DONE, DONE];
-    let delete = [FULL, SHOVEL, DONE, DONE];
-    let finish = [FULL, NONE, DONE, DONE];
+    let import = [NONE, DONE, NONE, DONE, NONE, FOUND, DONE];
+    let start = [EMPTY, NONE, FOUND, DONE, DONE];
+    let delete = [FULL, SHOVEL, FOUND, DONE, DONE];
+    let finish = [FULL, NONE, FOUND, DONE, DONE];
     let target = [check.as_slice(), &import, &start, &delete, &finish].concat();
     let (exit, output, changes) = migrate(&[], &source, &target);
     assert_eq!(exit, Exit::Success, "{output}");
     assert!(output.contains("3 forwarded, 3 arrived"), "{output}");
     assert!(changes[2].starts_with("POST /api/definitions "), "{changes:?}");
     assert!(changes[5].starts_with("PUT /api/parameters/shovel/%2F/migrate.q "), "{changes:?}");
-    assert!(changes[5].contains("amqp://guest:secret@127.0.0.1:5673/%2F"), "{changes:?}");
+    assert!(changes[5].contains("amqp://guest:secret@127.0.0.1:1/%2F"), "{changes:?}");
     assert_eq!(changes[7], "DELETE /api/parameters/shovel/%2F/migrate.q");
     assert!(changes[9].contains("finished"), "{changes:?}");
 }
@@ -78,7 +81,8 @@ fn migration_imports_drains_and_compares() {
 #[test]
 fn resumed_migration_keeps_its_baselines_and_fails_for_missing_messages() {
     let source = [OVERVIEW, IDENTITY, EMPTY, EMPTY, NONE];
-    let (exit, output, changes) = migrate(&[], &source, &[SAVED, DONE, FULL, NONE, DONE]);
+    let (exit, output, changes) =
+        migrate(&[], &source, &[SAVED, FOUND, DONE, FULL, NONE, FOUND, DONE]);
     assert_eq!(exit, Exit::Data, "{output}");
     assert!(output.contains("2 unaccounted for"), "{output}");
     assert!(changes.iter().all(|change| change.contains("/global-parameters/")), "{changes:?}");
@@ -86,14 +90,36 @@ fn resumed_migration_keeps_its_baselines_and_fails_for_missing_messages() {
 
 #[test]
 fn abort_deletes_only_its_own_shovels_and_the_state() {
-    let responses = [SHOVEL, DONE, NONE, SAVED, DONE, DONE];
+    let responses = [SAVED, DONE, DONE, SHOVEL, DONE, NONE];
     let (exit, _, _, mut requests) = run_ctl(&["migrate", "--abort"], &responses);
     assert_eq!(exit, Exit::Success);
     requests.retain(|request| !request.starts_with("GET "));
     let expected = [
-        "DELETE /api/parameters/shovel/%2F/migrate.q",
         "DELETE /api/global-parameters/leveret_migration",
         "DELETE /api/global-parameters/leveret_migration.0",
+        "DELETE /api/parameters/shovel/%2F/migrate.q",
     ];
     assert_eq!(requests, expected);
+}
+
+#[test]
+fn running_migration_stops_after_an_abort() {
+    let source = [OVERVIEW, IDENTITY, FULL, FULL];
+    let target = [SAVED, FOUND, DONE, EMPTY, NONE, (404, "{}")];
+    let (exit, output, changes) = migrate(&[], &source, &target);
+    assert_eq!(exit, Exit::Data, "{output}");
+    assert!(output.contains("was aborted"), "{output}");
+    assert_eq!(changes.len(), 1, "{changes:?}");
+}
+
+#[test]
+fn pending_delayed_messages_fail_the_migration() {
+    let delayed = (200, r#"[{"vhost":"/","name":"x","messages_delayed":4}]"#);
+    let source = [OVERVIEW, IDENTITY, EMPTY, EMPTY, delayed];
+    let arrived = (200, r#"[{"vhost":"/","name":"q","messages":5}]"#);
+    let target = [SAVED, FOUND, DONE, arrived, NONE, FOUND, DONE];
+    let (exit, output, _) = migrate(&[], &source, &target);
+    assert_eq!(exit, Exit::Data, "{output}");
+    assert!(output.contains("delayed messages are pending"), "{output}");
+    assert!(!output.contains("has finished"), "{output}");
 }
