@@ -650,7 +650,12 @@ impl RpcQueue for QuorumQueue {
             in_memory_bytes,
             capacity: self.capacity,
             ready_by_priority: queue.ready_by_priority().collect(),
-            deduplication_keys: machine.deduplication_key_count(),
+            deduplication_keys: if machine.is_new() {
+                // An unused queue commits its settings with its first command.
+                self.supported_spec().settings.deduplication.map(|_| 0)
+            } else {
+                machine.deduplication_key_count()
+            },
             duplicates: machine.duplicate_count(),
             is_leaderless: self.is_leaderless(),
             machine_version: Some(machine.version()),
