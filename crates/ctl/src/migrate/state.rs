@@ -14,8 +14,8 @@ use crate::client::{Client, elements, encode_segment};
 use crate::exit::{CommandError, Result};
 
 pub(super) const PARAMETER: &str = "leveret_migration";
-/// Keeps a page below the 256 KiB limit of a parameter, even if every name byte is escaped.
-const RECORDS_PER_PAGE: usize = 64;
+/// A parameter may take 256 KiB of memory when parsed, and a record takes about 8 KiB.
+const RECORDS_PER_PAGE: usize = 16;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]

@@ -255,8 +255,10 @@ fn state_is_split_into_parameters_within_the_size_limit() {
         state.insert(key, Record { initial, ..Record::default() });
     }
     let parameters = state.to_parameters();
-    assert_eq!(parameters.len(), 4);
-    assert!(parameters.iter().all(|(_, value)| value.to_string().len() < 256 * 1024));
+    for (name, value) in parameters.clone() {
+        let parameter = metadata::objects::parameter::GlobalParameter { name: name.into(), value };
+        metadata::command::Command::PutGlobalParameter(parameter).encode_checked().unwrap();
+    }
     let listing: Value =
         parameters.iter().map(|(name, value)| json!({"name": name, "value": value})).collect();
     assert_eq!(State::parse(&listing).unwrap().unwrap().to_parameters(), parameters);
