@@ -103,7 +103,14 @@ export class Cluster {
       for (const listener of LISTENERS) ports[listener] = await freePort();
     await Promise.all(this.nodes.map((node) => node.start()));
     await once(this.balancer.listen(0, HOST), "listening");
-    await expect.poll(async () => (await this.api("GET", "problems")).problems).toEqual([]);
+    await this.waitUntilHealthy();
+  }
+
+  /** Waits until no problems remain, except backlogs, which earlier tests may have left. */
+  async waitUntilHealthy() {
+    const isRelevant = ({ summary }: { summary: string }) => !summary.startsWith("Growing backlog");
+    const problems = async () => (await this.api("GET", "problems")).problems.filter(isRelevant);
+    await expect.poll(problems).toEqual([]);
   }
 
   async stop() {

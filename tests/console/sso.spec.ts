@@ -35,7 +35,7 @@ const test = base.extend<{ provider: OAuth2Server }>({
       await node.start();
       await provider.stop();
     }
-    await expect.poll(async () => (await cluster.api("GET", "problems")).problems).toEqual([]);
+    await cluster.waitUntilHealthy();
   },
 });
 
