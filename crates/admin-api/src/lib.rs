@@ -13,6 +13,7 @@ pub mod member_health;
 pub mod members;
 pub mod moves;
 pub mod shovels;
+pub mod stream;
 pub mod unacknowledged;
 pub mod view;
 

@@ -29,6 +29,7 @@ impl Feature {
         Self { name: "deduplicating queues", level: 3, command_version: 1 };
     pub const DEDUPLICATION_POLICIES: Self =
         Self { name: "deduplication policies", level: 3, command_version: 2 };
+    pub const STREAMS: Self = Self { name: "streams", level: 3, command_version: 2 };
     /// Release 0.2.0 would store the parameter, but neither run nor list the shovel.
     pub const SHOVELS: Self = Self { name: "shovels", level: 3, command_version: 1 };
 }

@@ -26,6 +26,7 @@ pub mod checks;
 pub mod deduplication;
 pub mod effective;
 pub mod features;
+pub mod interval;
 pub mod limits;
 pub mod pattern;
 pub mod state;

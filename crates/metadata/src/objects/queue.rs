@@ -84,7 +84,7 @@ impl Queue {
     pub fn stream(&self, node: NodeId) -> Option<StreamId> {
         match self.kind {
             QueueKind::Classic => Some(self.id.into()),
-            QueueKind::Quorum => self.member(node).map(|member| member.stream),
+            QueueKind::Quorum | QueueKind::Stream => self.member(node).map(|member| member.stream),
         }
     }
 }
@@ -97,6 +97,8 @@ pub enum QueueKind {
     Classic,
     /// Replicated by a Raft group.
     Quorum,
+    /// Replicated by a Raft group. Consumers read messages without removing them.
+    Stream,
 }
 
 /// The properties that differ between queue types. Test these, or match exhaustively, instead of
@@ -120,6 +122,9 @@ pub struct Capabilities {
     pub default_delivery_limit: bool,
     /// Supports `x-message-deduplication`.
     pub deduplication: bool,
+    /// Consuming a message removes it. Otherwise `basic.get`, purging, moving, dead-lettering and
+    /// redelivery do not apply.
+    pub destructive_reads: bool,
 }
 
 impl QueueKind {
@@ -134,6 +139,7 @@ impl QueueKind {
                 at_least_once_dead_letters: false,
                 default_delivery_limit: false,
                 deduplication: false,
+                destructive_reads: true,
             },
             Self::Quorum => Capabilities {
                 home_node: false,
@@ -144,6 +150,18 @@ impl QueueKind {
                 at_least_once_dead_letters: true,
                 default_delivery_limit: true,
                 deduplication: true,
+                destructive_reads: true,
+            },
+            Self::Stream => Capabilities {
+                home_node: false,
+                raft_group: true,
+                temporary: false,
+                max_priority: false,
+                delayed_retry: false,
+                at_least_once_dead_letters: false,
+                default_delivery_limit: false,
+                deduplication: true,
+                destructive_reads: false,
             },
         }
     }
@@ -153,11 +171,12 @@ impl QueueKind {
         match self {
             Self::Classic => "classic",
             Self::Quorum => "quorum",
+            Self::Stream => "stream",
         }
     }
 
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::Classic, Self::Quorum].into_iter().find(|kind| kind.as_str() == name)
+        [Self::Classic, Self::Quorum, Self::Stream].into_iter().find(|kind| kind.as_str() == name)
     }
 }
 

@@ -1,0 +1,59 @@
+//! The offsets of a stream, and the positions that it tracks for named consumers.
+
+use serde::{Deserialize, Serialize};
+
+/// The statistics that only streams have.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StreamStats {
+    /// The offset of the oldest retained message; `next_offset` if there is none.
+    pub first_offset: u64,
+    /// The offset that the next message will get.
+    pub next_offset: u64,
+    /// Arrival of the oldest retained message, in milliseconds since the Unix epoch, rounded down
+    /// to a second.
+    pub first_timestamp_ms: Option<u64>,
+    /// The number of segments, the unit in which retention removes messages.
+    pub segments: u64,
+    /// The number of consumer names with a tracked offset.
+    pub tracked_offsets: u64,
+    /// The highest [`TrackedOffset::lag`].
+    pub max_lag: u64,
+}
+
+/// An operation on the tracked offsets of a stream. Repeating it is harmless.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OffsetCommand {
+    List,
+    /// Sets the offset at which the named consumer resumes, forwards or backwards.
+    Set {
+        name: String,
+        offset: u64,
+    },
+    Delete {
+        name: String,
+    },
+}
+
+/// The result of an [`OffsetCommand`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OffsetReply {
+    /// Sorted by name.
+    Listed(Vec<TrackedOffset>),
+    /// The name was set or deleted.
+    Changed,
+    /// The name to delete is not tracked.
+    NotFound,
+    /// The stream already tracks the maximum number of names.
+    LimitReached,
+}
+
+/// The position of a named consumer.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TrackedOffset {
+    /// The consumer tag.
+    pub name: String,
+    /// The first offset that the consumer has not acknowledged.
+    pub offset: u64,
+    /// The number of retained messages from `offset` on.
+    pub lag: u64,
+}
