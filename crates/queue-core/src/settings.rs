@@ -61,7 +61,19 @@ pub struct Settings {
     /// Drop published messages whose key is already known. Applied by the quorum queue state
     /// machine, which sees the headers.
     pub deduplication: Option<Arc<Deduplication>>,
+    /// Set for a stream. Its messages are then kept by `stream-core`, and this state machine only
+    /// registers its consumers.
+    pub retention: Option<Retention>,
     pub semantics: Semantics,
+}
+
+/// The limits beyond which a stream removes its oldest messages. `None` means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Retention {
+    /// Total size of bodies, properties and routes (`x-max-length-bytes`).
+    pub max_bytes: Option<u64>,
+    /// Time since arrival (`x-max-age`).
+    pub max_age: Option<Millis>,
 }
 
 /// Selects classic or quorum queue semantics.
@@ -104,6 +116,7 @@ impl Settings {
             auto_delete: false,
             is_delay_queue: false,
             deduplication: None,
+            retention: None,
             semantics,
         }
     }
@@ -149,6 +162,8 @@ impl Settings {
     const DELAY_QUEUE: u8 = 1;
     /// The header name, the window size and the TTL follow. A size or TTL of 0 means none.
     const DEDUPLICATION: u8 = 2;
+    /// The size limit and the age limit follow, each plus one. 0 means none.
+    const RETENTION: u8 = 4;
 
     /// Encodes the version, two flag bytes and a varint for each numeric setting that is present.
     pub fn encode(&self) -> Vec<u8> {
@@ -191,7 +206,8 @@ impl Settings {
             varint::put(&mut out, retry.max.0);
         }
         let extended_flags = (u8::from(self.is_delay_queue) * Self::DELAY_QUEUE)
-            | (u8::from(self.deduplication.is_some()) * Self::DEDUPLICATION);
+            | (u8::from(self.deduplication.is_some()) * Self::DEDUPLICATION)
+            | (u8::from(self.retention.is_some()) * Self::RETENTION);
         if extended_flags != 0 {
             out[0] = Self::EXTENDED_VERSION;
             out.push(extended_flags);
@@ -201,6 +217,11 @@ impl Settings {
             out.extend_from_slice(header.as_bytes());
             varint::put(&mut out, window.map_or(0, |window| window.size.into()));
             varint::put(&mut out, window.and_then(|window| window.ttl).map_or(0, |ttl| ttl.0));
+        }
+        if let Some(Retention { max_bytes, max_age }) = self.retention {
+            for limit in [max_bytes, max_age.map(|age| age.0)] {
+                varint::put(&mut out, limit.map_or(0, |limit| limit.wrapping_add(1)));
+            }
         }
         out
     }
@@ -219,6 +240,7 @@ impl Settings {
         let mut settings = Self {
             is_delay_queue: false,
             deduplication: None,
+            retention: None,
             semantics: if flag(0) { Semantics::Quorum } else { Semantics::Classic },
             overflow: match (flag(1), flag(2)) {
                 (false, false) => Overflow::DropHead,
@@ -251,10 +273,15 @@ impl Settings {
             },
         };
         if version == Self::EXTENDED_VERSION {
-            let flags = reader.flags(Self::DELAY_QUEUE | Self::DEDUPLICATION)?;
+            let flags = reader.flags(Self::DELAY_QUEUE | Self::DEDUPLICATION | Self::RETENTION)?;
             settings.is_delay_queue = flags & Self::DELAY_QUEUE != 0;
             if flags & Self::DEDUPLICATION != 0 {
                 settings.deduplication = Some(Arc::new(decode_deduplication(&mut reader)?));
+            }
+            if flags & Self::RETENTION != 0 {
+                let max_bytes = reader.take()?.checked_sub(1);
+                let max_age = reader.take()?.checked_sub(1).map(Millis);
+                settings.retention = Some(Retention { max_bytes, max_age });
             }
         }
         reader.finish()?;
@@ -302,6 +329,10 @@ mod tests {
                     let window = DeduplicationWindow { size: 7, ttl: bit(5).then_some(Millis(1)) };
                     let window = bit(4).then_some(window);
                     Arc::new(Deduplication { header: "id".to_owned(), window })
+                }),
+                retention: bit(7).then(|| Retention {
+                    max_bytes: bit(0).then_some(0),
+                    max_age: bit(4).then_some(Millis(1000)),
                 }),
                 delayed_retry: match bits >> 12 {
                     0 => None,

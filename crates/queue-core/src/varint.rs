@@ -49,7 +49,7 @@ impl<'a> Reader<'a> {
         if flags & !mask == 0 { Ok(flags) } else { Err(DecodeError::Flags(flags)) }
     }
 
-    pub(crate) fn bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
+    pub fn bytes(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         let (bytes, remaining) =
             self.remaining.split_at_checked(len).ok_or(DecodeError::Truncated)?;
         self.remaining = remaining;
@@ -83,7 +83,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a varint that must fit in `T`.
-    pub(crate) fn take_as<T: TryFrom<u64>>(&mut self) -> Result<T, DecodeError> {
+    pub fn take_as<T: TryFrom<u64>>(&mut self) -> Result<T, DecodeError> {
         T::try_from(self.take()?).map_err(|_| DecodeError::Value("integer out of range"))
     }
 
@@ -96,7 +96,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Fails if there are trailing bytes.
-    pub(crate) fn finish(&self) -> Result<(), DecodeError> {
+    pub fn finish(&self) -> Result<(), DecodeError> {
         match self.remaining.len() {
             0 => Ok(()),
             trailing => Err(DecodeError::Length(trailing)),

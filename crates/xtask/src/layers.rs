@@ -11,11 +11,11 @@ const LAYERS: &[&[&str]] = &[
     &["auth"],
     &["admin-api", "client-api", "sockets"],
     &["journal", "journal-replication", "peer", "queue-core", "reconciler-planner"],
-    &["raft"],
+    &["raft", "stream-core"],
     &["cluster", "queue-shard"],
     &["gateway", "queue-rpc"],
     &["queue-classic", "queue-quorum"],
-    &["journal-pair", "mover", "reconciler"],
+    &["journal-pair", "mover", "queue-stream", "reconciler"],
     FRONT_ENDS,
     &["broker", "ctl", "perf"],
 ];
@@ -34,6 +34,7 @@ const PURE: &[&str] = &[
     "model",
     "queue-core",
     "reconciler-planner",
+    "stream-core",
 ];
 
 /// Dependencies that provide clocks, randomness, I/O, locks or threads.

@@ -1,0 +1,219 @@
+//! The position and flow control of one consumer. It lives on the consumer's node and is not
+//! replicated.
+//!
+//! A delivery needs a prefetch slot, room in the window of bytes that have not reached the socket,
+//! and credit for its memory, as in `queue-core`. Settling only frees the slot.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+
+use model::message::Message;
+use queue_core::command::Subscription;
+
+use crate::options::Filter;
+use crate::protocol::Chunk;
+
+/// An output of [`Cursor::dispatch`], to be passed to the consumer's session.
+#[derive(Debug)]
+pub enum Action<'a> {
+    Deliver {
+        offset: u64,
+        message: &'a Message,
+    },
+    /// A message is waiting for [`Cursor::on_grant`].
+    Demand,
+    /// The messages up to offset `last` are waiting for [`Cursor::on_credit`].
+    RequestCredit {
+        last: u64,
+        bytes: u64,
+    },
+}
+
+/// The limit on unsettled deliveries.
+#[derive(Debug, Clone, Copy)]
+enum Slots {
+    Prefetch(usize),
+    /// The session grants slots of a channel-wide limit.
+    Granted {
+        count: u32,
+        is_demanded: bool,
+    },
+}
+
+/// Reads a stream on behalf of one consumer.
+#[derive(Debug)]
+pub struct Cursor {
+    /// The next offset to deliver or to filter out.
+    position: u64,
+    filter: Option<Filter>,
+    slots: Slots,
+    /// The offsets of unsettled deliveries, ascending.
+    unsettled: VecDeque<u64>,
+    /// The lowest offset that the consumer has requeued.
+    first_requeued: Option<u64>,
+    window_bytes: u64,
+    credit_bytes: u64,
+    /// The sizes of the deliveries that have not reached the socket, oldest first, and their sum.
+    unsent: VecDeque<u64>,
+    unsent_bytes: u64,
+    /// The last offset of the open credit request.
+    requested_credit: Option<u64>,
+    /// The connection has reserved memory for the deliveries below this offset.
+    credited_end: u64,
+}
+
+impl Cursor {
+    /// Creates a cursor at offset 0. Uses the flow control fields of `subscription`.
+    pub fn new(filter: Option<Filter>, subscription: &Subscription) -> Self {
+        let or_unlimited = |limit: u32| if limit == 0 { u64::MAX } else { limit.into() };
+        Self {
+            position: 0,
+            filter,
+            slots: match subscription.prefetch {
+                _ if subscription.requires_grants => {
+                    Slots::Granted { count: 0, is_demanded: false }
+                }
+                0 => Slots::Prefetch(u16::MAX.into()),
+                count => Slots::Prefetch(count.into()),
+            },
+            unsettled: VecDeque::new(),
+            first_requeued: None,
+            window_bytes: or_unlimited(subscription.window_bytes),
+            credit_bytes: or_unlimited(subscription.credit_bytes),
+            unsent: VecDeque::new(),
+            unsent_bytes: 0,
+            requested_credit: None,
+            credited_end: 0,
+        }
+    }
+
+    /// Sets the position of a cursor that has not delivered anything yet.
+    pub fn seek(&mut self, position: u64) {
+        self.position = position;
+    }
+
+    /// The offset whose chunk the cursor needs next.
+    pub fn position(&self) -> u64 {
+        self.position
+    }
+
+    /// The lowest offset that the consumer has not finished processing. A stream does not redeliver,
+    /// so this never passes a requeued message.
+    pub fn resume_offset(&self) -> u64 {
+        let unfinished = self.unsettled.front().copied().into_iter().chain(self.first_requeued);
+        unfinished.min().unwrap_or(self.position)
+    }
+
+    pub fn has_unsettled(&self) -> bool {
+        !self.unsettled.is_empty()
+    }
+
+    /// Whether only the lack of a chunk keeps the cursor from advancing.
+    pub fn is_ready(&self) -> bool {
+        let may_take_slot = match self.slots {
+            Slots::Prefetch(_) => self.free_slots() > 0,
+            Slots::Granted { is_demanded, .. } => !is_demanded,
+        };
+        let has_room = self.unsent_bytes < self.window_bytes || self.position < self.credited_end;
+        may_take_slot && has_room && self.requested_credit.is_none()
+    }
+
+    fn free_slots(&self) -> usize {
+        match self.slots {
+            Slots::Prefetch(limit) => limit.saturating_sub(self.unsettled.len()),
+            Slots::Granted { count, .. } => count as usize,
+        }
+    }
+
+    fn selects(&self, message: &Message) -> bool {
+        self.filter.as_ref().is_none_or(|filter| filter.matches(message))
+    }
+
+    /// Advances through `chunk`, which must cover the position. Afterwards the cursor is either past
+    /// the chunk or not ready.
+    pub fn dispatch<'a>(&mut self, chunk: &'a Chunk, mut emit: impl FnMut(Action<'a>)) {
+        for (offset, message) in chunk.messages_from(self.position) {
+            self.position = *offset;
+            if !self.selects(message) {
+                continue;
+            }
+            if !self.is_ready() {
+                return;
+            }
+            if let Slots::Granted { count: 0, is_demanded } = &mut self.slots {
+                *is_demanded = true;
+                return emit(Action::Demand);
+            }
+            let size = delivery_size(message);
+            if *offset >= self.credited_end && self.unsent_bytes + size > self.credit_bytes {
+                return emit(self.request_credit(chunk));
+            }
+            if let Slots::Granted { count, .. } = &mut self.slots {
+                *count -= 1;
+            }
+            self.unsettled.push_back(*offset);
+            self.unsent.push_back(size);
+            self.unsent_bytes += size;
+            emit(Action::Deliver { offset: *offset, message });
+        }
+        self.position = chunk.next;
+    }
+
+    /// Requests credit for up to a window of messages that have a slot.
+    fn request_credit<'a>(&mut self, chunk: &Chunk) -> Action<'a> {
+        let (mut last, mut bytes) = (self.position, 0);
+        let messages = chunk.messages_from(self.position).iter();
+        let selected = messages.filter(|(_, message)| self.selects(message));
+        for (offset, message) in selected.take(self.free_slots()) {
+            (last, bytes) = (*offset, bytes + delivery_size(message));
+            if bytes >= self.window_bytes {
+                break;
+            }
+        }
+        self.requested_credit = Some(last);
+        Action::RequestCredit { last, bytes }
+    }
+
+    /// Answers the [`Action::RequestCredit`] for `last`.
+    pub fn on_credit(&mut self, last: u64) {
+        if self.requested_credit.take_if(|requested| *requested == last).is_some() {
+            self.credited_end = last + 1;
+        }
+    }
+
+    /// Records that the oldest `count` deliveries have reached the socket.
+    pub fn on_sent(&mut self, count: usize) {
+        self.unsent_bytes -= self.unsent.drain(..count.min(self.unsent.len())).sum::<u64>();
+    }
+
+    /// Frees the slot of a delivery. Does nothing if it is not unsettled.
+    pub fn on_settled(&mut self, offset: u64, is_requeued: bool) {
+        let Ok(index) = self.unsettled.binary_search(&offset) else { return };
+        self.unsettled.remove(index);
+        if is_requeued && self.first_requeued.is_none_or(|first| offset < first) {
+            self.first_requeued = Some(offset);
+        }
+    }
+
+    /// Adds `granted` slots of a channel-wide limit, which replaces the prefetch count.
+    pub fn on_grant(&mut self, granted: u32) {
+        let count = if let Slots::Granted { count, .. } = self.slots { count } else { 0 };
+        self.slots = Slots::Granted { count: count.saturating_add(granted), is_demanded: false };
+    }
+
+    /// Takes the granted slots that other consumers of the channel should get. The cursor keeps them
+    /// while it only waits for credit, or for the read of a message below `end`.
+    pub fn take_unused_grant(&mut self, end: u64) -> u32 {
+        let will_use = self.requested_credit.is_some() || (self.is_ready() && self.position < end);
+        match &mut self.slots {
+            Slots::Granted { count, .. } if !will_use => std::mem::take(count),
+            _ => 0,
+        }
+    }
+}
+
+fn delivery_size(message: &Message) -> u64 {
+    message.encoded_len() as u64 + u64::from(Subscription::DELIVERY_OVERHEAD)
+}

@@ -1,0 +1,287 @@
+//! The replicated state of a stream: which messages it retains, and where consumers start.
+//!
+//! ```text
+//!  sequence number   1 2 3 4 5 6 7 8 9     every publish in the Raft log; locates the body
+//!  offset            0 1 2 - - 3 4 5 6     accepted publishes only; visible to consumers
+//!  segment           └───┘     └─┘ └─┘
+//! ```
+//!
+//! A *segment* is a run of messages that are consecutive in both numberings and arrived in the same
+//! second. Segments are the index for offsets and times, and the unit of retention. Nothing is
+//! stored per message.
+
+mod codec;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
+
+use model::id::{ConsumerId, Seq};
+use model::time::{Millis, Timestamp};
+use queue_core::settings::Retention;
+
+use crate::options::{ConsumerOptions, Start};
+
+/// The maximum number of consumer names whose offsets a stream tracks.
+pub const MAX_TRACKED_OFFSETS: usize = 10_000;
+
+/// Leaves room for appends within the signed integer that carries an offset in AMQP.
+const MAX_SKIP_OFFSET: u64 = 1 << 62;
+/// A segment is complete at this size, or at `1 / MIN_SEGMENTS` of the size limit.
+const MAX_SEGMENT_BYTES: u64 = 1 << 20;
+const MIN_SEGMENTS: u64 = 8;
+/// An idle stream keeps expired segments for `1 / EXPIRY_DELAY_DIVISOR` of the maximum age, within
+/// [`EXPIRY_DELAY_MS`], so that one log entry removes many.
+const EXPIRY_DELAY_DIVISOR: u64 = 16;
+const EXPIRY_DELAY_MS: RangeInclusive<u64> = 1000..=60_000;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Segment {
+    /// The offset of the first message.
+    offset: u64,
+    /// The sequence number of the first message.
+    seq: u64,
+    count: u64,
+    bytes: u64,
+    /// The arrival time in seconds since the Unix epoch.
+    second: u64,
+    /// The sum of `count` over all earlier segments. Only differences are meaningful.
+    rank: u64,
+}
+
+impl Segment {
+    fn end_offset(&self) -> u64 {
+        self.offset + self.count
+    }
+
+    fn seqs(&self) -> RangeInclusive<Seq> {
+        Seq(self.seq)..=Seq(self.seq + self.count - 1)
+    }
+
+    fn expires_at(&self, max_age: Millis) -> Timestamp {
+        Timestamp((self.second + 1).saturating_mul(1000)) + max_age
+    }
+}
+
+/// A retained message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StoredMessage {
+    pub offset: u64,
+    pub seq: Seq,
+    /// The average size in bytes of the messages in its segment.
+    pub estimated_bytes: u64,
+}
+
+/// The retained messages and the consumer positions of a stream.
+#[derive(Debug, Clone, Default)]
+pub struct StreamLog {
+    segments: VecDeque<Segment>,
+    next_offset: u64,
+    bytes: u64,
+    /// The offset at which each named consumer resumes.
+    tracked: BTreeMap<String, u64>,
+    /// The offset at which each subscription started, to repeat if the reply is lost.
+    starts: BTreeMap<ConsumerId, u64>,
+}
+
+impl StreamLog {
+    /// Adds a message of `bytes`. `seq` must increase and `now` must not decrease between calls.
+    pub fn append(&mut self, now: Timestamp, seq: Seq, bytes: u64, retention: Retention) {
+        let share = retention.max_bytes.map_or(u64::MAX, |limit| limit / MIN_SEGMENTS);
+        let (offset, second) = (self.next_offset, now.0 / 1000);
+        match self.segments.back_mut() {
+            Some(last)
+                if (last.end_offset(), last.seq + last.count) == (offset, seq.0)
+                    && last.second >= second
+                    && last.bytes < share.min(MAX_SEGMENT_BYTES) =>
+            {
+                last.count += 1;
+                last.bytes += bytes;
+            }
+            last => {
+                // A salvage can append entries whose timestamps are out of order.
+                let (second, rank) = last
+                    .map_or((second, 0), |last| (second.max(last.second), last.rank + last.count));
+                self.segments.push_back(Segment {
+                    offset,
+                    seq: seq.0,
+                    count: 1,
+                    bytes,
+                    second,
+                    rank,
+                });
+            }
+        }
+        self.next_offset += 1;
+        self.bytes += bytes;
+    }
+
+    /// Gives the next message the offset `offset`, unless that has been used already.
+    pub fn skip_to(&mut self, offset: u64) {
+        self.next_offset = self.next_offset.max(offset.min(MAX_SKIP_OFFSET));
+    }
+
+    /// Removes the oldest segment if it exceeds a limit, and returns its sequence numbers. The size
+    /// limit spares the newest segment, so that consumers can receive a message above the limit.
+    pub fn pop_excess(
+        &mut self,
+        now: Timestamp,
+        retention: Retention,
+    ) -> Option<RangeInclusive<Seq>> {
+        let oldest = *self.segments.front()?;
+        let is_too_large =
+            self.segments.len() > 1 && retention.max_bytes.is_some_and(|limit| self.bytes > limit);
+        let is_too_old = retention.max_age.is_some_and(|age| oldest.expires_at(age) <= now);
+        if !is_too_large && !is_too_old {
+            return None;
+        }
+        self.segments.pop_front();
+        self.bytes -= oldest.bytes;
+        if self.segments.len() < self.segments.capacity() / 4 {
+            self.segments.shrink_to(self.segments.len() * 2);
+        }
+        Some(oldest.seqs())
+    }
+
+    /// When [`Self::pop_excess`] must be called if nothing else happens to the stream.
+    pub fn next_deadline(&self, retention: Retention) -> Option<Timestamp> {
+        let max_age = retention.max_age?;
+        let (min, max) = EXPIRY_DELAY_MS.into_inner();
+        let delay = Millis((max_age.0 / EXPIRY_DELAY_DIVISOR).clamp(min, max));
+        Some(self.segments.front()?.expires_at(max_age) + delay)
+    }
+
+    /// The offset of the oldest message, or [`Self::next_offset`] if there is none.
+    pub fn first_offset(&self) -> u64 {
+        self.segments.front().map_or(self.next_offset, |segment| segment.offset)
+    }
+
+    /// The offset that the next message will get.
+    pub fn next_offset(&self) -> u64 {
+        self.next_offset
+    }
+
+    /// The arrival time of the oldest message, rounded down to a second.
+    pub fn first_timestamp(&self) -> Option<Timestamp> {
+        self.segments.front().map(|segment| Timestamp(segment.second.saturating_mul(1000)))
+    }
+
+    pub fn segment_count(&self) -> usize {
+        self.segments.len()
+    }
+
+    /// The total size of the retained messages.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// The number of retained messages from `offset` on.
+    pub fn count_from(&self, offset: u64) -> u64 {
+        let (Some(first), Some(last)) = (self.segments_from(offset).next(), self.segments.back())
+        else {
+            return 0;
+        };
+        last.rank + last.count - first.rank - offset.saturating_sub(first.offset)
+    }
+
+    fn segments_from(&self, offset: u64) -> impl Iterator<Item = &Segment> {
+        let start = self.segments.partition_point(|segment| segment.end_offset() <= offset);
+        self.segments.range(start..)
+    }
+
+    /// The retained messages from `offset` on.
+    pub fn messages_from(&self, offset: u64) -> impl Iterator<Item = StoredMessage> {
+        self.segments_from(offset).flat_map(move |segment| {
+            let estimated_bytes = segment.bytes / segment.count;
+            (offset.max(segment.offset)..segment.end_offset()).map(move |offset| {
+                let seq = Seq(segment.seq + (offset - segment.offset));
+                StoredMessage { offset, seq, estimated_bytes }
+            })
+        })
+    }
+
+    /// See [`StoredMessage::estimated_bytes`]. Returns `None` unless the message is retained.
+    pub fn estimated_bytes(&self, seq: Seq) -> Option<u64> {
+        let index = self.segments.partition_point(|segment| *segment.seqs().end() < seq);
+        let segment = self.segments.get(index).filter(|segment| segment.seq <= seq.0)?;
+        Some(segment.bytes / segment.count)
+    }
+
+    /// The sequence numbers of the retained messages, in ascending order.
+    pub fn seq_ranges(&self) -> impl Iterator<Item = RangeInclusive<Seq>> {
+        self.segments.iter().map(Segment::seqs)
+    }
+
+    /// Adds a subscription and returns its first offset. Returns `None` if its name cannot be tracked
+    /// because of [`MAX_TRACKED_OFFSETS`].
+    pub fn subscribe(
+        &mut self,
+        now: Timestamp,
+        consumer: ConsumerId,
+        tag: &str,
+        options: &ConsumerOptions,
+    ) -> Option<u64> {
+        let stored = self.tracked.get(tag).copied().filter(|_| options.is_tracked);
+        let offset = stored.unwrap_or_else(|| self.resolve(now, options.start));
+        // Storing it at once keeps a consumer that fails early from starting at a later `next`.
+        if options.is_tracked && !self.set_tracked(tag, offset) {
+            return None;
+        }
+        self.starts.insert(consumer, offset);
+        Some(offset)
+    }
+
+    fn resolve(&self, now: Timestamp, start: Start) -> u64 {
+        let first_since = |millis: u64| {
+            let index = self.segments.partition_point(|segment| segment.second < millis / 1000);
+            self.segments.get(index).map_or(self.next_offset, |segment| segment.offset)
+        };
+        match start {
+            Start::First => self.first_offset(),
+            Start::Last => {
+                self.segments.back().map_or(self.next_offset, |last| last.end_offset() - 1)
+            }
+            Start::Next => self.next_offset,
+            Start::Offset(offset) => offset,
+            Start::Time(time) => first_since(time.0),
+            Start::Ago(age) => first_since(now.0.saturating_sub(age.0)),
+        }
+    }
+
+    /// The result of [`Self::subscribe`] for a current subscription.
+    pub fn start_of(&self, consumer: ConsumerId) -> Option<u64> {
+        self.starts.get(&consumer).copied()
+    }
+
+    pub fn unsubscribe(&mut self, consumer: ConsumerId) {
+        self.starts.remove(&consumer);
+    }
+
+    /// The tracked offsets by consumer name.
+    pub fn tracked(&self) -> &BTreeMap<String, u64> {
+        &self.tracked
+    }
+
+    /// Sets a tracked offset. Returns `false` if a new name would exceed [`MAX_TRACKED_OFFSETS`].
+    pub fn set_tracked(&mut self, name: &str, offset: u64) -> bool {
+        let fits = self.tracked.len() < MAX_TRACKED_OFFSETS || self.tracked.contains_key(name);
+        if fits {
+            self.tracked.insert(name.to_owned(), offset);
+        }
+        fits
+    }
+
+    /// Records a consumer's progress. It never moves backwards, because an earlier consumer of the
+    /// same name may report late, and it does not recreate a deleted name.
+    pub fn advance_tracked(&mut self, name: &str, offset: u64) {
+        if let Some(stored) = self.tracked.get_mut(name) {
+            *stored = offset.max(*stored);
+        }
+    }
+
+    /// Returns whether the name was tracked.
+    pub fn delete_tracked(&mut self, name: &str) -> bool {
+        self.tracked.remove(name).is_some()
+    }
+}
