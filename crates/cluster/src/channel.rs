@@ -37,8 +37,10 @@ pub const BODY_FETCH: u8 = 11;
 pub const DIRECT_REPLIES: u8 = 12;
 /// Requests for the number of connections or channels of a user or vhost.
 pub const CLIENT_COUNTS: u8 = 13;
+/// Reads of stream messages from a member.
+pub const STREAM_READS: u8 = 14;
 /// One more than the highest channel that can have a [`ChannelHandler`].
-pub(super) const COUNT: usize = CLIENT_COUNTS as usize + 1;
+pub(super) const COUNT: usize = STREAM_READS as usize + 1;
 
 /// Receives the traffic of one or more channels, in the order sent. The methods run on the link's
 /// task and must not block. By default they log and drop the traffic.

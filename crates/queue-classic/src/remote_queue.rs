@@ -107,7 +107,7 @@ impl RemoteQueue {
 impl RpcQueue for RemoteQueue {
     type Cluster = dyn QueueTransport;
 
-    fn accepts(placement: &Placement, local_id: NodeId) -> bool {
+    fn accepts(QueueSpec { placement, .. }: &QueueSpec, local_id: NodeId) -> bool {
         matches!(placement, Placement::Home(_) | Placement::Paired(_))
             && !placement.is_local(local_id)
     }

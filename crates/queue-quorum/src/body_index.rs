@@ -12,7 +12,7 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use model::DecodeError;
 use model::id::Seq;
@@ -90,6 +90,11 @@ impl BodyIndex {
 
     pub(crate) fn live_messages(&self) -> u64 {
         self.live_messages
+    }
+
+    /// The number of entries that have live messages or are still in the log.
+    pub(crate) fn container_count(&self) -> u64 {
+        self.by_first.len() as u64
     }
 
     /// Adds a committed entry.
@@ -183,10 +188,10 @@ impl BodyIndex {
             .then_some(BodyLocation { position, ordinal: Some(ordinal) })
     }
 
-    /// Returns a container to compact, as first sequence number and message count. The caller
-    /// relocates the live messages and then calls [`Self::on_compacted`].
-    pub(crate) fn compaction_candidate(&self) -> Option<(Seq, u32)> {
-        let first = Seq(*self.candidates.first()?);
+    /// Returns a container to compact that starts at or after `from`, as first sequence number and
+    /// message count. The caller relocates the live messages and then calls [`Self::on_compacted`].
+    pub(crate) fn compaction_candidate(&self, from: Seq) -> Option<(Seq, u32)> {
+        let first = Seq(*self.candidates.range(from.0..).next()?);
         Some((first, self.count(first)?))
     }
 
@@ -274,23 +279,28 @@ impl BodyIndex {
         Some((BodySpan { term, first, count }, EntryBodies { index, records }))
     }
 
-    /// Rebuilds the index for a snapshot with the entries `spans` and the messages `live_seqs`.
+    /// Rebuilds the index for a snapshot with the entries `spans` and the messages `live_ranges`.
     /// Of `records` and the records that the index owns, those without live messages are freed.
     /// Fails, without changing the index, if a live message is in no span.
     pub(crate) fn install(
         &mut self,
         spans: &[EntrySpan],
         mut records: Vec<BodyRecord>,
-        live_seqs: impl Iterator<Item = Seq>,
+        live_ranges: impl Iterator<Item = RangeInclusive<Seq>>,
         is_live: impl Fn(Seq) -> bool,
     ) -> Result<(), DecodeError> {
         let mut live_counts = vec![0; spans.len()];
-        for seq in live_seqs {
-            let offset = spans.partition_point(|span| span.end() <= seq.0);
-            if spans.get(offset).is_none_or(|span| span.first > seq) {
-                return Err(DecodeError("a live message belongs to no log entry"));
+        for range in live_ranges {
+            let (mut seq, end) = (range.start().0, range.end().0.saturating_add(1));
+            while seq < end {
+                let offset = spans.partition_point(|span| span.end() <= seq);
+                let Some(span) = spans.get(offset).filter(|span| span.first.0 <= seq) else {
+                    return Err(DecodeError("a live message belongs to no log entry"));
+                };
+                let next = end.min(span.end());
+                live_counts[offset] += u32::try_from(next - seq).unwrap_or(span.count);
+                seq = next;
             }
-            live_counts[offset] += 1;
         }
         let Self { by_first, singles, free, .. } = std::mem::take(self);
         self.free = free;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  commands      = queue u64 · batch
+//!  stream reads  = queue u64 · read message
 //!  announcements = (queue u64 · leader node u64 · term u64)*
 //! ```
 
@@ -29,11 +30,12 @@ use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
 use raft::api::{Role, StateMachine};
 use raft::group::GroupId;
+use stream_core::protocol::ReadMessage;
 
 use crate::body_fetch::{BodyFetch, FetchedBody};
 use crate::local_replicas::LocalReplicas;
 use crate::queue::QuorumEvent;
-use crate::replica_host::{ReplicaHost, ReplicaSpec};
+use crate::replica_host::{ReplicaHost, ReplicaSpec, StreamReadReceived};
 use crate::restore::RecordRequest;
 
 /// Larger responses are split, because frames have a size limit and delay the frames behind them.
@@ -168,6 +170,13 @@ impl ReplicaHost for NodeClusterHandle {
         self.send(to, channel::BODY_FETCH, BodyFetch::Response(queue, bodies).encode());
     }
 
+    fn send_stream_read(&self, to: NodeId, queue: QueueId, message: &ReadMessage) {
+        let mut out = BytesMut::new();
+        out.put_u64_le(queue.0);
+        message.encode_into(&mut out);
+        self.send(to, channel::STREAM_READS, out.freeze());
+    }
+
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
         self.cluster.host.propose(GroupId::from(queue), entry).is_ok()
     }
@@ -237,6 +246,7 @@ impl ChannelHandler for NodeClusterHandle {
             channel::QUEUE_COMMANDS => self.on_queue_commands(from, message),
             channel::QUEUE_RESPONSES => self.on_queue_response(from, message),
             channel::BODY_FETCH => self.on_body_fetch(from, message),
+            channel::STREAM_READS => self.on_stream_read(from, message),
             channel::LEADER_ANNOUNCEMENTS => self.on_announcements(from, message),
             _ => tracing::warn!(
                 node = %self.cluster.peer_name(from), channel,
@@ -248,10 +258,11 @@ impl ChannelHandler for NodeClusterHandle {
 
 impl NodeClusterHandle {
     /// The channels for which the handle must be registered.
-    pub const CHANNELS: [u8; 4] = [
+    pub const CHANNELS: [u8; 5] = [
         channel::QUEUE_COMMANDS,
         channel::QUEUE_RESPONSES,
         channel::BODY_FETCH,
+        channel::STREAM_READS,
         channel::LEADER_ANNOUNCEMENTS,
     ];
 
@@ -325,6 +336,17 @@ impl NodeClusterHandle {
             Err(error) => tracing::warn!(
                 node = %self.cluster.peer_name(from), %error,
                 "failed to decode body fetch message"
+            ),
+        }
+    }
+
+    fn on_stream_read(&self, from: NodeId, mut bytes: Bytes) {
+        let queue = bytes.try_get_u64_le().map(QueueId).map_err(model::DecodeError::from);
+        match queue.and_then(|queue| Ok((queue, ReadMessage::decode(bytes)?))) {
+            Ok((queue, message)) => self.post_event(queue, StreamReadReceived { from, message }),
+            Err(error) => tracing::warn!(
+                node = %self.cluster.peer_name(from), %error,
+                "failed to decode stream read message"
             ),
         }
     }

@@ -15,6 +15,9 @@
 //! applies only committed entries, so a publish is confirmed once a majority has stored it. Bodies
 //! stay in the log, where the body index locates them. Raft runs outside the shard: queues call
 //! it through [`replica_host::ReplicaHost`] and receive its events through the inbox.
+//!
+//! A stream is replicated in the same way. Its state machine appends messages to a
+//! [`stream_core::log::StreamLog`] instead of enqueueing them, and `queue-stream` reads them.
 
 pub mod body_fetch;
 mod body_index;

@@ -23,6 +23,7 @@ use queue_shard::view::{ConsumerView, QueueView};
 use raft::api::{BodyRecord, CommittedEntry, Role, UnreadableRecord};
 use raft::group::GroupId;
 use raft::records::GroupRecords;
+use stream_core::log::StreamLog;
 use tokio::sync::oneshot;
 
 use crate::body_fetch::FetchedBody;
@@ -30,6 +31,7 @@ use crate::raft_adapter::RaftAdapter;
 use crate::replica::Replica;
 use crate::replica::compaction::Compaction;
 use crate::replica::read::ReadResult;
+use crate::replica::stream::StreamRead;
 use crate::replica_host::{ReplicaHost, ReplicaSpec};
 
 /// The [`QueueOp::Internal`] events of a quorum queue.
@@ -100,6 +102,24 @@ pub struct QuorumQueue {
 }
 
 impl QuorumQueue {
+    /// The local member's copy of a stream; `None` if this node has none, or the stream is unused.
+    pub fn stream_log(&self) -> Option<&StreamLog> {
+        self.replica.as_ref()?.machine().stream()
+    }
+
+    /// Reads a few hundred kilobytes of a stream from `offset` on, and calls `on_read` on another
+    /// thread. Returns `false` without reading if this node is not a member, or if memory is short;
+    /// [`QueueOp::Resume`] then follows when it is available.
+    pub fn read_stream(
+        &mut self,
+        cx: &mut ShardContext,
+        offset: u64,
+        on_read: impl FnOnce(StreamRead) + Send + 'static,
+    ) -> bool {
+        let id = self.proxy.spec.id;
+        self.replica.as_mut().is_some_and(|replica| replica.read_stream(cx, id, offset, on_read))
+    }
+
     /// Describes the local replica, if this node is a member.
     fn replica_spec(&self) -> Option<ReplicaSpec> {
         let (spec, local_id) = (&self.proxy.spec, self.proxy.client.local_boot().node);
@@ -128,6 +148,7 @@ impl QuorumQueue {
             vhost: Arc::clone(&spec.vhost),
             name: Arc::clone(&spec.name),
             stream,
+            is_stream_queue: spec.settings.retention.is_some(),
             shards,
             body_index: Arc::clone(&body_index),
         };
@@ -201,7 +222,8 @@ impl QuorumQueue {
         let members = spec.placement.members().iter();
         let common = members.map(|member| self.host.max_machine_version(member.node)).min();
         let current = self.replica.as_ref().map(|replica| replica.machine().version());
-        if common.flatten().max(current) < Some(version::DEDUPLICATION) {
+        let is_stream = spec.settings.retention.is_some();
+        if common.flatten().max(current) < Some(version::DEDUPLICATION) && !is_stream {
             spec.settings.deduplication = None;
         }
         spec
@@ -478,8 +500,8 @@ impl QuorumQueue {
 impl RpcQueue for QuorumQueue {
     type Cluster = dyn ReplicaHost;
 
-    fn accepts(placement: &Placement, _: NodeId) -> bool {
-        matches!(placement, Placement::Quorum { .. })
+    fn accepts(spec: &QueueSpec, _: NodeId) -> bool {
+        matches!(spec.placement, Placement::Quorum { .. }) && spec.settings.retention.is_none()
     }
 
     fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {
@@ -629,7 +651,8 @@ impl RpcQueue for QuorumQueue {
         };
         let (machine, queue) = (replica.machine(), replica.machine().queue());
         let (in_memory, in_memory_bytes) = replica.in_memory();
-        let default_timeout = self.proxy.spec.settings.consumer_timeout;
+        let spec = &self.proxy.spec;
+        let default_timeout = spec.settings.consumer_timeout;
         let consumers = machine.subscriptions().values().map(|subscription| ConsumerView {
             id: subscription.consumer,
             connection: subscription.connection,
@@ -646,6 +669,9 @@ impl RpcQueue for QuorumQueue {
             timeout: subscription.timeout.or(default_timeout).map(|timeout| timeout.0),
         });
         QueueView {
+            ready: machine.ready_count(),
+            ready_bytes: machine.stream().map_or_else(|| queue.ready_bytes(), StreamLog::bytes),
+            stream: spec.settings.retention.map(|_| machine.stream_stats().unwrap_or_default()),
             in_memory,
             in_memory_bytes,
             capacity: self.capacity,

@@ -18,7 +18,8 @@ use crate::body_index::BodyIndex;
 use crate::queue::{QuorumEvent, RaftEvent};
 
 /// Bytes by which the log must grow between snapshots for each queued message. Encoding visits
-/// every message, even if a run of similar messages takes only a few bytes.
+/// every message, even if a run of similar messages takes only a few bytes. For a stream, it visits
+/// only every log entry with messages.
 const SNAPSHOT_COST_PER_MESSAGE: u64 = 16;
 
 /// Implements the Raft state machine callbacks by posting them to the queue's shard.
@@ -29,6 +30,8 @@ pub(crate) struct RaftAdapter {
     pub(crate) name: Name,
     /// Distinguishes this replica from earlier replicas of the same queue on this node.
     pub(crate) stream: StreamId,
+    /// Whether the queue has the type `stream`.
+    pub(crate) is_stream_queue: bool,
     pub(crate) shards: Arc<Shards>,
     /// Shared with the replica in the shard.
     pub(crate) body_index: Arc<Mutex<BodyIndex>>,
@@ -92,7 +95,10 @@ impl StateMachine for RaftAdapter {
     }
 
     fn snapshot_cost(&self) -> u64 {
-        self.body_index.lock().live_messages() * SNAPSHOT_COST_PER_MESSAGE
+        let index = self.body_index.lock();
+        let count =
+            if self.is_stream_queue { index.container_count() } else { index.live_messages() };
+        count * SNAPSHOT_COST_PER_MESSAGE
     }
 
     fn on_purged(&self, up_to: u64) {

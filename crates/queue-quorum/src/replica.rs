@@ -20,6 +20,7 @@ mod delivery_priority;
 mod fetch;
 pub mod read;
 pub(crate) mod snapshot;
+pub mod stream;
 #[cfg(test)]
 mod tests;
 
@@ -370,8 +371,7 @@ impl Replica {
     /// When the state machine needs its next tick, by the local clock.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
         let leader = self.leader.as_ref()?;
-        let deadlines = [self.machine.queue().next_deadline(), self.machine.trim_deadline()];
-        let deadline = deadlines.into_iter().flatten().min().filter(|_| !leader.tick_pending);
+        let deadline = self.machine.next_deadline().filter(|_| !leader.tick_pending);
         deadline.map(|deadline| Timestamp(deadline.0.saturating_sub(leader.clock_offset.0)))
     }
 
@@ -488,6 +488,7 @@ impl Replica {
             }
             if let Some(leader) = &mut self.leader
                 && let Some(latency) = leader.commit_latency
+                && self.machine.stream().is_none()
             {
                 let (counters, queue) = (self.machine.stats(), self.machine.queue());
                 let progress = Progress {
@@ -565,6 +566,13 @@ impl Replica {
                         self.push_event(spec.id, sender, QueueEvent::Cancelled { consumer });
                     }
                     self.send(cx, spec, Outgoing::Attached(sender, number));
+                }
+                Output::Started { consumer, offset } => {
+                    self.notify_consumer(
+                        spec.id,
+                        consumer,
+                        QueueEvent::Started { consumer, offset },
+                    );
                 }
                 Output::Unsubscribed { consumer, .. } => {
                     self.removed_consumers.remove(&consumer);
@@ -999,7 +1007,7 @@ impl Replica {
     pub(crate) fn report_stats(&mut self, cx: &mut ShardContext) {
         let before = std::mem::replace(&mut self.reported_memory, self.bodies.usage());
         cx.usage.apply_change(before, self.reported_memory);
-        self.body_index.lock().set_body_bytes(self.machine.queue().body_bytes());
+        self.body_index.lock().set_body_bytes(self.machine.body_bytes());
         if self.leader.is_some() {
             cx.pending_counters.add_difference(&self.counters(), &self.reported);
         }

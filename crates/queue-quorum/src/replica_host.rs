@@ -11,9 +11,11 @@ use model::time::Millis;
 use queue_core::settings::Settings;
 use queue_rpc::client::Leader;
 use queue_rpc::transport::QueueTransport;
+use queue_shard::command::InternalEvent;
 use raft::api::StateMachine;
 use raft::bootstrap::Bootstrap;
 use raft::group::GroupId;
+use stream_core::protocol::ReadMessage;
 
 use crate::body_fetch::FetchedBody;
 
@@ -38,6 +40,9 @@ pub trait ReplicaHost: QueueTransport {
 
     /// Responds to [`Self::fetch_bodies`].
     fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>);
+
+    /// Sends a stream read message to another node. Delivery is not guaranteed.
+    fn send_stream_read(&self, to: NodeId, queue: QueueId, message: &ReadMessage);
 
     /// Proposes a log entry. Returns `false` if it was not accepted, for example because this node
     /// is not the leader.
@@ -72,6 +77,15 @@ pub trait ReplicaHost: QueueTransport {
     /// Stops the local replica permanently and drops its journal stream.
     fn delete_replica(&self, queue: QueueId, stream: StreamId);
 }
+
+/// The event by which a stream receives a [`ReplicaHost::send_stream_read`].
+#[derive(Debug)]
+pub struct StreamReadReceived {
+    pub from: NodeId,
+    pub message: ReadMessage,
+}
+
+impl InternalEvent for StreamReadReceived {}
 
 /// Parameters for starting a local replica.
 #[derive(Debug, Clone, PartialEq, Eq)]

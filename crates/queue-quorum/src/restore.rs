@@ -226,7 +226,7 @@ impl RestoreSources {
         for span in spans {
             let (mut seqs, mut checked, mut readable) = (Vec::new(), None, BTreeSet::new());
             for seq in (span.first.0..span.end()).map(Seq) {
-                if machine.queue().message_meta(seq).is_none() {
+                if !machine.is_live(seq) {
                     continue;
                 }
                 let position = body_index.locate(seq).map(|location| location.position);

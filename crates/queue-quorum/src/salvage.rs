@@ -6,7 +6,7 @@
 //!
 //! The damaged entry has used an unknown count of sequence numbers, so replaying later settlements
 //! could remove the wrong messages. Every later publish is therefore kept, and all messages are
-//! marked as delivered.
+//! marked as delivered. A stream likewise skips offsets, which lost entries may have assigned.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,13 +26,14 @@ use queue_shard::command::Settlement;
 use queue_shard::router::Router;
 use raft::offline::LogEnd;
 use raft::salvage::StoredLog;
+use stream_core::log::StreamLog;
 
 use crate::body_index::{BodyIndex, decode_body_key, encode_body_key};
 use crate::entry_span::EntrySpan;
 use crate::replica::snapshot;
-use crate::state_machine::QueueStateMachine;
 use crate::state_machine::keys::MessageKeys;
 use crate::state_machine::publish::PublishAction;
+use crate::state_machine::{QueueStateMachine, stream};
 
 /// Sequence numbers skipped, because clients may still settle those that lost entries assigned.
 const SEQ_GAP: u64 = 1 << 30;
@@ -87,7 +88,7 @@ pub(crate) async fn replay(log: &StoredLog) -> io::Result<Replayed> {
 
 /// Rewrites `log` for a group with only the local member. Returns the number of messages.
 /// `settings` apply if the log has lost its own.
-pub(crate) async fn salvage(log: &mut StoredLog, settings: &Settings) -> io::Result<usize> {
+pub(crate) async fn salvage(log: &mut StoredLog, settings: &Settings) -> io::Result<u64> {
     let Replayed { machine, body_index, to_copy } = replay(log).await?;
     // An interrupted salvage leaves bodies behind, whose keys must not be used again.
     let last_key = log.bodies().iter().max().map_or(Seq(0), |(key, _)| decode_body_key(*key).0);
@@ -108,20 +109,22 @@ pub(crate) async fn salvage(log: &mut StoredLog, settings: &Settings) -> io::Res
             end.index += 1;
         }
     }
-    let FoundMessages { mut queue, messages, mut keys, last_seq, .. } = found;
+    let FoundMessages { mut queue, stream, messages, mut keys, last_seq, .. } = found;
     keys.retain(|seq| messages.contains_key(&seq));
     for (seq, meta) in &messages {
         queue.restore_message(*seq, &meta.encode(), true).map_err(io::Error::other)?;
     }
-    let state = snapshot::encode(&machine.with_queue(queue, keys, last_seq), spans.into_iter());
-    log.replace(end, &state).await?;
-    Ok(messages.len())
+    let machine = machine.with_contents(queue, stream, keys, last_seq);
+    log.replace(end, &snapshot::encode(&machine, spans.into_iter())).await?;
+    Ok(machine.stream().map_or(messages.len() as u64, |stream| stream.count_from(0)))
 }
 
 /// The messages of the rebuilt queue.
 struct FoundMessages {
     /// An empty queue with the latest known settings.
     queue: Queue,
+    /// Set for a stream, which keeps its messages here instead of in `messages`.
+    stream: Option<StreamLog>,
     messages: BTreeMap<Seq, MessageMeta>,
     keys: MessageKeys,
     /// The messages up to this number have their original numbers.
@@ -140,8 +143,16 @@ impl FoundMessages {
         let settings = if machine.is_new() { settings } else { machine.queue().settings() };
         let stored =
             machine.queue().browse(Seq(0)).filter(|(seq, ..)| body_index.locate(*seq).is_some());
+        let stream = settings.retention.map(|_| {
+            let mut stream = machine.stream().cloned().unwrap_or_default();
+            // Without a snapshot, the sequence numbers are the only bound for the used offsets.
+            let unreplayed = last_key.0.saturating_sub(machine.last_seq().0);
+            stream.skip_to(stream.next_offset() + unreplayed + SEQ_GAP);
+            stream
+        });
         Self {
             queue: Queue::new(settings.clone(), machine.timestamp()),
+            stream,
             keys: machine.keys().clone(),
             messages: stored.map(|(seq, meta, _)| (seq, meta)).collect(),
             now: Timestamp(runtime::clock::system_time_ms()),
@@ -211,6 +222,10 @@ impl FoundMessages {
         publish: &PublishedMessage,
     ) -> Option<&mut MessageMeta> {
         self.last_seq = self.last_seq.next();
+        if let (Some(log), Some(retention)) = (&mut self.stream, self.queue.settings().retention) {
+            stream::append(log, retention, timestamp, self.last_seq, publish);
+            return None;
+        }
         // Cancellations and replacements are not replayed: they may be resent duplicates, which
         // would remove a later message.
         let action = PublishAction::new(self.queue.settings(), self.last_seq, publish);

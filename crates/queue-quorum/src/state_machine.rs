@@ -17,8 +17,10 @@ pub(crate) mod keys;
 mod moves;
 pub(crate) mod publish;
 pub mod stats;
+pub(crate) mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use client_api::request::{Flow, Outcome};
@@ -41,6 +43,7 @@ use queue_shard::command::{
     ConsumeResult, DeleteConditions, DeleteResult, QueueCounts, Settlement,
 };
 use queue_shard::unacknowledged::Holder;
+use stream_core::log::StreamLog;
 
 use crate::refusals::RefusedCommands;
 use crate::state_machine::deduplication::RecentKeys;
@@ -69,6 +72,8 @@ pub enum Output {
     Resend { consumer: ConsumerId, seq: Seq, redelivered: bool, delivery_count: u32 },
     /// End of an attach. `unknown` lists the sender's consumers that have no subscription.
     Attached { sender: NodeBoot, number: u64, unknown: Vec<ConsumerId> },
+    /// The first offset of a stream consumer.
+    Started { consumer: ConsumerId, offset: u64 },
     /// A consumer was removed. `previous` holds its node boot and `no_ack` flag.
     Unsubscribed { consumer: ConsumerId, previous: Option<(NodeBoot, bool)> },
     /// The sender's commands `first..=last` have been applied.
@@ -100,6 +105,8 @@ pub struct QueueStateMachine {
     /// The newest version that this node supports.
     max_version: u8,
     queue: Queue,
+    /// Set for a stream, whose `queue` has consumers but no messages.
+    stream: Option<Box<StreamLog>>,
     applied_commands: DedupTable,
     refusals: RefusedCommands,
     stats: Stats,
@@ -134,6 +141,7 @@ impl QueueStateMachine {
             version: version::INITIAL,
             max_version,
             queue: Queue::new(Settings::new(Semantics::Quorum), Timestamp(0)),
+            stream: None,
             applied_commands: DedupTable::default(),
             refusals: RefusedCommands::default(),
             stats: Stats::default(),
@@ -151,9 +159,18 @@ impl QueueStateMachine {
         }
     }
 
-    /// Replaces the queue with a salvaged one, which has no consumers or unsettled messages.
-    pub(crate) fn with_queue(mut self, queue: Queue, keys: MessageKeys, last_seq: Seq) -> Self {
-        self.subscriptions.clear();
+    /// Replaces the contents with salvaged ones, which have no consumers or unsettled messages.
+    pub(crate) fn with_contents(
+        mut self,
+        queue: Queue,
+        stream: Option<StreamLog>,
+        keys: MessageKeys,
+        last_seq: Seq,
+    ) -> Self {
+        self.stream = stream.map(Box::new);
+        while let Some((&consumer, _)) = self.subscriptions.first_key_value() {
+            self.remove_subscription(consumer);
+        }
         self.cancelled.clear();
         self.gets.clear();
         let version = self.version.max(version::required_by(queue.settings()));
@@ -203,6 +220,42 @@ impl QueueStateMachine {
 
     pub fn queue(&self) -> &Queue {
         &self.queue
+    }
+
+    /// The approximate size of a message in bytes, or `None` if its body is no longer needed.
+    pub(crate) fn message_size(&self, seq: Seq) -> Option<u64> {
+        match &self.stream {
+            Some(stream) => stream.estimated_bytes(seq),
+            None => self.queue.message_meta(seq).map(|meta| meta.size()),
+        }
+    }
+
+    /// Whether the body of a message is still needed.
+    pub(crate) fn is_live(&self, seq: Seq) -> bool {
+        self.message_size(seq).is_some()
+    }
+
+    /// The messages for which [`Self::is_live`] holds, in no particular order.
+    pub(crate) fn live_ranges(&self) -> impl Iterator<Item = RangeInclusive<Seq>> {
+        let retained = self.stream().into_iter().flat_map(StreamLog::seq_ranges);
+        self.queue.live_seqs().map(|seq| seq..=seq).chain(retained)
+    }
+
+    /// The total size of the live messages in bytes.
+    pub(crate) fn body_bytes(&self) -> u64 {
+        self.stream().map_or_else(|| self.queue.body_bytes(), StreamLog::bytes)
+    }
+
+    /// The number of ready messages. All retained messages of a stream are ready.
+    pub(crate) fn ready_count(&self) -> u64 {
+        self.stream().map_or_else(|| self.queue.ready_count(), |stream| stream.count_from(0))
+    }
+
+    /// When an entry must be applied to run timers.
+    pub(crate) fn next_deadline(&self) -> Option<Timestamp> {
+        let deadlines =
+            [self.queue.next_deadline(), self.trim_deadline(), self.retention_deadline()];
+        deadlines.into_iter().flatten().min()
     }
 
     /// See [`Queue::take_removals`].
@@ -287,6 +340,7 @@ impl QueueStateMachine {
         for (sender, first, commands) in decoded {
             self.apply_batch(sender, first, commands, outputs);
         }
+        self.apply_retention(outputs);
         Ok(u32::try_from(self.last_seq.0 - before.0)
             .expect("publish count of an entry fits in u32"))
     }
@@ -368,10 +422,13 @@ impl QueueStateMachine {
             }
             QueueCommand::Consume(_) if self.is_deleted => Reply::Consumed(ConsumeResult::NoQueue),
             QueueCommand::Consume(spec) if self.subscriptions.contains_key(&spec.consumer) => {
+                self.emit_start(spec.consumer, outputs);
                 Reply::Consumed(ConsumeResult::Subscribed)
             }
             QueueCommand::Consume(_) => Reply::Consumed(ConsumeResult::ExclusiveUse),
-            QueueCommand::Invalid { is_publish: false, .. } => Reply::Lost,
+            QueueCommand::Invalid { is_publish: false, .. } | QueueCommand::Offsets(_) => {
+                Reply::Lost
+            }
             QueueCommand::Move(_) if self.version < version::MOVES => Reply::Lost,
             // The result is not kept. The sender repeats the step under a new number.
             QueueCommand::Move(_) => Reply::Empty,
@@ -439,7 +496,7 @@ impl QueueStateMachine {
             QueueCommand::Cancel { consumer } => {
                 self.apply_to_queue(Command::Cancel { consumer }, outputs);
                 let previous = self.consumer_location(consumer);
-                if let Some(subscription) = self.subscriptions.remove(&consumer)
+                if let Some(subscription) = self.remove_subscription(consumer)
                     && self.queue.unsettled_count_for(consumer) > 0
                 {
                     self.cancelled
@@ -467,6 +524,8 @@ impl QueueStateMachine {
                 let is_lost = |boot, owner| boot == sender && owner == connection;
                 self.detach_matching(is_lost, true, outputs);
             }
+            QueueCommand::Progress(progress) => self.apply_progress(&progress),
+            QueueCommand::Offsets(command) => reply(outputs, self.apply_offset_command(&command)),
             QueueCommand::Count => reply(outputs, self.count_reply()),
             QueueCommand::Purge => {
                 let count = match self.apply_to_queue(Command::Purge, outputs) {
@@ -528,6 +587,7 @@ impl QueueStateMachine {
             // The queue's timers start now, not when the replica was created.
             self.is_new = false;
             self.queue = Queue::new(settings.clone(), self.timestamp);
+            self.stream = settings.retention.map(|_| Box::default());
         }
         let previous = self.queue.settings().deduplication.clone();
         self.apply_to_queue(Command::Configure(settings), outputs);
@@ -625,6 +685,9 @@ impl QueueStateMachine {
     }
 
     fn consume(&mut self, spec: ConsumerSpec, outputs: &mut Vec<Output>) -> ConsumeResult {
+        if !self.subscribe_to_stream(&spec) {
+            return ConsumeResult::TooManyOffsets;
+        }
         let consumer = spec.consumer;
         let (prefetch, requires_grants) = match spec.flow {
             Flow::Prefetch(count) => (count, false),
@@ -647,10 +710,18 @@ impl QueueStateMachine {
             ConsumeResult::ExclusiveUse
         } else {
             self.subscriptions.insert(consumer, spec);
+            self.emit_start(consumer, outputs);
             ConsumeResult::Subscribed
         };
         self.emit_effects(outputs);
         result
+    }
+
+    fn remove_subscription(&mut self, consumer: ConsumerId) -> Option<ConsumerSpec> {
+        if let Some(stream) = &mut self.stream {
+            stream.unsubscribe(consumer);
+        }
+        self.subscriptions.remove(&consumer)
     }
 
     fn get(
@@ -718,7 +789,7 @@ impl QueueStateMachine {
             return Reply::Empty;
         }
         let consumers = self.subscriptions.len() as u64;
-        Reply::Counted(QueueCounts { ready: self.queue.ready_count(), consumers })
+        Reply::Counted(QueueCounts { ready: self.ready_count(), consumers })
     }
 
     fn detach(&mut self, detach: Detach, outputs: &mut Vec<Output>) {
@@ -728,7 +799,7 @@ impl QueueStateMachine {
         }
         for consumer in detach.consumers {
             let previous = self.consumer_location(consumer);
-            self.subscriptions.remove(&consumer);
+            self.remove_subscription(consumer);
             self.cancelled.remove(&consumer);
             outputs.push(Output::Unsubscribed { consumer, previous });
         }
@@ -811,6 +882,7 @@ impl QueueStateMachine {
         // Demand, credit request and timeout notifications may have been lost as well.
         let owned = self.subscriptions.values().filter(|spec| spec.node_boot == sender);
         for consumer in owned.map(|spec| spec.consumer) {
+            self.emit_start(consumer, outputs);
             if self.queue.has_pending_demand(consumer) {
                 outputs.push(Output::Effect(Effect::Demand { consumer }));
             }

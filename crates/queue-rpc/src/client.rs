@@ -166,9 +166,13 @@ impl QueueClient {
 
     /// Whether the queue has a leader and no command has timed out.
     pub(crate) fn is_responsive(&self, now: Timestamp) -> bool {
+        self.leader.is_some() && !self.is_backlogged(now)
+    }
+
+    /// Whether a command has been waiting for longer than the resend timeout.
+    pub fn is_backlogged(&self, now: Timestamp) -> bool {
         let oldest = self.resend_buffer.pending().next();
-        self.leader.is_some()
-            && oldest.is_none_or(|pending| now.0 < pending.submitted_at.0 + RESEND_TIMEOUT_MS)
+        oldest.is_some_and(|pending| now.0 >= pending.submitted_at.0 + RESEND_TIMEOUT_MS)
     }
 
     /// Returns and resets the number of client publishes that the queue has refused.
@@ -546,6 +550,11 @@ impl QueueClient {
                     Event::CreditRequest(CreditRequest { channel, consumer, queue, last, bytes })
                 });
             }
+            QueueEvent::Started { consumer, offset } => {
+                if let Some(state) = self.consumers.get_mut(&consumer) {
+                    state.start_offset = Some(offset);
+                }
+            }
             QueueEvent::GrantUnused { consumer, count } => {
                 self.return_grant(outboxes, consumer, count);
             }
@@ -563,7 +572,8 @@ impl QueueClient {
         (!pending.is_publish()).then(|| pending.withdraw())
     }
 
-    fn notify_consumer(
+    /// Posts an event to the session of a consumer, unless the consumer has been cancelled.
+    pub fn notify_consumer(
         &self,
         outboxes: &mut Outboxes,
         consumer: ConsumerId,
@@ -665,12 +675,16 @@ impl QueueClient {
             (Waiter::Get { reply_to, .. }, Reply::TooLarge(bytes)) => {
                 send_reply(reply_to, GetResult::TooLarge(bytes));
             }
-            (waiter @ Waiter::Get { .. }, Reply::Lost) => self.retry(now, waiter),
+            (waiter @ (Waiter::Get { .. } | Waiter::Offsets(..)), Reply::Lost) => {
+                self.retry(now, waiter)
+            }
             (Waiter::Get { reply_to, .. }, _) => send_reply(reply_to, GetResult::Empty),
             (Waiter::Move(to), Reply::Moved(seqs)) => send_reply(to, MoveResult::Applied(seqs)),
             // This is how release 0.2.0 answers a command that it does not know.
             (Waiter::Move(to), Reply::Lost) => send_reply(to, MoveResult::Unsupported),
             (Waiter::Move(to), _) => send_reply(to, MoveResult::Unavailable),
+            (Waiter::Offsets(_, to), Reply::Offsets(reply)) => send_reply(to, Some(reply)),
+            (Waiter::Offsets(_, to), _) => send_reply(to, None),
             (Waiter::Purge(to), Reply::Purged(count)) => send_reply(to, Some(count)),
             (Waiter::Delete(_, to), Reply::Deleted(deleted)) => send_reply(to, deleted),
             // Mismatched reply. Dropping the waiter closes its reply channel.
@@ -791,7 +805,13 @@ impl QueueClient {
         }
     }
 
-    fn is_active(&self, consumer: ConsumerId) -> bool {
+    /// The first offset of a stream consumer, once the leader has reported it.
+    pub fn start_offset(&self, consumer: ConsumerId) -> Option<u64> {
+        self.consumers.get(&consumer)?.start_offset
+    }
+
+    /// Whether a local consumer is subscribed or subscribing.
+    pub fn is_active(&self, consumer: ConsumerId) -> bool {
         self.consumers.get(&consumer).is_some_and(|state| !state.is_cancelled())
     }
 
@@ -806,6 +826,7 @@ impl QueueClient {
             Waiter::Get { reply_to, .. } => send_reply(reply_to, GetResult::NoQueue),
             Waiter::Move(to) => send_reply(to, MoveResult::Unavailable),
             Waiter::Count(to) => send_reply(to, None),
+            Waiter::Offsets(_, to) => send_reply(to, None),
             Waiter::Purge(to) => send_reply(to, None),
             Waiter::Delete(_, to) => send_reply(to, DeleteResult::NoQueue),
         }

@@ -13,6 +13,7 @@
 //! An empty batch states that the sender's earlier commands were acknowledged. It lets the sender
 //! continue with a quorum queue that has lost those commands in a salvage or a forced shrink.
 
+use admin_api::stream::OffsetCommand;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use client_api::request::{ChannelId, Flow, Outcome, Unsettled};
 use model::DecodeError;
@@ -25,6 +26,7 @@ use queue_core::effect::DeadLetterReason;
 use queue_core::settings::Settings;
 use queue_shard::command::{DeleteConditions, MoveCommand, MoveStep, Settlement};
 
+use crate::stream::{self, StreamProgress};
 use crate::version::{self, FormatError};
 
 /// Bytes before the first batch of an entry.
@@ -35,15 +37,23 @@ pub(crate) const BATCH_HEADER_LEN: usize = 28;
 /// The sender of the leader's internal commands.
 pub const LEADER_SENDER: NodeBoot = NodeBoot { node: NodeId(0), boot: 0 };
 
-/// The size in bytes at which a batch or an entry is complete, except in a delay queue.
+/// The size in bytes at which a batch or an entry is complete, except in a delay queue or
+/// a stream.
 pub const TARGET_ENTRY_BYTES: usize = 2 << 20;
 
 /// The size in bytes at which a batch or an entry of a queue is complete. An entry with several
 /// messages is less than twice as large.
 ///
 /// Reading one message reads its whole entry, and a delay queue reads in no particular order.
+/// Each reader of a stream keeps one entry in memory.
 pub fn target_entry_bytes(settings: &Settings) -> usize {
-    if settings.is_delay_queue { 32 << 10 } else { TARGET_ENTRY_BYTES }
+    if settings.is_delay_queue {
+        32 << 10
+    } else if settings.retention.is_some() {
+        512 << 10
+    } else {
+        TARGET_ENTRY_BYTES
+    }
 }
 
 /// An operation on a quorum queue or a remote classic queue.
@@ -72,6 +82,10 @@ pub enum QueueCommand {
     /// Acquires or removes messages by sequence number. A quorum queue rejects it before
     /// [`version::MOVES`].
     Move(MoveCommand),
+    /// Streams only: reports the activity of the sender's consumers.
+    Progress(Box<StreamProgress>),
+    /// Streams only: lists or changes the tracked offsets.
+    Offsets(OffsetCommand),
     /// A connection ended abruptly: removes its consumers and requeues its messages.
     ConnectionLost { connection: ConnectionId },
     /// Requests the message and consumer counts.
@@ -367,6 +381,8 @@ mod kind {
     pub(super) const ATTACH: u8 = 25;
     pub(super) const CREDIT: u8 = 26;
     pub(super) const MOVE: u8 = 27;
+    pub(super) const PROGRESS: u8 = 28;
+    pub(super) const OFFSETS: u8 = 29;
 }
 
 const LEADER_ONLY_KINDS: [u8; 6] = [
@@ -396,6 +412,7 @@ impl QueueCommand {
             Self::Attach { consumers, received } => 32 + consumers.len() * 8 + received.len() * 24,
             Self::Detach { detach, .. } => 32 + (detach.consumers.len() + detach.gets.len()) * 8,
             Self::Move(command) => 32 + command.seqs.len() * 8,
+            Self::Progress(progress) => 32 + progress.offsets.len() * 64,
             _ => 64,
         }
     }
@@ -489,6 +506,14 @@ impl QueueCommand {
                     MoveStep::Remove => 1,
                 });
                 put_seqs(out, seqs);
+            }
+            Self::Progress(progress) => {
+                out.put_u8(kind::PROGRESS);
+                progress.encode(out);
+            }
+            Self::Offsets(command) => {
+                out.put_u8(kind::OFFSETS);
+                stream::put_offset_command(out, command);
             }
             Self::Count => out.put_u8(kind::COUNT),
             Self::Purge => out.put_u8(kind::PURGE),
@@ -599,6 +624,8 @@ impl QueueCommand {
                 },
                 seqs: take_seqs(&mut bytes)?,
             }),
+            kind::PROGRESS => Self::Progress(Box::new(StreamProgress::decode(&mut bytes)?)),
+            kind::OFFSETS => Self::Offsets(stream::take_offset_command(&mut bytes)?),
             kind::COUNT => Self::Count,
             kind::PURGE => Self::Purge,
             kind::TOUCH => Self::Touch,

@@ -19,6 +19,7 @@ mod local_consumer;
 pub mod proxy;
 pub mod queues;
 pub mod response;
+pub mod stream;
 pub mod transport;
 pub mod version;
 

@@ -23,6 +23,8 @@ pub(super) struct LocalConsumer {
     unsettled: RangeSet,
     /// Granted deliveries that have been neither used nor returned.
     pub(super) granted: u32,
+    /// The first offset of a stream consumer, once the leader has reported it.
+    pub(super) start_offset: Option<u64>,
     _credit: StandingCredit,
 }
 
@@ -41,6 +43,7 @@ impl LocalConsumer {
             acks,
             unsettled: RangeSet::default(),
             granted: 0,
+            start_offset: None,
             _credit: credit,
         }
     }

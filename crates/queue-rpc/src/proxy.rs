@@ -132,6 +132,7 @@ impl QueueProxy {
             // The enclosing `RpcQueue` handles these if they apply to its queue type.
             QueueOp::Configure(_)
             | QueueOp::Remove
+            | QueueOp::Offsets { .. }
             | QueueOp::View { .. }
             | QueueOp::Browse(_)
             | QueueOp::Unacknowledged(_)

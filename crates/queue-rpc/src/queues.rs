@@ -10,7 +10,7 @@ use model::time::Timestamp;
 use queue_shard::command::{self, Enqueue, QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
 use queue_shard::queue_type::{Enqueued, Publisher, QueueType};
-use queue_shard::spec::{Placement, QueueSpec};
+use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
 
 use crate::client::Waiter;
@@ -23,8 +23,8 @@ pub trait RpcQueue: fmt::Debug + Send {
     /// The cluster services that the queue uses.
     type Cluster: QueueTransport + ?Sized;
 
-    /// Whether a queue with this placement has this type on node `local_id`.
-    fn accepts(placement: &Placement, local_id: NodeId) -> bool;
+    /// Whether a queue has this type on node `local_id`.
+    fn accepts(spec: &QueueSpec, local_id: NodeId) -> bool;
 
     /// Opens the queue on this node.
     fn open(cx: &ShardContext, cluster: Arc<Self::Cluster>, spec: QueueSpec) -> Self;
@@ -80,7 +80,7 @@ impl<Q: RpcQueue> RpcQueues<Q> {
 
 impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
     fn accepts(&self, spec: &QueueSpec) -> bool {
-        Q::accepts(&spec.placement, self.cluster.local_boot().node)
+        Q::accepts(spec, self.cluster.local_boot().node)
     }
 
     fn open(&mut self, cx: &mut ShardContext, spec: QueueSpec) {

@@ -5,6 +5,7 @@
 //! event    = length of the rest u32 · kind u8 · command number or consumer u64 · fields
 //! ```
 
+use admin_api::stream::OffsetReply;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::DecodeError;
 use model::id::{ConsumerId, QueueId, Seq};
@@ -14,6 +15,7 @@ use queue_shard::command::{ConsumeResult, DeleteResult, InternalEvent, QueueCoun
 use crate::command::{
     put_bytes, put_frame, put_header, put_seqs, take_bytes, take_seqs, take_string,
 };
+use crate::stream;
 
 /// A message from a queue's leader to the client on one node.
 #[derive(Debug, Clone)]
@@ -54,6 +56,8 @@ pub enum QueueEvent {
     Demand { consumer: ConsumerId },
     /// Deliveries up to `last` wait for this many bytes of credit.
     CreditRequest { consumer: ConsumerId, last: Seq, bytes: u64 },
+    /// The first offset of a stream consumer. Repeated after a leader change.
+    Started { consumer: ConsumerId, offset: u64 },
     /// A grant was not used.
     GrantUnused { consumer: ConsumerId, count: u32 },
 }
@@ -80,6 +84,7 @@ pub enum Reply {
     SingleActive,
     /// The messages that a move step acquired or removed.
     Moved(Vec<Seq>),
+    Offsets(OffsetReply),
     Purged(u64),
     Deleted(DeleteResult),
 }
@@ -96,6 +101,7 @@ mod kind {
     pub(super) const GRANT_UNUSED: u8 = 7;
     pub(super) const ATTACHING: u8 = 8;
     pub(super) const CREDIT_REQUEST: u8 = 9;
+    pub(super) const STARTED: u8 = 10;
     pub(super) const CONSUMED: u8 = 16;
     pub(super) const CANCELLED: u8 = 17;
     pub(super) const GET_OK: u8 = 18;
@@ -107,6 +113,7 @@ mod kind {
     pub(super) const LOST: u8 = 24;
     pub(super) const TOO_LARGE: u8 = 25;
     pub(super) const MOVED: u8 = 26;
+    pub(super) const OFFSETS: u8 = 27;
 }
 
 impl InternalEvent for QueueResponse {}
@@ -230,6 +237,10 @@ impl QueueEvent {
                 out.put_u64_le(last.0);
                 out.put_u64_le(*bytes);
             }
+            Self::Started { consumer, offset } => {
+                put_header(out, kind::STARTED, consumer.0);
+                out.put_u64_le(*offset);
+            }
             Self::GrantUnused { consumer, count } => {
                 put_header(out, kind::GRANT_UNUSED, consumer.0);
                 out.put_u32_le(*count);
@@ -241,6 +252,7 @@ impl QueueEvent {
                         ConsumeResult::Subscribed => 0,
                         ConsumeResult::ExclusiveUse => 1,
                         ConsumeResult::NoQueue => 2,
+                        ConsumeResult::TooManyOffsets => 3,
                     });
                 }
                 Reply::Cancelled(last) => {
@@ -269,6 +281,10 @@ impl QueueEvent {
                 Reply::Moved(seqs) => {
                     put_header(out, kind::MOVED, *number);
                     put_seqs(out, seqs);
+                }
+                Reply::Offsets(reply) => {
+                    put_header(out, kind::OFFSETS, *number);
+                    stream::put_offset_reply(out, reply);
                 }
                 Reply::Purged(count) => {
                     put_header(out, kind::PURGED, *number);
@@ -317,10 +333,12 @@ impl QueueEvent {
                 last: Seq(bytes.try_get_u64_le()?),
                 bytes: bytes.try_get_u64_le()?,
             },
+            kind::STARTED => Self::Started { consumer, offset: bytes.try_get_u64_le()? },
             kind::GRANT_UNUSED => Self::GrantUnused { consumer, count: bytes.try_get_u32_le()? },
             kind::CONSUMED => reply(Reply::Consumed(match bytes.try_get_u8()? {
                 0 => ConsumeResult::Subscribed,
                 1 => ConsumeResult::ExclusiveUse,
+                3 => ConsumeResult::TooManyOffsets,
                 _ => ConsumeResult::NoQueue,
             })),
             kind::CANCELLED => reply(Reply::Cancelled(bytes.try_get_u8()? != 0)),
@@ -340,6 +358,7 @@ impl QueueEvent {
             kind::LOST => reply(Reply::Lost),
             kind::SINGLE_ACTIVE => reply(Reply::SingleActive),
             kind::MOVED => reply(Reply::Moved(take_seqs(&mut bytes)?)),
+            kind::OFFSETS => reply(Reply::Offsets(stream::take_offset_reply(&mut bytes)?)),
             kind::PURGED => reply(Reply::Purged(bytes.try_get_u64_le()?)),
             kind::DELETED => {
                 let (status, count) = (bytes.try_get_u8()?, bytes.try_get_u64_le()?);

@@ -32,12 +32,17 @@ pub const DELAYS: u8 = Feature::DELAYED_EXCHANGES.level;
 /// The version that adds message deduplication.
 pub const DEDUPLICATION: u8 = Feature::DEDUPLICATION.level;
 
+/// The version that adds streams.
+pub const STREAMS: u8 = Feature::STREAMS.level;
+
 /// The newest version that this node supports.
 pub const LATEST: u8 = 3;
 
 /// The lowest version that can run a queue with these settings.
 pub fn required_by(settings: &Settings) -> u8 {
-    if settings.deduplication.is_some() {
+    if settings.retention.is_some() {
+        STREAMS
+    } else if settings.deduplication.is_some() {
         DEDUPLICATION
     } else if settings.is_delay_queue {
         DELAYS

@@ -3,6 +3,7 @@
 use std::any::Any;
 use std::sync::Arc;
 
+use admin_api::stream::{OffsetCommand, OffsetReply};
 use bytes::Bytes;
 use client_api::request::{ChannelId, Flow, Outcome, Unsettled};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
@@ -107,6 +108,9 @@ pub enum QueueOp {
     /// `queue.purge`. Replies with the number of messages removed, or `None` if the queue does not
     /// exist.
     Purge { reply_tx: oneshot::Sender<Option<u64>> },
+    /// Lists or changes the tracked offsets of a stream. Replies `None` if the stream does not
+    /// exist. Other queue types drop the request.
+    Offsets { command: OffsetCommand, reply_tx: oneshot::Sender<Option<OffsetReply>> },
     /// Applies an updated spec, for example after a policy change.
     Configure(Box<QueueSpec>),
     /// Stops the queue if the conditions hold. The caller then deletes the metadata record.
@@ -282,6 +286,8 @@ pub enum ConsumeResult {
     /// The queue has an exclusive consumer, or exclusive access was requested while it has
     /// consumers.
     ExclusiveUse,
+    /// The stream already tracks the offsets of the maximum number of consumer names.
+    TooManyOffsets,
     NoQueue,
 }
 

@@ -10,7 +10,7 @@ use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
-use queue_core::settings::{Semantics, Settings};
+use queue_core::settings::{Retention, Semantics, Settings};
 
 /// The parts of a queue's declaration and effective policies that its shard needs.
 #[derive(Debug, Clone)]
@@ -41,7 +41,7 @@ impl QueueSpec {
             placement: match queue.kind {
                 QueueKind::Classic => journal_owner(state, queue)
                     .map_or(Placement::Home(queue.home), Placement::Paired),
-                QueueKind::Quorum => {
+                QueueKind::Quorum | QueueKind::Stream => {
                     Placement::Quorum { members: queue.members.clone(), initial_leader: None }
                 }
             },
@@ -59,13 +59,21 @@ impl QueueSpec {
                 delayed_retry: effective.delayed_retry,
                 max_priority: effective.max_priority,
                 single_active_consumer: effective.single_active_consumer,
-                consumer_timeout: effective.consumer_timeout.or(default_consumer_timeout),
+                consumer_timeout: effective
+                    .consumer_timeout
+                    .or(default_consumer_timeout)
+                    .filter(|_| queue.kind.capabilities().destructive_reads),
                 auto_delete: queue.auto_delete,
                 is_delay_queue: queue.delayed_exchange.is_some(),
                 deduplication: effective.deduplication.map(Arc::new),
+                retention: (queue.kind == QueueKind::Stream).then(|| Retention {
+                    max_bytes: effective.max_bytes,
+                    // The longest age stands for "never", and has no encoding of its own.
+                    max_age: effective.max_age.filter(|age| age.0 < u64::MAX),
+                }),
                 ..Settings::new(match queue.kind {
                     QueueKind::Classic => Semantics::Classic,
-                    QueueKind::Quorum => Semantics::Quorum,
+                    QueueKind::Quorum | QueueKind::Stream => Semantics::Quorum,
                 })
             },
             dead_letter,
@@ -100,7 +108,7 @@ impl Placement {
         if let Self::Paired(owner) = self { Some(*owner) } else { None }
     }
 
-    /// The members of a quorum queue; empty for other queues.
+    /// The members of a quorum queue or stream; empty for other queues.
     pub fn members(&self) -> &[Member] {
         if let Self::Quorum { members, .. } = self { members } else { &[] }
     }

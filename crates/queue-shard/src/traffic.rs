@@ -86,6 +86,7 @@ impl TrafficMeter {
         match kind {
             QueueKind::Classic => &mut pending.classic,
             QueueKind::Quorum => &mut pending.quorum,
+            QueueKind::Stream => &mut pending.stream,
         }
     }
 

@@ -1,5 +1,6 @@
 //! Queue and consumer statistics reported by a shard.
 
+use admin_api::stream::StreamStats;
 use amq_protocol_types::FieldTable;
 use client_api::request::ChannelId;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId};
@@ -29,6 +30,8 @@ pub struct QueueView {
     pub deduplication_keys: Option<u64>,
     /// Publishes dropped as duplicates since the queue was created.
     pub duplicates: u64,
+    /// Set for a stream. Its retained messages count as ready.
+    pub stream: Option<StreamStats>,
     /// Messages whose bodies are in memory.
     pub in_memory: u64,
     pub in_memory_bytes: u64,

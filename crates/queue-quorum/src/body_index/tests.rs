@@ -18,7 +18,7 @@ fn record_is_freed_after_purge_and_release() {
     assert_eq!(body_index.take_free(), []);
     body_index.on_purged(2);
     assert_eq!(body_index.take_free(), [Seq(11)], "record 10 still has a live message");
-    assert_eq!(body_index.compaction_candidate(), Some((Seq(1), 2)));
+    assert_eq!(body_index.compaction_candidate(Seq(0)), Some((Seq(1), 2)));
     body_index.on_compacted(Seq(1), [(Seq(2), Seq(12))], |_| true);
     assert_eq!(body_index.locate(Seq(2)), Some(BodyLocation { position: Seq(12), ordinal: None }));
     body_index.release(Seq(2), Seq(2));
@@ -33,9 +33,9 @@ fn unreadable_container_does_not_block_compaction() {
         body_index.release(Seq(first), Seq(first));
     }
     body_index.on_purged(2);
-    assert_eq!(body_index.compaction_candidate(), Some((Seq(1), 2)));
+    assert_eq!(body_index.compaction_candidate(Seq(0)), Some((Seq(1), 2)));
     body_index.mark_unreadable(Seq(1));
-    assert_eq!(body_index.compaction_candidate(), Some((Seq(3), 2)));
+    assert_eq!(body_index.compaction_candidate(Seq(0)), Some((Seq(3), 2)));
     body_index.release(Seq(2), Seq(2));
     assert_eq!(body_index.take_free(), [Seq(11)], "an unreadable record is freed once it is empty");
 }
@@ -45,7 +45,9 @@ fn snapshot_that_omits_the_entry_of_a_live_message_is_rejected() {
     let mut body_index = BodyIndex::default();
     body_index.add_entry(span(1, 1, 1), Seq(10));
     body_index.on_purged(1);
-    assert!(body_index.install(&[], Vec::new(), std::iter::once(Seq(1)), |_| true).is_err());
+    assert!(
+        body_index.install(&[], Vec::new(), std::iter::once(Seq(1)..=Seq(1)), |_| true).is_err()
+    );
     assert_eq!(body_index.take_free(), []);
     assert!(body_index.locate(Seq(1)).is_some());
 }
@@ -104,7 +106,7 @@ impl Member {
         let live = &history[self.applied].live;
         if let Some((first, relocated)) = self.compaction.take() {
             self.index.on_compacted(first, relocated, |seq| live.contains(&seq.0));
-        } else if let Some((first, count)) = self.index.compaction_candidate() {
+        } else if let Some((first, count)) = self.index.compaction_candidate(Seq(0)) {
             let relocate = |&seq: &u64| {
                 let key = encode_body_key(Seq(seq), false);
                 (
@@ -130,7 +132,11 @@ impl Member {
         let spans = entry_span::decode(&self.snapshot.1, Seq(u64::MAX)).unwrap();
         let live = &history[self.applied].live;
         let seqs = live.iter().copied().map(Seq);
-        self.index.install(&spans, records.collect(), seqs, |seq| live.contains(&seq.0)).unwrap();
+        self.index
+            .install(&spans, records.collect(), seqs.map(|seq| seq..=seq), |seq| {
+                live.contains(&seq.0)
+            })
+            .unwrap();
         self.index.on_purged(self.purged as u64);
     }
 

@@ -39,7 +39,10 @@ impl Replica {
             return;
         }
         let body_index = self.body_index.lock();
-        let Some((first, count)) = body_index.compaction_candidate() else { return };
+        // Retention is about to release the rest of a stream's oldest container.
+        let oldest = self.machine.stream().and_then(|stream| stream.messages_from(0).next());
+        let from = oldest.map_or(Seq(0), |message| message.seq);
+        let Some((first, count)) = body_index.compaction_candidate(from) else { return };
         let locations = self.live_messages(first, count);
         let locations: Vec<(Seq, BodyLocation)> = locations
             .filter_map(|seq| body_index.locate(seq).map(|location| (seq, location)))
@@ -56,8 +59,7 @@ impl Replica {
 
     pub(super) fn is_live(&self, seq: Seq) -> bool {
         let is_deferred = |leader: &LeaderState| leader.deferred_releases.contains(&seq);
-        self.machine.queue().message_meta(seq).is_some()
-            || self.leader.as_ref().is_some_and(is_deferred)
+        self.machine.is_live(seq) || self.leader.as_ref().is_some_and(is_deferred)
     }
 
     /// Handles the bodies read from a container. Returns the state for

@@ -78,9 +78,8 @@ impl Replica {
     pub(crate) fn count_deleted(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
         let Some((forwarder, source)) = self.forwarder(spec) else { return };
         forwarder.abandon(cx, source, DiscardReason::QueueDeleted);
-        let live = source.queue.ready_count()
-            + source.queue.delayed_count()
-            + source.queue.unsettled_count();
+        let queue = self.machine.queue();
+        let live = self.machine.ready_count() + queue.delayed_count() + queue.unsettled_count();
         cx.discards.add(DiscardReason::QueueDeleted, live);
     }
 }

@@ -252,9 +252,9 @@ impl Replica {
         }
         // Stop fetching messages that were released in the meantime.
         let (machine, fetch) = (&self.machine, &mut self.fetch);
-        fetch.bodies.retain(|seq, _| {
-            machine.queue().message_meta(*seq).is_some() || leader.deferred_releases.contains(seq)
-        });
+        fetch
+            .bodies
+            .retain(|seq, _| machine.is_live(*seq) || leader.deferred_releases.contains(seq));
         let local = host.local_boot().node;
         let members = spec.placement.members().iter().map(|member| member.node);
         let others: BTreeSet<NodeId> = members.filter(|node| *node != local).collect();
@@ -283,8 +283,7 @@ impl Replica {
         match candidates.min_by_key(|(node, _)| (Some(*node) <= last_peer, *node)) {
             Some((node, seqs)) => {
                 (fetch.in_flight, fetch.last_peer) = (Some(node), Some(node));
-                let queue = self.machine.queue();
-                let sizes = seqs.iter().filter_map(|seq| Some(queue.message_meta(*seq)?.size()));
+                let sizes = seqs.iter().filter_map(|seq| self.machine.message_size(*seq));
                 let timeout = FETCH_TIMEOUT_MS + sizes.max().unwrap_or(0) / MIN_BYTES_PER_MS;
                 fetch.deadline = Some(Timestamp(cx.now.0 + timeout));
                 host.fetch_bodies(node, spec.id, seqs);
@@ -364,8 +363,7 @@ impl Replica {
                 (Some(body), _) => resolved.push((seq, Some(body.message.clone()))),
                 (None, Some(_)) => {
                     // The leader requests the bodies that do not fit again.
-                    let meta = self.machine.queue().message_meta(seq);
-                    let size = meta.map_or(MAX_READ_BYTES, |meta| meta.size());
+                    let size = self.machine.message_size(seq).unwrap_or(MAX_READ_BYTES);
                     batch.add(&body_index, seq, size, MAX_READ_BYTES);
                 }
                 (None, None) => resolved.push((seq, None)),

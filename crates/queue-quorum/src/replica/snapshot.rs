@@ -60,7 +60,6 @@ pub(crate) fn decode(
     let machine = QueueStateMachine::decode(command::take_bytes(&mut state)?, max_version)?;
     let spans = entry_span::decode(&command::take_bytes(&mut state)?, machine.last_seq())
         .ok_or(DecodeError("invalid list of log entries"))?;
-    let is_live = |seq| machine.queue().message_meta(seq).is_some();
-    body_index.install(&spans, records, machine.queue().live_seqs(), is_live)?;
+    body_index.install(&spans, records, machine.live_ranges(), |seq| machine.is_live(seq))?;
     Ok(machine)
 }

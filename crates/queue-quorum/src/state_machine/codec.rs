@@ -6,8 +6,9 @@ use model::id::{ConnectionId, ConsumerId, Seq};
 use model::sequencing::DedupTable;
 use model::time::Timestamp;
 use queue_core::queue::Queue;
-use queue_rpc::command::{ConsumerSpec, put_len, put_sender, take_sender};
+use queue_rpc::command::{ConsumerSpec, put_bytes, put_len, put_sender, take_bytes, take_sender};
 use queue_rpc::version::{self, FormatError};
+use stream_core::log::StreamLog;
 
 use super::{GetDelivery, QueueStateMachine};
 use crate::refusals::RefusedCommands;
@@ -25,7 +26,8 @@ impl QueueStateMachine {
             u8::from(self.is_new)
                 | (u8::from(self.is_deleted) << 1)
                 | (u8::from(has_keys) << 2)
-                | (u8::from(has_deduplicated) << 3),
+                | (u8::from(has_deduplicated) << 3)
+                | (u8::from(self.stream.is_some()) << 4),
         );
         let entries = self.applied_commands.entries();
         put_len(&mut out, entries.len());
@@ -61,6 +63,9 @@ impl QueueStateMachine {
         if has_deduplicated {
             out.put_u64_le(self.duplicate_count);
             self.recent_keys.encode(&mut out);
+        }
+        if let Some(stream) = &self.stream {
+            put_bytes(&mut out, &stream.encode());
         }
         let mut out = Vec::from(out);
         self.queue.encode(&mut out);
@@ -120,6 +125,11 @@ impl QueueStateMachine {
         if flags & 8 != 0 {
             machine.duplicate_count = bytes.try_get_u64_le()?;
             machine.recent_keys = super::RecentKeys::decode(bytes)?;
+        }
+        if flags & 16 != 0 {
+            let stream = StreamLog::decode(&take_bytes(bytes)?);
+            machine.stream =
+                Some(Box::new(stream.map_err(|_| DecodeError("invalid stream state"))?));
         }
         machine.queue = Queue::decode(bytes).map_err(|_| DecodeError("invalid queue state"))?;
         Ok(machine)

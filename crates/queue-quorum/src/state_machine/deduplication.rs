@@ -108,7 +108,7 @@ impl QueueStateMachine {
     }
 
     /// When an entry should be applied to remove expired keys.
-    pub(crate) fn trim_deadline(&self) -> Option<Timestamp> {
+    pub(super) fn trim_deadline(&self) -> Option<Timestamp> {
         let (accepted_at, _) = self.recent_keys.order.front()?;
         Some(*accepted_at + self.window()?.ttl? + TRIM_DELAY)
     }

@@ -13,9 +13,9 @@ use queue_shard::command::DeleteResult;
 
 use super::deduplication::PublishKey;
 use super::keys::MessageKey;
-use super::{Output, QueueStateMachine};
+use super::{Output, QueueStateMachine, stream};
 
-/// What a publish asks of a queue.
+/// The operation that a publish requests from a queue.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum PublishAction {
     /// Adds the message. In a delay queue, it replaces the pending message with the same key.
@@ -76,6 +76,10 @@ impl QueueStateMachine {
             outputs.push(Output::Dropped { seq });
             return;
         }
+        if let (Some(log), Some(retention)) = (&mut self.stream, self.queue.settings().retention) {
+            stream::append(log, retention, self.timestamp, seq, &publish);
+            return self.on_accepted(seq, publish_key);
+        }
         let cancelled = match PublishAction::new(self.queue.settings(), seq, &publish) {
             PublishAction::Cancel(key) => {
                 outputs.push(Output::Dropped { seq });
@@ -94,11 +98,7 @@ impl QueueStateMachine {
                     self.record_refusal(sender, number);
                     None
                 } else {
-                    self.stats.enqueued += 1;
-                    // Only now, so that a refused publish can be retried.
-                    if let Some(key) = publish_key {
-                        self.remember_key(key, seq);
-                    }
+                    self.on_accepted(seq, publish_key);
                     outputs.push(Output::Stored { seq, publish });
                     key.and_then(|key| self.keys.insert(key, seq))
                 }
@@ -108,6 +108,14 @@ impl QueueStateMachine {
             self.queue.apply(self.timestamp, Command::CancelDelayed { seq }, &mut self.effects);
         }
         self.emit_effects(outputs);
+    }
+
+    /// Keys are recorded only now, so that a refused publish can be retried.
+    fn on_accepted(&mut self, seq: Seq, key: Option<PublishKey>) {
+        self.stats.enqueued += 1;
+        if let Some(key) = key {
+            self.remember_key(key, seq);
+        }
     }
 
     /// Whether `new` replaces a pending message without bringing the queue closer to a limit.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use admin_api::stream::{OffsetCommand, OffsetReply};
 use client_api::request::Event;
 use model::id::{ConnectionId, ConsumerId};
 use queue_shard::command::{
@@ -37,6 +38,7 @@ pub enum Waiter {
     /// Dropped if the reply is lost, so that the caller repeats the step.
     Move(oneshot::Sender<MoveResult>),
     Count(oneshot::Sender<Option<QueueCounts>>),
+    Offsets(OffsetCommand, oneshot::Sender<Option<OffsetReply>>),
     Purge(oneshot::Sender<Option<u64>>),
     Delete(DeleteConditions, oneshot::Sender<DeleteResult>),
 }
@@ -47,6 +49,7 @@ impl Waiter {
         match self {
             Self::Get { reply_to, .. } => reply_to.is_closed(),
             Self::Count(reply_to) => reply_to.is_closed(),
+            Self::Offsets(_, reply_to) => reply_to.is_closed(),
             Self::Purge(reply_to) => reply_to.is_closed(),
             Self::Delete(_, reply_to) => reply_to.is_closed(),
             // These commands must be applied even if the reply is not awaited.
@@ -66,6 +69,7 @@ impl Waiter {
                 Some(QueueCommand::get(*connection, *acks, *max_bytes))
             }
             Self::Count(_) => Some(QueueCommand::Count),
+            Self::Offsets(command, _) => Some(QueueCommand::Offsets(command.clone())),
             Self::Delete(conditions, _) => Some(QueueCommand::Delete(*conditions)),
             _ => None,
         }
