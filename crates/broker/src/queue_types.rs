@@ -10,6 +10,7 @@ use queue_quorum::replica_host::ReplicaHost;
 use queue_rpc::queues::RpcQueues;
 use queue_shard::Shard;
 use queue_shard::context::ShardContext;
+use queue_stream::StreamQueue;
 
 /// Creates a shard with all queue types and the classic queues recovered from the journal.
 pub(crate) fn new_shard(
@@ -20,7 +21,8 @@ pub(crate) fn new_shard(
     let classic = ClassicQueues::new(&mut cx, Arc::clone(&host) as _, restored);
     Shard::new(cx, classic)
         .with_type(RpcQueues::<RemoteQueue>::new(Arc::clone(&host) as _))
-        .with_type(RpcQueues::<QuorumQueue>::new(host))
+        .with_type(RpcQueues::<QuorumQueue>::new(Arc::clone(&host)))
+        .with_type(RpcQueues::<StreamQueue>::new(host))
 }
 
 #[cfg(test)]

@@ -245,6 +245,17 @@ impl ReplicaHost for TestClusterHandle {
         self.network.send(self.local.node, to, Packet::Command(command));
     }
 
+    fn send_stream_read(
+        &self,
+        to: NodeId,
+        queue: QueueId,
+        message: &stream_core::protocol::ReadMessage,
+    ) {
+        let (from, message) = (self.local.node, message.clone());
+        let event = queue_quorum::replica_host::StreamReadReceived { from, message };
+        self.network.send(from, to, Packet::Command(Command::internal(queue, event)));
+    }
+
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
         self.host.propose(queue.into(), entry).is_ok()
     }
