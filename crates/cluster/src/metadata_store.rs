@@ -63,7 +63,7 @@ pub struct MetadataStore {
 #[derive(Debug, Clone)]
 pub struct LocalNode {
     pub local: NodeBoot,
-    /// Number of members for a quorum queue that does not specify an initial group size.
+    /// Number of members for a quorum queue or stream that does not specify an initial size.
     pub default_group_size: u64,
     /// Default queue type of a new virtual host that does not specify one.
     pub default_queue_type: QueueKind,
@@ -264,19 +264,20 @@ impl MetadataStore {
 
     /// Completes, checks and encodes a command before it is proposed.
     fn prepare(&self, state: &State, mut command: Command) -> Result<(Command, Bytes), Refusal> {
-        if let Command::DeclareQueue(declare) = &command {
+        if let Command::DeclareQueue(declare) = &mut command {
             state.check_deduplication(declare)?;
+            state.make_stream_type_explicit(declare);
         }
-        if let Some(feature) = command.required_feature() {
-            self.local_node.feature_levels.check(state, feature)?;
-        }
-        self.assign_placement(state, &mut command);
         if let Command::PutVhost(vhost) = &mut command
             && state.vhost(&vhost.name).is_none()
         {
             let default = self.local_node.default_queue_type.as_str();
             vhost.default_queue_type.get_or_insert_with(|| default.to_owned());
         }
+        if let Some(feature) = command.required_feature() {
+            self.local_node.feature_levels.check(state, feature)?;
+        }
+        self.assign_placement(state, &mut command);
         let encoded = command.encode_checked()?;
         state.check_capacity(&command, self.local_node.capacity)?;
         Ok((command, encoded))
@@ -328,7 +329,7 @@ impl MetadataStore {
         }
         declare.home = match kind {
             QueueKind::Classic => placement::choose_home(state, local_id, declare, is_reachable),
-            QueueKind::Quorum => local_id,
+            QueueKind::Quorum | QueueKind::Stream => local_id,
         };
     }
 

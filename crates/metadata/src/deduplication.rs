@@ -24,7 +24,7 @@ pub(crate) const TTL: &str = "x-cache-ttl";
 /// The name of the header that holds the key. This is also the default name.
 pub(crate) const HEADER: &str = "x-deduplication-header";
 
-/// The size of a window that is configured with a TTL only.
+/// The size of a window that is configured without one.
 const DEFAULT_SIZE: u32 = 1_000_000;
 /// Bounds the memory of a replica and the size of its snapshots.
 pub(crate) const MAX_SIZE: i64 = 10_000_000;
@@ -68,7 +68,11 @@ pub(crate) fn is_in_policy(definition: &Map<String, Value>) -> bool {
 
 /// Merges a queue's arguments with its policy. Invalid arguments, which release 0.2.0 stored
 /// without a check, are ignored.
-pub(crate) fn resolve(table: &FieldTable, policy: &Map<String, Value>) -> Option<Deduplication> {
+pub(crate) fn resolve(
+    kind: QueueKind,
+    table: &FieldTable,
+    policy: &Map<String, Value>,
+) -> Option<Deduplication> {
     let from_policy = |key| policy.get(policy_key(key));
     if !enabled_argument(table).or_else(|| from_policy(ENABLED)?.as_bool())? {
         return None;
@@ -79,7 +83,8 @@ pub(crate) fn resolve(table: &FieldTable, policy: &Map<String, Value>) -> Option
     };
     let size = number(SIZE, MAX_SIZE).and_then(|size| u32::try_from(size).ok());
     let ttl = number(TTL, MAX_TTL_MS).map(|ttl| Millis(ttl.unsigned_abs()));
-    let window = (size.is_some() || ttl.is_some())
+    // Without a window, a key is held until its message is consumed, which a stream never does.
+    let window = (size.is_some() || ttl.is_some() || !kind.capabilities().destructive_reads)
         .then_some(DeduplicationWindow { size: size.unwrap_or(DEFAULT_SIZE), ttl });
     let argument = arguments::string(table, HEADER);
     let names = [argument.as_deref(), from_policy(HEADER).and_then(Value::as_str)];
@@ -97,7 +102,8 @@ fn invalid_arguments(table: &FieldTable, kind: QueueKind) -> Vec<(&'static str, 
     };
     require(ENABLED, enabled_argument(table).is_some(), "expected true or false".to_owned());
     if !kind.capabilities().deduplication {
-        let advice = "only quorum queues deduplicate messages; set x-queue-type to quorum";
+        let advice =
+            "only quorum queues and streams deduplicate messages; set x-queue-type to quorum";
         require(ENABLED, !is_requested(table), advice.to_owned());
         return invalid;
     }
@@ -151,7 +157,7 @@ mod tests {
     #[test]
     fn arguments_and_policy_are_merged() {
         let merge = |arguments, policy: Value| {
-            let settings = resolve(&arguments, policy.as_object().unwrap())?;
+            let settings = resolve(QueueKind::Quorum, &arguments, policy.as_object().unwrap())?;
             let window = settings.window.map(|window| (window.size, window.ttl.map(|ttl| ttl.0)));
             Some((settings.header, window))
         };

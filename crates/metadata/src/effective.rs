@@ -3,6 +3,7 @@
 //! ```text
 //!  numeric limits      minimum of argument, policy and operator policy
 //!  target group size   maximum of the three, because it is not a limit
+//!  stream retention    policy, then argument; at most the operator policy
 //!  other settings      argument, then operator policy, then policy
 //! ```
 
@@ -11,13 +12,14 @@ use model::settings::{Deduplication, DelayedRetry, Overflow, RetryType};
 use model::time::Millis;
 use serde_json::{Map, Value};
 
+use crate::checks::arguments::max_age;
 use crate::checks::policy::is_supported_by;
 use crate::objects::Name;
 use crate::objects::exchange::Exchange;
 use crate::objects::policy::Policy;
 use crate::objects::queue::{Queue, QueueKind};
 use crate::state::{CompiledPolicy, State, VhostState};
-use crate::{arguments, deduplication};
+use crate::{arguments, deduplication, interval};
 
 /// The effective settings of a queue.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -28,8 +30,10 @@ pub struct QueueSettings {
     pub expires: Option<Millis>,
     /// Maximum number of ready messages.
     pub max_length: Option<u64>,
-    /// Maximum total body size of ready messages.
+    /// Maximum total body size of ready messages, or the size that a stream retains.
     pub max_bytes: Option<u64>,
+    /// How long a stream retains a message. `None` for other queue types.
+    pub max_age: Option<Millis>,
     pub overflow: Overflow,
     /// `Some("")` is the default exchange.
     pub dead_letter_exchange: Option<Name>,
@@ -45,7 +49,8 @@ pub struct QueueSettings {
     /// `None` disables priorities.
     pub max_priority: Option<u8>,
     pub single_active_consumer: bool,
-    /// Delivery acknowledgement timeout; `None` uses the node's configuration.
+    /// Delivery acknowledgement timeout; `None` uses the node's configuration. Streams have no
+    /// timeout.
     pub consumer_timeout: Option<Millis>,
     /// `None` enqueues every message.
     pub deduplication: Option<Deduplication>,
@@ -62,6 +67,10 @@ struct QueuePolicies {
     operator_policy: Option<Name>,
     /// The policy merged with the operator policy.
     definition: Map<String, Value>,
+    /// Whether the policy, as opposed to the operator policy, sets `max-length-bytes`.
+    sets_max_bytes: bool,
+    /// Likewise for `max-age`.
+    sets_max_age: bool,
 }
 
 /// The target group size of a quorum queue according to each source; see [`State::target_size`].
@@ -76,6 +85,8 @@ pub struct TargetSizeSources {
 }
 
 const TARGET_SIZE_KEY: &str = "target-group-size";
+const MAX_BYTES_KEY: &str = "max-length-bytes";
+pub(crate) const MAX_AGE_KEY: &str = "max-age";
 
 impl State {
     /// Computes the current effective settings of a queue.
@@ -119,11 +130,19 @@ impl VhostState {
         let policy = self.queue_policy(queue);
         let operator = self.operator_policy(queue);
         let mut definition = policy.map(|policy| policy.definition.clone()).unwrap_or_default();
+        let sets_max_bytes = definition.contains_key(MAX_BYTES_KEY);
+        let sets_max_age = definition.contains_key(MAX_AGE_KEY);
         if let Some(operator) = operator {
             merge_operator_policy(&mut definition, &operator.definition);
         }
         let name = |policy: &Policy| Name::clone(&policy.name);
-        QueuePolicies { policy: policy.map(name), operator_policy: operator.map(name), definition }
+        QueuePolicies {
+            policy: policy.map(name),
+            operator_policy: operator.map(name),
+            definition,
+            sets_max_bytes,
+            sets_max_age,
+        }
     }
 
     pub(crate) fn queue_policy(&self, queue: &Queue) -> Option<&Policy> {
@@ -182,8 +201,17 @@ fn best_match<'p>(
     best
 }
 
+fn policy_max_age(definition: &Map<String, Value>) -> Option<Millis> {
+    interval::parse(definition.get(MAX_AGE_KEY)?.as_str()?)
+}
+
 fn merge_operator_policy(definition: &mut Map<String, Value>, operator: &Map<String, Value>) {
     for (key, value) in operator {
+        if key == MAX_AGE_KEY
+            && policy_max_age(definition).is_some_and(|age| Some(age) < policy_max_age(operator))
+        {
+            continue;
+        }
         let is_lower_bound = key == "delayed-retry-min" || key == TARGET_SIZE_KEY;
         let merged = match (definition.get(key).and_then(Value::as_i64), value.as_i64()) {
             // A negative delivery limit means unlimited, so the other value is stricter.
@@ -206,7 +234,8 @@ fn resolve_settings(
     arguments: &FieldTable,
     policies: QueuePolicies,
 ) -> QueueSettings {
-    let QueuePolicies { policy, operator_policy, definition } = policies;
+    let QueuePolicies { policy, operator_policy, definition, sets_max_bytes, sets_max_age } =
+        policies;
     let number = |argument: &str, key: &str| {
         let argument = arguments::integer(arguments, argument);
         let policy = definition.get(key).and_then(Value::as_i64);
@@ -238,17 +267,26 @@ fn resolve_settings(
         QueueKind::Classic => text("x-overflow", "overflow"),
         // For quorum queues, the policy takes precedence over the argument.
         QueueKind::Quorum => policy_text("overflow").or_else(|| text("x-overflow", "overflow")),
+        QueueKind::Stream => None,
     };
     let overflow = match (kind, overflow.and_then(|name| Overflow::parse(&name))) {
         // Quorum queues do not support this mode and fall back to the default.
         (QueueKind::Quorum, Some(Overflow::RejectPublishDlx)) => Overflow::DropHead,
         (_, overflow) => overflow.unwrap_or_default(),
     };
+    // As in RabbitMQ, a policy can raise the retention limits of a stream.
+    let max_bytes = if kind == QueueKind::Stream && sets_max_bytes {
+        definition.get(MAX_BYTES_KEY).and_then(Value::as_u64)
+    } else {
+        number("x-max-length-bytes", MAX_BYTES_KEY)
+    };
+    let max_ages = [max_age(arguments).filter(|_| !sets_max_age), policy_max_age(&definition)];
     QueueSettings {
         ttl: millis("x-message-ttl", "message-ttl"),
         expires: millis("x-expires", "expires"),
         max_length: number("x-max-length", "max-length"),
-        max_bytes: number("x-max-length-bytes", "max-length-bytes"),
+        max_bytes,
+        max_age: max_ages.into_iter().flatten().min(),
         overflow,
         dead_letter_exchange: text("x-dead-letter-exchange", "dead-letter-exchange"),
         dead_letter_routing_key: text("x-dead-letter-routing-key", "dead-letter-routing-key"),
@@ -266,8 +304,9 @@ fn resolve_settings(
             .filter(|&value| value > 0),
         single_active_consumer: arguments::boolean(arguments, "x-single-active-consumer")
             .unwrap_or(false),
-        consumer_timeout: millis("x-consumer-timeout", "consumer-timeout"),
-        deduplication: deduplication::resolve(arguments, &definition)
+        consumer_timeout: millis("x-consumer-timeout", "consumer-timeout")
+            .filter(|_| kind.capabilities().destructive_reads),
+        deduplication: deduplication::resolve(kind, arguments, &definition)
             .filter(|_| kind.capabilities().deduplication),
         policy,
         operator_policy,

@@ -4,9 +4,11 @@
 //! announce it when they connect. The node that proposes a command checks the levels; applying a
 //! command never depends on them.
 
+use crate::checks::arguments::requested_kind;
 use crate::command::{Command, DeclareExchange, JournalChange};
-use crate::deduplication;
 use crate::objects::exchange::ExchangeKind;
+use crate::objects::queue::QueueKind;
+use crate::{deduplication, effective};
 
 /// A feature that release 0.2.0 lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,6 +47,22 @@ impl Command {
             }
             Self::PutParameter(parameter) if &*parameter.component == "shovel" => {
                 Some(Feature::SHOVELS)
+            }
+            Self::DeclareQueue(declare)
+                if requested_kind(&declare.arguments) == QueueKind::Stream =>
+            {
+                Some(Feature::STREAMS)
+            }
+            Self::PutVhost(vhost)
+                if vhost.default_queue_type.as_deref() == Some(QueueKind::Stream.as_str()) =>
+            {
+                Some(Feature::STREAMS)
+            }
+            // Release 0.2.0 accepts the key only in regular policies.
+            Self::PutOperatorPolicy(policy)
+                if policy.definition.contains_key(effective::MAX_AGE_KEY) =>
+            {
+                Some(Feature::STREAMS)
             }
             Self::DeclareQueue(declare) if deduplication::is_requested(&declare.arguments) => {
                 Some(Feature::DEDUPLICATION)

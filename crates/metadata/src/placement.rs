@@ -7,6 +7,7 @@ use amq_protocol_types::FieldTable;
 use model::id::NodeId;
 
 use crate::arguments;
+use crate::checks::arguments::requested_kind;
 use crate::command::DeclareQueue;
 use crate::objects::node::Node;
 use crate::objects::queue::QueueKind;
@@ -43,13 +44,13 @@ pub fn choose_home(
         .map_or(declaring_node, |node| node.id)
 }
 
-/// Returns the member nodes of a new quorum queue, initial leader first.
+/// Returns the member nodes of a new quorum queue or stream, initial leader first.
 ///
 /// The declaring node comes first, unless the leader locator is `balanced` or the node does not
 /// accept new queues. The other nodes are chosen by preferring online nodes, then the least used
-/// zone, then a per-queue hash order. The member count is odd and at most
-/// `x-quorum-initial-group-size`, which defaults to `size`. Nodes in maintenance mode are used only
-/// if no other node is online.
+/// zone, then a per-queue hash order. The member count is odd and at most the
+/// [`declared_size`], which defaults to `size`. Nodes in maintenance mode are used only if no other
+/// node is online. For a stream, `table` must include `x-queue-type`.
 pub fn choose_members(
     state: &State,
     declaring_node: NodeId,
@@ -68,12 +69,13 @@ pub fn choose_members(
     if nodes.is_empty() {
         return vec![declaring_node];
     }
-    let balanced = is_balanced(state, QueueKind::Quorum, vhost, queue, table);
+    let balanced = is_balanced(state, group_kind(table), vhost, queue, table);
     nodes.sort_by_key(|node| {
         let is_preferred = !balanced && node.id == declaring_node;
         (!is_up(node.id), !is_preferred, placement_hash(vhost, queue, node.id))
     });
-    let size = usize::try_from(declared_size(table, size)).unwrap_or(usize::MAX).min(nodes.len());
+    let size = declared_size(state, vhost, queue, table, size);
+    let size = usize::try_from(size).unwrap_or(usize::MAX).min(nodes.len());
     spread_across_zones(nodes, size - usize::from(size % 2 == 0), is_up)
 }
 
@@ -84,10 +86,31 @@ pub fn late_members(members: &[NodeId], is_up: impl Fn(NodeId) -> bool) -> Vec<N
     if offline.len() < members.len() { offline } else { Vec::new() }
 }
 
-/// Returns the group size that a quorum queue's arguments request: `x-quorum-initial-group-size`,
-/// or else `default`, rounded down to an odd number of at least 1.
-pub fn declared_size(table: &FieldTable, default: u64) -> u64 {
-    let requested = arguments::integer(table, "x-quorum-initial-group-size");
+/// The type of a replicated queue. A quorum queue may have its type from the vhost's default.
+fn group_kind(table: &FieldTable) -> QueueKind {
+    if requested_kind(table) == QueueKind::Stream { QueueKind::Stream } else { QueueKind::Quorum }
+}
+
+/// Returns the group size that a queue requests, or else `default`, rounded down to an odd number
+/// of at least 1. A quorum queue uses `x-quorum-initial-group-size`. A stream uses the policy key
+/// `initial-cluster-size`, or else `x-initial-cluster-size`.
+pub fn declared_size(
+    state: &State,
+    vhost: &str,
+    queue: &str,
+    table: &FieldTable,
+    default: u64,
+) -> u64 {
+    let requested = if group_kind(table) == QueueKind::Stream {
+        let vhost = state.vhosts.get(vhost);
+        let policy = vhost.and_then(|vhost| vhost.policy_for_new_queue(QueueKind::Stream, queue));
+        let size =
+            policy.and_then(|policy| policy.definition.get("initial-cluster-size")?.as_i64());
+        size.filter(|size| *size > 0)
+            .or_else(|| arguments::integer(table, "x-initial-cluster-size"))
+    } else {
+        arguments::integer(table, "x-quorum-initial-group-size")
+    };
     let size = requested.and_then(|size| u64::try_from(size).ok()).unwrap_or(default);
     size.saturating_sub(1) | 1
 }

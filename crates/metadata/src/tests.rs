@@ -2,6 +2,7 @@
 
 mod delayed;
 mod examples;
+mod streams;
 
 use model::id::{NodeId, QueueId};
 

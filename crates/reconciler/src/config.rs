@@ -25,7 +25,8 @@ pub struct ReconciliationConfig {
     pub initial_group_size: u64,
     /// Maximum lag of existing members, in log entries, for a member to be added.
     pub max_lag: u64,
-    /// Maximum bytes of messages and log to copy to a new member; 0 means unlimited.
+    /// Maximum bytes of messages and log to copy to a new member of a quorum queue; 0 means
+    /// unlimited.
     pub max_log_size: u64,
     /// Maximum number of concurrent membership changes; at least 1.
     pub concurrency: usize,
@@ -35,6 +36,16 @@ impl ReconciliationConfig {
     /// Returns the desired state of a queue.
     pub fn desired(&self, state: &State, queue: &Queue) -> DesiredState {
         let sizes = state.target_size(queue);
+        let declared = placement::declared_size(
+            state,
+            &queue.vhost,
+            &queue.name,
+            &queue.arguments,
+            self.initial_group_size,
+        );
+        // The limit waits for a backlog to be consumed, which does not shrink a stream.
+        let max_transfer_bytes =
+            if queue.kind.capabilities().destructive_reads { self.max_log_size } else { 0 };
         DesiredState {
             enabled: self.enabled,
             auto_remove: self.auto_remove,
@@ -43,12 +54,9 @@ impl ReconciliationConfig {
                 policy: sizes.policy,
                 operator_policy: sizes.operator_policy,
                 argument: sizes.argument,
-                declared: placement::declared_size(&queue.arguments, self.initial_group_size),
+                declared,
             },
-            limits: Some(SafetyLimits {
-                max_lag: self.max_lag,
-                max_transfer_bytes: self.max_log_size,
-            }),
+            limits: Some(SafetyLimits { max_lag: self.max_lag, max_transfer_bytes }),
         }
     }
 

@@ -98,7 +98,7 @@ fn policy_enables_and_disables_deduplication() {
 #[test]
 fn classic_queue_refuses_the_argument() {
     let node = NodeBuilder::new().start();
-    let reason = "only quorum queues deduplicate messages";
+    let reason = "only quorum queues and streams deduplicate messages";
     let arguments = table! { "x-message-deduplication" => true };
     let mut client = channel(node.amqp).unwrap();
     let error = client.declare_queue(1, QUEUE, DURABLE, &arguments).unwrap_err();

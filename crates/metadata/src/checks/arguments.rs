@@ -1,10 +1,11 @@
 //! Validation of `queue.declare` arguments.
 
 use amq_protocol_types::{AMQPValue, FieldTable};
+use model::time::Millis;
 
 use crate::objects::queue::QueueKind;
 use crate::refusal::{Refusal, Result};
-use crate::{arguments, deduplication};
+use crate::{arguments, deduplication, interval};
 
 /// Maximum value of a duration argument: ten years.
 const MAX_DURATION_MS: i64 = 10 * 365 * 24 * 3600 * 1000;
@@ -34,6 +35,10 @@ pub(super) const EQUIVALENCE_KEYS: &[&str] = &[
     "x-delayed-retry-type",
     "x-delayed-retry-min",
     "x-delayed-retry-max",
+    MAX_AGE_KEY,
+    SEGMENT_SIZE_KEY,
+    FILTER_SIZE_KEY,
+    "x-initial-cluster-size",
     JOURNAL_KEY,
     deduplication::ENABLED,
     deduplication::SIZE,
@@ -44,11 +49,23 @@ pub(super) const EQUIVALENCE_KEYS: &[&str] = &[
 /// The argument and policy key that selects a queue's named journal.
 pub(super) const JOURNAL_KEY: &str = "x-journal";
 
-const STREAM_ONLY_KEYS: &[&str] = &[
-    "x-max-age",
-    "x-stream-max-segment-size-bytes",
-    "x-stream-filter-size-bytes",
-    "x-initial-cluster-size",
+pub(super) const MAX_AGE_KEY: &str = "x-max-age";
+const SEGMENT_SIZE_KEY: &str = "x-stream-max-segment-size-bytes";
+const FILTER_SIZE_KEY: &str = "x-stream-filter-size-bytes";
+
+const STREAM_ONLY_KEYS: &[&str] =
+    &[MAX_AGE_KEY, SEGMENT_SIZE_KEY, FILTER_SIZE_KEY, "x-initial-cluster-size"];
+
+/// The arguments of both classic and quorum queues that streams do not support.
+const NON_STREAM_KEYS: &[&str] = &[
+    "x-expires",
+    "x-message-ttl",
+    "x-dead-letter-exchange",
+    "x-dead-letter-routing-key",
+    "x-max-length",
+    "x-overflow",
+    "x-single-active-consumer",
+    "x-delivery-limit",
 ];
 
 const QUORUM_ONLY_KEYS: &[&str] = &[
@@ -90,6 +107,10 @@ const VALIDATORS: &[(&str, Validator)] = &[
     ("x-delayed-retry-type", check_retry),
     ("x-delayed-retry-min", check_duration),
     ("x-delayed-retry-max", check_duration),
+    (MAX_AGE_KEY, check_max_age),
+    (SEGMENT_SIZE_KEY, check_count),
+    (FILTER_SIZE_KEY, check_count),
+    ("x-initial-cluster-size", check_group_size),
     (JOURNAL_KEY, check_string),
 ];
 
@@ -103,11 +124,28 @@ pub(crate) fn requested_kind(table: &FieldTable) -> QueueKind {
 /// Returns `false` if the argument is specific to another queue type. Unknown arguments are
 /// allowed.
 pub(super) fn is_allowed(kind: QueueKind, key: &str) -> bool {
-    let other_type_keys = match kind {
-        QueueKind::Classic => QUORUM_ONLY_KEYS,
-        QueueKind::Quorum => CLASSIC_ONLY_KEYS,
+    let other_type_keys: &[&[&str]] = match kind {
+        QueueKind::Classic => &[QUORUM_ONLY_KEYS, STREAM_ONLY_KEYS],
+        QueueKind::Quorum => &[CLASSIC_ONLY_KEYS, STREAM_ONLY_KEYS],
+        QueueKind::Stream => &[CLASSIC_ONLY_KEYS, QUORUM_ONLY_KEYS, NON_STREAM_KEYS],
     };
-    !other_type_keys.contains(&key) && !STREAM_ONLY_KEYS.contains(&key)
+    !other_type_keys.iter().any(|keys| keys.contains(&key))
+}
+
+/// The value of a valid `x-max-age`.
+pub(crate) fn max_age(table: &FieldTable) -> Option<Millis> {
+    interval::parse(&arguments::string(table, MAX_AGE_KEY)?)
+}
+
+/// Applies RabbitMQ's bounds to two stream arguments that have no effect here.
+pub(super) fn check_stream_sizes(table: &FieldTable) -> Result {
+    if arguments::integer(table, SEGMENT_SIZE_KEY).is_some_and(|size| size > 3_000_000_000) {
+        return Err(Refusal::precondition(format!("Exceeded max value for {SEGMENT_SIZE_KEY}")));
+    }
+    if arguments::integer(table, FILTER_SIZE_KEY).is_some_and(|size| !(16..=255).contains(&size)) {
+        return Err(Refusal::precondition(format!("Invalid value for {FILTER_SIZE_KEY}")));
+    }
+    Ok(())
 }
 
 /// Whether `x-queue-type` matches `kind`. A missing argument matches any queue, because the vhost's
@@ -209,6 +247,10 @@ fn check_group_size(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
         0 => Err("{value_zero,0}".into()),
         _ => Ok(()),
     }
+}
+
+fn check_max_age(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
+    interval::parse(&require_string(value)?).map(drop).ok_or_else(|| "invalid_max_age".into())
 }
 
 fn check_strategy(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {

@@ -3,12 +3,12 @@
 use serde_json::{Map, Value};
 
 use self::Constraint::{Age, AtLeast, Boolean, HeaderName, Integer, OneOf, Positive, Text, UpTo};
-use crate::deduplication;
 use crate::limits::MAX_NAME_BYTES;
 use crate::objects::policy::Policy;
 use crate::objects::queue::QueueKind;
 use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
+use crate::{deduplication, interval};
 
 /// The values accepted for a policy key.
 #[derive(Clone, Copy)]
@@ -27,6 +27,7 @@ enum Constraint {
     Age,
 }
 
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct Setting {
     key: &'static str,
     constraint: Constraint,
@@ -38,10 +39,20 @@ struct Setting {
     classic: bool,
     /// Supported by quorum queues.
     quorum: bool,
+    /// Supported by streams.
+    stream: bool,
 }
 
 const fn setting(key: &'static str, constraint: Constraint, description: &'static str) -> Setting {
-    Setting { key, constraint, description, operator: false, classic: true, quorum: true }
+    Setting {
+        key,
+        constraint,
+        description,
+        operator: false,
+        classic: true,
+        quorum: true,
+        stream: true,
+    }
 }
 
 impl Setting {
@@ -61,6 +72,12 @@ impl Setting {
         self.quorum = false;
         self
     }
+
+    /// A policy with such a key does not apply to streams.
+    const fn not_stream(mut self) -> Self {
+        self.stream = false;
+        self
+    }
 }
 
 const OVERFLOW_MODES: &[&str] = &["drop-head", "reject-publish", "reject-publish-dlx"];
@@ -73,25 +90,30 @@ const LOCATORS: &[&str] = &["client-local", "balanced"];
 const SETTINGS: &[Setting] = &[
     setting("alternate-exchange", Text, "alternate exchange name"),
     setting("consumer-timeout", AtLeast(0), "consumer timeout"),
-    setting("dead-letter-exchange", Text, "dead letter exchange name"),
-    setting("dead-letter-routing-key", Text, "dead letter routing key"),
+    setting("dead-letter-exchange", Text, "dead letter exchange name").not_stream(),
+    setting("dead-letter-routing-key", Text, "dead letter routing key").not_stream(),
     setting("dead-letter-strategy", OneOf(DEAD_LETTER_STRATEGIES), "dead letter strategy")
-        .not_classic(),
-    setting("delivery-limit", Integer, "delivery limit").for_operators(),
-    setting("expires", AtLeast(1), "queue expiry").for_operators(),
-    setting("message-ttl", AtLeast(0), "message TTL").for_operators(),
-    setting("max-length", AtLeast(0), "maximum length").for_operators(),
+        .not_classic()
+        .not_stream(),
+    setting("delivery-limit", Integer, "delivery limit").for_operators().not_stream(),
+    setting("expires", AtLeast(1), "queue expiry").for_operators().not_stream(),
+    setting("message-ttl", AtLeast(0), "message TTL").for_operators().not_stream(),
+    setting("max-length", AtLeast(0), "maximum length").for_operators().not_stream(),
     setting("max-length-bytes", AtLeast(0), "maximum length in bytes").for_operators(),
     setting("max-in-memory-length", AtLeast(0), "maximum memory in bytes")
         .for_operators()
-        .not_classic(),
+        .not_classic()
+        .not_stream(),
     setting("max-in-memory-bytes", AtLeast(0), "maximum memory in bytes")
         .for_operators()
-        .not_classic(),
-    setting("overflow", OneOf(OVERFLOW_MODES), "overflow value").for_operators(),
-    setting("queue-mode", OneOf(&["default", "lazy"]), "queue-mode value").not_quorum(),
-    setting("queue-version", AtLeast(1), "queue version").for_operators().not_quorum(),
-    setting("max-age", Age, "max age").not_classic().not_quorum(),
+        .not_classic()
+        .not_stream(),
+    setting("overflow", OneOf(OVERFLOW_MODES), "overflow value").for_operators().not_stream(),
+    setting("queue-mode", OneOf(&["default", "lazy"]), "queue-mode value")
+        .not_quorum()
+        .not_stream(),
+    setting("queue-version", AtLeast(1), "queue version").for_operators().not_quorum().not_stream(),
+    setting("max-age", Age, "max age").for_operators().not_classic().not_quorum(),
     setting("stream-max-segment-size-bytes", AtLeast(0), "segment size").not_classic().not_quorum(),
     setting("stream-filter-size-bytes", AtLeast(0), "filter size").not_classic().not_quorum(),
     setting("queue-leader-locator", OneOf(LOCATORS), "queue leader locator value"),
@@ -99,18 +121,21 @@ const SETTINGS: &[Setting] = &[
     setting("target-group-size", AtLeast(0), "target count").for_operators().not_classic(),
     setting("delayed-retry-type", OneOf(RETRY_TYPES), RETRY_TYPE_DESCRIPTION)
         .for_operators()
-        .not_classic(),
+        .not_classic()
+        .not_stream(),
     setting("delayed-retry-min", Positive, "delayed retry minimum delay")
         .for_operators()
-        .not_classic(),
+        .not_classic()
+        .not_stream(),
     setting("delayed-retry-max", Positive, "delayed retry maximum delay")
         .for_operators()
-        .not_classic(),
+        .not_classic()
+        .not_stream(),
     setting("message-deduplication", Boolean, "message deduplication flag").not_classic(),
     setting("cache-size", UpTo(deduplication::MAX_SIZE), "deduplication cache size").not_classic(),
     setting("cache-ttl", UpTo(deduplication::MAX_TTL_MS), "deduplication cache TTL").not_classic(),
     setting("deduplication-header", HeaderName, "deduplication header name").not_classic(),
-    setting("x-journal", Text, "journal name").not_quorum(),
+    setting("x-journal", Text, "journal name").not_quorum().not_stream(),
 ];
 
 /// Validates a policy and compiles its pattern.
@@ -128,6 +153,7 @@ pub(crate) fn is_supported_by(definition: &Map<String, Value>, kind: QueueKind) 
         SETTINGS.iter().find(|setting| setting.key == key).is_none_or(|setting| match kind {
             QueueKind::Classic => setting.classic,
             QueueKind::Quorum => setting.quorum,
+            QueueKind::Stream => setting.stream,
         })
     })
 }
@@ -195,13 +221,8 @@ fn satisfies(constraint: Constraint, value: &Value) -> bool {
         Text => value.as_str().is_some_and(|text| text.len() <= MAX_NAME_BYTES),
         HeaderName => value.as_str().is_some_and(deduplication::is_header_name),
         OneOf(allowed) => value.as_str().is_some_and(|value| allowed.contains(&value)),
-        Age => value.as_str().is_some_and(is_age),
+        Age => value.as_str().and_then(interval::parse).is_some(),
     }
-}
-
-fn is_age(text: &str) -> bool {
-    let digits = text.trim_end_matches(|unit: char| "YMDhms".contains(unit));
-    text.len() == digits.len() + 1 && digits.parse::<u64>().is_ok_and(|count| count > 0)
 }
 
 fn format_erlang_term(value: &Value) -> String {

@@ -133,9 +133,11 @@ impl State {
         }
         let arguments = self.resolve_queue_arguments(declare);
         queue_arguments::check(&object, &arguments)?;
-        if !queue_arguments::requested_kind(&arguments).capabilities().temporary {
-            check_quorum_properties(&object, declare)?;
+        let kind = queue_arguments::requested_kind(&arguments);
+        if !kind.capabilities().temporary {
+            check_not_temporary(&object, kind, declare)?;
         }
+        queue_arguments::check_stream_sizes(&arguments)?;
         self.resolve_journal(declare, &arguments)?;
         if let Some(limit) = self.vhost_limit(&declare.vhost, VhostLimit::MaxQueues)
             && self.queue_count(&declare.vhost) as u64 >= limit
@@ -151,6 +153,17 @@ impl State {
     /// Returns the type of a new queue, taking the vhost's default into account.
     pub fn resolve_queue_kind(&self, declare: &DeclareQueue) -> QueueKind {
         queue_arguments::requested_kind(&self.resolve_queue_arguments(declare))
+    }
+
+    /// Adds `x-queue-type` to a declaration that creates a stream through the vhost's default, so
+    /// that [`Command::required_feature`](crate::command::Command::required_feature) recognizes it.
+    /// Release 0.2.0 would create a classic queue instead.
+    pub fn make_stream_type_explicit(&self, declare: &mut DeclareQueue) {
+        if self.queue(&declare.vhost, &declare.name).is_none()
+            && self.resolve_queue_kind(declare) == QueueKind::Stream
+        {
+            declare.arguments = self.resolve_queue_arguments(declare);
+        }
     }
 
     /// Returns the arguments to store for a new queue. A missing `x-queue-type` is set to the
@@ -172,12 +185,12 @@ impl State {
     }
 }
 
-/// Rejects properties that quorum queues do not support, in RabbitMQ's order.
-fn check_quorum_properties(object: &str, declare: &DeclareQueue) -> Result {
+/// Rejects properties that quorum queues and streams do not support, in RabbitMQ's order.
+fn check_not_temporary(object: &str, kind: QueueKind, declare: &DeclareQueue) -> Result {
     if declare.generated && declare.name.starts_with("amq.gen-") {
-        return Err(Refusal::precondition(
-            "Cannot declare a server-named queue for type rabbit_quorum_queue",
-        ));
+        return Err(Refusal::precondition(format!(
+            "Cannot declare a server-named queue for type rabbit_{kind}_queue"
+        )));
     }
     if declare.auto_delete {
         return Err(invalid_property("auto-delete", object));
@@ -222,6 +235,12 @@ fn check_equivalent(existing: &Queue, declare: &DeclareQueue) -> Result {
             continue;
         }
         if *key == deduplication::ENABLED && deduplication::have_same_flag(current, received) {
+            continue;
+        }
+        if *key == queue_arguments::MAX_AGE_KEY
+            && let Some(age) = queue_arguments::max_age(received)
+            && queue_arguments::max_age(current) == Some(age)
+        {
             continue;
         }
         if !queue_arguments::is_allowed(existing.kind, key) {

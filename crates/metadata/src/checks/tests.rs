@@ -168,7 +168,6 @@ fn queue_arguments_are_validated() {
     assert_eq!(invalid("x-single-active-consumer", text("a")), ": {unacceptable_type,longstr}");
     assert_eq!(invalid("x-queue-version", integer(1)), ": \"unsupported queue version '1'\"");
     assert_eq!(invalid("x-queue-type", text("foo")), ": \"unsupported queue type 'foo'\"");
-    assert_eq!(invalid("x-queue-type", text("stream")), ": \"unsupported queue type 'stream'\"");
     assert_eq!(invalid("x-queue-type", big(1)), ": {unacceptable_type,long}");
     assert_eq!(invalid("x-queue-leader-locator", text("foo")), ": invalid_queue_locator_arg");
     assert_eq!(invalid("x-max-age", text("1D")), " of queue type rabbit_classic_queue");

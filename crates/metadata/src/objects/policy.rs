@@ -32,7 +32,6 @@ pub enum ApplyTo {
     Queues,
     ClassicQueues,
     QuorumQueues,
-    /// Accepted for compatibility. Matches nothing, because stream queues are not implemented.
     Streams,
 }
 
@@ -67,6 +66,7 @@ impl ApplyTo {
         let specific = match kind {
             QueueKind::Classic => Self::ClassicQueues,
             QueueKind::Quorum => Self::QuorumQueues,
+            QueueKind::Stream => Self::Streams,
         };
         [Self::All, Self::Queues, specific].contains(&self)
     }

@@ -38,7 +38,7 @@ pub struct Queue {
     /// The named journal that stores a classic queue. The journal's active node is the home node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal: Option<Name>,
-    /// The members of a quorum queue, initial leader first.
+    /// The members of a quorum queue or stream, initial leader first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Member>,
     /// Set for a delay queue: the exchange whose pending messages it stores.

@@ -39,10 +39,10 @@ impl State {
             journal.as_deref().and_then(|name| self.journal(name)).map(|record| record.home());
         let members = match kind {
             QueueKind::Classic => Vec::new(),
-            QueueKind::Quorum if declare.members.is_empty() => {
+            QueueKind::Quorum | QueueKind::Stream if declare.members.is_empty() => {
                 vec![Member::initial(id, declare.home)]
             }
-            QueueKind::Quorum => {
+            QueueKind::Quorum | QueueKind::Stream => {
                 let offline_members = declare.offline_members;
                 let member = |node: NodeId| {
                     if offline_members.contains(&node) {
