@@ -7,13 +7,13 @@ use client_api::request::{
     ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Reply, Request,
 };
 use metadata::arguments;
-use metadata::objects::queue::QueueKind;
+use metadata::objects::queue::Queue;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 use queue_shard::command::{ConsumeRequest, ConsumeResult, GetResult, QueueOp};
 use queue_shard::credit::StandingCredit;
 
-use crate::{Gateway, VhostSession, reply_to, to_amqp_error};
+use crate::{Gateway, VhostSession, reply_to, stream, to_amqp_error};
 
 impl Gateway {
     pub(super) async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
@@ -66,7 +66,7 @@ impl Gateway {
     }
 
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
-        let id = self.check_readable(queue).await?;
+        let id = self.check_removable(queue, "queue.purge").await?;
         let purged = self.call_shard(id, |reply_tx| QueueOp::Purge { reply_tx }).await?;
         let Some(count) = purged else { return Err(self.queue_not_found_error(queue)) };
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
@@ -87,13 +87,17 @@ impl Gateway {
         Error::not_found(format!("no queue '{queue}' in vhost '{vhost}'"))
     }
 
-    /// Checks read permission and exclusive ownership, and returns the queue's ID.
-    async fn check_readable(&mut self, queue: &str) -> Result<QueueId, Error> {
+    /// Checks read permission and exclusive ownership, and returns the queue.
+    async fn check_readable(&mut self, queue: &str) -> Result<Arc<Queue>, Error> {
         let id = self.id();
         let session @ VhostSession { state, vhost, .. } = self.session()?;
-        let queue = session
-            .authorize(|access| state.check_use_queue(vhost, queue, Some(id), access))
-            .await?;
+        session.authorize(|access| state.check_use_queue(vhost, queue, Some(id), access)).await
+    }
+
+    /// Like [`Self::check_readable`], for a `method` that removes messages.
+    async fn check_removable(&mut self, queue: &str, method: &str) -> Result<QueueId, Error> {
+        let queue = self.check_readable(queue).await?;
+        stream::check_removal(&queue, method)?;
         Ok(queue.id)
     }
 
@@ -115,7 +119,7 @@ impl Gateway {
         no_ack: bool,
         max_bytes: u64,
     ) -> Result<Reply, Error> {
-        let id = self.check_readable(queue).await?;
+        let id = self.check_removable(queue, "basic.get").await?;
         let connection = self.id();
         let get = |reply_tx| QueueOp::Get { connection, no_ack, max_bytes, reply_tx };
         match self.call_shard(id, get).await? {
@@ -152,10 +156,17 @@ impl Gateway {
         if consume.queue == reply_to::PSEUDO_QUEUE_NAME {
             return self.consume_replies(&consume);
         }
-        let id = self.check_readable(&consume.queue).await?;
+        let queue = self.check_readable(&consume.queue).await?;
+        let (id, capabilities) = (queue.id, queue.kind.capabilities());
         let session = self.session()?;
         metadata::limits::check_session_table("the argument table", &consume.arguments)
             .map_err(to_amqp_error)?;
+        // Stream consumers do not hold or compete for messages, so timeouts and exclusivity do not
+        // apply to them.
+        let holds_messages = capabilities.destructive_reads;
+        if !holds_messages {
+            stream::check_consume(&queue, &consume)?;
+        }
         let priority = match consume.arguments.inner().get("x-priority") {
             None => 0,
             Some(value) => arguments::as_integer(value).ok_or_else(|| {
@@ -168,7 +179,9 @@ impl Gateway {
             })?,
         };
         let timeout = match arguments::integer(&consume.arguments, "x-consumer-timeout") {
-            Some(timeout) if timeout > 0 => Some(Millis(timeout.unsigned_abs())),
+            Some(timeout) if timeout > 0 => {
+                holds_messages.then_some(Millis(timeout.unsigned_abs()))
+            }
             Some(_) => {
                 let text = format!(
                     "invalid arg 'x-consumer-timeout' for queue '{}' in vhost '{}': must be \
@@ -189,7 +202,7 @@ impl Gateway {
         // Without a prefetch limit, a larger window would let a slow consumer hoard messages.
         let wants_large_window = !consume.no_ack
             && matches!(consume.flow, Flow::Prefetch(1..))
-            && session.state.queue_by_id(id).is_some_and(|queue| queue.kind == QueueKind::Quorum);
+            && capabilities.raft_group;
         let credit =
             StandingCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
         let priority =
@@ -202,7 +215,7 @@ impl Gateway {
                 channel: consume.channel,
                 tag: consume.tag,
                 no_ack: consume.no_ack,
-                exclusive: consume.exclusive,
+                exclusive: consume.exclusive && holds_messages,
                 priority,
                 timeout,
                 flow: consume.flow,
@@ -215,13 +228,15 @@ impl Gateway {
         };
         match self.call_shard(id, subscribe).await? {
             ConsumeResult::Subscribed => {
-                let timeout = timeout.or_else(|| self.consumer_timeout(id));
+                let timeout =
+                    timeout.or_else(|| self.consumer_timeout(id)).filter(|_| holds_messages);
                 Ok(Reply::Consuming { consumer, queue: id, timeout })
             }
             ConsumeResult::ExclusiveUse => Err(Error::new(
                 code::ACCESS_REFUSED,
                 format!("queue '{name}' in vhost '{vhost}' in exclusive use"),
             )),
+            ConsumeResult::TooManyOffsets => Err(stream::too_many_offsets_error(&queue)),
             ConsumeResult::NoQueue => Err(self.queue_not_found_error(&name)),
         }
     }

@@ -260,6 +260,9 @@ impl Gateway {
             .authorize(|access| state.check_delete_queue(vhost, queue, Some(id), access))
             .await?;
         let Some(queue) = existing else { return Ok(Reply::Count(0)) };
+        // As in RabbitMQ, a stream is deleted unconditionally and reports no messages.
+        let is_stream = !queue.kind.capabilities().destructive_reads;
+        let (if_unused, if_empty) = (if_unused && !is_stream, if_empty && !is_stream);
         // Do not drop the messages if the metadata record cannot be deleted afterwards.
         if !self.cx.metadata_store.wait_available().await {
             return Err(to_amqp_error(no_majority()));
@@ -305,8 +308,8 @@ impl Gateway {
             to_amqp_error(Refusal::in_use(text))
         };
         let count = match result {
-            DeleteResult::Deleted(count) => count,
-            DeleteResult::NoQueue => 0,
+            DeleteResult::Deleted(count) if !is_stream => count,
+            DeleteResult::Deleted(_) | DeleteResult::NoQueue => 0,
             DeleteResult::InUse => return Err(refuse("in use")),
             DeleteResult::NotEmpty => return Err(refuse("not empty")),
         };

@@ -33,6 +33,7 @@ mod publish;
 mod queue_reaper;
 pub mod reply_to;
 pub mod revocation;
+mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -427,7 +428,7 @@ impl Gateway {
     /// Flushes the staged commands, sends a request to the queue's shard and waits for the reply.
     ///
     /// # Errors
-    /// Returns 541 if the node is stopping, or if a quorum or paired queue does not respond in
+    /// Returns 541 if the node is stopping, or if a replicated queue does not respond in
     /// time. After a timeout the request may still take effect.
     async fn call_shard<T>(
         &mut self,

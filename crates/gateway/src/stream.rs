@@ -1,0 +1,53 @@
+//! The rules for reading from a stream, with RabbitMQ's replies.
+
+use client_api::request::{Consume, Error, Flow};
+use metadata::objects::queue::Queue;
+use stream_core::log::MAX_TRACKED_OFFSETS;
+use stream_core::options::{ConsumerOptions, TRACKING};
+
+fn describe(queue: &Queue) -> String {
+    format!("queue '{}' in vhost '{}'", queue.name, queue.vhost)
+}
+
+/// Refuses `method`, which removes messages, with 540 if `queue` is a stream.
+pub(crate) fn check_removal(queue: &Queue, method: &str) -> Result<(), Error> {
+    if queue.kind.capabilities().destructive_reads {
+        return Ok(());
+    }
+    let object = describe(queue);
+    Err(Error::not_implemented(format!("{method} not supported by stream queues {object}")))
+}
+
+/// Validates `basic.consume` on a stream: 540 without acknowledgements, and 406 for an invalid
+/// argument or without a prefetch count.
+pub(crate) fn check_consume(queue: &Queue, consume: &Consume) -> Result<(), Error> {
+    let object = describe(queue);
+    if consume.arguments.contains_key("x-priority") {
+        return Err(Error::precondition_failed(format!(
+            "invalid arg 'x-priority' for {object} of queue type rabbit_stream_queue"
+        )));
+    }
+    if let Err(invalid) = ConsumerOptions::parse(&consume.arguments) {
+        let (name, reason) = (invalid.name, invalid.reason);
+        let text = format!("invalid arg '{name}' for {object}: {reason}");
+        return Err(Error::precondition_failed(text));
+    }
+    if consume.no_ack {
+        let text = format!("automatic acknowledgement not supported by stream {object}");
+        return Err(Error::not_implemented(text));
+    }
+    if consume.flow == Flow::Prefetch(0) {
+        let text = format!("consumer prefetch count is not set for stream {object}");
+        return Err(Error::precondition_failed(text));
+    }
+    Ok(())
+}
+
+/// The 406 error for a new consumer name that the stream has no room to track.
+pub(crate) fn too_many_offsets_error(queue: &Queue) -> Error {
+    Error::precondition_failed(format!(
+        "invalid arg '{TRACKING}' for {}: the stream already tracks {MAX_TRACKED_OFFSETS} consumer \
+         tags; use a fixed tag, and delete unused offsets",
+        describe(queue)
+    ))
+}
