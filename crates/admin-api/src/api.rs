@@ -27,6 +27,7 @@ use crate::member_health::ClusterHealth;
 use crate::members::DrainReport;
 use crate::moves::{MoveRequest, MoveStatus};
 use crate::shovels::ShovelStatus;
+use crate::stream::{OffsetCommand, OffsetReply};
 use crate::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use crate::view::config::{ConfigSetting, ReloadReport};
 use crate::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
@@ -265,6 +266,18 @@ pub trait AdminApi: Send + Sync + 'static {
         &self,
         query: UnacknowledgedQuery,
     ) -> impl Future<Output = Result<UnacknowledgedPage, Refusal>> + Send;
+
+    /// Lists, sets or deletes the tracked consumer offsets of a stream, through any node. The caller
+    /// checks permissions.
+    ///
+    /// # Errors
+    /// 404 if the queue does not exist. 400 if it is not a stream, or if the name or offset to set is
+    /// invalid. 503 if no majority responds in time; a change may then still take effect.
+    fn stream_offsets(
+        &self,
+        queue: QueueId,
+        command: OffsetCommand,
+    ) -> impl Future<Output = Result<OffsetReply, Refusal>> + Send;
 
     /// Lists the pending messages of a delay queue in due order.
     fn delayed_messages(

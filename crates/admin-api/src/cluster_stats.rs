@@ -2,7 +2,7 @@
 //!
 //! A classic queue is reported by its home node and a quorum queue by its leader; if two nodes
 //! claim leadership, the higher term wins. If a node did not respond, its classic queues are shown
-//! as down and its quorum queue members as offline.
+//! as down and its quorum queue members as offline. Streams are treated like quorum queues.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -157,7 +157,7 @@ impl PlacementIds {
     fn from_metadata(queue: &Queue) -> Self {
         let members: NodeIds = match queue.kind {
             QueueKind::Classic => smallvec![queue.home],
-            QueueKind::Quorum => queue.nodes().collect(),
+            QueueKind::Quorum | QueueKind::Stream => queue.nodes().collect(),
         };
         Self {
             node: members.first().copied().unwrap_or(queue.home),
@@ -228,7 +228,7 @@ pub fn merge(
         }
         let (report, ids) = match queue.kind {
             QueueKind::Classic => merge_classic(queue, &entries),
-            QueueKind::Quorum => merge_quorum(queue, &entries),
+            QueueKind::Quorum | QueueKind::Stream => merge_quorum(queue, &entries),
         };
         let reported_state = report.map(|report| report.stats.state).unwrap_or_default();
         let state = derive_state(queue.kind, reported_state, &ids);
@@ -432,10 +432,10 @@ fn derive_state(kind: QueueKind, reported: QueueState, ids: &PlacementIds) -> Qu
     match kind {
         QueueKind::Classic if ids.has_leader => reported,
         QueueKind::Classic => QueueState::Down,
-        QueueKind::Quorum if online == 0 => QueueState::Down,
-        QueueKind::Quorum if online < members / 2 + 1 => QueueState::Minority,
-        QueueKind::Quorum if !ids.has_leader => QueueState::Down,
-        QueueKind::Quorum => reported,
+        QueueKind::Quorum | QueueKind::Stream if online == 0 => QueueState::Down,
+        QueueKind::Quorum | QueueKind::Stream if online < members / 2 + 1 => QueueState::Minority,
+        QueueKind::Quorum | QueueKind::Stream if !ids.has_leader => QueueState::Down,
+        QueueKind::Quorum | QueueKind::Stream => reported,
     }
 }
 

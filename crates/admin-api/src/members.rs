@@ -21,7 +21,7 @@ pub enum MemberError {
     /// There is no such queue.
     #[error("not_found")]
     NotFound,
-    /// Only quorum queues have members.
+    /// Only quorum queues and streams have members.
     #[error("classic_queue_not_supported")]
     NotQuorumQueue,
     /// The node is not in the cluster, or was replaced by a new incarnation.

@@ -14,6 +14,7 @@ mod reconciliation;
 mod report;
 pub(crate) mod rpc;
 mod shovels;
+mod stream;
 mod views;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -29,6 +30,7 @@ use admin_api::member_health::ClusterHealth;
 use admin_api::members::DrainReport;
 use admin_api::moves::{MoveRequest, MoveStatus};
 use admin_api::shovels::ShovelStatus;
+use admin_api::stream::{OffsetCommand, OffsetReply};
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 use admin_api::view::copy::{CopyAmendment, JournalCopy, NodeAbandonedJournals, NodeCopies};
@@ -424,6 +426,14 @@ impl admin_api::AdminApi for AdminBackend {
         query: UnacknowledgedQuery,
     ) -> Result<UnacknowledgedPage, Refusal> {
         browse::unacknowledged(&self.node, query).await
+    }
+
+    async fn stream_offsets(
+        &self,
+        queue: QueueId,
+        command: OffsetCommand,
+    ) -> Result<OffsetReply, Refusal> {
+        stream::offsets(&self.node, queue, command).await
     }
 
     async fn delayed_messages(&self, query: DelayedQuery) -> Result<DelayedPage, Refusal> {

@@ -90,6 +90,8 @@ pub struct ClientCounters {
     pub classic: MessageCounters,
     /// Deliveries, gets and acknowledgements on quorum queues.
     pub quorum: MessageCounters,
+    /// Deliveries and acknowledgements on streams.
+    pub stream: MessageCounters,
 }
 
 impl ClientCounters {
@@ -97,12 +99,14 @@ impl ClientCounters {
         self.publishes.add(&other.publishes);
         self.classic.add(&other.classic);
         self.quorum.add(&other.quorum);
+        self.stream.add(&other.stream);
     }
 
     pub fn total(&self) -> MessageCounters {
         let mut total = self.publishes;
         total.add(&self.classic);
         total.add(&self.quorum);
+        total.add(&self.stream);
         total
     }
 }

@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::counters::MessageCounters;
 use super::report::is_zero;
+use crate::stream::StreamStats;
 
 /// The runtime statistics of a queue, without metadata such as its name, arguments and policy.
 ///
@@ -84,6 +85,9 @@ pub struct QueueStats {
     /// Seconds from proposal to commit of the last entry of a quorum queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub commit_latency: Option<f64>,
+    /// Present for a stream, whose retained messages all count as `ready`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stream: Option<StreamStats>,
     #[serde(skip_serializing_if = "QueueState::is_running")]
     pub state: QueueState,
     #[serde(skip_serializing_if = "MessageCounters::is_zero")]

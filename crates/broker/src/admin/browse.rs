@@ -99,7 +99,7 @@ pub(super) async fn find_server(node: &Node, queue: QueueId, may_wake: bool) -> 
     match (queue.kind, &queue.journal) {
         (QueueKind::Classic, None) => Some(queue.home),
         (QueueKind::Classic, Some(journal)) => Some(state.journal(journal)?.home()),
-        (QueueKind::Quorum, _) => {
+        (QueueKind::Quorum | QueueKind::Stream, _) => {
             let leader = node.members.find_leader(queue.id).await;
             if leader.is_some() || !may_wake {
                 return leader;
@@ -209,7 +209,7 @@ fn to_browsed(
         delivered: meta.delivered,
         durable: match queue.kind {
             QueueKind::Classic => queue.durable && Router::delivery_options(&message).persistent,
-            QueueKind::Quorum => true,
+            QueueKind::Quorum | QueueKind::Stream => true,
         },
         delivery_count: meta.delivery_count,
         ttl: meta.expires_at.map(|expires_at| Millis(expires_at.0.saturating_sub(now.0))),

@@ -40,6 +40,8 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
     let persistent = messages.saturating_sub(view.transient.messages);
     let persistent_bytes = bytes.saturating_sub(view.transient.bytes);
     let idle = now.0.saturating_sub(view.last_used_at) >= IDLE_THRESHOLD_MS;
+    // A stream keeps no state per message.
+    let ready_memory = view.stream.map_or(view.ready * 9, |stream| stream.segments * 50);
     QueueStats {
         ready: view.ready,
         unsettled: view.unsettled,
@@ -58,7 +60,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         in_memory_bytes: view.in_memory_bytes,
         consumers: view.consumers.len() as u64,
         consumer_capacity: (view.capacity.value_at(now) * 1000.0).round() / 1000.0,
-        memory: view.ready * 9 + (view.unsettled + view.delayed + view.dead_letters) * 40 + 1024,
+        memory: ready_memory + (view.unsettled + view.delayed + view.dead_letters) * 40 + 1024,
         idle_since_ms: idle.then_some(view.last_used_at),
         state: QueueState::Running,
         counters: queue_counters(&view.counters),
@@ -67,6 +69,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         oldest_unsettled_ms: view.oldest_unsettled_at,
         forwarding_stalled_ms: view.forwarding_stalled_at,
         commit_latency: view.commit_latency.map(|latency| latency.as_secs_f64()),
+        stream: view.stream,
     }
 }
 

@@ -257,7 +257,8 @@ pub const KEYS: &[Key] = &[
         "quorum_queue.initial_group_size",
         count(1, 255),
         "3",
-        "Number of members of a quorum queue declared without x-quorum-initial-group-size.\n\
+        "Number of members of a quorum queue declared without x-quorum-initial-group-size,\n\
+         and of a stream declared without x-initial-cluster-size.\n\
          Rounded down to an odd number.",
     ),
     key(
@@ -398,7 +399,8 @@ pub const KEYS: &[Key] = &[
         size(0, 1024 * TIB),
         "\"10GiB\"",
         "Maximum amount of data (messages and Raft log) that reconciliation copies to a new\n\
-         member. No members are added to larger queues. 0 disables the limit.",
+         member. No members are added to larger quorum queues. Streams are exempt, because\n\
+         consuming does not shrink them. 0 disables the limit.",
     ),
     key(
         "quorum_queue.continuous_membership_reconciliation.concurrency",
@@ -500,8 +502,8 @@ pub const KEYS: &[Key] = &[
         "\"512KiB\"",
         "Maximum bytes per consumer that have been dispatched but not yet written to the\n\
          socket. At this limit the queue pauses deliveries to the consumer. A single message\n\
-         may exceed the limit. Quorum queue consumers with a prefetch count get up to 13 times\n\
-         as much while memory allows.",
+         may exceed the limit. Consumers of quorum queues and streams with a prefetch count get\n\
+         up to 13 times as much while memory allows.",
     ),
     key(
         "heartbeat",
@@ -627,7 +629,7 @@ pub const KEYS: &[Key] = &[
     },
     key(
         "default_queue_type",
-        Kind::OneOf(&["classic", "quorum"]),
+        Kind::OneOf(&["classic", "quorum", "stream"]),
         "\"classic\"",
         "Default queue type of the virtual hosts that are created through this node without one,\n\
          including default_vhost. Existing virtual hosts keep their default.",

@@ -255,7 +255,7 @@ impl RecoveryPlan {
         let mut plan = Self { forgotten_nodes, ..Self::default() };
         for queue in state.all_queues() {
             match queue.kind {
-                QueueKind::Quorum => match usable(queue.id) {
+                QueueKind::Quorum | QueueKind::Stream => match usable(queue.id) {
                     Ok(()) => plan.kept.push(Arc::clone(queue)),
                     Err(reason) => plan.lost.push((Arc::clone(queue), reason)),
                 },
@@ -322,11 +322,18 @@ impl RecoveryPlan {
             queue.kind.capabilities().home_node && queue.journal.is_none() && queue.home == local.id
         });
         print(&format!("Classic queues on this node, kept unchanged: {}.", classic.count()));
+        let streams = self.kept.iter().filter(|queue| queue.kind == QueueKind::Stream).count();
         print(&format!(
             "Quorum queues recovered from the local member: {}. Confirmed messages that were not \
              replicated to this node will be lost, and acknowledged messages may be redelivered.",
-            self.kept.len()
+            self.kept.len() - streams
         ));
+        if streams > 0 {
+            print(&format!(
+                "Streams recovered from the local member: {streams}. Confirmed messages that were \
+                 not replicated to this node will be lost, and their offsets may be used again."
+            ));
+        }
         for journal in state.journals().filter(|journal| journal.is_on(local.id)) {
             let queues = state.queues_in_journal(&journal.name).count();
             let outcome = if journal.paired {

@@ -134,7 +134,7 @@ static RULES: Rules = &[
     ("quorum_queue.property_equivalence.*", Ignored("a declaration must match the existing queue")),
     ("raft.data_dir", Refused("set data_dir, which holds all data")),
     ("prevent_startup_if_node_was_reset", RefusedUnless(is_false, REMOVE)),
-    ("queue_types.* exchange_types.*", RefusedUnless(|input| input.value == "true" || input.name.contains(".stream."), REMOVE)),
+    ("queue_types.* exchange_types.*", RefusedUnless(|input| input.value == "true", REMOVE)),
     ("deprecated_features.permit.*", Ignored("transient queues and global prefetch are always available")),
     ("message_interceptors.* channel_interceptor.*", Ignored("the broker does not add timestamps or other headers")),
     ("raft.* quorum_queue.wal_* quorum_queue.segment_* quorum_queue.comp* quorum_queue.commands_soft_limit quorum_queue.snapshot_chunk_size \

@@ -1,0 +1,43 @@
+//! Reads and changes the tracked consumer offsets of a stream.
+
+use admin_api::stream::{OffsetCommand, OffsetReply};
+use metadata::objects::queue::QueueKind;
+use metadata::refusal::Refusal;
+use model::id::QueueId;
+use queue_shard::command::{Command, QueueOp};
+use tokio::time::timeout;
+
+use crate::admin::browse::QUEUE_TIMEOUT;
+use crate::node::Node;
+
+/// See [`admin_api::AdminApi::stream_offsets`].
+pub(super) async fn offsets(
+    node: &Node,
+    id: QueueId,
+    command: OffsetCommand,
+) -> Result<OffsetReply, Refusal> {
+    let deleted = || Refusal::not_found("the stream has been deleted");
+    let queue = node.router.state().queue_by_id(id).cloned().ok_or_else(deleted)?;
+    let object = format!("queue '{}' in vhost '{}'", queue.name, queue.vhost);
+    if queue.kind != QueueKind::Stream {
+        return Err(Refusal::invalid(format!("{object} is not a stream, so it has no offsets")));
+    }
+    match &command {
+        // A consumer tag is a short string, and an offset is delivered as a signed integer.
+        OffsetCommand::Set { name, .. } if !(1..=255).contains(&name.len()) => {
+            return Err(Refusal::invalid("a consumer name must have 1 to 255 bytes"));
+        }
+        OffsetCommand::Set { offset, .. } if i64::try_from(*offset).is_err() => {
+            return Err(Refusal::invalid(format!("an offset must not exceed {}", i64::MAX)));
+        }
+        OffsetCommand::Delete { name } if name.len() > 255 => return Ok(OffsetReply::NotFound),
+        _ => {}
+    }
+    let request = |reply_tx| Command::Queue(id, QueueOp::Offsets { command, reply_tx });
+    match timeout(QUEUE_TIMEOUT, node.gateway.call_shard(id, request)).await {
+        Ok(Some(reply)) => reply.ok_or_else(deleted),
+        Ok(None) | Err(_) => Err(Refusal::unavailable(format!(
+            "{object}: no majority of its members responded in time; try again"
+        ))),
+    }
+}
