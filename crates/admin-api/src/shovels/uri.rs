@@ -109,10 +109,10 @@ impl FromStr for EndpointUri {
         }
         // `Url` rejects credentials without a host, resolves dots in paths, and reads `+` in a
         // query as a space. AMQP URIs do none of these.
-        let placeholder = if is_local { "localhost" } else { "" };
+        let default_host = if is_local { "localhost" } else { "" };
         let (path, query) = tail.split_once('?').unwrap_or((tail, ""));
         let query = query.replace('+', "%2B");
-        let url = Url::parse(&format!("{scheme}://{authority}{placeholder}/?{query}"))
+        let url = Url::parse(&format!("{scheme}://{authority}{default_host}/?{query}"))
             .map_err(|error| error.to_string())?;
         let credentials = match (url.username(), url.password()) {
             ("", None) => None,

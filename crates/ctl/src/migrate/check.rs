@@ -14,7 +14,7 @@ use crate::output::format_cell;
 /// RabbitMQ's default for quorum queues.
 const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 
-/// What RabbitMQ reports. The listings cover only the selected virtual hosts.
+/// RabbitMQ's definitions and listings. The listings cover only the selected virtual hosts.
 #[derive(Default)]
 pub(super) struct Inventory {
     pub(super) definitions: Value,

@@ -86,7 +86,7 @@ impl Counter {
     }
 }
 
-/// What has been observed of one queue.
+/// The baselines and counters of one queue.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {

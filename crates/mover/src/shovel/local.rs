@@ -29,7 +29,7 @@ const CLIENT_NAME: &str = "shovel";
 const ACCESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_COMMANDS_PER_BATCH: usize = 1024;
 
-/// What the local endpoints of one shovel share.
+/// The context shared by the local endpoints of one shovel.
 #[derive(Debug, Clone)]
 pub(super) struct LocalContext {
     pub(super) gateway: Arc<GatewayContext>,

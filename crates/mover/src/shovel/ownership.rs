@@ -38,7 +38,7 @@ const LOCK_RENEWAL_MS: u64 = State::MAX_LEASE_MS / 2;
 /// than one proposal.
 const MAX_IN_FLIGHT: usize = 128;
 
-/// What the supervisor must do. Shovels are identified by the ID of their lock.
+/// An instruction to the supervisor. Shovels are identified by the ID of their lock.
 #[derive(Debug)]
 pub(super) enum Action {
     /// Submit the command, then call [`Ownership::on_result`].

@@ -30,7 +30,7 @@ const READ_BYTES: usize = 64 << 10;
 /// Half of the shortest heartbeat timeout.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What the relay keeps from lapin. Each is sent before lapin sees any later frame.
+/// An event that the relay intercepts. Each is sent before lapin sees any later frame.
 #[derive(Debug)]
 pub(super) enum Incoming {
     Delivery {
