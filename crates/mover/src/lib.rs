@@ -106,8 +106,8 @@ impl Mover {
     /// Starts a move. `id` must be unused: it identifies the move and holds its messages.
     ///
     /// # Errors
-    /// Fails if the user lacks permission, a queue does not exist, the source is exclusive or is
-    /// also the destination, or too many moves are running.
+    /// Fails if the user lacks permission, a queue does not exist, the source is exclusive, a
+    /// stream or also the destination, or too many moves are running.
     pub fn start<H: MoveHost>(
         &self,
         host: Arc<H>,

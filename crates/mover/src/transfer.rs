@@ -64,6 +64,13 @@ impl Plan {
             ));
         }
         let source = state.check_use_queue(&vhost, &source, None, None)?;
+        if !source.kind.capabilities().destructive_reads {
+            return Err(Refusal::invalid(format!(
+                "cannot move or replay messages out of stream '{}' in vhost '{vhost}', because \
+                 only retention removes them; copy them with a shovel",
+                source.name
+            )));
+        }
         let find = |name: String| {
             let missing = || Refusal::not_found(format!("no queue '{name}' in vhost '{vhost}'"));
             let queue = state.queue(&vhost, &name).ok_or_else(missing)?;
