@@ -19,6 +19,8 @@ pub use self::uri::{Credentials, EndpointUri, RemoteUri, TlsOptions};
 
 /// The parameter component of shovels.
 pub const COMPONENT: &str = "shovel";
+/// The consumer argument that selects the start in a stream, and the header with a message's offset.
+pub const STREAM_OFFSET: &str = "x-stream-offset";
 
 /// The value of a shovel's parameter in the metadata.
 #[derive(Clone, PartialEq, Serialize, Deserialize)]
@@ -28,6 +30,10 @@ pub struct StoredShovel {
     /// The internal user whose current permissions apply to local URIs without credentials. `None`
     /// if an administrator created the shovel, which is then not restricted.
     pub owner: Option<String>,
+    /// Set for a stream source. A saved offset is valid only for the revision that saved it, so
+    /// that it does not survive a change of the definition, or a deletion.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revision: Option<u64>,
 }
 
 /// A validated definition.
@@ -53,6 +59,14 @@ pub struct SourceSpec {
     pub delete_after: DeleteAfter,
     /// The shovel deletes itself once it has run for this long.
     pub delete_after_duration: Option<Duration>,
+}
+
+impl SourceSpec {
+    /// Whether the source is a stream. AMQP 0.9.1 cannot query the type of a queue, so the
+    /// definition must say so with the consumer argument [`STREAM_OFFSET`].
+    pub fn is_stream(&self) -> bool {
+        self.consumer_arguments.inner().contains_key(STREAM_OFFSET)
+    }
 }
 
 /// The queue or exchange from which messages are taken.
@@ -134,6 +148,10 @@ pub struct ShovelProgress {
     pub forwarded: u64,
     /// Messages to forward until the shovel deletes itself.
     pub remaining: Option<u64>,
+    /// The offset at which a stream source would resume; all earlier messages are confirmed.
+    /// `None` until the shovel has received a message. Unlike the counters, it survives a restart.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub source_offset: Option<u64>,
 }
 
 /// The states that RabbitMQ reports.

@@ -10,13 +10,16 @@
 //!
 //! `link` is the state machine, `task` drives it, and the endpoints in `local` and `remote` speak
 //! the protocol in `endpoint`. A shovel stores no messages: whatever is not confirmed is still
-//! unacknowledged in the source.
+//! unacknowledged in the source. A stream does not redeliver, so `stream` tracks where to subscribe
+//! again, and `checkpoint` saves that position in the metadata.
 
+mod checkpoint;
 mod endpoint;
 mod link;
 mod local;
 mod ownership;
 mod remote;
 mod rewrite;
+mod stream;
 pub mod supervisor;
 mod task;

@@ -8,7 +8,8 @@ use amqp_codec::properties::Properties;
 use serde_json::{Map, Value};
 
 use super::{
-    DeleteAfter, DestinationSpec, EndpointUri, Origin, QueueTarget, ShovelSpec, SourceSpec, Target,
+    DeleteAfter, DestinationSpec, EndpointUri, Origin, QueueTarget, STREAM_OFFSET, ShovelSpec,
+    SourceSpec, Target,
 };
 use crate::from_json;
 
@@ -143,13 +144,10 @@ impl Fields<'_> {
         };
         let mut arguments = self.take("src-consumer-args", object)?.unwrap_or_default();
         // RabbitMQ's "Move messages" form adds this key for any type of queue.
-        if arguments.remove("x-stream-offset").is_some_and(|offset| offset.as_str() != Some("")) {
-            return Err("stream sources are not supported, because a reconnect would repeat or \
-                        skip messages; remove 'x-stream-offset' from 'src-consumer-args'"
-                .to_owned());
-        }
+        arguments.retain(|key, value| key != STREAM_OFFSET || value.as_str() != Some(""));
         let consumer_tag = self.take("src-consumer-name", from_json::short_string)?;
         let limit = self.take_aliased("src", "delete-after", delete_after)?;
+        check_stream_source(&origin, &arguments, limit)?;
         Ok(SourceSpec {
             uris: self.uris("src-uri")?,
             origin,
@@ -193,6 +191,35 @@ impl Fields<'_> {
             publish_properties: replaced.unwrap_or_default(),
         })
     }
+}
+
+/// Checks the consumer `arguments` and other keys that have restrictions with a stream as source.
+fn check_stream_source(
+    origin: &Origin,
+    arguments: &Map<String, Value>,
+    limit: Option<DeleteAfter>,
+) -> Result<(), String> {
+    let Some(offset) = arguments.get(STREAM_OFFSET) else {
+        return Ok(());
+    };
+    let is_valid = offset.is_i64()
+        || offset.as_str().is_some_and(|text| {
+            matches!(text, "first" | "last" | "next") || metadata::interval::parse(text).is_some()
+        });
+    let reason = if !is_valid {
+        "x-stream-offset should be \"first\", \"last\", \"next\", an integer or an interval such as \
+         \"1h\""
+    } else if matches!(origin, Origin::Exchange { .. }) {
+        "x-stream-offset needs a stream as 'src-queue'"
+    } else if limit == Some(DeleteAfter::QueueLength) {
+        "'queue-length' cannot be used with a stream, whose length is not the number of messages \
+         to read; set 'src-delete-after' to a number, or use 'src-delete-after-duration'"
+    } else if arguments.get("x-stream-automatic-offset-tracking").is_some_and(|on| *on != false) {
+        "a shovel saves its own offset; remove x-stream-automatic-offset-tracking"
+    } else {
+        return Ok(());
+    };
+    Err(reason.to_owned())
 }
 
 /// Fails unless `unknown` is empty. The entries are listed as Erlang terms, as in RabbitMQ.

@@ -126,7 +126,19 @@ fn invalid_definitions_are_refused_without_quoting_credentials() {
         (json!({"ack-mode": "no-ack", "delete-after": 1}), "'no-ack' and numerical"),
         (json!({"ack-mode": "amqp://u:secret@h"}), "ack-mode should be one of"),
         (json!({"src-protocol": "amqp10", "src-queue": null}), "AMQP 1.0 is not supported"),
-        (json!({"src-consumer-args": {"x-stream-offset": "first"}}), "stream sources"),
+        (json!({"src-consumer-args": {"x-stream-offset": "7"}}), "x-stream-offset should be"),
+        (
+            json!({"src-consumer-args": {"x-stream-offset": 7}, "delete-after": "queue-length"}),
+            "cannot be used with a stream",
+        ),
+        (
+            json!({"src-consumer-args": {"x-stream-offset": "1h"}, "src-queue": null, "src-exchange": "x"}),
+            "needs a stream",
+        ),
+        (
+            json!({"src-consumer-args": {"x-stream-offset": "next", "x-stream-automatic-offset-tracking": true}}),
+            "saves its own offset",
+        ),
         (json!({"src-delete-after": -1}), "src-delete-after should be a number"),
         (json!({"delete-after-duration": 0}), "should be greater than 0"),
         (json!({"reconnect-delay": -1}), "reconnect-delay should be a number"),
@@ -210,7 +222,7 @@ fn query_parameters_set_connection_options() {
 #[test]
 fn stored_shovel_round_trips_and_is_redacted() {
     let definition = json!({"src-uri": "amqp://u:p@h/v", "dest-uri": ["amqp://u:p@", "u:p@h"], "src-queue": "a"});
-    let stored = StoredShovel { definition, owner: Some("o".into()) };
+    let stored = StoredShovel { definition, owner: Some("o".into()), revision: Some(7) };
     assert_eq!(
         stored.redacted_definition(),
         json!({"src-uri": "amqp://h:5672/v", "dest-uri": ["amqp://", "(invalid)"], "src-queue": "a"})
@@ -219,4 +231,18 @@ fn stored_shovel_round_trips_and_is_redacted() {
     assert!(StoredShovel::from_parameter(&parameter).is_some_and(|read| read == stored));
     parameter.component = "federation".into();
     assert!(StoredShovel::from_parameter(&parameter).is_none());
+}
+
+#[test]
+fn revision_changes_with_the_definition_of_a_stream_shovel() {
+    let at = |offset: u64| json!({"src-consumer-args": {"x-stream-offset": offset}});
+    let first = StoredShovel::new(at(0), None, None, 10);
+    let revision = |definition: Value, previous: Option<&StoredShovel>, now_ms: u64| {
+        let stored = StoredShovel::new(definition, None, previous, now_ms);
+        StoredShovel::revision_of(&stored.into_parameter("/", "n"))
+    };
+    assert_eq!(revision(at(0), Some(&first), 20), Some(10));
+    assert_eq!(revision(at(1), Some(&first), 10), Some(11));
+    assert_eq!(revision(at(0), None, 20), Some(20));
+    assert_eq!(revision(json!({}), Some(&first), 20), None);
 }

@@ -493,8 +493,8 @@ fn add_parameter(
                 // An import must not lift the restrictions of a shovel's creator.
                 let old = shovels::find(state, vhost, &name).filter(|old| old.definition == value);
                 let exported = entry.get("owner").and_then(Value::as_str).map(str::to_owned);
-                let owner = exported.or_else(|| old?.owner);
-                let shovel = StoredShovel { definition: value.clone(), owner };
+                let owner = exported.or_else(|| old.as_ref()?.owner.clone());
+                let shovel = StoredShovel::new(value.clone(), owner, old.as_ref(), now_ms());
                 commands.push((label, Command::PutParameter(shovel.into_parameter(vhost, &name))));
             }
             Err(reason) => skipped.push(SkippedDefinition::new(label, vhost, reason)),

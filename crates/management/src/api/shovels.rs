@@ -61,6 +61,9 @@ struct Shovel {
     remaining: Value,
     /// The same as `remaining`.
     remaining_unacked: Value,
+    /// The offset at which a stream source would resume. Omitted until a message was received.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    src_offset: Option<u64>,
     #[serde(flatten)]
     endpoints: ShovelEndpoints,
 }
@@ -114,6 +117,7 @@ impl Shovel {
             forwarded: progress.forwarded,
             remaining_unacked: remaining.clone(),
             remaining,
+            src_offset: progress.source_offset,
             endpoints: spec.map(|spec| ShovelEndpoints::new(spec, definition)).unwrap_or_default(),
         }
     }
@@ -224,7 +228,9 @@ pub(super) async fn put<N: AdminApi>(
     if owner.is_some() {
         spec.uris().try_for_each(|uri| authorize_uri(cx, uri)).map_err(invalid)?;
     }
-    let parameter = StoredShovel { definition, owner }.into_parameter(vhost, name);
+    let previous = find(&cx.state, vhost, name);
+    let shovel = StoredShovel::new(definition, owner, previous.as_ref(), now_ms());
+    let parameter = shovel.into_parameter(vhost, name);
     Ok(ApiResponse::for_put(cx.submit(Command::PutParameter(parameter)).await?))
 }
 

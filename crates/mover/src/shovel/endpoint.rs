@@ -13,6 +13,8 @@ use memory_budget::{Pool, Reservation};
 use model::message::Message;
 use tokio::sync::{Notify, mpsc};
 
+use super::stream::Position;
+
 /// Bytes of unconfirmed messages at which one shovel stops receiving.
 const MAX_SHOVEL_BYTES: u64 = 16 << 20;
 /// Bytes charged per message in addition to its encoded size.
@@ -45,8 +47,8 @@ pub(super) type DestinationChannels = Channels<Publish, DestinationEvent>;
 /// A request to a source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SourceCommand {
-    /// Starts consuming.
-    Subscribe,
+    /// Starts consuming; in a stream, at this position.
+    Subscribe(Position),
     /// Acknowledges the delivery with this tag, also after `Pause`.
     Ack(u64),
     /// Cancels the consumer and requeues its deliveries in order, including those in transit but

@@ -17,6 +17,7 @@ use admin_api::shovels::{DeleteAfter, ShovelProgress, ShovelState};
 use model::message::Message;
 
 use super::endpoint::{DestinationEvent, PublishRefusal, SourceCommand, SourceEvent};
+use super::stream::{Position, StreamCursor};
 use crate::window::{RetryDelay, SendWindow};
 
 /// After this long without a confirm, the messages that wait are returned to the source. That frees
@@ -100,6 +101,8 @@ pub(super) struct Link<M> {
     subscription: Subscription,
     /// Unacknowledged messages with their delivery tags.
     window: SendWindow<(u64, M)>,
+    /// Set if the source is a stream.
+    cursor: Option<StreamCursor>,
     retry_delay: RetryDelay,
     /// Set after a refusal, until the next attempt.
     retry_at: Option<Duration>,
@@ -117,7 +120,11 @@ pub(super) struct Link<M> {
 }
 
 impl<M: AsRef<Message>> Link<M> {
-    pub(super) fn new(reconnect_delay: Option<Duration>, delete_after: DeleteAfter) -> Self {
+    pub(super) fn new(
+        reconnect_delay: Option<Duration>,
+        delete_after: DeleteAfter,
+        cursor: Option<StreamCursor>,
+    ) -> Self {
         Self {
             reconnect_delay,
             delete_after,
@@ -125,6 +132,7 @@ impl<M: AsRef<Message>> Link<M> {
             destination: End::new(),
             subscription: Subscription::Inactive,
             window: SendWindow::new(VecDeque::new()),
+            cursor,
             retry_delay: RetryDelay::new(),
             retry_at: None,
             progress_at: Duration::ZERO,
@@ -156,6 +164,9 @@ impl<M: AsRef<Message>> Link<M> {
                     if held == 0 {
                         self.progress_at = now;
                     }
+                    if let Some(cursor) = &mut self.cursor {
+                        cursor.on_delivery(message.as_ref());
+                    }
                     self.window.backlog_mut().push_back((tag, message));
                 }
             }
@@ -169,7 +180,10 @@ impl<M: AsRef<Message>> Link<M> {
                 self.destination = End { connection: Connection::Open, error: None };
             }
             DestinationEvent::Confirmed { number } => {
-                let Some((tag, _)) = self.window.on_confirmed(number) else { return };
+                let Some((tag, message)) = self.window.on_confirmed(number) else { return };
+                if let Some(cursor) = &mut self.cursor {
+                    cursor.on_confirmed(message.as_ref());
+                }
                 self.actions.push(Action::Source(SourceCommand::Ack(tag)));
                 self.forwarded += 1;
                 if self.forwarded >= self.recovered_at {
@@ -199,6 +213,9 @@ impl<M: AsRef<Message>> Link<M> {
             self.actions.push(Action::CloseDestination);
         }
         self.window = SendWindow::new(VecDeque::new());
+        if let Some(cursor) = &mut self.cursor {
+            cursor.reset();
+        }
         (self.subscription, self.is_stalled) = (Subscription::Inactive, false);
         (self.refusal, self.retry_at) = (None, None);
     }
@@ -259,9 +276,7 @@ impl<M: AsRef<Message>> Link<M> {
         if self.stall_deadline().is_some_and(|deadline| deadline <= now) {
             self.recovered_at = self.forwarded + self.window.len() as u64;
             self.stall_timeout = MAX_STALL_TIMEOUT.min(self.stall_timeout * 2);
-            // At least one message is kept, to find out when the destination accepts it.
-            let has_in_flight = self.window.has_in_flight();
-            self.window.backlog_mut().truncate(usize::from(!has_in_flight));
+            self.drop_backlog();
             let keep = self.window.iter().map(|(tag, _)| *tag).collect();
             self.actions.push(Action::Source(SourceCommand::Pause { keep }));
             (self.subscription, self.is_stalled) = (Subscription::Pausing, true);
@@ -271,9 +286,30 @@ impl<M: AsRef<Message>> Link<M> {
             && self.destination.is_open()
             && !self.is_stalled
         {
-            self.actions.push(Action::Source(SourceCommand::Subscribe));
+            let start = self.cursor.as_mut().map(StreamCursor::subscribe).unwrap_or_default();
+            self.actions.push(Action::Source(SourceCommand::Subscribe(start)));
             self.subscription = Subscription::Active;
         }
+    }
+
+    /// Drops the waiting messages that the source can deliver again.
+    fn drop_backlog(&mut self) {
+        // At least one message is kept, to find out when the destination accepts it.
+        let mut kept = usize::from(!self.window.has_in_flight());
+        let backlog = self.window.backlog_mut();
+        if let Some(cursor) = &mut self.cursor {
+            kept =
+                kept.max(backlog.partition_point(|(_, held)| cursor.is_overtaken(held.as_ref())));
+            if let Some((_, first_dropped)) = backlog.get(kept) {
+                cursor.rewind_to(first_dropped.as_ref());
+            }
+        }
+        backlog.truncate(kept);
+    }
+
+    /// Where a stream source must resume after a restart.
+    pub(super) fn resume_position(&self) -> Position {
+        self.cursor.as_ref().map(StreamCursor::resume_position).unwrap_or_default()
     }
 
     fn stall_deadline(&self) -> Option<Duration> {
@@ -301,6 +337,7 @@ impl<M: AsRef<Message>> Link<M> {
             pending: self.window.len() as u64,
             forwarded: self.forwarded,
             remaining: self.remaining(),
+            source_offset: self.resume_position().offset(),
         }
     }
 

@@ -26,9 +26,11 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
+use super::checkpoint::Checkpoint;
 use super::local::LocalContext;
 use super::ownership::{Action, Ownership, is_same_definition, lock_id};
 use super::rewrite::Rewriter;
+use super::stream::Position;
 use super::task::{self, Exit, TaskContext};
 
 /// The pause after a metadata command has failed.
@@ -292,10 +294,14 @@ async fn run_shovel(
             status.progress.reason = Some(reason);
         });
     };
-    match task_context(gateway, &parameter, &cluster_name, status.clone()) {
+    let checkpoint = Checkpoint::new(&gateway.metadata_store.state(), &parameter);
+    let (position_tx, position) = watch::channel(checkpoint.load(&gateway.metadata_store.state()));
+    match task_context(Arc::clone(&gateway), &parameter, &cluster_name, status.clone(), position_tx)
+    {
         Ok(context) => {
             let running = AssertUnwindSafe(task::run(context, stop_requested(stop.clone())));
-            if let Ok(exit) = running.catch_unwind().await {
+            let running = Box::pin(running.catch_unwind());
+            if let Ok(exit) = checkpoint.save_during(&gateway, position, running).await {
                 return exit;
             }
             terminate("internal error; the shovel restarts shortly".to_owned());
@@ -318,6 +324,7 @@ fn task_context(
     parameter: &Parameter,
     cluster_name: &str,
     status: watch::Sender<ShovelStatus>,
+    position: watch::Sender<Position>,
 ) -> Result<TaskContext, String> {
     let stored = StoredShovel::from_parameter(parameter).ok_or("unknown format; set it again")?;
     let spec = ShovelSpec::parse(&parameter.name, &stored.definition)?;
@@ -330,5 +337,6 @@ fn task_context(
         memory: gateway.memory.shovels.clone(),
         local: LocalContext { gateway, owner: stored.owner, trusts_user_id },
         status,
+        position,
     })
 }

@@ -18,6 +18,7 @@ use super::link::{Action, Link};
 use super::local::{self, LocalContext};
 use super::remote::{self, ClientOptions};
 use super::rewrite::Rewriter;
+use super::stream::{self, Position, StreamCursor};
 
 /// How long a stopping shovel waits for confirms, and then for its endpoints to close.
 const STOP_TIMEOUT: Duration = Duration::from_millis(1400);
@@ -35,6 +36,8 @@ pub(super) struct TaskContext {
     /// The node's pool for the messages of all shovels.
     pub(super) memory: Pool,
     pub(super) status: watch::Sender<ShovelStatus>,
+    /// Where a stream source resumes. Starts with the saved position.
+    pub(super) position: watch::Sender<Position>,
 }
 
 /// Why a shovel has ended.
@@ -107,8 +110,13 @@ async fn close<Command, Event>(endpoint: Option<Endpoint<Command, Event>>) {
 /// Runs a shovel until it has finished or `stop` resolves.
 pub(super) async fn run(cx: TaskContext, stop: impl Future<Output = ()> + Send) -> Exit {
     let (started_at, spec) = (Instant::now(), Arc::clone(&cx.spec));
+    let now_secs = runtime::clock::system_time_ms() / 1000;
+    let cursor =
+        spec.source.is_stream().then(|| StreamCursor::new(*cx.position.borrow(), now_secs));
     let mut driver = Driver {
-        link: Link::new(spec.reconnect_delay, spec.source.delete_after),
+        link: Link::new(spec.reconnect_delay, spec.source.delete_after, cursor),
+        checks_for_stream: !spec.source.is_stream()
+            && spec.source.uris.iter().any(|uri| uri.remote.is_some()),
         budget: DeliveryBudget::new(cx.memory.clone()),
         cx,
         started_at,
@@ -155,6 +163,9 @@ async fn wait_until(deadline: Option<Instant>) {
 struct Driver {
     cx: TaskContext,
     link: Link<HeldMessage>,
+    /// Whether the source could be a stream although it is not defined as one, and no warning has
+    /// been logged. Only the type of a local queue is known.
+    checks_for_stream: bool,
     budget: DeliveryBudget,
     started_at: Instant,
     source: Option<Endpoint<SourceCommand, SourceEvent<HeldMessage>>>,
@@ -201,12 +212,23 @@ impl Driver {
                 (Action::CloseDestination, ..) => self.destination = None,
                 (Action::Source(command), Some(source), _) => source.send(command),
                 (Action::Publish { number, message }, _, Some(destination)) => {
+                    if self.checks_for_stream && stream::offset_of(&message).is_some() {
+                        self.checks_for_stream = false;
+                        let status = self.cx.status.borrow();
+                        tracing::warn!(
+                            vhost = %status.vhost, shovel = %status.name,
+                            "shovel received a message with a stream offset; if its source is a \
+                             stream, set x-stream-offset in src-consumer-args, or it can skip messages"
+                        );
+                    }
                     let message = self.cx.rewriter.apply(&message, now_secs);
                     destination.send(Publish { number, message });
                 }
                 (Action::Source(_) | Action::Publish { .. }, ..) => {}
             }
         }
+        let position = self.link.resume_position();
+        self.cx.position.send_if_modified(|old| std::mem::replace(old, position) != position);
         self.report(self.link.progress());
     }
 

@@ -1,4 +1,7 @@
-//! Tests of the shovel state machine. The routing key of a message is its delivery tag.
+//! Tests of the shovel state machine. The routing key of a message is its delivery tag, and its
+//! stream offset is ten times that.
+
+use amqp_codec::properties::Properties;
 
 use super::*;
 
@@ -18,7 +21,11 @@ struct Fixture {
 impl Fixture {
     /// A subscribed shovel whose source has three ready messages.
     fn new(delete_after: DeleteAfter) -> Self {
-        let link = Link::new(Some(Duration::from_secs(5)), delete_after);
+        Self::with_cursor(delete_after, None)
+    }
+
+    fn with_cursor(delete_after: DeleteAfter, cursor: Option<StreamCursor>) -> Self {
+        let link = Link::new(Some(Duration::from_secs(5)), delete_after, cursor);
         let mut fixture = Self { link, now: Duration::ZERO };
         assert_eq!(fixture.poll(), "OpenSource OpenDestination");
         fixture.source(SourceEvent::Opened { ready: 3 });
@@ -32,6 +39,7 @@ impl Fixture {
     fn poll(&mut self) -> String {
         let describe = |action| match action {
             Action::Publish { number, message } => format!("{number}:{}", message.routing_key()),
+            Action::Source(SourceCommand::Subscribe(Position::Initial)) => "Subscribe".to_owned(),
             Action::Source(command) => format!("{command:?}"),
             action => format!("{action:?}"),
         };
@@ -53,7 +61,10 @@ impl Fixture {
 
     fn deliver(&mut self, tags: impl IntoIterator<Item = u64>) {
         for tag in tags {
-            let message = Body(Message::from_parts("", &tag.to_string(), &[0, 0], b""));
+            let headers = [b"\x0fx-stream-offsetl".as_slice(), &(10 * tag).to_be_bytes()].concat();
+            let properties =
+                Properties { headers: Some(&headers), ..Properties::default() }.encode();
+            let message = Body(Message::from_parts("", &tag.to_string(), &properties, b""));
             self.source(SourceEvent::Delivery { tag, message });
         }
     }
@@ -135,4 +146,57 @@ fn queue_length_is_the_length_at_the_start() {
     (1..=3).for_each(|number| fixture.confirm(number));
     assert!(fixture.link.is_finished());
     assert_eq!(fixture.poll(), "Ack(1) Ack(2) Ack(3)");
+}
+
+fn stream_fixture(delete_after: DeleteAfter) -> Fixture {
+    Fixture::with_cursor(delete_after, Some(StreamCursor::new(Position::Initial, 77)))
+}
+
+/// Fails the source, reconnects both ends and returns the subscription.
+fn reconnect(fixture: &mut Fixture) -> String {
+    fixture.link.on_source_failed(fixture.now, "connection reset");
+    fixture.poll_at_deadline();
+    fixture.source(SourceEvent::Opened { ready: 0 });
+    fixture.destination(DestinationEvent::Opened);
+    fixture.poll()
+}
+
+#[test]
+fn stream_resumes_at_the_first_unconfirmed_message() {
+    let mut fixture = stream_fixture(DeleteAfter::Never);
+    assert_eq!(reconnect(&mut fixture), "Subscribe(Time(77))");
+    fixture.deliver(1..=3);
+    fixture.poll();
+    fixture.confirm(1);
+    fixture.confirm(3);
+    assert_eq!(fixture.link.progress().source_offset, Some(20));
+    assert_eq!(reconnect(&mut fixture), "Subscribe(Offset(20))");
+}
+
+#[test]
+fn paused_stream_neither_skips_nor_repeats_messages() {
+    let mut fixture = stream_fixture(DeleteAfter::Never);
+    fixture.deliver(1..=5);
+    fixture.poll();
+    fixture.confirm(3);
+    for number in [1, 2, 4, 5] {
+        fixture.refuse(number);
+    }
+    fixture.now = STALL_TIMEOUT;
+    assert_eq!(fixture.poll(), "Ack(3) Pause { keep: [1, 2] } 6:1");
+    fixture.deliver([6]);
+    fixture.source(SourceEvent::Paused);
+    fixture.confirm(6);
+    assert_eq!(fixture.poll(), "Ack(1) Subscribe(Offset(40)) 7:2");
+    assert_eq!(fixture.link.resume_position(), Position::Offset(20));
+}
+
+#[test]
+fn messages_beyond_the_limit_do_not_advance_a_stream() {
+    let mut fixture = stream_fixture(DeleteAfter::Count(1));
+    fixture.deliver(1..=3);
+    assert_eq!(fixture.poll(), "1:1");
+    fixture.confirm(1);
+    assert!(fixture.link.is_finished());
+    assert_eq!(fixture.link.resume_position(), Position::Offset(11));
 }

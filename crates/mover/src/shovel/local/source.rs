@@ -20,6 +20,7 @@ use super::{CHANNEL, Connection, LocalContext, MAX_COMMANDS_PER_BATCH, durable_q
 use crate::shovel::endpoint::{
     DeliveryBudget, EndpointResult, SourceChannels, SourceCommand, SourceEvent, TOUCH_INTERVAL,
 };
+use crate::shovel::stream::Position;
 
 const DEFAULT_CONSUMER_TAG: &str = "amq.ctag-shovel";
 const CONSUMER_TIMEOUT_ARGUMENT: &str = "x-consumer-timeout";
@@ -58,6 +59,7 @@ pub(in crate::shovel) async fn run_source(
         last_tag: 0,
     };
     source.check_access()?;
+    source.check_queue_type(&uri.vhost)?;
     source.channels.emit(SourceEvent::Opened { ready });
     source.serve().await?;
     source.release();
@@ -134,7 +136,7 @@ impl Source<'_> {
             }
             for command in commands.drain(..) {
                 match command {
-                    SourceCommand::Subscribe => self.subscribe().await?,
+                    SourceCommand::Subscribe(start) => self.subscribe(start).await?,
                     SourceCommand::Ack(tag) => self.acks.extend(self.unsettled.remove(&tag)),
                     SourceCommand::Pause { keep } => self.pause(keep).await?,
                 }
@@ -162,12 +164,28 @@ impl Source<'_> {
         }
     }
 
-    async fn subscribe(&mut self) -> EndpointResult {
+    /// Refuses to read a stream as a queue, which would skip messages instead of requeuing them.
+    fn check_queue_type(&self, vhost: &str) -> EndpointResult {
+        let (state, name) = (self.cx.gateway.router.state(), &self.queue_name);
+        let Some(queue) = state.queue(vhost, name) else { return Ok(()) };
+        match (queue.kind.capabilities().destructive_reads, self.spec.is_stream()) {
+            (false, false) => Err(format!(
+                "queue '{name}' is a stream; set x-stream-offset in src-consumer-args, for example \
+                 to \"first\" or \"next\""
+            )),
+            (true, true) => Err(format!(
+                "queue '{name}' is not a stream; remove x-stream-offset from src-consumer-args"
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    async fn subscribe(&mut self, start: Position) -> EndpointResult {
         if self.active.is_some() {
             return Ok(());
         }
-        let mut arguments = self.spec.consumer_arguments.clone();
-        if !arguments.inner().contains_key(CONSUMER_TIMEOUT_ARGUMENT) {
+        let mut arguments = start.consumer_arguments(&self.spec.consumer_arguments);
+        if !self.spec.is_stream() && !arguments.inner().contains_key(CONSUMER_TIMEOUT_ARGUMENT) {
             let timeout = AMQPValue::LongLongInt(CONSUMER_TIMEOUT_MS);
             arguments.insert(CONSUMER_TIMEOUT_ARGUMENT.into(), timeout);
         }

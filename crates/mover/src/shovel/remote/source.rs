@@ -22,6 +22,7 @@ use super::relay::Incoming;
 use crate::shovel::endpoint::{
     EndpointResult, SourceChannels, SourceCommand, SourceEvent, TOUCH_INTERVAL,
 };
+use crate::shovel::stream::Position;
 
 pub(super) async fn serve(
     session: Session,
@@ -125,9 +126,9 @@ impl Source {
                 SourceCommand::Ack(tag) => {
                     acks.insert(tag);
                 }
-                SourceCommand::Subscribe => {
+                SourceCommand::Subscribe(start) => {
                     self.ack(take(&mut acks))?;
-                    self.subscribe(spec).await?;
+                    self.subscribe(spec, start).await?;
                 }
                 SourceCommand::Pause { keep } => {
                     self.ack(take(&mut acks))?;
@@ -139,14 +140,14 @@ impl Source {
         self.ack(acks)
     }
 
-    async fn subscribe(&mut self, spec: &SourceSpec) -> EndpointResult {
+    async fn subscribe(&mut self, spec: &SourceSpec, start: Position) -> EndpointResult {
         if self.consumer.is_some() {
             return Ok(());
         }
         let (tag, options) = (short_string(&spec.consumer_tag)?, BasicConsumeOptions::default());
         // `x-consumer-timeout` is not added: RabbitMQ refuses a consumer argument that only another
         // queue type supports, and the type of the queue is unknown.
-        let arguments = spec.consumer_arguments.clone();
+        let arguments = start.consumer_arguments(&spec.consumer_arguments);
         self.is_subscribed.send_replace(true);
         let consumer =
             self.channel.basic_consume(self.queue.clone(), tag, options, arguments).await;
