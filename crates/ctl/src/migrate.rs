@@ -1,6 +1,6 @@
 //! `migrate`: imports the definitions of a RabbitMQ cluster and drains its queues with shovels.
 //!
-//! `check`, `definitions`, `plan` and `compare` make the decisions without I/O.
+//! `check`, `definitions`, `plan`, `streams` and `compare` make the decisions without I/O.
 
 mod check;
 mod compare;
@@ -11,6 +11,7 @@ mod plan;
 mod queues;
 mod source;
 mod state;
+mod streams;
 #[cfg(test)]
 mod tests;
 

@@ -133,6 +133,13 @@ fn check_import(objects: &[Value]) -> Vec<Finding> {
 }
 
 fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
+    if queue.is_stream() {
+        return vec![
+            "streams are copied from their first message and stay on RabbitMQ; offsets change, and \
+             the offsets of consumers are not migrated",
+            "arrival times restart on Leveret, which affects max-age and consuming from a time",
+        ];
+    }
     let is_single_active = queue.0["arguments"]["x-single-active-consumer"] == true;
     let is_exclusive = !text(&queue.0, "exclusive_consumer_tag").is_empty();
     let has_consumers = queue.consumers() > 0;

@@ -62,7 +62,7 @@ pub(super) struct Row {
     /// Messages that were consumed on RabbitMQ and not seen on Leveret.
     pub(super) taken_by_others: u64,
     pub(super) unaccounted: u64,
-    /// Messages on RabbitMQ now; `None` if unknown.
+    /// Messages on RabbitMQ now; `None` if unknown, and 0 for a stream that is copied.
     left: Option<u64>,
     note: &'static str,
 }
@@ -76,6 +76,9 @@ pub(super) fn compare(records: &Records, snapshot: &Snapshot) -> Vec<Row> {
         let mut row = record.map_or_else(Row::default, |record| count(key, record, snapshot));
         (row.vhost, row.queue) = key.clone();
         row.left = snapshot.source.get(key).map_or(Some(0), Queue::messages);
+        if record.is_some_and(|record| record.copy.is_complete) {
+            row.left = Some(0);
+        }
         if row.left != Some(0) && row.outcome != Outcome::Missing {
             row.outcome = Outcome::LeftBehind;
             row.note = snapshot.skip_reason(key, records).unwrap_or_default();
@@ -94,6 +97,20 @@ fn count(key: &Key, record: &Record, snapshot: &Snapshot) -> Row {
     let growth = in_queue.unwrap_or(0).saturating_sub(record.target_initial);
     // Each of these is a lower bound.
     let arrived = record.arrived.total.max(forwarded).max(growth);
+    if let Some(stream) = source.filter(|queue| queue.is_stream()) {
+        let (outcome, note) = judge_stream(stream, arrived, in_queue);
+        let initial = record.initial;
+        return Row {
+            outcome,
+            initial,
+            published,
+            forwarded,
+            arrived,
+            in_queue,
+            note,
+            ..Row::default()
+        };
+    }
     let left = source.and_then(Queue::messages).unwrap_or(0);
     let expected = (record.initial + published).saturating_sub(left);
     let taken_by_others = record.consumed.total.saturating_sub(arrived);
@@ -146,6 +163,20 @@ fn count(key: &Key, record: &Record, snapshot: &Snapshot) -> Row {
         unaccounted,
         note,
         ..Row::default()
+    }
+}
+
+/// RabbitMQ's count of a stream is inexact, so a difference does not prove a loss.
+fn judge_stream(stream: &Queue, arrived: u64, in_queue: Option<u64>) -> (Outcome, &'static str) {
+    if in_queue.is_none() && arrived > 0 {
+        (Outcome::Missing, "the stream was deleted or is unavailable on Leveret")
+    } else if in_queue == stream.messages() {
+        (Outcome::Equal, "")
+    } else {
+        (
+            Outcome::Differs,
+            "inexact count on RabbitMQ, retention, duplicates or publishes to Leveret",
+        )
     }
 }
 

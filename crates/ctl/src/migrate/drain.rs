@@ -9,8 +9,8 @@ use ureq::http::Method;
 use super::plan::{self, Completion, Plan, Snapshot, Step};
 use super::queues::{self, Key, Queues};
 use super::source::Source;
-use super::state::State;
-use super::{http, is_selected, print_line};
+use super::state::{Records, State};
+use super::{http, is_selected, print_line, streams};
 use crate::cli::MigrateOptions;
 use crate::client::{Client, encode_segment};
 use crate::exit::Result;
@@ -78,11 +78,12 @@ impl<'a> Drain<'a> {
             let known = state.records.len();
             plan::record_deleted(state, &first_listing, &self.snapshot);
             let published = plan::observe(state, &self.snapshot);
+            let now = self.started_at.elapsed();
+            streams::observe(&mut state.records, &self.snapshot, now);
             let mut plan = Plan::new(&state.records, &self.snapshot, self.options.parallel.get());
             let is_quiet = plan.is_drained() && published.is_empty();
             recently_published.extend(published);
             let shovels = &self.snapshot.shovels;
-            let now = self.started_at.elapsed();
             match self.completion.advance(now, period, is_quiet, !shovels.is_empty()) {
                 Step::Continue => {}
                 Step::DeleteShovels => plan.delete = shovels.keys().cloned().collect(),
@@ -102,7 +103,7 @@ impl<'a> Drain<'a> {
             if is_report_due || state.records.len() > known || has_changes {
                 http::retry(|| state.save(&cx.client))?;
             }
-            http::retry(|| self.apply(&cx.client, &plan))?;
+            http::retry(|| self.apply(&cx.client, &plan, &state.records))?;
             thread::sleep(period.clamp(MIN_POLL_INTERVAL, POLL_INTERVAL));
         }
     }
@@ -152,7 +153,7 @@ impl<'a> Drain<'a> {
         Ok(())
     }
 
-    fn apply(&mut self, client: &Client, plan: &Plan) -> Result<()> {
+    fn apply(&mut self, client: &Client, plan: &Plan, records: &Records) -> Result<()> {
         for key in &plan.delete {
             http::delete(client, &plan::shovel_path(key))?;
         }
@@ -164,7 +165,9 @@ impl<'a> Drain<'a> {
         });
         let keys: Vec<&Key> = plan.start.iter().chain(outdated.map(|(key, _)| key)).collect();
         for key in keys {
-            let parameter = plan::shovel_parameter(key, &self.source.amqp.uri(&key.0));
+            let stream = self.snapshot.source.get(key).filter(|queue| queue.is_stream());
+            let start = stream.map(|_| streams::start(records.get(key)));
+            let parameter = plan::shovel_parameter(key, &self.source.amqp.uri(&key.0), start);
             http::send(client, Method::PUT, &plan::shovel_path(key), Some(&parameter))?;
             self.defined.insert(key.clone());
         }

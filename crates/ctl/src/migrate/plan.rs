@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::queues::{Key, Queue, Queues, describe};
 use super::state::{Record, Records, State};
-use super::text;
+use super::{streams, text};
 use crate::client::{elements, encode_segment};
 
 const MAX_NAME_BYTES: usize = 255;
@@ -52,9 +52,13 @@ pub(super) fn shovel_path((vhost, queue): &Key) -> String {
     format!("parameters/shovel/{}/{}", encode_segment(vhost), encode_segment(&shovel_name(queue)))
 }
 
-/// The body of the request that creates a shovel.
-pub(super) fn shovel_parameter((vhost, queue): &Key, source_uri: &str) -> Value {
-    json!({"value": {
+/// The body of the request that creates a shovel. A stream needs a `stream_start`.
+pub(super) fn shovel_parameter(
+    (vhost, queue): &Key,
+    source_uri: &str,
+    stream_start: Option<Value>,
+) -> Value {
+    let mut parameter = json!({"value": {
         "src-uri": source_uri,
         "src-queue": queue,
         "src-predeclared": true,
@@ -62,7 +66,11 @@ pub(super) fn shovel_parameter((vhost, queue): &Key, source_uri: &str) -> Value 
         "dest-queue": queue,
         "dest-predeclared": true,
         "dest-keep-route": true,
-    }})
+    }});
+    if let Some(start) = stream_start {
+        parameter["value"]["src-consumer-args"]["x-stream-offset"] = start;
+    }
+    parameter
 }
 
 /// Selects the migration's shovels from a listing.
@@ -146,7 +154,10 @@ impl Plan {
             let shovel = snapshot.shovels.get(key);
             let pending = shovel.and_then(|shovel| shovel["pending"].as_u64()).unwrap_or(0);
             let is_target_up = snapshot.target.get(key).and_then(Queue::messages).is_some();
-            match source.messages().filter(|_| is_target_up).map(|count| count.max(pending)) {
+            let remaining = source.messages().filter(|_| is_target_up).map(|count| {
+                if source.is_stream() { streams::remaining(records.get(key), count) } else { count }
+            });
+            match remaining.map(|count| count.max(pending)) {
                 None => plan.unknown.push(key.clone()),
                 Some(0) => idle.extend(shovel.map(|_| key)),
                 Some(count) => {

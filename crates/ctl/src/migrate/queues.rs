@@ -41,6 +41,10 @@ impl Queue {
         self.0["messages"].as_u64().filter(|_| !is_down)
     }
 
+    pub(super) fn is_stream(&self) -> bool {
+        self.0["type"] == "stream"
+    }
+
     pub(super) fn consumers(&self) -> u64 {
         self.0["consumers"].as_u64().unwrap_or(0)
     }
@@ -80,9 +84,7 @@ impl Queue {
 
     /// Why a shovel must not consume from this queue.
     pub(super) fn skip_reason(&self) -> Option<&'static str> {
-        if self.0["type"] == "stream" {
-            Some("streams are not supported")
-        } else if self.0["exclusive"] == true {
+        if self.0["exclusive"] == true {
             Some("it is exclusive to a connection")
         } else if self.0["auto_delete"] == true {
             Some("it is auto-delete, so a shovel's consumer could delete it")

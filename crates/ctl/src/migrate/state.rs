@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use ureq::http::Method;
 
 use super::queues::{Key, Queue};
+use super::streams::CopyProgress;
 use super::{http, text};
 use crate::client::{Client, elements, encode_segment};
 use crate::exit::{CommandError, Result};
@@ -108,6 +109,12 @@ pub(super) struct Record {
     /// Publishes on Leveret, including the shovel's.
     pub(super) arrived: Counter,
     pub(super) had_other_consumers: bool,
+    /// The offset on RabbitMQ up to which a stream has been copied, exclusive.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) offset: Option<u64>,
+    /// Not saved, so that every run looks for new messages in a stream.
+    #[serde(skip)]
+    pub(super) copy: CopyProgress,
 }
 
 impl Record {

@@ -110,7 +110,7 @@ fn check_reports_what_needs_attention() {
         "single active",
         "TTL",
         "length limit",
-        "streams",
+        "offsets change",
         "(messages: 7)",
         "4 delayed",
         "MQTT",
@@ -121,7 +121,7 @@ fn check_reports_what_needs_attention() {
         assert!(warnings.contains(text), "{text} is missing in {warnings}");
     }
     assert!(!warnings.contains("0-9-1"));
-    assert!(lines(&findings, Level::Info).contains("1 to drain, with about 2 messages"));
+    assert!(lines(&findings, Level::Info).contains("2 to drain, with about 2 messages"));
     assert!(lines(&findings, Level::Error).contains("cannot read"));
 }
 
@@ -352,4 +352,21 @@ fn probe_refuses_leveret_and_warns_about_other_problems() {
     assert_eq!(probe(b"\x01\0\0\0\0\0\x06Erlang", false).unwrap(), "");
     assert!(probe(b"\x01\0\0\0\0\0\x06Erlang", true).unwrap().contains("unencrypted"));
     assert!(probe(b"", false).unwrap().contains("failed to connect"));
+}
+
+#[test]
+fn copied_stream_is_neither_a_backlog_nor_left_behind() {
+    let mut snapshot = snapshot(&[("s", json!({"type": "stream", "messages": 11}))], &[]);
+    let mut state = new_state();
+    plan::observe(&mut state, &snapshot);
+    assert_eq!(Plan::new(&state.records, &snapshot, 1).start, [key("s")]);
+    let parameter = plan::shovel_parameter(&key("s"), "amqp://r", Some(json!(7)));
+    assert_eq!(parameter["value"]["src-consumer-args"], json!({"x-stream-offset": 7}));
+
+    state.records.get_mut(&key("s")).unwrap().copy.is_complete = true;
+    for (count, outcome) in [(10, Outcome::Differs), (11, Outcome::Equal)] {
+        snapshot.target.insert(key("s"), Queue(depth(count)));
+        assert!(Plan::new(&state.records, &snapshot, 1).is_drained());
+        assert_eq!(compare(&state.records, &snapshot)[0].outcome, outcome);
+    }
 }
