@@ -1,5 +1,7 @@
 //! Dynamic shovels, within a cluster and between brokers.
 
+mod streams;
+
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::ops::Range;
