@@ -19,7 +19,7 @@ pub use self::uri::{Credentials, EndpointUri, RemoteUri, TlsOptions};
 
 /// The parameter component of shovels.
 pub const COMPONENT: &str = "shovel";
-/// The consumer argument that selects the start in a stream, and the header with a message's offset.
+/// The consumer argument that selects the start in a stream, and the header with the offset.
 pub const STREAM_OFFSET: &str = "x-stream-offset";
 
 /// The value of a shovel's parameter in the metadata.

@@ -207,8 +207,8 @@ fn check_stream_source(
             matches!(text, "first" | "last" | "next") || metadata::interval::parse(text).is_some()
         });
     let reason = if !is_valid {
-        "x-stream-offset should be \"first\", \"last\", \"next\", an integer or an interval such as \
-         \"1h\""
+        "x-stream-offset should be \"first\", \"last\", \"next\", an integer or an interval \
+         such as \"1h\""
     } else if matches!(origin, Origin::Exchange { .. }) {
         "x-stream-offset needs a stream as 'src-queue'"
     } else if limit == Some(DeleteAfter::QueueLength) {

@@ -294,7 +294,7 @@ fn definitions(state: &State) -> BTreeMap<Name, Arc<Parameter>> {
         .collect()
 }
 
-/// The IDs of the registers whose shovel was deleted or redefined, or that cannot be written because
+/// The IDs of the registers whose shovel was deleted or redefined, or that are read-only because
 /// the cluster ID has changed.
 fn obsolete_checkpoints(state: &State, defined: &BTreeMap<Name, Arc<Parameter>>) -> BTreeSet<Name> {
     let is_obsolete = |id: &Name| {

@@ -218,7 +218,7 @@ impl Driver {
                         tracing::warn!(
                             vhost = %status.vhost, shovel = %status.name,
                             "shovel received a message with a stream offset; if its source is a \
-                             stream, set x-stream-offset in src-consumer-args, or it can skip messages"
+                             stream, set x-stream-offset in src-consumer-args to avoid gaps"
                         );
                     }
                     let message = self.cx.rewriter.apply(&message, now_secs);
