@@ -1,14 +1,14 @@
-//! Converts JSON queue arguments to an AMQP field table.
+//! Converts JSON queue and consumer arguments to an AMQP field table.
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use serde_json::{Map, Value};
 
-/// Parses a JSON object such as `{"x-queue-type":"quorum"}`.
-pub fn parse(text: &str) -> Result<FieldTable, String> {
+/// Parses a JSON object such as `{"x-queue-type":"quorum"}`. Errors name `option`.
+pub fn parse(option: &str, text: &str) -> Result<FieldTable, String> {
     match serde_json::from_str(text) {
         Ok(Value::Object(map)) => Ok(to_field_table(map)),
-        Ok(other) => Err(format!("--queue-args must be a JSON object, not {other}")),
-        Err(error) => Err(format!("--queue-args is not JSON: {error}")),
+        Ok(other) => Err(format!("{option} must be a JSON object, not {other}")),
+        Err(error) => Err(format!("{option} is not JSON: {error}")),
     }
 }
 
@@ -45,6 +45,7 @@ mod tests {
     #[test]
     fn json_becomes_a_table() {
         let table = parse(
+            "--queue-args",
             r#"{"x-queue-type":"quorum","x-max-length":5,"big":5000000000,"half":0.5,"yes":true,"list":[null]}"#,
         )
         .unwrap();
@@ -59,7 +60,7 @@ mod tests {
 
     #[test]
     fn non_object_json_is_rejected() {
-        assert_eq!(parse("[1]").unwrap_err(), "--queue-args must be a JSON object, not [1]");
-        assert!(parse("{").unwrap_err().starts_with("--queue-args is not JSON: "));
+        assert_eq!(parse("--args", "[1]").unwrap_err(), "--args must be a JSON object, not [1]");
+        assert!(parse("--args", "{").unwrap_err().starts_with("--args is not JSON: "));
     }
 }

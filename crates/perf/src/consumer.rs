@@ -1,6 +1,7 @@
 //! A consumer that parses deliveries in place, verifies them and acknowledges in batches.
 
 use std::collections::BTreeMap;
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -16,7 +17,7 @@ use hdrhistogram::Histogram;
 use crate::client::{BrokerEvent, CHANNEL, Client};
 use crate::stamp::{self, MessageId};
 use crate::state::{RunState, latency_histogram};
-use crate::tracker::OrderCursor;
+use crate::tracker::{DeliveryTracker, OrderCursor};
 
 /// The results of one consumer.
 #[derive(Debug)]
@@ -59,6 +60,7 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
             queue: queue.into(),
             consumer_tag: format!("p{number}").into(),
             no_ack: options.ack_every.is_none(),
+            arguments: options.consumer_arguments().map_err(anyhow::Error::msg)?,
             ..Consume::default()
         };
         client.call(CHANNEL, AMQPClass::Basic(Basic::Consume(consume))).await?;
@@ -66,6 +68,7 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
     state.ready.fetch_add(1, Ordering::AcqRel);
     let mut consumer = Consumer {
         state,
+        trackers: state.trackers_for(index),
         pending: None,
         batch: Vec::new(),
         cursors: BTreeMap::new(),
@@ -100,6 +103,8 @@ struct PartialDelivery {
 
 struct Consumer<'a> {
     state: &'a RunState,
+    /// Indexed by publisher.
+    trackers: &'a [Mutex<DeliveryTracker>],
     pending: Option<PartialDelivery>,
     /// The packed ID and redelivered flag of each message awaiting verification.
     batch: Vec<(u64, bool)>,
@@ -217,7 +222,7 @@ impl Consumer<'_> {
         };
         for group in self.batch.chunk_by(|a, b| origin(a.0) == origin(b.0)) {
             let (run_id, publisher) = origin(group[0].0);
-            let tracker = self.state.trackers.get(usize::from(publisher));
+            let tracker = self.trackers.get(usize::from(publisher));
             let Some(tracker) = tracker.filter(|_| run_id == self.state.run_id) else {
                 self.stats.foreign += group.len() as u64;
                 continue;

@@ -2,8 +2,10 @@
 
 use std::path::PathBuf;
 
+use amq_protocol::types::{AMQPValue, FieldTable};
 use clap::{Args, Parser, Subcommand};
 
+use crate::arguments;
 use crate::bench::CompareOptions;
 
 /// A load generator for any AMQP 0.9.1 broker.
@@ -90,6 +92,14 @@ pub struct Options {
     /// Arguments of the queues, such as {"x-queue-type":"quorum"}
     #[arg(long, value_name = "JSON")]
     pub queue_args: Option<String>,
+    /// Arguments of the consumers, such as {"x-stream-offset":"first"}
+    #[arg(long, value_name = "JSON", conflicts_with = "churn")]
+    pub consumer_args: Option<String>,
+    /// The queues are streams: every consumer receives all messages of its stream, and --messages
+    /// counts each message once. Consumers need --ack-every
+    #[arg(long,
+          conflicts_with_all = ["all_queues", "churn", "transient", "exclusive", "auto_delete"])]
+    pub stream: bool,
     /// Declare the queues as not durable
     #[arg(long)]
     pub transient: bool,
@@ -166,6 +176,27 @@ impl Options {
         }
     }
 
+    /// The arguments of `queue.declare`.
+    pub fn queue_arguments(&self) -> Result<FieldTable, String> {
+        let mut table =
+            arguments::parse("--queue-args", self.queue_args.as_deref().unwrap_or("{}"))?;
+        if self.stream {
+            table.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
+        }
+        Ok(table)
+    }
+
+    /// The arguments of `basic.consume`.
+    pub fn consumer_arguments(&self) -> Result<FieldTable, String> {
+        arguments::parse("--consumer-args", self.consumer_args.as_deref().unwrap_or("{}"))
+    }
+
+    /// The number of consumer groups. Each group receives every message once. The consumers of a
+    /// queue form one group; each consumer of a stream is in a different group.
+    pub fn consumer_groups(&self) -> u16 {
+        if self.stream { (self.consumers / self.queues.unwrap_or(1)).max(1) } else { 1 }
+    }
+
     /// The effective prefetch count, or `None` with automatic acknowledgement.
     pub fn prefetch(&self) -> Option<u16> {
         let ack_every = self.ack_every?;
@@ -211,15 +242,19 @@ impl Options {
         if self.exclusive && usize::from(self.consumers) != self.queue_names().len() {
             return Err("--exclusive needs exactly one consumer per queue".to_owned());
         }
+        if self.stream && self.consumers > 0 && self.prefetch().unwrap_or(0) == 0 {
+            return Err("--stream needs --ack-every and a prefetch count above 0".to_owned());
+        }
+        if self.stream && !self.consumers.is_multiple_of(self.queues.unwrap_or(1)) {
+            return Err("--stream needs the same number of consumers for each stream".to_owned());
+        }
         for (name, seconds) in [("duration", self.duration), ("stall", Some(self.stall))] {
             if seconds.is_some_and(|seconds| !(seconds > 0.0 && seconds < 1e9)) {
                 return Err(format!("--{name} must be a positive number of seconds"));
             }
         }
-        match &self.queue_args {
-            Some(text) => crate::arguments::parse(text).map(drop),
-            None => Ok(()),
-        }
+        self.queue_arguments()?;
+        self.consumer_arguments().map(drop)
     }
 }
 
@@ -260,6 +295,19 @@ mod tests {
             Err("--duration must be a positive number of seconds"),
         );
         check("leveret-perf --queue-args 5", Err("--queue-args must be a JSON object, not 5"));
+        check(
+            "leveret-perf --consumer-args 5",
+            Err("--consumer-args must be a JSON object, not 5"),
+        );
+        check("leveret-perf --stream --consumers 0", Ok(()));
+        check(
+            "leveret-perf --stream",
+            Err("--stream needs --ack-every and a prefetch count above 0"),
+        );
+        check(
+            "leveret-perf --stream --ack-every 10 --queues 2 --consumers 3",
+            Err("--stream needs the same number of consumers for each stream"),
+        );
     }
 
     #[test]

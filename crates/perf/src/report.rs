@@ -163,7 +163,8 @@ impl Report {
 fn verify(outcome: &Outcome, refused: u64) -> VerifyReport {
     let foreign = outcome.consumers.iter().map(|stats| stats.foreign).sum();
     let mut result = VerifyReport { foreign, ..VerifyReport::default() };
-    for (index, tracker) in outcome.state.trackers.iter().enumerate() {
+    let groups = &outcome.state.trackers;
+    for (index, tracker) in groups.iter().flat_map(|trackers| trackers.iter().enumerate()) {
         let tracker = tracker.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         // A consume-only run can only detect gaps below the highest sequence number received.
         let published =
@@ -180,7 +181,7 @@ fn verify(outcome: &Outcome, refused: u64) -> VerifyReport {
         result.reordered += tracker.reordered;
     }
     // Nacked and returned messages leave gaps but are not lost.
-    result.lost = result.lost.saturating_sub(refused);
+    result.lost = result.lost.saturating_sub(refused * groups.len() as u64);
     result
 }
 

@@ -16,7 +16,7 @@ use crate::options::Options;
 use crate::process::{ResourceUsage, UsageMeter, device_bytes_written};
 use crate::publisher::{self, PublisherStats};
 use crate::state::RunState;
-use crate::{arguments, churn, stamp};
+use crate::{churn, stamp};
 
 /// Connections that declare and delete queues in parallel, which matters for thousands of queues.
 const CONTROL_CONNECTIONS: usize = 16;
@@ -44,10 +44,7 @@ pub struct Outcome {
 /// Runs the workload, blocking until it finishes.
 pub fn run(options: Options) -> Result<Outcome> {
     options.validate().map_err(anyhow::Error::msg)?;
-    let arguments = match &options.queue_args {
-        Some(text) => arguments::parse(text).map_err(anyhow::Error::msg)?,
-        None => FieldTable::default(),
-    };
+    let arguments = options.queue_arguments().map_err(anyhow::Error::msg)?;
     // The default run ID changes every millisecond.
     let default_run_id = u16::try_from(stamp::now() / 1_000_000 % 4096).unwrap_or_default();
     let run_id = options.run_id.unwrap_or(default_run_id);
@@ -194,6 +191,7 @@ fn monitor(state: &RunState) -> Result<MonitorSummary> {
             0 => options.messages.unwrap_or(u64::MAX),
             _ => published.saturating_sub(state.refused.load(Ordering::Relaxed)),
         };
+        let expected = expected.saturating_mul(options.consumer_groups().into());
         if options.publishers > 0 && !options.should_drain() {
             break;
         }
@@ -243,7 +241,8 @@ impl<'a> Progress<'a> {
             let _ = write!(line, "  confirmed {:>8.0}/s", rate(1));
         }
         if state.options.consumers > 0 {
-            let waiting = after[0].saturating_sub(after[2]);
+            let expected = after[0] * u64::from(state.options.consumer_groups());
+            let waiting = expected.saturating_sub(after[2]);
             let _ = write!(line, "  consumed {:>8.0}/s  waiting {waiting:>8}", rate(2));
         }
         state.print_progress(&line);
@@ -252,7 +251,7 @@ impl<'a> Progress<'a> {
 }
 
 /// Declares one queue, binds it to the exchange if there is one, and empties it if this run both
-/// publishes and consumes.
+/// publishes and consumes. Streams cannot be emptied.
 pub(crate) async fn declare(client: &mut Client, state: &RunState, queue: &str) -> Result<()> {
     let options = &state.options;
     let declare = Declare {
@@ -275,7 +274,7 @@ pub(crate) async fn declare(client: &mut Client, state: &RunState, queue: &str) 
         };
         client.call(CHANNEL, AMQPClass::Queue(Queue::Bind(bind))).await?;
     }
-    if options.publishers > 0 && options.consumers > 0 {
+    if options.publishers > 0 && options.consumers > 0 && !options.stream {
         let purge = Purge { queue: queue.into(), nowait: false };
         client.call(CHANNEL, AMQPClass::Queue(Queue::Purge(purge))).await?;
     }

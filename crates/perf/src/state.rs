@@ -35,10 +35,10 @@ pub struct RunState {
     pub refused: AtomicU64,
     /// Deliveries, including duplicates.
     pub consumed: AtomicU64,
-    /// Distinct messages received. Only counted with `--verify`.
+    /// Distinct messages received, summed over the consumer groups. Only counted with `--verify`.
     pub distinct: AtomicU64,
-    /// One tracker per publisher. Empty without `--verify`.
-    pub trackers: Vec<Mutex<DeliveryTracker>>,
+    /// For each consumer group, one tracker per publisher. There are none without `--verify`.
+    pub trackers: Vec<Vec<Mutex<DeliveryTracker>>>,
     /// The first error of any thread.
     failure: OnceLock<String>,
 }
@@ -48,12 +48,15 @@ impl RunState {
         // A consume-only run verifies another run's messages, so allow any publisher index.
         let publishers = if options.publishers == 0 { 4096 } else { options.publishers };
         let publishers = if options.verify { publishers } else { 0 };
+        let trackers = (0..options.consumer_groups())
+            .map(|_| (0..publishers).map(|_| Mutex::new(DeliveryTracker::default())).collect())
+            .collect();
         Self {
             queues: options.queue_names(),
             options,
             arguments,
             run_id,
-            trackers: (0..publishers).map(|_| Mutex::new(DeliveryTracker::default())).collect(),
+            trackers,
             ..Self::default()
         }
     }
@@ -69,6 +72,12 @@ impl RunState {
             .take(limit)
             .map(|name| &**name)
             .collect()
+    }
+
+    /// The trackers of the group that consumer `index` belongs to.
+    pub fn trackers_for(&self, index: u16) -> &[Mutex<DeliveryTracker>] {
+        let group = if self.options.stream { usize::from(index) / self.queues.len() } else { 0 };
+        &self.trackers[group]
     }
 
     /// Publisher `index`'s share of `--messages`.

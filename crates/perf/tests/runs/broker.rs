@@ -1,4 +1,5 @@
-//! A mock broker that stores nothing and forwards each publish to the queue's single consumer.
+//! A mock broker that stores nothing and forwards each publish to the queue's consumers. Only
+//! consumers with the argument `x-stream-offset` can share a queue.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -42,7 +43,7 @@ pub(crate) struct MockBroker {
 
 #[derive(Default)]
 struct Consumers {
-    queues: BTreeMap<String, (TcpStream, u64)>,
+    queues: BTreeMap<String, Vec<(TcpStream, u64)>>,
 }
 
 impl MockBroker {
@@ -56,7 +57,17 @@ impl MockBroker {
                 let (Ok(stream), consumers) = (stream, Arc::clone(&consumers)) else { return };
                 std::thread::spawn(move || {
                     // Ignore client disconnects.
-                    drop(Session { fault, stream, consumers, confirms: false, count: 0 }.serve());
+                    drop(
+                        Session {
+                            fault,
+                            stream,
+                            consumers,
+                            confirms: false,
+                            declared_stream: false,
+                            count: 0,
+                        }
+                        .serve(),
+                    );
                 });
             }
         });
@@ -73,6 +84,7 @@ struct Session {
     stream: TcpStream,
     consumers: Arc<Mutex<Consumers>>,
     confirms: bool,
+    declared_stream: bool,
     count: u64,
 }
 
@@ -200,17 +212,20 @@ impl Session {
             self.stream.write_all(&confirms)?;
         }
         let mut consumers = self.consumers.lock().unwrap();
-        let mut outputs: BTreeMap<String, OutputBuffer> = BTreeMap::new();
+        let mut outputs: BTreeMap<(String, usize), OutputBuffer> = BTreeMap::new();
         for decoded in &publishes {
             let queue = decoded.message.routing_key();
-            let Some((_, tag)) = consumers.queues.get_mut(queue) else { continue };
-            *tag += 1;
-            let deliver = Deliver { consumer_tag: "perf", delivery_tag: *tag, redelivered: false };
-            let output = outputs.entry(queue.to_owned()).or_default();
-            deliver::write_deliver(output, 1, &deliver, &decoded.message, 131_072);
+            let Some(subscribers) = consumers.queues.get_mut(queue) else { continue };
+            for (position, (_, tag)) in subscribers.iter_mut().enumerate() {
+                *tag += 1;
+                let deliver =
+                    Deliver { consumer_tag: "perf", delivery_tag: *tag, redelivered: false };
+                let output = outputs.entry((queue.to_owned(), position)).or_default();
+                deliver::write_deliver(output, 1, &deliver, &decoded.message, 131_072);
+            }
         }
-        for (queue, mut output) in outputs {
-            let (stream, _) = consumers.queues.get_mut(&queue).unwrap();
+        for ((queue, position), mut output) in outputs {
+            let (stream, _) = &mut consumers.queues.get_mut(&queue).unwrap()[position];
             while output.has_remaining() {
                 let length = output.chunk().len();
                 stream.write_all(output.chunk())?;
@@ -241,11 +256,16 @@ impl Session {
                 AMQPClass::Confirm(Confirm::SelectOk(SelectOk {}))
             }
             AMQPClass::Queue(Queue::Declare(declare)) => {
+                self.declared_stream = declare.arguments.inner().get("x-queue-type")
+                    == Some(&AMQPValue::LongString("stream".into()));
                 AMQPClass::Queue(Queue::DeclareOk(queue::DeclareOk {
                     queue: declare.queue,
                     message_count: 0,
                     consumer_count: 0,
                 }))
+            }
+            AMQPClass::Queue(Queue::Purge(_)) if self.declared_stream => {
+                return Err(std::io::Error::other("streams cannot be purged"));
             }
             AMQPClass::Queue(Queue::Purge(_)) => {
                 AMQPClass::Queue(Queue::PurgeOk(queue::PurgeOk { message_count: 0 }))
@@ -257,7 +277,11 @@ impl Session {
             AMQPClass::Basic(Basic::Consume(consume)) => {
                 let stream = self.stream.try_clone()?;
                 let mut consumers = self.consumers.lock().unwrap();
-                consumers.queues.insert(consume.queue.to_string(), (stream, 0));
+                let subscribers = consumers.queues.entry(consume.queue.to_string()).or_default();
+                if !consume.arguments.inner().contains_key("x-stream-offset") {
+                    subscribers.clear();
+                }
+                subscribers.push((stream, 0));
                 let consumer_tag = consume.consumer_tag;
                 AMQPClass::Basic(Basic::ConsumeOk(basic::ConsumeOk { consumer_tag }))
             }

@@ -60,6 +60,17 @@ fn detects_loss_duplication_and_reordering() {
 }
 
 #[test]
+fn every_stream_consumer_is_verified_separately() {
+    let stream = r#"--stream --consumer-args {"x-stream-offset":"next"} --ack-every 10"#;
+    let options = format!("{stream} --messages 1000 --publishers 2 --queues 2 --consumers 6");
+    assert_eq!(run(Fault::None, &options).unwrap().consumed, 3000);
+    assert_verification(Fault::None, &format!("{options} --verify"), [0; 3]);
+    let options = format!("{stream} --messages 1000 --consumers 3 --verify");
+    assert_verification(Fault::Duplicate, &options, [0, 3, 0]);
+    assert_verification(Fault::Lose, &format!("{options} --stall 0.3"), [3, 0, 0]);
+}
+
+#[test]
 fn unconfirmed_message_is_not_counted_as_lost() {
     let options = "--messages 1000 --verify --confirms 1000 --stall 0.3";
     let report = run(Fault::NoConfirm, options).unwrap();
