@@ -134,6 +134,17 @@ pub struct Delivery {
 }
 
 impl Delivery {
+    /// The offset of a message from a stream.
+    ///
+    /// # Panics
+    /// Panics unless the header `x-stream-offset` is a non-negative long.
+    pub fn offset(&self) -> u64 {
+        match self.properties.header("x-stream-offset") {
+            Some(Value::I64(offset)) if *offset >= 0 => offset.cast_unsigned(),
+            other => panic!("invalid x-stream-offset header: {other:?}"),
+        }
+    }
+
     /// The body as text.
     pub fn text(&self) -> String {
         String::from_utf8_lossy(&self.body).into_owned()

@@ -65,4 +65,5 @@ mod runbooks;
 mod shovels;
 mod single_node;
 mod statistics;
+mod streams;
 mod tls;

@@ -27,7 +27,7 @@ fn start_with_message(builder: ClusterBuilder) -> Cluster {
 }
 
 /// Overwrites the first byte of the first occurrence of `pattern` in the node's journal.
-fn corrupt(cluster: &Cluster, node: usize, pattern: impl AsRef<[u8]>) {
+pub(crate) fn corrupt(cluster: &Cluster, node: usize, pattern: impl AsRef<[u8]>) {
     let (directory, pattern) = (cluster.nodes[node].directory.join("journal"), pattern.as_ref());
     let (path, offset) = until_some_within(SYNC_TIMEOUT, "the record is written", || {
         let mut paths: Vec<_> =

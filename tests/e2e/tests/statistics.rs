@@ -2,6 +2,7 @@
 //! every node.
 
 mod history;
+mod streams;
 mod value_coverage;
 
 use e2e::client::Client;
