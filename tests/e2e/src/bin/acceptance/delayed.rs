@@ -39,8 +39,12 @@ const MAX_IN_FLIGHT: usize = 2000;
 const SECOND: i64 = 1_000_000;
 /// The mean interval between due times, for 10,000 messages per second.
 const DUE_INTERVAL: usize = 100;
-/// The allocator returns freed buffers to the operating system within about 10 s.
-const SETTLE_TIME: Duration = Duration::from_secs(12);
+/// The allocator returns freed buffers to the operating system gradually. Resident memory counts
+/// as stable once it has stayed within [`STABLE_TOLERANCE`] bytes for this long.
+const STABLE_PERIOD: Duration = Duration::from_secs(3);
+const STABLE_TOLERANCE: u64 = 512 << 10;
+/// Must leave enough of [`PENDING_TIME`] for the other steps.
+const STABLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time for the first failover, the memory measurement and the leadership transfer.
 const PENDING_TIME: i64 = 45 * SECOND;
 /// How long a failover is considered to last after the killed node is ready again.
@@ -339,10 +343,26 @@ fn await_held(cluster: &Cluster, condition: impl Fn(u64) -> bool) -> Result<u64,
     })
 }
 
-/// Returns the nodes that are never restarted, each with its resident bytes.
+/// Returns the nodes that are never restarted, each with its resident bytes once they are stable.
 fn settled_memory(cluster: &Cluster) -> [(usize, u64); 2] {
-    thread::sleep(SETTLE_TIME);
-    [PUBLISHER_NODE, CONSUMER_NODE].map(|node| (node, cluster.nodes[node].resident_bytes()))
+    let sample =
+        || [PUBLISHER_NODE, CONSUMER_NODE].map(|node| (node, cluster.nodes[node].resident_bytes()));
+    let (mut reference, mut since) = (sample(), Instant::now());
+    until_ok_within(STABLE_TIMEOUT, || {
+        let current = sample();
+        let has_changed = current
+            .iter()
+            .zip(&reference)
+            .any(|((_, now), (_, before))| now.abs_diff(*before) > STABLE_TOLERANCE);
+        if has_changed {
+            (reference, since) = (current, Instant::now());
+        }
+        if since.elapsed() >= STABLE_PERIOD { Ok(current) } else { Err(current) }
+    })
+    .unwrap_or_else(|last| {
+        eprintln!("resident memory is not stable after {STABLE_TIMEOUT:?}; using the last sample");
+        last
+    })
 }
 
 fn check_memory(node: usize, before: u64, after: u64, pending: u64) -> Measurement {
