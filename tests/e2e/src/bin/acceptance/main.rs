@@ -21,6 +21,7 @@ mod quorum_disk_reclaim;
 mod restarts;
 mod rolling_restart;
 mod slow_consumer;
+mod stream;
 mod upgrade;
 
 use std::process::ExitCode;
@@ -75,6 +76,7 @@ fn main() -> ExitCode {
         "forget-node" => membership::measure_forget_node(argument.unwrap_or(1000)),
         "idle-reconciliation" => idle_reconciliation::measure(argument.unwrap_or(10_000)),
         "restarts" => vec![restarts::measure(argument.unwrap_or(300))],
+        "stream" => stream::measure(argument.unwrap_or(10 * 1024)),
         "upgrade" => vec![upgrade::measure(argument.unwrap_or(5000))],
         _ => {
             eprintln!(
@@ -82,7 +84,7 @@ fn main() -> ExitCode {
                  scenarios: crash-recovery, disk-reclaim, backlog, resource-limits, chaos, \
                  leader-failover, many-queues, quorum-disk-reclaim, rolling-restart, \
                  pair-failover, pair-throughput, wiped-node, forget-node, idle-reconciliation, \
-                 restarts, damage, deduplication, delayed, grow, upgrade \
+                 restarts, damage, deduplication, delayed, stream, grow, upgrade \
                  (see tests/e2e/README.md)"
             );
             return ExitCode::from(64);
