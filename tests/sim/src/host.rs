@@ -95,6 +95,8 @@ pub(crate) struct Host {
     pub(crate) clock_skew: Cell<i64>,
     /// Notified when the node logs a line.
     pub(crate) logged: Notify,
+    /// Notified when a new process starts.
+    pub(crate) started: Notify,
     /// A world time and the matching reading of the process's clock.
     clock: Cell<(u64, Instant)>,
     wall_clock: RefCell<SlewingClock>,
@@ -116,6 +118,7 @@ impl Host {
             stall_rate: Cell::new(0.0),
             clock_skew: Cell::new(0),
             logged: Notify::new(),
+            started: Notify::new(),
             clock: Cell::new((0, Instant::now())),
             wall_clock: RefCell::new(SlewingClock::new(START_TIME)),
             signals: RefCell::default(),
@@ -135,6 +138,7 @@ impl Host {
         self.process.replace(Some(Process::new(main)));
         self.state.set(State::Running);
         world::network().set_powered(self.index, true);
+        self.started.notify_waiters();
     }
 
     /// Ends the process like SIGKILL.

@@ -7,6 +7,7 @@
 //!  sweep ─► one process per seed ─► scenario ─┬─ workload ─► oracle
 //!                                             ├─ delayed
 //!                                             ├─ shovel
+//!                                             ├─ stream
 //!                                             ├─ faults
 //!                                             └─ operator
 //!  world ─► steps each host (clock, disk, store) and the network
@@ -24,6 +25,7 @@ mod oracle;
 mod plan;
 mod scenario;
 mod shovel;
+mod stream;
 mod sweep;
 mod trace;
 mod workload;

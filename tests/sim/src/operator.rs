@@ -25,6 +25,7 @@ pub(crate) enum QueueKind {
     Classic,
     Paired,
     Quorum,
+    Stream,
 }
 
 impl QueueKind {
@@ -37,6 +38,7 @@ impl QueueKind {
                 arguments["x-queue-type"] = "quorum".into();
                 arguments["x-delivery-limit"] = (-1).into();
             }
+            Self::Stream => arguments["x-queue-type"] = "stream".into(),
         }
         json!({"durable": true, "arguments": arguments})
     }
@@ -206,10 +208,14 @@ impl Operator {
         Ok(())
     }
 
+    /// Returns the names of the queues that have a Raft group, which includes streams.
     pub(crate) async fn quorum_queues(&self, node: usize) -> Result<Vec<String>> {
         let list = http::get(node, "queues?disable_stats=true&columns=name,type").await?;
-        let queues =
-            list.as_array().into_iter().flatten().filter(|queue| queue["type"] == "quorum");
+        let queues = list
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter(|queue| queue["type"] == "quorum" || queue["type"] == "stream");
         Ok(queues.filter_map(|queue| Some(queue["name"].as_str()?.to_owned())).collect())
     }
 }

@@ -31,6 +31,8 @@ pub(crate) struct Plan {
     pub(crate) shovel_seed: Option<u64>,
     /// The seed of the deduplication workload, if the run includes it.
     pub(crate) deduplication_seed: Option<u64>,
+    /// The seed of the stream workload, if the run includes it.
+    pub(crate) stream_seed: Option<u64>,
     segment_size: u64,
     settings: Vec<String>,
 }
@@ -69,6 +71,7 @@ impl Plan {
         let mut delayed_rng = SimRng(!seed);
         let mut shovel_rng = SimRng((!seed).rotate_left(32) ^ u64::from_be_bytes(*b"shovels!"));
         let mut key_rng = SimRng((!seed).rotate_left(16) ^ u64::from_be_bytes(*b"dedupkey"));
+        let mut stream_rng = SimRng((!seed).rotate_left(48) ^ u64::from_be_bytes(*b"readers!"));
         Self {
             nodes,
             victim: rand::random_range(0..nodes),
@@ -85,6 +88,7 @@ impl Plan {
             delayed_seed: delayed_rng.one_in(3).then(|| delayed_rng.next_u64()),
             shovel_seed: shovel_rng.one_in(3).then(|| shovel_rng.next_u64()),
             deduplication_seed: key_rng.one_in(3).then(|| key_rng.next_u64()),
+            stream_seed: stream_rng.one_in(3).then(|| stream_rng.next_u64()),
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
             segment_size: pick(&[128 << 10, 512 << 10]),
             settings,

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join, join_all, join5};
+use futures_util::future::{join_all, join3, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
@@ -16,6 +16,7 @@ use crate::faults::{self, Fault};
 use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, node_name};
 use crate::plan::Plan;
 use crate::shovel::ShovelFlow;
+use crate::stream::StreamFlow;
 use crate::workload::{self, Flow, repeat};
 use crate::world::{self, MAX_NODES, host};
 
@@ -38,6 +39,7 @@ pub(crate) async fn run(plan: Plan) {
     let delayed = Box::pin(DelayedFlow::declare(operator)).await;
     let shovel = Box::pin(ShovelFlow::declare(operator)).await;
     let deduplication = Box::pin(DeduplicationFlow::declare(operator)).await;
+    let stream = Box::pin(StreamFlow::declare(operator)).await;
 
     check_new_queues(operator).await;
     operator.wait_until_healthy().await;
@@ -52,9 +54,10 @@ pub(crate) async fn run(plan: Plan) {
             workload::revoke_access(operator, node, "restricted").await
         }),
         join_all(delayed.iter().map(DelayedFlow::run)),
-        join(
+        join3(
             join_all(shovel.iter().map(ShovelFlow::run)),
             join_all(deduplication.iter().map(DeduplicationFlow::run)),
+            join_all(stream.iter().map(StreamFlow::run)),
         ),
     );
     let script = async {
@@ -71,6 +74,12 @@ pub(crate) async fn run(plan: Plan) {
         if let Some(deduplication) = &deduplication {
             deduplication.is_publishing.set(false);
         }
+        if let Some(stream) = &stream {
+            stream.is_publishing.set(false);
+            // Before the redundancy check, whose node failure would reconnect a stuck reader.
+            operator.wait_until_healthy().await;
+            Box::pin(stream.check_progress()).await;
+        }
         check_outcome(operator, &flows).await;
         if let Some(delayed) = &delayed {
             Box::pin(delayed.check_outcome()).await;
@@ -80,6 +89,9 @@ pub(crate) async fn run(plan: Plan) {
         }
         if let Some(deduplication) = &deduplication {
             Box::pin(deduplication.check_outcome()).await;
+        }
+        if let Some(stream) = &stream {
+            Box::pin(stream.check_outcome()).await;
         }
     };
     tokio::select! {

@@ -20,7 +20,7 @@ fn invariants_hold_under_faults() {
 
 #[test]
 fn same_seed_gives_same_trace() {
-    for seed in ["2", "21"] {
+    for seed in ["2", "18", "21"] {
         assert_eq!(simulate(&["run", seed]), simulate(&["run", seed]));
     }
 }

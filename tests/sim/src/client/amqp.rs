@@ -112,8 +112,20 @@ impl Client {
     }
 
     pub(crate) async fn consume(&mut self, queue: &str, prefetch: u16) -> Result<()> {
+        self.consume_with(queue, prefetch, "", FieldTable::default()).await
+    }
+
+    /// Like [`Self::consume`], with a consumer tag and arguments.
+    pub(crate) async fn consume_with(
+        &mut self,
+        queue: &str,
+        prefetch: u16,
+        tag: &str,
+        arguments: FieldTable,
+    ) -> Result<()> {
         self.call(method!(Basic, basic::Qos, prefetch_count: prefetch)).await?;
-        self.call(method!(Basic, basic::Consume, queue: queue.into())).await
+        let consume = method!(Basic, basic::Consume, queue: queue.into(), consumer_tag: tag.into(), arguments: arguments);
+        self.call(consume).await
     }
 
     pub(crate) async fn next_delivery(&mut self) -> Result<Delivery> {
