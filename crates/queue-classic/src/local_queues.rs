@@ -280,7 +280,7 @@ impl QueueType for ClassicQueues {
                 // The event is for a removed queue of another type.
                 Err(_) => {}
             },
-            (QueueOp::Remove, _) | (_, None) => {}
+            (QueueOp::Remove | QueueOp::Offsets { .. }, _) | (_, None) => {}
         }
     }
 

@@ -329,6 +329,8 @@ impl ClassicQueues {
             | QueueCommand::Noop
             | QueueCommand::Configure(_)
             | QueueCommand::Tick
+            | QueueCommand::Progress(_)
+            | QueueCommand::Offsets(_)
             | QueueCommand::NodeRestarted { .. }
             | QueueCommand::NodeLost { .. }
             | QueueCommand::AckDeadLetters { .. }

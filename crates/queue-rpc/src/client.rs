@@ -676,7 +676,7 @@ impl QueueClient {
                 send_reply(reply_to, GetResult::TooLarge(bytes));
             }
             (waiter @ (Waiter::Get { .. } | Waiter::Offsets(..)), Reply::Lost) => {
-                self.retry(now, waiter)
+                self.retry(now, waiter);
             }
             (Waiter::Get { reply_to, .. }, _) => send_reply(reply_to, GetResult::Empty),
             (Waiter::Move(to), Reply::Moved(seqs)) => send_reply(to, MoveResult::Applied(seqs)),

@@ -512,10 +512,30 @@ mod tests {
     }
 
     #[test]
+    fn stream_event_encoding_is_stable() {
+        let reply = |reply| QueueEvent::Reply { number: 3, reply };
+        let (three, nine) = (3_u64.to_le_bytes(), 9_u64.to_le_bytes());
+        let tracked = admin_api::stream::TrackedOffset { name: "n".to_owned(), offset: 9, lag: 3 };
+        let listed = [&[0, 1, 0, 0, 0, b'n'][..], &nine, &three].concat();
+        for (event, kind, fields) in [
+            (QueueEvent::Started { consumer: ConsumerId(3), offset: 9 }, 10, &nine[..]),
+            (reply(Reply::Consumed(ConsumeResult::TooManyOffsets)), 16, &[3]),
+            (reply(Reply::Offsets(OffsetReply::Listed(vec![tracked]))), 27, &listed),
+            (reply(Reply::Offsets(OffsetReply::Changed)), 27, &[1]),
+            (reply(Reply::Offsets(OffsetReply::NotFound)), 27, &[2]),
+            (reply(Reply::Offsets(OffsetReply::LimitReached)), 27, &[3]),
+        ] {
+            let bytes = golden::capture(|out| event.encode(out));
+            assert_eq!(bytes, [&[kind][..], &three, fields].concat());
+            assert_eq!(format!("{:?}", QueueEvent::decode(bytes).unwrap()), format!("{event:?}"));
+        }
+    }
+
+    #[test]
     fn responses_match_golden() {
         use QueueEvent as E;
         let mut response = sample_response();
-        // `Moved` is newer than the golden file.
+        // `Moved`, `Offsets` and `Started` are newer than the golden file.
         golden::assert_covers! { response.events;
             E::Refused { .. }, E::Deliver { .. }, E::Attaching { .. }, E::Attached { .. },
             E::Cancelled { .. }, E::TimedOut { .. }, E::Demand { .. }, E::CreditRequest { .. },
@@ -524,7 +544,8 @@ mod tests {
             E::Reply { reply: Reply::Counted(..), .. }, E::Reply { reply: Reply::GetOk { .. }, .. },
             E::Reply { reply: Reply::Empty, .. }, E::Reply { reply: Reply::TooLarge(..), .. },
             E::Reply { reply: Reply::Lost, .. }, E::Reply { reply: Reply::SingleActive, .. },
-            E::Reply { reply: Reply::Purged(..) | Reply::Moved(..), .. },
+            E::Reply { reply: Reply::Purged(..) | Reply::Moved(..) | Reply::Offsets(..), .. }
+                | E::Started { .. },
             E::Reply { reply: Reply::Deleted(..), .. },
         };
         golden::assert_values(

@@ -123,7 +123,7 @@ impl Consumers {
         let consumer = Consumer {
             phase: Phase::Subscribing,
             connection: request.connection.id,
-            cursor: Cursor::new(0, options.filter, &subscription),
+            cursor: Cursor::new(options.filter, &subscription),
             tracking: options.is_tracked.then(|| (request.tag.clone(), 0)),
             ticket: None,
         };

@@ -16,7 +16,3 @@ pub mod log;
 pub mod options;
 pub mod protocol;
 pub mod reads;
-
-#[cfg(test)]
-#[path = "../../../tests/golden/messages.rs"]
-mod golden;

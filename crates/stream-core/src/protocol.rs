@@ -71,7 +71,9 @@ impl ReadMessage {
     pub fn encode_into(&self, out: &mut BytesMut) {
         let mut put_header = |kind, numbers: &[u64]| {
             out.put_u8(kind);
-            numbers.iter().for_each(|number| out.put_u64_le(*number));
+            for number in numbers {
+                out.put_u64_le(*number);
+            }
         };
         match self {
             Self::Request { offset } => put_header(REQUEST, &[*offset]),
@@ -129,28 +131,30 @@ impl ReadMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::golden;
 
     fn chunk(offsets: &[u64]) -> ReadMessage {
-        let messages = offsets.iter().map(|offset| (*offset, golden::sample_message())).collect();
+        let messages = offsets
+            .iter()
+            .map(|offset| (*offset, Message::from_parts("", "", &[0, 0], b"x")))
+            .collect();
         ReadMessage::Chunk(Chunk { offset: 3, next: 7, end: 9, messages })
     }
 
     #[test]
-    fn messages_match_golden() {
-        let samples = vec![
-            ReadMessage::Request { offset: 3 },
-            chunk(&[4, 6]),
-            ReadMessage::Unreadable { offset: 3, next: 7 },
-            ReadMessage::Unavailable { offset: 3 },
-        ];
-        golden::assert_covers! { samples;
-            ReadMessage::Request { .. }, ReadMessage::Chunk(_), ReadMessage::Unreadable { .. },
-            ReadMessage::Unavailable { .. },
-        };
-        golden::assert_values("stream-reads", &samples, ReadMessage::encode, |bytes| {
-            ReadMessage::decode(bytes).unwrap()
-        });
+    fn encoding_is_stable() {
+        let numbers =
+            |numbers: &[u64]| numbers.iter().flat_map(|n| n.to_le_bytes()).collect::<Vec<_>>();
+        let message = [11, 0, 0, 0, 2, 0, 2, 0, 0, 0, 0, 0, 0, 0, b'x'];
+        for (sample, kind, fields) in [
+            (ReadMessage::Request { offset: 3 }, 1, numbers(&[3])),
+            (chunk(&[4]), 2, [numbers(&[3, 7, 9, 4]), message.to_vec()].concat()),
+            (ReadMessage::Unreadable { offset: 3, next: 7 }, 3, numbers(&[3, 7])),
+            (ReadMessage::Unavailable { offset: 3 }, 4, numbers(&[3])),
+        ] {
+            let bytes = sample.encode();
+            assert_eq!((bytes[0], &bytes[1..]), (kind, &fields[..]));
+            assert_eq!(ReadMessage::decode(bytes.clone()).unwrap().encode(), bytes);
+        }
     }
 
     #[test]

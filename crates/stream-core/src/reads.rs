@@ -164,9 +164,9 @@ mod tests {
 
     #[test]
     fn longest_waiting_readers_are_served_first() {
-        let (mut reads, wanted) = (ReadScheduler::default(), Vec::from_iter((0..20).rev()));
+        let (mut reads, wanted) = (ReadScheduler::default(), (0..20).rev().collect::<Vec<_>>());
         let requests = poll(&mut reads, 0, &wanted);
-        assert_eq!(requests, Vec::from_iter((12..20).map(|offset| (LOCAL, offset))));
+        assert_eq!(requests, (12..20).map(|offset| (LOCAL, offset)).collect::<Vec<_>>());
         assert_eq!(poll(&mut reads, 0, &wanted[1..]), [(LOCAL, 11)]);
     }
 

@@ -69,6 +69,7 @@ fn settings(semantics: Semantics) -> impl Strategy<Value = Settings> {
         proptest::bool::weighted(0.3),
     );
     (limits, times, rest).prop_map(move |(limits, times, rest)| Settings {
+        retention: None,
         max_length: limits.0,
         max_length_bytes: limits.1,
         overflow: limits.2,

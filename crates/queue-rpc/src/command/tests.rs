@@ -238,13 +238,14 @@ fn commands_match_golden() {
             message: golden::sample_message(),
         }));
     }
-    // `Invalid` has no encoding of its own, and `Move` is newer than the golden file.
+    // `Invalid` has no encoding of its own, and the commands after it are newer than the golden file.
     golden::assert_covers! { commands;
         C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },
         C::Credit { .. }, C::Detach { .. }, C::Consume(..), C::Cancel { .. }, C::Get { .. },
         C::ConnectionLost { .. }, C::Count, C::Purge, C::Touch, C::Delete(..), C::Hello,
         C::Attach { .. }, C::Configure(..), C::Tick, C::NodeRestarted { .. }, C::NodeLost { .. },
-        C::AckDeadLetters { .. }, C::Version(..), C::Noop | C::Invalid { .. } | C::Move(..),
+        C::AckDeadLetters { .. }, C::Version(..),
+        C::Noop | C::Invalid { .. } | C::Move(..) | C::Progress(..) | C::Offsets(..),
     };
     golden::assert_values(
         "queue-commands",
@@ -262,6 +263,27 @@ fn move_encoding_is_stable() {
         assert_eq!(bytes[..], [27, 2, 0, 0, 0, 0, 0, 0, 0, code, 9, 0, 0, 0, 0, 0, 0, 0]);
         let decoded = QueueCommand::decode(bytes).unwrap();
         assert!(matches!(decoded, QueueCommand::Move(decoded) if decoded == command));
+    }
+}
+
+#[test]
+fn stream_command_encoding_is_stable() {
+    let name = || "n".to_owned();
+    let (text, one, two) = ([1, 0, 0, 0, b'n'], 1_u64.to_le_bytes(), 2_u64.to_le_bytes());
+    let progress = StreamProgress { delivered: 1, acknowledged: 2, offsets: vec![(name(), 1)] };
+    let set = OffsetCommand::Set { name: name(), offset: 2 };
+    for (command, expected) in [
+        (QueueCommand::Progress(Box::new(progress)), [&[28][..], &one, &two, &text, &one].concat()),
+        (QueueCommand::Offsets(OffsetCommand::List), vec![29, 0]),
+        (QueueCommand::Offsets(set), [&[29, 1][..], &text, &two].concat()),
+        (
+            QueueCommand::Offsets(OffsetCommand::Delete { name: name() }),
+            [&[29, 2][..], &text].concat(),
+        ),
+    ] {
+        let bytes = golden::capture(|out| command.encode_body(out));
+        assert_eq!(bytes, expected);
+        assert_eq!(format!("{:?}", QueueCommand::decode(bytes).unwrap()), format!("{command:?}"));
     }
 }
 

@@ -19,7 +19,9 @@ impl StreamLog {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let mut put = |numbers: &[u64], bytes: &[u8]| {
-            numbers.iter().for_each(|number| varint::put(&mut out, *number));
+            for number in numbers {
+                varint::put(&mut out, *number);
+            }
             out.extend_from_slice(bytes);
         };
         put(&[self.segments.len() as u64], &[]);

@@ -96,12 +96,12 @@ proptest! {
 }
 
 #[test]
-fn snapshot_matches_golden_and_truncation_is_detected() {
+fn snapshot_encoding_is_stable_and_truncation_is_detected() {
     let mut log = log_with(&[1000, 1000, 7000]);
     let options = ConsumerOptions { is_tracked: true, ..ConsumerOptions::default() };
-    log.subscribe(Timestamp(0), ConsumerId(5), "billing", &options);
+    log.subscribe(Timestamp(0), ConsumerId(5), "b", &options);
     let bytes = log.encode();
     assert_eq!(StreamLog::decode(&bytes).unwrap().encode(), bytes);
     assert!((0..bytes.len()).all(|len| StreamLog::decode(&bytes[..len]).is_err()));
-    crate::golden::assert_bytes("stream-log", &[("Log", bytes.into())]);
+    assert_eq!(bytes, [2, 0, 1, 1, 2, 200, 1, 0, 0, 6, 1, 100, 0, 1, 1, b'b', 3, 1, 5, 3]);
 }

@@ -136,6 +136,6 @@ fn salvaged_queue_accepts_a_lost_message_again() {
     let mut fixture = Fixture::with_settings(&settings);
     assert_eq!(fixture.enqueued("a"), "a");
     let empty = Queue::new(settings, Timestamp(1));
-    fixture.machine = fixture.machine.with_queue(empty, MessageKeys::default(), Seq(9));
+    fixture.machine = fixture.machine.with_contents(empty, None, MessageKeys::default(), Seq(9));
     assert_eq!(fixture.enqueued("aa"), "a");
 }
