@@ -78,7 +78,7 @@ export interface ClusterNode extends Measured<
 }
 
 export interface Queue extends Scoped, Depths {
-  type: "classic" | "quorum";
+  type: "classic" | "quorum" | "stream";
   state?: string;
   node?: string;
   members?: string[];
@@ -110,6 +110,14 @@ export interface Queue extends Scoped, Depths {
   message_stats?: MessageStats;
   oldest_ready_at?: number | null;
   oldest_unacknowledged_at?: number | null;
+  /** Only streams have this field and those below. */
+  first_offset?: number;
+  next_offset?: number;
+  /** Arrival of the oldest retained message, in milliseconds since the Unix epoch. */
+  first_timestamp?: number | null;
+  segments?: number;
+  /** The highest lag of a tracked offset, in messages. */
+  max_lag?: number;
 }
 
 export interface Exchange extends Scoped {

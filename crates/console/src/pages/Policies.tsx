@@ -21,7 +21,7 @@ interface Policy extends Scoped {
   definition: Table;
 }
 
-const QUEUE_TARGETS = ["queues", "classic_queues", "quorum_queues"];
+const QUEUE_TARGETS = ["queues", "classic_queues", "quorum_queues", "streams"];
 
 const KINDS = [
   {

@@ -11,6 +11,7 @@ import { Members } from "../parts/Members";
 import { Messages } from "../parts/Messages";
 import { StartedMoves } from "../parts/moves";
 import { Publish } from "../parts/Publish";
+import { Retention, StreamCounts, TrackedOffsets } from "../parts/streams";
 import { Unacknowledged } from "../parts/Unacknowledged";
 import { Confirm } from "../ui/dialog";
 import { Check } from "../ui/fields";
@@ -42,7 +43,7 @@ export function QueuePage({ vhost, name }: Scoped) {
         queue &&
         !queue.delayed_exchange && (
           <>
-            <Purge queue={queue} />
+            {queue.type !== "stream" && <Purge queue={queue} />}
             <Delete queue={queue} />
             <Publish exchange={{ vhost, name: "" }} routingKey={name} />
           </>
@@ -56,7 +57,7 @@ export function QueuePage({ vhost, name }: Scoped) {
             tabs={[
               { id: "overview", label: "Overview", content: <Summary queue={queue} /> },
               ...(queue.delayed_exchange ? [] : clientTabs(queue)),
-              queue.type === "quorum" && {
+              queue.type !== "classic" && {
                 id: "members",
                 label: "Members",
                 content: <Members queue={queue} />,
@@ -71,18 +72,24 @@ export function QueuePage({ vhost, name }: Scoped) {
 
 /** The views of a queue that clients can use directly, which a delay queue is not. */
 function clientTabs(queue: Queue): (Tab | false)[] {
+  const isStream = queue.type === "stream";
   return [
     !queue.exclusive && {
       id: "messages",
       label: "Messages",
       content: <Messages queue={queue} />,
     },
-    {
+    isStream && {
+      id: "offsets",
+      label: "Tracked offsets",
+      content: <TrackedOffsets stream={queue} />,
+    },
+    !isStream && {
       id: "unacknowledged",
       label: "Unacknowledged",
       content: <Unacknowledged queue={queue} />,
     },
-    { id: "get", label: "Get messages", content: <GetMessages queue={queue} /> },
+    !isStream && { id: "get", label: "Get messages", content: <GetMessages queue={queue} /> },
     {
       id: "consumers",
       label: "Consumers",
@@ -111,7 +118,8 @@ function clientTabs(queue: Queue): (Tab | false)[] {
 }
 
 function Summary({ queue }: { queue: Queue }) {
-  const isQuorum = queue.type === "quorum";
+  const isReplicated = queue.type !== "classic";
+  const isStream = queue.type === "stream";
   return (
     <>
       {queue.delayed_exchange ? (
@@ -123,6 +131,8 @@ function Summary({ queue }: { queue: Queue }) {
           </Notice>
           <DelayedCounts pending={queue.messages_delayed} due={queue.messages_dlx} />
         </>
+      ) : isStream ? (
+        <StreamCounts stream={queue} />
       ) : (
         <Stats
           of={{
@@ -136,17 +146,18 @@ function Summary({ queue }: { queue: Queue }) {
         />
       )}
       <Activity>
-        <DepthChart of={queue} />
+        <DepthChart of={queue} isStream={isStream} />
         <RateChart of={queue.message_stats} />
       </Activity>
+      {isStream && <Retention stream={queue} />}
       <Section title="Details">
         <Facts
           of={{
             "Virtual host": <VhostLink name={queue.vhost} />,
-            [isQuorum ? "Leader" : "Node"]: <NodeLink name={queue.node} />,
+            [isReplicated ? "Leader" : "Node"]: <NodeLink name={queue.node} />,
             "Members online":
-              isQuorum && `${count(queue.online?.length)} of ${count(queue.members?.length)}`,
-            "Consumer capacity": percent(queue.consumer_capacity),
+              isReplicated && `${count(queue.online?.length)} of ${count(queue.members?.length)}`,
+            "Consumer capacity": !isStream && percent(queue.consumer_capacity),
             "Delivery limit": queue.delivery_limit ?? false,
             "Delayed retry": queue.delayed_retry ?? false,
             ...(queue.deduplication_keys !== undefined && {
@@ -207,7 +218,8 @@ function Delete({ queue }: { queue: Queue }) {
         <strong>
           <Name of={queue.name} />
         </strong>{" "}
-        will be permanently deleted with its bindings and{" "}
+        will be permanently deleted with its bindings
+        {queue.type === "stream" && ", its tracked offsets"} and{" "}
         <strong>{amount(queue.messages, "message")}</strong>. This cancels{" "}
         {amount(queue.consumers, "consumer")}.
       </p>

@@ -4,12 +4,13 @@ import type { Queue } from "../api/types";
 import { count, rate } from "../lib/format";
 import { NodeLink, QueueLink, queuePath, State, useScope } from "../parts/links";
 import { VhostSelect } from "../parts/selects";
-import { CLASSIC_ARGUMENTS, QUORUM_ARGUMENTS } from "../parts/suggestions";
+import { StreamList } from "../parts/streams";
+import { CLASSIC_ARGUMENTS, QUORUM_ARGUMENTS, STREAM_ARGUMENTS } from "../parts/suggestions";
 import { numeric } from "../ui/DataTable";
 import { Action, FormDialog } from "../ui/dialog";
 import { Check, Input, Row, Select } from "../ui/fields";
 import type { Values } from "../ui/Form";
-import { Page } from "../ui/layout";
+import { Page, Tabs } from "../ui/layout";
 import { Listing } from "../ui/Listing";
 import { readTable, TableEditor } from "../ui/TableEditor";
 import { Badges } from "../ui/text";
@@ -35,43 +36,54 @@ const FIELDS = [
 ];
 
 export function Queues() {
-  const { url, vhostColumn } = useScope("queues");
   return (
     <Page
       title="Queues"
       actions={<Action label="Declare queue" kind="primary" dialog={<Declare />} />}
     >
-      <Listing<Queue>
-        url={url}
-        label="queues"
-        fields={FIELDS}
-        hint="Declare a queue here or from a client."
-        columns={[
-          { title: "Name", sort: "name", cell: (queue) => <QueueLink {...queue} /> },
-          vhostColumn,
-          { title: "Type", sort: "type", cell: (queue) => <QueueBadges queue={queue} /> },
-          { title: "State", sort: "state", cell: (queue) => <State of={queue.state} /> },
-          { title: "Node", sort: "node", cell: (queue) => <NodeLink name={queue.node} /> },
-          numeric("Ready", (queue) => count(queue.messages_ready), "messages_ready"),
-          numeric(
-            "Unacked",
-            (queue) => count(queue.messages_unacknowledged),
-            "messages_unacknowledged",
-          ),
-          numeric("Consumers", (queue) => count(queue.consumers), "consumers"),
-          numeric(
-            "Publish",
-            (queue) => rate(queue.message_stats?.publish_details?.rate),
-            PUBLISH_RATE,
-          ),
-          numeric(
-            "Deliver",
-            (queue) => rate(queue.message_stats?.deliver_get_details?.rate),
-            DELIVER_RATE,
-          ),
+      <Tabs
+        tabs={[
+          { id: "all", label: "All types", content: <QueueList /> },
+          { id: "streams", label: "Streams", content: <StreamList /> },
         ]}
       />
     </Page>
+  );
+}
+
+function QueueList() {
+  const { url, vhostColumn } = useScope("queues");
+  return (
+    <Listing<Queue>
+      url={url}
+      label="queues"
+      fields={FIELDS}
+      hint="Declare a queue here or from a client."
+      columns={[
+        { title: "Name", sort: "name", cell: (queue) => <QueueLink {...queue} /> },
+        vhostColumn,
+        { title: "Type", sort: "type", cell: (queue) => <QueueBadges queue={queue} /> },
+        { title: "State", sort: "state", cell: (queue) => <State of={queue.state} /> },
+        { title: "Node", sort: "node", cell: (queue) => <NodeLink name={queue.node} /> },
+        numeric("Ready", (queue) => count(queue.messages_ready), "messages_ready"),
+        numeric(
+          "Unacked",
+          (queue) => count(queue.messages_unacknowledged),
+          "messages_unacknowledged",
+        ),
+        numeric("Consumers", (queue) => count(queue.consumers), "consumers"),
+        numeric(
+          "Publish",
+          (queue) => rate(queue.message_stats?.publish_details?.rate),
+          PUBLISH_RATE,
+        ),
+        numeric(
+          "Deliver",
+          (queue) => rate(queue.message_stats?.deliver_get_details?.rate),
+          DELIVER_RATE,
+        ),
+      ]}
+    />
   );
 }
 
@@ -90,12 +102,17 @@ export function QueueBadges({ queue }: { queue: Queue }) {
   );
 }
 
+const REPLICATED_ARGUMENTS = new Map([
+  ["quorum", QUORUM_ARGUMENTS],
+  ["stream", STREAM_ARGUMENTS],
+]);
+
 function Declare() {
   const [type, setType] = useState("");
-  const isQuorum = type === "quorum";
+  const isReplicated = REPLICATED_ARGUMENTS.has(type);
   const declare = (values: Values) =>
     send("PUT", queuePath({ vhost: values.text("vhost"), name: values.text("name") }), {
-      durable: isQuorum || values.has("durable"),
+      durable: isReplicated || values.has("durable"),
       auto_delete: values.has("auto_delete"),
       arguments: { ...(type && { "x-queue-type": type }), ...readTable(values, "arguments") },
     });
@@ -107,11 +124,11 @@ function Declare() {
         <Select
           label="Type"
           name="type"
-          choices={[["", "Virtual host default"], "classic", "quorum"]}
+          choices={[["", "Virtual host default"], "classic", "quorum", "stream"]}
           onChange={setType}
         />
       </Row>
-      {!isQuorum && (
+      {!isReplicated && (
         <Row>
           <Check label="Durable" name="durable" initial />
           <Check label="Delete after the last consumer" name="auto_delete" />
@@ -120,7 +137,7 @@ function Declare() {
       <TableEditor
         label="Arguments"
         name="arguments"
-        suggestions={isQuorum ? QUORUM_ARGUMENTS : CLASSIC_ARGUMENTS}
+        suggestions={REPLICATED_ARGUMENTS.get(type) ?? CLASSIC_ARGUMENTS}
       />
     </FormDialog>
   );

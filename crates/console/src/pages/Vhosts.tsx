@@ -126,7 +126,7 @@ function Edit({ vhost }: { vhost?: Vhost }) {
       <Select
         label="Default queue type"
         name="type"
-        choices={[["", "Broker default"], "classic", "quorum"]}
+        choices={[["", "Broker default"], "classic", "quorum", "stream"]}
         initial={vhost?.default_queue_type}
       />
       <Check

@@ -14,7 +14,7 @@ import { queuePath } from "./links";
 import { MessageView } from "./MessageView";
 import { StartMove } from "./moves";
 
-const FILTERS = ["body", "routing_key", "header", "header_value", "state"] as const;
+const FILTERS = ["body", "routing_key", "header", "header_value", "state", "offset"] as const;
 type Filters = Record<string, string>;
 /** The most that the broker returns of one body. */
 const MAX_BODY_BYTES = 4 << 20;
@@ -47,13 +47,19 @@ interface Scan {
 export function Messages({ queue }: { queue: Queue }) {
   const { params } = route.use();
   const filters = Object.fromEntries(FILTERS.map((key) => [key, params.get(key) ?? ""]));
-  const isSearch = Object.values(filters).some(Boolean);
+  const isStream = queue.type === "stream";
+  // The ID of a message in a stream is its offset, so it can serve as the first cursor.
+  const { offset, ...conditions } = filters;
+  const isSearch = Object.values(conditions).some(Boolean);
   const paging = useCursor();
   const url = `${queuePath(queue)}/messages`;
-  const scan = useResource<Scan>(withQuery(url, { ...filters, cursor: paging.cursor }), {
-    poll: false,
-    exact: true,
-  });
+  const scan = useResource<Scan>(
+    withQuery(url, { ...conditions, cursor: paging.cursor || offset }),
+    {
+      poll: false,
+      exact: true,
+    },
+  );
   const [open, setOpen] = useState<string>();
   const [selected, setSelected] = useState<string[]>([]);
   const select = (ids: string[], checked: boolean) =>
@@ -64,28 +70,30 @@ export function Messages({ queue }: { queue: Queue }) {
     const ready = items.filter(({ state }) => state === "ready").map(({ id }) => id);
     return (
       <div class="listing">
-        <div class="pager">
-          <div class="toolbar">
-            <label class="check">
-              <input
-                type="checkbox"
-                disabled={ready.length === 0}
-                checked={ready.length > 0 && ready.every((id) => selected.includes(id))}
-                onChange={(event) => select(ready, event.currentTarget.checked)}
-              />
-              Select page
-            </label>
-            {selected.length > 0 && (
-              <button class="quiet" onClick={clear}>
-                Clear {count(selected.length)} selected
-              </button>
-            )}
+        {!isStream && (
+          <div class="pager">
+            <div class="toolbar">
+              <label class="check">
+                <input
+                  type="checkbox"
+                  disabled={ready.length === 0}
+                  checked={ready.length > 0 && ready.every((id) => selected.includes(id))}
+                  onChange={(event) => select(ready, event.currentTarget.checked)}
+                />
+                Select page
+              </label>
+              {selected.length > 0 && (
+                <button class="quiet" onClick={clear}>
+                  Clear {count(selected.length)} selected
+                </button>
+              )}
+            </div>
+            <div class="actions">
+              <StartMove queue={queue} ids={selected} onStart={clear} />
+              <StartMove queue={queue} ids={selected} onStart={clear} replay />
+            </div>
           </div>
-          <div class="actions">
-            <StartMove queue={queue} ids={selected} onStart={clear} />
-            <StartMove queue={queue} ids={selected} onStart={clear} replay />
-          </div>
-        </div>
+        )}
         <DataTable<Queued>
           label={isSearch ? "matching messages" : "messages"}
           rows={items}
@@ -96,7 +104,7 @@ export function Messages({ queue }: { queue: Queue }) {
             )
           }
           columns={[
-            {
+            !isStream && {
               title: "Select",
               kind: "actions",
               cell: ({ id, state }) => (
@@ -110,7 +118,7 @@ export function Messages({ queue }: { queue: Queue }) {
               ),
             },
             {
-              title: "ID",
+              title: isStream ? "Offset" : "ID",
               cell: ({ id }) => (
                 <Disclosure id={id} open={open} setOpen={setOpen}>
                   <span class="visually-hidden">Message </span>
@@ -118,7 +126,7 @@ export function Messages({ queue }: { queue: Queue }) {
                 </Disclosure>
               ),
             },
-            { title: "State", cell: (message) => <MessageState message={message} /> },
+            !isStream && { title: "State", cell: (message) => <MessageState message={message} /> },
             { title: "Routing key", cell: (message) => <Name of={message.routing_key} /> },
             {
               title: "Body",
@@ -153,7 +161,7 @@ export function Messages({ queue }: { queue: Queue }) {
       <Search
         key={JSON.stringify(filters)}
         filters={filters}
-        isSearch={isSearch}
+        isStream={isStream}
         onChange={clear}
       />
       <Loaded from={scan}>{page}</Loaded>
@@ -163,11 +171,11 @@ export function Messages({ queue }: { queue: Queue }) {
 
 function Search({
   filters,
-  isSearch,
+  isStream,
   onChange,
 }: {
   filters: Filters;
-  isSearch: boolean;
+  isStream: boolean;
   onChange: () => void;
 }) {
   const [needsHeader, setNeedsHeader] = useState(!!filters.header_value);
@@ -186,6 +194,7 @@ function Search({
       }}
     >
       <Row>
+        {isStream && <Input label="From offset" type="number" min={0} {...field("offset")} />}
         <Input label="Body contains" type="search" {...field("body")} />
         <Input label="Routing key contains" {...field("routing_key")} />
         <Input label="Header name" required={needsHeader} {...field("header")} />
@@ -194,16 +203,18 @@ function Search({
           onInput={(event) => setNeedsHeader(event.currentTarget.value !== "")}
           {...field("header_value")}
         />
-        <Select
-          label="State"
-          name="state"
-          initial={filters.state}
-          choices={[["", "Any"], ...STATES]}
-        />
+        {!isStream && (
+          <Select
+            label="State"
+            name="state"
+            initial={filters.state}
+            choices={[["", "Any"], ...STATES]}
+          />
+        )}
       </Row>
       <div class="actions">
         <button>Search</button>
-        {isSearch && (
+        {Object.values(filters).some(Boolean) && (
           <button type="button" class="quiet" onClick={() => apply(new Values())}>
             Reset
           </button>

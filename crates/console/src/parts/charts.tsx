@@ -92,15 +92,23 @@ export function Activity({ children }: { children: ComponentChildren }) {
   );
 }
 
-export function DepthChart({ of = {} }: { of?: Depths }) {
+export function DepthChart({ of = {}, isStream }: { of?: Depths; isStream?: boolean }) {
   return (
     <History
-      title="Queued messages"
+      title={isStream ? "Retained messages" : "Queued messages"}
       unit="count"
-      series={[
-        gauge("Ready", of.messages_ready, of.messages_ready_details),
-        gauge("Unacknowledged", of.messages_unacknowledged, of.messages_unacknowledged_details),
-      ]}
+      series={
+        isStream
+          ? [gauge("Retained", of.messages, of.messages_details)]
+          : [
+              gauge("Ready", of.messages_ready, of.messages_ready_details),
+              gauge(
+                "Unacknowledged",
+                of.messages_unacknowledged,
+                of.messages_unacknowledged_details,
+              ),
+            ]
+      }
     />
   );
 }

@@ -16,10 +16,17 @@ const QUEUE_SETTINGS: Suggestion[] = [
   ["dead-letter-routing-key", "string", "Replaces the routing key"],
   ["consumer-timeout", "number", "Milliseconds to acknowledge"],
 ];
+const LEADER_LOCATOR: Suggestion = [
+  "queue-leader-locator",
+  "string",
+  "Leader placement",
+  ["client-local", "balanced"],
+];
+const MAX_AGE: Suggestion = ["max-age", "string", "Stream retention, such as 7D or 12h"];
 const QUORUM_SETTINGS: Suggestion[] = [
   ["delivery-limit", "number", "Redeliveries before dead-lettering"],
   ["dead-letter-strategy", "string", "Delivery guarantee", ["at-most-once", "at-least-once"]],
-  ["queue-leader-locator", "string", "Leader placement", ["client-local", "balanced"]],
+  LEADER_LOCATOR,
 ];
 const DEDUPLICATION: Suggestion[] = [
   ["message-deduplication", "boolean", "Drop messages with a known key"],
@@ -52,6 +59,13 @@ export const QUORUM_ARGUMENTS: Suggestion[] = [
   ["x-quorum-initial-group-size", "number", "Members"],
   ...DEDUPLICATION.map(asArgument),
 ];
+export const STREAM_ARGUMENTS: Suggestion[] = [
+  asArgument(MAX_AGE),
+  ["x-max-length-bytes", "number", "Bytes to retain"],
+  ["x-initial-cluster-size", "number", "Members"],
+  asArgument(LEADER_LOCATOR),
+  ...DEDUPLICATION.map(asArgument),
+];
 export const EXCHANGE_ARGUMENTS = [ALTERNATE_EXCHANGE];
 export const DELAYED_EXCHANGE_ARGUMENTS: Suggestion[] = [
   ...EXCHANGE_ARGUMENTS,
@@ -63,12 +77,17 @@ export const BINDING_ARGUMENTS: Suggestion[] = [
   ["x-match", "string", "For headers exchanges", ["all", "any", "all-with-x", "any-with-x"]],
 ];
 
-const TARGET_SIZE: Suggestion = ["target-group-size", "number", "Members of a quorum queue"];
+const TARGET_SIZE: Suggestion = [
+  "target-group-size",
+  "number",
+  "Members of a quorum queue or stream",
+];
 
 export const POLICY_KEYS = [
   ...QUEUE_SETTINGS,
   ...QUORUM_SETTINGS,
   TARGET_SIZE,
+  MAX_AGE,
   ...DEDUPLICATION,
   JOURNAL,
   ALTERNATE_EXCHANGE,

@@ -10,6 +10,7 @@ import { Loaded } from "./Loaded";
 const PAGE_SIZES = ["25", "50", "100", "500"];
 const DEFAULT_PAGE_SIZE = "50";
 const TYPING_DELAY_MS = 200;
+const MAX_FILTERED_ROWS = 500;
 
 interface Props<T> {
   url: string;
@@ -76,6 +77,33 @@ export function Listing<T>({ url, fields, named = true, hint, ...table }: Props<
           </>
         )}
       </Loaded>
+    </div>
+  );
+}
+
+/** A table that the browser filters by name, for rows that the broker cannot filter or page. */
+export function FilteredTable<T extends { name: string }>({
+  rows,
+  hint,
+  note,
+  ...table
+}: Pick<Props<T>, "label" | "columns" | "hint"> & { rows: T[]; note?: string }) {
+  const filter = useParam("q").toLowerCase();
+  const matches = rows.filter(({ name }) => name.toLowerCase().includes(filter));
+  const shown = matches.slice(0, MAX_FILTERED_ROWS);
+  return (
+    <div class="listing">
+      <div class="toolbar">
+        <Filter label={`Filter ${table.label}`} />
+      </div>
+      <DataTable {...table} rows={shown} hint={filter ? "No name matches the filter." : hint} />
+      {shown.length > 0 && (
+        <div class="pager">
+          {count(shown.length)} of {count(matches.length)}.{" "}
+          {shown.length < matches.length && "Use the filter to find the others. "}
+          {note}
+        </div>
+      )}
     </div>
   );
 }
