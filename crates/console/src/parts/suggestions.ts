@@ -92,9 +92,12 @@ export const POLICY_KEYS = [
   JOURNAL,
   ALTERNATE_EXCHANGE,
 ];
-export const OPERATOR_POLICY_KEYS = [...QUEUE_SETTINGS, ...QUORUM_SETTINGS, TARGET_SIZE].filter(
-  ([key, type]) => type === "number" && key !== "consumer-timeout",
-);
+export const OPERATOR_POLICY_KEYS = [
+  ...[...QUEUE_SETTINGS, ...QUORUM_SETTINGS, TARGET_SIZE].filter(
+    ([key, type]) => type === "number" && key !== "consumer-timeout",
+  ),
+  MAX_AGE,
+];
 
 export const DELAY_HEADERS: Suggestion[] = [
   ["x-delay-id", "string", "Replaces the pending message with this ID"],
