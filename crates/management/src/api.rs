@@ -33,6 +33,7 @@ mod messages;
 mod moves;
 mod node_config;
 mod nodes;
+mod offsets;
 mod openapi;
 mod overview;
 mod parameters;

@@ -1,10 +1,14 @@
 //! `/backup` and `/restore`: the requests of `leveretctl backup` and `leveretctl restore`.
 
+use std::collections::BTreeMap;
+
 use admin_api::AdminApi;
 use admin_api::browse::{BrowseQuery, Cursor, Page, RESTORE_PARAMETER, SeqRange};
+use admin_api::stream::OffsetCommand;
 use amqp_codec::properties::Properties;
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
+use futures_util::future::join_all;
 use memory_budget::Reservation;
 use metadata::command::{Command, JournalChange};
 use metadata::store::dump;
@@ -13,19 +17,25 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
+use super::offsets;
 use super::router::{BodyKind, Route};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 
 /// Bounds the per-message overhead of a page of small messages.
 const MAX_PAGE_MESSAGES: usize = 4096;
+/// Limits on one request that restores offsets, which are all set concurrently.
+const MAX_RESTORED_OFFSETS: usize = 1024;
+const MAX_RESTORED_OFFSETS_BYTES: usize = 1 << 20;
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Administrator, routes!(read_definitions)),
         Route::new(Access::Administrator, routes!(read_messages)),
+        Route::new(Access::Administrator, routes!(read_offsets)),
         Route::new(Access::Administrator, routes!(restore_definitions)).body(BodyKind::Backup),
         Route::new(Access::Administrator, routes!(restore_messages)).body(BodyKind::Backup),
+        Route::new(Access::Administrator, routes!(restore_offsets)).body(BodyKind::Backup),
     ]
 }
 
@@ -65,17 +75,9 @@ async fn read_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(get, path = "/backup/queues/{id}",
     params(("first" = u64, Query), ("last" = u64, Query)))]
 async fn read_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let parse = |text: Option<&str>| {
-        let number = text.and_then(|text| text.parse::<u64>().ok());
-        number.ok_or_else(|| ApiError::bad_request("the queue ID, first and last must be numbers"))
-    };
-    let queue = QueueId(parse(cx.param("id"))?);
-    let (first, last) = (parse(cx.query.get("first"))?, parse(cx.query.get("last"))?);
-    if cx.state.queue_by_id(queue).is_none() {
-        // The client takes 404 to mean that the queue was deleted, so the state must be current.
-        cx.node.sync_metadata().await?;
-        cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
-    }
+    let first = parse_number(cx.query.get("first"))?;
+    let last = parse_number(cx.query.get("last"))?;
+    let queue = find_by_id(&cx).await?;
     // The client chooses the range, so auditing only the first page could be evaded.
     tracing::info!(target: "audit", by = cx.username(), queue_id = queue.0, first, "read messages");
     let memory = cx.node.memory().http.reserve(2 * Page::TARGET_BYTES as u64).await;
@@ -84,6 +86,34 @@ async fn read_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         BrowseQuery { queue, cursor, max_messages: MAX_PAGE_MESSAGES, max_body_bytes: None };
     let page = cx.node.browse(query).await;
     Ok(respond(page.map_err(|error| ApiError::unavailable(error.to_string()))?.encode(), memory))
+}
+
+/// Returns the tracked offsets of a stream, as a JSON object from consumer names to offsets.
+#[utoipa::path(get, path = "/backup/queues/{id}/offsets")]
+async fn read_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let queue = find_by_id(&cx).await?;
+    let memory = cx.node.memory().http.reserve(offsets::LIST_BYTES as u64).await;
+    let listed = offsets::execute(&*cx.node, queue, OffsetCommand::List).await;
+    cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
+    let by_name: serde_json::Value =
+        listed?.into_iter().map(|tracked| (tracked.name, tracked.offset)).collect();
+    Ok(respond(by_name.to_string().into_bytes(), memory))
+}
+
+fn parse_number(text: Option<&str>) -> ApiResult<u64> {
+    let number = text.and_then(|text| text.parse::<u64>().ok());
+    number.ok_or_else(|| ApiError::bad_request("the queue ID, first and last must be numbers"))
+}
+
+/// Looks up the queue with the `id` in the path.
+async fn find_by_id<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
+    let queue = QueueId(parse_number(cx.param("id"))?);
+    if cx.state.queue_by_id(queue).is_none() {
+        // The client takes 404 to mean that the queue was deleted, so the state must be current.
+        cx.node.sync_metadata().await?;
+        cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
+    }
+    Ok(queue)
 }
 
 /// Fences a restore that another run has replaced. Before the first run, `run` is empty.
@@ -159,12 +189,7 @@ fn is_definition(command: &Command) -> bool {
 #[utoipa::path(post, path = "/restore/queues/{vhost}/{name}", params(("run" = String, Query)),
     responses((status = 204)))]
 async fn restore_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    check_run(&cx)?;
-    if cx.state.global_parameter(RESTORE_PARAMETER).is_none() {
-        return Err(ApiError::bad_request("no restore is in progress"));
-    }
-    let [vhost, name] = cx.params();
-    let queue = cx.state.queue(vhost, name).ok_or_else(queue_not_found)?.id;
+    let queue = find_restored(&cx)?;
     let page = Page::decode(cx.raw_body.clone())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
     if page.messages.iter().any(|entry| Properties::parse(entry.message.properties()).is_err()) {
@@ -175,4 +200,38 @@ async fn restore_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
     result?;
     Ok(ApiResponse::NoContent)
+}
+
+/// Sets up to 1,024 tracked offsets of a stream, given as a JSON object from names to offsets.
+#[utoipa::path(post, path = "/restore/queues/{vhost}/{name}/offsets",
+    params(("run" = String, Query)), responses((status = 204)))]
+async fn restore_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let queue = find_restored(&cx)?;
+    let too_many = || ApiError::bad_request("too many offsets; send them in several requests");
+    if cx.raw_body.len() > MAX_RESTORED_OFFSETS_BYTES {
+        return Err(too_many());
+    }
+    let by_name: BTreeMap<String, u64> = serde_json::from_slice(&cx.raw_body)
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
+    if by_name.len() > MAX_RESTORED_OFFSETS {
+        return Err(too_many());
+    }
+    let mut changes = Vec::new();
+    for (name, offset) in by_name {
+        changes.push(offsets::execute(&*cx.node, queue, OffsetCommand::Set { name, offset }));
+    }
+    for result in join_all(changes).await {
+        result?;
+    }
+    Ok(ApiResponse::NoContent)
+}
+
+/// Looks up the queue in the path, provided that the request belongs to the restore in progress.
+fn find_restored<N>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
+    check_run(cx)?;
+    if cx.state.global_parameter(RESTORE_PARAMETER).is_none() {
+        return Err(ApiError::bad_request("no restore is in progress"));
+    }
+    let [vhost, name] = cx.params();
+    Ok(cx.state.queue(vhost, name).ok_or_else(queue_not_found)?.id)
 }

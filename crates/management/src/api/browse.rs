@@ -102,7 +102,8 @@ struct QueuedMessagePage {
 /// A message as its queue stores it.
 #[derive(Debug, Serialize, ToSchema)]
 struct QueuedMessage {
-    /// The sequence number in the queue, in decimal. IDs ascend, but are not consecutive.
+    /// The sequence number in the queue, in decimal. IDs ascend, but are not consecutive. In a
+    /// stream, the ID is the offset.
     id: String,
     state: QueuedState,
     /// For a `dead_letter`: `rejected`, `expired`, `maxlen` or `delivery_limit`.
@@ -184,7 +185,7 @@ async fn get<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult 
 }
 
 /// Looks up the queue with the checks of `basic.get`.
-async fn find_readable<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
+pub(super) async fn find_readable<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
     let [vhost, name] = cx.params();
     let (user, state) = (&cx.user, &cx.state);
     let access = user.access(state, vhost).await?;

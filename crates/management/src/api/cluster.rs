@@ -179,14 +179,14 @@ fn is_only_on(queue: &Queue, nodes: &[NodeId]) -> bool {
         QueueKind::Classic => {
             queue.durable && queue.journal.is_none() && nodes.contains(&queue.home)
         }
-        QueueKind::Quorum => queue.nodes().all(|node| nodes.contains(&node)),
+        QueueKind::Quorum | QueueKind::Stream => queue.nodes().all(|node| nodes.contains(&node)),
     }
 }
 
 /// How often the rebalance lock is renewed while leaders are being transferred.
 const LOCK_RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Spreads quorum queue leaders evenly over the nodes. Only one rebalance runs at a time.
+/// Spreads quorum queue and stream leaders evenly over the nodes. One rebalance runs at a time.
 ///
 /// As in RabbitMQ, the response is empty; `?report=true` returns the leader count of each node.
 #[utoipa::path(post, path = "/rebalance/queues", params(("report" = Option<bool>, Query)),

@@ -335,17 +335,8 @@ pub fn plan_import(
         for entry in entries(body, "users")? {
             passwords.push(add_user(&mut commands, &entry)?);
         }
-        for mut entry in entries(body, "vhosts")? {
+        for entry in entries(body, "vhosts")? {
             let name = entry.string("name")?;
-            // Dropping a `stream` default is safe: each exported queue states its type, and streams
-            // are refused individually.
-            if let Some(rest) = vhosts::strip_stream_default(&entry)? {
-                let reason = "streams are not supported; the default queue type is unchanged (classic for \
-                     a new vhost)";
-                let object = format!("default_queue_type of vhost '{name}'");
-                skipped.push(SkippedDefinition::new(object, &name, reason));
-                entry = rest;
-            }
             let old = state.vhost(&name).map(AsRef::as_ref);
             let parsed = vhosts::parse(&entry, old, &name)?;
             commands.push((format!("vhost '{name}'"), Command::PutVhost(parsed)));

@@ -13,8 +13,9 @@ use crate::http::list;
 use crate::http::response::ApiResponse;
 
 /// Feature flags that tools check for: name, description, stability.
-const FLAGS: [(&str, &str, &str); 7] = [
+const FLAGS: [(&str, &str, &str); 8] = [
     ("detailed_queues_endpoint", "A detailed queues HTTP API endpoint", "required"),
+    ("stream_queue", "Queues of the type stream", "required"),
     ("user_limits", "Connection and channel limits for a user", "required"),
     ("virtual_host_metadata", "Virtual hosts have metadata", "required"),
     ("rabbitmq_4.0.0", "The supported features of RabbitMQ 4.0", "stable"),

@@ -93,9 +93,10 @@ fn publish_error(refusal: &Refusal) -> ApiError {
 #[utoipa::path(post, path = "/queues/{vhost}/{name}/get")]
 async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
-    if cx.state.queue(vhost, name).is_none() {
+    let Some(queue) = cx.state.queue(vhost, name) else {
         return Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", "queue_not_found"));
-    }
+    };
+    queues::require_destructive_reads(queue, "basic.get")?;
     let count = cx.body.required_integer("count")?;
     let count = u32::try_from(count.min(MAX_GET_COUNT))
         .map_err(|_| ApiError::bad_request("count must not be negative"))?;

@@ -88,10 +88,11 @@ async fn memory<N: AdminApi>(cx: &RequestContext<N>, name: &str, relative: bool)
     let is_local = cx.node.stats().name == name;
     let query = if is_local { StatsQuery::QUEUES.local_only() } else { StatsQuery::QUEUES };
     let queues = cx.node.cluster_stats(query).await.queues;
-    let (mut classic, mut quorum, mut bodies) = (0, 0, 0);
+    let (mut classic, mut quorum, mut streams, mut bodies) = (0, 0, 0, 0);
     for (id, queue) in queues.into_iter().filter(|(_, queue)| queue.placement.node == name) {
         match cx.state.queue_by_id(id).map(|queue| queue.kind) {
             Some(QueueKind::Quorum) => quorum += queue.stats.memory,
+            Some(QueueKind::Stream) => streams += queue.stats.memory,
             Some(QueueKind::Classic) | None => classic += queue.stats.memory,
         }
         bodies += queue.stats.in_memory_bytes;
@@ -105,7 +106,6 @@ async fn memory<N: AdminApi>(cx: &RequestContext<N>, name: &str, relative: bool)
         "connection_channels",
         "connection_other",
         "quorum_queue_dlx_procs",
-        "stream_queue_procs",
         "stream_queue_replica_reader_procs",
         "stream_queue_coordinator_procs",
         "plugins",
@@ -128,8 +128,9 @@ async fn memory<N: AdminApi>(cx: &RequestContext<N>, name: &str, relative: bool)
     let measured = [
         ("queue_procs", classic),
         ("quorum_queue_procs", quorum),
+        ("stream_queue_procs", streams),
         ("binary", bodies),
-        ("other_system", total.saturating_sub(classic + quorum + bodies)),
+        ("other_system", total.saturating_sub(classic + quorum + streams + bodies)),
     ];
     for (key, bytes) in measured {
         let value = if relative { percent(bytes, total) } else { bytes };

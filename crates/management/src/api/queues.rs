@@ -2,10 +2,12 @@
 
 mod row;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
+use admin_api::cluster_stats::QueueInfo;
 use admin_api::view::declaration::{QueueDeclaration, QueueDeletion};
 use amq_protocol_types::AMQPValue;
 use metadata::objects::queue::Queue;
@@ -103,9 +105,24 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         builder.cluster_stats.consumers().map(consumers::to_json).collect();
     let mut item = builder.row(queue).ok_or_else(ApiError::not_found)?.into_value();
     item["consumer_details"] = consumer_details;
+    if let Some(info) = builder.cluster_stats.queues.get(&queue.id)
+        && info.stats.stream.is_some()
+    {
+        item["readers"] = json!(count_readers(info));
+    }
     item["incoming"] = json!([]);
     item["deliveries"] = json!([]);
     HistoryWriter::new(&cx)?.respond_one(item, &[Object::Queue(queue.id)])
+}
+
+/// The number of consumers of a stream on each node that has a member or a consumer.
+fn count_readers(info: &QueueInfo) -> BTreeMap<&str, u64> {
+    let mut readers: BTreeMap<&str, u64> =
+        info.placement.members.iter().map(|node| (node.as_str(), 0)).collect();
+    for consumer in &info.consumers {
+        *readers.entry(consumer.node.as_str()).or_default() += 1;
+    }
+    readers
 }
 
 /// Declares a queue with `durable`, `auto_delete` and `arguments`.
@@ -148,11 +165,11 @@ async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(ApiResponse::NoContent)
 }
 
-/// Purges the ready messages of a queue.
+/// Purges the ready messages of a queue. Streams cannot be purged.
 #[utoipa::path(delete, path = "/queues/{vhost}/{name}/contents", responses((status = 204)))]
 async fn purge<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
-    find(&cx, vhost, name)?;
+    require_destructive_reads(find(&cx, vhost, name)?, "queue.purge")?;
     cx.node.purge_queue(vhost, name, &cx.user).await?;
     Ok(ApiResponse::NoContent)
 }
@@ -166,6 +183,17 @@ async fn run_action<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         "sync" | "cancel_sync" => Ok(ApiResponse::NoContent),
         other => Err(ApiError::bad_request(format!("not_an_action: {other}"))),
     }
+}
+
+/// Refuses `operation` with 400 on a stream, whose messages clients neither hold nor remove.
+pub(super) fn require_destructive_reads(queue: &Queue, operation: &str) -> ApiResult<()> {
+    if queue.kind.capabilities().destructive_reads {
+        return Ok(());
+    }
+    Err(ApiError::bad_request(format!(
+        "{operation} not supported by stream queues queue '{}' in vhost '{}'",
+        queue.name, queue.vhost
+    )))
 }
 
 /// Looks up a queue that the user may view.

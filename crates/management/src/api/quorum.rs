@@ -1,8 +1,9 @@
-//! `/queues/quorum/...`: Raft status, leadership transfer and snapshots of quorum queues.
+//! `/queues/quorum/...`: Raft status, leadership transfer and snapshots of quorum queues and
+//! streams.
 
 use admin_api::AdminApi;
 use admin_api::view::raft::MemberReport;
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::Queue;
 use serde_json::{Value, json};
 use utoipa_axum::routes;
 
@@ -78,12 +79,9 @@ async fn snapshot_matching<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(ApiResponse::Json(queues.iter().map(row).collect()))
 }
 
-/// Whether the queue is a Raft group, with members, a leader and a log.
+/// Whether the queue is a Raft group, with members, a leader and a log. This includes streams.
 pub(super) fn is_quorum(queue: &Queue) -> bool {
-    match queue.kind {
-        QueueKind::Quorum => true,
-        QueueKind::Classic => false,
-    }
+    queue.kind.capabilities().raft_group
 }
 
 pub(super) fn find<'a, N: AdminApi>(

@@ -101,6 +101,7 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         ("moves", super::moves::routes()),
         ("node_config", super::node_config::routes()),
         ("nodes", super::nodes::routes()),
+        ("offsets", super::offsets::routes()),
         ("openapi", openapi::routes()),
         ("overview", super::overview::routes()),
         ("parameters", super::parameters::routes()),

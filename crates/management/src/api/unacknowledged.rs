@@ -94,7 +94,9 @@ enum MessageHolderKind {
     responses((status = 200, body = UnacknowledgedList), (status = 400), (status = 503)))]
 async fn list<N: AdminApi>(uri: OriginalUri, cx: RequestContext<N>) -> ApiResult {
     let [vhost, name] = cx.params();
-    let queue = queues::find(&cx, vhost, name)?.id;
+    let queue = queues::find(&cx, vhost, name)?;
+    queues::require_destructive_reads(queue, "listing unacknowledged messages")?;
+    let queue = queue.id;
     let params: UnacknowledgedParams = parse_query(&uri.0)?;
     let range = parse_cursor(params.cursor.as_deref())?;
     let max_messages = params.count.unwrap_or(DEFAULT_COUNT);

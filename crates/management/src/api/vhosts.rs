@@ -24,9 +24,6 @@ use crate::http::range::RangeParams;
 use crate::http::response::ApiResponse;
 use crate::sampler::{QueueDepth, Sample, rate_details};
 
-/// RabbitMQ's names for the stream queue type, which is not supported.
-const STREAM_TYPE_NAMES: [&str; 2] = ["stream", "rabbit_stream_queue"];
-
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Management, routes!(list)),
@@ -148,12 +145,7 @@ pub(super) fn parse(body: &JsonBody, existing: Option<&Vhost>, name: &str) -> Ap
                 "" | "undefined" => None,
                 "classic" | "rabbit_classic_queue" => Some("classic".to_owned()),
                 "quorum" | "rabbit_quorum_queue" => Some("quorum".to_owned()),
-                other if STREAM_TYPE_NAMES.contains(&other) => {
-                    return Err(ApiError::bad_request(
-                        "default_queue_type 'stream' is not supported: there are no streams, only \
-                         classic and quorum queues",
-                    ));
-                }
+                "stream" | "rabbit_stream_queue" => Some("stream".to_owned()),
                 other => {
                     let reason = format!("Unsupported default queue type: {other}");
                     return Err(ApiError::bad_request(reason));
@@ -164,25 +156,6 @@ pub(super) fn parse(body: &JsonBody, existing: Option<&Vhost>, name: &str) -> Ap
         vhost.tracing = fields.bool_or("tracing", vhost.tracing)?;
     }
     Ok(vhost)
-}
-
-/// Removes a `stream` default queue type from a definitions entry. Returns `None` if the entry has
-/// no such default.
-pub(super) fn strip_stream_default(entry: &JsonBody) -> ApiResult<Option<JsonBody>> {
-    const KEY: &str = "default_queue_type";
-    let mut metadata = entry.object("metadata")?;
-    let mut fields = entry.fields().clone();
-    let is_stream =
-        |value: &Value| value.as_str().is_some_and(|kind| STREAM_TYPE_NAMES.contains(&kind));
-    let mut found = false;
-    for object in [&mut metadata, &mut fields] {
-        if object.get(KEY).is_some_and(is_stream) {
-            object.remove(KEY);
-            found = true;
-        }
-    }
-    fields.insert("metadata".to_owned(), Value::Object(metadata));
-    Ok(found.then(|| JsonBody::from(fields)))
 }
 
 fn find<'a, N: AdminApi>(cx: &'a RequestContext<N>, name: &str) -> ApiResult<&'a Vhost> {

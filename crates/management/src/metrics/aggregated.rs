@@ -18,7 +18,7 @@ const PROTOCOL: (&str, &str) = ("protocol", "amqp091");
 pub struct QueueSums {
     /// Summed gauges. Timestamps, state and counters are not set.
     pub sum: QueueStats,
-    /// Enqueue time of the oldest ready message in any queue.
+    /// Enqueue time of the oldest ready message in any queue other than a stream.
     pub oldest_ready_ms: Option<u64>,
     /// Delivery time of the oldest unsettled message in any queue.
     pub oldest_unsettled_ms: Option<u64>,
@@ -43,7 +43,9 @@ impl QueueSums {
         sum.consumer_capacity += queue.consumer_capacity;
         sum.memory += queue.memory;
         let oldest = |a: Option<u64>, b: Option<u64>| [a, b].into_iter().flatten().min();
-        self.oldest_ready_ms = oldest(self.oldest_ready_ms, queue.oldest_ready_ms);
+        if queue.stream.is_none() {
+            self.oldest_ready_ms = oldest(self.oldest_ready_ms, queue.oldest_ready_ms);
+        }
         self.oldest_unsettled_ms = oldest(self.oldest_unsettled_ms, queue.oldest_unsettled_ms);
     }
 }
@@ -282,8 +284,15 @@ pub fn write_globals(families: &mut MetricFamilies, counters: &GlobalCounters, c
     };
     let classic = by_queue_type(&counters.clients.classic);
     let quorum = by_queue_type(&counters.clients.quorum);
-    for ((name, help, classic), (.., quorum)) in classic.into_iter().zip(quorum) {
-        let series = [("rabbit_classic_queue", classic), ("rabbit_quorum_queue", quorum)];
+    let stream = by_queue_type(&counters.clients.stream);
+    for (((name, help, classic), (.., quorum)), (.., stream)) in
+        classic.into_iter().zip(quorum).zip(stream)
+    {
+        let series = [
+            ("rabbit_classic_queue", classic),
+            ("rabbit_quorum_queue", quorum),
+            ("rabbit_stream_queue", stream),
+        ];
         let series = series.map(|(kind, value)| (vec![PROTOCOL, ("queue_type", kind)], value));
         families.counters(&format!("rabbitmq_global_{name}"), help, series);
     }

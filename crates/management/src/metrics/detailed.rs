@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use admin_api::stream::StreamStats;
 use admin_api::view::queue::QueueStats;
 use admin_api::view::raft::{RaftMember, RaftRole};
 use metadata::objects::queue::QueueKind;
@@ -88,7 +89,7 @@ const OPTIONAL_GAUGES: [OptionalGauge; 6] = [
         Some(queue.consumer_capacity)
     }),
     ("leveret_queue_oldest_ready_age_seconds", "Age of the oldest ready message", |queue| {
-        Some(age_seconds(queue.oldest_ready_ms, now_ms()))
+        queue.stream.is_none().then(|| age_seconds(queue.oldest_ready_ms, now_ms()))
     }),
     (
         "leveret_queue_oldest_unacked_age_seconds",
@@ -98,6 +99,23 @@ const OPTIONAL_GAUGES: [OptionalGauge; 6] = [
     ("leveret_queue_deduplication_keys", "Keys that make a publish a duplicate", |queue| {
         queue.deduplication_keys.map(to_f64)
     }),
+];
+
+/// A gauge of streams by its full name.
+type StreamGauge = (&'static str, &'static str, fn(&StreamStats) -> u64);
+
+const STREAM_GAUGES: [StreamGauge; 3] = [
+    ("leveret_stream_first_offset", "Offset of the oldest retained message", |stream| {
+        stream.first_offset
+    }),
+    ("leveret_stream_next_offset", "Offset that the next message will get", |stream| {
+        stream.next_offset
+    }),
+    (
+        "leveret_stream_max_consumer_lag",
+        "Retained messages from the lowest tracked offset on",
+        |stream| stream.max_lag,
+    ),
 ];
 
 /// Seconds elapsed since `since_ms`, or 0 for `None`.
@@ -209,6 +227,16 @@ pub fn write_queues(
             series,
         );
     }
+    // Also coarse, because alerts on the queue depth need these series to recognize streams.
+    if is_requested("queue_coarse_metrics") || is_requested("queue_metrics") {
+        for (name, help, value) in STREAM_GAUGES {
+            let series = selected.iter().filter_map(|queue| {
+                let stream = queue.stats.stream.as_ref()?;
+                Some((queue.labels.clone(), to_f64(value(stream))))
+            });
+            families.gauges(name, help, series);
+        }
+    }
     if is_requested("ra_metrics") {
         raft::write_commit_latency(families, defined(|queue| queue.commit_latency));
     }
@@ -241,6 +269,7 @@ pub fn write_queue_info(
         let queue_type = match queue.kind {
             QueueKind::Classic => "rabbit_classic_queue",
             QueueKind::Quorum => "rabbit_quorum_queue",
+            QueueKind::Stream => "rabbit_stream_queue",
         };
         let labels = vec![
             ("vhost", &*queue.vhost),

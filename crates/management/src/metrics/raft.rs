@@ -1,4 +1,4 @@
-//! Raft metrics of quorum queues, named as in RabbitMQ 4.3.
+//! Raft metrics of quorum queues and streams, named as in RabbitMQ 4.3.
 
 use admin_api::view::raft::{RaftMember, RaftRole};
 use metadata::state::State;

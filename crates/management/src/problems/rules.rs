@@ -294,6 +294,10 @@ fn check_queue(
         }
         return;
     }
+    // A stream retains its messages whether or not they were consumed, and no client holds them.
+    if !queue.kind.capabilities().destructive_reads {
+        return;
+    }
     // A queue whose messages expire into another queue has no consumers by design.
     let expires_into_queue = || {
         let settings = facts.state.effective_queue(queue);
@@ -324,11 +328,11 @@ fn explain_outage(queue: &Queue, placement: &QueuePlacement) -> (ProblemKind, St
         QueueKind::Classic => {
             (ProblemKind::QueueUnavailable, format!("The home node {node} does not respond."))
         }
-        QueueKind::Quorum if online.len() * 2 > members.len() => {
+        QueueKind::Quorum | QueueKind::Stream if online.len() * 2 > members.len() => {
             let cause = "A majority of the members is running, but no leader responds.";
             (ProblemKind::QueueNoLeader, cause.to_owned())
         }
-        QueueKind::Quorum => {
+        QueueKind::Quorum | QueueKind::Stream => {
             let missing = members.iter().filter(|member| !online.contains(member));
             let missing: Vec<&str> = missing.map(String::as_str).collect();
             let (running, size) = (online.len(), members.len());

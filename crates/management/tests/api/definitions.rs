@@ -69,24 +69,6 @@ async fn vhost_export_can_be_imported_into_another_vhost() {
 }
 
 #[tokio::test]
-async fn import_skips_stream_default_queue_type() {
-    let api = test_api();
-    let kind = "stream";
-    let vhost = json!({
-        "name": "v", "description": "d", "default_queue_type": kind,
-        "metadata": {"description": "d", "tags": ["t"], "default_queue_type": kind},
-    });
-    let response = api.post("definitions", json!({"vhosts": [vhost]})).await;
-    assert_eq!(response.status, 200, "{}", response.text);
-    let skipped = response.json["skipped"].as_array().unwrap();
-    assert_eq!(skipped.len(), 1);
-    assert_eq!(skipped[0]["object"], "default_queue_type of vhost 'v'");
-    let created = api.get("vhosts/v").await.json;
-    assert_eq!((&created["description"], &created["tags"]), (&json!("d"), &json!(["t"])));
-    assert_eq!(created["default_queue_type"], "classic");
-}
-
-#[tokio::test]
 async fn import_skips_federation_and_mirroring_keys_of_policies() {
     let api = test_api();
     let policy = |name, definition| json!({"vhost": "/", "name": name, "pattern": "", "definition": definition});

@@ -13,6 +13,7 @@ use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
 use admin_api::shovels::ShovelStatus;
+use admin_api::stream::{OffsetCommand, OffsetReply};
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 use admin_api::view::connection::ConnectionInfo;
@@ -57,6 +58,7 @@ mod clients;
 mod delayed;
 mod faults;
 mod shovels;
+mod stream;
 
 pub(crate) const LOCAL_NAME: &str = "leveret@test";
 pub(crate) const LOCAL_ID: NodeId = NodeId(100);
@@ -79,6 +81,8 @@ struct Inner {
     delayed: BTreeMap<QueueId, BTreeSet<DelayedPosition>>,
     /// Replaces the default statistics of quorum queues that this node leads.
     leader_stats: BTreeMap<QueueId, QueueStats>,
+    /// The tracked offsets of streams.
+    offsets: BTreeMap<QueueId, BTreeMap<String, u64>>,
     /// The ID of a move is its index.
     moves: Vec<MoveStatus>,
     shovels: Vec<ShovelStatus>,
@@ -232,8 +236,18 @@ impl FakeNode {
 
     /// Declares a quorum queue in the virtual host `/`.
     pub(crate) fn declare_quorum_queue(&self, name: &str, members: &[NodeId]) -> QueueId {
+        self.declare_replicated_queue("quorum", name, members)
+    }
+
+    /// Declares a queue of the type `kind` in the virtual host `/`.
+    pub(crate) fn declare_replicated_queue(
+        &self,
+        kind: &str,
+        name: &str,
+        members: &[NodeId],
+    ) -> QueueId {
         let mut arguments = FieldTable::default();
-        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString(kind.into()));
         self.apply(Command::DeclareQueue(DeclareQueue {
             vhost: "/".into(),
             name: name.into(),
@@ -272,7 +286,7 @@ impl FakeNode {
         let classic = inner.queues.iter().filter(|(id, _)| {
             find_queue(**id).is_some_and(|queue| match queue.kind {
                 QueueKind::Classic => true,
-                QueueKind::Quorum => false,
+                QueueKind::Quorum | QueueKind::Stream => false,
             })
         });
         let queue = |(id, messages): (&QueueId, &VecDeque<_>)| QueueReport {
@@ -732,6 +746,14 @@ impl AdminApi for FakeNode {
 
     async fn unacknowledged(&self, _: UnacknowledgedQuery) -> Result<UnacknowledgedPage, Refusal> {
         Ok(self.held_messages())
+    }
+
+    async fn stream_offsets(
+        &self,
+        queue: QueueId,
+        command: OffsetCommand,
+    ) -> Result<OffsetReply, Refusal> {
+        self.apply_offset_command(queue, command)
     }
 
     async fn shovels(&self) -> Vec<ShovelStatus> {

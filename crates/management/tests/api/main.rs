@@ -27,6 +27,7 @@ mod routing;
 mod sessions;
 mod shovels;
 mod sockets;
+mod streams;
 mod support;
 mod topology;
 mod users;

@@ -166,12 +166,16 @@ async fn vhosts_are_created_and_deleted() {
 async fn unsupported_default_queue_type_is_refused() {
     let api = test_api();
     for body in [
-        json!({"default_queue_type": "stream"}),
-        json!({"metadata": {"default_queue_type": "rabbit_stream_queue"}}),
+        json!({"default_queue_type": "mqtt"}),
+        json!({"metadata": {"default_queue_type": "rabbit_mqtt_qos0_queue"}}),
     ] {
         let response = api.put("vhosts/v", body).await;
         assert_eq!(response.status, 400);
-        assert!(response.refusal().1.contains("there are no streams"), "{}", response.text);
+        assert!(
+            response.refusal().1.contains("Unsupported default queue type"),
+            "{}",
+            response.text
+        );
     }
     assert_eq!(api.get("vhosts/v").await.status, 404);
 }

@@ -227,11 +227,19 @@ impl StatsFields {
         writer.optional_field("messages_deduplicated", stats.messages_deduplicated().as_ref());
         writer.optional_field("deduplication_keys", stats.deduplication_keys.as_ref());
         match self.kind {
-            QueueKind::Classic => {}
+            QueueKind::Classic | QueueKind::Stream => {}
             QueueKind::Quorum => {
                 let counts: BTreeMap<u8, u64> = stats.ready_by_priority.iter().copied().collect();
                 writer.field("messages_by_priority", &counts);
             }
+        }
+        if let Some(stream) = &stats.stream {
+            writer.field("segments", &stream.segments);
+            writer.field("first_timestamp", &stream.first_timestamp_ms);
+            writer.field("first_offset", &stream.first_offset);
+            writer.field("next_offset", &stream.next_offset);
+            writer.field("tracked_offsets", &stream.tracked_offsets);
+            writer.field("max_lag", &stream.max_lag);
         }
         writer.field("messages_paged_out", &messages.saturating_sub(stats.in_memory));
         writer.field("message_bytes", &bytes);

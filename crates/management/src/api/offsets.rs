@@ -1,0 +1,88 @@
+//! `/queues/VHOST/NAME/offsets`: the positions that a stream tracks for named consumers.
+
+use admin_api::AdminApi;
+use admin_api::stream::{OffsetCommand, OffsetReply, TrackedOffset};
+use axum::http::StatusCode;
+use model::id::QueueId;
+use utoipa_axum::routes;
+
+use super::access::Access;
+use super::browse::find_readable;
+use super::context::RequestContext;
+use super::router::Route;
+use crate::http::error::{ApiError, ApiResult};
+use crate::http::reserved;
+use crate::http::response::ApiResponse;
+
+/// An estimate of the memory for the longest list and its JSON.
+pub(super) const LIST_BYTES: usize = 6 << 20;
+
+pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
+    vec![
+        Route::new(Access::VhostPermission, routes!(list)),
+        Route::new(Access::VhostPermission, routes!(put)),
+        Route::new(Access::VhostPermission, routes!(delete)),
+    ]
+}
+
+/// Lists the tracked consumer offsets of a stream, sorted by name.
+///
+/// Requires read permission on the stream.
+#[utoipa::path(get, path = "/queues/{vhost}/{name}/offsets")]
+async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let queue = find_readable(&cx).await?;
+    let memory = reserved::reserve(&cx.node.memory().http, LIST_BYTES).await?;
+    let offsets = execute(&*cx.node, queue, OffsetCommand::List).await?;
+    Ok(reserved::json(&offsets, memory))
+}
+
+/// Sets the `offset` at which a consumer resumes when it next subscribes.
+///
+/// Requires read permission on the stream. A running consumer moves the offset forwards again.
+#[utoipa::path(put, path = "/queues/{vhost}/{name}/offsets/{consumer}",
+    responses((status = 204)))]
+async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let id = find_readable(&cx).await?;
+    let [vhost, queue, consumer] = cx.params();
+    let offset = u64::try_from(cx.body.required_integer("offset")?)
+        .map_err(|_| ApiError::bad_request("offset must not be negative"))?;
+    execute(&*cx.node, id, OffsetCommand::Set { name: consumer.to_owned(), offset }).await?;
+    tracing::info!(
+        target: "audit", by = cx.username(), vhost, queue, consumer, offset, "set stream offset"
+    );
+    Ok(ApiResponse::NoContent)
+}
+
+/// Deletes the tracked offset of a consumer, which then starts at its `x-stream-offset` again.
+///
+/// Requires read permission on the stream.
+#[utoipa::path(delete, path = "/queues/{vhost}/{name}/offsets/{consumer}",
+    responses((status = 204)))]
+async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let id = find_readable(&cx).await?;
+    let [vhost, queue, consumer] = cx.params();
+    execute(&*cx.node, id, OffsetCommand::Delete { name: consumer.to_owned() }).await?;
+    tracing::info!(
+        target: "audit", by = cx.username(), vhost, queue, consumer, "delete stream offset"
+    );
+    Ok(ApiResponse::NoContent)
+}
+
+/// Returns the offsets for [`OffsetCommand::List`], and nothing for a change.
+pub(super) async fn execute<N: AdminApi>(
+    node: &N,
+    queue: QueueId,
+    command: OffsetCommand,
+) -> ApiResult<Vec<TrackedOffset>> {
+    match node.stream_offsets(queue, command).await? {
+        OffsetReply::Listed(offsets) => Ok(offsets),
+        OffsetReply::Changed => Ok(Vec::new()),
+        OffsetReply::NotFound => {
+            let reason = "the stream tracks no offset for this consumer";
+            Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", reason))
+        }
+        OffsetReply::LimitReached => Err(ApiError::bad_request(
+            "the stream already tracks the maximum number of consumers; delete unused offsets",
+        )),
+    }
+}
