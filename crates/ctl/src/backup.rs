@@ -2,6 +2,7 @@
 
 mod dead_letter;
 mod file;
+mod offsets;
 mod plan;
 mod restore;
 #[cfg(test)]
@@ -69,19 +70,25 @@ fn back_up(cx: &mut CommandContext<'_>, path: &Path) -> Result<()> {
     for queue in queues {
         progress.begin_queue();
         writer.write(Kind::Queue, &queue.id.0.to_le_bytes()).map_err(io_error)?;
+        let read_error = |error: CommandError| {
+            let (queue, reason) = (describe(queue), error.reason);
+            let reason = format!("failed to read {queue}: {reason}. No backup was written");
+            CommandError::new(error.exit, reason)
+        };
+        // Read before the messages, so that no offset is ahead of the last message in the backup.
+        let offsets = fetch_offsets(cx, queue).map_err(read_error)?;
         let mut next = Some(SeqRange::ALL);
         while let Some(range) = next {
-            let mut page = fetch_page(cx, queue, range).map_err(|error| {
-                let (queue, reason) = (describe(queue), error.reason);
-                let reason = format!("failed to read {queue}: {reason}. No backup was written");
-                CommandError::new(error.exit, reason)
-            })?;
+            let mut page = fetch_page(cx, queue, range).map_err(read_error)?;
             next = page.next.take();
             page.messages.retain(|entry| entry.durable);
             if !page.messages.is_empty() {
                 writer.write(Kind::Page, &page.encode()).map_err(io_error)?;
             }
             progress.add(cx, queue, &page)?;
+        }
+        if let Some(offsets) = offsets {
+            writer.write(Kind::Offsets, &offsets).map_err(io_error)?;
         }
     }
     let checksum = writer.finish().map_err(io_error)?;
@@ -109,6 +116,14 @@ fn fetch_page(cx: &CommandContext<'_>, queue: &Queue, range: SeqRange) -> Result
         return Ok(Page::default());
     };
     decode_page(bytes)
+}
+
+/// Returns the encoded offsets, or `None` if the queue is not a stream or was deleted.
+fn fetch_offsets(cx: &CommandContext<'_>, queue: &Queue) -> Result<Option<Vec<u8>>> {
+    if queue.kind.capabilities().destructive_reads {
+        return Ok(None);
+    }
+    request(cx, &Method::GET, &format!("backup/queues/{}/offsets", queue.id.0), &[], &|| Ok(()))
 }
 
 fn decode_page(bytes: Vec<u8>) -> Result<Page> {

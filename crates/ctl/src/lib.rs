@@ -31,6 +31,7 @@ mod migrate;
 mod moves;
 mod nodes;
 mod offline;
+mod offsets;
 mod parameters;
 mod password;
 mod reconcile;

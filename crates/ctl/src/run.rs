@@ -11,8 +11,8 @@ use crate::exit::{CommandError, Exit, Result};
 use crate::output::{Table, to_json_text};
 use crate::{
     activation_offline, activation_online, backup, browse, config, delayed, diagnostics, journals,
-    lifecycle, list, man, manage, members, migrate, moves, nodes, offline, parameters, password,
-    reconcile, shovels, status,
+    lifecycle, list, man, manage, members, migrate, moves, nodes, offline, offsets, parameters,
+    password, reconcile, shovels, status,
 };
 
 /// The client, arguments and output stream of one invocation.
@@ -69,6 +69,7 @@ impl CommandContext<'_> {
             || migrate::execute(self)?
             || moves::execute(self)?
             || nodes::execute(self)?
+            || offsets::execute(self)?
             || parameters::execute(self)?
             || shovels::execute(self)?
             || reconcile::execute(self)?

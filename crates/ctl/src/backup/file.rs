@@ -1,7 +1,7 @@
 //! The framing of a backup file.
 //!
 //! ```text
-//! file  = "LVBACKUP" · version u8 · definitions · (queue · page*)* · end
+//! file  = "LVBACKUP" · version u8 · definitions · (queue · page* · offsets?)* · end
 //! frame = kind u8 · length u32 · !length u32 · payload · checksum u32
 //! ```
 //!
@@ -25,6 +25,8 @@ pub(super) enum Kind {
     Page = 3,
     /// Marks the backup as complete.
     End = 4,
+    /// The tracked consumer offsets of a stream.
+    Offsets = 5,
 }
 
 fn extend_checksum(checksum: u32, kind: u8, payload: &[u8]) -> u32 {
@@ -102,7 +104,7 @@ impl<R: Read + Seek> Reader<R> {
         let mut payload = Vec::new();
         self.input.by_ref().take(length.into()).read_to_end(&mut payload)?;
         let checksum = u32::from_le_bytes(self.read_array()?);
-        let kinds = [Kind::Definitions, Kind::Queue, Kind::Page, Kind::End];
+        let kinds = [Kind::Definitions, Kind::Queue, Kind::Page, Kind::End, Kind::Offsets];
         let kind = kinds.into_iter().find(|kind| *kind as u8 == code);
         let kind = kind.ok_or_else(|| self.damage_error())?;
         if checksum != extend_checksum(self.position.checksum, code, &payload)
@@ -144,7 +146,7 @@ mod tests {
     fn any_flipped_bit_or_missing_range_is_detected() {
         let mut bytes = Vec::new();
         let mut writer = Writer::new(&mut bytes).unwrap();
-        for kind in [Kind::Definitions, Kind::Queue, Kind::Page, Kind::Page] {
+        for kind in [Kind::Definitions, Kind::Queue, Kind::Page, Kind::Page, Kind::Offsets] {
             writer.write(kind, b"data").unwrap();
         }
         let checksum = writer.finish().unwrap();

@@ -20,7 +20,7 @@ use ureq::http::Method;
 use super::dead_letter::find_targets;
 use super::file::{Kind, Position, Reader};
 use super::plan::{self, Plan};
-use super::{Progress, Totals, decode_page, describe, fetch_definitions, request};
+use super::{Progress, Totals, decode_page, describe, fetch_definitions, offsets, request};
 use crate::client::{Response, elements, encode_segment, error_for_status};
 use crate::exit::{CommandError, Result};
 use crate::output::to_text;
@@ -37,6 +37,8 @@ struct Backup {
     queues: Vec<(Arc<Queue>, Position)>,
     /// The IDs of the queues that have messages or may receive pending dead letters.
     non_empty: BTreeSet<u64>,
+    /// The request bodies that restore the tracked offsets of each stream, by queue ID.
+    offsets: BTreeMap<u64, Vec<String>>,
     /// The number of queues that may drop messages when they are restored.
     lossy_queues: usize,
     checksum: u32,
@@ -96,6 +98,7 @@ fn verify(cx: &mut CommandContext<'_>, path: &Path) -> Result<(Backup, Progress)
     let (mut queues, mut progress) = (Vec::new(), Progress::new("Verifying", unseen.len()));
     let mut incoming: BTreeMap<u64, Totals> = BTreeMap::new();
     let mut non_empty = BTreeSet::new();
+    let mut offsets = BTreeMap::new();
     let mut lossy_queues = 0;
     let (mut kind, mut payload) = reader.read()?;
     while kind == Kind::Queue
@@ -103,6 +106,7 @@ fn verify(cx: &mut CommandContext<'_>, path: &Path) -> Result<(Backup, Progress)
     {
         progress.begin_queue();
         let (position, mut dead) = (reader.position, Totals::default());
+        let mut next_offset = 0;
         let ready = incoming.entry(queue.id.0).or_default();
         (kind, payload) = reader.read()?;
         while kind == Kind::Page {
@@ -110,7 +114,14 @@ fn verify(cx: &mut CommandContext<'_>, path: &Path) -> Result<(Backup, Progress)
             ready.add(page.messages.iter().filter(|entry| !entry.state.is_dead_letter()));
             dead.add(page.messages.iter().filter(|entry| entry.state.is_dead_letter()));
             non_empty.insert(queue.id.0);
+            if let Some(last) = page.messages.last() {
+                next_offset = last.seq.0.saturating_add(1);
+            }
             progress.add(cx, &queue, &page)?;
+            (kind, payload) = reader.read()?;
+        }
+        if kind == Kind::Offsets {
+            offsets.insert(queue.id.0, offsets::to_requests(&payload, next_offset)?);
             (kind, payload) = reader.read()?;
         }
         if dead.messages > 0 {
@@ -134,11 +145,18 @@ fn verify(cx: &mut CommandContext<'_>, path: &Path) -> Result<(Backup, Progress)
         lossy_queues += usize::from(warn_if_over_limit(&definitions, queue, incoming[&queue.id.0]));
     }
     let checksum = reader.position.checksum;
-    Ok((Backup { reader, definitions, queues, non_empty, lossy_queues, checksum }, progress))
+    Ok((
+        Backup { reader, definitions, queues, non_empty, offsets, lossy_queues, checksum },
+        progress,
+    ))
 }
 
 /// Returns `true` if the queue would drop some of `ready`.
 fn warn_if_over_limit(definitions: &State, queue: &Queue, ready: Totals) -> bool {
+    // A stream may exceed its limit by a segment, and applies the same retention as in the source.
+    if !queue.kind.capabilities().destructive_reads {
+        return false;
+    }
     let settings = definitions.effective_queue(queue);
     let drops_head = match settings.overflow {
         Overflow::DropHead => true,
@@ -245,7 +263,7 @@ impl Restore {
             backup.reader.position = *position;
             while let (Kind::Page, payload) = backup.reader.read()? {
                 self.touch_expiring(cx)?;
-                if !self.send_page(cx, queue, &payload, &|| self.touch_expiring(cx))? {
+                if !self.send_to_queue(cx, queue, "", &payload, &|| self.touch_expiring(cx))? {
                     break;
                 }
                 let page = decode_page(payload)?;
@@ -256,6 +274,12 @@ impl Restore {
                         ready.count() as u64;
                 }
                 progress.add(cx, queue, &page)?;
+            }
+            for body in backup.offsets.get(&queue.id.0).into_iter().flatten() {
+                self.touch_expiring(cx)?;
+                self.send_to_queue(cx, queue, "/offsets", body.as_bytes(), &|| {
+                    self.touch_expiring(cx)
+                })?;
             }
         }
         self.check_queues(cx, backup)?;
@@ -316,17 +340,19 @@ impl Restore {
         error_for_status(Response::parse(status, &body)).map(drop)
     }
 
-    /// Waits until the messages are confirmed. Returns `false` if the queue does not exist.
-    fn send_page(
+    /// Posts a page, or offsets with the path `suffix`, and waits until they are stored. Returns
+    /// `false` if the queue does not exist.
+    fn send_to_queue(
         &self,
         cx: &CommandContext<'_>,
         queue: &Queue,
-        page: &[u8],
+        suffix: &str,
+        body: &[u8],
         before_retry: &dyn Fn() -> Result<()>,
     ) -> Result<bool> {
         let (vhost, name) = (encode_segment(&queue.vhost), encode_segment(&queue.name));
-        let path = format!("restore/queues/{vhost}/{name}?run={}", self.run_id);
-        let response = request(cx, &Method::POST, &path, page, before_retry).map_err(|error| {
+        let path = format!("restore/queues/{vhost}/{name}{suffix}?run={}", self.run_id);
+        let response = request(cx, &Method::POST, &path, body, before_retry).map_err(|error| {
             let reason = format!("failed to restore {}: {}", describe(queue), error.reason);
             CommandError::new(error.exit, reason)
         })?;
@@ -337,7 +363,7 @@ impl Restore {
         let now = Instant::now();
         for entry in &self.expiring {
             if now - entry.touched_at.get() >= entry.interval {
-                self.send_page(cx, &entry.queue, &Page::default().encode(), &|| Ok(()))?;
+                self.send_to_queue(cx, &entry.queue, "", &Page::default().encode(), &|| Ok(()))?;
                 entry.touched_at.set(now);
             }
         }

@@ -20,7 +20,9 @@ const TOPICS: &[Topic] = &[
     ("Policies, runtime parameters and shovels", PolicyCommand::has_subcommand),
     ("Queues, exchanges and messages", QueueCommand::has_subcommand),
     ("Client connections", ConnectionCommand::has_subcommand),
-    ("Quorum queues", |name| QuorumCommand::has_subcommand(name) || name == "reconcile"),
+    ("Quorum queues and streams", |name| {
+        QuorumCommand::has_subcommand(name) || name == "reconcile"
+    }),
     ("Named journals", |name| matches!(name, "journal" | "activation")),
     ("Definitions and backups", BackupCommand::has_subcommand),
     ("Shell integration", |name| name == "completions"),

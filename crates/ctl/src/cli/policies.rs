@@ -22,7 +22,7 @@ pub enum PolicyCommand {
         /// The matching policy with the highest priority applies.
         #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
         priority: i64,
-        /// `all`, `queues`, `exchanges`, `classic_queues` or `quorum_queues`.
+        /// `all`, `queues`, `exchanges`, `classic_queues`, `quorum_queues` or `streams`.
         #[arg(long = "apply-to", default_value = "all")]
         apply_to: String,
     },
@@ -44,7 +44,7 @@ pub enum PolicyCommand {
         /// The matching policy with the highest priority applies.
         #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
         priority: i64,
-        /// `queues`, `classic_queues` or `quorum_queues`.
+        /// `queues`, `classic_queues`, `quorum_queues` or `streams`.
         #[arg(long = "apply-to", default_value = "queues")]
         apply_to: String,
     },

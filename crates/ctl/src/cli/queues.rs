@@ -64,6 +64,30 @@ pub enum QueueCommand {
         #[command(flatten)]
         paging: Paging,
     },
+    /// Lists the offsets that a stream tracks for its consumers, and their lag in messages.
+    ListStreamOffsets {
+        /// Stream name.
+        stream: String,
+    },
+    /// Sets the offset at which a stream consumer resumes when it next subscribes.
+    ///
+    /// Stop the consumer first, because a running consumer moves the offset forwards again.
+    #[command(after_help = examples(&["set_stream_offset events billing 0"]))]
+    SetStreamOffset {
+        /// Stream name.
+        stream: String,
+        /// Consumer tag.
+        consumer: String,
+        /// Offset of the first message to deliver.
+        offset: u64,
+    },
+    /// Deletes the tracked offset of a stream consumer.
+    DeleteStreamOffset {
+        /// Stream name.
+        stream: String,
+        /// Consumer tag.
+        consumer: String,
+    },
     /// Lists the pending messages of a delayed exchange in order of their due time.
     ///
     /// The column `due` is in milliseconds since the Unix epoch.

@@ -8,22 +8,23 @@ use super::help::examples;
 #[derive(Debug, Subcommand)]
 #[command(rename_all = "snake_case")]
 pub enum QuorumCommand {
-    /// Prints the Raft status of each member of a quorum queue.
+    /// Prints the Raft status of each member of a quorum queue or stream.
+    #[command(visible_alias = "stream_status")]
     QuorumStatus {
         /// Queue name.
         queue: String,
     },
-    /// Transfers leadership of a quorum queue to a node.
+    /// Transfers leadership of a quorum queue or stream to a node.
     TransferLeadership {
         /// Queue name.
         queue: String,
         /// Node name, such as `leveret@n1`. It must host a member of the queue.
         node: String,
     },
-    /// Distributes quorum queue leaders evenly across nodes.
+    /// Distributes the leaders of quorum queues and streams evenly across nodes.
     Rebalance {
-        /// Queue type. Only quorum queues are rebalanced; `classic` has no effect.
-        #[arg(value_parser = ["all", "classic", "quorum"])]
+        /// Queue type. Quorum queues and streams are always rebalanced together; `classic` has no effect.
+        #[arg(value_parser = ["all", "classic", "quorum", "stream"])]
         kind: String,
         /// Regular expression matching virtual host names.
         #[arg(long = "vhost-pattern", default_value = ".*")]
@@ -32,7 +33,7 @@ pub enum QuorumCommand {
         #[arg(long = "queue-pattern", default_value = ".*")]
         queue_pattern: String,
     },
-    /// Prints a ready message of a quorum queue without consuming it.
+    /// Prints a ready message of a quorum queue or stream without consuming it.
     Peek {
         /// Queue name.
         queue: String,
@@ -40,7 +41,8 @@ pub enum QuorumCommand {
         #[arg(value_parser = parse_position)]
         position: u64,
     },
-    /// Adds a quorum queue member on a node.
+    /// Adds a member of a quorum queue or stream on a node.
+    #[command(visible_alias = "add_replica")]
     AddMember {
         /// Queue name.
         queue: String,
@@ -50,7 +52,8 @@ pub enum QuorumCommand {
         #[arg(long, default_value = "promotable")]
         membership: String,
     },
-    /// Removes a quorum queue member from a node. The node may be down.
+    /// Removes a member of a quorum queue or stream from a node. The node may be down.
+    #[command(visible_alias = "delete_replica")]
     DeleteMember {
         /// Queue name.
         queue: String,

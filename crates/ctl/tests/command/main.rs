@@ -15,6 +15,7 @@ mod mock_node;
 mod moves;
 mod nodes;
 mod shovels;
+mod streams;
 mod users;
 
 use std::io::{Seek as _, Write as _};
