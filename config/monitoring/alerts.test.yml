@@ -688,6 +688,12 @@ tests:
   - name: LeveretBacklogWithoutConsumers
     interval: 1m
     input_series:
+      - series: rabbitmq_detailed_queue_messages_ready{job="leveret-queues", instance="a", vhost="/", queue="stream"}
+        values: 10+1x40
+      - series: rabbitmq_detailed_queue_consumers{job="leveret-queues", instance="a", vhost="/", queue="stream"}
+        values: 0x90
+      - series: leveret_stream_next_offset{job="leveret-queues", instance="a", vhost="/", queue="stream"}
+        values: 10+1x40
       - series: rabbitmq_detailed_queue_messages_ready{job="leveret-queues", instance="a", vhost="/", queue="orders"}
         values: 10+1x40
       - series: rabbitmq_detailed_queue_consumers{job="leveret-queues", instance="a", vhost="/", queue="orders"}
@@ -715,6 +721,12 @@ tests:
   - name: LeveretBacklogGrowing
     interval: 1m
     input_series:
+      - series: rabbitmq_detailed_queue_messages_ready{job="leveret-queues", instance="a", vhost="/", queue="stream"}
+        values: 10000+100x40
+      - series: rabbitmq_detailed_queue_consumers{job="leveret-queues", instance="a", vhost="/", queue="stream"}
+        values: 1x90
+      - series: leveret_stream_next_offset{job="leveret-queues", instance="a", vhost="/", queue="stream"}
+        values: 10000+100x40
       - series: rabbitmq_detailed_queue_messages_ready{job="leveret-queues", instance="a", vhost="/", queue="orders"}
         values: 10000+100x40
       - series: rabbitmq_detailed_queue_consumers{job="leveret-queues", instance="a", vhost="/", queue="orders"}

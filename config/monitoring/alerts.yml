@@ -313,6 +313,7 @@ groups:
           rabbitmq_detailed_queue_messages_ready{job=~".*leveret-queues"} >= 10
           and delta(rabbitmq_detailed_queue_messages_ready[10m]) > 0
           and rabbitmq_detailed_queue_consumers == 0
+          unless on (vhost, queue) leveret_stream_next_offset
         for: 15m
         labels:
           severity: warning
@@ -325,6 +326,7 @@ groups:
           rabbitmq_detailed_queue_messages_ready{job=~".*leveret-queues"} >= 10000
           and deriv(rabbitmq_detailed_queue_messages_ready[10m]) > 0
           and rabbitmq_detailed_queue_consumers > 0
+          unless on (vhost, queue) leveret_stream_next_offset
         for: 30m
         labels:
           severity: warning
