@@ -12,7 +12,7 @@ use anyhow::{Context, Result, bail, ensure};
 use futures_util::future::{join_all, join3};
 use journal::sim::SimRng;
 use serde_json::json;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use self::history::{Filter, History, Reader, filter_value};
 use crate::client::amqp::Client;
