@@ -64,6 +64,8 @@ pub struct Settings {
     /// Set for a stream. Its messages are then kept by `stream-core`, and this state machine only
     /// registers its consumers.
     pub retention: Option<Retention>,
+    /// Streams only: changes with every forced shrink, which may have lost the newest messages.
+    pub shrink_epoch: u64,
     pub semantics: Semantics,
 }
 
@@ -117,6 +119,7 @@ impl Settings {
             is_delay_queue: false,
             deduplication: None,
             retention: None,
+            shrink_epoch: 0,
             semantics,
         }
     }
@@ -162,7 +165,7 @@ impl Settings {
     const DELAY_QUEUE: u8 = 1;
     /// The header name, the window size and the TTL follow. A size or TTL of 0 means none.
     const DEDUPLICATION: u8 = 2;
-    /// The size limit and the age limit follow, each plus one. 0 means none.
+    /// The size limit and the age limit follow, each plus one or 0 for none, then the shrink epoch.
     const RETENTION: u8 = 4;
 
     /// Encodes the version, two flag bytes and a varint for each numeric setting that is present.
@@ -222,6 +225,7 @@ impl Settings {
             for limit in [max_bytes, max_age.map(|age| age.0)] {
                 varint::put(&mut out, limit.map_or(0, |limit| limit.wrapping_add(1)));
             }
+            varint::put(&mut out, self.shrink_epoch);
         }
         out
     }
@@ -241,6 +245,7 @@ impl Settings {
             is_delay_queue: false,
             deduplication: None,
             retention: None,
+            shrink_epoch: 0,
             semantics: if flag(0) { Semantics::Quorum } else { Semantics::Classic },
             overflow: match (flag(1), flag(2)) {
                 (false, false) => Overflow::DropHead,
@@ -282,6 +287,7 @@ impl Settings {
                 let max_bytes = reader.take()?.checked_sub(1);
                 let max_age = reader.take()?.checked_sub(1).map(Millis);
                 settings.retention = Some(Retention { max_bytes, max_age });
+                settings.shrink_epoch = reader.take()?;
             }
         }
         reader.finish()?;
@@ -334,6 +340,7 @@ mod tests {
                     max_bytes: bit(0).then_some(0),
                     max_age: bit(4).then_some(Millis(1000)),
                 }),
+                shrink_epoch: u64::from(bit(7) && bit(8)),
                 delayed_retry: match bits >> 12 {
                     0 => None,
                     1 => Some(RetryType::Failed),

@@ -216,7 +216,8 @@ impl QuorumQueue {
     }
 
     /// The spec without deduplication while a member may run a release that lacks it. This concerns
-    /// queues that were declared with the argument under release 0.2.0, which ignored it.
+    /// queues that were declared with the argument under release 0.2.0, which ignored it and
+    /// had no streams.
     fn supported_spec(&self) -> QueueSpec {
         let mut spec = self.proxy.spec.clone();
         let members = spec.placement.members().iter();

@@ -145,9 +145,10 @@ impl FoundMessages {
             machine.queue().browse(Seq(0)).filter(|(seq, ..)| body_index.locate(*seq).is_some());
         let stream = settings.retention.map(|_| {
             let mut stream = machine.stream().cloned().unwrap_or_default();
-            // Without a snapshot, the sequence numbers are the only bound for the used offsets.
+            // If a snapshot is lost, each body beyond the replayed state may have used an offset.
             let unreplayed = last_key.0.saturating_sub(machine.last_seq().0);
-            stream.skip_to(stream.next_offset() + unreplayed + SEQ_GAP);
+            stream.skip_to(stream.next_offset() + unreplayed);
+            stream.skip_lost_offsets();
             stream
         });
         Self {

@@ -425,6 +425,9 @@ impl QueueStateMachine {
                 self.emit_start(spec.consumer, outputs);
                 Reply::Consumed(ConsumeResult::Subscribed)
             }
+            QueueCommand::Consume(_) if self.stream.is_some() => {
+                Reply::Consumed(ConsumeResult::TooManyOffsets)
+            }
             QueueCommand::Consume(_) => Reply::Consumed(ConsumeResult::ExclusiveUse),
             QueueCommand::Invalid { is_publish: false, .. } | QueueCommand::Offsets(_) => {
                 Reply::Lost
@@ -583,11 +586,15 @@ impl QueueStateMachine {
     }
 
     fn configure(&mut self, settings: Settings, outputs: &mut Vec<Output>) {
+        let has_shrunk = settings.shrink_epoch != self.queue.settings().shrink_epoch;
         if self.is_new {
             // The queue's timers start now, not when the replica was created.
             self.is_new = false;
             self.queue = Queue::new(settings.clone(), self.timestamp);
             self.stream = settings.retention.map(|_| Box::default());
+        }
+        if let Some(stream) = self.stream.as_mut().filter(|_| has_shrunk) {
+            stream.skip_lost_offsets();
         }
         let previous = self.queue.settings().deduplication.clone();
         self.apply_to_queue(Command::Configure(settings), outputs);

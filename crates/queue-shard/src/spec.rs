@@ -33,6 +33,7 @@ impl QueueSpec {
             exchange,
             routing_key: effective.dead_letter_routing_key,
         });
+        let is_stream = queue.kind == QueueKind::Stream;
         Self {
             id: queue.id,
             vhost: Arc::clone(&queue.vhost),
@@ -62,15 +63,21 @@ impl QueueSpec {
                 consumer_timeout: effective
                     .consumer_timeout
                     .or(default_consumer_timeout)
-                    .filter(|_| queue.kind.capabilities().destructive_reads),
+                    .filter(|_| !is_stream),
                 auto_delete: queue.auto_delete,
                 is_delay_queue: queue.delayed_exchange.is_some(),
                 deduplication: effective.deduplication.map(Arc::new),
-                retention: (queue.kind == QueueKind::Stream).then(|| Retention {
+                retention: is_stream.then(|| Retention {
                     max_bytes: effective.max_bytes,
-                    // The longest age stands for "never", and has no encoding of its own.
+                    // `u64::MAX` means no limit, and must equal its decoded form.
                     max_age: effective.max_age.filter(|age| age.0 < u64::MAX),
                 }),
+                // A forced shrink gives the group a new address.
+                shrink_epoch: queue
+                    .members
+                    .first()
+                    .filter(|_| is_stream)
+                    .map_or(0, |member| member.group),
                 ..Settings::new(match queue.kind {
                     QueueKind::Classic => Semantics::Classic,
                     QueueKind::Quorum | QueueKind::Stream => Semantics::Quorum,

@@ -37,7 +37,7 @@ struct Consumer {
     /// If the offset is tracked: the consumer tag and the offset that was reported last.
     tracking: Option<(String, u64)>,
     /// Orders the consumers that wait for a chunk.
-    ticket: Option<u64>,
+    wait_order: Option<u64>,
 }
 
 impl Consumer {
@@ -59,7 +59,7 @@ pub(crate) struct Consumers {
     by_id: BTreeMap<ConsumerId, Consumer>,
     unreported: StreamProgress,
     report_at: Option<Timestamp>,
-    next_ticket: u64,
+    next_wait_order: u64,
 }
 
 impl Consumers {
@@ -77,7 +77,7 @@ impl Consumers {
             QueueOp::Sent { consumer, messages, .. } => {
                 self.cursor(*consumer)?.on_sent(*messages as usize);
             }
-            QueueOp::Limit { consumer } => self.cursor(*consumer)?.on_grant(0),
+            QueueOp::Limit { consumer } => self.cursor(*consumer)?.require_grants(),
             QueueOp::Grant { consumer, count } => self.cursor(*consumer)?.on_grant(*count),
             QueueOp::Credit { consumer, last } => self.cursor(*consumer)?.on_credit(last.0),
             QueueOp::Consume(request) => {
@@ -125,7 +125,7 @@ impl Consumers {
             connection: request.connection.id,
             cursor: Cursor::new(options.filter, &subscription),
             tracking: options.is_tracked.then(|| (request.tag.clone(), 0)),
-            ticket: None,
+            wait_order: None,
         };
         self.by_id.insert(request.consumer, consumer);
     }
@@ -238,14 +238,14 @@ impl Consumers {
             let (is_reading, cursor) = (consumer.phase == Phase::Reading, &mut consumer.cursor);
             while is_reading && cursor.is_ready() {
                 let Some(chunk) = chunks.find(cursor.position()) else {
-                    self.next_ticket += 1;
+                    self.next_wait_order += 1;
                     waiting.push((
-                        *consumer.ticket.get_or_insert(self.next_ticket),
+                        *consumer.wait_order.get_or_insert(self.next_wait_order),
                         cursor.position(),
                     ));
                     break;
                 };
-                consumer.ticket = None;
+                consumer.wait_order = None;
                 self.report_at.get_or_insert(cx.now + REPORT_INTERVAL);
                 cursor.dispatch(chunk, |action| {
                     self.unreported.delivered +=
@@ -254,7 +254,7 @@ impl Consumers {
                     client.notify_consumer(&mut cx.outboxes, id, event);
                 });
             }
-            if let count @ 1.. = cursor.take_unused_grant(if is_reading { end } else { 0 }) {
+            if let count @ 1.. = cursor.take_unused_grant(end) {
                 let event = |channel| Event::GrantUnused { channel, consumer: id, count };
                 client.notify_consumer(&mut cx.outboxes, id, event);
             }

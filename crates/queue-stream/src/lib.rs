@@ -47,7 +47,7 @@ pub struct StreamQueue {
     host: Arc<dyn ReplicaHost>,
     consumers: Consumers,
     /// Browse requests that wait for a chunk.
-    browsers: Vec<BrowseRequest>,
+    browse_requests: Vec<BrowseRequest>,
     chunks: Chunks,
     reads: ReadScheduler,
     /// The leader when reads were last scheduled.
@@ -94,28 +94,29 @@ impl StreamQueue {
         }
     }
 
-    /// Serves the consumers and browsers from the cached chunks, and requests the missing ones.
+    /// Serves the consumers and browse requests from the cached chunks, and requests the missing ones.
     fn advance_readers(&mut self, cx: &mut ShardContext) {
         let local_end = self.group.stream_log().map_or(0, StreamLog::next_offset);
         let end = self.reads.end().max(local_end);
         let mut wanted = self.consumers.dispatch(cx, self.group.proxy(), &self.chunks, end);
-        for request in std::mem::take(&mut self.browsers) {
+        for request in std::mem::take(&mut self.browse_requests) {
             if let Some((offset, request)) =
                 browse::serve(cx.now, request, self.group.stream_log(), &self.chunks)
             {
                 wanted.push(offset);
-                self.browsers.push(request);
+                self.browse_requests.push(request);
             }
         }
         self.chunks.retain(cx, self.consumers.positions());
 
         let proxy = self.group.proxy();
-        if std::mem::replace(&mut self.leader, proxy.client.leader()) != self.leader {
+        if self.leader != proxy.client.leader() {
+            self.leader = proxy.client.leader();
             self.reads.restart();
         }
-        let members = proxy.spec.placement.members().iter().map(|member| member.node);
-        // Spares a stream without waiting readers the lookups.
-        let members = members.filter(|_| !wanted.is_empty());
+        // Skip the lookups if no reader is waiting.
+        let members = if wanted.is_empty() { &[] } else { proxy.spec.placement.members() };
+        let members = members.iter().map(|member| member.node);
         let sources = Sources {
             local: self.host.local_boot().node,
             local_end,
@@ -140,7 +141,7 @@ impl RpcQueue for StreamQueue {
             group: QuorumQueue::open(cx, Arc::clone(&host), spec),
             host,
             consumers: Consumers::default(),
-            browsers: Vec::new(),
+            browse_requests: Vec::new(),
             chunks: Chunks::default(),
             reads: ReadScheduler::default(),
             leader: None,
@@ -159,7 +160,7 @@ impl RpcQueue for StreamQueue {
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
         let Some(op) = self.consumers.handle(cx, self.group.proxy(), op) else { return };
         match op {
-            QueueOp::Browse(request) => self.browsers.push(*request),
+            QueueOp::Browse(request) => self.browse_requests.push(*request),
             QueueOp::Offsets { command, reply_tx } => {
                 let waiter = Waiter::Offsets(command.clone(), reply_tx);
                 self.group.proxy().client.submit(cx.now, QueueCommand::Offsets(command), waiter);

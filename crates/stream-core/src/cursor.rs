@@ -15,6 +15,9 @@ use queue_core::command::Subscription;
 use crate::options::Filter;
 use crate::protocol::Chunk;
 
+/// The highest prefetch count. It also bounds a consumer whose channel-wide limit was lifted.
+const MAX_UNSETTLED: usize = u16::MAX as usize;
+
 /// An output of [`Cursor::dispatch`], to be passed to the consumer's session.
 #[derive(Debug)]
 pub enum Action<'a> {
@@ -75,7 +78,7 @@ impl Cursor {
                 _ if subscription.requires_grants => {
                     Slots::Granted { count: 0, is_demanded: false }
                 }
-                0 => Slots::Prefetch(u16::MAX.into()),
+                0 => Slots::Prefetch(MAX_UNSETTLED),
                 count => Slots::Prefetch(count.into()),
             },
             unsettled: VecDeque::new(),
@@ -114,7 +117,9 @@ impl Cursor {
     pub fn is_ready(&self) -> bool {
         let may_take_slot = match self.slots {
             Slots::Prefetch(_) => self.free_slots() > 0,
-            Slots::Granted { is_demanded, .. } => !is_demanded,
+            Slots::Granted { is_demanded, .. } => {
+                !is_demanded && self.unsettled.len() < MAX_UNSETTLED
+            }
         };
         let has_room = self.unsent_bytes < self.window_bytes || self.position < self.credited_end;
         may_take_slot && has_room && self.requested_credit.is_none()
@@ -197,7 +202,12 @@ impl Cursor {
         }
     }
 
-    /// Adds `granted` slots of a channel-wide limit, which replaces the prefetch count.
+    /// Replaces the prefetch count by a channel-wide limit.
+    pub fn require_grants(&mut self) {
+        self.on_grant(0);
+    }
+
+    /// Answers an [`Action::Demand`] with `granted` slots of the channel-wide limit.
     pub fn on_grant(&mut self, granted: u32) {
         let count = if let Slots::Granted { count, .. } = self.slots { count } else { 0 };
         self.slots = Slots::Granted { count: count.saturating_add(granted), is_demanded: false };

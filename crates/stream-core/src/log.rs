@@ -26,9 +26,11 @@ use crate::options::{ConsumerOptions, Start};
 /// The maximum number of consumer names whose offsets a stream tracks.
 pub const MAX_TRACKED_OFFSETS: usize = 10_000;
 
+/// More offsets than lost log entries can have assigned.
+const LOST_OFFSETS: u64 = 1 << 30;
 /// Leaves room for appends within the signed integer that carries an offset in AMQP.
 const MAX_SKIP_OFFSET: u64 = 1 << 62;
-/// A segment is complete at this size, or at `1 / MIN_SEGMENTS` of the size limit.
+/// A segment of several messages is at most this size, and `1 / MIN_SEGMENTS` of the size limit.
 const MAX_SEGMENT_BYTES: u64 = 1 << 20;
 const MIN_SEGMENTS: u64 = 8;
 /// An idle stream keeps expired segments for `1 / EXPIRY_DELAY_DIVISOR` of the maximum age, within
@@ -47,7 +49,7 @@ struct Segment {
     /// The arrival time in seconds since the Unix epoch.
     second: u64,
     /// The sum of `count` over all earlier segments. Only differences are meaningful.
-    rank: u64,
+    preceding_count: u64,
 }
 
 impl Segment {
@@ -94,22 +96,23 @@ impl StreamLog {
             Some(last)
                 if (last.end_offset(), last.seq + last.count) == (offset, seq.0)
                     && last.second >= second
-                    && last.bytes < share.min(MAX_SEGMENT_BYTES) =>
+                    && last.bytes + bytes <= share.min(MAX_SEGMENT_BYTES) =>
             {
                 last.count += 1;
                 last.bytes += bytes;
             }
             last => {
                 // A salvage can append entries whose timestamps are out of order.
-                let (second, rank) = last
-                    .map_or((second, 0), |last| (second.max(last.second), last.rank + last.count));
+                let (second, preceding_count) = last.map_or((second, 0), |last| {
+                    (second.max(last.second), last.preceding_count + last.count)
+                });
                 self.segments.push_back(Segment {
                     offset,
                     seq: seq.0,
                     count: 1,
                     bytes,
                     second,
-                    rank,
+                    preceding_count,
                 });
             }
         }
@@ -122,8 +125,14 @@ impl StreamLog {
         self.next_offset = self.next_offset.max(offset.min(MAX_SKIP_OFFSET));
     }
 
+    /// Skips the offsets that lost log entries may have assigned. Consumers may have seen them, and
+    /// would miss new messages with the same offsets.
+    pub fn skip_lost_offsets(&mut self) {
+        self.skip_to(self.next_offset + LOST_OFFSETS);
+    }
+
     /// Removes the oldest segment if it exceeds a limit, and returns its sequence numbers. The size
-    /// limit spares the newest segment, so that consumers can receive a message above the limit.
+    /// limit keeps the newest segment, so that consumers can receive a message above the limit.
     pub fn pop_excess(
         &mut self,
         now: Timestamp,
@@ -182,7 +191,9 @@ impl StreamLog {
         else {
             return 0;
         };
-        last.rank + last.count - first.rank - offset.saturating_sub(first.offset)
+        last.preceding_count + last.count
+            - first.preceding_count
+            - offset.saturating_sub(first.offset)
     }
 
     fn segments_from(&self, offset: u64) -> impl Iterator<Item = &Segment> {

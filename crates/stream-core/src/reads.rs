@@ -80,8 +80,10 @@ impl ReadScheduler {
             if read.due_at > now {
                 continue;
             }
-            // Silence is normal at the end of an idle stream.
-            read.failed.extend(read.source.filter(|_| offset < self.end));
+            // At the end of an idle stream, no response is expected. Only the leader is known to be
+            // at the end, though: another member may be behind or lost.
+            let has_failed = |node: &NodeId| offset < self.end || Some(*node) != sources.leader;
+            read.failed.extend(read.source.filter(has_failed));
             let local = (offset < sources.local_end).then_some(sources.local);
             let mut candidates =
                 local.iter().chain(&sources.leader).chain(&sources.connected).copied();
@@ -129,8 +131,8 @@ impl ReadScheduler {
         self.on_failure(from, offset);
         let read = self.reads.get_mut(&offset)?;
         read.damaged.insert(from, next);
-        // `None`, for a member that has not reported damage, is the minimum.
-        members.map(|member| read.damaged.get(&member).copied()).min()?
+        let ends: Option<Vec<u64>> = members.map(|node| read.damaged.get(&node).copied()).collect();
+        ends?.into_iter().min()
     }
 
     /// Makes the next poll repeat all requests, after a change of the leader or of the links.
@@ -160,6 +162,15 @@ mod tests {
         assert_eq!(poll(&mut reads, 0, &wanted), [(LOCAL, 7), (LEADER, 100)]);
         assert_eq!(poll(&mut reads, 1, &wanted), []);
         assert_eq!(poll(&mut reads, READ_TIMEOUT.0, &wanted), [(LEADER, 7), (LEADER, 100)]);
+    }
+
+    #[test]
+    fn silent_follower_does_not_hold_the_request_at_the_end() {
+        let mut reads = ReadScheduler::default();
+        assert_eq!(poll(&mut reads, 0, &[100]), [(LEADER, 100)]);
+        reads.on_failure(LEADER, 100);
+        let rounds = (0..4).flat_map(|round| poll(&mut reads, round * READ_TIMEOUT.0, &[100]));
+        assert_eq!(rounds.map(|(node, _)| node).collect::<Vec<_>>(), [LOCAL, OTHER, LEADER]);
     }
 
     #[test]

@@ -70,6 +70,7 @@ fn settings(semantics: Semantics) -> impl Strategy<Value = Settings> {
     );
     (limits, times, rest).prop_map(move |(limits, times, rest)| Settings {
         retention: None,
+        shrink_epoch: 0,
         max_length: limits.0,
         max_length_bytes: limits.1,
         overflow: limits.2,

@@ -574,3 +574,4 @@ fn delay_ids_replace_and_cancel_once_and_survive_a_snapshot() {
 }
 
 mod deduplication;
+mod stream;

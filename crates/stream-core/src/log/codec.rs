@@ -13,7 +13,8 @@ use queue_core::varint::{self, Reader};
 
 use super::{Segment, StreamLog};
 
-const ORIGIN: Segment = Segment { offset: 0, seq: 0, count: 0, bytes: 0, second: 0, rank: 0 };
+const ORIGIN: Segment =
+    Segment { offset: 0, seq: 0, count: 0, bytes: 0, second: 0, preceding_count: 0 };
 
 impl StreamLog {
     pub fn encode(&self) -> Vec<u8> {
@@ -58,7 +59,7 @@ impl StreamLog {
                 second: add(last.second, reader.take()?)?,
                 count: add(0, reader.take()?)?,
                 bytes: reader.take()?,
-                rank: last.rank + last.count,
+                preceding_count: last.preceding_count + last.count,
             };
             if last.count == 0 {
                 return Err(DecodeError::Value("empty stream segment"));

@@ -35,6 +35,16 @@ fn age_limit_empties_an_idle_stream_but_never_early() {
 }
 
 #[test]
+fn large_message_does_not_distort_size_estimates() {
+    let mut log = StreamLog::default();
+    for (seq, bytes) in (1..).zip([10, 10, 100 << 20, 10]) {
+        log.append(Timestamp(0), Seq(seq), bytes, UNLIMITED);
+    }
+    let estimates: Vec<u64> = log.messages_from(0).map(|message| message.estimated_bytes).collect();
+    assert_eq!(estimates, [10, 10, 100 << 20, 10]);
+}
+
+#[test]
 fn tracked_offset_overrides_the_start_and_only_advances() {
     let mut log = log_with(&[0, 0, 0]);
     let options = |is_tracked| ConsumerOptions { start: Start::First, filter: None, is_tracked };

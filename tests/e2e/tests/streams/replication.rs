@@ -173,6 +173,25 @@ fn only_member_is_salvaged_without_reusing_offsets() {
 }
 
 #[test]
+fn forced_shrink_does_not_reuse_the_offsets_of_lost_messages() {
+    let mut cluster = start(ClusterBuilder::new(), table! {});
+    publish(&cluster, 0, 0..5);
+    set_offset(&cluster, 0, "reader", 9);
+    cluster.await_replicated(0, STREAM);
+    let arguments = ["force_shrink", STREAM, "leveret@n2", "--force"];
+    cluster.node(0).kill();
+    let output = leveretctl(&cluster.api(2), &arguments);
+    assert_eq!(output.code, 0, "{output:?}");
+    until("offsets are skipped", || {
+        cluster.queue_info(2, STREAM)["next_offset"].as_u64() > Some(1 << 30)
+    });
+    publish_all(&mut cluster.channel(1), [(Properties::persistent(), "new".to_owned())]);
+    await_tracked(&cluster, 1, 9, 1);
+    let next = subscribe(&cluster, 1, 1, &starting_at(9)).await_delivery(1).unwrap();
+    assert_eq!(next.text(), "new");
+}
+
+#[test]
 fn restored_messages_keep_their_offsets() {
     let source = start(ClusterBuilder::new(), table! {});
     set_policy(&source, &json!({ "max-length-bytes": 1_500_000 }));

@@ -1,0 +1,46 @@
+//! Tests of the commands of a stream.
+
+use queue_core::settings::Retention;
+
+use super::*;
+
+fn settings(shrink_epoch: u64) -> Settings {
+    Settings {
+        retention: Some(Retention::default()),
+        shrink_epoch,
+        ..Settings::new(Semantics::Quorum)
+    }
+}
+
+fn offsets(fixture: &Fixture) -> Vec<u64> {
+    fixture.machine.stream().unwrap().messages_from(0).map(|message| message.offset).collect()
+}
+
+#[test]
+fn resent_publish_takes_no_offset() {
+    let mut fixture = Fixture::with_settings(&settings(0));
+    fixture.apply(A, 1, &[publish()]);
+    fixture.apply(A, 1, &[publish(), publish()]);
+    assert_eq!(offsets(&fixture), [0, 1]);
+    assert_eq!([1, 2, 3].map(|seq| fixture.machine.is_live(Seq(seq))), [true, false, true]);
+}
+
+#[test]
+fn forced_shrink_skips_offsets_once() {
+    let mut fixture = Fixture::with_settings(&settings(0));
+    for _ in 0..3 {
+        fixture.apply_next(A, &[publish()]);
+        fixture.apply_internal(QueueCommand::Configure(settings(7).encode().into()));
+    }
+    assert_eq!(offsets(&fixture), [0, (1 << 30) + 1, (1 << 30) + 2]);
+}
+
+#[test]
+fn first_offset_is_repeated_after_a_leader_change() {
+    let mut fixture = Fixture::with_settings(&settings(0));
+    fixture.apply_next(A, &[publish(), consume(A, 5, 1), publish()]);
+    fixture.machine = QueueStateMachine::decode(fixture.machine.encode().into(), LATEST).unwrap();
+    let attach = QueueCommand::Attach { consumers: vec![ConsumerId(5)], received: Vec::new() };
+    let outputs = fixture.apply_next(A, &[attach]);
+    assert!(outputs.iter().any(|output| matches!(output, Output::Started { offset: 1, .. })));
+}
