@@ -17,7 +17,7 @@ const CANCEL_HEADER: &str = "x-delay-cancel";
 /// Longer delays are shortened to 100 years.
 const MAX_DELAY_MS: u64 = 100 * 365 * 24 * 3600 * 1000;
 
-/// What a message asks of a delayed exchange.
+/// The operation that a message requests from a delayed exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum DelayRequest<'a> {
     /// Hold the message for a positive `delay`, in place of any pending message with this `id`.

@@ -27,7 +27,7 @@ use queue_rpc::command::QueueCommand;
 use queue_rpc::proxy::QueueProxy;
 use queue_rpc::queues::RpcQueue;
 use queue_shard::browse::BrowseRequest;
-use queue_shard::command::{DeleteConditions, QueueOp, ShardEvent};
+use queue_shard::command::{QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
 use queue_shard::spec::QueueSpec;
@@ -164,11 +164,6 @@ impl RpcQueue for StreamQueue {
             QueueOp::Offsets { command, reply_tx } => {
                 let waiter = Waiter::Offsets(command.clone(), reply_tx);
                 self.group.proxy().client.submit(cx.now, QueueCommand::Offsets(command), waiter);
-            }
-            // Streams ignore `if-unused` and `if-empty`, as in RabbitMQ.
-            QueueOp::Delete { reply_tx, .. } => {
-                let conditions = DeleteConditions::default();
-                self.group.handle(cx, QueueOp::Delete { conditions, reply_tx });
             }
             QueueOp::Resume => {
                 self.server.start_reads(cx, &mut self.group);

@@ -133,6 +133,7 @@ fn parse_filter_values(value: &AMQPValue) -> Option<BTreeSet<Vec<u8>>> {
 fn as_bytes(value: &AMQPValue) -> Option<&[u8]> {
     match value {
         AMQPValue::LongString(text) => Some(text.as_bytes()),
+        AMQPValue::ByteArray(bytes) => Some(bytes.as_slice()),
         AMQPValue::ShortString(text) => Some(text.as_str().as_bytes()),
         _ => None,
     }
@@ -169,6 +170,7 @@ pub(crate) mod tests {
     fn every_form_of_the_offset_is_parsed() {
         let start = |value| ConsumerOptions::parse(&to_table(&[(OFFSET, value)])).map(|o| o.start);
         assert_eq!(start(text("first")), Ok(Start::First));
+        assert_eq!(start(AMQPValue::ByteArray(b"first"[..].into())), Ok(Start::First));
         assert_eq!(start(text("last")), Ok(Start::Last));
         assert_eq!(start(text("next")), Ok(Start::Next));
         assert_eq!(start(text("2m")), Ok(Start::Ago(Millis(120_000))));

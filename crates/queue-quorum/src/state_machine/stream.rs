@@ -26,13 +26,17 @@ pub(crate) fn append(
     seq: Seq,
     PublishedMessage { message, restored, .. }: &PublishedMessage,
 ) {
+    let mut bytes = message.encoded_len();
     if restored.is_some()
         && let Some(headers) = Properties::find_headers(message.properties())
         && let Some(offset) = table::get(headers, options::OFFSET).and_then(|v| v.as_integer())
     {
         stream.skip_to(u64::try_from(offset).unwrap_or(0));
+        // The backup added this header, which must not push a full stream over its size limit.
+        let others = table::without_key(headers, options::OFFSET).len();
+        bytes -= headers.len() - others + if others == 0 { size_of::<u32>() } else { 0 };
     }
-    stream.append(now, seq, message.encoded_len() as u64, retention);
+    stream.append(now, seq, bytes as u64, retention);
 }
 
 impl QueueStateMachine {

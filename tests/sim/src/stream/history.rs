@@ -1,4 +1,4 @@
-//! What publishers sent to the stream and what readers found in it, and the checks on both.
+//! The history of publishes and deliveries of the stream, and the checks on it.
 //!
 //! In a [`MessageId`], `number` is the key and `publisher` counts the attempts to publish it, so
 //! every publish has a different body.

@@ -1,6 +1,8 @@
 //! Tests of the commands of a stream.
 
+use queue_core::command::RestoredState;
 use queue_core::settings::Retention;
+use queue_shard::dead_letter::with_header;
 
 use super::*;
 
@@ -23,6 +25,18 @@ fn resent_publish_takes_no_offset() {
     fixture.apply(A, 1, &[publish(), publish()]);
     assert_eq!(offsets(&fixture), [0, 1]);
     assert_eq!([1, 2, 3].map(|seq| fixture.machine.is_live(Seq(seq))), [true, false, true]);
+}
+
+#[test]
+fn restored_message_keeps_its_offset_and_size() {
+    let mut fixture = Fixture::with_settings(&settings(0));
+    fixture.apply_next(A, &[publish()]);
+    let size = fixture.machine.body_bytes();
+    let QueueCommand::Publish(mut restored) = publish() else { unreachable!() };
+    restored.restored = Some(RestoredState::default());
+    restored.message = with_header(&restored.message, "x-stream-offset", 40_i64.into());
+    fixture.apply_next(A, &[QueueCommand::Publish(restored)]);
+    assert_eq!((offsets(&fixture), fixture.machine.body_bytes()), (vec![0, 40], 2 * size));
 }
 
 #[test]
