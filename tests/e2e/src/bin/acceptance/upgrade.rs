@@ -1,6 +1,7 @@
 //! `upgrade`: follows the upgrade runbook from the binary in `OLD_BIN`, under confirmed load.
 
 mod deduplication;
+mod streams;
 
 use std::fs;
 use std::path::Path;
@@ -62,8 +63,9 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
         deduplication::assert_old_queue_works(&cluster, node + 1);
         if node < 2 && !old_supports_delays {
             assert_delayed_exchange_is_refused(&cluster, node);
-            // Both features have the same feature level.
+            // These features have the same feature level.
             deduplication::assert_is_refused(&cluster, node);
+            streams::assert_is_refused(&cluster, node);
         }
         if node == 0 {
             // The old version has replicated the pair to the new version. Reverse the direction.
@@ -77,6 +79,7 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
     }
     assert_delayed_exchange_works(&cluster);
     deduplication::assert_works(&cluster);
+    streams::assert_works(&cluster);
     for node in 0..3 {
         eprintln!("requiring encryption on {}", node_name(node));
         runbook.target(&cluster, node);
