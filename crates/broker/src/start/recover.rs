@@ -282,8 +282,13 @@ impl RecoveryPlan {
             let members = queue.members.iter().map(|member| MemberRef::new(queue.id, member));
             let (local, others): (Vec<MemberRef>, Vec<MemberRef>) =
                 members.partition(|member| member.node == local_id);
+            // The other members may have had newer messages. A forced shrink makes a stream skip
+            // their offsets.
+            let must_skip_offsets = queue.kind == QueueKind::Stream && !others.is_empty();
+            let survivor = local.first().copied().filter(|_| must_skip_offsets);
             commands.extend(others.into_iter().map(Command::RemoveMember));
             commands.push(Command::MembersStarted(local));
+            commands.extend(survivor.map(Command::ForceShrink));
         }
         commands.extend(self.lost.iter().map(|(queue, _)| Command::DeleteQueue {
             vhost: Arc::clone(&queue.vhost),

@@ -11,6 +11,7 @@ use super::{
     STREAM, assert_reads, assert_replays, await_tracked, await_trimmed, body, offsets_of, publish,
     publish_all, retained, set_offset, set_policy, start, starting_at, subscribe,
 };
+use crate::identity::run_leveret;
 use crate::journal_loss::await_three_voters;
 use crate::member_repair::corrupt;
 
@@ -188,6 +189,27 @@ fn forced_shrink_does_not_reuse_the_offsets_of_lost_messages() {
     publish_all(&mut cluster.channel(1), [(Properties::persistent(), "new".to_owned())]);
     await_tracked(&cluster, 1, 9, 1);
     let next = subscribe(&cluster, 1, 1, &starting_at(9)).await_delivery(1).unwrap();
+    assert_eq!(next.text(), "new");
+}
+
+#[test]
+fn recovery_from_one_node_does_not_reuse_the_offsets_of_lost_messages() {
+    let mut cluster = start(ClusterBuilder::new().set("cluster.name", "shop"), table! {});
+    publish(&cluster, 0, 0..5);
+    cluster.await_replicated(0, STREAM);
+    cluster.node(2).stop();
+    publish(&cluster, 0, 5..10);
+    cluster.node(0).kill();
+    cluster.node(1).kill();
+    let options = cluster.node(2).command_line();
+    let mut arguments = vec!["recover-metadata", "--from-this-node", "--confirm", "shop"];
+    arguments.extend(options.iter().map(String::as_str));
+    let output = run_leveret(&arguments);
+    assert!(output.status.success(), "{output:?}");
+    cluster.start(2);
+    cluster.await_depth(2, STREAM, 5);
+    publish_all(&mut cluster.channel(2), [(Properties::persistent(), "new".to_owned())]);
+    let next = subscribe(&cluster, 2, 1, &starting_at(10)).await_delivery(1).unwrap();
     assert_eq!(next.text(), "new");
 }
 
