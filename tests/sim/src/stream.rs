@@ -338,7 +338,8 @@ async fn subscribe(
         arguments.insert("x-stream-match-unfiltered".into(), AMQPValue::Boolean(match_unfiltered));
     }
     let attempt = async {
-        let mut client = Client::connect(node, "guest").await?;
+        // The consumer is cancelled if its node is cut off for longer than the grace period.
+        let mut client = Client::connect_with_cancel_notify(node, "guest").await?;
         client.consume_with(STREAM, prefetch, reader.name, arguments).await?;
         anyhow::Ok(client)
     };

@@ -44,12 +44,24 @@ pub(crate) struct Confirm {
 impl Client {
     /// Logs in with the user name as the password, and opens the channel.
     pub(crate) async fn connect(node: usize, user: &str) -> Result<Self> {
+        Self::connect_with(node, user, FieldTable::default()).await
+    }
+
+    /// Like [`Self::connect`], for a client that is told when the broker cancels its consumer.
+    pub(crate) async fn connect_with_cancel_notify(node: usize, user: &str) -> Result<Self> {
+        let (mut capabilities, mut properties) = (FieldTable::default(), FieldTable::default());
+        capabilities.insert("consumer_cancel_notify".into(), true.into());
+        properties.insert("capabilities".into(), capabilities.into());
+        Self::connect_with(node, user, properties).await
+    }
+
+    async fn connect_with(node: usize, user: &str, properties: FieldTable) -> Result<Self> {
         let stream = TcpStream::connect(&address(node, super::AMQP_PORT).to_string()).await?;
         let mut client = Self { stream, input: BytesMut::new() };
         client.stream.write_all(b"AMQP\0\0\x09\x01").await?;
         client.receive().await?;
         let response = format!("\0{user}\0{user}").into();
-        client.call(method!(Connection, connection::StartOk, mechanism: "PLAIN".into(), response: response)).await?;
+        client.call(method!(Connection, connection::StartOk, mechanism: "PLAIN".into(), response: response, client_properties: properties)).await?;
         client
             .send(method!(Connection, connection::TuneOk, channel_max: 1, frame_max: FRAME_MAX))
             .await?;
