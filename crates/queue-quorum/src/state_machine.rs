@@ -425,8 +425,12 @@ impl QueueStateMachine {
                 self.emit_start(spec.consumer, outputs);
                 Reply::Consumed(ConsumeResult::Subscribed)
             }
-            QueueCommand::Consume(_) if self.stream.is_some() => {
+            QueueCommand::Consume(_) if was_refused && self.stream.is_some() => {
                 Reply::Consumed(ConsumeResult::TooManyOffsets)
+            }
+            // The subscription was removed since, which the sender learns when it attaches.
+            QueueCommand::Consume(_) if self.stream.is_some() => {
+                Reply::Consumed(ConsumeResult::Subscribed)
             }
             QueueCommand::Consume(_) => Reply::Consumed(ConsumeResult::ExclusiveUse),
             QueueCommand::Invalid { is_publish: false, .. } | QueueCommand::Offsets(_) => {
@@ -494,6 +498,9 @@ impl QueueStateMachine {
             }
             QueueCommand::Consume(spec) => {
                 let consumed = self.consume(*spec, outputs);
+                if consumed == ConsumeResult::TooManyOffsets {
+                    self.record_refusal(sender, number);
+                }
                 reply(outputs, Reply::Consumed(consumed));
             }
             QueueCommand::Cancel { consumer } => {

@@ -50,6 +50,21 @@ fn forced_shrink_skips_offsets_once() {
 }
 
 #[test]
+fn resent_subscription_of_a_lost_node_is_cancelled_but_not_refused() {
+    let mut fixture = Fixture::with_settings(&settings(0));
+    fixture.apply(A, 1, &[consume(A, 5, 1)]);
+    fixture.apply_internal(QueueCommand::NodeLost { node: A.node });
+    let attach = QueueCommand::Attach { consumers: vec![ConsumerId(5)], received: Vec::new() };
+    let outputs = fixture.apply(A, 1, &[consume(A, 5, 1), attach]);
+    assert_eq!(replies(&outputs), ["Consumed(Subscribed)"]);
+    assert!(
+        outputs
+            .iter()
+            .any(|output| matches!(output, Output::Attached { unknown, .. } if unknown.len() == 1))
+    );
+}
+
+#[test]
 fn first_offset_is_repeated_after_a_leader_change() {
     let mut fixture = Fixture::with_settings(&settings(0));
     fixture.apply_next(A, &[publish(), consume(A, 5, 1), publish()]);
