@@ -437,6 +437,7 @@ impl QueueStateMachine {
                 Reply::Lost
             }
             QueueCommand::Move(_) if self.version < version::MOVES => Reply::Lost,
+            QueueCommand::Progress(_) if self.version < version::STREAMS => Reply::Lost,
             // The result is not kept. The sender repeats the step under a new number.
             QueueCommand::Move(_) => Reply::Empty,
             QueueCommand::Cancel { .. } => Reply::Cancelled(false),
@@ -533,6 +534,11 @@ impl QueueStateMachine {
             QueueCommand::ConnectionLost { connection } => {
                 let is_lost = |boot, owner| boot == sender && owner == connection;
                 self.detach_matching(is_lost, true, outputs);
+            }
+            QueueCommand::Progress(_) | QueueCommand::Offsets(_)
+                if self.version < version::STREAMS =>
+            {
+                reply(outputs, Reply::Lost);
             }
             QueueCommand::Progress(progress) => self.apply_progress(&progress),
             QueueCommand::Offsets(command) => reply(outputs, self.apply_offset_command(&command)),

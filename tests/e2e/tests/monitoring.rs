@@ -181,8 +181,12 @@ fn rules_and_dashboard_match_a_running_cluster() {
     pair::declare_pair_queue(&mut cluster, 0);
     let mut client = cluster.channel(0);
     client.declare_queue(1, "quorum", DURABLE, &quorum_arguments()).unwrap();
-    cluster.await_available(0, "quorum");
-    cluster.await_available(0, "q");
+    client
+        .declare_queue(1, "stream", DURABLE, &e2e::table! { "x-queue-type" => "stream" })
+        .unwrap();
+    for queue in ["quorum", "stream", "q"] {
+        cluster.await_available(0, queue);
+    }
     assert!(cluster.api(0).post("reconciliation/now", &json!({})).status < 300);
 
     until("Prometheus is ready", || prometheus.is_ready());

@@ -179,10 +179,11 @@ fn forced_shrink_does_not_reuse_the_offsets_of_lost_messages() {
     publish(&cluster, 0, 0..5);
     set_offset(&cluster, 0, "reader", 9);
     cluster.await_replicated(0, STREAM);
-    let arguments = ["force_shrink", STREAM, "leveret@n2", "--force"];
+    // The stream then loses its majority with one node, while the metadata keeps its own.
+    change_member(&cluster, "delete_member", 1);
     cluster.node(0).kill();
-    let output = leveretctl(&cluster.api(2), &arguments);
-    assert_eq!(output.code, 0, "{output:?}");
+    let arguments = ["force_shrink", STREAM, "leveret@n2", "--force"];
+    until("the stream is shrunk", || leveretctl(&cluster.api(2), &arguments).code == 0);
     until("offsets are skipped", || {
         cluster.queue_info(2, STREAM)["next_offset"].as_u64() > Some(1 << 30)
     });
