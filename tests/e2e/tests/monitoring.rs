@@ -184,9 +184,9 @@ fn rules_and_dashboard_match_a_running_cluster() {
     client
         .declare_queue(1, "stream", DURABLE, &e2e::table! { "x-queue-type" => "stream" })
         .unwrap();
-    for queue in ["quorum", "stream", "q"] {
-        cluster.await_available(0, queue);
-    }
+    cluster.await_depth(0, "stream", 0);
+    cluster.await_available(0, "quorum");
+    cluster.await_available(0, "q");
     assert!(cluster.api(0).post("reconciliation/now", &json!({})).status < 300);
 
     until("Prometheus is ready", || prometheus.is_ready());
