@@ -169,6 +169,12 @@ pub(crate) fn parse_header(bytes: &[u8]) -> Option<FrameHeader> {
     })
 }
 
+/// The length in bytes of the first frame according to its header, whether or not the frame is
+/// valid. Returns `None` if the header is incomplete.
+pub fn announced_len(bytes: &[u8]) -> Option<u64> {
+    parse_header(bytes).map(|header| u64::from(header.size) + OVERHEAD as u64)
+}
+
 /// One frame, borrowed from the bytes that it was read into.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FrameRef<'a> {
@@ -192,8 +198,7 @@ impl FrameRef<'_> {
 /// `frame_max` is the negotiated value, or 0 for no limit.
 ///
 /// # Errors
-/// Returns an error if the frame is too large or has an invalid type or end marker. The stream
-/// cannot be decoded any further.
+/// Returns an error if the frame is too large or has an invalid type or end marker.
 #[inline]
 pub fn peek(bytes: &[u8], frame_max: u32) -> Result<Option<FrameRef<'_>>, FrameError> {
     let Some(FrameHeader { kind, channel, size }) = parse_header(bytes) else { return Ok(None) };

@@ -54,6 +54,8 @@ pub struct Session {
     sent_close_ok: bool,
     /// The size limit for received frames; small until the client has authenticated.
     frame_max_in: u32,
+    /// The bytes of an invalid frame that are still to be discarded.
+    bytes_to_skip: u64,
     channel_max: u16,
     client: connection::ClientInfo,
     channels: Channels,
@@ -131,6 +133,7 @@ impl Session {
             phase: Phase::AwaitingHeader,
             sent_close_ok: false,
             frame_max_in: config.initial_frame_max,
+            bytes_to_skip: 0,
             channel_max: config.channel_max,
             client: connection::ClientInfo::default(),
             channels: Channels::default(),
@@ -241,6 +244,12 @@ impl Session {
             }
             return Step::Consumed;
         }
+        if self.bytes_to_skip > 0 {
+            let count = self.bytes_to_skip.min(input.len() as u64);
+            input.advance(count as usize);
+            self.bytes_to_skip -= count;
+            return if count == 0 { Step::NeedMoreInput } else { Step::Consumed };
+        }
         if let Some(result) = self.try_decode_publish(input) {
             return self.finish_step(result);
         }
@@ -248,13 +257,15 @@ impl Session {
             Ok(Some(frame)) => frame,
             Ok(None) => return Step::NeedMoreInput,
             Err(error) => {
-                input.clear();
+                // Skip exactly this frame, so that a `close` or `close-ok` after it is recognized
+                // however the bytes are divided into reads.
+                self.bytes_to_skip = frame::announced_len(input).expect("the header was parsed");
                 self.on_frame_error(&error);
                 return Step::Consumed;
             }
         };
         let length = frame.len();
-        if self.should_wait_for_body(input, frame.channel, length) {
+        if self.should_wait_for_body(input, frame) {
             return Step::NeedMoreInput;
         }
         self.frames_in += 1;

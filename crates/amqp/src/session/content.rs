@@ -1,7 +1,7 @@
 //! Assembles published messages from method, header and body frames.
 
 use amqp_codec::content::{ContentHeader, MessageAssembler};
-use amqp_codec::frame::{self, FrameKind};
+use amqp_codec::frame::{self, FrameKind, FrameRef};
 use amqp_codec::publish;
 use bytes::BytesMut;
 use client_api::error::code;
@@ -37,17 +37,18 @@ impl Session {
         Some(self.on_message_complete(decoded.channel, decoded.mandatory, decoded.message))
     }
 
-    /// Whether the first frame, of `length` bytes, starts a publish whose single body frame has not
-    /// fully arrived. Waiting lets the fast path decode the message without a copy.
-    pub(super) fn should_wait_for_body(
-        &self,
-        input: &BytesMut,
-        number: ChannelId,
-        length: usize,
-    ) -> bool {
-        if input.get(frame::HEADER_LEN..frame::HEADER_LEN + 4) != Some(&[0, 60, 0, 40][..]) {
+    /// Whether `first`, the first frame of `input`, starts a publish whose single body frame has
+    /// not fully arrived. Waiting lets the fast path decode the message without a copy.
+    ///
+    /// Never waits after an invalid frame: its error must not depend on the bytes that follow.
+    pub(super) fn should_wait_for_body(&self, input: &[u8], first: FrameRef<'_>) -> bool {
+        if first.kind != FrameKind::Method
+            || !first.payload.starts_with(&[0, 60, 0, 40])
+            || !publish::parse(first.payload).is_ok_and(|publish| !publish.immediate)
+        {
             return false;
         }
+        let (number, length) = (first.channel, first.len());
         match self.channels.slot(number) {
             ChannelSlot::Running(channel) if matches!(channel.content, ContentState::Idle) => {}
             ChannelSlot::Running(_) | ChannelSlot::Closing | ChannelSlot::Free => return false,
@@ -60,10 +61,7 @@ impl Session {
             let within_limit = self.frame_max_in == 0 || size <= self.frame_max_in;
             Some((kind, size as usize, same_channel && within_limit))
         };
-        let Some((kind, size, is_valid)) = peek_header(length) else {
-            // A publish with `immediate` is refused without waiting.
-            return input.get(length - 2).is_some_and(|bits| bits & 2 == 0);
-        };
+        let Some((kind, size, is_valid)) = peek_header(length) else { return true };
         if kind != FrameKind::Header as u8 || !is_valid || size < 14 {
             return false;
         }
@@ -71,7 +69,8 @@ impl Session {
         let Ok(content) = ContentHeader::parse(&header[frame::HEADER_LEN..header.len() - 1]) else {
             return false;
         };
-        if (content.class, content.weight) != (60, 0)
+        if header.last() != Some(&frame::END)
+            || (content.class, content.weight) != (60, 0)
             || content.body_size > self.config.max_message_size
         {
             return false;

@@ -78,6 +78,41 @@ fn malformed_frames_close_connection() {
 }
 
 #[test]
+fn close_after_invalid_frame_is_answered_for_any_read_size() {
+    let unknown_type = vec![4, 0, 1, 0, 0, 0, 0, 0xce];
+    let invalid_end = vec![1, 0, 1, 0, 0, 0, 1, 0, 0xcf];
+    let too_large = frame(FrameKind::Body, 1, &vec![0; 131_073]);
+    let close = [1, 0, 0, 0, 0, 0, 4, 0, 10, 0, 50, 0xce];
+    let close_ok = AMQPClass::Connection(connection::AMQPMethod::CloseOk(connection::CloseOk {}));
+    for invalid in [unknown_type, invalid_end, too_large] {
+        let bytes = [&invalid[..], &close].concat();
+        for read_size in [7, invalid.len(), bytes.len()] {
+            let mut harness = Harness::open();
+            bytes.chunks(read_size).for_each(|chunk| harness.feed(chunk));
+            let frames = harness.take_frames();
+            assert_eq!(frames[1..], [ReceivedFrame::Method(0, close_ok.clone())], "{read_size}");
+            assert!(harness.session.wants_close());
+        }
+    }
+}
+
+#[test]
+fn invalid_publish_is_refused_before_its_content_is_complete() {
+    let immediate = frame(FrameKind::Method, 1, &[0, 60, 0, 40, 0, 0, 0, 0, 2]);
+    assert_closes(&[immediate, header(1)].concat(), 540, "NOT_IMPLEMENTED - immediate=true");
+    let truncated = frame(FrameKind::Method, 1, &[0, 60, 0, 40, 0]);
+    assert_closes(&truncated, 501, "FRAME_ERROR - cannot decode <<0>>");
+    let mut invalid_end = [publish_method(), header(1)].concat();
+    *invalid_end.last_mut().unwrap() = 0;
+    assert_closes(
+        &invalid_end,
+        501,
+        "FRAME_ERROR - type 2, all octets = <<0,60,0,0,0,0,0,0,0,0,0,1,0,0>>: \
+         {invalid_frame_end_marker,0}",
+    );
+}
+
+#[test]
 fn malformed_methods_close_connection() {
     assert_closes(
         &frame(FrameKind::Method, 1, &[0, 99, 0, 1]),

@@ -3,10 +3,12 @@
 use amqp_codec::frame::{self, FrameKind};
 use bytes::BytesMut;
 use proptest::prelude::*;
+use proptest::sample::Index;
 
 use crate::harness::{Harness, ReceivedFrame};
 
-/// Generates almost valid frames: mostly known types, few channels and existing method IDs.
+/// Generates almost valid frames: mostly known types, few channels and existing method IDs, mixed
+/// with publishes and `connection.close`. A byte may be overwritten, and the end may be missing.
 fn frames() -> impl Strategy<Value = Vec<u8>> {
     let kind = prop_oneof![8 => Just(1_u8), 1 => Just(2), 1 => Just(3), 1 => any::<u8>()];
     let ids = prop_oneof![
@@ -32,7 +34,27 @@ fn frames() -> impl Strategy<Value = Vec<u8>> {
             }
             bytes.to_vec()
         });
-    prop::collection::vec(frame, 1..12).prop_map(|frames| frames.concat())
+    let publish = (0..20_usize, 0..4_u8).prop_map(|(size, flags)| {
+        let mut bytes = BytesMut::new();
+        amqp_codec::publish::write(&mut bytes, 1, "", "", false, &[0, 0], &vec![0; size], 4096);
+        // The last byte of the method holds `mandatory` and `immediate`.
+        bytes[frame::HEADER_LEN + 8] = flags;
+        bytes.to_vec()
+    });
+    let close = Just(vec![1, 0, 0, 0, 0, 0, 4, 0, 10, 0, 50, frame::END]);
+    let frames = prop::collection::vec(prop_oneof![6 => frame, 3 => publish, 1 => close], 1..12);
+    (frames, any::<Option<(Index, u8)>>(), any::<Option<Index>>()).prop_map(
+        |(frames, overwrite, end)| {
+            let mut bytes = frames.concat();
+            if let Some((index, byte)) = overwrite {
+                *index.get_mut(&mut bytes) = byte;
+            }
+            if let Some(end) = end {
+                bytes.truncate(end.index(bytes.len()) + 1);
+            }
+            bytes
+        },
+    )
 }
 
 fn run_session(bytes: &[u8], read_sizes: &[usize]) -> (Vec<String>, Vec<ReceivedFrame>) {
