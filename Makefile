@@ -2,8 +2,8 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help deps build-deps console run cluster demo build check fix test console-test test-full sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image image-base docker-test clean
-.PHONY: book image-test deb deb-test chart-test
+.PHONY: help deps build-deps console run cluster demo build check fix test console-test test-full proptest sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image docker-test clean
+.PHONY: book deb deb-test chart-test
 
 scripts := crates/xtask/scripts
 console := crates/console
@@ -74,8 +74,11 @@ console-test: deps console $(console_test_packages) ## test the web console in C
 	$(if $(LEVERET_BIN),,cargo build --locked --bin leveret)
 	cd $(console_tests) && LEVERET_BIN=$(abspath $(or $(LEVERET_BIN),$(target)/debug/leveret)) npm test -- $(ARGS)
 
-test-full: deps build ## run the end-to-end tests at full scale against the release build
+test-full: deps build proptest ## run the property tests with a fresh seed, and the end-to-end tests at full scale
 	CASES=full LEVERET_BIN=$(target)/release/leveret cargo nextest run --locked -p e2e --profile full --run-ignored all $(ARGS)
+
+proptest: deps ## run the property tests with fresh seeds: make proptest SCALE=100, or repeat one with SEED=17
+	$(scripts)/proptest.sh
 
 sim: build-deps ## simulate clusters under faults: make sim FIRST=0 SEEDS=200, or replay one with SEED=17
 	cargo run --profile sim --locked -p sim -- $(if $(SEED),run $(SEED) --trace $(TRACE),sweep $(or $(FIRST),0) $(or $(SEEDS),200))
@@ -118,22 +121,17 @@ book: ## build the manual in target/book and check its links
 	@command -v mdbook >/dev/null || cargo install --locked mdbook --version '^0.5'
 	$(scripts)/book.py $(target)/book
 
-image: ## build the container image leveret:latest (BUILD_IMAGE and BASE_IMAGE override the base images)
-	docker build -f docker/Dockerfile $(if $(BUILD_IMAGE),--build-arg BUILD_IMAGE=$(BUILD_IMAGE)) $(if $(BASE_IMAGE),--build-arg BASE_IMAGE=$(BASE_IMAGE)) $(if $(STAGE),--target $(STAGE)) -t leveret:$(or $(STAGE),latest) .
+image: ## build the container image leveret:latest; see image.sh for the variables
+	$(scripts)/image.sh $(STAGE)
 
-image-base: ## build the base images locally, for machines without a container registry (needs root)
-	$(scripts)/docker-base.sh $(or $(BASE_IMAGE),debian:bookworm-slim) $(or $(BUILD_IMAGE),rust:1.95-bookworm)
-
-docker-test: ## test failover and restart of three containers (SKIP_BUILD=1 uses the existing image)
-	$(scripts)/docker-test.sh
+docker-test: image ## test the image and both Compose files with Docker (LEVERET_BIN_DIR skips the compile stage)
+	$(scripts)/image.sh perf
+	python3 -uB tests/packages/docker_test.py
 
 binaries = $(or $(LEVERET_BIN_DIR),$(target)/release)
 
 deb: $(if $(LEVERET_BIN_DIR),,build) ## build the Debian package in target/debian
 	$(scripts)/deb.sh $(binaries) $(target)/debian
-
-image-test: $(if $(LEVERET_BIN_DIR),,build) ## run the image's entry point and health check without a container engine (needs root)
-	$(scripts)/package-test.sh image $(binaries)
 
 deb-test: $(if $(LEVERET_BIN_DIR),,build) ## lint the Debian package, and install and run it in a minimal root (needs root)
 	$(scripts)/package-test.sh deb $(binaries)
