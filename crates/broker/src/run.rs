@@ -91,7 +91,8 @@ pub async fn run_node(
         prepare_to_serve(&node, definitions, platform).await?;
         let tasks = open_client_listeners(&node).await?;
         node.has_started.store(true, Ordering::Release);
-        tracing::info!(name = %node.config.node.name, "serving");
+        // Testcontainers and CI scripts wait for these words, which RabbitMQ logs at this point.
+        tracing::info!(name = %node.config.node.name, "Server startup complete");
         platform.notify(ServiceState::Serving);
         Ok::<_, String>(tokio::spawn(pause_listeners_during_maintenance(Arc::clone(&node), tasks)))
     };

@@ -192,6 +192,7 @@ fn service_manager_is_notified_of_readiness_and_shutdown() {
     manager.expect_message("EXTEND_TIMEOUT_USEC=");
     manager.expect_message("READY=1\nSTATUS=Serving clients");
     assert!(node.accepts_amqp());
+    assert_eq!(node.log().matches("Server startup complete").count(), 1);
     assert_eq!(Api::new(node.http).post(&format!("{NODE}/shutdown"), &json!({})).status, 202);
     manager.expect_message("STOPPING=1");
     assert!(node.await_exit().success());
@@ -207,4 +208,5 @@ fn node_that_waits_for_its_cluster_reports_that_it_has_started() {
     manager.expect_message("EXTEND_TIMEOUT_USEC=");
     manager.expect_message("READY=1\nSTATUS=Waiting for other nodes");
     assert!(!node.accepts_amqp());
+    assert!(!node.log().contains("Server startup complete"));
 }
