@@ -1,10 +1,11 @@
 # Image of a Leveret node. Build with `make image` from the repository root.
 # BUILD_IMAGE needs Rust 1.95, and both images must be based on the same Debian release.
-# Without a container registry, `make image-base` builds them locally.
 ARG BUILD_IMAGE=rust:1.95-bookworm
 ARG BASE_IMAGE=debian:bookworm-slim
+# The stage or image that has the three programs and ca-certificates.crt in /out.
+ARG BINARIES=compile
 
-FROM ${BUILD_IMAGE} AS build
+FROM ${BUILD_IMAGE} AS compile
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates g++ libclang-dev make nodejs npm \
     && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
@@ -14,18 +15,25 @@ COPY crates crates
 COPY tests tests
 COPY clippy.toml clippy-pure.toml ./
 ENV CARGO_TARGET_DIR=/target
-RUN make build && strip /target/release/leveret /target/release/leveretctl
+RUN make build && cd /target/release \
+    && install -D --strip -t /out leveret leveretctl leveret-perf \
+    && cp /etc/ssl/certs/ca-certificates.crt /out
 
-# The load generator for `make docker-test`.
+FROM ${BINARIES} AS binaries
+
+# The load generator, which is the client in `make docker-test`.
 FROM ${BASE_IMAGE} AS perf
-COPY --from=build /target/release/leveret-perf /usr/local/bin/
+COPY --from=binaries /out/leveret-perf /usr/local/bin/
+RUN leveret-perf --help >/dev/null
 USER nobody
 ENTRYPOINT ["leveret-perf"]
 
-# `make image-test` interprets this stage, and fails on an instruction that it does not know.
+# `make chart-test` interprets this stage, and fails on an instruction that it does not know.
 FROM ${BASE_IMAGE}
-COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
-COPY --from=build /target/release/leveret /target/release/leveretctl /usr/local/bin/
+COPY --from=binaries /out/ca-certificates.crt /etc/ssl/certs/
+COPY --from=binaries /out/leveret /out/leveretctl /usr/local/bin/
+# Fails if BASE_IMAGE lacks a shared library that the programs need.
+RUN leveret --version && leveretctl --version
 COPY docker/docker-entrypoint.sh /usr/local/bin/
 COPY docker/10-defaults.conf /etc/rabbitmq/conf.d/
 COPY config/leveret.toml /usr/share/doc/leveret/

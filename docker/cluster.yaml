@@ -30,7 +30,7 @@ services:
       <<: *environment
       LEVERET_NODE__NAME: a
     ports: ["127.0.0.1:5672:5672", "127.0.0.1:15672:15672", "127.0.0.1:15692:15692"]
-    volumes: ["a:/var/lib/leveret"]
+    volumes: ["data-a:/var/lib/leveret"]
   b:
     <<: *node
     hostname: b
@@ -38,7 +38,7 @@ services:
       <<: *environment
       LEVERET_NODE__NAME: b
     ports: ["127.0.0.1:5673:5672", "127.0.0.1:15673:15672", "127.0.0.1:15693:15692"]
-    volumes: ["b:/var/lib/leveret"]
+    volumes: ["data-b:/var/lib/leveret"]
   c:
     <<: *node
     hostname: c
@@ -46,9 +46,10 @@ services:
       <<: *environment
       LEVERET_NODE__NAME: c
     ports: ["127.0.0.1:5674:5672", "127.0.0.1:15674:15672", "127.0.0.1:15694:15692"]
-    volumes: ["c:/var/lib/leveret"]
+    volumes: ["data-c:/var/lib/leveret"]
 
+# Compose would take a name of one letter for a Windows drive.
 volumes:
-  a:
-  b:
-  c:
+  data-a:
+  data-b:
+  data-c:

@@ -54,6 +54,14 @@ jobs:
           name: fuzz-artifacts
           path: tests/fuzz/artifacts
 
+  docker:
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+      - run: make docker-test
+
   deny:
     if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ubuntu-24.04

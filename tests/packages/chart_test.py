@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pika
 import yaml
-from sandbox import REPOSITORY, Image, can_log_in, definitions, expect_message, publish, run, wait_until
-from sandbox import workspace, write
+from common import REPOSITORY, definitions, run, wait_until, write
+from sandbox import Image, can_log_in, expect_message, publish, workspace
 
 CHART = REPOSITORY / "docker/helm/leveret"
 ADMIN = ("admin", "only-for-this-test")
@@ -134,7 +134,7 @@ class Release:
         """Starts a pod with a new address, and waits for its startup probe."""
         name = f"shop-leveret-{index}"
         pod = self.pods[index] = image.start(
-            entry_point=self.container["command"],
+            command=self.container["command"],
             env={entry["name"]: self.variable(entry, name) for entry in self.container["env"]},
             mounts={**self.volumes(name), "/etc/hosts": self.hosts},
             user="{runAsUser}:{runAsGroup}".format(**self.pod["securityContext"]),

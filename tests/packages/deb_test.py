@@ -8,8 +8,8 @@ import socket
 import subprocess
 from pathlib import Path
 
-from sandbox import BINARIES, REPOSITORY, TIMEOUT, Container, can_log_in, debian_root, expect_message
-from sandbox import http_user, publish, run, wait_until, workspace
+from common import REPOSITORY, TIMEOUT, run, wait_until
+from sandbox import BINARIES, Container, can_log_in, debian_root, expect_message, http_user, publish, workspace
 
 ADMIN = ("shop", "only-for-this-test")
 FILES = """

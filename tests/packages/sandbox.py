@@ -9,48 +9,21 @@ import contextlib
 import itertools
 import json
 import os
-import shlex
 import shutil
 import signal
 import subprocess
 import tempfile
-import time
 import urllib.request
 from pathlib import Path
 
 import pika
+from common import REPOSITORY, TIMEOUT, run, wait_until
 
-REPOSITORY = Path(__file__).resolve().parents[2]
 BINARIES = Path(os.environ["LEVERET_BIN_DIR"])
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
-TIMEOUT = 120
 
 _numbers = itertools.count(2)
 _containers = []
-
-
-def run(*command, check=True, **options):
-    """Runs a command. The result's `stdout` includes standard error unless that is redirected."""
-    command = [str(word) for word in command]
-    options.setdefault("stderr", subprocess.STDOUT)
-    result = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=900, **options)
-    if check and result.returncode != 0:
-        output = result.stdout + (result.stderr or "")
-        raise AssertionError(f"{shlex.join(command)} exited with {result.returncode}:\n{output}")
-    return result
-
-
-def wait_until(description, condition):
-    deadline = time.monotonic() + TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting until {description}"
-        time.sleep(0.1)
-
-
-def write(path, text):
-    path.parent.mkdir(parents=True, exist_ok=True)
-    path.write_text(text)
-    return path
 
 
 @contextlib.contextmanager
@@ -153,10 +126,10 @@ class Container:
 
 
 class Image:
-    """The last stage of docker/Dockerfile, with the binaries under test instead of a build stage."""
+    """The last stage of docker/Dockerfile with the binaries under test, as a root for pods."""
 
     def __init__(self, work):
-        self.root, self.env, self.volumes = debian_root(work), {}, []
+        self.root, self.env = debian_root(work), {}
         text = (REPOSITORY / "docker/Dockerfile").read_text().replace("\\\n", "")
         for line in text.rsplit("\nFROM ", 1)[1].splitlines()[1:]:
             if line and not line.startswith("#"):
@@ -164,41 +137,29 @@ class Image:
 
     def _apply(self, instruction, argument):
         if instruction == "COPY":
-            *sources, target = argument.removeprefix("--from=build ").split()
+            *sources, target = argument.removeprefix("--from=binaries ").split()
             directory = self.root / target.lstrip("/")
             directory.mkdir(parents=True, exist_ok=True)
             for source in map(Path, sources):
-                if source.parent == Path("/target/release"):
-                    run("strip", "-o", directory / source.name, BINARIES / source.name)
-                else:
+                if not source.is_absolute():
                     shutil.copy(REPOSITORY / source, directory)
+                elif source.suffix == ".crt":
+                    shutil.copy(Path("/etc/ssl/certs", source.name), directory)
+                else:
+                    run("strip", "-o", directory / source.name, BINARIES / source.name)
         elif instruction == "RUN":
             run("chroot", self.root, "sh", "-c", argument, env={"PATH": PATH})
         elif instruction == "ENV":
             self.env.update(pair.split("=", 1) for pair in argument.split())
         elif instruction == "WORKDIR":
             self.cwd = argument
-        elif instruction == "VOLUME":
-            self.volumes.append(argument)
-        elif instruction == "ENTRYPOINT":
-            self.entry_point = json.loads(argument)
-        elif instruction == "HEALTHCHECK":
-            self.health_check = json.loads(argument.split(" CMD ", 1)[1])
         else:
-            assert instruction in ("EXPOSE", "STOPSIGNAL"), f"unsupported instruction {instruction}"
+            ignored = ("ENTRYPOINT", "EXPOSE", "HEALTHCHECK", "STOPSIGNAL", "VOLUME")
+            assert instruction in ignored, f"unsupported instruction {instruction}"
 
-    def volume(self, path):
-        """Creates a volume that starts as a copy of the image's directory, as in Docker."""
-        volume = Path(tempfile.mkdtemp(dir=self.root.parent)) / "volume"
-        run("cp", "-a", self.root / path.lstrip("/"), volume)
-        return volume
-
-    def start(self, command=(), entry_point=None, env=None, mounts=None, **options):
+    def start(self, command, env, mounts, user):
         """Starts a container. The root is read-only, so containers can share it."""
-        mounts = {**{path: self.volume(path) for path in self.volumes}, **(mounts or {})}
-        command = [*(entry_point or self.entry_point), *command]
-        env = {**self.env, **(env or {})}
-        return Container(self.root, command, env, mounts, cwd=self.cwd, read_only=True, **options)
+        return Container(self.root, command, {**self.env, **env}, mounts, user, self.cwd, read_only=True)
 
 
 def connect(host, login, **options):
@@ -235,14 +196,3 @@ def expect_message(host, login):
     with connect(host, login) as connection:
         _, _, body = connection.channel().basic_get("orders", auto_ack=True)
         assert body == b"order 1", f"expected the published message, got {body}"
-
-
-def definitions(login):
-    """A RabbitMQ definitions document with an administrator and the queue `imported`."""
-    user, password = login
-    return {
-        "vhosts": [{"name": "/"}],
-        "users": [{"name": user, "password": password, "tags": ["administrator"]}],
-        "permissions": [{"user": user, "vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}],
-        "queues": [{"name": "imported", "vhost": "/", "durable": True, "auto_delete": False, "arguments": {}}],
-    }

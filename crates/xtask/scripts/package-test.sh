@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs a test of tests/packages in its own network and mount namespaces. Requires root.
-# Usage: package-test.sh image|deb|chart BINARY_DIRECTORY
+# Usage: package-test.sh deb|chart BINARY_DIRECTORY
 set -euo pipefail
 LEVERET_BIN_DIR=$(realpath "$2")
 cd "$(dirname "$0")/../../.."
