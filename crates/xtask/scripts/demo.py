@@ -108,7 +108,7 @@ def consume(connection, queue, seconds_each, failure_rate):
 
 
 def run_client(name, work, *arguments):
-    """Reconnects to the next node, so that nodes can be drained from the console."""
+    """Reconnects to the next node, so that the traffic continues when a node stops."""
     while True:
         try:
             with connect(name, next(AMQP_PORTS)) as connection:
@@ -153,7 +153,7 @@ def main():
             time.sleep(0.5)
     for client in CLIENTS:
         threading.Thread(target=run_client, name=client[0], args=client, daemon=True).start()
-    print(f"Open {CONSOLE} and log in as guest, password guest. Ctrl-C stops the demo.", flush=True)
+    print(f"The sample traffic is running. Open {CONSOLE} or another node's console.", flush=True)
     threading.Event().wait()
 
 

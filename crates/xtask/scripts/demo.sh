@@ -25,6 +25,7 @@ stop() {
 trap stop EXIT
 trap 'exit 0' INT TERM
 
-DATA_DIR=$data "$scripts/cluster.sh" "$leveret" --set log.level=error --set shutdown_timeout=2s &
+# Without the redirection, a background job does not inherit standard input.
+DATA_DIR=$data "$scripts/cluster.sh" "$leveret" --set log.level=error --set shutdown_timeout=2s <&0 &
 "$python" "$scripts/demo.py" &
 wait -n
