@@ -245,9 +245,9 @@ impl Session {
             return Step::Consumed;
         }
         if self.bytes_to_skip > 0 {
-            let count = self.bytes_to_skip.min(input.len() as u64);
-            input.advance(count as usize);
-            self.bytes_to_skip -= count;
+            let count = input.len().min(usize::try_from(self.bytes_to_skip).unwrap_or(usize::MAX));
+            input.advance(count);
+            self.bytes_to_skip -= count as u64;
             return if count == 0 { Step::NeedMoreInput } else { Step::Consumed };
         }
         if let Some(result) = self.try_decode_publish(input) {
