@@ -34,6 +34,7 @@ use keys::{KEYS, Key};
 use management::config::{ManagementConfig, is_valid_cors_origin, is_valid_path_prefix};
 use metadata::objects::node::NodeRole;
 use metadata::objects::queue::QueueKind;
+use metadata::placement::Locator;
 use model::address::{Address, Peer, is_valid_node_name};
 use peer::options::Encryption;
 use peer::tls::TlsFiles;
@@ -74,6 +75,7 @@ pub struct Config {
     pub first_boot: FirstBoot,
     /// For new virtual hosts.
     pub default_queue_type: QueueKind,
+    pub queue_leader_locator: Locator,
     pub definitions: Definitions,
     /// `auth.*` and `loopback_users`
     pub auth: Auth,
@@ -584,6 +586,8 @@ impl EffectiveConfig {
             },
             default_queue_type: QueueKind::parse(&self.text("default_queue_type"))
                 .expect("the key accepts only queue types"),
+            queue_leader_locator: Locator::parse(&self.text("queue_leader_locator"))
+                .expect("the key accepts only locators"),
             definitions: Definitions {
                 path: path("definitions.path"),
                 skip_if_unchanged: self.flag("definitions.skip_if_unchanged"),

@@ -364,6 +364,7 @@ impl OpenedStorage {
             local_node: LocalNode {
                 local: self.local,
                 default_group_size: self.config.quorum_queues.initial_group_size,
+                default_locator: self.config.queue_leader_locator,
                 default_queue_type: self.config.default_queue_type,
                 consumer_timeout: self.config.consumer_timeout.map(Millis::from),
                 capacity: self.resource_limits.metadata_capacity(),

@@ -65,6 +65,8 @@ pub struct LocalNode {
     pub local: NodeBoot,
     /// Number of members for a quorum queue or stream that does not specify an initial size.
     pub default_group_size: u64,
+    /// Leader locator of a queue that does not specify one.
+    pub default_locator: placement::Locator,
     /// Default queue type of a new virtual host that does not specify one.
     pub default_queue_type: QueueKind,
     /// Default for queues and consumers that do not set their own timeout.
@@ -315,6 +317,10 @@ impl MetadataStore {
         let local_id = self.local_id();
         let is_reachable = |node| node == local_id || self.local_node.proposer.is_connected(node);
         let kind = state.resolve_queue_kind(declare);
+        let defaults = placement::Defaults {
+            group_size: self.local_node.default_group_size,
+            locator: self.local_node.default_locator,
+        };
         if kind.capabilities().raft_group {
             declare.members = placement::choose_members(
                 state,
@@ -322,13 +328,15 @@ impl MetadataStore {
                 &declare.vhost,
                 &declare.name,
                 &declare.arguments,
-                self.local_node.default_group_size,
+                defaults,
                 is_reachable,
             );
             declare.offline_members = placement::late_members(&declare.members, is_reachable);
         }
         declare.home = match kind {
-            QueueKind::Classic => placement::choose_home(state, local_id, declare, is_reachable),
+            QueueKind::Classic => {
+                placement::choose_home(state, local_id, declare, defaults, is_reachable)
+            }
             QueueKind::Quorum | QueueKind::Stream => local_id,
         };
     }

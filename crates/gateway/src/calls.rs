@@ -179,13 +179,13 @@ impl Gateway {
             })?,
         };
         let timeout = match arguments::integer(&consume.arguments, "x-consumer-timeout") {
-            Some(timeout) if timeout > 0 => {
+            Some(timeout) if timeout >= 0 => {
                 holds_messages.then_some(Millis(timeout.unsigned_abs()))
             }
             Some(_) => {
                 let text = format!(
-                    "invalid arg 'x-consumer-timeout' for queue '{}' in vhost '{}': must be \
-                     greater than 0",
+                    "invalid arg 'x-consumer-timeout' for queue '{}' in vhost '{}': must not be \
+                     negative",
                     consume.queue, session.vhost
                 );
                 return Err(Error::precondition_failed(text));

@@ -40,6 +40,7 @@ pub(super) fn isolated_pair_context(
     let local_node = LocalNode {
         local,
         default_group_size: 3,
+        default_locator: metadata::placement::Locator::ClientLocal,
         default_queue_type: metadata::objects::queue::QueueKind::Classic,
         consumer_timeout: None,
         capacity: usize::MAX,

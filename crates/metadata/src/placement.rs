@@ -3,6 +3,8 @@
 //! The declaring node decides once and records the result in the command, because the inputs may
 //! change before the command is applied.
 
+use std::borrow::Cow;
+
 use amq_protocol_types::FieldTable;
 use model::id::NodeId;
 
@@ -16,6 +18,34 @@ use crate::state::State;
 /// With more queues than this, balanced placement uses a hash instead of counting queues per node.
 const MAX_COUNTED_QUEUES: usize = 1000;
 
+/// Selects the node that leads a new queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Locator {
+    /// The declaring node.
+    ClientLocal,
+    /// Spreads the queues over the nodes.
+    Balanced,
+}
+
+impl Locator {
+    /// Parses a locator, including the older names that RabbitMQ treats as `balanced`.
+    pub fn parse(name: &str) -> Option<Self> {
+        match name {
+            "client-local" => Some(Self::ClientLocal),
+            "balanced" | "least-leaders" | "min-masters" | "random" => Some(Self::Balanced),
+            _ => None,
+        }
+    }
+}
+
+/// The settings for a queue whose arguments and policy do not specify them.
+#[derive(Debug, Clone, Copy)]
+pub struct Defaults {
+    /// The number of members of a quorum queue or stream.
+    pub group_size: u64,
+    pub locator: Locator,
+}
+
 /// Returns the home node of a new classic queue.
 ///
 /// A non-exclusive queue with the `balanced` locator goes to the running node with the fewest
@@ -25,11 +55,12 @@ pub fn choose_home(
     state: &State,
     declaring_node: NodeId,
     declare: &DeclareQueue,
+    defaults: Defaults,
     is_up: impl Fn(NodeId) -> bool,
 ) -> NodeId {
     let DeclareQueue { vhost, name, arguments, exclusive_owner, .. } = declare;
-    if exclusive_owner.is_some() || !is_balanced(state, QueueKind::Classic, vhost, name, arguments)
-    {
+    let locator = locator(state, QueueKind::Classic, vhost, name, arguments, defaults);
+    if exclusive_owner.is_some() || locator == Locator::ClientLocal {
         return declaring_node;
     }
     let load = |node: NodeId| {
@@ -49,15 +80,15 @@ pub fn choose_home(
 /// The declaring node comes first, unless the leader locator is `balanced` or the node does not
 /// accept new queues. The other nodes are chosen by preferring online nodes, then the least used
 /// zone, then a per-queue hash order. The member count is odd and at most the
-/// [`declared_size`], which defaults to `size`. Nodes in maintenance mode are used only if no other
-/// node is online. For a stream, `table` must include `x-queue-type`.
+/// [`declared_size`]. Nodes in maintenance mode are used only if no other node is online.
+/// For a stream, `table` must include `x-queue-type`.
 pub fn choose_members(
     state: &State,
     declaring_node: NodeId,
     vhost: &str,
     queue: &str,
     table: &FieldTable,
-    size: u64,
+    defaults: Defaults,
     is_up: impl Fn(NodeId) -> bool,
 ) -> Vec<NodeId> {
     let queue_hosts = || state.nodes().filter(|node| node.can_host_queues());
@@ -69,12 +100,12 @@ pub fn choose_members(
     if nodes.is_empty() {
         return vec![declaring_node];
     }
-    let balanced = is_balanced(state, group_kind(table), vhost, queue, table);
+    let locator = locator(state, group_kind(table), vhost, queue, table, defaults);
     nodes.sort_by_key(|node| {
-        let is_preferred = !balanced && node.id == declaring_node;
+        let is_preferred = locator == Locator::ClientLocal && node.id == declaring_node;
         (!is_up(node.id), !is_preferred, placement_hash(vhost, queue, node.id))
     });
-    let size = declared_size(state, vhost, queue, table, size);
+    let size = declared_size(state, vhost, queue, table, defaults.group_size);
     let size = usize::try_from(size).unwrap_or(usize::MAX).min(nodes.len());
     spread_across_zones(nodes, size - usize::from(size % 2 == 0), is_up)
 }
@@ -115,24 +146,22 @@ pub fn declared_size(
     size.saturating_sub(1) | 1
 }
 
-/// Whether the leader locator is `balanced`. The argument takes precedence over the policy.
-fn is_balanced(
+/// As in RabbitMQ, the policy takes precedence over the arguments, and an unknown name in the
+/// unvalidated `x-queue-master-locator` means `client-local`.
+fn locator(
     state: &State,
     kind: QueueKind,
     vhost: &str,
     queue: &str,
     table: &FieldTable,
-) -> bool {
-    if let Some(locator) = arguments::string(table, "x-queue-leader-locator") {
-        return locator == "balanced";
-    }
-    if let Some(locator) = arguments::string(table, "x-queue-master-locator") {
-        return ["balanced", "min-masters", "random"].iter().any(|name| locator == *name);
-    }
-    let vhost = state.vhosts.get(vhost);
-    let policy = vhost.and_then(|vhost| vhost.policy_for_new_queue(kind, queue));
-    let locator = policy.and_then(|policy| policy.definition.get("queue-leader-locator"));
-    locator.is_some_and(|locator| locator == "balanced")
+    defaults: Defaults,
+) -> Locator {
+    let policy = state.vhosts.get(vhost).and_then(|vhost| vhost.policy_for_new_queue(kind, queue));
+    policy
+        .and_then(|policy| policy.definition.get("queue-leader-locator")?.as_str().map(Cow::from))
+        .or_else(|| arguments::string(table, "x-queue-leader-locator"))
+        .or_else(|| arguments::string(table, "x-queue-master-locator"))
+        .map_or(defaults.locator, |name| Locator::parse(&name).unwrap_or(Locator::ClientLocal))
 }
 
 /// Picks `size` nodes, preferring online nodes, then the least used zone, then the given order. All
@@ -175,7 +204,7 @@ mod tests {
     use crate::objects::node::NodeRole;
     use crate::objects::vhost::Vhost;
 
-    const DEFAULT_GROUP_SIZE: u64 = 3;
+    const DEFAULTS: Defaults = Defaults { group_size: 3, locator: Locator::ClientLocal };
 
     fn cluster(queue_hosts: u64, witnesses: u64) -> State {
         let mut state = State::new();
@@ -198,8 +227,7 @@ mod tests {
     }
 
     fn place(state: &State, queue: &str, arguments: &FieldTable) -> Vec<u64> {
-        let members =
-            choose_members(state, NodeId(2), "/", queue, arguments, DEFAULT_GROUP_SIZE, |_| true);
+        let members = choose_members(state, NodeId(2), "/", queue, arguments, DEFAULTS, |_| true);
         members.into_iter().map(|node| node.0).collect()
     }
 
@@ -226,7 +254,8 @@ mod tests {
         let no_arguments = FieldTable::default();
         let is_up = |node: NodeId| node.0 != 4 && node.0 != 5;
         let place = |state: &State| {
-            let members = choose_members(state, NodeId(2), "/", "q", &no_arguments, 3, is_up);
+            let members =
+                choose_members(state, NodeId(2), "/", "q", &no_arguments, DEFAULTS, is_up);
             members.into_iter().map(|node| node.0).collect::<Vec<u64>>()
         };
         let mut found = place(&state);
@@ -286,7 +315,7 @@ mod tests {
         assert_eq!(zones.iter().map(|zone| &**zone).collect::<Vec<_>>(), ["a", "a", "b", "b", "c"]);
     }
 
-    /// The argument takes precedence over the policy. A policy that does not apply is ignored.
+    /// The policy takes precedence over the argument. A policy that does not apply is ignored.
     #[test]
     fn leader_locator_comes_from_argument_or_policy() {
         let mut state = cluster(5, 0);
@@ -302,19 +331,26 @@ mod tests {
         let all_nodes = BTreeSet::from([1, 2, 3, 4, 5]);
         assert_eq!(leaders(&state, &no_arguments), only_declaring_node);
         assert_eq!(leaders(&state, &balanced), all_nodes);
+        for older_name in ["least-leaders", "min-masters", "random"] {
+            assert_eq!(leaders(&state, &argument(older_name)), all_nodes);
+        }
         let put = |pattern, definition| Command::PutPolicy(policy("p", pattern, 0, definition));
-        let spread = json!({"queue-leader-locator": "balanced"});
+        let spread = json!({"queue-leader-locator": "least-leaders"});
         state.apply(put("^other-", spread.clone())).unwrap();
         assert_eq!(leaders(&state, &no_arguments), only_declaring_node);
         state.apply(put("^q-", spread)).unwrap();
         assert_eq!(leaders(&state, &no_arguments), all_nodes);
-        assert_eq!(leaders(&state, &local), only_declaring_node);
+        assert_eq!(leaders(&state, &local), all_nodes);
         state.apply(put("^q-", json!({"queue-leader-locator": "client-local"}))).unwrap();
         assert_eq!(leaders(&state, &no_arguments), only_declaring_node);
-        assert_eq!(leaders(&state, &balanced), all_nodes);
+        assert_eq!(leaders(&state, &balanced), only_declaring_node);
         let classic_only = json!({"queue-leader-locator": "balanced", "queue-mode": "lazy"});
         state.apply(put("^q-", classic_only)).unwrap();
         assert_eq!(leaders(&state, &no_arguments), only_declaring_node);
+        let defaults = Defaults { locator: Locator::Balanced, ..DEFAULTS };
+        let with_default = |table| locator(&state, QueueKind::Quorum, "/", "q", table, defaults);
+        assert_eq!(with_default(&no_arguments), Locator::Balanced);
+        assert_eq!(with_default(&local), Locator::ClientLocal);
         // A drained node is not chosen as leader, even if it declares the queue.
         state.apply(Command::SetMaintenance { id: 2, enabled: true }).unwrap();
         assert!(!leaders(&state, &local).contains(&2) && !leaders(&state, &balanced).contains(&2));

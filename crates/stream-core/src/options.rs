@@ -75,16 +75,17 @@ impl ConsumerOptions {
     /// # Errors
     /// Returns the first invalid argument.
     pub fn parse(table: &FieldTable) -> Result<Self, InvalidArgument> {
-        let flag = |name| parse_argument(table, name, "a boolean", parse_flag);
         let expected = "first, last, next, an integer, a timestamp or an interval such as 1h";
         let start = parse_argument(table, OFFSET, expected, parse_start)?.unwrap_or_default();
-        let expected = "a string or a non-empty array of strings";
+        let expected = "a string or an array with a string";
         let values = parse_argument(table, FILTER, expected, parse_filter_values)?;
-        let match_unfiltered = flag(MATCH_UNFILTERED)?.unwrap_or(false);
+        let values = values.filter(|values| !values.is_empty());
+        let match_unfiltered = arguments::boolean(table, MATCH_UNFILTERED).unwrap_or(false);
         Ok(Self {
             start,
             filter: values.map(|values| Filter { values, match_unfiltered }),
-            is_tracked: flag(TRACKING)?.unwrap_or(false),
+            is_tracked: parse_argument(table, TRACKING, "a boolean", AMQPValue::as_bool)?
+                .unwrap_or(false),
         })
     }
 }
@@ -102,10 +103,6 @@ fn parse_argument<T>(
     })
 }
 
-fn parse_flag(value: &AMQPValue) -> Option<bool> {
-    value.as_bool()
-}
-
 fn parse_start(value: &AMQPValue) -> Option<Start> {
     if let AMQPValue::Timestamp(seconds) = value {
         return Some(Start::Time(Timestamp(seconds.saturating_mul(1000))));
@@ -121,13 +118,17 @@ fn parse_start(value: &AMQPValue) -> Option<Start> {
     }
 }
 
+/// Like RabbitMQ, ignores values that are not strings but refuses an array without any string.
 fn parse_filter_values(value: &AMQPValue) -> Option<BTreeSet<Vec<u8>>> {
-    let values = match value {
-        AMQPValue::FieldArray(array) => array.as_slice(),
-        single => std::slice::from_ref(single),
+    let strings = |values: &[AMQPValue]| -> BTreeSet<_> {
+        values.iter().filter_map(as_bytes).map(<[u8]>::to_vec).collect()
     };
-    let values = values.iter().map(|value| as_bytes(value).map(<[u8]>::to_vec));
-    values.collect::<Option<BTreeSet<_>>>().filter(|values| !values.is_empty())
+    match value {
+        AMQPValue::FieldArray(array) => {
+            Some(strings(array.as_slice())).filter(|set| !set.is_empty())
+        }
+        single => Some(strings(std::slice::from_ref(single))),
+    }
 }
 
 fn as_bytes(value: &AMQPValue) -> Option<&[u8]> {
@@ -189,7 +190,16 @@ pub(crate) mod tests {
         let unfiltered = Message::from_parts("", "", &[0, 0], b"");
         assert!(strict.matches(&message_with_value("us")) && !strict.matches(&unfiltered));
         assert!(!lenient.matches(&message_with_value("eur")) && lenient.matches(&unfiltered));
-        assert_eq!(filter(AMQPValue::FieldArray(Vec::new().into()), false), None);
-        assert_eq!(filter(AMQPValue::LongInt(1), false), None);
+    }
+
+    #[test]
+    fn filter_arguments_of_other_types_are_ignored() {
+        let parse = |name, value| ConsumerOptions::parse(&to_table(&[(name, value)]));
+        let array = |values: Vec<AMQPValue>| AMQPValue::FieldArray(values.into());
+        let number = || AMQPValue::LongInt(1);
+        assert_eq!(parse(FILTER, number()), Ok(ConsumerOptions::default()));
+        assert_eq!(parse(MATCH_UNFILTERED, number()), Ok(ConsumerOptions::default()));
+        assert_eq!(parse(FILTER, array(vec![text("eu"), number()])), parse(FILTER, text("eu")));
+        assert_eq!(parse(FILTER, array(vec![number()])).unwrap_err().name, FILTER);
     }
 }

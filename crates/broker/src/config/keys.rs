@@ -635,6 +635,13 @@ pub const KEYS: &[Key] = &[
          including default_vhost. Existing virtual hosts keep their default.",
     ),
     key(
+        "queue_leader_locator",
+        Kind::OneOf(&["client-local", "balanced"]),
+        "\"client-local\"",
+        "Where a queue that is declared through this node is placed, unless its policy or arguments\n\
+         set a locator: client-local prefers this node, and balanced spreads the queues.",
+    ),
+    key(
         "definitions.path",
         OPTIONAL_TEXT,
         "\"\"",

@@ -250,9 +250,7 @@ impl Plan {
 
 fn declare_queue(queue: &Queue) -> Command {
     let mut arguments = deduplication::without_invalid_arguments(queue);
-    if !arguments.contains_key("x-queue-type") {
-        arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue.kind.as_str().into()));
-    }
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue.kind.as_str().into()));
     Command::DeclareQueue(DeclareQueue {
         vhost: queue.vhost.clone(),
         name: queue.name.clone(),

@@ -535,8 +535,11 @@ fn parse_exchange(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<Declar
 
 fn parse_queue(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<DeclareQueue> {
     let mut arguments: Map<String, Value> = entry.object("arguments")?;
-    if let Some(kind) = entry.get("type") {
-        arguments.entry("x-queue-type").or_insert_with(|| kind.clone());
+    // An export has the actual type of a queue that was declared with the default type.
+    if let Some(kind) = entry.get("type")
+        && arguments.get("x-queue-type").is_none_or(|name| name == "" || name == "undefined")
+    {
+        arguments.insert("x-queue-type".to_owned(), kind.clone());
     }
     Ok(DeclareQueue {
         vhost: vhost.into(),

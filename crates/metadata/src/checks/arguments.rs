@@ -4,6 +4,7 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use model::time::Millis;
 
 use crate::objects::queue::QueueKind;
+use crate::placement::Locator;
 use crate::refusal::{Refusal, Result};
 use crate::{arguments, deduplication, interval};
 
@@ -29,9 +30,11 @@ pub(super) const EQUIVALENCE_KEYS: &[&str] = &[
     "x-queue-type",
     "x-delivery-limit",
     "x-consumer-timeout",
+    "x-consumer-disconnected-timeout",
     "x-dead-letter-strategy",
+    "x-max-in-memory-length",
+    "x-max-in-memory-bytes",
     "x-quorum-initial-group-size",
-    "x-quorum-target-group-size",
     "x-delayed-retry-type",
     "x-delayed-retry-min",
     "x-delayed-retry-max",
@@ -69,11 +72,11 @@ const NON_STREAM_KEYS: &[&str] = &[
 ];
 
 const QUORUM_ONLY_KEYS: &[&str] = &[
+    "x-consumer-disconnected-timeout",
     "x-dead-letter-strategy",
     "x-max-in-memory-length",
     "x-max-in-memory-bytes",
     "x-quorum-initial-group-size",
-    "x-quorum-target-group-size",
     "x-delayed-retry-type",
     "x-delayed-retry-min",
     "x-delayed-retry-max",
@@ -85,6 +88,8 @@ const CLASSIC_ONLY_KEYS: &[&str] =
 /// Validates one argument. The error is the Erlang term that RabbitMQ would print.
 type Validator = fn(&AMQPValue, &FieldTable) -> Result<(), String>;
 
+/// RabbitMQ accepts any value for `x-delivery-limit`, `x-delayed-retry-*` and
+/// `x-quorum-target-group-size`, so existing queues may have invalid ones. These count as unset.
 const VALIDATORS: &[(&str, Validator)] = &[
     ("x-expires", check_expires),
     ("x-message-ttl", check_duration),
@@ -97,16 +102,12 @@ const VALIDATORS: &[(&str, Validator)] = &[
     ("x-queue-version", check_version),
     ("x-single-active-consumer", check_boolean),
     ("x-queue-leader-locator", check_locator),
-    ("x-delivery-limit", check_delivery_limit),
-    ("x-consumer-timeout", check_duration),
+    ("x-consumer-timeout", check_count),
+    ("x-consumer-disconnected-timeout", check_count),
     ("x-dead-letter-strategy", check_strategy),
     ("x-max-in-memory-length", check_count),
     ("x-max-in-memory-bytes", check_count),
     ("x-quorum-initial-group-size", check_group_size),
-    ("x-quorum-target-group-size", check_count),
-    ("x-delayed-retry-type", check_retry),
-    ("x-delayed-retry-min", check_duration),
-    ("x-delayed-retry-max", check_duration),
     (MAX_AGE_KEY, check_max_age),
     (SEGMENT_SIZE_KEY, check_count),
     (FILTER_SIZE_KEY, check_count),
@@ -148,13 +149,18 @@ pub(super) fn check_stream_sizes(table: &FieldTable) -> Result {
     Ok(())
 }
 
-/// Whether `x-queue-type` matches `kind`. A missing argument matches any queue, because the vhost's
-/// default type may have changed since the queue was declared.
+/// Whether a declaration leaves the queue type to the vhost's default. Some clients send an empty
+/// or `undefined` type for that.
+pub(super) fn requests_default_kind(table: &FieldTable) -> bool {
+    !table.contains_key("x-queue-type")
+        || matches!(arguments::string(table, "x-queue-type").as_deref(), Some("" | "undefined"))
+}
+
+/// Whether `x-queue-type` matches `kind`. A request for the default type matches any queue, because
+/// the vhost's default may have changed since the queue was declared.
 pub(super) fn matches_kind(table: &FieldTable, kind: QueueKind) -> bool {
-    if !table.contains_key("x-queue-type") {
-        return true;
-    }
-    arguments::string(table, "x-queue-type").is_some_and(|name| name == kind.as_str())
+    requests_default_kind(table)
+        || arguments::string(table, "x-queue-type").is_some_and(|name| name == kind.as_str())
 }
 
 /// Validates the queue type, then the values of known arguments, and finally rejects arguments of
@@ -163,7 +169,9 @@ pub(super) fn check(object: &str, table: &FieldTable) -> Result {
     let invalid = |key: &str, error: String| {
         Refusal::precondition(format!("invalid arg '{key}' for {object}: {error}"))
     };
-    if let Some(value) = table.inner().get("x-queue-type") {
+    if let Some(value) = table.inner().get("x-queue-type")
+        && !requests_default_kind(table)
+    {
         check_type(value).map_err(|error| invalid("x-queue-type", error))?;
     }
     let kind = requested_kind(table);
@@ -184,8 +192,7 @@ pub(super) fn check(object: &str, table: &FieldTable) -> Result {
 
 fn check_type(value: &AMQPValue) -> Result<(), String> {
     let name = require_string(value)?;
-    // An empty name selects the default type and is stored unchanged.
-    if name.is_empty() || QueueKind::parse(&name).is_some() {
+    if QueueKind::parse(&name).is_some() {
         Ok(())
     } else {
         Err(format!("\"unsupported queue type '{name}'\""))
@@ -217,11 +224,6 @@ fn check_count(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
 fn check_priority(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
     let priority = require_non_negative(require_integer(value)?)?;
     if priority > 255 { Err(format!("{{max_value_exceeded,{priority}}}")) } else { Ok(()) }
-}
-
-/// Accepts any integer; a negative value means unlimited.
-fn check_delivery_limit(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    require_integer(value).map(drop)
 }
 
 fn check_string(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
@@ -260,18 +262,9 @@ fn check_strategy(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
     }
 }
 
-fn check_retry(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    match &*require_string(value)? {
-        "disabled" | "failed" | "returned" | "all" => Ok(()),
-        _ => Err("invalid_delayed_retry_type".into()),
-    }
-}
-
 fn check_locator(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {
-    match &*require_string(value)? {
-        "client-local" | "balanced" => Ok(()),
-        _ => Err("invalid_queue_locator_arg".into()),
-    }
+    let locator = Locator::parse(&require_string(value)?);
+    locator.map(drop).ok_or_else(|| "invalid_queue_locator_arg".into())
 }
 
 fn check_version(value: &AMQPValue, _: &FieldTable) -> Result<(), String> {

@@ -2,13 +2,15 @@
 
 use serde_json::{Map, Value};
 
-use self::Constraint::{Age, AtLeast, Boolean, HeaderName, Integer, OneOf, Positive, Text, UpTo};
+use self::Constraint::{
+    Age, AtLeast, Boolean, HeaderName, Integer, Locator, OneOf, Positive, Text, UpTo,
+};
 use crate::limits::MAX_NAME_BYTES;
 use crate::objects::policy::Policy;
 use crate::objects::queue::QueueKind;
 use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
-use crate::{deduplication, interval};
+use crate::{deduplication, interval, placement};
 
 /// The values accepted for a policy key.
 #[derive(Clone, Copy)]
@@ -22,6 +24,7 @@ enum Constraint {
     Boolean,
     Text,
     HeaderName,
+    Locator,
     OneOf(&'static [&'static str]),
     /// A number with a unit, such as `7D`.
     Age,
@@ -85,10 +88,10 @@ const DEAD_LETTER_STRATEGIES: &[&str] = &["at-most-once", "at-least-once"];
 const RETRY_TYPES: &[&str] = &["all", "failed", "returned", "disabled"];
 const RETRY_TYPE_DESCRIPTION: &str =
     "delayed retry type. Must be one of: all, failed, returned, disabled";
-const LOCATORS: &[&str] = &["client-local", "balanced"];
 
 const SETTINGS: &[Setting] = &[
     setting("alternate-exchange", Text, "alternate exchange name"),
+    setting("consumer-disconnected-timeout", AtLeast(0), "consumer disconnected timeout"),
     setting("consumer-timeout", AtLeast(0), "consumer timeout"),
     setting("dead-letter-exchange", Text, "dead letter exchange name").not_stream(),
     setting("dead-letter-routing-key", Text, "dead letter routing key").not_stream(),
@@ -112,25 +115,16 @@ const SETTINGS: &[Setting] = &[
     setting("queue-mode", OneOf(&["default", "lazy"]), "queue-mode value")
         .not_quorum()
         .not_stream(),
-    setting("queue-version", AtLeast(1), "queue version").for_operators().not_quorum().not_stream(),
+    setting("queue-version", AtLeast(1), "queue version").for_operators(),
     setting("max-age", Age, "max age").for_operators().not_classic().not_quorum(),
     setting("stream-max-segment-size-bytes", AtLeast(0), "segment size").not_classic().not_quorum(),
-    setting("stream-filter-size-bytes", AtLeast(0), "filter size").not_classic().not_quorum(),
-    setting("queue-leader-locator", OneOf(LOCATORS), "queue leader locator value"),
+    setting("stream-filter-size-bytes", AtLeast(0), "filter size"),
+    setting("queue-leader-locator", Locator, "queue leader locator value"),
     setting("initial-cluster-size", AtLeast(0), "cluster size").not_classic().not_quorum(),
     setting("target-group-size", AtLeast(0), "target count").for_operators().not_classic(),
-    setting("delayed-retry-type", OneOf(RETRY_TYPES), RETRY_TYPE_DESCRIPTION)
-        .for_operators()
-        .not_classic()
-        .not_stream(),
-    setting("delayed-retry-min", Positive, "delayed retry minimum delay")
-        .for_operators()
-        .not_classic()
-        .not_stream(),
-    setting("delayed-retry-max", Positive, "delayed retry maximum delay")
-        .for_operators()
-        .not_classic()
-        .not_stream(),
+    setting("delayed-retry-type", OneOf(RETRY_TYPES), RETRY_TYPE_DESCRIPTION).for_operators(),
+    setting("delayed-retry-min", Positive, "delayed retry minimum delay").for_operators(),
+    setting("delayed-retry-max", Positive, "delayed retry maximum delay").for_operators(),
     setting("message-deduplication", Boolean, "message deduplication flag").not_classic(),
     setting("cache-size", UpTo(deduplication::MAX_SIZE), "deduplication cache size").not_classic(),
     setting("cache-ttl", UpTo(deduplication::MAX_TTL_MS), "deduplication cache TTL").not_classic(),
@@ -220,6 +214,7 @@ fn satisfies(constraint: Constraint, value: &Value) -> bool {
         // Limit the length, because every matching queue stores a copy.
         Text => value.as_str().is_some_and(|text| text.len() <= MAX_NAME_BYTES),
         HeaderName => value.as_str().is_some_and(deduplication::is_header_name),
+        Locator => value.as_str().and_then(placement::Locator::parse).is_some(),
         OneOf(allowed) => value.as_str().is_some_and(|value| allowed.contains(&value)),
         Age => value.as_str().and_then(interval::parse).is_some(),
     }

@@ -166,14 +166,14 @@ impl State {
         }
     }
 
-    /// Returns the arguments to store for a new queue. A missing `x-queue-type` is set to the
+    /// Returns the arguments to store for a new queue. An unspecified `x-queue-type` is set to the
     /// vhost's default type if that type is supported, or to `classic` if the queue's properties
     /// rule out the default.
     pub(crate) fn resolve_queue_arguments(&self, declare: &DeclareQueue) -> FieldTable {
         let mut arguments = declare.arguments.clone();
         let default = self.vhost(&declare.vhost).and_then(|vhost| vhost.default_queue_type.clone());
         if let Some(name) = default
-            && !arguments.contains_key("x-queue-type")
+            && queue_arguments::requests_default_kind(&arguments)
             && let Some(kind) = QueueKind::parse(&name)
         {
             let is_eligible = kind.capabilities().temporary

@@ -2,12 +2,16 @@
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use model::id::ConnectionId;
+use serde_json::json;
 
 use crate::command::{Command, DeclareExchange, DeclareQueue};
 use crate::fixture::{
-    StateExt, exchange, exclusive, integer, queue, state, table, text, to_exchange, to_queue,
+    StateExt, exchange, exclusive, integer, policy, queue, state, table, text, to_exchange,
+    to_queue,
 };
 use crate::objects::limit::VhostLimit;
+use crate::objects::queue::QueueKind;
+use crate::objects::vhost::Vhost;
 use crate::refusal::{Refusal, RefusalKind};
 use crate::state::State;
 
@@ -182,12 +186,66 @@ fn queue_arguments_are_validated() {
         ("x-delivery-limit", integer(-1)),
         ("x-consumer-timeout", integer(1000)),
         ("x-queue-mode", text("lazy")),
-        ("x-queue-type", text("")),
+        ("x-quorum-target-group-size", integer(3)),
         ("x-queue-version", integer(2)),
         ("x-overflow", text("reject-publish-dlx")),
         ("x-foo", text("a")),
     ] {
         assert_eq!(declare_with(key, value), Ok(false), "{key}");
+    }
+}
+
+#[test]
+fn empty_and_undefined_queue_types_select_the_default() {
+    for name in ["", "undefined"] {
+        let mut state = state();
+        let vhost = Vhost { default_queue_type: Some("quorum".into()), ..Vhost::named("/") };
+        state.apply(Command::PutVhost(vhost)).unwrap();
+        let with_type =
+            |name| DeclareQueue { arguments: table([("x-queue-type", text(name))]), ..queue("q") };
+        let declared = state.apply(Command::DeclareQueue(with_type(name))).unwrap().queue.unwrap();
+        assert_eq!(declared.kind, QueueKind::Quorum);
+        for declare in [with_type(name), with_type("quorum"), queue("q")] {
+            assert_eq!(check_queue(&state, &declare), Ok(true));
+        }
+        assert!(check_queue(&state, &with_type("classic")).is_err());
+    }
+}
+
+#[test]
+fn invalid_values_of_unvalidated_arguments_count_as_unset() {
+    let settings = |key, value| {
+        let mut state = state();
+        let arguments = table([("x-queue-type", text("quorum")), (key, value)]);
+        let declare = Command::DeclareQueue(DeclareQueue { arguments, ..queue("q") });
+        let queue = state.apply(declare).unwrap().queue.unwrap();
+        (state.effective_queue(&queue), state.target_size(&queue))
+    };
+    for (key, value) in [
+        ("x-delivery-limit", text("5")),
+        ("x-delayed-retry-type", text("often")),
+        ("x-delayed-retry-min", integer(-1)),
+        ("x-delayed-retry-max", text("1s")),
+        ("x-quorum-target-group-size", text("3")),
+    ] {
+        assert_eq!(settings(key, value), settings("x-foo", integer(1)), "{key}");
+    }
+}
+
+#[test]
+fn policy_keys_that_rabbitmq_allows_for_all_types_apply_to_all() {
+    for definition in [
+        json!({"queue-leader-locator": "random"}),
+        json!({"consumer-disconnected-timeout": 0}),
+        json!({"queue-version": 2}),
+        json!({"stream-filter-size-bytes": 16}),
+        json!({"delayed-retry-type": "all", "delayed-retry-min": 1, "delayed-retry-max": 2}),
+    ] {
+        let policy = policy("p", "", 0, definition);
+        super::policy::compile(&policy, false).unwrap();
+        for kind in [QueueKind::Classic, QueueKind::Quorum, QueueKind::Stream] {
+            assert!(super::policy::is_supported_by(&policy.definition, kind), "{kind} {policy:?}");
+        }
     }
 }
 
@@ -418,6 +476,11 @@ fn quorum_queue_arguments_and_properties_are_validated() {
         ("x-delayed-retry-type", text("failed")),
         ("x-delayed-retry-min", integer(10)),
         ("x-queue-leader-locator", text("balanced")),
+        ("x-queue-leader-locator", text("least-leaders")),
+        ("x-queue-leader-locator", text("min-masters")),
+        ("x-queue-leader-locator", text("random")),
+        ("x-consumer-timeout", AMQPValue::LongLongInt(1 << 40)),
+        ("x-consumer-disconnected-timeout", integer(0)),
         ("x-overflow", text("reject-publish-dlx")),
         ("x-single-active-consumer", AMQPValue::Boolean(true)),
     ] {
@@ -431,8 +494,7 @@ fn quorum_queue_arguments_and_properties_are_validated() {
         ("x-max-age", text("1D"), " of queue type rabbit_quorum_queue"),
         ("x-quorum-initial-group-size", integer(0), ": {value_zero,0}"),
         ("x-quorum-initial-group-size", integer(-1), ": {value_negative,-1}"),
-        ("x-quorum-target-group-size", integer(-1), ": {value_negative,-1}"),
-        ("x-quorum-target-group-size", text("3"), ": \"expected integer, got longstr\""),
+        ("x-consumer-disconnected-timeout", integer(-1), ": {value_negative,-1}"),
         ("x-dead-letter-strategy", text("often"), ": invalid_dlx_strategy"),
         ("x-expires", integer(0), ": {value_zero,0}"),
     ] {

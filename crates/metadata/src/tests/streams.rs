@@ -172,7 +172,8 @@ fn initial_cluster_size_sets_the_number_of_members() {
     let mut with_policy = state.clone();
     with_policy.apply(regular(json!({"initial-cluster-size": 5}))).unwrap();
     let count = |state, arguments: &FieldTable| {
-        placement::choose_members(state, NodeId(1), "/", "s", arguments, 3, |_| true).len()
+        let defaults = placement::Defaults { group_size: 3, locator: placement::Locator::Balanced };
+        placement::choose_members(state, NodeId(1), "/", "s", arguments, defaults, |_| true).len()
     };
     let single = stream([("x-initial-cluster-size", integer(1))]).arguments;
     assert_eq!(count(&state, &stream([]).arguments), 3);

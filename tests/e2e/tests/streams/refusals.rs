@@ -83,13 +83,9 @@ fn invalid_consumers_are_refused() {
         client.consume_with(1, STREAM, "c", flags, &arguments)
     };
     assert_not_implemented(consume(NO_ACK, table! {}), "automatic acknowledgement");
-    for arguments in [
-        starting_at("7"),
-        starting_at("7d"),
-        starting_at(true),
-        table! { "x-stream-filter" => 5 },
-        table! { "x-priority" => 1 },
-    ] {
+    for arguments in
+        [starting_at("7"), starting_at("7d"), starting_at(true), table! { "x-priority" => 1 }]
+    {
         let reason = format!("invalid arg '{}'", arguments.0[0].0);
         assert_refused(consume(0, arguments), &reason);
     }

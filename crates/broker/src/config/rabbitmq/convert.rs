@@ -6,6 +6,8 @@ use std::collections::BTreeSet;
 
 use model::address::short_node_name;
 
+use metadata::placement::Locator;
+
 use super::Input;
 use crate::config::value::{DisplaySize, RawValue};
 
@@ -34,6 +36,17 @@ pub(super) fn list(input: &Input<'_>) -> Converted {
 
 pub(super) fn limit(input: &Input<'_>) -> Converted {
     Ok(if input.value == "infinity" { "unlimited" } else { input.value }.into())
+}
+
+pub(super) fn queue_type(input: &Input<'_>) -> Converted {
+    let name = if input.value == "undefined" { "classic" } else { input.value };
+    let module = name.strip_prefix("rabbit_").and_then(|name| name.strip_suffix("_queue"));
+    Ok(module.unwrap_or(name).into())
+}
+
+pub(super) fn locator(input: &Input<'_>) -> Converted {
+    let is_balanced = Locator::parse(input.value) == Some(Locator::Balanced);
+    Ok(if is_balanced { "balanced" } else { input.value }.into())
 }
 
 pub(super) fn channel_max(input: &Input<'_>) -> Converted {

@@ -38,6 +38,15 @@ fn assert_refused(text: &str, expected: &str) {
 const CERTIFICATE: &str = "ssl_options.certfile = c\nssl_options.keyfile = k\n";
 
 #[test]
+fn older_names_of_locators_and_queue_types_are_translated() {
+    assert_sets("queue_leader_locator = random", &[("queue_leader_locator", "\"balanced\"")]);
+    assert_sets(
+        "default_queue_type = rabbit_quorum_queue",
+        &[("default_queue_type", "\"quorum\"")],
+    );
+}
+
+#[test]
 fn comments_quotes_and_variables_follow_rabbitmq() {
     assert_sets("default_pass = a b # note", &[("default_pass", "\"a b\"")]);
     assert_sets("default_pass = 'a#b' # note", &[("default_pass", "\"a#b\"")]);
