@@ -1,7 +1,7 @@
-//! Checks peer messages against the bytes that version 0.2.0 sends. Crates include this file as a
-//! test module.
+//! Checks peer messages against stored bytes, so that no format changes by accident. Crates include
+//! this file as a test module.
 //!
-//! Each file in `tests/golden/0.2.0/messages` belongs to one test and has one `name hex` line per
+//! Each file in `tests/golden/messages` belongs to one test and has one `name hex` line per
 //! sample. `UPDATE=1` appends missing lines and never changes existing lines.
 #![allow(dead_code, unused_imports, unused_macros, reason = "each crate uses a subset")]
 
@@ -12,7 +12,7 @@ use std::fs;
 use bytes::{Bytes, BytesMut};
 use model::message::Message;
 
-const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/0.2.0/messages");
+const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/messages");
 
 /// Asserts that each pattern matches a sample. Fails to compile unless the patterns are exhaustive.
 macro_rules! assert_covers {

@@ -57,10 +57,10 @@ pub enum AdminRequest {
     /// [`Page`](crate::browse::Page), or a [`BrowseError`](crate::browse::BrowseError) as JSON.
     Browse(BrowseQuery),
     /// Lists unacknowledged messages of a queue that the node leads or hosts. Response: an optional
-    /// [`UnacknowledgedPage`](crate::unacknowledged::UnacknowledgedPage). Unknown to 0.2.0.
+    /// [`UnacknowledgedPage`](crate::unacknowledged::UnacknowledgedPage).
     Unacknowledged(UnacknowledgedQuery),
     /// Lists pending messages of a delay queue that the node leads. Response: an optional
-    /// [`DelayedPage`](crate::delayed::DelayedPage). Unknown to 0.2.0.
+    /// [`DelayedPage`](crate::delayed::DelayedPage).
     Delayed(DelayedQuery),
     /// Lists the moves that the node runs or remembers. Response: a list of
     /// [`MoveStatus`](crate::moves::MoveStatus).
@@ -69,9 +69,9 @@ pub enum AdminRequest {
     /// [`MoveStatus`](crate::moves::MoveStatus).
     Move { id: u64, cancel: bool },
     /// Lists the shovels that the node runs. Response: a list of
-    /// [`ShovelStatus`](crate::shovels::ShovelStatus). Unknown to 0.2.0.
+    /// [`ShovelStatus`](crate::shovels::ShovelStatus).
     Shovels,
-    /// Restarts a shovel. Response: whether the node runs it. Unknown to 0.2.0.
+    /// Restarts a shovel. Response: whether the node runs it.
     RestartShovel { vhost: String, name: String },
     /// Waits until the node has applied all committed metadata. Response: [`AdminResult`].
     SyncMetadata,
@@ -80,14 +80,14 @@ pub enum AdminRequest {
     /// Leaves maintenance mode. Response: [`AdminResult`].
     Revive,
     /// Lists the configuration in use. Response: a list of
-    /// [`ConfigSetting`](crate::view::config::ConfigSetting), or an error. Unknown to 0.2.0.
+    /// [`ConfigSetting`](crate::view::config::ConfigSetting), or an error.
     Config,
     /// Reloads the configuration. Response: [`ReloadReport`](crate::view::config::ReloadReport) or
-    /// an error. Unknown to 0.2.0.
+    /// an error.
     ReloadConfig,
-    /// Overrides a reloadable key. Response: [`AdminResult`]. Unknown to 0.2.0.
+    /// Overrides a reloadable key. Response: [`AdminResult`].
     SetConfig { key: String, value: String },
-    /// Begins a clean shutdown. Response: [`AdminResult`]. Unknown to 0.2.0.
+    /// Begins a clean shutdown. Response: [`AdminResult`].
     Shutdown,
     /// Removes a stopped node from the cluster. Sent to the metadata leader. Response:
     /// [`AdminResult`].
@@ -142,7 +142,7 @@ pub struct StatsQuery {
     pub members: bool,
     /// Only this queue.
     pub only_queue: Option<u64>,
-    /// Only these queues. Version 0.2.0 ignores this and reports all queues.
+    /// Only these queues.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only_queues: Option<Vec<u64>>,
     /// [`NodeReport::queue_sums`](crate::view::report::NodeReport::queue_sums).

@@ -375,7 +375,7 @@ pub trait AdminApi: Send + Sync + 'static {
     /// Lists the configuration that a node uses, with secrets hidden.
     ///
     /// # Errors
-    /// Fails if the node does not respond or runs version 0.2.0.
+    /// Fails if the node does not respond.
     fn node_config(
         &self,
         node: NodeId,

@@ -1,8 +1,6 @@
 //! Password hashing and verification for internal users.
 //!
-//! An Argon2id hash is a PHC string (`$argon2id$v=19$m=…`) in [`User::password_hash`], and
-//! [`User::hashing_algorithm`] is ignored for it. The metadata format is therefore that of version
-//! 0.2.0, which stores such a user and refuses its logins.
+//! An Argon2id hash is a PHC string (`$argon2id$v=19$m=…`) in [`User::password_hash`].
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -21,8 +19,6 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::config::PasswordHashing;
 
-/// The `hashing_algorithm` of an Argon2id hash in the HTTP API and in definitions.
-pub const ARGON2_NAME: &str = "leveret_password_hashing_argon2id";
 /// The limits of [`is_valid_argon2`], for error messages.
 pub const ARGON2_LIMITS: &str = "m=65536, t=10 and p=16";
 
@@ -30,11 +26,6 @@ pub const ARGON2_LIMITS: &str = "m=65536, t=10 and p=16";
 const MAX_CONCURRENT_HASHES: usize = 2;
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_VERIFIED: usize = 10_000;
-
-/// Whether a stored hash is in the Argon2id format.
-pub fn is_argon2(hash: &str) -> bool {
-    hash.starts_with("$argon2id$")
-}
 
 /// Whether `hash` is a well-formed Argon2id hash whose cost is within [`ARGON2_LIMITS`].
 pub fn is_valid_argon2(hash: &str) -> bool {
@@ -49,7 +40,7 @@ pub fn is_valid_argon2(hash: &str) -> bool {
         };
         value.decimal().is_ok_and(|value| (1..=max).contains(&value))
     });
-    is_argon2(hash) && parsed.hash.is_some() && is_bounded
+    password::is_argon2(hash) && parsed.hash.is_some() && is_bounded
 }
 
 /// Hashes a password with a random salt. Argon2 blocks the thread for tens of milliseconds.
@@ -61,7 +52,7 @@ pub fn hash_blocking(hashing: PasswordHashing, password: &[u8]) -> (HashingAlgor
             let salt = SaltString::encode_b64(&rand::random::<[u8; 16]>()).expect("a valid length");
             let hash = Argon2::default().hash_password(password, &salt);
             let hash = hash.expect("a password is shorter than 4 GiB");
-            return (HashingAlgorithm::default(), hash.to_string());
+            return (HashingAlgorithm::Argon2id, hash.to_string());
         }
     };
     (algorithm, password::hash(algorithm, rand::random(), password))
@@ -143,7 +134,7 @@ impl Passwords {
         if name.is_empty() || password.is_empty() || was_hashed {
             return;
         }
-        if state.users().any(|user| is_argon2(&user.password_hash)) {
+        if state.users().any(|user| user.hashing_algorithm == HashingAlgorithm::Argon2id) {
             // The login is refused whatever the result.
             let _result = self.verify_argon2("", password).await;
         }

@@ -21,10 +21,13 @@ const EXTERNAL: Secret<'static> = Secret::Password(b"external");
 
 /// A state with the administrator `guest`, whose password is `internal`.
 fn state(hashing: PasswordHashing) -> State {
-    let (_, password_hash) = hash_blocking(hashing, b"internal");
+    let (hashing_algorithm, password_hash) = hash_blocking(hashing, b"internal");
     let tags = vec!["administrator".to_owned()];
     let mut state = State::new();
-    for command in boot::commands("/", DefaultUser { name: "guest".into(), password_hash, tags }) {
+    for command in boot::commands(
+        "/",
+        DefaultUser { name: "guest".into(), password_hash, hashing_algorithm, tags },
+    ) {
         state.apply(command).unwrap();
     }
     state

@@ -12,6 +12,7 @@ use broker::rocksdb_store::RocksDbStore;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareExchange, DeclareQueue};
 use metadata::objects::binding::{Binding, Destination};
+use metadata::objects::user::HashingAlgorithm;
 use metadata::routes::content::{Content, NoContent};
 use metadata::routes::targets::RouteSet;
 use metadata::state::State;
@@ -30,7 +31,12 @@ fn main() {
 
 fn state() -> State {
     let mut state = State::new();
-    let user = DefaultUser { name: "guest".into(), password_hash: String::new(), tags: vec![] };
+    let user = DefaultUser {
+        name: "guest".into(),
+        password_hash: String::new(),
+        hashing_algorithm: HashingAlgorithm::Sha256,
+        tags: vec![],
+    };
     for command in boot::commands("/", user) {
         state.apply(command).expect("failed to bootstrap");
     }

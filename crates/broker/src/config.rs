@@ -36,7 +36,6 @@ use metadata::objects::node::NodeRole;
 use metadata::objects::queue::QueueKind;
 use metadata::placement::Locator;
 use model::address::{Address, Peer, is_valid_node_name};
-use peer::options::Encryption;
 use peer::tls::TlsFiles;
 use reconciler::config::ReconciliationConfig;
 use sources::ConfigEntry;
@@ -108,27 +107,17 @@ pub struct Cluster {
     pub secret: String,
     /// A peer is considered down if nothing is received from it for this long.
     pub silence_timeout: Duration,
-    /// Whether plaintext links to version 0.2.0 are allowed.
-    pub encryption: Encryption,
     /// `cluster.tls.*`; with `None`, links use TLS without certificates.
     pub tls: Option<TlsFiles>,
 }
 
-impl Cluster {
-    /// Whether the node refuses all plaintext links.
-    pub fn is_always_encrypted(&self) -> bool {
-        self.tls.is_some() || self.encryption == Encryption::Required
-    }
-}
-
 impl fmt::Debug for Cluster {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, advertised: _, peers, secret: _, silence_timeout, encryption, tls } = self;
+        let Self { name, advertised: _, peers, secret: _, silence_timeout, tls } = self;
         f.debug_struct("Cluster")
             .field("name", name)
             .field("peers", peers)
             .field("silence_timeout", silence_timeout)
-            .field("encryption", encryption)
             .field("tls", tls)
             .finish_non_exhaustive()
     }
@@ -405,10 +394,6 @@ impl EffectiveConfig {
             peers,
             secret: self.text("cluster.secret"),
             silence_timeout: self.duration("cluster.silence_timeout"),
-            encryption: match self.text("cluster.encryption").as_str() {
-                "transition" => Encryption::Transition,
-                _ => Encryption::Required,
-            },
         };
         if EXAMPLE_SECRETS.contains(&cluster.secret.as_str())
             && self.address("listeners.peer").is_some_and(|address| !address.is_loopback())

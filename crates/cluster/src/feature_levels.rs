@@ -72,7 +72,9 @@ mod tests {
             state.apply(Command::PutNode(put)).unwrap();
             let levels = FeatureLevels::new(NodeId(1), 3);
             announced.inspect(|level| levels.on_announced(NodeId(2), *level));
-            levels.check(&state, Feature::DELAYED_EXCHANGES).map_err(|refusal| refusal.text)
+            let feature =
+                Feature { name: "examples", level: 3, command_version: 2, is_used_by: |_| true };
+            levels.check(&state, feature).map_err(|refusal| refusal.text)
         };
         assert_eq!((check(Some(3), None), check(None, Some(3))), (Ok(()), Ok(())));
         assert!(check(Some(3), Some(1)).unwrap_err().contains("runs an older release"));

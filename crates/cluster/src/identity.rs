@@ -1,7 +1,7 @@
 //! The node's identity file in the data directory.
 //!
 //! ```text
-//!  leveret identity 4    format version of the whole data directory
+//!  leveret identity 5    format version of the whole data directory
 //!  node 3f0c…            node ID, generated when the directory is created
 //!  boot 17               boot counter, incremented first thing on every boot
 //!  nonce 5b90…           boot nonces, oldest first

@@ -266,10 +266,6 @@ impl MetadataStore {
 
     /// Completes, checks and encodes a command before it is proposed.
     fn prepare(&self, state: &State, mut command: Command) -> Result<(Command, Bytes), Refusal> {
-        if let Command::DeclareQueue(declare) = &mut command {
-            state.check_deduplication(declare)?;
-            state.make_stream_type_explicit(declare);
-        }
         if let Command::PutVhost(vhost) = &mut command
             && state.vhost(&vhost.name).is_none()
         {
@@ -327,7 +323,7 @@ impl MetadataStore {
                 local_id,
                 &declare.vhost,
                 &declare.name,
-                &declare.arguments,
+                &state.resolve_queue_arguments(declare),
                 defaults,
                 is_reachable,
             );

@@ -11,13 +11,7 @@ use crate::run::CommandContext;
 /// # Errors
 /// The exit status is `Unavailable` if a problem is critical.
 pub(crate) fn run(cx: &mut CommandContext<'_>) -> Result<()> {
-    let response = cx.client.get_response("problems?fresh=true")?;
-    if response.status == 404 {
-        return Err(CommandError::data(
-            "the node does not report problems; set --url to a node that is newer than 0.2.0",
-        ));
-    }
-    let body = error_for_status(response)?.body;
+    let body = error_for_status(cx.client.get_response("problems?fresh=true")?)?.body;
     let Some(problems) = body["problems"].as_array() else {
         return Err(CommandError::data("the response is not a list of problems; check --url"));
     };

@@ -208,12 +208,8 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
             let response = cx.client.send(Method::POST, "definitions", Some(&body), &[])?;
             for skipped in elements(&error_for_status(response)?.body["skipped"]) {
                 let text = |key: &str| format_cell(&skipped[key]);
-                // Version 0.2.0 does not report the virtual host.
-                let location = match skipped.get("vhost") {
-                    Some(vhost) => format!(" in vhost '{}'", format_cell(vhost)),
-                    None => String::new(),
-                };
-                writeln!(cx.out, "skipped {}{location}: {}", text("object"), text("reason"))?;
+                let (object, vhost, reason) = (text("object"), text("vhost"), text("reason"));
+                writeln!(cx.out, "skipped {object} in vhost '{vhost}': {reason}")?;
             }
         }
         _ => return Ok(false),
@@ -243,9 +239,6 @@ fn update_vhost(client: &Client, name: &str, body: &Value) -> Result<()> {
 
 fn print_import_dry_run(cx: &mut CommandContext<'_>, definitions: &Value) -> Result<()> {
     let response = cx.client.send(Method::POST, "dry-run/definitions", Some(definitions), &[])?;
-    if response.status == 404 {
-        return Err(CommandError::data("the node does not support --dry-run; upgrade it"));
-    }
     let report = error_for_status(response)?.body;
     let columns = ["result", "vhost", "object", "changed_fields", "reason"];
     cx.print_columns(elements(&report["objects"]), &columns)?;

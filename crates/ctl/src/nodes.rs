@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use journal::atomic_file;
-use journal::data_dir::select_identity_file;
+use journal::data_dir::{check_version, select_identity_file};
 use journal::disk::real::RealDisk;
 use journal::error::OpenError;
 use journal::inspect::inspect;
@@ -198,6 +198,7 @@ fn reset(cx: &mut CommandContext<'_>, directory: &Path, force: bool) -> Result<(
 fn read_node_id(directory: &Path) -> Result<String> {
     let path = directory.join(select_identity_file(&RealDisk, directory));
     let text = fs::read_to_string(&path).map_err(|error| CommandError::io(&path, &error))?;
+    check_version(directory, &text).map_err(|error| CommandError::data(error.to_string()))?;
     let node = text.lines().find_map(|line| line.strip_prefix("node "));
     let node = node.filter(|node| node.len() == 16);
     node.map(str::to_owned).ok_or_else(|| {

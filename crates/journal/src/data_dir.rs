@@ -15,13 +15,15 @@ pub const IDENTITY_COPY_FILE: &str = "identity.copy";
 /// The text before the version in the first line of the identity file.
 pub const HEADER_PREFIX: &str = "leveret identity ";
 /// Format version of the data directory. Increment it when any stored format changes.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 
 /// The data directory was written in another format version.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "data_dir {directory} has format version {found}, and this build reads only version \
-     {VERSION}; nothing was changed. Run the build that wrote it, or start with an empty directory"
+     {VERSION}; nothing was changed. To keep the data, start the build that wrote it and run \
+     `leveretctl backup FILE`, then start this build on an empty directory and run \
+     `leveretctl restore FILE`"
 )]
 pub struct UnsupportedVersion {
     directory: PathBuf,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::command::Command;
 use crate::objects::Name;
 use crate::objects::exchange::{Exchange, ExchangeKind};
+use crate::objects::user::HashingAlgorithm;
 use crate::objects::vhost::Vhost;
 
 /// The user name recorded for actions that the broker performs itself.
@@ -32,6 +33,7 @@ pub struct DefaultUser {
     pub name: Name,
     /// See [`crate::access::password::hash`].
     pub password_hash: String,
+    pub hashing_algorithm: HashingAlgorithm,
     /// Usually `administrator`.
     pub tags: Vec<String>,
 }

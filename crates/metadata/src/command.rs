@@ -17,6 +17,7 @@ use crate::coordination::CoordinationCommand;
 use crate::ids;
 use crate::objects::Name;
 use crate::objects::binding::Binding;
+use crate::objects::exchange::ExchangeKind;
 use crate::objects::limit::{UserLimit, VhostLimit};
 use crate::objects::member::Member;
 use crate::objects::node::NodeRole;
@@ -361,10 +362,17 @@ pub enum CommandDecodeError {
     Malformed(String),
 }
 
+impl DeclareExchange {
+    /// Whether this declares an `x-delayed-message` exchange.
+    pub fn is_delayed(&self) -> bool {
+        *self.kind == *ExchangeKind::Delayed.as_str()
+    }
+}
+
 impl Command {
     /// The highest version that this release applies. A release that adds a command or changes a
     /// limit must increment it, or older replicas would reject commands that newer replicas apply.
-    pub const VERSION: u8 = 2;
+    pub const VERSION: u8 = 1;
 
     /// The lowest version that can express the command.
     fn version(&self) -> u8 {

@@ -2,18 +2,17 @@
 //!
 //! A policy key is the argument's name without `x-`.
 
+use std::fmt::Display;
+
 use amq_protocol_types::{AMQPValue, FieldTable};
 use model::settings::{Deduplication, DeduplicationWindow};
 use model::time::Millis;
 use serde_json::{Map, Value};
 
 use crate::arguments;
-use crate::command::DeclareQueue;
 use crate::limits::MAX_NAME_BYTES;
-use crate::objects::queue::{Queue, QueueKind};
-use crate::quoted;
+use crate::objects::queue::QueueKind;
 use crate::refusal::{Refusal, Result};
-use crate::state::State;
 
 /// Enables deduplication: a boolean, or the string `true` or `false`.
 pub(crate) const ENABLED: &str = "x-message-deduplication";
@@ -52,7 +51,7 @@ pub(crate) fn is_header_name(name: &str) -> bool {
 }
 
 /// Whether a declaration enables deduplication.
-pub(crate) fn is_requested(arguments: &FieldTable) -> bool {
+fn is_requested(arguments: &FieldTable) -> bool {
     enabled_argument(arguments) == Some(true)
 }
 
@@ -61,13 +60,7 @@ pub(crate) fn have_same_flag(left: &FieldTable, right: &FieldTable) -> bool {
     is_requested(left) == is_requested(right)
 }
 
-/// Whether a policy definition has a deduplication key.
-pub(crate) fn is_in_policy(definition: &Map<String, Value>) -> bool {
-    [ENABLED, SIZE, TTL, HEADER].iter().any(|key| definition.contains_key(policy_key(key)))
-}
-
-/// Merges a queue's arguments with its policy. Invalid arguments, which release 0.2.0 stored
-/// without a check, are ignored.
+/// Merges a queue's arguments with its policy.
 pub(crate) fn resolve(
     kind: QueueKind,
     table: &FieldTable,
@@ -92,56 +85,29 @@ pub(crate) fn resolve(
     Some(Deduplication { header: header.to_owned(), window })
 }
 
-/// The arguments that a queue of this type cannot accept, each with advice for the client.
-fn invalid_arguments(table: &FieldTable, kind: QueueKind) -> Vec<(&'static str, String)> {
-    let mut invalid = Vec::new();
-    let mut require = |key, is_valid: bool, advice: String| {
-        if !is_valid && table.contains_key(key) {
-            invalid.push((key, advice));
+/// Validates the deduplication arguments of `object`, a new queue.
+///
+/// # Errors
+/// 406 if a value is invalid or the queue type cannot deduplicate.
+pub(crate) fn check(object: &impl Display, table: &FieldTable, kind: QueueKind) -> Result {
+    let require = |key: &str, is_valid: bool, advice: &str| {
+        if is_valid || !table.contains_key(key) {
+            return Ok(());
         }
+        Err(Refusal::precondition(format!("invalid arg '{key}' for {object}: {advice}")))
     };
-    require(ENABLED, enabled_argument(table).is_some(), "expected true or false".to_owned());
+    require(ENABLED, enabled_argument(table).is_some(), "expected true or false")?;
     if !kind.capabilities().deduplication {
         let advice =
             "only quorum queues and streams deduplicate messages; set x-queue-type to quorum";
-        require(ENABLED, !is_requested(table), advice.to_owned());
-        return invalid;
+        return require(ENABLED, !is_requested(table), advice);
     }
     for (key, max) in [(SIZE, MAX_SIZE), (TTL, MAX_TTL_MS)] {
         let is_valid = arguments::integer(table, key).is_some_and(|n| (1..=max).contains(&n));
-        require(key, is_valid, format!("expected an integer from 1 to {max}"));
+        require(key, is_valid, &format!("expected an integer from 1 to {max}"))?;
     }
     let is_valid = arguments::string(table, HEADER).is_some_and(|name| is_header_name(&name));
-    require(HEADER, is_valid, format!("expected a name of 1 to {MAX_NAME_BYTES} bytes"));
-    invalid
-}
-
-/// A queue's arguments without those that have no effect and that a new declaration must not have.
-/// Only a queue declared under release 0.2.0 can have any.
-pub fn without_invalid_arguments(queue: &Queue) -> FieldTable {
-    let mut table = queue.arguments.inner().clone();
-    for (key, _) in invalid_arguments(&queue.arguments, queue.kind) {
-        table.remove(key);
-    }
-    table.into()
-}
-
-impl State {
-    /// Validates the deduplication arguments of a new queue. Only the proposing node does this,
-    /// because release 0.2.0 applies a declaration whatever their values.
-    ///
-    /// # Errors
-    /// 406 if a value is invalid or the queue type cannot deduplicate.
-    pub fn check_deduplication(&self, declare: &DeclareQueue) -> Result {
-        let DeclareQueue { vhost, name, arguments, .. } = declare;
-        match invalid_arguments(arguments, self.resolve_queue_kind(declare)).first() {
-            Some((key, advice)) if self.queue(vhost, name).is_none() => {
-                let object = quoted::queue(vhost, name);
-                Err(Refusal::precondition(format!("invalid arg '{key}' for {object}: {advice}")))
-            }
-            _ => Ok(()),
-        }
-    }
+    require(HEADER, is_valid, &format!("expected a name of 1 to {MAX_NAME_BYTES} bytes"))
 }
 
 #[cfg(test)]
@@ -149,7 +115,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::command::Command;
+    use crate::command::{Command, DeclareQueue};
     use crate::fixture::{integer, queue, state, table, text};
 
     const TRUE: AMQPValue = AMQPValue::Boolean(true);
@@ -201,7 +167,8 @@ mod tests {
             ("classic", ENABLED, AMQPValue::Boolean(false), true),
         ] {
             let arguments = table([("x-queue-type", text(kind)), (key, value)]);
-            let result = state().check_deduplication(&DeclareQueue { arguments, ..queue("q") });
+            let declare = Command::DeclareQueue(DeclareQueue { arguments, ..queue("q") });
+            let result = state().apply(declare).map(drop);
             assert_eq!(result.is_ok(), is_valid, "{kind} {key}: {result:?}");
         }
     }

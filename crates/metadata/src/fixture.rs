@@ -29,6 +29,7 @@ pub(crate) fn state() -> State {
             [1, 2, 3, 4],
             b"guest",
         ),
+        hashing_algorithm: HashingAlgorithm::Sha256,
         tags: vec!["administrator".into()],
     };
     for command in boot::commands("/", user) {

@@ -117,7 +117,7 @@ pub fn late_members(members: &[NodeId], is_up: impl Fn(NodeId) -> bool) -> Vec<N
     if offline.len() < members.len() { offline } else { Vec::new() }
 }
 
-/// The type of a replicated queue. A quorum queue may have its type from the vhost's default.
+/// The type of a replicated queue.
 fn group_kind(table: &FieldTable) -> QueueKind {
     if requested_kind(table) == QueueKind::Stream { QueueKind::Stream } else { QueueKind::Quorum }
 }

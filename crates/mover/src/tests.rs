@@ -8,6 +8,7 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use memory_budget::MemoryBudget;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
+use metadata::objects::user::HashingAlgorithm;
 use model::id::{NodeId, Seq};
 use model::message::Message;
 use queue_shard::command::{
@@ -35,7 +36,6 @@ struct Queues {
     lost_publishes: VecDeque<bool>,
     /// Which of the next move steps are applied without a reply.
     lost_replies: VecDeque<bool>,
-    is_outdated: bool,
     /// The routing key of the messages in the source.
     routing_key: &'static str,
     /// Replaces the messages of the source, under the same numbers, just before the next move step.
@@ -61,9 +61,6 @@ impl Queues {
         &mut self,
         MoveCommand { connection, step, mut seqs }: MoveCommand,
     ) -> MoveResult {
-        if self.is_outdated {
-            return MoveResult::Unsupported;
-        }
         self.routing_key = self.next_routing_key.take().unwrap_or(self.routing_key);
         seqs.retain(|seq| match (step, self.source.get_mut(&seq.0)) {
             (MoveStep::Acquire, Some(holder)) => *holder.get_or_insert(connection) == connection,
@@ -170,7 +167,12 @@ impl Fixture {
     /// Like [`Self::new`], and declares both queues with `arguments`.
     fn with_arguments(count: u64, arguments: &FieldTable) -> Self {
         let tags = vec!["management".into()];
-        let user = DefaultUser { name: "guest".into(), password_hash: String::new(), tags };
+        let user = DefaultUser {
+            name: "guest".into(),
+            password_hash: String::new(),
+            hashing_algorithm: HashingAlgorithm::Sha256,
+            tags,
+        };
         let declare = |name: &str| {
             MetadataCommand::DeclareQueue(DeclareQueue {
                 vhost: "/".into(),
@@ -357,14 +359,6 @@ async fn batch_is_charged_to_the_memory_budget_until_the_move_ends() {
 
     fixture.queues.lock().capacity = None;
     assert_eq!((fixture.finished().await.moved, pool.used()), (1, 0));
-}
-
-#[tokio::test(start_paused = true)]
-async fn source_on_an_older_release_fails_the_move() {
-    let fixture = Fixture::new(1);
-    fixture.queues.lock().is_outdated = true;
-    assert!(fixture.run(request()).await.error.unwrap().contains("does not support moves yet"));
-    assert_eq!(fixture.contents(), (vec![1], vec![]));
 }
 
 #[tokio::test(start_paused = true)]

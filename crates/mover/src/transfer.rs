@@ -160,7 +160,7 @@ fn check_exists(state: &State, queue: &Queue, role: &str) -> Result<(), Stop> {
 }
 
 /// Whether a queue dead-letters the messages that it refuses, so that every retry would add a copy.
-/// Such a queue reports a refusal only if its node runs 0.2.0 or has applied a different policy.
+/// Such a queue reports a refusal only if its node has applied a different policy.
 fn dead_letters_refusals(state: &State, queue: &Queue) -> bool {
     let settings = state.effective_queue(queue);
     queue.kind == QueueKind::Classic
@@ -330,13 +330,6 @@ impl<H: MoveHost> Transfer<H> {
         let acquired = match self.unless_cancelled(self.request(MoveStep::Acquire, &seqs)).await? {
             MoveResult::Applied(acquired) => acquired,
             MoveResult::Unavailable => return Ok(Err(self.source_unavailable())),
-            MoveResult::Unsupported => {
-                return Err(Stop::Failed(format!(
-                    "source queue '{}' does not support moves yet; upgrade and start all nodes \
-                     that store it",
-                    self.plan.source.name
-                )));
-            }
         };
         batch.copies.retain(|copy| acquired.binary_search(&copy.seq).is_ok());
         batch.skipped.not_ready = (seqs.len() - batch.copies.len()) as u64;

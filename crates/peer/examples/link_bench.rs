@@ -16,7 +16,7 @@ use model::id::NodeId;
 use peer::handler::{DisconnectReason, Handler};
 use peer::identity::Identity;
 use peer::links::Links;
-use peer::options::{DEFAULT_MAX_QUEUE_BYTES, DEFAULT_SILENCE_TIMEOUT, Encryption, Options};
+use peer::options::{DEFAULT_MAX_QUEUE_BYTES, DEFAULT_SILENCE_TIMEOUT, Options};
 use peer::responder::Responder;
 use peer::secret::Secret;
 use tokio::sync::Notify;
@@ -62,7 +62,6 @@ fn options(name: &str, id: u64) -> Options {
         peers: Vec::new(),
         silence_timeout: DEFAULT_SILENCE_TIMEOUT,
         max_queue_bytes: DEFAULT_MAX_QUEUE_BYTES,
-        encryption: Encryption::Required,
         tls: None,
     }
 }

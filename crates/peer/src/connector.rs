@@ -18,12 +18,10 @@ use crate::connection::Stream;
 use crate::handshake::{Acceptor, Dialer, HandshakeError, Nonce, RemotePeer};
 use crate::identity::ProcessIdentity;
 use crate::link::DialFailure;
-use crate::options::Encryption;
 use crate::refusal::{Reason, Refusal};
 use crate::shared::Shared;
 use crate::task::Command;
 use crate::tls::Established;
-use crate::transport::{NONCE_MARKER, Transport};
 
 #[cfg(test)]
 mod tests;
@@ -34,7 +32,6 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A connection whose remote end has proved its identity.
 pub(crate) struct Authenticated {
     pub(crate) stream: Box<dyn Stream>,
-    pub(crate) transport: Transport,
     /// Bytes read past the end of the handshake.
     pub(crate) input: BytesMut,
     pub(crate) process: Arc<ProcessIdentity>,
@@ -94,11 +91,11 @@ pub(crate) async fn dial(
     session: u64,
 ) -> Result<Authenticated, DialError> {
     let connect = async {
-        let (stream, transport) = establish(&shared, &address).await?;
-        let (credentials, nonce) = (shared.credentials(), handshake_nonce());
+        let (stream, binding) = establish(&shared, &address).await?;
+        let (credentials, nonce) = (shared.credentials(), random_nonce());
         let mut hello = BytesMut::new();
-        let dialer = Dialer::new(credentials, transport, Some(name), session, nonce, &mut hello);
-        handshake_outbound(dialer, hello, stream, transport).await.map_err(|cause| {
+        let dialer = Dialer::new(credentials, binding, Some(name), session, nonce, &mut hello);
+        handshake_outbound(dialer, hello, stream).await.map_err(|cause| {
             let refusal = match &cause {
                 DialHandshakeError::Handshake(HandshakeError::RefusedByPeer(refusal)) => {
                     Some(refusal.clone())
@@ -114,29 +111,15 @@ pub(crate) async fn dial(
         .unwrap_or_else(|_| Err(DialError::new(&address, format!("no response within {limit:?}"))))
 }
 
-/// Opens a TLS connection or, in transition, a plaintext connection to a peer that rejects TLS.
+/// Opens a TLS connection.
 async fn establish(shared: &Shared, address: &str) -> Result<Established, DialError> {
-    let error = match shared.tls.connect(connect_tcp(address).await?, address).await {
-        Ok(established) => return Ok(established),
-        Err(error) => error,
-    };
-    // Version 0.2.0 closes a connection that does not start with its magic.
-    let was_closed =
-        matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset);
-    let cause = match shared.tls.encryption() {
-        Some(Encryption::Transition) if was_closed => {
-            let stream: Box<dyn Stream> = Box::new(connect_tcp(address).await?);
-            return Ok((stream, Transport::Plaintext(Encryption::Transition)));
-        }
-        Some(Encryption::Required) if was_closed => {
-            "the peer closed the connection during the TLS handshake; if it runs version 0.2.0, \
-             set cluster.encryption = \"transition\" on this node until all nodes are upgraded"
-                .to_owned()
-        }
-        Some(_) => format!("TLS: {error}; check that cluster.tls.* is set on all nodes or on none"),
-        None => format!("TLS: {error}"),
-    };
-    Err(DialError::new(address, cause))
+    shared.tls.connect(connect_tcp(address).await?, address).await.map_err(|error| {
+        let advice = match shared.tls.certificates() {
+            Some(_) => "",
+            None => "; check that cluster.tls.* is set on all nodes or on none",
+        };
+        DialError::new(address, format!("TLS: {error}{advice}"))
+    })
 }
 
 async fn connect_tcp(address: &str) -> Result<TcpStream, DialError> {
@@ -165,7 +148,6 @@ async fn handshake_outbound(
     mut dialer: Dialer,
     mut out: BytesMut,
     mut stream: Box<dyn Stream>,
-    transport: Transport,
 ) -> Result<Authenticated, DialHandshakeError> {
     let mut input = BytesMut::new();
     loop {
@@ -175,13 +157,7 @@ async fn handshake_outbound(
             return Err(DialHandshakeError::Closed);
         }
         if let Some(RemotePeer { process, session }) = dialer.read(&mut input, &mut out)? {
-            return Ok(Authenticated {
-                stream,
-                transport,
-                input,
-                process: Arc::new(process),
-                session,
-            });
+            return Ok(Authenticated { stream, input, process: Arc::new(process), session });
         }
     }
 }
@@ -217,9 +193,9 @@ async fn handshake_inbound(
     shared: Arc<Shared>,
 ) -> Result<(), Box<dyn Error + Send + Sync>> {
     let accepted = shared.tls.accept(stream).await.map_err(|error| format!("TLS: {error}"))?;
-    let Some((mut stream, transport)) = accepted else { return Ok(()) };
+    let Some((mut stream, binding)) = accepted else { return Ok(()) };
     let (mut input, mut out) = (BytesMut::new(), BytesMut::new());
-    let mut acceptor = Acceptor::new(shared.credentials(), transport, handshake_nonce());
+    let mut acceptor = Acceptor::new(shared.credentials(), binding, random_nonce());
     let RemotePeer { process, session } = loop {
         if stream.read_buf(&mut input).await? == 0 {
             return Err("connection closed during the handshake".into());
@@ -243,8 +219,7 @@ async fn handshake_inbound(
             }
         }
     };
-    let authenticated =
-        Authenticated { stream, transport, input, process: Arc::new(process), session };
+    let authenticated = Authenticated { stream, input, process: Arc::new(process), session };
     let incoming = IncomingConnection { authenticated, acceptor, address };
     let identity = &incoming.authenticated.process.identity;
     if let Err(refusal) = shared.handler().admit(identity) {
@@ -269,13 +244,6 @@ async fn write_and_close(stream: &mut Box<dyn Stream>, message: &[u8]) {
         io::Result::Ok(())
     };
     let _timed_out = timeout(Duration::from_secs(1), close).await.is_err();
-}
-
-/// Returns a random nonce that announces support for encryption.
-fn handshake_nonce() -> Nonce {
-    let mut nonce = random_nonce();
-    *nonce.last_chunk_mut().expect("a nonce is longer than the marker") = *NONCE_MARKER;
-    nonce
 }
 
 pub(crate) fn random_nonce() -> Nonce {

@@ -17,8 +17,8 @@
 //! appends a proof if it has authenticated the dialer. Anyone can send a refusal without a valid
 //! proof, so the dialer only logs it.
 //!
-//! TLS protects the later frames. The transcript includes the channel binding of the TLS session,
-//! so the proofs are invalid in any other session; see [`transport`](crate::transport).
+//! TLS protects the later frames. The transcript starts with the channel binding of the TLS
+//! session, so the proofs are invalid in any other session, such as that of a relay.
 //!
 //! Message sizes are limited to bound the memory that an unauthenticated client can use.
 
@@ -32,7 +32,6 @@ use crate::identity::{
 };
 use crate::refusal::{Reason, Refusal};
 use crate::secret::{PROOF_LEN, Role, Secret};
-use crate::transport::Transport;
 
 #[cfg(test)]
 mod tests;
@@ -43,11 +42,9 @@ const MAGIC: [u8; 8] = *b"LEVRPEER";
 /// Each side announces its highest version, and the connection uses the lower of the two. A newer
 /// peer is therefore accepted: that peer either falls back or refuses the connection. `Hello` is
 /// sent before the peer's version is known, so its layout must never change.
-pub(crate) const VERSION: u16 = 4;
+pub(crate) const VERSION: u16 = 5;
 const PREAMBLE_LEN: usize = MAGIC.len() + 2;
 const NONCE_LEN: usize = 32;
-/// Precedes the channel binding in the transcript. No message starts with these bytes.
-const BINDING_LABEL: &[u8] = b"tls-exporter";
 
 const HELLO: u8 = 1;
 const CHALLENGE: u8 = 2;
@@ -71,6 +68,9 @@ const _: () = {
 
 /// A random value that makes each transcript unique.
 pub(crate) type Nonce = [u8; NONCE_LEN];
+
+/// The `tls-exporter` channel binding of RFC 9266, which is unique to a TLS session.
+pub(crate) type ChannelBinding = [u8; 32];
 
 /// A handshake failure.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -115,24 +115,14 @@ pub(crate) struct Credentials {
 #[derive(Debug)]
 struct HandshakeCodec {
     credentials: Credentials,
-    transport: Transport,
     nonce: Nonce,
     transcript: Vec<u8>,
     preamble_received: bool,
 }
 
 impl HandshakeCodec {
-    fn new(credentials: Credentials, transport: Transport, nonce: Nonce) -> Self {
-        Self { credentials, transport, nonce, transcript: Vec::new(), preamble_received: false }
-    }
-
-    /// Adds the channel binding, if any, to the transcript, just before `Challenge`.
-    fn bind_to_transport(&mut self, remote_nonce: &[u8]) -> Result<(), Refusal> {
-        if let Some(binding) = self.transport.binding([self.nonce.as_slice(), remote_nonce])? {
-            self.transcript.extend_from_slice(BINDING_LABEL);
-            self.transcript.extend_from_slice(&binding);
-        }
-        Ok(())
+    fn new(credentials: Credentials, binding: ChannelBinding, nonce: Nonce) -> Self {
+        Self { credentials, nonce, transcript: binding.to_vec(), preamble_received: false }
     }
 
     /// Writes a message, followed by a proof if `role` is given.
@@ -266,14 +256,14 @@ impl Dialer {
     /// Writes `Hello` to `out`. `session` is the local session number to send to the peer.
     pub(crate) fn new(
         credentials: Credentials,
-        transport: Transport,
+        binding: ChannelBinding,
         expected_name: Option<Arc<str>>,
         session: u64,
         nonce: Nonce,
         out: &mut BytesMut,
     ) -> Self {
         let cluster = Arc::clone(&credentials.cluster);
-        let mut codec = HandshakeCodec::new(credentials, transport, nonce);
+        let mut codec = HandshakeCodec::new(credentials, binding, nonce);
         codec.write_preamble(out);
         let mut body = BytesMut::new();
         body.put_slice(&nonce);
@@ -304,7 +294,6 @@ impl Dialer {
             if message.body().len() != NONCE_LEN {
                 return Err(HandshakeError::Malformed("challenge"));
             }
-            self.codec.bind_to_transport(message.body()).map_err(HandshakeError::RefusedLocally)?;
             self.codec.append_to_transcript(&message);
             let mut body = BytesMut::new();
             self.codec.credentials.local.encode(&mut body);
@@ -353,8 +342,8 @@ enum AcceptorState {
 }
 
 impl Acceptor {
-    pub(crate) fn new(credentials: Credentials, transport: Transport, nonce: Nonce) -> Self {
-        let codec = HandshakeCodec::new(credentials, transport, nonce);
+    pub(crate) fn new(credentials: Credentials, binding: ChannelBinding, nonce: Nonce) -> Self {
+        let codec = HandshakeCodec::new(credentials, binding, nonce);
         Self { codec, state: AcceptorState::AwaitingHello }
     }
 
@@ -389,9 +378,6 @@ impl Acceptor {
             }
             self.codec.append_to_transcript(&message);
             self.codec.write_preamble(out);
-            if let Err(refusal) = self.codec.bind_to_transport(&message.body()[..NONCE_LEN]) {
-                return Err(self.refuse(out, refusal));
-            }
             let nonce = self.codec.nonce;
             self.codec.write_message(out, CHALLENGE, &nonce, None);
             self.state = AcceptorState::AwaitingProof;
@@ -450,8 +436,10 @@ impl Acceptor {
 }
 
 fn wrong_version(remote_version: u16) -> Refusal {
-    let detail =
-        format!("this node uses protocol version {VERSION}, the peer uses {remote_version}");
+    let detail = format!(
+        "the older node uses protocol version {remote_version}, and the newer node requires \
+         {VERSION}; they cannot be in one cluster. Move the data with backup and restore"
+    );
     Refusal::new(Reason::WrongVersion, detail)
 }
 

@@ -14,7 +14,6 @@
 //!   │   └── outbox              send queue and pending requests
 //!   └── connector  accepts and dials
 //!       ├── handshake   (pure)  mutual authentication with the shared secret
-//!       │   └── transport (pure)  channel binding and downgrade protection
 //!       └── tls                 encryption, with or without certificates
 //! ```
 
@@ -37,7 +36,6 @@ mod connector;
 mod handshake;
 mod link;
 mod task;
-mod transport;
 
 #[cfg(test)]
 #[path = "../../../tests/golden/messages.rs"]

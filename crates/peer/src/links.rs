@@ -19,7 +19,7 @@ use crate::connector::{accept_loop, random_nonce};
 use crate::handler::Handler;
 use crate::handshake::Credentials;
 use crate::identity::{Identity, ProcessIdentity};
-use crate::options::{Encryption, MIN_SILENCE_TIMEOUT, Options, OutOfRange};
+use crate::options::{MIN_SILENCE_TIMEOUT, Options, OutOfRange};
 use crate::outbox::{Outbox, ResponseResult, SendError};
 use crate::shared::{PeerState, Shared};
 use crate::tls::Tls;
@@ -76,14 +76,8 @@ impl Links {
         options.validate()?;
         let tls = match options.tls.take() {
             Some(files) => Tls::load(files).map_err(LinksError::Tls)?,
-            None => Tls::anonymous(options.encryption),
+            None => Tls::anonymous(),
         };
-        if tls.encryption() == Some(Encryption::Transition) {
-            tracing::warn!(
-                "cluster.encryption is \"transition\", so links to nodes of version 0.2.0 are not \
-                 encrypted; remove the setting once all nodes are upgraded"
-            );
-        }
         let listen_error = |error| LinksError::Listen { address: options.listen, error };
         let listener =
             TcpListener::bind(&options.listen.to_string()).await.map_err(listen_error)?;

@@ -15,15 +15,6 @@ pub const MIN_SILENCE_TIMEOUT: Duration = Duration::from_millis(20);
 /// The default of [`Options::max_queue_bytes`].
 pub const DEFAULT_MAX_QUEUE_BYTES: usize = 32 * 1024 * 1024;
 
-/// Whether a node links with peers of version 0.2.0, which need certificates to encrypt.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Encryption {
-    /// All links are encrypted.
-    Required,
-    /// Links to version 0.2.0 are plaintext. All other links are encrypted.
-    Transition,
-}
-
 /// Settings of [`Links`](crate::links::Links).
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -45,8 +36,6 @@ pub struct Options {
     /// Per-peer limit on unwritten messages and requests, at least 1. Responses and priority
     /// channels have separate limits of the same size.
     pub max_queue_bytes: usize,
-    /// Has no effect with `tls`, which never allows plaintext.
-    pub encryption: Encryption,
     /// `None` for TLS without certificates. Either all nodes have certificates or none does.
     pub tls: Option<TlsFiles>,
 }

@@ -79,8 +79,6 @@ pub struct PeerState {
     pub advertised: Option<String>,
     /// The peer's identity while the link is up.
     pub up: Option<Identity>,
-    /// Whether the most recent connection is encrypted.
-    pub is_encrypted: bool,
     /// The last dial error. Cleared by a successful dial.
     pub error: Option<String>,
     pub traffic: Arc<PeerTraffic>,

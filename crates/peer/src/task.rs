@@ -261,7 +261,6 @@ impl PeerTask {
         authenticated: Authenticated,
         acceptor: Option<Acceptor>,
     ) {
-        self.state.lock().is_encrypted = authenticated.transport.is_encrypted();
         let process = Arc::clone(&authenticated.process);
         let event = Event::Connected { side, process, session: authenticated.session };
         self.step(event, Some(NewConnection { side, authenticated, acceptor }));
@@ -335,12 +334,6 @@ impl PeerTask {
                 }
                 self.state.lock().up = Some(identity.clone());
                 tracing::info!(peer = &*self.name, node = %id, boot, "peer is up");
-                if !self.state.lock().is_encrypted {
-                    tracing::warn!(
-                        peer = &*self.name,
-                        "the link is not encrypted, because the peer runs version 0.2.0; upgrade it"
-                    );
-                }
                 self.shared.handler().on_up(identity);
             }
             Effect::Down(process, reason) => {

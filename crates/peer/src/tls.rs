@@ -17,15 +17,12 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
 use crate::connection::Stream;
-use crate::options::Encryption;
-use crate::transport::Transport;
+use crate::handshake::ChannelBinding;
 
 mod anonymous;
 #[cfg(test)]
 mod tests;
 
-/// The first byte of a TLS connection.
-pub(crate) const HANDSHAKE_RECORD: u8 = 0x16;
 /// Without a buffer, rustls would read 4 KiB per system call.
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Lets rustls encrypt a typical write batch at once and send it with one system call. A connection
@@ -33,7 +30,7 @@ const READ_BUFFER_BYTES: usize = 64 * 1024;
 const WRITE_BUFFER_BYTES: usize = 512 * 1024;
 
 /// A connection that is ready for the peer handshake.
-pub(crate) type Established = (Box<dyn Stream>, Transport);
+pub(crate) type Established = (Box<dyn Stream>, ChannelBinding);
 
 /// Whether an error on an established connection comes from TLS rather than from the socket. After
 /// the handshake, this means that one of the nodes has received an invalid record.
@@ -59,14 +56,13 @@ pub struct TlsFiles {
 #[derive(Debug)]
 pub(crate) enum Tls {
     Verified(Box<TlsLoader>),
-    Anonymous { server: Arc<ServerConfig>, client: Arc<ClientConfig>, encryption: Encryption },
+    Anonymous { server: Arc<ServerConfig>, client: Arc<ClientConfig> },
 }
 
 impl Tls {
     /// Generates a key for TLS without certificates.
-    pub(crate) fn anonymous(encryption: Encryption) -> Self {
-        let (server, client) = (anonymous::server_config(), anonymous::client_config());
-        Self::Anonymous { server, client, encryption }
+    pub(crate) fn anonymous() -> Self {
+        Self::Anonymous { server: anonymous::server_config(), client: anonymous::client_config() }
     }
 
     /// Loads the files with blocking I/O.
@@ -81,24 +77,21 @@ impl Tls {
         TlsLoader::load(settings).map(Box::new).map(Self::Verified)
     }
 
-    /// Performs the server handshake. A connection that does not start with TLS is returned as
-    /// plaintext if the node has no certificates. Returns `None` if the client closes the
-    /// connection without sending anything, as a TCP health check does.
+    /// Performs the server handshake. Returns `None` if the client closes the connection without
+    /// sending anything, as a TCP health check does.
     pub(crate) async fn accept(&self, stream: TcpStream) -> io::Result<Option<Established>> {
         let mut stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
-        let Some(first_byte) = stream.fill_buf().await?.first().copied() else { return Ok(None) };
+        if stream.fill_buf().await?.is_empty() {
+            return Ok(None);
+        }
         let config = match self {
             Self::Verified(loader) => Arc::clone(&loader.current().server),
-            Self::Anonymous { server, .. } if first_byte == HANDSHAKE_RECORD => Arc::clone(server),
-            Self::Anonymous { encryption, .. } => {
-                let stream: Box<dyn Stream> = Box::new(stream);
-                return Ok(Some((stream, Transport::Plaintext(*encryption))));
-            }
+            Self::Anonymous { server, .. } => Arc::clone(server),
         };
         let mut stream = TlsAcceptor::from(config).accept(stream).await?;
-        let transport = self.prepare_session(stream.get_mut().1)?;
+        let binding = prepare_session(stream.get_mut().1)?;
         let stream: Box<dyn Stream> = Box::new(stream);
-        Ok(Some((stream, transport)))
+        Ok(Some((stream, binding)))
     }
 
     /// Performs the client handshake. A certificate must be valid for the host part of `address`.
@@ -121,29 +114,9 @@ impl Tls {
         };
         let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
         let mut stream = TlsConnector::from(config).connect(name, stream).await?;
-        let transport = self.prepare_session(stream.get_mut().1)?;
+        let binding = prepare_session(stream.get_mut().1)?;
         let stream: Box<dyn Stream> = Box::new(stream);
-        Ok((stream, transport))
-    }
-
-    /// Sizes the write buffer of an established session and exports its channel binding.
-    fn prepare_session<D>(&self, session: &mut ConnectionCommon<D>) -> io::Result<Transport> {
-        session.set_buffer_limit(Some(WRITE_BUFFER_BYTES));
-        let binding = session
-            .export_keying_material([0_u8; 32], b"EXPORTER-Channel-Binding", None)
-            .map_err(io::Error::other)?;
-        Ok(match self {
-            Self::Verified(_) => Transport::VerifiedTls(binding),
-            Self::Anonymous { .. } => Transport::AnonymousTls(binding),
-        })
-    }
-
-    /// The policy for plaintext peers, or `None` with certificates.
-    pub(crate) fn encryption(&self) -> Option<Encryption> {
-        match self {
-            Self::Verified(_) => None,
-            Self::Anonymous { encryption, .. } => Some(*encryption),
-        }
+        Ok((stream, binding))
     }
 
     pub(crate) fn certificates(&self) -> Option<Certificates> {
@@ -152,4 +125,12 @@ impl Tls {
             Self::Anonymous { .. } => None,
         }
     }
+}
+
+/// Sizes the write buffer of an established session and exports its channel binding.
+fn prepare_session<D>(session: &mut ConnectionCommon<D>) -> io::Result<ChannelBinding> {
+    session.set_buffer_limit(Some(WRITE_BUFFER_BYTES));
+    session
+        .export_keying_material([0_u8; 32], b"EXPORTER-Channel-Binding", None)
+        .map_err(io::Error::other)
 }

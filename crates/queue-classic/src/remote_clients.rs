@@ -289,7 +289,7 @@ impl ClassicQueues {
                 self.remote_clients.register(node, queue, command.connection);
                 let reply_tx = remote_reply_sender(sink, number, |result| match result {
                     MoveResult::Applied(seqs) => Reply::Moved(seqs),
-                    MoveResult::Unavailable | MoveResult::Unsupported => Reply::Empty,
+                    MoveResult::Unavailable => Reply::Empty,
                 });
                 QueueOp::Move { command, reply_tx }
             }

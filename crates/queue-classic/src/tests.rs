@@ -11,6 +11,7 @@ use journal::op::{Lsn, Op};
 use journal_activation::file::JournalUid;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
+use metadata::objects::user::HashingAlgorithm;
 use metadata::state::State;
 use model::id::{ConnectionId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
@@ -105,6 +106,7 @@ pub(super) fn test_context() -> (ShardContext, Arc<Inbox>) {
     let user = DefaultUser {
         name: "guest".into(),
         password_hash: String::new(),
+        hashing_algorithm: HashingAlgorithm::Sha256,
         tags: vec!["administrator".into()],
     };
     let target = DeclareQueue {

@@ -160,15 +160,14 @@ impl Settings {
     }
 
     const VERSION: u8 = 1;
-    /// Appends a third flag byte. Written only if one of its flags is set.
-    const EXTENDED_VERSION: u8 = 2;
     const DELAY_QUEUE: u8 = 1;
     /// The header name, the window size and the TTL follow. A size or TTL of 0 means none.
     const DEDUPLICATION: u8 = 2;
     /// The size limit and the age limit follow, each plus one or 0 for none, then the shrink epoch.
     const RETENTION: u8 = 4;
 
-    /// Encodes the version, two flag bytes and a varint for each numeric setting that is present.
+    /// Encodes the version, two flag bytes, a varint for each numeric setting that is present,
+    /// and a third flag byte followed by the settings that it announces.
     pub fn encode(&self) -> Vec<u8> {
         let mut out = vec![Self::VERSION, 0, 0];
         let flags = [
@@ -211,10 +210,7 @@ impl Settings {
         let extended_flags = (u8::from(self.is_delay_queue) * Self::DELAY_QUEUE)
             | (u8::from(self.deduplication.is_some()) * Self::DEDUPLICATION)
             | (u8::from(self.retention.is_some()) * Self::RETENTION);
-        if extended_flags != 0 {
-            out[0] = Self::EXTENDED_VERSION;
-            out.push(extended_flags);
-        }
+        out.push(extended_flags);
         if let Some(Deduplication { header, window }) = self.deduplication.as_deref() {
             varint::put(&mut out, header.len() as u64);
             out.extend_from_slice(header.as_bytes());
@@ -234,7 +230,7 @@ impl Settings {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(bytes);
         let version = reader.byte()?;
-        if !matches!(version, Self::VERSION | Self::EXTENDED_VERSION) {
+        if version != Self::VERSION {
             return Err(DecodeError::Version(version));
         }
         let flags = reader.byte()?;
@@ -277,18 +273,16 @@ impl Settings {
                 }),
             },
         };
-        if version == Self::EXTENDED_VERSION {
-            let flags = reader.flags(Self::DELAY_QUEUE | Self::DEDUPLICATION | Self::RETENTION)?;
-            settings.is_delay_queue = flags & Self::DELAY_QUEUE != 0;
-            if flags & Self::DEDUPLICATION != 0 {
-                settings.deduplication = Some(Arc::new(decode_deduplication(&mut reader)?));
-            }
-            if flags & Self::RETENTION != 0 {
-                let max_bytes = reader.take()?.checked_sub(1);
-                let max_age = reader.take()?.checked_sub(1).map(Millis);
-                settings.retention = Some(Retention { max_bytes, max_age });
-                settings.shrink_epoch = reader.take()?;
-            }
+        let flags = reader.flags(Self::DELAY_QUEUE | Self::DEDUPLICATION | Self::RETENTION)?;
+        settings.is_delay_queue = flags & Self::DELAY_QUEUE != 0;
+        if flags & Self::DEDUPLICATION != 0 {
+            settings.deduplication = Some(Arc::new(decode_deduplication(&mut reader)?));
+        }
+        if flags & Self::RETENTION != 0 {
+            let max_bytes = reader.take()?.checked_sub(1);
+            let max_age = reader.take()?.checked_sub(1).map(Millis);
+            settings.retention = Some(Retention { max_bytes, max_age });
+            settings.shrink_epoch = reader.take()?;
         }
         reader.finish()?;
         Ok(settings)
@@ -384,7 +378,7 @@ mod tests {
             delivery_limit: Some(20),
             ..Settings::new(Semantics::Quorum)
         };
-        assert_eq!(settings.encode(), [1, 0b1011, 0b1_0001, 0xac, 2, 20]);
+        assert_eq!(settings.encode(), [1, 0b1011, 0b1_0001, 0xac, 2, 20, 0]);
     }
 
     #[test]
@@ -393,10 +387,10 @@ mod tests {
         assert_eq!(Settings::decode(&[3, 0, 0]), Err(DecodeError::Version(3)));
         assert_eq!(Settings::decode(&[1, 0b110, 0]), Err(DecodeError::Flags(0b110)));
         assert!(
-            Settings::decode(&[1, 0, 0x80]).is_ok(),
+            Settings::decode(&[1, 0, 0x80, 0]).is_ok(),
             "at-least-once decodes without a dead letter exchange"
         );
-        assert_eq!(Settings::decode(&[1, 0, 0, 0]), Err(DecodeError::Length(1)));
+        assert_eq!(Settings::decode(&[1, 0, 0, 0, 0]), Err(DecodeError::Length(1)));
         let too_large = Settings::decode(&[1, 0, 0b10_0000, 0x80, 2]);
         assert_eq!(too_large, Err(DecodeError::Value("integer out of range")));
     }

@@ -13,7 +13,7 @@ use queue_rpc::client::{Leader, Waiter};
 use queue_rpc::command::{AckMode, QueueCommand};
 use queue_rpc::proxy::QueueProxy;
 use queue_rpc::queues::RpcQueue;
-use queue_rpc::version::{self, FormatError};
+use queue_rpc::version::FormatError;
 use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, QueueOp, ShardEvent};
@@ -203,39 +203,8 @@ impl QuorumQueue {
         {
             self.host.change_group(self.proxy.spec.id, member);
         }
-        self.propose_settings();
-    }
-
-    /// On the leader, proposes the settings if they have changed, after the version they need.
-    fn propose_settings(&mut self) {
-        self.upgrade_machine_version();
-        let spec = self.supported_spec();
         if let Some(replica) = &mut self.replica {
-            replica.configure(&spec);
-        }
-    }
-
-    /// The spec without deduplication while a member may run a release that lacks it. This concerns
-    /// queues that were declared with the argument under release 0.2.0, which ignored it and
-    /// had no streams.
-    fn supported_spec(&self) -> QueueSpec {
-        let mut spec = self.proxy.spec.clone();
-        let members = spec.placement.members().iter();
-        let common = members.map(|member| self.host.max_machine_version(member.node)).min();
-        let current = self.replica.as_ref().map(|replica| replica.machine().version());
-        let is_stream = spec.settings.retention.is_some();
-        if common.flatten().max(current) < Some(version::DEDUPLICATION) && !is_stream {
-            spec.settings.deduplication = None;
-        }
-        spec
-    }
-
-    /// Upgrades the state machine if the members now allow it, and applies settings that had to wait.
-    fn on_members_changed(&mut self) {
-        if self.proxy.spec.settings.deduplication.is_some() {
-            self.propose_settings();
-        } else {
-            self.upgrade_machine_version();
+            replica.configure(&self.proxy.spec);
         }
     }
 
@@ -269,7 +238,7 @@ impl QuorumQueue {
         if let Some(replica) = &mut self.replica {
             replica.on_node_up(node);
         }
-        self.on_members_changed();
+        self.upgrade_machine_version();
         // An earlier attempt may have failed because the metadata group had no majority.
         self.finish_deletion(cx);
     }
@@ -328,9 +297,8 @@ impl QuorumQueue {
         let members = self.voters.iter().chain(&self.learners);
         // `None`, for a member that has not announced a version, is the minimum.
         let lowest = members.map(|node| self.host.max_machine_version(*node)).min();
-        let required = version::required_by(&self.supported_spec().settings);
         if let Some(replica) = &mut self.replica {
-            replica.upgrade_machine_version(lowest.flatten().unwrap_or_default().max(required));
+            replica.upgrade_machine_version(lowest.flatten().unwrap_or_default());
         }
     }
 
@@ -358,8 +326,7 @@ impl QuorumQueue {
                 }
             }
             RaftEvent::Role(Role::Leader { term }) => {
-                let spec = self.supported_spec();
-                self.replica.as_mut()?.become_leader(cx.now, term, &spec);
+                replica.become_leader(cx.now, term, &self.proxy.spec);
                 let leader = Leader { node: self.proxy.client.local_boot().node, term };
                 self.proxy.client.set_leader(cx.now, Some(leader));
                 self.check_holder_nodes(cx);
@@ -404,7 +371,7 @@ impl QuorumQueue {
             RaftEvent::Members { voters, learners } => {
                 self.voters = voters;
                 self.learners = learners;
-                self.on_members_changed();
+                self.upgrade_machine_version();
             }
             RaftEvent::Failed(error) => {
                 tracing::error!(queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, error,
@@ -679,7 +646,7 @@ impl RpcQueue for QuorumQueue {
             ready_by_priority: queue.ready_by_priority().collect(),
             deduplication_keys: if machine.is_new() {
                 // An unused queue commits its settings with its first command.
-                self.supported_spec().settings.deduplication.map(|_| 0)
+                self.proxy.spec.settings.deduplication.as_ref().map(|_| 0)
             } else {
                 machine.deduplication_key_count()
             },

@@ -173,11 +173,10 @@ impl QueueStateMachine {
         }
         self.cancelled.clear();
         self.gets.clear();
-        let version = self.version.max(version::required_by(queue.settings()));
         // A deduplication key may belong to a lost message, which must not make a retry a duplicate.
         self.recent_keys = RecentKeys::default();
         self.keys = if queue.settings().is_delay_queue { keys } else { MessageKeys::default() };
-        Self { version, queue, last_seq, is_new: false, ..self }
+        Self { queue, last_seq, is_new: false, ..self }
     }
 
     pub(crate) fn keys(&self) -> &MessageKeys {
@@ -436,8 +435,6 @@ impl QueueStateMachine {
             QueueCommand::Invalid { is_publish: false, .. } | QueueCommand::Offsets(_) => {
                 Reply::Lost
             }
-            QueueCommand::Move(_) if self.version < version::MOVES => Reply::Lost,
-            QueueCommand::Progress(_) if self.version < version::STREAMS => Reply::Lost,
             // The result is not kept. The sender repeats the step under a new number.
             QueueCommand::Move(_) => Reply::Empty,
             QueueCommand::Cancel { .. } => Reply::Cancelled(false),
@@ -524,8 +521,6 @@ impl QueueStateMachine {
                 }
                 self.get(sender, number, connection, acks, outputs);
             }
-            // Replicas that run release 0.2.0 reject the unknown command with the same reply.
-            QueueCommand::Move(_) if self.version < version::MOVES => reply(outputs, Reply::Lost),
             QueueCommand::Move(_) if self.is_deleted => reply(outputs, Reply::Empty),
             QueueCommand::Move(command) => {
                 let seqs = self.apply_move(sender, command, outputs);
@@ -534,11 +529,6 @@ impl QueueStateMachine {
             QueueCommand::ConnectionLost { connection } => {
                 let is_lost = |boot, owner| boot == sender && owner == connection;
                 self.detach_matching(is_lost, true, outputs);
-            }
-            QueueCommand::Progress(_) | QueueCommand::Offsets(_)
-                if self.version < version::STREAMS =>
-            {
-                reply(outputs, Reply::Lost);
             }
             QueueCommand::Progress(progress) => self.apply_progress(&progress),
             QueueCommand::Offsets(command) => reply(outputs, self.apply_offset_command(&command)),

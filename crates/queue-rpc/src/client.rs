@@ -680,8 +680,6 @@ impl QueueClient {
             }
             (Waiter::Get { reply_to, .. }, _) => send_reply(reply_to, GetResult::Empty),
             (Waiter::Move(to), Reply::Moved(seqs)) => send_reply(to, MoveResult::Applied(seqs)),
-            // This is how release 0.2.0 answers a command that it does not know.
-            (Waiter::Move(to), Reply::Lost) => send_reply(to, MoveResult::Unsupported),
             (Waiter::Move(to), _) => send_reply(to, MoveResult::Unavailable),
             (Waiter::Offsets(_, to), Reply::Offsets(reply)) => send_reply(to, Some(reply)),
             (Waiter::Offsets(_, to), _) => send_reply(to, None),

@@ -79,8 +79,7 @@ pub enum QueueCommand {
     Cancel { consumer: ConsumerId },
     /// `basic.get`, for a message of at most `max_bytes`.
     Get { connection: ConnectionId, acks: AckMode, max_bytes: u64 },
-    /// Acquires or removes messages by sequence number. A quorum queue rejects it before
-    /// [`version::MOVES`].
+    /// Acquires or removes messages by sequence number.
     Move(MoveCommand),
     /// Streams only: reports the activity of the sender's consumers.
     Progress(Box<StreamProgress>),
@@ -174,7 +173,7 @@ pub struct PublishedMessage {
     /// Set for a message from a backup.
     pub restored: Option<RestoredState>,
     /// A dead letter or a moved message. A classic queue that dead-letters it instead of enqueueing
-    /// it does not report a refusal. Version 0.2.0 ignores this flag.
+    /// it does not report a refusal.
     pub is_forwarded: bool,
     /// An operator moved the message here from another queue. It is never dropped as a duplicate.
     pub is_moved: bool,

@@ -535,7 +535,7 @@ mod tests {
     fn responses_match_golden() {
         use QueueEvent as E;
         let mut response = sample_response();
-        // `Moved`, `Offsets` and `Started` are newer than the golden file.
+        // `Moved`, `Offsets` and `Started` have separate tests.
         golden::assert_covers! { response.events;
             E::Refused { .. }, E::Deliver { .. }, E::Attaching { .. }, E::Attached { .. },
             E::Cancelled { .. }, E::TimedOut { .. }, E::Demand { .. }, E::CreditRequest { .. },

@@ -15,41 +15,13 @@
 //! (its node was downgraded, or joined with an older release) logs an error, stops and produces no
 //! snapshots. It resumes after its node is upgraded.
 
-use metadata::features::Feature;
 use model::DecodeError;
-use queue_core::settings::Settings;
 
 /// The version of a new group.
 pub const INITIAL: u8 = 1;
 
-/// The version that adds [`QueueCommand::Move`](crate::command::QueueCommand::Move), and acquired
-/// messages in snapshots.
-pub const MOVES: u8 = 2;
-
-/// The version that adds delay queues, and message keys in snapshots.
-pub const DELAYS: u8 = Feature::DELAYED_EXCHANGES.level;
-
-/// The version that adds message deduplication.
-pub const DEDUPLICATION: u8 = Feature::DEDUPLICATION.level;
-
-/// The version that adds streams.
-pub const STREAMS: u8 = Feature::STREAMS.level;
-
 /// The newest version that this node supports.
-pub const LATEST: u8 = 3;
-
-/// The lowest version that can run a queue with these settings.
-pub fn required_by(settings: &Settings) -> u8 {
-    if settings.retention.is_some() {
-        STREAMS
-    } else if settings.deduplication.is_some() {
-        DEDUPLICATION
-    } else if settings.is_delay_queue {
-        DELAYS
-    } else {
-        INITIAL
-    }
-}
+pub const LATEST: u8 = 1;
 
 /// The reason a log entry or snapshot cannot be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -335,8 +335,6 @@ pub enum MoveResult {
     Applied(Vec<Seq>),
     /// The queue is deleted or unavailable, or the result was lost. The step may have been applied.
     Unavailable,
-    /// The queue's node or state machine version predates moves.
-    Unsupported,
 }
 
 /// Preconditions for deleting a queue. All conditions that are set must hold.

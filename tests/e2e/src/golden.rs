@@ -41,12 +41,18 @@ fn archive_name(deployment: Deployment, shutdown: Shutdown) -> String {
     format!("{deployment:?}-{shutdown:?}.tar.gz").to_lowercase()
 }
 
-/// Returns the directory of each release. Panics if the current version has no archives.
+/// Returns the directory of each release. Panics if this build is a release without archives.
 pub fn releases() -> Vec<PathBuf> {
-    let current = Path::new(DIRECTORY).join(env!("CARGO_PKG_VERSION")).join(BACKUP_ARCHIVE);
-    assert!(current.exists(), "{} is missing; run `make golden`", current.display());
     let entries = fs::read_dir(DIRECTORY).expect("list releases");
-    entries.map(|entry| entry.expect("read entry").path()).filter(|path| path.is_dir()).collect()
+    let paths = entries.map(|entry| entry.expect("read entry").path());
+    let releases: Vec<_> = paths.filter(|path| path.join(BACKUP_ARCHIVE).exists()).collect();
+    let version = env!("CARGO_PKG_VERSION");
+    let has_archives = releases.iter().any(|path| path.ends_with(version));
+    assert!(
+        has_archives || version.ends_with("-dev"),
+        "{version} has no archives; run `make golden`"
+    );
+    releases
 }
 
 /// Writes an archive of data directories into `release`.

@@ -334,13 +334,35 @@ fn read_tree(path: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 fn a_data_directory_of_an_older_format_is_refused_unchanged() {
     let mut node = node::NodeBuilder::new().start();
     node.kill();
-    let identity = "leveret identity 2\nnode 00000000000000aa\nboot 1\n\
-                    noted 00000000000000bb\nchecksum fa2e21a9\n";
-    fs::write(node.directory.join("identity"), identity).unwrap();
-    let before = read_tree(&node.directory);
-    node.spawn();
-    assert_startup_fails(&mut node, "has format version 2");
-    let forced = run_leveret(&["reincarnate", &node.directory.display().to_string(), "--force"]);
-    assert!(output_text(&forced).contains("has format version 2"), "{}", output_text(&forced));
-    assert!(read_tree(&node.directory) == before);
+    // Without the other files, opening the journal or the metadata store would create some.
+    for has_data in [true, false] {
+        if !has_data {
+            fs::remove_dir_all(&node.directory).unwrap();
+            fs::create_dir(&node.directory).unwrap();
+        }
+        let identity = "leveret identity 4\nnode 00000000000000aa\nboot 1\nchecksum 0e2ce759\n";
+        for name in ["identity", "identity.copy"] {
+            fs::write(node.directory.join(name), identity).unwrap();
+        }
+        let before = read_tree(&node.directory);
+        let directory = node.directory.display().to_string();
+        node.spawn();
+        assert_startup_fails(&mut node, "has format version 4");
+        for output in [
+            run_leveret(&["reincarnate", &directory, "--force"]),
+            run_leveret(&[
+                "recover-metadata",
+                "--from-this-node",
+                "--set",
+                &format!("data_dir={directory}"),
+            ]),
+        ] {
+            let text = output_text(&output);
+            assert!(!output.status.success(), "{text}");
+            for part in ["has format version 4", "leveretctl backup", "leveretctl restore"] {
+                assert!(text.contains(part), "{text}");
+            }
+        }
+        assert!(read_tree(&node.directory) == before);
+    }
 }

@@ -212,7 +212,7 @@ fn queue_and_cluster_are_recovered_from_one_survivor() {
 #[test]
 fn upgrades_keep_confirmed_messages() {
     follow("upgrade.md", |runbook| {
-        let mut cluster = ClusterBuilder::new().set("cluster.encryption", "transition").start();
+        let mut cluster = ClusterBuilder::new().start();
         cluster.channel(0).declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
         fill(&cluster, 0, "q", 10);
         let loads = start_load(&cluster, 100);
@@ -221,7 +221,6 @@ fn upgrades_keep_confirmed_messages() {
             runbook.set("NODE", node_name(node));
             runbook.run("Check that the node can stop");
             runbook.run("Drain the node");
-            cluster.node(node).set("cluster.encryption", "required");
             cluster.node(node).restart();
             runbook.run("Restart the node");
         }

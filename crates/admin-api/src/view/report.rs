@@ -22,8 +22,8 @@ pub struct NodeReport {
     pub queues: Vec<QueueReport>,
     /// The last known state of local quorum queue replicas that have no leader, sorted by ID.
     pub leaderless: Vec<QueueReport>,
-    /// The sums over the queues that the node hosts or leads. `None` unless requested, from version
-    /// 0.2.0, and if a local replica has no leader, because only a merge can account for that.
+    /// The sums over the queues that the node hosts or leads. `None` unless requested, and
+    /// if a local replica has no leader, because only a merge can account for that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub queue_sums: Option<Vec<QueueSum>>,
     /// The local quorum queue members, sorted by queue ID.

@@ -71,11 +71,9 @@ pub(super) async fn unacknowledged(
         let response = rpc::send(node, server, request, PAGE_TIMEOUT).await;
         let decoded: Option<Option<UnacknowledgedPage>> =
             response.and_then(|bytes| admin_request::decode(&bytes).ok());
-        // A node that does not know the request fails it like a node that is down.
         decoded.ok_or_else(|| {
             Refusal::unavailable(format!(
-                "node '{name}', which stores the queue, is down or runs version 0.2.0, which \
-                 cannot list unacknowledged messages; start or upgrade that node"
+                "node '{name}', which stores the queue, is down; start that node"
             ))
         })?
     };

@@ -10,9 +10,8 @@ use metadata::access::Access;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::qualified_node_name;
-use model::id::{ConnectionId, NodeId, QueueId};
+use model::id::{ConnectionId, QueueId};
 use mover::MoveHost;
-use queue_rpc::version;
 use queue_shard::command::{Batch, Command};
 
 use crate::admin::{browse, rpc};
@@ -53,15 +52,6 @@ pub(super) fn start(
     // The ID of a move must contain the node number.
     if !node.is_joined() {
         return Err(Refusal::unavailable("this node has not joined its cluster yet; try again"));
-    }
-    let state = node.router.state();
-    let is_outdated =
-        |id: NodeId| node.cluster.max_machine_version(id).is_some_and(|max| max < version::MOVES);
-    if let Some(outdated) = state.nodes().find(|peer| !peer.lost && is_outdated(peer.id)) {
-        return Err(Refusal::unavailable(format!(
-            "node '{}' runs a release that cannot move messages; upgrade all nodes first",
-            qualified_node_name(&outdated.name)
-        )));
     }
     node.mover.start(Arc::clone(node), node.gateway.connections.internal().id, access, request)
 }

@@ -6,7 +6,6 @@ use admin_api::admin_request::{AdminRequest, decode};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
 use metadata::refusal::Refusal;
 use model::id::NodeId;
-use queue_rpc::version;
 use serde::de::DeserializeOwned;
 
 use crate::admin::{report, rpc};
@@ -71,15 +70,6 @@ async fn call<T: DeserializeOwned>(
     target: NodeId,
     request: AdminRequest,
 ) -> Result<T, Refusal> {
-    // Version 0.2.0 drops unknown requests, which looks like an outage. It is the only release
-    // that announces an older state machine.
-    if node.cluster.max_machine_version(target).is_some_and(|max| max < version::MOVES) {
-        return Err(Refusal::unavailable(format!(
-            "node '{}' runs version 0.2.0, which does not support this operation; upgrade it, or \
-             send it SIGHUP to reload or SIGTERM to stop",
-            report::node_names(node).name_of(target)
-        )));
-    }
     let result: Result<T, String> = if target == node.cluster.local.node {
         let response = Box::pin(rpc::handle_request(node, request)).await;
         decode(&response).map_err(|error| Refusal::unavailable(error.to_string()))?

@@ -10,7 +10,7 @@ use crate::node::Node;
 
 /// See [`admin_api::AdminApi::shovels`].
 pub(super) async fn list(node: &Node) -> Vec<ShovelStatus> {
-    // No shovel can be defined while a node runs 0.2.0, which would log the unknown request.
+    // Most clusters have no shovels, and need not ask their nodes.
     if !has_shovels(&node.router.state()) {
         return Vec::new();
     }

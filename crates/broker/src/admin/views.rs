@@ -317,7 +317,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         data_dir: config.data_dir.clone(),
         config_files: node.config_file.iter().cloned().collect(),
         log_files: vec!["<stderr>".to_owned()],
-        listeners: node.listeners.lock().iter().map(|bound| listener_info(node, bound)).collect(),
+        listeners: node.listeners.lock().iter().map(listener_info).collect(),
         certificates: Vec::new(),
         links: cluster_links(node),
         auth_mechanisms: mechanisms.map(|mechanism| mechanism.name().to_owned()).collect(),
@@ -354,13 +354,12 @@ fn cluster_links(node: &Node) -> Vec<ClusterLink> {
     up.collect()
 }
 
-fn listener_info(node: &Node, bound: &BoundListener) -> Listener {
+fn listener_info(bound: &BoundListener) -> Listener {
     Listener {
         protocol: bound.protocol.to_owned(),
         address: bound.address.ip().to_string(),
         port: bound.address.port(),
-        tls: bound.tls.is_some()
-            || (bound.protocol == "clustering" && node.config.cluster.is_always_encrypted()),
+        tls: bound.tls.is_some() || bound.protocol == "clustering",
     }
 }
 
@@ -386,7 +385,7 @@ pub(super) fn certificates(node: &Node) -> Vec<ListenerCertificates> {
                     expires_at_ms: all.iter().map(|der| expires_at_ms(der)).collect(),
                 }
             });
-        Some(ListenerCertificates { listener: listener_info(node, bound), chain, authorities })
+        Some(ListenerCertificates { listener: listener_info(bound), chain, authorities })
     };
     let bound = node.listeners.lock().clone();
     bound.iter().filter_map(describe).collect()

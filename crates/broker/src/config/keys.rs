@@ -177,7 +177,7 @@ pub const KEYS: &[Key] = &[
         Kind::Address,
         "\"127.0.0.1:25672\"",
         "Listen address for connections from other nodes. Opened only if cluster.secret is set.\n\
-         Traffic between nodes is encrypted; see cluster.encryption.",
+         Traffic between nodes is encrypted.",
     ),
     key(
         "cluster.name",
@@ -207,14 +207,6 @@ pub const KEYS: &[Key] = &[
              `openssl rand -hex 32`. The key that signs login sessions is derived from it.",
         )
     },
-    key(
-        "cluster.encryption",
-        Kind::OneOf(&["required", "transition"]),
-        "\"required\"",
-        "With \"required\", all links between nodes use TLS, authenticated with cluster.secret.\n\
-         \"transition\" also allows unencrypted links to nodes of version 0.2.0; use it only\n\
-         during a rolling upgrade. Has no effect if cluster.tls.certificate is set.",
-    ),
     key(
         "cluster.silence_timeout",
         millis(200, 60_000),
@@ -691,8 +683,7 @@ pub const KEYS: &[Key] = &[
         Kind::OneOf(&["sha256", "sha512", "argon2"]),
         "\"sha256\"",
         "Hash function for new passwords of internal users. Existing hashes stay valid.\n\
-         RabbitMQ and nodes of version 0.2.0 cannot verify Argon2 hashes. With \"sha512\",\n\
-         default_user still gets SHA-256.",
+         RabbitMQ cannot verify Argon2 hashes.",
     ),
     key(
         "auth.http.method",

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use auth::config::PasswordHashing;
 use cluster::admission::HandshakeInfo;
 use cluster::controller::ClusterController;
 use cluster::discovered_peers::is_dialable;
@@ -222,7 +221,6 @@ async fn bind_peer_listener(
         peers: peers.map(|peer| (peer.name.as_str().into(), peer.address.to_string())).collect(),
         silence_timeout: config.cluster.silence_timeout,
         max_queue_bytes: DEFAULT_MAX_QUEUE_BYTES,
-        encryption: config.cluster.encryption,
         tls: config.cluster.tls.clone(),
     };
     let links = Links::bind(options)
@@ -260,21 +258,15 @@ async fn resolve(address: &Address) -> Result<SocketAddr, StartError> {
 fn bootstrap_commands(config: &Config) -> Vec<Command> {
     let defaults = &config.first_boot;
     let password = defaults.password.as_bytes();
-    // `Bootstrap` always records SHA-256, so SHA-512 cannot be used. An Argon2 hash identifies its
-    // own algorithm.
-    let hashing = match config.auth.backends.password_hashing {
-        PasswordHashing::Argon2 => PasswordHashing::Argon2,
-        PasswordHashing::Sha256 | PasswordHashing::Sha512 => PasswordHashing::Sha256,
-    };
-    let user = defaults.user.as_deref().map(|name| DefaultUser {
-        name: name.into(),
-        password_hash: auth::password::hash_blocking(hashing, password).1,
-        tags: vec!["administrator".to_owned()],
+    let user = defaults.user.as_deref().map(|name| {
+        let (hashing_algorithm, password_hash) =
+            auth::password::hash_blocking(config.auth.backends.password_hashing, password);
+        let tags = vec!["administrator".to_owned()];
+        DefaultUser { name: name.into(), password_hash, hashing_algorithm, tags }
     });
     let internal_cluster_id = Some(format!("leveret-cluster-id-{:032x}", rand::random::<u128>()));
     let vhost = defaults.vhost.as_str().into();
     let mut commands = vec![Command::Bootstrap(Bootstrap { vhost, user, internal_cluster_id })];
-    // Version 0.2.0 must be able to apply the commands, so `Bootstrap` cannot get another field.
     if config.default_queue_type != QueueKind::Classic {
         let default_queue_type = Some(config.default_queue_type.as_str().to_owned());
         let vhost = boot::default_vhost(defaults.vhost.as_str().into());

@@ -20,7 +20,12 @@ fn apply(state: &mut State, commands: impl IntoIterator<Item = Command>) {
 
 fn empty_state() -> State {
     let hash = metadata::access::password::hash(HashingAlgorithm::Sha256, [1, 2, 3, 4], b"guest");
-    let user = DefaultUser { name: "guest".into(), password_hash: hash, tags: Vec::new() };
+    let user = DefaultUser {
+        name: "guest".into(),
+        password_hash: hash,
+        hashing_algorithm: HashingAlgorithm::Sha256,
+        tags: Vec::new(),
+    };
     let mut state = State::new();
     apply(&mut state, boot::commands("/", user));
     state

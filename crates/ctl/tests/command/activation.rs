@@ -221,6 +221,8 @@ fn set_leaves_other_format_versions_unchanged() {
         assert!(err.contains(expected), "{err}");
         assert_eq!(data.files(), before);
     }
-    fs::write(&identity, "leveret identity 4\nchecksum 7837a195\n").unwrap();
+    let header = format!("leveret identity {}\n", journal::data_dir::VERSION);
+    let checksum = crc32fast::hash(header.as_bytes());
+    fs::write(&identity, format!("{header}checksum {checksum:08x}\n")).unwrap();
     assert_eq!(data.run("set", &args).0, Exit::Success);
 }

@@ -65,7 +65,4 @@ fn import_dry_run_fails_if_the_import_would() {
     let (exit, out, _, requests) = run_ctl(&args, &[(200, report)]);
     assert_eq!((exit, out.as_str()), (Exit::Data, "refused\t/\tpolicy 'p'\t[]\tbad\n"));
     assert_eq!(requests, ["POST /api/dry-run/definitions {}"]);
-    let (exit, _, error, requests) = run_ctl(&args, &[(404, "{}")]);
-    assert_eq!((exit, requests.len()), (Exit::Data, 1));
-    assert!(error.contains("upgrade"), "{error}");
 }

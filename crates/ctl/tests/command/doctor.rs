@@ -46,7 +46,6 @@ fn only_a_list_without_critical_problems_succeeds() {
         ((200, r#"{"problems":[]}"#), Exit::Success),
         ((200, r#"{"problems":[{"severity":"warning"}]}"#), Exit::Success),
         ((200, "<html>"), Exit::Data),
-        ((404, "{}"), Exit::Data),
     ] {
         assert_eq!(run_ctl(&["doctor"], &[response]).0, expected, "{response:?}");
     }

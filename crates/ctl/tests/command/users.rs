@@ -33,11 +33,14 @@ fn updates_do_not_create_a_virtual_host() {
 
 #[test]
 fn import_prints_skipped_objects_even_if_silent() {
-    let body = r#"{"skipped":[{"object":"p","reason":"why"},
+    let body = r#"{"skipped":[{"object":"p","vhost":"/","reason":"why"},
         {"object":"q","vhost":"v","reason":"why"}]}"#;
     let node = MockNode::start(vec![(200, body)]);
     let mut command = binary();
     command.env("LEVERET_URL", node.url()).args(["-s", "import_definitions", "-"]);
     let (code, out, _) = run_process(&mut command, "{}");
-    assert_eq!((code, out.as_str()), (0, "skipped p: why\nskipped q in vhost 'v': why\n"));
+    assert_eq!(
+        (code, out.as_str()),
+        (0, "skipped p in vhost '/': why\nskipped q in vhost 'v': why\n")
+    );
 }

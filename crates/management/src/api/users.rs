@@ -1,9 +1,10 @@
 //! `/users`, `/whoami`.
 
 use admin_api::AdminApi;
-use auth::password::{ARGON2_LIMITS, ARGON2_NAME, is_argon2, is_valid_argon2};
+use auth::password::{ARGON2_LIMITS, is_valid_argon2};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use metadata::access::password::is_argon2;
 use metadata::command::Command;
 use metadata::objects::limit::UserLimit;
 use metadata::objects::user::{HashingAlgorithm, User};
@@ -118,12 +119,11 @@ pub(super) fn parse(body: &JsonBody, name: &str) -> ApiResult<(User, Option<Stri
         return Err(ApiError::bad_request("tags_not_present"));
     };
     let algorithm = match body.get("hashing_algorithm") {
-        // An Argon2 hash names its own algorithm.
-        Some(value) if value.as_str() != Some(ARGON2_NAME) => value
+        Some(value) => value
             .as_str()
             .and_then(HashingAlgorithm::parse)
             .ok_or_else(|| ApiError::bad_request(format!("unknown hashing_algorithm: {value}")))?,
-        _ => HashingAlgorithm::default(),
+        None => HashingAlgorithm::default(),
     };
     let (hashing_algorithm, password_hash) = match (body.get("password"), body.get("password_hash"))
     {
@@ -134,7 +134,8 @@ pub(super) fn parse(body: &JsonBody, name: &str) -> ApiResult<(User, Option<Stri
         (Some(_), None) => (HashingAlgorithm::default(), String::new()),
         (None, Some(_)) => {
             let hash = body.string("password_hash")?;
-            if is_argon2(&hash) && !is_valid_argon2(&hash) {
+            let claims_argon2 = algorithm == HashingAlgorithm::Argon2id && !hash.is_empty();
+            if (claims_argon2 || is_argon2(&hash)) && !is_valid_argon2(&hash) {
                 return Err(ApiError::bad_request(format!(
                     "the Argon2id hash of user '{name}' is malformed or exceeds {ARGON2_LIMITS}"
                 )));
@@ -177,12 +178,10 @@ pub(super) fn find<'a, N: AdminApi>(cx: &'a RequestContext<N>, name: &str) -> Ap
 }
 
 pub(super) fn to_json<N: AdminApi>(cx: &RequestContext<N>, user: &User) -> Value {
-    let algorithm =
-        if is_argon2(&user.password_hash) { ARGON2_NAME } else { user.hashing_algorithm.as_str() };
     json!({
         "name": &*user.name,
         "password_hash": user.password_hash,
-        "hashing_algorithm": algorithm,
+        "hashing_algorithm": user.hashing_algorithm.as_str(),
         "tags": user.tags,
         "limits": super::limits::user_limits(cx, &user.name),
     })

@@ -101,7 +101,6 @@ fn descriptors_run_out_with_files_or_connections() {
         node_problems(&NodeStats { sockets_used, amqp_socket_limit, ..stats })
     };
     assert!(check(600, 550, 704).is_empty());
-    assert!(check(750, 704, 0).is_empty(), "an older node reports no socket limit");
     assert_eq!(check(900, 0, 704), [ProblemKind::FileDescriptorsLow]);
     assert_eq!(check(750, 704, 704), [ProblemKind::FileDescriptorsExhausted]);
 }

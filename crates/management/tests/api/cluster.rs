@@ -180,7 +180,7 @@ async fn queue_sums_are_used_only_if_complete_and_disjoint() {
         |other: NodeReport| reported_queue_sums(&state, &[report(&[queue]), other]).is_some();
     assert!(is_used(report(&[])));
     assert!(!is_used(report(&[queue])), "two nodes claim the queue");
-    assert!(!is_used(NodeReport::empty(THIRD)), "a node runs version 0.2.0");
+    assert!(!is_used(NodeReport::empty(THIRD)), "a node sends no sums");
     // No node of the fake cluster sends sums.
     assert_eq!(api.get("overview").await.json["queue_totals"]["messages"], 5);
 }

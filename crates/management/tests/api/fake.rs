@@ -134,6 +134,7 @@ impl FakeNode {
                 [1, 2, 3, 4],
                 b"guest",
             ),
+            hashing_algorithm: HashingAlgorithm::Sha256,
             tags: vec!["administrator".into()],
         };
         for command in boot::commands("/", user) {
@@ -166,7 +167,7 @@ impl FakeNode {
         self.add_node(name, report);
     }
 
-    /// Returns the statistics queries since the last call. Like version 0.2.0, this node answers
+    /// Returns the statistics queries since the last call. This node answers
     /// them with all its queues and without sums.
     pub(crate) fn take_stats_queries(&self) -> Vec<StatsQuery> {
         std::mem::take(&mut self.inner.lock().stats_queries)

@@ -138,6 +138,7 @@ impl State {
             check_not_temporary(&object, kind, declare)?;
         }
         queue_arguments::check_stream_sizes(&arguments)?;
+        deduplication::check(&object, &arguments, kind)?;
         self.resolve_journal(declare, &arguments)?;
         if let Some(limit) = self.vhost_limit(&declare.vhost, VhostLimit::MaxQueues)
             && self.queue_count(&declare.vhost) as u64 >= limit
@@ -155,21 +156,10 @@ impl State {
         queue_arguments::requested_kind(&self.resolve_queue_arguments(declare))
     }
 
-    /// Adds `x-queue-type` to a declaration that creates a stream through the vhost's default, so
-    /// that [`Command::required_feature`](crate::command::Command::required_feature) recognizes it.
-    /// Release 0.2.0 would create a classic queue instead.
-    pub fn make_stream_type_explicit(&self, declare: &mut DeclareQueue) {
-        if self.queue(&declare.vhost, &declare.name).is_none()
-            && self.resolve_queue_kind(declare) == QueueKind::Stream
-        {
-            declare.arguments = self.resolve_queue_arguments(declare);
-        }
-    }
-
     /// Returns the arguments to store for a new queue. An unspecified `x-queue-type` is set to the
     /// vhost's default type if that type is supported, or to `classic` if the queue's properties
     /// rule out the default.
-    pub(crate) fn resolve_queue_arguments(&self, declare: &DeclareQueue) -> FieldTable {
+    pub fn resolve_queue_arguments(&self, declare: &DeclareQueue) -> FieldTable {
         let mut arguments = declare.arguments.clone();
         let default = self.vhost(&declare.vhost).and_then(|vhost| vhost.default_queue_type.clone());
         if let Some(name) = default

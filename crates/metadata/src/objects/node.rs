@@ -34,7 +34,7 @@ pub struct Node {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub maintenance: bool,
     /// The [feature level](crate::features) of the registered boot, so that it is known while the
-    /// node is down. Only advisory: replicas that run release 0.2.0 drop this field.
+    /// node is down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub feature_level: Option<u8>,
 }

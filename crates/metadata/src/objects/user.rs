@@ -49,7 +49,7 @@ impl User {
     }
 }
 
-/// The password hash functions that occur in RabbitMQ definitions.
+/// A password hash function.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum HashingAlgorithm {
     #[default]
@@ -60,6 +60,9 @@ pub enum HashingAlgorithm {
     /// For users imported from RabbitMQ versions before 3.6.
     #[serde(rename = "rabbit_password_hashing_md5")]
     Md5,
+    /// Unknown to RabbitMQ. The `auth` crate computes and verifies these hashes.
+    #[serde(rename = "leveret_password_hashing_argon2id")]
+    Argon2id,
 }
 
 impl HashingAlgorithm {
@@ -69,11 +72,12 @@ impl HashingAlgorithm {
             Self::Sha256 => "rabbit_password_hashing_sha256",
             Self::Sha512 => "rabbit_password_hashing_sha512",
             Self::Md5 => "rabbit_password_hashing_md5",
+            Self::Argon2id => "leveret_password_hashing_argon2id",
         }
     }
 
     pub fn parse(name: &str) -> Option<Self> {
-        [Self::Sha256, Self::Sha512, Self::Md5]
+        [Self::Sha256, Self::Sha512, Self::Md5, Self::Argon2id]
             .into_iter()
             .find(|algorithm| algorithm.as_str() == name)
     }

@@ -3,7 +3,7 @@
 use crate::boot::{Bootstrap, DefaultUser, INTERNAL_CLUSTER_ID, default_vhost};
 use crate::objects::parameter::GlobalParameter;
 use crate::objects::permission::Permission;
-use crate::objects::user::{HashingAlgorithm, User};
+use crate::objects::user::User;
 use crate::outcome::Outcome;
 use crate::refusal::Result;
 use crate::state::State;
@@ -17,8 +17,7 @@ impl State {
         // Work on a copy, so that a refused step leaves nothing behind.
         let mut next = self.clone();
         next.put_vhost(default_vhost(vhost.clone()), out)?;
-        if let Some(DefaultUser { name, password_hash, tags }) = user {
-            let hashing_algorithm = HashingAlgorithm::Sha256;
+        if let Some(DefaultUser { name, password_hash, hashing_algorithm, tags }) = user {
             let user =
                 User { name: name.clone(), password_hash, hashing_algorithm, tags, incarnation: 0 };
             next.put_user(user, out)?;
@@ -38,10 +37,16 @@ impl State {
 mod tests {
     use super::*;
     use crate::command::Command;
+    use crate::objects::user::HashingAlgorithm;
     use crate::store::dump;
 
     fn bootstrap(user: &str) -> Command {
-        let user = DefaultUser { name: user.into(), password_hash: String::new(), tags: vec![] };
+        let user = DefaultUser {
+            name: user.into(),
+            password_hash: String::new(),
+            hashing_algorithm: HashingAlgorithm::Sha256,
+            tags: vec![],
+        };
         let internal_cluster_id = Some("id".into());
         Command::Bootstrap(Bootstrap { vhost: "/".into(), user: Some(user), internal_cluster_id })
     }

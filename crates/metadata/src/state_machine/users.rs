@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use crate::access::password::is_argon2;
 use crate::access::topic::CompiledTopicPermission;
 use crate::objects::Name;
 use crate::objects::limit::UserLimit;
 use crate::objects::permission::{Permission, TopicPermission};
-use crate::objects::user::User;
+use crate::objects::user::{HashingAlgorithm, User};
 use crate::outcome::Outcome;
 use crate::pattern::Matcher;
 use crate::refusal::{Refusal, Result};
@@ -18,6 +19,10 @@ impl State {
     pub(super) fn put_user(&mut self, mut user: User, out: &mut Outcome) -> Result {
         if user.name.is_empty() {
             return Err(Refusal::invalid("user name must not be empty"));
+        }
+        // Definitions and backups can give such a hash with the default algorithm.
+        if is_argon2(&user.password_hash) {
+            user.hashing_algorithm = HashingAlgorithm::Argon2id;
         }
         let existing = self.user(&user.name).map(|user| user.incarnation);
         user.incarnation = existing.unwrap_or_else(|| self.next_incarnation(out));

@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::command::{Command, CommandDecodeError, DeclareExchange};
+use crate::command::{Command, DeclareExchange};
 use crate::fixture::{StateExt, exchange, policy, records, state, table, text, to_queue};
 use crate::routes::content::NoContent;
 use crate::state::State;
@@ -58,11 +58,4 @@ fn policies_do_not_change_a_delay_queue() {
     let definition = json!({"message-ttl": 1, "expires": 1, "dead-letter-exchange": "other"});
     state.apply(Command::PutPolicy(policy("all", ".*", 0, definition))).unwrap();
     assert_eq!(settings(&state), before);
-}
-
-#[test]
-fn declaration_from_an_older_release_stays_refused() {
-    let mut bytes = declare(false).encode().to_vec();
-    assert_eq!(std::mem::replace(&mut bytes[0], 1), 2);
-    assert!(matches!(Command::decode(&bytes), Err(CommandDecodeError::Malformed(_))));
 }

@@ -5,9 +5,8 @@ use model::id::NodeId;
 use model::time::Millis;
 use serde_json::{Value, json};
 
-use crate::command::{Command, CommandDecodeError, DeclareQueue};
+use crate::command::{Command, DeclareQueue};
 use crate::effective::QueueSettings;
-use crate::features::Feature;
 use crate::fixture::{StateExt, exclusive, integer, policy, put_node, queue, state, table, text};
 use crate::objects::policy::{ApplyTo, Policy};
 use crate::objects::queue::QueueKind;
@@ -93,33 +92,20 @@ fn redeclaration_compares_max_age_by_duration() {
 }
 
 #[test]
-fn default_type_becomes_explicit_only_for_a_new_stream() {
+fn default_type_applies_only_to_new_durable_queues() {
     let mut state = state();
     state.add_queue("old");
     state.apply(default_to_streams()).unwrap();
-    for (mut declare, kind) in [
+    for (declare, kind) in [
         (queue("new"), QueueKind::Stream),
         (queue("old"), QueueKind::Classic),
         (exclusive("own", 1), QueueKind::Classic),
     ] {
-        state.make_stream_type_explicit(&mut declare);
         let command = Command::DeclareQueue(declare);
         let is_stream = kind == QueueKind::Stream;
-        assert_eq!(command.required_feature(), is_stream.then_some(Feature::STREAMS));
         let queue = state.apply(command).unwrap().queue.unwrap();
         assert_eq!((queue.kind, queue.members.len()), (kind, usize::from(is_stream)));
     }
-}
-
-#[test]
-fn stream_commands_are_invalid_in_version_1() {
-    let declare = Command::DeclareQueue(stream([("x-message-deduplication", text("true"))]));
-    for command in [declare, default_to_streams(), operator(json!({"max-age": "1h"}))] {
-        assert_eq!(command.required_feature(), Some(Feature::STREAMS));
-        let relabelled = [&[1_u8][..], &command.encode()[1..]].concat();
-        assert!(matches!(Command::decode(&relabelled), Err(CommandDecodeError::Malformed(_))));
-    }
-    assert_eq!(regular(json!({"max-age": "1h"})).required_feature(), None);
 }
 
 #[test]

@@ -5,11 +5,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::golden;
 use crate::identity::{Identity, MAX_ADDRESS_BYTES, MAX_HANDSHAKE_INFO_BYTES};
-use crate::options::Encryption;
-use crate::transport::NONCE_MARKER;
 
-/// With an unmarked nonce, this gives the handshake of version 0.2.0.
-const PLAINTEXT: Transport = Transport::Plaintext(Encryption::Transition);
+const BINDING: ChannelBinding = [9; 32];
 
 fn credentials(name: &str, secret: &str) -> Credentials {
     let number = u64::from(name.as_bytes()[0]);
@@ -46,13 +43,13 @@ impl Fixture {
         let mut to_acceptor = BytesMut::new();
         let dialer = Dialer::new(
             dialer,
-            PLAINTEXT,
+            BINDING,
             Some(to.into()),
             DIALER_SESSION,
             [1; 32],
             &mut to_acceptor,
         );
-        let acceptor = Some(Acceptor::new(acceptor, PLAINTEXT, [2; 32]));
+        let acceptor = Some(Acceptor::new(acceptor, BINDING, [2; 32]));
         Self { dialer, acceptor, to_acceptor, to_dialer: BytesMut::new() }
     }
 
@@ -113,7 +110,7 @@ fn assert_refused(dialer: Credentials, to: &str, acceptor: Credentials, reason: 
 /// Returns `Refused` without a proof.
 fn unsigned_refusal(refusal: Refusal) -> BytesMut {
     let mut out = BytesMut::new();
-    Acceptor::new(credentials("two", "s"), PLAINTEXT, [2; 32]).refuse(&mut out, refusal);
+    Acceptor::new(credentials("two", "s"), BINDING, [2; 32]).refuse(&mut out, refusal);
     out
 }
 
@@ -123,7 +120,7 @@ fn awaiting_welcome(dialer_nonce: Nonce) -> (Fixture, Acceptor) {
     let mut fixture = Fixture::new(one.clone(), "two", credentials("two", "s"));
     fixture.to_acceptor.clear();
     fixture.dialer =
-        Dialer::new(one, PLAINTEXT, None, DIALER_SESSION, dialer_nonce, &mut fixture.to_acceptor);
+        Dialer::new(one, BINDING, None, DIALER_SESSION, dialer_nonce, &mut fixture.to_acceptor);
     assert_eq!(fixture.accept(1000), Ok(None));
     assert_eq!(fixture.dial(1000), Ok(None));
     let mut acceptor = fixture.acceptor.take().unwrap();
@@ -155,7 +152,7 @@ proptest! {
         let fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
         let hello = &fixture.to_acceptor[..keep.min(fixture.to_acceptor.len())];
         let mut input = BytesMut::from(&[hello, &bytes].concat()[..]);
-        let mut acceptor = Acceptor::new(credentials("two", "s"), PLAINTEXT, [2; 32]);
+        let mut acceptor = Acceptor::new(credentials("two", "s"), BINDING, [2; 32]);
         prop_assert!(!matches!(acceptor.read(&mut input, &mut BytesMut::new()), Ok(Some(_))));
     }
 
@@ -194,7 +191,7 @@ fn truncated_hello_needs_more_input() {
 
 #[test]
 fn bad_magic_and_length_are_rejected_early() {
-    let acceptor = || Acceptor::new(credentials("two", "s"), PLAINTEXT, [2; 32]);
+    let acceptor = || Acceptor::new(credentials("two", "s"), BINDING, [2; 32]);
     let read = |bytes: &[u8]| acceptor().read(&mut BytesMut::from(bytes), &mut BytesMut::new());
     assert_eq!(read(b"G"), Err(HandshakeError::BadMagic));
     assert_eq!(read(b"AMQP\0\0\x09\x01"), Err(HandshakeError::BadMagic));
@@ -245,7 +242,7 @@ fn replayed_proof_is_rejected() {
     assert_eq!(fixture.dial(1000), Ok(None));
     let mut proof = fixture.to_acceptor;
     // Replay the recorded messages to an acceptor with a different nonce.
-    let mut acceptor = Acceptor::new(credentials("two", "s"), PLAINTEXT, [3; 32]);
+    let mut acceptor = Acceptor::new(credentials("two", "s"), BINDING, [3; 32]);
     let mut out = BytesMut::new();
     assert_eq!(acceptor.read(&mut hello.clone(), &mut out), Ok(None));
     let Err(HandshakeError::RefusedLocally(refusal)) = acceptor.read(&mut proof.clone(), &mut out)
@@ -254,7 +251,7 @@ fn replayed_proof_is_rejected() {
     };
     assert_eq!(refusal.reason, Reason::WrongSecret);
     // With the same nonce the replay succeeds, so the nonce is what prevents it.
-    let mut acceptor = Acceptor::new(credentials("two", "s"), PLAINTEXT, [2; 32]);
+    let mut acceptor = Acceptor::new(credentials("two", "s"), BINDING, [2; 32]);
     assert_eq!(acceptor.read(&mut hello, &mut out), Ok(None));
     assert!(matches!(acceptor.read(&mut proof, &mut out), Ok(Some(_))));
 }
@@ -326,8 +323,8 @@ fn the_cluster_name_is_not_revealed_before_authentication() {
     let unknown = Credentials { cluster: "guess".into(), ..credentials("one", "wrong") };
     let node = Credentials { cluster: "production".into(), ..credentials("two", "s") };
     let (mut hello, mut response) = (BytesMut::new(), BytesMut::new());
-    Dialer::new(unknown, PLAINTEXT, None, 1, [1; NONCE_LEN], &mut hello);
-    Acceptor::new(node, PLAINTEXT, [2; NONCE_LEN]).read(&mut hello, &mut response).unwrap_err();
+    Dialer::new(unknown, BINDING, None, 1, [1; NONCE_LEN], &mut hello);
+    Acceptor::new(node, BINDING, [2; NONCE_LEN]).read(&mut hello, &mut response).unwrap_err();
     let response = String::from_utf8_lossy(&response);
     assert!(response.contains("guess") && !response.contains("production"), "{response}");
 }
@@ -338,10 +335,8 @@ fn version_mismatch_reports_both_versions() {
     fixture.to_acceptor[9] = 2;
     let accepted = fixture.accept(1000);
     let Err(HandshakeError::RefusedLocally(refusal)) = accepted else { panic!("{accepted:?}") };
-    assert_eq!(
-        refusal.to_string(),
-        "wrong version: this node uses protocol version 4, the peer uses 2"
-    );
+    let versions = format!("protocol version 2, and the newer node requires {VERSION}");
+    assert!(refusal.detail.contains(&versions), "{refusal}");
     assert_eq!(fixture.dial(1000), Err(HandshakeError::UnauthenticatedRefusal(refusal)));
 }
 
@@ -376,59 +371,13 @@ fn newer_peer_is_accepted_in_both_roles() {
     assert!(matches!(fixture.dial(1000), Ok(Some(_))));
 }
 
-/// Returns a handshake whose dialer and acceptor each have a transport, and are either current
-/// (`true`) or of version 0.2.0.
-fn over_transports(dialer: (Transport, bool), acceptor: (Transport, bool)) -> Fixture {
-    let nonce = |byte: u8, is_marked: bool| {
-        let mut nonce = [byte; NONCE_LEN];
-        if is_marked {
-            nonce[NONCE_LEN - NONCE_MARKER.len()..].copy_from_slice(NONCE_MARKER);
-        }
-        nonce
-    };
+#[test]
+fn proofs_are_bound_to_the_tls_session() {
     let (one, two) = (credentials("one", "s"), credentials("two", "s"));
-    let mut to_acceptor = BytesMut::new();
-    let dialer = Dialer::new(one, dialer.0, None, 1, nonce(1, dialer.1), &mut to_acceptor);
-    let acceptor = Some(Acceptor::new(two, acceptor.0, nonce(2, acceptor.1)));
-    Fixture { dialer, acceptor, to_acceptor, to_dialer: BytesMut::new() }
-}
-
-#[test]
-fn proofs_are_bound_to_the_tls_session_unless_an_old_node_uses_certificates() {
-    let anonymous = |session: u8| (Transport::AnonymousTls([session; 32]), true);
-    let verified = |session: u8| (Transport::VerifiedTls([session; 32]), true);
-    // Version 0.2.0 ignores the transport.
-    let old = (PLAINTEXT, false);
-    for (one, two, succeeds) in [
-        (anonymous(1), anonymous(1), true),
-        (anonymous(1), anonymous(2), false),
-        (anonymous(1), old, false),
-        (verified(1), verified(1), true),
-        (verified(1), verified(2), false),
-        (verified(1), old, true),
-        ((PLAINTEXT, true), old, true),
-        ((PLAINTEXT, true), (PLAINTEXT, true), false),
-        ((PLAINTEXT, true), anonymous(1), false),
-        ((Transport::Plaintext(Encryption::Required), true), old, false),
-    ] {
-        for (dialer, acceptor) in [(one, two), (two, one)] {
-            let outcomes = over_transports(dialer, acceptor).run(1000);
-            let authenticated = [&outcomes.0, &outcomes.1].map(|side| matches!(side, Ok(Some(_))));
-            assert_eq!(authenticated, [succeeds; 2], "{dialer:?} to {acceptor:?}: {outcomes:?}");
-        }
-    }
-}
-
-#[test]
-fn removing_the_nonce_markers_invalidates_the_proof() {
-    let remove_marker = |bytes: &mut BytesMut| bytes[PREAMBLE_LEN + 5 + NONCE_LEN - 1] ^= 1;
-    let mut fixture = over_transports((PLAINTEXT, true), (PLAINTEXT, true));
-    remove_marker(&mut fixture.to_acceptor);
-    assert_eq!(fixture.accept(1000), Ok(None));
-    remove_marker(&mut fixture.to_dialer);
-    assert_eq!(fixture.dial(1000), Ok(None));
+    let mut fixture = Fixture::new(one, "two", two.clone());
+    fixture.acceptor = Some(Acceptor::new(two, [8; 32], [2; 32]));
     let refusal = Refusal::new(Reason::WrongSecret, "");
-    assert_eq!(fixture.accept(1000), Err(HandshakeError::RefusedLocally(refusal)));
+    assert_eq!(fixture.run(1000).0, Err(HandshakeError::RefusedLocally(refusal)));
 }
 
 #[test]

@@ -4,7 +4,6 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use model::id::NodeId;
-use peer::options::Encryption;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -50,7 +49,7 @@ async fn relay(near: TcpStream, far: TcpStream, interceptor: Arc<Mutex<Intercept
 }
 
 /// Starts two nodes and waits for their link. Node a reaches node b through a relay.
-async fn intercepted_nodes(modes: [Encryption; 2]) -> (Node, Node, Arc<Mutex<Interceptor>>) {
+async fn intercepted_nodes() -> (Node, Node, Arc<Mutex<Interceptor>>) {
     let (port_a, port_b) = (ReservedPort::new(), ReservedPort::new());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (address, target) = (listener.local_addr().unwrap(), port_b.1);
@@ -64,9 +63,8 @@ async fn intercepted_nodes(modes: [Encryption; 2]) -> (Node, Node, Arc<Mutex<Int
             }
         }
     });
-    let mut a = options("a", 1, 1, &port_a).with_peer("b", address);
+    let a = options("a", 1, 1, &port_a).with_peer("b", address);
     let mut b = options("b", 2, 1, &port_b);
-    (a.encryption, b.encryption) = (modes[0], modes[1]);
     b.identity.address = address.to_string();
     let (b, a) = (b.start().await, a.start().await);
     a.handler.expect_up().await;
@@ -83,18 +81,14 @@ fn payload_delivered() -> PeerEvent {
 }
 
 #[tokio::test]
-async fn links_are_encrypted_in_every_combination_of_modes() {
-    let modes = [Encryption::Required, Encryption::Transition];
-    for modes in modes.into_iter().flat_map(|first| modes.map(|second| [first, second])) {
-        let (a, b, interceptor) = intercepted_nodes(modes).await;
-        send_payload(&a);
-        assert_eq!(b.handler.next().await, payload_delivered());
-        assert!(a.peers()[0].is_encrypted && b.peers()[0].is_encrypted, "{modes:?}");
-        let recorded = String::from_utf8_lossy(&interceptor.lock().unwrap().recorded).into_owned();
-        assert!(recorded.len() > PAYLOAD.len());
-        for plaintext in ["LEVRPEER", "facts of a", "xxxxxxxx"] {
-            assert!(!recorded.contains(plaintext), "{modes:?}: {plaintext}");
-        }
+async fn links_are_encrypted() {
+    let (a, b, interceptor) = intercepted_nodes().await;
+    send_payload(&a);
+    assert_eq!(b.handler.next().await, payload_delivered());
+    let recorded = String::from_utf8_lossy(&interceptor.lock().unwrap().recorded).into_owned();
+    assert!(recorded.len() > PAYLOAD.len());
+    for plaintext in ["LEVRPEER", "facts of a", "xxxxxxxx"] {
+        assert!(!recorded.contains(plaintext), "{plaintext}");
     }
 }
 
@@ -102,7 +96,7 @@ async fn links_are_encrypted_in_every_combination_of_modes() {
 async fn flipped_or_injected_byte_ends_the_link_without_a_delivery() {
     let attacks: [Attack; 2] = [|record| record[500] ^= 1, |record| record.insert(500, b'x')];
     for attack in attacks {
-        let (a, b, interceptor) = intercepted_nodes([Encryption::Required; 2]).await;
+        let (a, b, interceptor) = intercepted_nodes().await;
         interceptor.lock().unwrap().attack = Some(attack);
         send_payload(&a);
         b.handler.expect_down().await;
@@ -111,7 +105,7 @@ async fn flipped_or_injected_byte_ends_the_link_without_a_delivery() {
 
 #[tokio::test]
 async fn replayed_record_ends_the_link_without_a_second_delivery() {
-    let (a, b, interceptor) = intercepted_nodes([Encryption::Required; 2]).await;
+    let (a, b, interceptor) = intercepted_nodes().await;
     let replay: Attack = |record| record.extend_from_within(..);
     interceptor.lock().unwrap().attack = Some(replay);
     send_payload(&a);

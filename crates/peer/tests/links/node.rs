@@ -10,7 +10,7 @@ use model::id::NodeId;
 use peer::handler::{DisconnectReason, Handler};
 use peer::identity::Identity;
 use peer::links::Links;
-use peer::options::{DEFAULT_MAX_QUEUE_BYTES, Encryption, Options};
+use peer::options::{DEFAULT_MAX_QUEUE_BYTES, Options};
 use peer::refusal::{Reason, Refusal};
 use peer::responder::Responder;
 use peer::secret::Secret;
@@ -165,7 +165,6 @@ pub(crate) fn options(name: &str, id: u64, boot: u64, port: &ReservedPort) -> Op
         peers: Vec::new(),
         silence_timeout: TEST_TIMEOUT,
         max_queue_bytes: DEFAULT_MAX_QUEUE_BYTES,
-        encryption: Encryption::Required,
         tls: None,
     }
 }

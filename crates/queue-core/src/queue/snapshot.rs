@@ -33,7 +33,6 @@ const DISPATCH_DEFERRED: u8 = 1 << 2;
 const EXPIRED: u8 = 1 << 3;
 const TIMEOUT: u8 = 1 << 4;
 const DEAD_LETTERS: u8 = 1 << 5;
-/// Unknown to release 0.2.0. Quorum queues acquire messages only from state machine version 2 on.
 const ACQUIRED: u8 = 1 << 6;
 const KNOWN_FLAGS: u8 = (1 << 7) - 1;
 

@@ -238,7 +238,7 @@ fn commands_match_golden() {
             message: golden::sample_message(),
         }));
     }
-    // `Invalid` has no encoding of its own, and the commands after it are newer than the golden file.
+    // `Invalid` has no encoding of its own, and the commands after it have separate tests.
     golden::assert_covers! { commands;
         C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },
         C::Credit { .. }, C::Detach { .. }, C::Consume(..), C::Cancel { .. }, C::Get { .. },

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{DeclareQueue, PutNode};
+use metadata::objects::user::HashingAlgorithm;
 use metadata::outcome::Outcome;
 use metadata::state::State;
 use raft::status::MemberStatus;
@@ -305,7 +306,12 @@ fn fixture() -> Fixture {
 /// Like [`fixture`], but the members are still in the initial stage.
 fn with_unused_queue() -> Fixture {
     let mut state = State::new();
-    let user = DefaultUser { name: "guest".into(), password_hash: String::new(), tags: Vec::new() };
+    let user = DefaultUser {
+        name: "guest".into(),
+        password_hash: String::new(),
+        hashing_algorithm: HashingAlgorithm::Sha256,
+        tags: Vec::new(),
+    };
     for command in boot::commands("/", user) {
         state.apply(command).expect("create default definitions");
     }

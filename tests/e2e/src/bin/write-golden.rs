@@ -7,6 +7,7 @@ use e2e::golden::{self, Deployment, Shutdown};
 
 fn main() {
     let version = env!("CARGO_PKG_VERSION");
+    assert!(!version.ends_with("-dev"), "{version} is not a release; set the workspace version");
     let release = Path::new(golden::DIRECTORY).join(version);
     assert!(
         !release.join(golden::BACKUP_ARCHIVE).exists(),

@@ -7,6 +7,7 @@ use journal::error::ReadError;
 use journal::handle::JournalHandle;
 use journal::op::{Lsn, Op};
 use metadata::boot::{self, DefaultUser};
+use metadata::objects::user::HashingAlgorithm;
 use metadata::state::State;
 use model::id::{Seq, StreamId};
 use model::time::{Millis, Timestamp};
@@ -57,6 +58,7 @@ pub(super) fn test_context() -> ShardContext {
     let user = DefaultUser {
         name: "guest".into(),
         password_hash: String::new(),
+        hashing_algorithm: HashingAlgorithm::Sha256,
         tags: vec!["administrator".into()],
     };
     for command in boot::commands("/", user) {

@@ -1,16 +1,10 @@
 //! `upgrade`: follows the upgrade runbook from the binary in `OLD_BIN`, under confirmed load.
 
-mod deduplication;
-mod streams;
-
 use std::fs;
 use std::path::Path;
 
-use e2e::client::ClientResult;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, node_name, quorum_arguments};
-use e2e::codec::Value;
-use e2e::content::Properties;
 use e2e::ctl::leveretctl;
 use e2e::pair::{SYNC_TIMEOUT, await_active, await_in_sync};
 use e2e::recovery_fixture::{QUORUM_QUEUES, check_health, start_load};
@@ -39,9 +33,6 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
     let old_version = overview["product_version"].as_str().expect("version");
     let loads = start_load(&cluster, backlog);
     let mut names = exercise(&cluster, &loads, 0);
-    // Version numbers do not identify a build's features, so ask the old build.
-    let old_supports_delays = declare_delayed_exchange(&cluster, 0).is_ok();
-    deduplication::declare(&cluster, 0, deduplication::OLD_QUEUE).expect("declare");
 
     let mut runbook = Runbook::open("upgrade.md");
     let new_version = env!("CARGO_PKG_VERSION");
@@ -54,19 +45,10 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
         assert!(cluster.node(node).stop().success(), "the node did not stop cleanly");
         await_progress(&loads);
         cluster.node(node).binary.clone_from(&new);
-        // Version 0.2.0 would reject this key.
-        cluster.node(node).set("cluster.encryption", "transition");
         cluster.start(node);
         assert!(runbook.run("Restart the node").contains(new_version), "wrong version");
         assert_binaries(&cluster, node + 1, &old, &new);
         names.extend(exercise(&cluster, &loads, node + 1));
-        deduplication::assert_old_queue_works(&cluster, node + 1);
-        if node < 2 && !old_supports_delays {
-            assert_delayed_exchange_is_refused(&cluster, node);
-            // These features have the same feature level.
-            deduplication::assert_is_refused(&cluster, node);
-            streams::assert_is_refused(&cluster, node);
-        }
         if node == 0 {
             // The old version has replicated the pair to the new version. Reverse the direction.
             run_until_success(&cluster, 1, &["drain", "leveret@n1"]);
@@ -77,21 +59,6 @@ pub(crate) fn measure(backlog: usize) -> Measurement {
             await_progress(&loads);
         }
     }
-    assert_delayed_exchange_works(&cluster);
-    deduplication::assert_works(&cluster);
-    streams::assert_works(&cluster);
-    for node in 0..3 {
-        eprintln!("requiring encryption on {}", node_name(node));
-        runbook.target(&cluster, node);
-        runbook.set("NODE", node_name(node));
-        runbook.run("Check that the node can stop");
-        runbook.run("Drain the node");
-        cluster.node(node).set("cluster.encryption", "required");
-        cluster.node(node).restart();
-        runbook.run("Restart the node");
-        await_progress(&loads);
-    }
-    names.extend(exercise(&cluster, &loads, 4));
     runbook.run("Rebalance the leaders");
 
     for name in &names {
@@ -153,35 +120,6 @@ fn transfer_leadership(cluster: &Cluster, queue: &str, node: usize) {
         leveretctl(&cluster.api(node), &["transfer_leadership", queue, &leader]);
         cluster.queue_info(node, queue)["leader"] == leader.as_str()
     });
-}
-
-fn declare_delayed_exchange(cluster: &Cluster, node: usize) -> ClientResult<()> {
-    let arguments = table! { "x-delayed-type" => "fanout" };
-    cluster.channel(node).declare_exchange(1, "later", "x-delayed-message", DURABLE, &arguments)
-}
-
-/// `node` must run the new version, and another node a version without delayed exchanges.
-fn assert_delayed_exchange_is_refused(cluster: &Cluster, node: usize) {
-    let reason = "delayed exchanges require all nodes to support them";
-    let error = declare_delayed_exchange(cluster, node).expect_err("versions are mixed");
-    assert!(matches!(error.reply(), Some((406, text)) if text.contains(reason)), "{error:?}");
-    let body = json!({ "type": "x-delayed-message", "arguments": { "x-delayed-type": "fanout" } });
-    let response = cluster.api(node).put("exchanges/%2F/later", &body);
-    assert!(response.status == 400 && response.reason().contains(reason), "{}", response.text());
-}
-
-fn assert_delayed_exchange_works(cluster: &Cluster) {
-    for node in 0..3 {
-        until_ok_within(SYNC_TIMEOUT, || declare_delayed_exchange(cluster, node))
-            .expect("declare a delayed exchange after the upgrade");
-    }
-    let mut client = cluster.channel(0);
-    client.declare_queue(1, "due", DURABLE, &quorum_arguments()).expect("declare");
-    client.bind(1, "due", "later", "", &table! {}).expect("bind");
-    let properties = Properties::with_headers(table! { "x-delay" => 100 });
-    client.publish(1, "later", "", &properties, "delayed").expect("publish");
-    let message = client.await_get(1, "due");
-    assert_eq!(message.properties.header("x-delay").and_then(Value::as_i64), Some(-100));
 }
 
 fn await_metadata(cluster: &Cluster, name: &str) {
