@@ -3,11 +3,12 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use client_api::session::ClientSession;
+use client_api::session::BoxFuture;
 use client_api::status::TlsPeer;
 use runtime::net::TcpStream;
 use sockets::transport::{Established, Listener, Transport};
 use sockets::{Permit, Protocol, SocketBudget};
+use tokio::task::JoinHandle;
 
 use crate::server::{CloseSummary, Connection, serve};
 use crate::tls;
@@ -27,27 +28,32 @@ pub struct PeerInfo {
 
 /// Connects a listener to the broker.
 pub trait ConnectionHandler: Send + Sync + 'static {
-    /// The broker side of one connection.
-    type ClientSession: ClientSession + 'static;
-
     /// Sets up an accepted connection. Returning `None` (during shutdown, or at a limit) drops the
     /// socket without a reply.
-    fn on_connected(&self, peer: &PeerInfo) -> Option<Connection<Self::ClientSession>>;
+    fn on_connected(&self, peer: &PeerInfo) -> Option<Connection>;
 
-    /// Called when a connection has closed, after [`ClientSession::on_disconnected`].
+    /// Called when a connection has closed, after [`client_api::session::ClientSession::on_disconnected`].
     fn on_closed(&self, peer: &PeerInfo, summary: &CloseSummary);
 
     /// Completes when all remaining connections must be dropped, without a close handshake or a
     /// call to [`on_closed`](Self::on_closed). By default, never completes.
-    fn aborted(&self) -> impl Future<Output = ()> + Send {
-        std::future::pending()
+    fn aborted(&self) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
     }
 }
 
-/// Accepts connections on `listener` until the future is dropped; connections outlive it.
-pub async fn listen<H: ConnectionHandler>(
+/// Accepts connections on `listener` until the returned task is aborted; connections outlive it.
+pub fn listen(
     listener: Listener,
-    handler: Arc<H>,
+    handler: Arc<dyn ConnectionHandler>,
+    sockets: SocketBudget,
+) -> JoinHandle<()> {
+    tokio::spawn(accept_connections(listener, handler, sockets))
+}
+
+async fn accept_connections(
+    listener: Listener,
+    handler: Arc<dyn ConnectionHandler>,
     sockets: SocketBudget,
 ) {
     loop {
@@ -64,11 +70,11 @@ pub async fn listen<H: ConnectionHandler>(
     }
 }
 
-async fn handle_connection<H: ConnectionHandler>(
+async fn handle_connection(
     stream: TcpStream,
     address: SocketAddr,
     transport: &Transport,
-    handler: &H,
+    handler: &dyn ConnectionHandler,
     permit: Permit,
 ) {
     let Some(established) = transport.establish(stream, address, &permit).await else { return };

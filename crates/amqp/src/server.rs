@@ -52,10 +52,9 @@ const MAX_SLEEP_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The resources needed to serve a connection, except for its stream.
-#[derive(Debug)]
-pub struct Connection<B> {
+pub struct Connection {
     /// The broker side of this connection.
-    pub broker: B,
+    pub broker: Box<dyn ClientSession>,
     /// Receives the broker's events.
     pub mailbox: Mailbox,
     pub config: Arc<SessionConfig>,
@@ -80,14 +79,9 @@ pub struct CloseSummary {
 /// in.
 ///
 /// If the future is dropped, [`ClientSession::on_disconnected`] is not called.
-pub async fn serve<S, B>(
-    stream: S,
-    connection: Connection<B>,
-    permit: Option<Permit>,
-) -> CloseSummary
+pub async fn serve<S>(stream: S, connection: Connection, permit: Option<Permit>) -> CloseSummary
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
-    B: ClientSession,
 {
     let Connection { broker, mailbox, config, seed } = connection;
     let mut driver = Driver {
@@ -113,13 +107,13 @@ where
     driver.shut_down(reason).await
 }
 
-struct Driver<S, B> {
+struct Driver<S> {
     session: Session,
     memory: ConnectionMemory,
     /// A `basic.get` that waits for memory.
     parked_get: Option<Request>,
     socket: Socket<S>,
-    broker: B,
+    broker: Box<dyn ClientSession>,
     mailbox: Mailbox,
     input: BytesMut,
     /// The batch ended early, for lack of broker capacity or of time; unprocessed bytes remain in
@@ -144,7 +138,7 @@ enum WakeReason {
     EndOfStream,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
     /// Runs until the socket should be closed. Returns the I/O error, if there was any.
     async fn run(&mut self) -> Option<String> {
         let mut timer = pin!(tokio::time::sleep_until(self.started_at));
@@ -349,7 +343,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send, B: ClientSession> Driver<S, B> {
         let Self { session, socket, broker, mailbox, events, status_requests, memory, .. } = self;
         let mut completed = Vec::new();
         let woken = {
-            let mut capacity = pin!(broker.wait_for_capacity());
+            let mut capacity = broker.wait_for_capacity();
             poll_fn(|cx| {
                 let before = completed.len();
                 let write_result =

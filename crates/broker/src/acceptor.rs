@@ -7,6 +7,7 @@ use amqp::config::{SessionConfig, server_properties};
 use amqp::listener::{ConnectionHandler, PeerInfo};
 use amqp::server::{CloseSummary, Connection};
 use client_api::mailbox::Mailbox;
+use client_api::session::BoxFuture;
 use client_api::status::SaslMechanism;
 use gateway::{ClientEndpoint, Gateway};
 use management::version::{PRODUCT_VERSION, RABBITMQ_VERSION};
@@ -74,9 +75,7 @@ fn session_config(node: &Node, cluster_name: &str, limits: &Limits, tls: bool) -
 }
 
 impl ConnectionHandler for AmqpAcceptor {
-    type ClientSession = Gateway;
-
-    fn on_connected(&self, peer: &PeerInfo) -> Option<Connection<Gateway>> {
+    fn on_connected(&self, peer: &PeerInfo) -> Option<Connection> {
         if self.node.gateway.stopping.load(Ordering::Acquire) || *self.node.maintenance.borrow() {
             return None;
         }
@@ -102,16 +101,18 @@ impl ConnectionHandler for AmqpAcceptor {
             nacks_if_deleted: false,
         });
         Some(Connection {
-            broker: Gateway::new(Arc::clone(&self.node.gateway), record),
+            broker: Box::new(Gateway::new(Arc::clone(&self.node.gateway), record)),
             mailbox,
             config: self.current_session_config(),
             seed: rand::random(),
         })
     }
 
-    async fn aborted(&self) {
-        let mut abort = self.node.abort_connections.subscribe();
-        drop(abort.wait_for(|is_set| *is_set).await);
+    fn aborted(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut abort = self.node.abort_connections.subscribe();
+            drop(abort.wait_for(|is_set| *is_set).await);
+        })
     }
 
     fn on_closed(&self, peer: &PeerInfo, summary: &CloseSummary) {

@@ -105,7 +105,7 @@ pub(crate) async fn open_client_listeners(node: &Arc<Node>) -> Result<Vec<JoinHa
     for listener in open(node, ListenerConfig::amqp(&node.config)).await? {
         let is_tls = listener.transport.tls.is_some();
         let acceptor = Arc::new(AmqpAcceptor::new(Arc::clone(node), is_tls));
-        tasks.push(tokio::spawn(amqp::listener::listen(listener, acceptor, node.sockets.clone())));
+        tasks.push(amqp::listener::listen(listener, acceptor, node.sockets.clone()));
     }
     Ok(tasks)
 }

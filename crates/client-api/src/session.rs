@@ -1,11 +1,19 @@
 //! The interface between a client connection and the broker.
 
+use std::pin::Pin;
+
 use crate::request::{
     ChannelId, CreditRequest, Delivery, Error, MethodFailure, Publish, Reply, Request,
     WrittenDeliveries,
 };
 
+/// The result of an asynchronous method of [`ClientSession`].
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
 /// The broker side of one client connection. Used by a single task; no method may block the thread.
+///
+/// Front ends use it as a trait object. Generic code would be compiled in the `broker` crate, which
+/// the `dev` profile does not optimise.
 pub trait ClientSession: Send {
     /// Publishes a message. May be buffered until [`ClientSession::end_of_batch`].
     ///
@@ -21,17 +29,14 @@ pub trait ClientSession: Send {
 
     /// Like [`ClientSession::publish`], after asking an external service for permission. The
     /// connection neither reads nor writes meanwhile, which preserves the order of its requests.
-    fn authorize_and_publish(
-        &mut self,
-        publish: Publish,
-    ) -> impl Future<Output = Result<(), Error>> + Send {
-        std::future::ready(self.publish(publish))
+    fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(std::future::ready(self.publish(publish)))
     }
 
     /// Performs a request that has a reply ([`Request::expects_reply`]), after all earlier
     /// requests. The connection neither reads nor writes meanwhile. The future is only cancelled
     /// together with the connection task.
-    fn call(&mut self, request: Request) -> impl Future<Output = Reply> + Send;
+    fn call(&mut self, request: Request) -> BoxFuture<'_, Reply>;
 
     /// Submits a request that has no reply. May be buffered until [`ClientSession::end_of_batch`].
     fn cast(&mut self, request: Request);
@@ -42,8 +47,8 @@ pub trait ClientSession: Send {
     /// Waits until the changes reported by this batch's replies are durable, so that the replies
     /// may be sent. Waiting once per batch, rather than in each [`ClientSession::call`], lets
     /// pipelined declarations share one disk sync.
-    fn wait_until_durable(&mut self) -> impl Future<Output = ()> + Send {
-        async {}
+    fn wait_until_durable(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
 
     /// Reports that the session closed a channel with an error.
@@ -79,9 +84,9 @@ pub trait ClientSession: Send {
     fn has_capacity(&self) -> bool;
 
     /// Waits until [`ClientSession::has_capacity`] may have become true. Must be cancel safe.
-    fn wait_for_capacity(&mut self) -> impl Future<Output = ()> + Send;
+    fn wait_for_capacity(&mut self) -> BoxFuture<'_, ()>;
 
     /// Called once, as the last call, after the connection and its channels have closed. Must
     /// delete the connection's exclusive queues unless [`Request::Closing`] already did.
-    fn on_disconnected(&mut self) -> impl Future<Output = ()> + Send;
+    fn on_disconnected(&mut self) -> BoxFuture<'_, ()>;
 }

@@ -47,6 +47,7 @@ use client_api::request::{
     ChannelId, CreditRequest, Delivery, Error, Event, MethodFailure, Outcome, Publish, Reply,
     Request, Unsettled, WrittenDeliveries,
 };
+use client_api::session::{BoxFuture, ClientSession};
 use client_api::status::TlsPeer;
 use journal::op::Lsn;
 use metadata::access::Access;
@@ -124,7 +125,7 @@ struct CachedRoute {
 /// Routing work after which a connection yields its worker thread; about a millisecond.
 const MAX_ROUTING_STEPS_PER_BATCH: usize = 100_000;
 
-/// Implements [`client_api::session::ClientSession`] for one client connection or management request.
+/// Implements [`ClientSession`] for one client connection or management request.
 #[derive(Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Gateway {
@@ -523,7 +524,7 @@ impl Gateway {
     }
 }
 
-impl client_api::session::ClientSession for Gateway {
+impl ClientSession for Gateway {
     fn publish(&mut self, publish: Publish) -> Result<(), Error> {
         self.stage_detached();
         self.handle_publish(publish, None)
@@ -533,17 +534,21 @@ impl client_api::session::ClientSession for Gateway {
         self.session.as_ref().is_some_and(|session| session.principal.has_remote_permissions())
     }
 
-    async fn authorize_and_publish(&mut self, publish: Publish) -> Result<(), Error> {
-        self.stage_detached();
-        let remote_access = self.authorize_remotely(&publish.message).await?;
-        self.handle_publish(publish, remote_access.as_ref())
+    fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            self.stage_detached();
+            let remote_access = self.authorize_remotely(&publish.message).await?;
+            self.handle_publish(publish, remote_access.as_ref())
+        })
     }
 
-    async fn call(&mut self, request: Request) -> Reply {
-        self.flush_all().await;
-        self.auto_delete().await;
-        self.refresh_metadata();
-        self.dispatch_call(request).await.unwrap_or_else(Reply::Refused)
+    fn call(&mut self, request: Request) -> BoxFuture<'_, Reply> {
+        Box::pin(async move {
+            self.flush_all().await;
+            self.auto_delete().await;
+            self.refresh_metadata();
+            self.dispatch_call(request).await.unwrap_or_else(Reply::Refused)
+        })
     }
 
     fn cast(&mut self, request: Request) {
@@ -632,21 +637,25 @@ impl client_api::session::ClientSession for Gateway {
             && self.routing_steps < MAX_ROUTING_STEPS_PER_BATCH
     }
 
-    async fn wait_for_capacity(&mut self) {
-        self.wait_for_window().await;
+    fn wait_for_capacity(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(self.wait_for_window())
     }
 
-    async fn on_disconnected(&mut self) {
-        self.flush_all().await;
-        self.on_close().await;
-        self.disconnected = true;
+    fn on_disconnected(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.flush_all().await;
+            self.on_close().await;
+            self.disconnected = true;
+        })
     }
 
-    async fn wait_until_durable(&mut self) {
-        self.auto_delete().await;
-        if let Some(lsn) = self.unsynced_lsn.take() {
-            self.cx.metadata_store.wait_durable(lsn).await;
-        }
+    fn wait_until_durable(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.auto_delete().await;
+            if let Some(lsn) = self.unsynced_lsn.take() {
+                self.cx.metadata_store.wait_durable(lsn).await;
+            }
+        })
     }
 }
 

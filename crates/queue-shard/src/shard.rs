@@ -1,7 +1,7 @@
 //! The batch loop of a shard.
 
 use std::collections::{HashMap, VecDeque};
-use std::pin::pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -57,7 +57,13 @@ impl Shard {
     }
 
     /// Processes batches until [`Command::Stop`] arrives.
-    pub async fn run(mut self) {
+    ///
+    /// The future is boxed so that it is compiled, and optimised, with this crate.
+    pub fn run(self) -> Pin<Box<dyn Future<Output = ()> + Send>> {
+        Box::pin(self.process_batches())
+    }
+
+    async fn process_batches(mut self) {
         let (mut batches, mut processed) = (VecDeque::new(), 0);
         let inbox = Arc::clone(&self.cx.inbox);
         let (mut timer, mut timer_at) = (pin!(tokio::time::sleep(Duration::ZERO)), None);

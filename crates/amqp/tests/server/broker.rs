@@ -9,7 +9,7 @@ use client_api::request::{
     CreditRequest, Delivery, Error, Event, FetchedMessage, Publish, Reply, Request,
     WrittenDeliveries,
 };
-use client_api::session::ClientSession;
+use client_api::session::{BoxFuture, ClientSession};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use tokio::sync::Notify;
@@ -102,44 +102,50 @@ impl ClientSession for EchoBroker {
         self.shared.slow_permissions.load(Ordering::SeqCst)
     }
 
-    async fn authorize_and_publish(&mut self, publish: Publish) -> Result<(), Error> {
-        tokio::time::sleep(Duration::from_secs(1)).await;
-        self.publish(publish)
+    fn authorize_and_publish(&mut self, publish: Publish) -> BoxFuture<'_, Result<(), Error>> {
+        Box::pin(async move {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            self.publish(publish)
+        })
     }
 
-    async fn call(&mut self, request: Request) -> Reply {
-        match request {
-            Request::Authenticate { mechanism, .. } => {
-                let user = self.user.clone().unwrap_or_else(|| format!("{mechanism:?}"));
-                self.shared.record(format!("login {user}"));
-                Reply::Authenticated { user }
+    fn call(&mut self, request: Request) -> BoxFuture<'_, Reply> {
+        Box::pin(async move {
+            match request {
+                Request::Authenticate { mechanism, .. } => {
+                    let user = self.user.clone().unwrap_or_else(|| format!("{mechanism:?}"));
+                    self.shared.record(format!("login {user}"));
+                    Reply::Authenticated { user }
+                }
+                Request::Consume(_) => {
+                    self.consumer = Some(ConsumerId(1));
+                    Reply::Consuming { consumer: ConsumerId(1), queue: QueueId(1), timeout: None }
+                }
+                Request::Get { queue, max_bytes, .. }
+                    if queue == "large" && max_bytes < 1 << 20 =>
+                {
+                    Reply::TooLarge(1 << 20)
+                }
+                Request::Get { channel, .. } => {
+                    self.shared.record("get");
+                    self.seq += 1;
+                    let delivery = Delivery {
+                        channel,
+                        consumer: None,
+                        queue: QueueId(1),
+                        seq: Seq(self.seq),
+                        redelivered: false,
+                        message: Message::from_parts("", "q", &[0, 0], &vec![7; GET_BODY_BYTES]),
+                    };
+                    Reply::Get(Some(FetchedMessage { delivery, remaining: 1, timeout: None }))
+                }
+                Request::Closing => {
+                    self.shared.record("closing");
+                    Reply::Done
+                }
+                _ => Reply::Done,
             }
-            Request::Consume(_) => {
-                self.consumer = Some(ConsumerId(1));
-                Reply::Consuming { consumer: ConsumerId(1), queue: QueueId(1), timeout: None }
-            }
-            Request::Get { queue, max_bytes, .. } if queue == "large" && max_bytes < 1 << 20 => {
-                Reply::TooLarge(1 << 20)
-            }
-            Request::Get { channel, .. } => {
-                self.shared.record("get");
-                self.seq += 1;
-                let delivery = Delivery {
-                    channel,
-                    consumer: None,
-                    queue: QueueId(1),
-                    seq: Seq(self.seq),
-                    redelivered: false,
-                    message: Message::from_parts("", "q", &[0, 0], &vec![7; GET_BODY_BYTES]),
-                };
-                Reply::Get(Some(FetchedMessage { delivery, remaining: 1, timeout: None }))
-            }
-            Request::Closing => {
-                self.shared.record("closing");
-                Reply::Done
-            }
-            _ => Reply::Done,
-        }
+        })
     }
 
     fn cast(&mut self, request: Request) {
@@ -182,17 +188,21 @@ impl ClientSession for EchoBroker {
         !self.shared.full.load(Ordering::SeqCst)
     }
 
-    async fn wait_for_capacity(&mut self) {
-        let capacity_freed = self.shared.capacity_freed.notified();
-        tokio::pin!(capacity_freed);
-        capacity_freed.as_mut().enable();
-        if self.has_capacity() {
-            return;
-        }
-        capacity_freed.await;
+    fn wait_for_capacity(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let capacity_freed = self.shared.capacity_freed.notified();
+            tokio::pin!(capacity_freed);
+            capacity_freed.as_mut().enable();
+            if self.has_capacity() {
+                return;
+            }
+            capacity_freed.await;
+        })
     }
 
-    async fn on_disconnected(&mut self) {
-        self.shared.record("disconnected");
+    fn on_disconnected(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.shared.record("disconnected");
+        })
     }
 }

@@ -31,7 +31,7 @@ pub(crate) fn start_with(capacity: usize, config: SessionConfig) -> (DuplexStrea
     let shared = Arc::new(BrokerState::default());
     let mailbox = Mailbox::new();
     let connection = Connection {
-        broker: EchoBroker::new(Arc::clone(&shared), mailbox.clone()),
+        broker: Box::new(EchoBroker::new(Arc::clone(&shared), mailbox.clone())),
         mailbox: mailbox.clone(),
         config: Arc::new(config),
         seed: 1,

@@ -31,9 +31,7 @@ fn testdata(name: &str) -> PathBuf {
 struct EchoHandler(Arc<BrokerState>);
 
 impl ConnectionHandler for EchoHandler {
-    type ClientSession = EchoBroker;
-
-    fn on_connected(&self, peer: &PeerInfo) -> Option<Connection<EchoBroker>> {
+    fn on_connected(&self, peer: &PeerInfo) -> Option<Connection> {
         let tls = peer.tls.as_ref()?;
         self.0.record(format!("{} {:?}", tls.protocol, tls.distinguished_name));
         let mailbox = Mailbox::new();
@@ -43,7 +41,7 @@ impl ConnectionHandler for EchoHandler {
             mechanisms: vec![SaslMechanism::Plain, SaslMechanism::External],
             ..SessionConfig::default()
         };
-        Some(Connection { broker, mailbox, config: Arc::new(config), seed: 1 })
+        Some(Connection { broker: Box::new(broker), mailbox, config: Arc::new(config), seed: 1 })
     }
 
     fn on_closed(&self, _: &PeerInfo, ended: &CloseSummary) {
@@ -55,14 +53,14 @@ async fn start(tls: Arc<TlsLoader>) -> (SocketAddr, Arc<BrokerState>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let shared = Arc::new(BrokerState::default());
-    tokio::spawn(listen(
+    listen(
         Listener {
             socket: listener,
             transport: Transport { tls: Some(tls), ..Transport::default() },
         },
         Arc::new(EchoHandler(Arc::clone(&shared))),
         sockets::SocketBudget::default(),
-    ));
+    );
     (address, shared)
 }
 

@@ -82,8 +82,8 @@ impl Connection {
 
     /// Performs a request and waits until its changes are durable.
     async fn call(&mut self, request: Request) -> Result<Reply, Error> {
-        let reply = Box::pin(self.gateway.call(request)).await;
-        Box::pin(self.gateway.wait_until_durable()).await;
+        let reply = self.gateway.call(request).await;
+        self.gateway.wait_until_durable().await;
         match reply {
             Reply::Refused(error) => Err(error),
             reply => Ok(reply),
@@ -132,7 +132,7 @@ impl Connection {
     /// Flushes the buffered requests and deletes the exclusive queues.
     async fn close(&mut self) {
         self.mailbox.close();
-        Box::pin(self.gateway.on_disconnected()).await;
+        self.gateway.on_disconnected().await;
     }
 }
 
