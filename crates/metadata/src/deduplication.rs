@@ -110,6 +110,18 @@ pub(crate) fn check(object: &impl Display, table: &FieldTable, kind: QueueKind) 
     require(HEADER, is_valid, &format!("expected a name of 1 to {MAX_NAME_BYTES} bytes"))
 }
 
+/// Removes the deduplication arguments that a declaration would be refused for. They have no
+/// effect, but a backup can hold them, and must still be restorable.
+pub fn without_invalid_arguments(table: &FieldTable, kind: QueueKind) -> FieldTable {
+    let mut entries = table.inner().clone();
+    entries.retain(|key, value| {
+        let mut single = FieldTable::default();
+        single.insert(key.clone(), value.clone());
+        check(key, &single, kind).is_ok()
+    });
+    entries.into()
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -171,5 +183,13 @@ mod tests {
             let result = state().apply(declare).map(drop);
             assert_eq!(result.is_ok(), is_valid, "{kind} {key}: {result:?}");
         }
+    }
+
+    #[test]
+    fn only_invalid_arguments_are_removed() {
+        let arguments = table([(ENABLED, TRUE), (SIZE, integer(0))]);
+        let kept = |kind| without_invalid_arguments(&arguments, kind);
+        assert_eq!(kept(QueueKind::Quorum), table([(ENABLED, TRUE)]));
+        assert_eq!(kept(QueueKind::Classic), table([(SIZE, integer(0))]));
     }
 }

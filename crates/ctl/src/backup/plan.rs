@@ -6,6 +6,7 @@ use admin_api::browse::RESTORE_PARAMETER;
 use amq_protocol_types::AMQPValue;
 use metadata::boot::INTERNAL_CLUSTER_ID;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers, JournalChange};
+use metadata::deduplication;
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
 use metadata::objects::exchange::Exchange;
@@ -248,7 +249,7 @@ impl Plan {
 }
 
 fn declare_queue(queue: &Queue) -> Command {
-    let mut arguments = queue.arguments.clone();
+    let mut arguments = deduplication::without_invalid_arguments(&queue.arguments, queue.kind);
     arguments.insert("x-queue-type".into(), AMQPValue::LongString(queue.kind.as_str().into()));
     Command::DeclareQueue(DeclareQueue {
         vhost: queue.vhost.clone(),
