@@ -15,11 +15,12 @@ use crate::client::connect::ConnectOptions;
 use crate::http::Api;
 use crate::wait;
 
-/// Returns the broker binary: `LEVERET_BIN` if set, otherwise a debug build of the current sources.
+/// Returns the broker binary: `LEVERET_BIN` if set, otherwise a `dev` build of the current sources.
 /// `leveretctl` is in the same directory.
 pub fn binary() -> PathBuf {
     static BUILT: LazyLock<PathBuf> = LazyLock::new(|| {
-        let build = "build --bin leveret --bin leveretctl --message-format json-render-diagnostics";
+        let build = "build --workspace --bin leveret --bin leveretctl \
+                     --message-format json-render-diagnostics";
         let messages = run_in_workspace(Command::new(env!("CARGO")).args(build.split(' ')));
         let executable = messages.lines().find_map(|line| {
             let message: serde_json::Value = serde_json::from_str(line).ok()?;
@@ -233,21 +234,13 @@ impl Node {
     /// # Panics
     /// Panics if the process exits or is not ready within a minute.
     pub fn await_ready(&mut self) {
-        let deadline = Instant::now() + Duration::from_mins(1);
-        loop {
-            if self.is_ready() {
-                return;
-            }
+        let ready = wait::until_ok_within(Duration::from_mins(1), || {
             if let Some(status) = self.try_wait() {
                 panic!("the broker exited with {status} during startup:\n{}", self.log());
             }
-            assert!(
-                Instant::now() < deadline,
-                "timed out waiting for the broker to start:\n{}",
-                self.log()
-            );
-            std::thread::sleep(Duration::from_millis(5));
-        }
+            self.is_ready().then_some(()).ok_or(())
+        });
+        assert!(ready.is_ok(), "timed out waiting for the broker to start:\n{}", self.log());
     }
 
     /// Returns whether the readiness check passes and an AMQP handshake succeeds.
@@ -399,6 +392,14 @@ impl Node {
         let kib: u64 =
             line.split_whitespace().nth(1).and_then(|text| text.parse().ok()).unwrap_or_default();
         kib * 1024
+    }
+
+    /// Returns the bytes that the process has passed to `write` and similar system calls. Unlike
+    /// the bytes sent to a block device, these are also counted on tmpfs.
+    pub fn written_bytes(&self) -> u64 {
+        let io = fs::read_to_string(format!("/proc/{}/io", self.pid())).expect("read I/O counters");
+        let count = io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse().ok());
+        count.expect("the I/O counters include wchar")
     }
 
     pub fn open_fds(&self) -> usize {

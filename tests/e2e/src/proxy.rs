@@ -4,14 +4,15 @@
 //! them. New connections get no response. The proxy listens only while its target does, so
 //! connections to a dead process are still refused.
 
-use std::io::{Read, Write};
+use std::fs::File;
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 /// How often to check whether the target is listening.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to wait for the target's listener to close. An exiting process does not close all its
 /// sockets at once.
 const EXIT_GRACE_PERIOD: Duration = Duration::from_millis(50);
@@ -222,9 +223,9 @@ fn is_listening(address: SocketAddr) -> bool {
     let SocketAddr::V4(address) = address else { return false };
     let local = u32::from_le_bytes(address.ip().octets());
     let expected = format!("{local:08X}:{:04X}", address.port());
-    let table = fs::read_to_string("/proc/net/tcp").unwrap_or_default();
-    table.lines().any(|line| {
-        let mut fields = line.split_whitespace().skip(1);
-        fields.next() == Some(&expected) && fields.nth(1) == Some("0A")
-    })
+    let table = BufReader::new(File::open("/proc/net/tcp").expect("open the table of sockets"));
+    // Listeners come first. The rest of the table is long and expensive to read.
+    let rows = table.lines().skip(1).map_while(Result::ok);
+    rows.take_while(|row| row.split_whitespace().nth(3) == Some("0A"))
+        .any(|row| row.split_whitespace().nth(1) == Some(&expected))
 }

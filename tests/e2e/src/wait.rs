@@ -24,14 +24,8 @@ pub fn until_some_within<T>(
     condition: &str,
     mut probe: impl FnMut() -> Option<T>,
 ) -> T {
-    let deadline = Instant::now() + timeout;
-    loop {
-        if let Some(value) = probe() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting until {condition}");
-        thread::sleep(Duration::from_millis(5));
-    }
+    until_ok_within(timeout, || probe().ok_or(()))
+        .unwrap_or_else(|()| panic!("timed out after {timeout:?} waiting until {condition}"))
 }
 
 /// Polls `probe` until it returns `true`, for at most [`DEFAULT_TIMEOUT`].
@@ -45,18 +39,12 @@ pub fn until_equal<T: PartialEq + Debug>(
     expected: &T,
     mut probe: impl FnMut() -> T,
 ) {
-    let deadline = Instant::now() + DEFAULT_TIMEOUT;
-    loop {
-        let actual = probe();
-        if actual == *expected {
-            return;
-        }
-        assert!(
-            Instant::now() < deadline,
+    let compare = || Some(probe()).filter(|actual| actual != expected).map_or(Ok(()), Err);
+    if let Err(actual) = until_ok_within(DEFAULT_TIMEOUT, compare) {
+        panic!(
             "timed out after {DEFAULT_TIMEOUT:?} waiting until {condition}: expected \
              {expected:?}, last value {actual:?}"
         );
-        thread::sleep(Duration::from_millis(5));
     }
 }
 
@@ -70,17 +58,19 @@ pub fn scaled_count(reduced: usize, full_count: usize) -> usize {
     if is_full_run() { full_count } else { reduced }
 }
 
-/// Polls an expensive `probe` until it succeeds. On timeout, returns its last error.
+/// Polls `probe` until it succeeds. On timeout, returns its last error.
 pub fn until_ok_within<T, E>(
     timeout: Duration,
     mut probe: impl FnMut() -> Result<T, E>,
 ) -> Result<T, E> {
-    let deadline = Instant::now() + timeout;
+    let started = Instant::now();
     loop {
         let result = probe();
-        if result.is_ok() || Instant::now() >= deadline {
+        let elapsed = started.elapsed();
+        if result.is_ok() || elapsed >= timeout {
             return result;
         }
-        thread::sleep(Duration::from_millis(50));
+        // Backing off leaves the CPU to other tests, at the cost of a slightly longer wait.
+        thread::sleep((elapsed / 8).clamp(Duration::from_millis(5), Duration::from_millis(100)));
     }
 }

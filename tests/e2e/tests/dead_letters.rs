@@ -370,7 +370,9 @@ fn dead_lettering_preserves_order() {
 #[test]
 fn delivery_count_survives_restart() {
     for crash in [false, true] {
-        let Some(mut broker) = Broker::start_local(NodeBuilder::new()) else { return };
+        // Writes of different queues are ordered only within a shard.
+        let setup = NodeBuilder::new().set("node.shards", "1");
+        let Some(mut broker) = Broker::start_local(setup) else { return };
         let mut client = broker.channel();
         let mut arguments = dead_letter_to("dead");
         arguments.insert("x-delivery-limit", 3);

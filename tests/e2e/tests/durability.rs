@@ -592,12 +592,7 @@ fn idle_node_does_not_write_to_disk() {
     client.publish_to_queue(1, "q", "m").unwrap();
     broker.set_policy("p", "^q$", &json!({ "delivery-limit": -1 }));
     client.round_trip(1).unwrap();
-    let pid = broker.node().pid();
-    let written = || {
-        let io = fs::read_to_string(format!("/proc/{pid}/io")).unwrap();
-        let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap();
-        line.parse::<u64>().unwrap()
-    };
+    let written = || broker.node.as_ref().unwrap().written_bytes();
     // Use the expiry of an exclusive queue as a timer: it needs no sleep and writes nothing.
     let mut idle_for = |milliseconds: usize| {
         let milliseconds = i32::try_from(milliseconds).unwrap();
@@ -617,4 +612,28 @@ fn idle_node_does_not_write_to_disk() {
     // Files are preallocated in large chunks, so the bound does not depend on the idle time.
     assert!(idle_bytes < 4 << 20, "{idle_bytes} bytes written while idle");
     assert!(directory_size(&directory) <= disk + (256 << 10));
+}
+
+#[test]
+#[ignore = "needs OTHER_BIN, a broker with another RocksDB library; `make test-full` provides it"]
+fn metadata_store_is_portable_between_rocksdb_libraries() {
+    let mut node = NodeBuilder::new().start();
+    let mut other = std::env::var_os("OTHER_BIN").expect("OTHER_BIN is set").into();
+    let api = e2e::http::Api::new(node.http);
+    // Each binary reads the other's tables after a shutdown, and its write-ahead log after a kill.
+    for round in 0..6 {
+        assert_eq!(api.put(&format!("vhosts/v{round}"), &json!({})).status, 201);
+        std::mem::swap(&mut node.binary, &mut other);
+        if round / 2 == 1 {
+            node.kill();
+        } else {
+            assert!(node.stop().success());
+        }
+        node.start();
+        for earlier in 0..=round {
+            api.get_json(&format!("vhosts/v{earlier}"));
+        }
+    }
+    // An automatic rebuild would hide a store that cannot be read.
+    assert!(!node.log().contains("rebuilding the metadata store"));
 }

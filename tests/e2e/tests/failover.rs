@@ -77,8 +77,10 @@ fn restarted_follower_catches_up() {
     cluster.kill(0);
     cluster.start(1);
     let mut client = cluster.channel(2);
+    cluster.await_depth(2, "q", 3100);
+    client.consume(1, "q", "c").unwrap();
     for n in 0..3100 {
-        assert_eq!(client.await_get(1, "q").text(), n.to_string());
+        assert_eq!(client.await_delivery(1).unwrap().text(), n.to_string());
     }
     assert!(client.get(1, "q", true).unwrap().is_none());
 }

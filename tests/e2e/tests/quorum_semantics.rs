@@ -419,14 +419,8 @@ fn idle_cluster_does_not_write_to_disk() {
     let definition = json!({ "pattern": "^q$", "definition": { "delivery-limit": -1 } });
     assert!(cluster.api(0).put("policies/%2F/p", &definition).status < 300);
     client.round_trip(1).unwrap();
-    let written = || -> Vec<u64> {
-        let bytes = |pid: u32| {
-            let io = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap();
-            let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: ")).unwrap();
-            line.parse::<u64>().unwrap()
-        };
-        cluster.nodes.iter().map(|node| bytes(node.pid())).collect()
-    };
+    let written =
+        || -> Vec<u64> { cluster.nodes.iter().map(e2e::node::Node::written_bytes).collect() };
     std::thread::sleep(Duration::from_secs(3));
     let before = written();
     let time = Duration::from_secs(scaled_count(5, 600) as u64);
