@@ -1,8 +1,8 @@
-# `make` lists the targets. After `make deps`, plain Cargo commands use the cached RocksDB too.
+# `make` lists the targets. After `make deps`, plain Cargo commands find RocksDB too.
 SHELL := /bin/bash
 .SHELLFLAGS := -eu -o pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help deps build-deps console run cluster demo build check fix test console-test test-full proptest sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image docker-test clean
+.PHONY: help deps build-deps console broker run cluster demo build check fix test console-test test-full proptest sim mutations activation-check acceptance chaos upgrade-test golden bench bench-scale fuzz api-fuzz doc image docker-test clean
 .PHONY: book deb deb-test chart-test
 
 scripts := crates/xtask/scripts
@@ -17,7 +17,7 @@ target := $(abspath $(or $(CARGO_TARGET_DIR),target))
 help: ## list the targets
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-18s %s\n", $$1, $$2 }' Makefile
 
-deps: ## install missing build and test tools, and compile RocksDB once per machine
+deps: ## install missing build and test tools
 	@$(scripts)/deps.sh test
 
 build-deps:
@@ -33,20 +33,21 @@ $(console)/dist/index.html: $(console_packages) $(console_sources)
 	cd $(console) && npm run build
 	@touch $@
 
-run: build-deps console ## start one node with data in ./data: make run ARGS='--set listeners.amqp=127.0.0.1:5673'
-	cargo build --release --locked --bin leveret
-	exec $(target)/release/leveret --set data_dir=data $(ARGS)
+# With --workspace, dependencies get the same features as in the tests, so they are compiled once.
+broker: build-deps console ## build leveret and leveretctl in target/debug
+	cargo build --locked --workspace --bin leveret --bin leveretctl
 
-cluster: build-deps console ## start three nodes in the foreground with data in ./data/{a,b,c}
-	cargo build --release --locked --bin leveret
-	exec $(scripts)/cluster.sh $(target)/release/leveret $(ARGS)
+run: broker ## start one node with data in ./data: make run ARGS='--set listeners.amqp=127.0.0.1:5673'
+	exec $(target)/debug/leveret --set data_dir=data $(ARGS)
 
-demo: build-deps console ## start three nodes with temporary data and sample traffic, to look at the web console
-	$(if $(LEVERET_BIN),,cargo build --release --locked --bin leveret)
-	exec $(scripts)/demo.sh $(or $(LEVERET_BIN),$(target)/release/leveret)
+cluster: broker ## start three nodes in the foreground with data in ./data/{a,b,c}
+	exec $(scripts)/cluster.sh $(target)/debug/leveret $(ARGS)
 
-build: build-deps console ## build leveret, leveretctl and leveret-perf in target/release
-	cargo build --release --locked --bin leveret --bin leveretctl --bin leveret-perf
+demo: $(if $(LEVERET_BIN),,broker) ## start three nodes with temporary data and sample traffic, to look at the web console
+	exec $(scripts)/demo.sh $(or $(LEVERET_BIN),$(target)/debug/leveret)
+
+build: build-deps console ## build fully optimised, self-contained binaries in target/release
+	rocksdb=$$($(scripts)/rocksdb.sh source); env $$rocksdb cargo build --release --locked --bin leveret --bin leveretctl --bin leveret-perf
 	@ls -lh $(target)/release/leveret{,ctl,-perf}
 
 check: build-deps $(console_packages) $(console_test_packages) ## check formatting, lints and API documentation
@@ -60,22 +61,18 @@ check: build-deps $(console_packages) $(console_test_packages) ## check formatti
 fix: deps ## apply lint fixes, format the code and regenerate config/leveret.toml
 	cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	cargo fmt --all
-	UPDATE=1 cargo test -p broker --lib config::tests
+	UPDATE=1 cargo test -p broker -p features --lib config::tests
 
-test: deps console $(console_test_packages) ## run all tests, or those of one crate: make test CRATE=journal
-ifdef CRATE
-	cargo nextest run --locked -p $(CRATE) $(ARGS)
-else
-	LEVERET_BIN=$(target)/debug/leveret cargo nextest run --locked --workspace --tests $(ARGS)
-	$(if $(ARGS),,$(MAKE) console-test LEVERET_BIN=$(target)/debug/leveret)
-endif
+test: deps console $(console_test_packages) ## run all tests, or some of one crate: make test CRATE=e2e ARGS=failover
+	$(scripts)/test.sh "$(CRATE)" $(ARGS)
+	$(if $(CRATE)$(ARGS),,$(MAKE) console-test LEVERET_BIN=$(target)/debug/leveret)
 
-console-test: deps console $(console_test_packages) ## test the web console in Chromium: make console-test ARGS='-g replay'
-	$(if $(LEVERET_BIN),,cargo build --locked --bin leveret)
+console-test: deps $(if $(LEVERET_BIN),,broker) $(console_test_packages) ## test the web console in Chromium: make console-test ARGS='-g replay'
 	cd $(console_tests) && LEVERET_BIN=$(abspath $(or $(LEVERET_BIN),$(target)/debug/leveret)) npm test -- $(ARGS)
 
-test-full: deps build proptest ## run the property tests with a fresh seed, and the end-to-end tests at full scale
-	CASES=full LEVERET_BIN=$(target)/release/leveret cargo nextest run --locked -p e2e --profile full --run-ignored all $(ARGS)
+test-full: deps build proptest broker ## run the property tests with a fresh seed, and the end-to-end tests at full scale
+	CASES=full LEVERET_BIN=$(target)/release/leveret OTHER_BIN=$(target)/debug/leveret \
+		cargo nextest run --locked --cargo-profile dev -p e2e -p features --tests --profile full --run-ignored all $(ARGS)
 
 proptest: deps ## run the property tests with fresh seeds: make proptest SCALE=100, or repeat one with SEED=17
 	$(scripts)/proptest.sh
@@ -95,11 +92,11 @@ acceptance: build ## run one acceptance scenario: make acceptance SCENARIO=disk-
 chaos: ## kill, pause and partition three nodes under load: make chaos MINUTES=30 SEED=1
 	$(MAKE) acceptance SCENARIO=chaos ARGS='$(or $(MINUTES),30) $(or $(SEED),1)'
 
-upgrade-test: ## upgrade three nodes under load from a release: make upgrade-test FROM=0.2.0, or OLD_BIN=path
-	old="$(or $(OLD_BIN),$$($(scripts)/build-release.sh $(or $(FROM),0.2.0)))"; $(MAKE) acceptance SCENARIO=upgrade OLD_BIN="$$old"
+upgrade-test: ## upgrade three nodes under load from a release: make upgrade-test FROM=TAG, or OLD_BIN=path
+	old="$(or $(OLD_BIN),$$($(scripts)/build-release.sh $(FROM)))"; $(MAKE) acceptance SCENARIO=upgrade OLD_BIN="$$old"
 
 golden: build-deps ## write the golden archives of a new release into tests/golden
-	cargo build --locked --bin leveret --bin leveretctl --bin write-golden
+	cargo build --locked --workspace --bin leveret --bin leveretctl --bin write-golden
 	LEVERET_BIN=$(target)/debug/leveret unshare --map-root-user --uts sh -c 'hostname localhost && exec $(target)/debug/write-golden'
 
 bench: $(if $(LEVERET_BIN_DIR),,build) ## compare with another broker and write docs/benchmarks.md; see bench.sh for the variables

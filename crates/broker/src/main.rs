@@ -54,7 +54,10 @@ fn run(sources: &ConfigSources) -> ExitCode {
         Ok((config, effective)) => {
             broker::logging::init(&config.log);
             effective.notices.iter().for_each(Notice::log);
-            broker::run::run(config, Reloader::new(sources.clone(), effective))
+            let code = broker::run::run(config, Reloader::new(sources.clone(), effective));
+            // Other threads may still be using or closing the metadata store. A normal exit would
+            // destroy RocksDB's static objects under them, which can abort the process.
+            signal_hook::low_level::exit(i32::from(code != ExitCode::SUCCESS))
         }
         Err(errors) => report_config_errors(&errors),
     }

@@ -28,6 +28,8 @@ impl RocksDbStore {
         // The state stays in memory after loading, so a larger block cache would be wasted.
         let mut block_options = rocksdb::BlockBasedOptions::default();
         block_options.set_block_cache(&rocksdb::Cache::new_lru_cache(1 << 20));
+        // The default depends on the library's version. Every supported version can read this one.
+        block_options.set_format_version(5);
         options.set_block_based_table_factory(&block_options);
         options.set_stats_dump_period_sec(0);
         options.set_keep_log_file_num(2);

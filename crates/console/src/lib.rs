@@ -1,7 +1,4 @@
-//! The files of the web console, which `make console` builds into `dist`.
-//!
-//! Release builds embed the files. Debug builds read them from the source tree on each call, so a
-//! change to the console needs no recompilation.
+//! Embeds the files of the web console, which `make console` builds into `dist`.
 
 use std::borrow::Cow;
 
@@ -14,7 +11,7 @@ const PLACEHOLDER: &str = "<!doctype html>
 <title>Leveret</title>
 <h1>This build of Leveret has no web console</h1>
 <p>The HTTP API is available. To add the console, run <code>make build</code> in the source tree and
-restart the node with the new binary. For a debug build, <code>make console</code> is enough.
+restart the node with the new binary.
 ";
 
 #[derive(rust_embed::RustEmbed)]
@@ -32,10 +29,6 @@ pub struct File {
 /// Returns the file called `name`, which may be untrusted. [`INDEX`] always exists: if the console
 /// has not been built, it explains how to build it.
 pub fn file(name: &str) -> Option<File> {
-    // A debug build passes the name to the file system.
-    if name.contains(['/', '\\']) {
-        return None;
-    }
     let content = match Dist::get(name) {
         Some(file) => file.data,
         None if name == INDEX => Cow::Borrowed(PLACEHOLDER.as_bytes()),

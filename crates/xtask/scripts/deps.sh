@@ -2,6 +2,7 @@
 # Installs missing build and test dependencies. `deps.sh build` skips the test dependencies.
 #
 #   a C++ compiler   RocksDB
+#   librocksdb       compiled from source if the system has no suitable version, or ROCKSDB=source
 #   libclang         RocksDB bindings (bindgen)
 #   make             jemalloc
 #   Node.js 18, npm  the web console
@@ -14,6 +15,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../../.."
 for_tests=$([ "${1:-test}" = build ] || echo yes)
+rocksdb=${ROCKSDB:-system}
 
 if ! command -v cargo >/dev/null; then
   echo "cargo is missing: install Rust 1.95 or later with rustup (https://rustup.rs), then try again" >&2
@@ -32,6 +34,7 @@ packages=()
 command -v "${CXX:-c++}" >/dev/null || packages+=(g++)
 has_libclang || packages+=(libclang-dev)
 command -v make >/dev/null || packages+=(make)
+if [ "$rocksdb" = system ] && command -v apt-get >/dev/null; then packages+=(librocksdb-dev); fi
 has_node || packages+=(nodejs)
 command -v npm >/dev/null || packages+=(npm)
 if [ -n "$for_tests" ]; then
@@ -60,5 +63,5 @@ if [ -n "$for_tests" ]; then
   fi
   crates/xtask/scripts/python.sh >/dev/null
 fi
-library=$(crates/xtask/scripts/rocksdb.sh)
-printf '[env]\nROCKSDB_LIB_DIR = "%s"\nROCKSDB_STATIC = "1"\n' "$library" >.cargo/local.toml
+variables=$(crates/xtask/scripts/rocksdb.sh "$rocksdb" || crates/xtask/scripts/rocksdb.sh source)
+{ echo '[env]' && sed 's/=\(.*\)/ = "\1"/' <<<"$variables"; } >.cargo/local.toml

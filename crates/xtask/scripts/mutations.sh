@@ -1,12 +1,15 @@
 #!/bin/bash
 # Checks that the tests detect each bug in tests/mutations.
 #
-#   mutations.sh [NAME-FILTER]           apply each patch to a copy of the sources and run its tests
+#   mutations.sh [NAME-FILTER]           apply each patch in turn and run its tests
 #   mutations.sh --check [NAME-FILTER]   only verify that the patches apply
 #
 # A patch starts with a description, a line `Test: <nextest arguments>` and optionally a line
 # `Env: NAME=value ...`. Its tests must pass without the patch. With the patch they must compile,
 # and at least one must fail.
+#
+# The patches are applied to the work tree, so that its build cache is used. Do not edit or build it
+# meanwhile. If this script is killed with a patch applied, `make check` names that patch.
 set -eu -o pipefail
 shopt -s nullglob
 root=$(cd "$(dirname "$0")/../../.." && pwd)
@@ -31,7 +34,7 @@ fail() {
 header() { sed -n "s/^$2: //p" "$1"; }
 
 for patch in "${patches[@]}"; do
-  git apply --check "$patch" || fail "$patch" "does not apply; update the patch"
+  git apply --check "$patch" || fail "$patch" "does not apply; update the patch, or revert it if it is applied"
   [ -n "$(header "$patch" Test)" ] || fail "$patch" "has no Test: line"
 done
 [ $failures = 0 ] || exit 1
@@ -40,13 +43,10 @@ if $check_only; then
   exit
 fi
 
-CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-target}")/mutations
-export CARGO_TARGET_DIR SIM_FAIL_FAST=true
-copy=$(mktemp -d)
-trap 'rm -rf "$copy"' EXIT
-# The copies get new timestamps, so Cargo never reuses a mutated build from an earlier run.
-tar -c --exclude=node_modules .cargo .config Cargo.toml Cargo.lock config crates docs tests | tar -x --touch -C "$copy"
-cd "$copy"
+export SIM_FAIL_FAST=true
+log=$(mktemp)
+applied=
+trap 'rm -f "$log"; [ -z "$applied" ] || git apply --reverse "$applied"' EXIT
 
 # The `full` profile has a timeout that is long enough for hundreds of simulation seeds.
 run_tests() {
@@ -54,14 +54,14 @@ run_tests() {
   read -ra variables <<<"$(header "$1" Env)"
   read -ra arguments <<<"$(header "$1" Test)"
   env "${variables[@]}" cargo nextest run --locked --profile full --no-tests=fail --fail-fast \
-    "${arguments[@]}" >log 2>&1
+    -p features "${arguments[@]}" >"$log" 2>&1
 }
 
 declare -A passed
 for patch in "${patches[@]}"; do
   key="$(header "$patch" Env) $(header "$patch" Test)"
   if [ -z "${passed[$key]:-}" ] && ! run_tests "$patch"; then
-    tail -30 log >&2
+    tail -30 "$log" >&2
     fail "$patch" "its tests are missing or fail without the patch"
     exit 1
   fi
@@ -70,18 +70,19 @@ done
 
 for patch in "${patches[@]}"; do
   git apply "$patch"
-  status=0
+  applied=$patch started=$SECONDS status=0
   run_tests "$patch" || status=$?
   # nextest exits with 100 only if tests ran and failed.
   case $status in
-  100) echo "$(basename "$patch" .patch): detected" ;;
+  100) echo "$(basename "$patch" .patch): detected in $((SECONDS - started)) s" ;;
   0) fail "$patch" "NOT DETECTED" ;;
   *)
-    tail -30 log >&2
+    tail -30 "$log" >&2
     fail "$patch" "failed to build or start the tests"
     ;;
   esac
   git apply --reverse "$patch"
+  applied=
 done
 echo "$((${#patches[@]} - failures)) of ${#patches[@]} mutations detected"
 [ $failures = 0 ]
