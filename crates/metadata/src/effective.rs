@@ -4,7 +4,6 @@
 //!  numeric limits      minimum of argument, policy and operator policy
 //!  target group size   maximum of the three, because it is not a limit
 //!  stream retention    policy, then argument; at most the operator policy
-//!  delayed retry type  operator policy, then policy, then argument; also a quorum queue's overflow
 //!  other settings      argument, then operator policy, then policy
 //! ```
 
@@ -246,14 +245,17 @@ fn resolve_settings(
     let text = |argument: &str, key: &str| {
         arguments::string(arguments, argument).map(Name::from).or_else(|| policy_text(key))
     };
-    let policy_first = |argument: &str, key: &str| policy_text(key).or_else(|| text(argument, key));
     let millis = |argument: &str, key: &str| number(argument, key).map(Millis);
     let delayed_retry = || {
-        let retry_type = policy_first("x-delayed-retry-type", "delayed-retry-type")?;
-        let retry_type = RetryType::parse(&retry_type)?;
+        let retry_type = RetryType::parse(&text("x-delayed-retry-type", "delayed-retry-type")?)?;
         // Without a minimum delay, delayed retry is disabled. RabbitMQ requires the minimum in
         // policies but not in arguments.
-        let min = millis("x-delayed-retry-min", "delayed-retry-min").filter(|min| min.0 > 0)?;
+        let min_delays = [
+            arguments::integer(arguments, "x-delayed-retry-min"),
+            definition.get("delayed-retry-min").and_then(Value::as_i64),
+        ];
+        let min = min_delays.into_iter().flatten().filter(|&min| min > 0).max()?;
+        let min = Millis(u64::try_from(min).ok()?);
         let max =
             millis("x-delayed-retry-max", "delayed-retry-max").map_or(min, |max| max.max(min));
         Some(DelayedRetry { retry_type, min, max })
@@ -263,7 +265,8 @@ fn resolve_settings(
         || definition.contains_key("delivery-limit");
     let overflow = match kind {
         QueueKind::Classic => text("x-overflow", "overflow"),
-        QueueKind::Quorum => policy_first("x-overflow", "overflow"),
+        // For quorum queues, the policy takes precedence over the argument.
+        QueueKind::Quorum => policy_text("overflow").or_else(|| text("x-overflow", "overflow")),
         QueueKind::Stream => None,
     };
     let overflow = match (kind, overflow.and_then(|name| Overflow::parse(&name))) {

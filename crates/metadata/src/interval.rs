@@ -16,9 +16,10 @@ pub fn parse(text: &str) -> Option<Millis> {
         "s" => 1,
         _ => return None,
     };
-    let count = digits.chars().try_fold(0_u64, |count, digit| {
-        Some(count.saturating_mul(10).saturating_add(digit.to_digit(10)?.into()))
-    })?;
+    let count =
+        digits.strip_prefix('+').unwrap_or(digits).chars().try_fold(0_u64, |count, digit| {
+            Some(count.saturating_mul(10).saturating_add(digit.to_digit(10)?.into()))
+        })?;
     (count > 0).then_some(Millis(count.saturating_mul(seconds * 1000)))
 }
 
@@ -30,6 +31,7 @@ mod tests {
     fn accepts_only_a_positive_number_with_one_unit() {
         assert_eq!(parse("90s"), Some(Millis(90_000)));
         assert_eq!(parse("1M"), parse("30D"));
+        assert_eq!(parse("+7D"), parse("7D"));
         assert_eq!(parse("99999999999999999999999s"), Some(Millis(u64::MAX)));
         for invalid in ["", "s", "10", "0s", "-1s", "7d", "1.5h", "1hs", "1é"] {
             assert_eq!(parse(invalid), None, "{invalid}");

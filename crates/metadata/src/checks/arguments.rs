@@ -30,7 +30,6 @@ pub(super) const EQUIVALENCE_KEYS: &[&str] = &[
     "x-queue-type",
     "x-delivery-limit",
     "x-consumer-timeout",
-    "x-consumer-disconnected-timeout",
     "x-dead-letter-strategy",
     "x-max-in-memory-length",
     "x-max-in-memory-bytes",
@@ -72,7 +71,6 @@ const NON_STREAM_KEYS: &[&str] = &[
 ];
 
 const QUORUM_ONLY_KEYS: &[&str] = &[
-    "x-consumer-disconnected-timeout",
     "x-dead-letter-strategy",
     "x-max-in-memory-length",
     "x-max-in-memory-bytes",
@@ -103,7 +101,6 @@ const VALIDATORS: &[(&str, Validator)] = &[
     ("x-single-active-consumer", check_boolean),
     ("x-queue-leader-locator", check_locator),
     ("x-consumer-timeout", check_count),
-    ("x-consumer-disconnected-timeout", check_count),
     ("x-dead-letter-strategy", check_strategy),
     ("x-max-in-memory-length", check_count),
     ("x-max-in-memory-bytes", check_count),

@@ -115,16 +115,25 @@ const SETTINGS: &[Setting] = &[
     setting("queue-mode", OneOf(&["default", "lazy"]), "queue-mode value")
         .not_quorum()
         .not_stream(),
-    setting("queue-version", AtLeast(1), "queue version").for_operators(),
+    setting("queue-version", AtLeast(1), "queue version").for_operators().not_quorum().not_stream(),
     setting("max-age", Age, "max age").for_operators().not_classic().not_quorum(),
     setting("stream-max-segment-size-bytes", AtLeast(0), "segment size").not_classic().not_quorum(),
-    setting("stream-filter-size-bytes", AtLeast(0), "filter size"),
+    setting("stream-filter-size-bytes", AtLeast(0), "filter size").not_classic().not_quorum(),
     setting("queue-leader-locator", Locator, "queue leader locator value"),
     setting("initial-cluster-size", AtLeast(0), "cluster size").not_classic().not_quorum(),
     setting("target-group-size", AtLeast(0), "target count").for_operators().not_classic(),
-    setting("delayed-retry-type", OneOf(RETRY_TYPES), RETRY_TYPE_DESCRIPTION).for_operators(),
-    setting("delayed-retry-min", Positive, "delayed retry minimum delay").for_operators(),
-    setting("delayed-retry-max", Positive, "delayed retry maximum delay").for_operators(),
+    setting("delayed-retry-type", OneOf(RETRY_TYPES), RETRY_TYPE_DESCRIPTION)
+        .for_operators()
+        .not_classic()
+        .not_stream(),
+    setting("delayed-retry-min", Positive, "delayed retry minimum delay")
+        .for_operators()
+        .not_classic()
+        .not_stream(),
+    setting("delayed-retry-max", Positive, "delayed retry maximum delay")
+        .for_operators()
+        .not_classic()
+        .not_stream(),
     setting("message-deduplication", Boolean, "message deduplication flag").not_classic(),
     setting("cache-size", UpTo(deduplication::MAX_SIZE), "deduplication cache size").not_classic(),
     setting("cache-ttl", UpTo(deduplication::MAX_TTL_MS), "deduplication cache TTL").not_classic(),

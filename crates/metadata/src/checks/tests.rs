@@ -233,14 +233,10 @@ fn invalid_values_of_unvalidated_arguments_count_as_unset() {
 }
 
 #[test]
-fn policy_keys_that_rabbitmq_allows_for_all_types_apply_to_all() {
-    for definition in [
-        json!({"queue-leader-locator": "random"}),
-        json!({"consumer-disconnected-timeout": 0}),
-        json!({"queue-version": 2}),
-        json!({"stream-filter-size-bytes": 16}),
-        json!({"delayed-retry-type": "all", "delayed-retry-min": 1, "delayed-retry-max": 2}),
-    ] {
+fn locator_and_disconnected_timeout_policies_apply_to_all_types() {
+    for definition in
+        [json!({"queue-leader-locator": "random"}), json!({"consumer-disconnected-timeout": 0})]
+    {
         let policy = policy("p", "", 0, definition);
         super::policy::compile(&policy, false).unwrap();
         for kind in [QueueKind::Classic, QueueKind::Quorum, QueueKind::Stream] {
@@ -494,7 +490,6 @@ fn quorum_queue_arguments_and_properties_are_validated() {
         ("x-max-age", text("1D"), " of queue type rabbit_quorum_queue"),
         ("x-quorum-initial-group-size", integer(0), ": {value_zero,0}"),
         ("x-quorum-initial-group-size", integer(-1), ": {value_negative,-1}"),
-        ("x-consumer-disconnected-timeout", integer(-1), ": {value_negative,-1}"),
         ("x-dead-letter-strategy", text("often"), ": invalid_dlx_strategy"),
         ("x-expires", integer(0), ": {value_zero,0}"),
     ] {

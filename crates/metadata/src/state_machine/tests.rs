@@ -257,7 +257,7 @@ fn delayed_retry_comes_from_arguments_and_both_policies() {
     assert_eq!(retry(vec![], [Some(regular.clone()), None]), Some((RetryType::Returned, 7, 70)));
     let both = [Some(regular), Some(operator)];
     assert_eq!(retry(vec![], both.clone()), Some((RetryType::Failed, 7, 60)));
-    assert_eq!(retry(all, both), Some((RetryType::Failed, 5, 9)));
+    assert_eq!(retry(all, both), Some((RetryType::All, 7, 9)));
 }
 
 #[test]
