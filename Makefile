@@ -63,7 +63,7 @@ fix: deps ## apply lint fixes, format the code and regenerate config/leveret.tom
 	cargo fmt --all
 	UPDATE=1 cargo test -p broker -p features --lib config::tests
 
-test: deps console $(console_test_packages) ## run all tests, or some of one crate: make test CRATE=e2e ARGS=failover
+test: deps console $(console_test_packages) ## run all tests, or some: make test CRATE=e2e ARGS=failover
 	$(scripts)/test.sh "$(CRATE)" $(ARGS)
 	$(if $(CRATE)$(ARGS),,$(MAKE) console-test LEVERET_BIN=$(target)/debug/leveret)
 

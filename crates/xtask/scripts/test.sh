@@ -32,8 +32,11 @@ run_system_tests() {
 case $crate in
 e2e | sim) run_system_tests -p "$crate" ;;
 '')
-  run_unit_tests --workspace --exclude e2e --exclude sim
-  run_system_tests -p e2e -p sim
+  # Nextest exits with 4 if a filter selects no test. That is an error only if both runs do.
+  unit_status=0
+  run_unit_tests --workspace --exclude e2e --exclude sim || unit_status=$?
+  [ $unit_status = 0 ] || [ $unit_status = 4 ] || exit $unit_status
+  run_system_tests -p e2e -p sim --no-tests="$([ $unit_status = 4 ] && echo fail || echo pass)"
   ;;
 *) run_unit_tests -p features -p "$crate" ;;
 esac
