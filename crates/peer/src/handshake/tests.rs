@@ -361,11 +361,12 @@ fn newer_peer_is_accepted_in_both_roles() {
     let mut fixture = Fixture::new(credentials("one", "s"), "two", credentials("two", "s"));
     let hello_len = fixture.to_acceptor.len();
     fixture.to_acceptor[version.clone()].copy_from_slice(&newer);
-    fixture.dialer.codec.transcript[version.clone()].copy_from_slice(&newer);
+    let start = size_of::<ChannelBinding>();
+    fixture.dialer.codec.transcript[start..][version.clone()].copy_from_slice(&newer);
     assert_eq!(fixture.accept(1000), Ok(None));
     fixture.to_dialer[version.clone()].copy_from_slice(&newer);
     let transcript = &mut fixture.acceptor.as_mut().unwrap().codec.transcript;
-    transcript[hello_len..][version].copy_from_slice(&newer);
+    transcript[start + hello_len..][version].copy_from_slice(&newer);
     assert_eq!(fixture.dial(1000), Ok(None));
     assert!(matches!(fixture.accept(1000), Ok(Some(_))));
     assert!(matches!(fixture.dial(1000), Ok(Some(_))));

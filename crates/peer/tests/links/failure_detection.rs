@@ -254,7 +254,7 @@ async fn unauthenticated_clients_are_closed_without_affecting_link() {
     client.write_all(b"GET / HTTP/1.1\r\n\r\n").await.unwrap();
     let mut received = Vec::new();
     client.read_to_end(&mut received).await.unwrap();
-    assert!(received.is_empty());
+    assert_eq!(received.first(), Some(&0x15), "expected a TLS alert record");
     // Exceed the limit on pending handshakes with idle connections.
     let mut clients = Vec::new();
     for _ in 0..70 {
