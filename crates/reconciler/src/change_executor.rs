@@ -249,6 +249,12 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     async fn commit_forced_shrink(&self, id: QueueId, member: &Member) -> MemberChangeResult {
+        // A member can store entries and be damaged before it is recorded as started. It qualifies
+        // only if it can be salvaged, but the metadata would take it for a member without data.
+        if member.stage == MemberStage::Unstarted {
+            let lost = Command::MemberLost(MemberRef::new(id, member));
+            self.backend.submit(lost).await.map_err(unavailable_error)?;
+        }
         let command = Command::ForceShrink(MemberRef::new(id, member));
         self.backend.submit(command).await.map_err(unavailable_error)?;
         let deadline = Instant::now() + CHANGE_TIMEOUT;

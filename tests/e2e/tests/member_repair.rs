@@ -168,10 +168,11 @@ fn damage_only_member(cluster: Cluster) -> Cluster {
 }
 
 fn force_shrink_to_first_node(cluster: &Cluster) {
-    until_some_within(SYNC_TIMEOUT, "the queue is shrunk", || {
+    let shrink = || {
         let output = leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
-        (output.code == 0).then_some(())
-    });
+        if output.code == 0 { Ok(()) } else { Err(output) }
+    };
+    e2e::wait::until_ok_within(SYNC_TIMEOUT, shrink).expect("the queue is shrunk");
 }
 
 #[test]
