@@ -65,12 +65,12 @@ fix: deps ## apply lint fixes, format the code and regenerate config/leveret.tom
 
 test: deps console $(console_test_packages) ## run all tests, or some: make test CRATE=e2e ARGS=failover
 	$(scripts)/test.sh "$(CRATE)" $(ARGS)
-	$(if $(CRATE)$(ARGS),,$(MAKE) console-test LEVERET_BIN=$(target)/debug/leveret)
+	$(if $(CRATE)$(ARGS),,$(MAKE) console-test ARGS="access messages" LEVERET_BIN=$(target)/debug/leveret)
 
 console-test: deps $(if $(LEVERET_BIN),,broker) $(console_test_packages) ## test the web console in Chromium: make console-test ARGS='-g replay'
 	cd $(console_tests) && LEVERET_BIN=$(abspath $(or $(LEVERET_BIN),$(target)/debug/leveret)) npm test -- $(ARGS)
 
-test-full: deps build proptest broker ## run the property tests with a fresh seed, and the end-to-end tests at full scale
+test-full: deps build proptest broker console-test ## run the property tests with a fresh seed, all browser tests, and the end-to-end tests at full scale
 	CASES=full LEVERET_BIN=$(target)/release/leveret OTHER_BIN=$(target)/debug/leveret \
 		cargo nextest run --locked --cargo-profile dev -p e2e -p features --tests --profile full --run-ignored all $(ARGS)
 
