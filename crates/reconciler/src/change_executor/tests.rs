@@ -41,6 +41,8 @@ struct Fixture {
     stale_view: Option<(BTreeMap<NodeId, bool>, bool)>,
     /// Nodes whose replica runs but has unreadable records.
     damaged: BTreeSet<NodeId>,
+    /// The local replica is lost, but has records to salvage.
+    can_salvage: bool,
     /// A node that does not catch up.
     lagging: Option<NodeId>,
     /// A node that starts while the survivor of a forced shrink restores its records.
@@ -247,6 +249,10 @@ impl MembershipBackend for FakeBackend {
         .await
     }
 
+    fn can_salvage(&self, _: QueueId) -> bool {
+        self.fixture.lock().can_salvage
+    }
+
     async fn restore_replica(&self, _: QueueId) -> std::io::Result<()> {
         let mut fixture = self.fixture.lock();
         if let Some(node) = fixture.returns_during_restore {
@@ -354,6 +360,7 @@ fn with_unused_queue() -> Fixture {
         hibernating: true,
         stale_view: None,
         damaged: BTreeSet::new(),
+        can_salvage: false,
         lagging: None,
         returns_during_restore: None,
         depose_on_add_learner: false,
@@ -575,6 +582,27 @@ async fn force_shrink_does_not_count_a_voter_that_is_stuck_behind_damage() {
         let backend = FakeBackend { fixture, crashed: watch::Sender::new(false) };
         let result = ChangeExecutor::new(backend).force_shrink(queue).await;
         assert_eq!(result.is_ok(), is_damaged && is_lagging, "{result:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn force_shrink_accepts_an_unstarted_member_only_if_it_can_be_salvaged() {
+    for can_salvage in [true, false] {
+        let mut fixture = Fixture { can_salvage, down: [NodeId(2), NodeId(3)].into(), ..fixture() };
+        let (queue, id) = (fixture.queue, SerdeQueueId(fixture.queue));
+        let old = MemberRef { queue: id, node: 1, stream: queue.0 };
+        fixture.state.apply(Command::RemoveMember(old)).expect("remove member");
+        fixture.state.apply(Command::AddMember { queue: id, node: 1 }).expect("add member");
+        let backend =
+            FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
+        let executor = ChangeExecutor::new(backend);
+        let result = executor.force_shrink(queue).await;
+        let expected = if can_salvage {
+            (Ok(MemberChangeOutcome { changed: true, size: 1 }), Some(MemberStage::SoleSurvivor))
+        } else {
+            (Err(MemberError::NoLocalMember), Some(MemberStage::Unstarted))
+        };
+        assert_eq!((result, executor.backend.fixture.lock().stage(1)), expected);
     }
 }
 
