@@ -583,10 +583,13 @@ async fn snapshot_transfer_fetches_a_damaged_16_mib_body() {
     client.publish(QUEUE, 0, &body);
     client.wait_for_confirms(1).await;
     // The large entry also triggers a snapshot, and a purge that cannot proceed is not retried.
-    while status().purged.is_none() {
-        leader.host().take_snapshot(group).await.expect("the group is running");
-        tokio::time::sleep(Duration::from_millis(2)).await;
-    }
+    let purged = async {
+        while status().purged.is_none() {
+            leader.host().take_snapshot(group).await.expect("the group is running");
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), purged).await.expect("the log is purged");
     assert!(cluster.corrupt(leader.local.node, b"a huge body") > 0);
 
     cluster.restart(2).await;
