@@ -114,9 +114,12 @@ pub(crate) async fn dial(
 /// Opens a TLS connection.
 async fn establish(shared: &Shared, address: &str) -> Result<Established, DialError> {
     shared.tls.connect(connect_tcp(address).await?, address).await.map_err(|error| {
-        let advice = match shared.tls.certificates() {
-            Some(_) => "",
-            None => "; check that cluster.tls.* is set on all nodes or on none",
+        // rustls reports a failed handshake as invalid data; other kinds come from the network.
+        let advice = match (error.kind(), shared.tls.certificates()) {
+            (io::ErrorKind::InvalidData, None) => {
+                "; check that cluster.tls.* is set on all nodes or on none"
+            }
+            _ => "",
         };
         DialError::new(address, format!("TLS: {error}{advice}"))
     })
