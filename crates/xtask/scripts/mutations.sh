@@ -51,30 +51,25 @@ trap 'rm -f "$log"; [ -z "$applied" ] || git apply --reverse "$applied"' EXIT
 # The `full` profile has a timeout that is long enough for hundreds of simulation seeds.
 run_tests() {
   local variables arguments
-  read -ra variables <<<"$(header "$1" Env)"
+  read -ra variables <<<"$(header "$1" Env) ${2:-}"
   read -ra arguments <<<"$(header "$1" Test)"
   env "${variables[@]}" cargo nextest run --locked --profile full --no-tests=fail --fail-fast \
     -p features "${arguments[@]}" >"$log" 2>&1
 }
 
-declare -A passed
-for patch in "${patches[@]}"; do
-  key="$(header "$patch" Env) $(header "$patch" Test)"
-  if [ -z "${passed[$key]:-}" ] && ! run_tests "$patch"; then
-    tail -30 "$log" >&2
-    fail "$patch" "its tests are missing or fail without the patch"
-    exit 1
-  fi
-  passed[$key]=1
-done
-
+# For each detected patch, the variables that repeat only the simulation seed that failed, if any.
+declare -A detected
 for patch in "${patches[@]}"; do
   git apply "$patch"
   applied=$patch started=$SECONDS status=0
   run_tests "$patch" || status=$?
   # nextest exits with 100 only if tests ran and failed.
   case $status in
-  100) echo "$(basename "$patch" .patch): detected in $((SECONDS - started)) s" ;;
+  100)
+    seed=$(sed -n '/^ *seed [0-9]* failed/ { s/^ *seed \([0-9]*\).*/\1/p; q }' "$log")
+    detected[$patch]=${seed:+SIM_FIRST=$seed SIM_SEEDS=1}
+    echo "$(basename "$patch" .patch): detected in $((SECONDS - started)) s${seed:+ by seed $seed}"
+    ;;
   0) fail "$patch" "NOT DETECTED" ;;
   *)
     tail -30 "$log" >&2
@@ -83,6 +78,13 @@ for patch in "${patches[@]}"; do
   esac
   git apply --reverse "$patch"
   applied=
+done
+
+for patch in "${!detected[@]}"; do
+  if ! run_tests "$patch" "${detected[$patch]}"; then
+    tail -30 "$log" >&2
+    fail "$patch" "its tests also fail without the patch"
+  fi
 done
 echo "$((${#patches[@]} - failures)) of ${#patches[@]} mutations detected"
 [ $failures = 0 ]
