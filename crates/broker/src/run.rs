@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Notify, watch};
 
@@ -48,7 +49,19 @@ pub fn run(config: Config, reloader: Reloader) -> ExitCode {
 }
 
 /// Like [`run`], within a Tokio runtime that the caller shuts down afterwards.
-pub async fn run_node(
+///
+/// The future is boxed, because the caller's crate would otherwise compile most of the node again.
+#[inline(never)]
+pub fn run_node(
+    config: Config,
+    reloader: Reloader,
+    platform: &'static dyn Platform,
+    signals: Signals,
+) -> LocalBoxFuture<'static, ExitCode> {
+    Box::pin(start_and_serve(config, reloader, platform, signals))
+}
+
+async fn start_and_serve(
     mut config: Config,
     reloader: Reloader,
     platform: &'static dyn Platform,
