@@ -329,12 +329,18 @@ fn publishes_to_queues_with_different_leaders_are_confirmed_once() {
 }
 
 #[test]
-fn message_larger_than_a_peer_frame_is_delivered_across_nodes() {
-    let cluster = ClusterBuilder::new().set("limits.message_size", "128MiB").start();
+fn message_larger_than_the_send_queue_of_a_link_is_delivered_across_nodes() {
+    // On a busy machine, copying the message can stall a node for seconds. If its links were reset,
+    // the publishes in flight would be nacked.
+    let cluster = ClusterBuilder::new()
+        .set("limits.message_size", "128MiB")
+        .set("cluster.silence_timeout", "60s")
+        .start();
     let mut client = cluster.channel(1);
     client.declare_queue(1, "quorum", DURABLE, &quorum_arguments()).unwrap();
     client.declare_queue(1, "classic", DURABLE, &table! {}).unwrap();
-    let body: Vec<u8> = (0..70_u32 << 20).map(|n| (n ^ (n >> 11)).to_le_bytes()[0]).collect();
+    // A period that is prime exposes fragments that are out of order.
+    let body = (0..251).collect::<Vec<u8>>().repeat((scaled_count(33, 70) << 20) / 251);
     let mut publisher = cluster.channel(0);
     publisher.confirm_select(1).unwrap();
     for queue in ["quorum", "classic"] {
