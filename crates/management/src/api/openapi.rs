@@ -3,17 +3,16 @@
 //! A handler's `#[utoipa::path]` states only what is specific to it. Security is added here;
 //! path parameters, error responses and the default status 200 are added in [`supplement`].
 
-use std::sync::Arc;
-
 use admin_api::AdminApi;
-use axum::Extension;
-use serde_json::{Value, json};
+use axum::extract::State;
+use serde_json::json;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Components, Info, OpenApi, PathItem, SecurityRequirement, Server};
 use utoipa_axum::routes;
 
 use super::access::Access;
-use super::router::Route;
+use super::context::Api;
+use super::router::{self, Route};
 use crate::http::error::ApiError;
 use crate::http::response::ApiResponse;
 use crate::version;
@@ -26,22 +25,11 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
 
 /// Returns this description of the API.
 #[utoipa::path(get, path = "/openapi.json")]
-async fn get(Extension(description): Extension<Description>) -> ApiResponse {
-    // Completed on demand, because few nodes are ever asked for it.
-    let mut document: Value =
-        serde_json::from_str(&description.0).expect("the description is valid JSON");
+async fn get<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
+    // Built on demand, because it occupies several megabytes and few nodes are ever asked for it.
+    let mut document = json!(router::describe::<N>(&api.config.path_prefix));
     supplement::complete(&mut document);
     ApiResponse::Json(document)
-}
-
-/// The API description as JSON text. As an [`OpenApi`] value it would occupy several megabytes.
-#[derive(Clone)]
-pub(super) struct Description(Arc<str>);
-
-impl Description {
-    pub(super) fn serialize(description: &OpenApi) -> Self {
-        Self(json!(description).to_string().into())
-    }
 }
 
 /// Creates a description without paths.

@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any};
 use axum::{Extension, Router};
 use tower::ServiceExt as _;
-use utoipa::openapi::PathItem;
+use utoipa::openapi::{OpenApi, PathItem};
 use utoipa_axum::router::UtoipaMethodRouter;
 
 use super::access::Access;
@@ -79,9 +79,9 @@ impl<N> Route<N> {
     }
 }
 
-/// Builds the router for `/api` below the path prefix.
-pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
-    let modules = [
+/// Returns the routes of each module, with its tag in the API description.
+fn modules<N: AdminApi>() -> Vec<(&'static str, Vec<Route<N>>)> {
+    vec![
         ("activation", super::activation::routes()),
         ("authentication", super::authentication::routes()),
         ("backup", super::backup::routes()),
@@ -117,36 +117,41 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         ("unacknowledged", super::unacknowledged::routes()),
         ("users", super::users::routes()),
         ("vhosts", super::vhosts::routes()),
-    ];
-    let config = Arc::clone(&api.config);
-    let mut description = openapi::new_description(&config.path_prefix);
-    let mut resources: BTreeMap<String, (MethodRouter<Api<N>>, PathItem)> = BTreeMap::new();
-    for (tag, routes) in modules {
-        for Route { handler, aliases, options, is_documented } in routes {
-            let (schemas, mut paths, handler) = handler;
+    ]
+}
+
+/// Builds the API description.
+pub(super) fn describe<N: AdminApi>(path_prefix: &str) -> OpenApi {
+    let mut description = openapi::new_description(path_prefix);
+    for (tag, routes) in modules::<N>() {
+        for Route { handler: (schemas, mut paths, _), aliases, options, is_documented } in routes {
             description.components.get_or_insert_default().schemas.extend(schemas);
             let (primary, item) = paths.paths.pop_first().expect("a handler has a path");
-            for path in aliases.into_iter().chain([primary.clone()]) {
-                if is_documented {
-                    openapi::add(
-                        &mut description,
-                        &path,
-                        &primary,
-                        item.clone(),
-                        tag,
-                        options.access,
-                    );
-                }
-                let guard = from_fn_with_state((api.clone(), path.clone(), options), guard::<N>);
-                let (methods, operations) = resources.entry(path).or_default();
-                *methods = std::mem::take(methods).merge(handler.clone().route_layer(guard));
-                operations.merge_operations(item.clone());
+            for path in aliases.iter().chain([&primary]).filter(|_| is_documented) {
+                openapi::add(&mut description, path, &primary, item.clone(), tag, options.access);
             }
         }
     }
+    description
+}
+
+/// Builds the router for `/api` below the path prefix.
+pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
+    let config = Arc::clone(&api.config);
+    let mut resources: BTreeMap<String, (MethodRouter<Api<N>>, Methods)> = BTreeMap::new();
+    for route in modules::<N>().into_iter().flat_map(|(_, routes)| routes) {
+        let Route { handler: (_, mut paths, handler), aliases, options, .. } = route;
+        let (primary, item) = paths.paths.pop_first().expect("a handler has a path");
+        for path in aliases.into_iter().chain([primary]) {
+            let guard = from_fn_with_state((api.clone(), path.clone(), options), guard::<N>);
+            let (methods, allowed) = resources.entry(path).or_default();
+            *methods = std::mem::take(methods).merge(handler.clone().route_layer(guard));
+            allowed.add(&item);
+        }
+    }
     let mut router = Router::new().fallback(async || ApiError::not_found());
-    for (path, (methods, operations)) in resources {
-        let allow = [(header::ALLOW, allowed_methods(&operations))];
+    for (path, (methods, allowed)) in resources {
+        let allow = [(header::ALLOW, allowed.header())];
         let other_method = move |method: Method| async move {
             let is_options = method == Method::OPTIONS;
             (allow, is_options.then_some(()).ok_or_else(ApiError::method_not_allowed))
@@ -155,19 +160,28 @@ pub(crate) fn build<N: AdminApi>(api: Api<N>) -> Router {
         let path = if path.contains('*') { path } else { path + "/" };
         router = router.route(&path, methods.fallback(other_method));
     }
-    let description = Extension(openapi::Description::serialize(&description));
-    let router = router.layer(Extension(AssessmentCache::default()));
-    let router: Router = router.layer(description).with_state(api);
+    let router: Router = router.layer(Extension(AssessmentCache::default())).with_state(api);
     let paths = ["/api", "/api/", "/api/{*path}"].map(|path| config.path_prefix.clone() + path);
     let outer = paths.iter().fold(Router::new(), |outer, path| outer.route(path, any(serve)));
     outer.with_state((router, config))
 }
 
-/// The `Allow` header in RabbitMQ's format.
-fn allowed_methods(PathItem { get, put, post, delete, .. }: &PathItem) -> String {
-    let methods = [(get, "HEAD, GET, "), (put, "PUT, "), (post, "POST, "), (delete, "DELETE, ")];
-    let allowed = methods.into_iter().filter(|(operation, _)| operation.is_some());
-    allowed.map(|(_, name)| name).chain(["OPTIONS"]).collect()
+/// Whether a path accepts `GET`, `PUT`, `POST` and `DELETE`.
+#[derive(Default)]
+struct Methods([bool; 4]);
+
+impl Methods {
+    fn add(&mut self, PathItem { get, put, post, delete, .. }: &PathItem) {
+        for (allowed, operation) in self.0.iter_mut().zip([get, put, post, delete]) {
+            *allowed |= operation.is_some();
+        }
+    }
+
+    /// The `Allow` header in RabbitMQ's format.
+    fn header(&self) -> String {
+        let names = ["HEAD, GET, ", "PUT, ", "POST, ", "DELETE, "].into_iter().zip(self.0);
+        names.filter_map(|(name, allowed)| allowed.then_some(name)).chain(["OPTIONS"]).collect()
+    }
 }
 
 /// Passes a request to `router` with a normalized path. A layer would only run after routing.
