@@ -22,6 +22,7 @@ impl RocksDbStore {
         // The metadata is small: 10,000 queues take a few megabytes.
         options.set_write_buffer_size(4 << 20);
         options.set_max_write_buffer_number(2);
+        options.set_manifest_preallocation_size(64 << 10);
         options.set_max_open_files(64);
         options.set_max_background_jobs(2);
         options.set_max_total_wal_size(16 << 20);
