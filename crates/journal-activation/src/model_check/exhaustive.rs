@@ -68,16 +68,12 @@ fn safe_with_wiped_nodes() {
     let bounds =
         Bounds { wipes: 1, power_loss: true, pauses: 1, stale_reads: true, ..SMALL_BOUNDS };
     check("a wiped node", bounds, 926_235);
-    let last_copy = Bounds { wipe_last_copy: true, ..bounds };
+    let mut search = Search::new(Bounds { wipe_last_copy: true, ..bounds });
     // Wiping the last in-sync copy can make a claim unrepairable.
-    for only in
-        Invariant::ALL.into_iter().filter(|invariant| *invariant != Invariant::RepairableClaim)
-    {
-        let search = Search { only: Some(only), ..Search::new(last_copy) };
-        let result = search.run(&World::new(), |_| {});
-        assert!(result.violation.is_none(), "{only:?}: {:?}", result.violation);
-        assert_eq!(result.states, 966_510, "{only:?}");
-    }
+    search.invariants.retain(|invariant| *invariant != Invariant::RepairableClaim);
+    let result = search.run(&World::new(), |_| {});
+    assert!(result.violation.is_none(), "{:?}", result.violation);
+    assert_eq!(result.states, 966_510);
 }
 
 /// Run with `make activation-check`. The state counts are lower bounds.

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::machine::{ActiveMode, PassivePhase, Phase};
 use crate::model_check::exhaustive::SMALL_BOUNDS;
-use crate::model_check::invariants::{first_violation, is_active};
+use crate::model_check::invariants::{Invariant, first_violation, is_active};
 use crate::model_check::search::Search;
 use crate::model_check::steps::Step;
 use crate::model_check::world::{Bounds, DriverModel, MAX_NODES, Node, World};
@@ -33,7 +33,11 @@ pub(super) fn apply_steps(mut world: World, steps: &[Step]) -> World {
         world.enabled_steps(&MAX_BOUNDS, DriverModel::Correct, &mut enabled);
         assert!(enabled.contains(step), "{step:?} is not among {enabled:?}");
         let next = world.successor(*step, DriverModel::Correct);
-        assert_eq!(first_violation(&world, &next, DriverModel::Correct), None, "{step:?}");
+        assert_eq!(
+            first_violation(&Invariant::ALL, &world, &next, DriverModel::Correct),
+            None,
+            "{step:?}"
+        );
         world = next;
     }
     world

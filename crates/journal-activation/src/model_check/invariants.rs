@@ -45,11 +45,12 @@ impl Invariant {
 }
 
 pub(super) fn first_violation(
+    invariants: &[Invariant],
     before: &World,
     after: &World,
     driver: DriverModel,
 ) -> Option<Invariant> {
-    Invariant::ALL.into_iter().find(|invariant| !invariant.holds(before, after, driver))
+    invariants.iter().copied().find(|invariant| !invariant.holds(before, after, driver))
 }
 
 fn at_most_one_node_confirms(world: &World, driver: DriverModel) -> bool {

@@ -34,7 +34,7 @@ impl Mutation {
     /// Asserts that the expected invariant is violated with the mutation and holds without it.
     fn check(&self) {
         let search =
-            |driver| Search { driver, only: Some(self.expected), ..Search::new(self.bounds) };
+            |driver| Search { driver, invariants: vec![self.expected], ..Search::new(self.bounds) };
         let result = search(self.driver).run(&self.start, |_| {});
         let (invariant, trace) =
             result.violation.unwrap_or_else(|| panic!("{}: mutation was not detected", self.name));
@@ -120,7 +120,7 @@ fn detects_register_regression() {
 }
 
 fn assert_holds(invariant: Invariant, start: &World, bounds: Bounds) {
-    let result = Search { only: Some(invariant), ..Search::new(bounds) }.run(start, |_| {});
+    let result = Search { invariants: vec![invariant], ..Search::new(bounds) }.run(start, |_| {});
     assert!(result.violation.is_none(), "{:?}", result.violation);
 }
 

@@ -45,8 +45,7 @@ pub(super) struct SearchResult {
 pub(super) struct Search<'s> {
     pub(super) bounds: Bounds,
     pub(super) driver: DriverModel,
-    /// The invariant to check, or `None` for all.
-    pub(super) only: Option<Invariant>,
+    pub(super) invariants: Vec<Invariant>,
     /// Goal predicate for the liveness check.
     pub(super) goal: Option<&'s dyn Fn(&World) -> bool>,
     /// States that satisfy this predicate are not expanded.
@@ -55,7 +54,8 @@ pub(super) struct Search<'s> {
 
 impl Search<'_> {
     pub(super) fn new(bounds: Bounds) -> Self {
-        Self { bounds, driver: DriverModel::Correct, only: None, goal: None, is_terminal: None }
+        let invariants = Invariant::ALL.to_vec();
+        Self { bounds, driver: DriverModel::Correct, invariants, goal: None, is_terminal: None }
     }
 
     /// Calls `visit` once for each reachable state, stopping at the first violation.
@@ -100,10 +100,7 @@ impl Search<'_> {
                     }
                     result.predecessors[next_id as usize].push(state_id);
                 }
-                let violated = match self.only {
-                    None => first_violation(&world, &next, self.driver),
-                    Some(only) => (!only.holds(&world, &next, self.driver)).then_some(only),
-                };
+                let violated = first_violation(&self.invariants, &world, &next, self.driver);
                 if next_id == new_id {
                     parents.push((state_id, Some(*step)));
                 }
