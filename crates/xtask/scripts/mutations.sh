@@ -69,6 +69,8 @@ for patch in "${patches[@]}"; do
     seed=$(sed -n '/^ *seed [0-9]* failed/ { s/^ *seed \([0-9]*\).*/\1/p; q }' "$log")
     detected[$patch]=${seed:+SIM_FIRST=$seed SIM_SEEDS=1}
     echo "$(basename "$patch" .patch): detected in $((SECONDS - started)) s${seed:+ by seed $seed}"
+    # Shows whether the test failed for the intended reason.
+    grep -m1 -A1 -E '^ *seed [0-9]+ failed|panicked at' "$log" | cut -c-200 || true
     ;;
   0) fail "$patch" "NOT DETECTED" ;;
   *)
