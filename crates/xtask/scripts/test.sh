@@ -22,7 +22,7 @@ run() {
   NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($1 * $(nproc)))} \
     cargo nextest run --locked --tests "${@:2}" "${arguments[@]}"
 }
-run_unit_tests() { run 2 "$@"; }
+run_unit_tests() { run 3 "$@"; }
 run_system_tests() {
   cargo build --locked --workspace --bin leveret --bin leveretctl
   LEVERET_BIN=$(realpath "${CARGO_TARGET_DIR:-target}")/debug/leveret \

@@ -16,6 +16,7 @@ use e2e::node::{self, NodeBuilder};
 use e2e::pair::await_in_sync;
 use e2e::table;
 use e2e::wait::{until, until_some};
+use memchr::memmem;
 use serde_json::json;
 
 const QUEUES: [&str; 3] = ["classic", "paired", "quorum"];
@@ -270,7 +271,7 @@ fn unreadable_message_fails_backup() {
         for entry in fs::read_dir(node.directory.join("journal")).unwrap() {
             let path = entry.unwrap().path();
             let bytes = fs::read(&path).unwrap_or_default();
-            if let Some(offset) = bytes.windows(BODY.len()).position(|window| window == BODY) {
+            if let Some(offset) = memmem::find(&bytes, BODY) {
                 let file = fs::File::options().write(true).open(path).unwrap();
                 file.write_all_at(b"!", offset as u64).unwrap();
             }

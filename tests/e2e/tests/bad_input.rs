@@ -12,6 +12,7 @@ use e2e::codec::{Writer, frame};
 use e2e::content::Properties;
 use e2e::node::{NodeBuilder, free_port};
 use e2e::table;
+use memchr::memmem;
 
 /// Asserts a connection error with one of `codes`. RabbitMQ 4.3 may close the socket without
 /// sending an error instead.
@@ -514,7 +515,7 @@ fn corrupt_record_loses_at_most_its_batch() {
     let mut flipped = 0;
     for path in segment_files(&broker.node().directory) {
         let bytes = fs::read(&path).unwrap();
-        if let Some(offset) = bytes.windows(needle.len()).position(|window| window == needle) {
+        if let Some(offset) = memmem::find(&bytes, needle) {
             let mut file = File::options().write(true).open(&path).unwrap();
             let offset = offset + needle.len() + 10;
             file.seek(SeekFrom::Start(offset as u64)).unwrap();

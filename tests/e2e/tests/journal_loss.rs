@@ -13,6 +13,7 @@ use e2e::pair::{
 };
 use e2e::wait::{until, until_some_within};
 use e2e::{node, table};
+use memchr::memmem;
 use serde_json::json;
 
 use crate::identity::{fill, run_leveret};
@@ -32,8 +33,7 @@ fn publish_marker(cluster: &Cluster, node: usize) {
 fn truncate(journal: &Path) {
     let segment = journal.join("00000001.seg");
     let bytes = fs::read(&segment).unwrap();
-    let offset =
-        bytes.windows(MARKER.len()).position(|window| window == MARKER.as_bytes()).unwrap();
+    let offset = memmem::find(&bytes, MARKER.as_bytes()).unwrap();
     fs::write(segment, &bytes[..offset]).unwrap();
 }
 
@@ -116,7 +116,7 @@ fn a_node_with_a_damaged_metadata_record_keeps_its_queues() {
     });
     cluster.node(2).stop();
     let journal = cluster.node(2).directory.join("journal");
-    flip(&journal, "seg", |bytes| bytes.windows(9).position(|at| at == b"Bootstrap"));
+    flip(&journal, "seg", |bytes| memmem::find(bytes, b"Bootstrap"));
     cluster.start(2);
     assert!(cluster.node(2).log().contains("the metadata log is damaged"));
     for (queue, _) in &queues {
@@ -135,7 +135,7 @@ fn both_nodes_of_a_cluster_of_two_keep_their_queues_after_metadata_damage() {
     }
     cluster.node(1).stop();
     let journal = cluster.node(1).directory.join("journal");
-    flip(&journal, "seg", |bytes| bytes.windows(9).position(|at| at == b"Bootstrap"));
+    flip(&journal, "seg", |bytes| memmem::find(bytes, b"Bootstrap"));
     cluster.spawn(1);
     until("the node waits for a resync", || cluster.nodes[1].log().contains("does not vote"));
     for (index, _) in queues {
@@ -325,7 +325,7 @@ fn unreadable_messages_are_skipped_and_reported_until_acknowledged() {
         let segment = node.directory.join("journal/00000001.seg");
         let mut bytes = fs::read(&segment).unwrap();
         for text in (0..DAMAGED).map(label) {
-            let offset = bytes.windows(text.len()).position(|window| window == text.as_bytes());
+            let offset = memmem::find(&bytes, text.as_bytes());
             bytes[offset.unwrap()] ^= 1;
         }
         fs::write(segment, bytes).unwrap();

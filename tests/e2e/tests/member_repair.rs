@@ -10,6 +10,7 @@ use e2e::http::Api;
 use e2e::pair::SYNC_TIMEOUT;
 use e2e::table;
 use e2e::wait::until_some_within;
+use memchr::memmem;
 use serde_json::json;
 
 use crate::journal_loss::await_three_voters;
@@ -36,7 +37,7 @@ pub(crate) fn corrupt(cluster: &Cluster, node: usize, pattern: impl AsRef<[u8]>)
         paths.sort();
         paths.into_iter().find_map(|path| {
             let bytes = fs::read(&path).ok()?;
-            Some((path, bytes.windows(pattern.len()).position(|window| window == pattern)?))
+            Some((path, memmem::find(&bytes, pattern)?))
         })
     });
     File::options().write(true).open(path).unwrap().write_all_at(b"?", offset as u64).unwrap();

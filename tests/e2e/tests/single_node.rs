@@ -11,6 +11,7 @@ use e2e::node::NodeBuilder;
 use e2e::pair::{await_active, await_in_sync};
 use e2e::table;
 use e2e::wait::until;
+use memchr::memmem;
 use serde_json::json;
 
 use crate::identity::{assert_startup_fails, copy_dir, fill, run_leveret};
@@ -168,7 +169,7 @@ fn a_damaged_log_is_repaired_from_the_store_and_can_be_replicated() {
     let mut cluster = start_single();
     let dir = cluster.node(0).directory.clone();
     cluster.node(0).stop();
-    flip(&dir.join("journal"), "seg", |bytes| bytes.windows(9).position(|at| at == b"Bootstrap"));
+    flip(&dir.join("journal"), "seg", |bytes| memmem::find(bytes, b"Bootstrap"));
     cluster.node(0).start();
     assert!(cluster.node(0).log().contains("repairing the metadata log"));
     cluster.kill(0);
@@ -282,7 +283,7 @@ fn a_queue_with_a_damaged_message_gets_a_backup_after_the_cluster_has_grown() {
     assert_eq!(api.put("policies/%2F/paired", &policy).status, 201);
     cluster.node(0).stop();
     flip(&cluster.node(0).directory.join("journal"), "seg", |bytes| {
-        bytes.windows(DAMAGED.len()).take(1 << 20).position(|window| window == DAMAGED.as_bytes())
+        memmem::find(bytes, DAMAGED.as_bytes())
     });
     cluster.start(0);
     cluster.await_depth(2, "classic", 10);

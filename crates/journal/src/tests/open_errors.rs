@@ -168,8 +168,8 @@ fn fuzzed_images_neither_panic_nor_hang() {
     crate::fuzz::recover_image(&[]);
     crate::fuzz::recover_image(&image[..5000]);
     let mut rng = crate::sim::SimRng(7);
-    let rounds = std::env::var("ROUNDS").map_or(200, |rounds| rounds.parse().unwrap());
-    for _ in 0..rounds {
+    // `make fuzz` tries many more.
+    for _ in 0..60 {
         let mut image = image.clone();
         for _ in 0..=rng.below(7) {
             // Target the header, trailer, records and index.

@@ -405,15 +405,11 @@ impl TestCluster {
             std::fs::read_dir(self.directories[index].path()).expect("list the journal directory");
         for file in files.map(|file| file.expect("read a directory entry").path()) {
             let content = std::fs::read(&file).expect("read a journal file");
-            let mut offset = 0;
-            while let Some(found) =
-                content[offset..].windows(bytes.len()).position(|window| window == bytes)
-            {
-                offset += found;
+            for offset in memchr::memmem::find_iter(&content, bytes) {
                 let file =
                     std::fs::File::options().write(true).open(&file).expect("open a journal file");
                 file.write_all_at(b"damaged!", offset as u64).expect("write a journal file");
-                (corrupted, offset) = (corrupted + 1, offset + bytes.len());
+                corrupted += 1;
             }
         }
         corrupted
