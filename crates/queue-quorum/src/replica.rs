@@ -118,6 +118,8 @@ struct LeaderState {
     /// Messages that the state machine has released but `outgoing` still needs. They are released
     /// once sent.
     deferred_releases: BTreeSet<Seq>,
+    /// Unreadable messages whose removal may not be committed yet.
+    discarded: BTreeSet<Seq>,
     /// How far an earlier leader's clock was ahead of the local one. Added to timestamps, so that
     /// the state machine's time does not stall until the local clock catches up.
     clock_offset: Millis,

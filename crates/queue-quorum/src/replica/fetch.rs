@@ -411,15 +411,21 @@ impl Replica {
             }
             _ => true,
         });
-        let count = ranges.len() + leader.dead_letters.drop_unreadable(lost);
-        if count == 0 {
+        let dead_letters = leader.dead_letters.drop_unreadable(lost);
+        if ranges.is_empty() && dead_letters == 0 {
             return; // Only read-ahead failed; it is retried on demand.
         }
-        tracing::error!(
-            queue = %spec.name, vhost = %spec.vhost, count,
-            "discarding stored messages that are unreadable on every replica"
-        );
-        cx.discards.add(DiscardReason::Unreadable, count as u64);
+        // An attach repeats the deliveries that are not settled, so a message can fail twice.
+        leader.discarded.retain(|seq| self.machine.is_live(*seq) || lost.contains(seq));
+        let is_new = |range: &&SeqRange| leader.discarded.insert(range.first);
+        let count = dead_letters + ranges.iter().filter(is_new).count();
+        if count > 0 {
+            tracing::error!(
+                queue = %spec.name, vhost = %spec.vhost, count,
+                "discarding stored messages that are unreadable on every replica"
+            );
+            cx.discards.add(DiscardReason::Unreadable, count as u64);
+        }
         let deliveries: Vec<_> =
             ranges.iter().filter_map(|range| Some((range.holder?, range.first))).collect();
         if !ranges.is_empty() {
