@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use client_api::request::{Event, Flow, Outcome, Unsettled};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use harness::{TestCluster, TestNode, wait_until};
 use journal::error::ReadError;
 use metadata::objects::member::{Member, MemberStage};
@@ -540,28 +541,25 @@ async fn force_shrunk_queue_ignores_former_members() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unsupported_version_halts_all_replicas() {
+async fn unsupported_version_halts_the_replicas_that_apply_it() {
     let cluster = TestCluster::new(3);
     cluster.declare(QUEUE).await;
     let leader = cluster.leader(QUEUE).await;
     publish(leader, 0..10).await;
-    // A follower that the leader has not reached yet would never see the entry once the leader
-    // halts.
-    for node in cluster.nodes() {
-        cluster.wait_caught_up(QUEUE, node.local.node).await;
-    }
     let mut entry = bytes::BytesMut::new();
     command::begin_entry(&mut entry, LATEST, model::time::Timestamp(1));
     command::write_batch(&mut entry, LEADER_SENDER, 0, [QueueCommand::Version(LATEST + 1)].iter());
     leader.host().propose(QUEUE.into(), entry.freeze()).expect("the node is leader");
-    for node in cluster.nodes() {
+    let halts = cluster.nodes().iter().map(async |node| {
         // A snapshot would claim to include an entry that was not applied.
-        let halted = async {
-            while node.host().take_snapshot(QUEUE.into()).await.is_ok() {
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(20), halted).await.expect("the replica halts");
+        while node.host().take_snapshot(QUEUE.into()).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        node
+    });
+    // Once a majority has halted, the last replica may never learn that the entry is committed.
+    let majority = halts.collect::<FuturesUnordered<_>>().take(2).collect::<Vec<_>>();
+    for node in tokio::time::timeout(Duration::from_secs(20), majority).await.expect("two halt") {
         assert!(
             node.host().campaign(QUEUE.into()).await.is_err(),
             "a halted replica does not campaign"
