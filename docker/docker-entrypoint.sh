@@ -9,27 +9,28 @@ has_data() { [ -e "$1/identity" ] || [ -e "$1/identity.copy" ] || [ -e "$1/journ
 has_rabbitmq_config() { [ -n "${RABBITMQ_CONFIG_FILE:-}${RABBITMQ_CONFIG_FILES:-}$(find /etc/rabbitmq/ ! -type d ! -name 10-defaults.conf)" ]; }
 as_broker() { setpriv --reuid 999 --regid 999 --clear-groups --no-new-privs "$@"; }
 
-# Prefers a directory that has data, then a volume that was mounted for RabbitMQ.
+fail() { log "$*"; exit 78; }
+
+# Prefers the configured directory $1, then one that has data, then a volume that was mounted for
+# RabbitMQ.
 select_data_dir() {
-  found=
-  for directory in /var/lib/leveret/data /var/lib/rabbitmq/leveret /var/lib/rabbitmq/mnesia/leveret; do
+  found=$1
+  if [ -n "$found" ] && has_data "$found"; then echo "$found" && return; fi
+  for directory in /var/lib/leveret/data /var/lib/rabbitmq/leveret /var/lib/rabbitmq/mnesia/leveret /var/lib/rabbitmq/mnesia/*@*/leveret; do
     has_data "$directory" || continue
-    if [ -n "$found" ]; then
-      log "both $found and $directory contain data; set LEVERET_DATA_DIR to the one to use"
-      exit 78
-    fi
+    [ -z "$1" ] || fail "the data directory $1 is empty, but $directory contains data; move that data, or set LEVERET_DATA_DIR to the directory to use"
+    [ -z "$found" ] || fail "both $found and $directory contain data; set LEVERET_DATA_DIR to the one to use"
     found=$directory
   done
-  for volume in /var/lib/rabbitmq/mnesia /var/lib/rabbitmq; do
-    if [ -z "$found" ] && mountpoint -q "$volume"; then found=$volume/leveret; fi
+  for volume in /var/lib/rabbitmq/mnesia/*@* /var/lib/rabbitmq/mnesia /var/lib/rabbitmq; do
+    if [ -z "$found" ] && [ -d "$volume" ] && mountpoint -q "$volume"; then found=$volume/leveret; fi
   done
   echo "${found:-/var/lib/leveret/data}"
 }
 
 prepare_data_dir() {
   if ! mkdir -p "$LEVERET_DATA_DIR" || [ ! -w "$LEVERET_DATA_DIR" ]; then
-    log "user $(id -u) cannot write to $LEVERET_DATA_DIR; change the owner of the volume, or start the container as root"
-    exit 78
+    fail "user $(id -u) cannot write to $LEVERET_DATA_DIR; change the owner of the volume, or start the container as root"
   fi
   has_data "$LEVERET_DATA_DIR" || touch "$marker"
   if is_root; then
@@ -39,27 +40,47 @@ prepare_data_dir() {
   fi
 }
 
+default_config() {
+  if [ -e /etc/leveret/leveret.toml ] || [ -e /etc/leveret/rabbitmq.conf ] || [ -d /etc/leveret/conf.d ]; then
+    echo /etc/leveret
+  else
+    echo /etc/rabbitmq
+  fi
+}
+
+# Prints data_dir unless it has its default value. Configuration errors are left for the node to report.
+configured_data_dir() {
+  LEVERET_CONFIG=${LEVERET_CONFIG:-$(default_config)} leveret config check "$@" 2>/dev/null |
+    sed -n '/# default$/d; s/^data_dir = "\([^"]*\)".*/\1/p'
+}
+
 select_config() {
-  if [ -n "${LEVERET_CONFIG:-}" ]; then
-    return
-  elif [ -e /etc/leveret/leveret.toml ] || [ -e /etc/leveret/rabbitmq.conf ] || [ -d /etc/leveret/conf.d ]; then
-    export LEVERET_CONFIG=/etc/leveret
-  elif has_data "$LEVERET_DATA_DIR" && [ ! -e "$marker" ] && ! has_rabbitmq_config; then
+  [ -z "${LEVERET_CONFIG:-}" ] || return 0
+  config=$(default_config)
+  if [ "$config" = /etc/rabbitmq ] && has_data "$LEVERET_DATA_DIR" && [ ! -e "$marker" ] && ! has_rabbitmq_config; then
     # An upgrade must not expose the guest user of an existing node.
     log "skipping /etc/rabbitmq/conf.d/10-defaults.conf, because this image did not create $LEVERET_DATA_DIR"
   else
-    export LEVERET_CONFIG=/etc/rabbitmq
+    export LEVERET_CONFIG="$config"
   fi
+}
+
+check_rabbitmq_environment_file() {
+  file=${RABBITMQ_CONF_ENV_FILE:-/etc/rabbitmq/rabbitmq-env.conf}
+  [ -f "$file" ] || return 0
+  # These select the data or the users.
+  if grep -qE '^[^#]*(MNESIA_(BASE|DIR)|(QUORUM|STREAM)_DIR|CONFIG_FILES?|_ARGS|DEFAULT_(USER|PASS))=' "$file"; then
+    fail "$file is not read, and its settings are not safe to ignore; set them as RABBITMQ_* variables of the container, and remove the file"
+  fi
+  log "warning: $file is not read; move its settings to rabbitmq.conf"
 }
 
 warn_about_rabbitmq_files() {
   for directory in /var/lib/rabbitmq/mnesia/*@*; do
-    [ -d "$directory" ] || continue
+    [ -d "$directory" ] && [ "$(ls -A "$directory")" != leveret ] || continue
     log "warning: RabbitMQ's data in /var/lib/rabbitmq/mnesia is not read or changed; its users, queues and messages are not available until you migrate them (docs/migration.md)"
     break
   done
-  file=/etc/rabbitmq/rabbitmq-env.conf
-  if [ -f $file ]; then log "warning: $file is not read; move its settings to rabbitmq.conf"; fi
   plugins=${RABBITMQ_ENABLED_PLUGINS_FILE:-/etc/rabbitmq/enabled_plugins}
   [ -f "$plugins" ] || return 0
   sed 's/%.*//' "$plugins" | grep -oE '[a-z][a-z0-9_]*' | while read -r plugin; do
@@ -88,18 +109,21 @@ case ${1:-} in
 esac
 if [ "${1:-}" = run ]; then shift; fi
 
-LEVERET_DATA_DIR=${LEVERET_DATA_DIR:-$(select_data_dir)}
+case ${1:-} in
+  '' | --config* | --set*) starts_node=true configured=$(configured_data_dir "$@") ;;
+  *) starts_node=false configured=$(configured_data_dir) ;;
+esac
+LEVERET_DATA_DIR=${LEVERET_DATA_DIR:-$(select_data_dir "$configured")}
 export LEVERET_DATA_DIR
 marker=$LEVERET_DATA_DIR/.image-defaults
 select_config
 
-case ${1:-} in
-  '' | --config* | --set*)
-    prepare_data_dir
-    warn_about_rabbitmq_files
-    warn_about_guest "$@"
-    ;;
-esac
+if $starts_node; then
+  check_rabbitmq_environment_file
+  prepare_data_dir
+  warn_about_rabbitmq_files
+  warn_about_guest "$@"
+fi
 
 if is_root; then exec setpriv --reuid 999 --regid 999 --clear-groups --no-new-privs leveret "$@"; fi
 exec leveret "$@"

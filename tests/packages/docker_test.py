@@ -170,6 +170,26 @@ def volume_at_mnesia_directory(_work):
     check_persistence(GUEST, mounts={"/var/lib/rabbitmq/mnesia": NAME})
 
 
+def volume_at_node_directory(_work):
+    check_persistence(GUEST, mounts={"/var/lib/rabbitmq/mnesia/rabbit@mq": NAME})
+
+
+def volume_named_by_a_variable(_work):
+    node = check_persistence(GUEST, env={"RABBITMQ_MNESIA_BASE": "/data"}, mounts={"/data": NAME})
+    assert "data_dir=/data/leveret" in node.log()
+
+
+def volume_named_in_a_file(work):
+    config = write(work / "rabbitmq.conf", "data_dir = /data/mq\n")
+    check_persistence(GUEST, mounts={"/data": NAME, "/etc/rabbitmq/rabbitmq.conf": config})
+
+
+def environment_file_with_a_data_directory_is_refused(work):
+    file = write(work / "env.conf", "MNESIA_BASE=/data\n")
+    node = create(mounts={"/etc/rabbitmq/rabbitmq-env.conf": file})
+    assert docker("wait", node.id) == "78" and "not safe to ignore" in node.log()
+
+
 def remote_guest_is_allowed_with_a_warning(_work):
     assert GUEST_WARNING in check_persistence(GUEST, mounts={"/var/lib/leveret": NAME}).log()
     node = create(env={"LEVERET_LOOPBACK_USERS": "guest"}).await_startup()
@@ -303,6 +323,10 @@ for test in (
     arbitrary_user_without_capabilities,
     unwritable_volume_is_reported,
     volume_at_mnesia_directory,
+    volume_at_node_directory,
+    volume_named_by_a_variable,
+    volume_named_in_a_file,
+    environment_file_with_a_data_directory_is_refused,
     remote_guest_is_allowed_with_a_warning,
     data_created_elsewhere_is_used_and_guest_stays_local,
     startup_is_logged_once_in_each_format,

@@ -8,6 +8,7 @@
 //! weaken security or durability, and a warning otherwise.
 
 mod convert;
+mod erlang_flags;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -33,15 +34,21 @@ const VARIABLES: &[(&str, &str)] = &[
     ("RABBITMQ_DEFAULT_VHOST_FILE", "default_vhost_file"),
 ];
 
-/// Variables that configure a RabbitMQ server but have no effect here, each with advice. Other
-/// `RABBITMQ_*` variables are not reported, because applications use that prefix too.
-const IGNORED_VARIABLES: &[(&str, &str)] = &[
-    ("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", "move any broker settings to the configuration file"),
-    ("RABBITMQ_SERVER_START_ARGS", "move any broker settings to the configuration file"),
-    ("RABBITMQ_MNESIA_BASE", "set data_dir"),
-    ("RABBITMQ_MNESIA_DIR", "set data_dir"),
-    ("RABBITMQ_VM_MEMORY_HIGH_WATERMARK", "set memory.limit"),
+/// Variables with flags for the Erlang runtime, which can include broker settings.
+const FLAG_VARIABLES: &[&str] = &[
+    "RABBITMQ_SERVER_ERL_ARGS",
+    "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
+    "RABBITMQ_SERVER_START_ARGS",
 ];
+
+/// Variables that name RabbitMQ's data directory, the most specific first.
+const DATA_DIR_VARIABLES: &[&str] = &["RABBITMQ_MNESIA_DIR", "RABBITMQ_MNESIA_BASE"];
+
+/// Variables that put some of RabbitMQ's messages on another volume.
+const REFUSED_VARIABLES: &[&str] = &["RABBITMQ_QUORUM_DIR", "RABBITMQ_STREAM_DIR"];
+
+/// The only other variable that is reported. Applications use the prefix `RABBITMQ_` too.
+const MEMORY_VARIABLE: &str = "RABBITMQ_VM_MEMORY_HIGH_WATERMARK";
 
 /// Properties of the host on which translated values can depend.
 #[derive(Debug, Clone, Default)]
@@ -168,11 +175,18 @@ pub fn translate_files(files: &[(PathBuf, String)], host: &Host) -> Translation 
             }
         }
     }
-    let all = assignments.iter().map(|line| (line.name.as_str(), line.value.as_str())).collect();
-    for Assignment { name, value, origin } in &assignments {
-        translation.add(Input { name, value, group: "", all: &all, host }, origin);
-    }
+    translation.add_all(&assignments, host);
     translation
+}
+
+/// Returns a default for `data_dir` inside RabbitMQ's data directory, which is probably on the
+/// volume that is meant to outlive the process.
+pub fn default_data_dir(host: &Host) -> Option<ConfigEntry> {
+    DATA_DIR_VARIABLES.iter().find_map(|&variable| {
+        let path = format!("{}/leveret", host.variable(variable)?.trim_end_matches('/'));
+        let origin = Origin::Environment(variable.to_owned());
+        Some(ConfigEntry { name: "data_dir".to_owned(), raw: RawValue::Text(path), origin })
+    })
 }
 
 /// Translates the environment variables of a RabbitMQ server.
@@ -192,11 +206,30 @@ pub fn translate_environment(host: &Host) -> Translation {
         let [ip, port] = listener.map(|name| host.variable(name));
         set(variable, "listeners.amqp", convert::join_address(ip, port.unwrap_or("5672")));
     }
-    for (variable, advice) in IGNORED_VARIABLES {
-        if host.variable(variable).is_some() {
-            let origin = Origin::Environment((*variable).to_owned());
-            translation.add_notice(variable, &origin, Outcome::Unsupported(advice));
+    for &variable in FLAG_VARIABLES {
+        let origin = Origin::Environment(variable.to_owned());
+        match host.variable(variable).map(erlang_flags::parse) {
+            None => {}
+            Some(Ok(settings)) if settings.is_empty() => {
+                let outcome = Outcome::Unnecessary("Leveret has no Erlang runtime");
+                translation.add_notice(variable, &origin, outcome);
+            }
+            Some(Ok(settings)) => {
+                let assign = |(name, value)| Assignment { name, value, origin: origin.clone() };
+                translation.add_all(&settings.into_iter().map(assign).collect::<Vec<_>>(), host);
+            }
+            Some(Err(problem)) => translation.errors.push(ConfigError::new(origin, problem)),
         }
+    }
+    for &variable in REFUSED_VARIABLES.iter().filter(|name| host.variable(name).is_some()) {
+        let problem = "not supported, and not safe to ignore; all messages are stored in data_dir";
+        translation
+            .errors
+            .push(ConfigError::new(Origin::Environment(variable.to_owned()), problem));
+    }
+    if host.variable(MEMORY_VARIABLE).is_some() {
+        let origin = Origin::Environment(MEMORY_VARIABLE.to_owned());
+        translation.add_notice(MEMORY_VARIABLE, &origin, Outcome::Unsupported("set memory.limit"));
     }
     translation
 }
@@ -211,6 +244,14 @@ pub(super) fn equivalent_key(name: &str) -> Option<&'static str> {
 }
 
 impl Translation {
+    fn add_all(&mut self, assignments: &[Assignment], host: &Host) {
+        let all =
+            assignments.iter().map(|line| (line.name.as_str(), line.value.as_str())).collect();
+        for Assignment { name, value, origin } in assignments {
+            self.add(Input { name, value, group: "", all: &all, host }, origin);
+        }
+    }
+
     fn add(&mut self, input: Input<'_>, origin: &Origin) {
         let Input { name, value, .. } = input;
         let Some(found) = table::find(name) else {

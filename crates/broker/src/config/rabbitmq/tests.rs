@@ -250,6 +250,42 @@ fn variables_of_the_container_image_are_translated() {
     assert_eq!(effective.value("listeners.amqp").to_string(), "\"0.0.0.0:5673\"");
 }
 
+fn with_variable(name: &str, value: &str) -> Host {
+    Host { variables: [(name.to_owned(), value.to_owned())].into(), ..host() }
+}
+
+#[test]
+fn erlang_flags_are_translated_or_refused() {
+    let load = |flags: &str| {
+        let host = with_variable("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", flags);
+        let Translation { entries, errors, .. } = translate_environment(&host);
+        Config::from_entries(entries, errors).map(|(_, effective)| effective)
+    };
+    let effective = load(
+        "+S 2:2 -rabbit log_levels [{connection, error}] heartbeat 7 loopback_users [] -kernel a b \
+         -rabbitmq_management load_definitions \"/etc/my definitions.json\"",
+    );
+    let value = |key| effective.as_ref().unwrap().value(key).to_string();
+    assert_eq!(value("definitions.path"), "\"/etc/my definitions.json\"");
+    assert_eq!([value("heartbeat"), value("loopback_users")], ["\"7s\"", "[]"]);
+    for flags in [
+        "-rabbit auth_backends [rabbit_auth_backend_ldap]",
+        "-rabbit no_such_key 1",
+        "-rabbit heartbeat",
+        "-rabbitmq_auth_backend_ldap port 1",
+        "-mnesia dir /data",
+    ] {
+        assert!(load(flags).is_err(), "{flags}");
+    }
+}
+
+#[test]
+fn data_directories_of_rabbitmq_are_used_or_refused() {
+    let entry = default_data_dir(&with_variable("RABBITMQ_MNESIA_BASE", "/data/")).unwrap();
+    assert_eq!(entry.raw, "/data/leveret".into());
+    assert_eq!(translate_environment(&with_variable("RABBITMQ_QUORUM_DIR", "/q")).errors.len(), 1);
+}
+
 proptest! {
     #[test]
     fn arbitrary_values_never_panic(
