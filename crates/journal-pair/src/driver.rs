@@ -196,6 +196,7 @@ pub(crate) struct Driver {
     read_failure: Option<(Millis, String)>,
     /// No initial sync is requested before this time, because the disk was full.
     disk_full_until: Option<Millis>,
+    next_prune_at: Millis,
     /// The listener of the copy being received.
     backup_listener: Option<Arc<JournalListener>>,
     /// A state file record that could not be written to a full disk, and the retry time.
@@ -268,6 +269,7 @@ impl Driver {
             is_lease_lapsed: false,
             read_failure: None,
             disk_full_until: None,
+            next_prune_at: Millis(0),
             backup_listener: None,
             deferred_state_write: None,
             watchdog: DiskWatchdog::default(),
@@ -503,6 +505,7 @@ impl Driver {
         }
         self.check_active_holds_lock(now);
         self.check_damage();
+        self.check_saved_copies(now);
         self.offer_merge();
         self.check_failback(now);
         self.check_declarations(now);

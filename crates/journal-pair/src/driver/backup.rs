@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use journal::op::Lsn;
 use journal_activation::event::Event;
+use journal_activation::machine::{PassivePhase, Phase};
 use journal_replication::receiver::Effect;
 use model::time::Millis;
 use parking_lot::Mutex;
@@ -177,10 +178,26 @@ impl Driver {
         }));
     }
 
-    /// Removes the oldest saved copies. Called once the new copy is complete.
-    pub(super) fn prune_saved_copies(&self) {
-        let (dir, name) = (Arc::clone(&self.dir), self.name.clone());
-        let (sender, max_copies) = (self.sender.clone(), self.cx.settings.max_saved_copies);
+    /// Removes saved copies while disk space is short. Until the initial sync is complete, the
+    /// newest is kept, because it may be the only copy besides that of the active node.
+    pub(super) fn check_saved_copies(&mut self, now: Millis) {
+        let has_failed_sync = self.disk_full_until.is_some_and(|until| now < until);
+        let is_short = has_failed_sync || self.cx.alarms.local_alarms().disk;
+        let max_copies = match self.machine.phase() {
+            Phase::Active { .. } | Phase::Passive(PassivePhase::InSync) => 0,
+            _ if self.backup_listener.is_some() || has_failed_sync => 1,
+            _ => return,
+        };
+        if is_short && self.saved.len() as u64 > max_copies && self.next_prune_at <= now {
+            tracing::warn!(journal = %self.name, "disk space is short; removing saved copies");
+            self.next_prune_at = now + DISK_FULL_RETRY_DELAY;
+            self.prune_saved_copies(Some(max_copies));
+        }
+    }
+
+    /// Removes the oldest saved copies in excess of `max_copies`.
+    pub(super) fn prune_saved_copies(&self, max_copies: Option<u64>) {
+        let (dir, name, sender) = (Arc::clone(&self.dir), self.name.clone(), self.sender.clone());
         task::spawn_blocking(move || {
             if let Err(error) = dir.prune(max_copies) {
                 tracing::warn!(journal = %name, %error, "failed to remove a saved copy");

@@ -77,7 +77,7 @@ impl Driver {
             Output::DiscoverActive => self.discover_active(follow_ups),
             Output::ReceiveCopy => self.reset_copy(),
             Output::SendInSync => {
-                self.prune_saved_copies();
+                self.prune_saved_copies(self.cx.settings.max_saved_copies);
                 self.with_backup(BackupSession::send_in_sync);
             }
             Output::Disconnect => self.end_backup_session(),
