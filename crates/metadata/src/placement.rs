@@ -110,11 +110,12 @@ pub fn choose_members(
     spread_across_zones(nodes, size - usize::from(size % 2 == 0), is_up)
 }
 
-/// Returns the `members` that join the group later because their nodes are offline. If all are
-/// offline, they all bootstrap the group when they return: otherwise it would never have a voter.
+/// Returns the `members` that join the group later, because waiting for their nodes would leave it
+/// without a majority. If all are offline, they bootstrap the group when they return.
 pub fn late_members(members: &[NodeId], is_up: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
     let offline: Vec<NodeId> = members.iter().copied().filter(|node| !is_up(*node)).collect();
-    if offline.len() < members.len() { offline } else { Vec::new() }
+    let lacks_majority = offline.len() * 2 >= members.len();
+    if lacks_majority && offline.len() < members.len() { offline } else { Vec::new() }
 }
 
 /// The type of a replicated queue.
@@ -277,9 +278,10 @@ mod tests {
     }
 
     #[test]
-    fn group_has_an_initial_member_even_if_all_nodes_are_offline() {
-        let members = [NodeId(1), NodeId(2)];
-        assert_eq!(late_members(&members, |node| node == NodeId(1)), [NodeId(2)]);
+    fn offline_members_are_voters_unless_they_would_block_the_group() {
+        let members = [NodeId(1), NodeId(2), NodeId(3)];
+        assert_eq!(late_members(&members, |node| node != NodeId(3)), []);
+        assert_eq!(late_members(&members, |node| node == NodeId(1)), members[1..]);
         assert_eq!(late_members(&members, |_| false), []);
     }
 

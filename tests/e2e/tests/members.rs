@@ -53,13 +53,6 @@ fn expected_voters(nodes: &[usize], leader: usize) -> Value {
     nodes.iter().map(|node| json!([NODE_NAMES[*node], state(*node), "voter"])).collect()
 }
 
-/// Waits until `leader` logs that a member was added. The status endpoint shows the new voter
-/// slightly earlier, before the change is committed.
-fn await_promotion(cluster: &mut Cluster, leader: usize) {
-    let log_message = "added quorum queue member";
-    until(log_message, || cluster.node(leader).log().contains(log_message));
-}
-
 /// A change that directly follows an addition must not be refused as concurrent.
 #[test]
 fn members_can_be_added_and_deleted_through_any_node() {
@@ -146,7 +139,7 @@ fn invalid_member_changes_are_refused_without_side_effects() {
 }
 
 #[test]
-fn node_down_during_declare_gets_member_on_restart() {
+fn queue_declared_while_a_node_was_down_is_available_on_any_two() {
     let mut cluster = ClusterBuilder::new().start();
     cluster.kill(2);
     cluster.await_down(0, 2);
@@ -155,16 +148,9 @@ fn node_down_during_declare_gets_member_on_restart() {
         client.declare_queue(1, "q", DURABLE, &quorum_arguments()).is_ok()
     });
     fill(&mut client, "q", 0, 10);
-    assert_eq!(
-        members(&cluster, 0, "q").as_array().unwrap().len(),
-        2,
-        "a stopped node must not be an initial member"
-    );
+    cluster.kill(0);
     cluster.start(2);
-    until_equal("n2 is a voter", &expected_voters(&[0, 1, 2], 0), || members(&cluster, 1, "q"));
-    await_promotion(&mut cluster, 0);
-    cluster.kill(1);
-    fill(&mut client, "q", 10, 10);
+    fill(&mut cluster.channel(1), "q", 10, 10);
     cluster.await_depth(2, "q", 20);
 }
 
@@ -213,7 +199,7 @@ fn restarted_node_drops_replicas_of_deleted_queues() {
     until_equal("the redeclared queue has three voters", &expected_voters(&[0, 1, 2], 0), || {
         members(&cluster, 0, "again")
     });
-    await_promotion(&mut cluster, 0);
+    cluster.await_replicated(0, "again");
     // No messages of the deleted queue reappear.
     cluster.kill(1);
     cluster.await_depth(2, "again", 3);

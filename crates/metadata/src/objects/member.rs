@@ -1,8 +1,8 @@
 //! The metadata record of a quorum queue member.
 //!
 //! ```text
-//!  declared, node online     Initial ───┐  has the log             data lost
-//!  declared, node offline    Unstarted ─┼───────────────► Started ───────────► Lost
+//!  declared                  Initial ───┐  has the log             data lost
+//!  declared, majority down   Unstarted ─┼───────────────► Started ───────────► Lost
 //!  added or replacement      Unstarted ─┘                                       │
 //!                                ▲                                              │
 //!                                └──── removed, then added with a new stream ───┘
@@ -52,12 +52,12 @@ pub enum MemberStage {
 }
 
 impl Member {
-    /// Creates a member whose node is online when the queue is declared.
+    /// Creates a member that is a voter from the start.
     pub fn initial(queue: QueueId, node: NodeId) -> Self {
         Self { node, stream: queue.into(), stage: MemberStage::Initial, group: 0 }
     }
 
-    /// Creates a member that is added later, or whose node is offline when the queue is declared.
+    /// Creates a member that is added later, or is one of the [late members](crate::placement::late_members).
     pub fn unstarted(stream: StreamId, node: NodeId) -> Self {
         Self { node, stream, stage: MemberStage::Unstarted, group: 0 }
     }
