@@ -48,7 +48,7 @@ pub fn listen(
     handler: Arc<dyn ConnectionHandler>,
     sockets: SocketBudget,
 ) -> JoinHandle<()> {
-    tokio::spawn(accept_connections(listener, handler, sockets))
+    runtime::task::spawn(accept_connections(listener, handler, sockets))
 }
 
 async fn accept_connections(
@@ -59,7 +59,7 @@ async fn accept_connections(
     loop {
         let (stream, address, permit) = sockets.accept(&listener.socket, Protocol::Amqp).await;
         let (transport, handler) = (listener.transport.clone(), Arc::clone(&handler));
-        tokio::spawn(async move {
+        runtime::task::spawn(async move {
             tokio::select! {
                 biased;
                 () = permit.evicted() => {}

@@ -250,6 +250,12 @@ impl Session {
             self.bytes_to_skip -= count as u64;
             return if count == 0 { Step::NeedMoreInput } else { Step::Consumed };
         }
+        // The frame stays in `input`. Otherwise each new connection could add one message.
+        if self.alarm.is_active() && self.is_running() && content::starts_with_publish_frame(input)
+        {
+            self.block();
+            return Step::NeedMoreInput;
+        }
         if let Some(result) = self.try_decode_publish(input) {
             return self.finish_step(result);
         }

@@ -56,7 +56,6 @@ use gateway::declare::delete_command;
 use gateway::login::{self, Attempt, Protocol};
 use metadata::access::{Access, LoginRefusal};
 use metadata::command::Command;
-use metadata::coordination::CoordinationCommand;
 use metadata::declarations::Declarations;
 use metadata::objects::queue::Queue;
 use metadata::objects::user::HashingAlgorithm;
@@ -89,6 +88,7 @@ impl AdminBackend {
     }
 
     async fn gateway(&self, user: &Principal, vhost: &str) -> Result<Gateway, Refusal> {
+        self.node.check_joined()?;
         Gateway::for_admin(Arc::clone(&self.node.gateway), user, vhost).await
     }
 
@@ -137,9 +137,7 @@ impl AdminBackend {
 }
 
 async fn sync_metadata(node: &Node) -> Result<(), Refusal> {
-    // Commit a no-op as a read barrier. No lock is ever granted with token 0.
-    let noop = CoordinationCommand::Renew { id: "none".into(), token: 0 };
-    node.metadata_store.submit(Command::Coordinate(noop)).await.map(drop)
+    node.metadata_store.submit(Command::barrier()).await.map(drop)
 }
 
 /// Converts an AMQP error to a [`Refusal`], from which the HTTP API derives the status code.
@@ -294,7 +292,11 @@ impl admin_api::AdminApi for AdminBackend {
         match tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await {
             Ok(Ok((true, true))) => Ok(PublishOutcome::Routed),
             Ok(Ok((true, false))) => Ok(PublishOutcome::Rejected),
-            Ok(Ok((false, _))) => Ok(PublishOutcome::Unroutable),
+            Ok(Ok((false, true))) => Ok(PublishOutcome::Unroutable),
+            Ok(Ok((false, false))) => Err(Refusal::unavailable(
+                "the message has no route, but this node's metadata may be outdated; use another \
+                 node or try again",
+            )),
             Ok(Err(error)) => Err(to_refusal(error)),
             Err(_) => Ok(PublishOutcome::TimedOut),
         }
@@ -340,7 +342,8 @@ impl admin_api::AdminApi for AdminBackend {
                         Err(_) => break,
                     }
                 }
-                Reply::Refused(error) => return Err(to_refusal(error)),
+                // Messages that were already taken would be lost with an error.
+                Reply::Refused(error) if messages.is_empty() => return Err(to_refusal(error)),
                 _ => break,
             }
         }

@@ -131,7 +131,9 @@ impl ConfigSources {
         let Translation { mut entries, mut notices, mut errors } =
             files::read(self.config.as_deref(), &host);
         let translated = rabbitmq::translate_environment(&host);
+        entries.splice(..0, rabbitmq::default_data_dir(&host));
         entries.extend(translated.entries);
+        errors.extend(translated.errors);
         notices.extend(translated.notices);
         entries.extend(sources::parse_environment(host.variables.into_iter()));
         let (parsed, parse_errors) = sources::parse_command_line(&self.set);

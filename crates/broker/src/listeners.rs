@@ -127,7 +127,7 @@ pub(crate) async fn open_admin_listeners(
         let key = SessionKey::new(&node.config.cluster.secret);
         let sockets = node.sockets.clone();
         let serve = server::serve(Arc::clone(&backend), config, key, http, control, sockets, stop);
-        tasks.push(tokio::spawn(async move {
+        tasks.push(runtime::task::spawn(async move {
             // Aborting this task removes the file, while the data directory is still locked.
             let _socket_file = socket_file;
             log_listener_failure("listeners.http", serve).await;
@@ -136,7 +136,7 @@ pub(crate) async fn open_admin_listeners(
     if !metrics.is_empty() {
         let stop = wait_for_stop(stopped.clone());
         let serve = server::serve_metrics(backend, metrics, node.sockets.clone(), stop);
-        tasks.push(tokio::spawn(log_listener_failure("listeners.metrics", serve)));
+        tasks.push(runtime::task::spawn(log_listener_failure("listeners.metrics", serve)));
     }
     Ok(tasks)
 }

@@ -11,6 +11,7 @@ use futures_util::future::BoxFuture;
 use gateway::context::{GatewayContext, ReplicaHealth};
 use journal::journal::Journal;
 use metadata::objects::queue::Queue;
+use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::address::qualified_node_name;
 use model::id::QueueId;
@@ -73,7 +74,7 @@ pub(crate) struct Node {
     /// Moves and replays messages.
     pub(crate) mover: Mover,
     pub(crate) shovels: Supervisor,
-    /// The node number assigned by the cluster: `None` until the node has joined.
+    /// The node number assigned by the cluster: `None` until the node has caught up in this boot.
     pub(crate) number: watch::Receiver<Option<u16>>,
     pub(crate) journal: Arc<Journal>,
     pub(crate) totals: Arc<Totals>,
@@ -91,9 +92,11 @@ impl Node {
         cluster_name(&self.router.state(), &self.config)
     }
 
-    /// Returns whether the node has its node number and can therefore accept clients.
-    pub(crate) fn is_joined(&self) -> bool {
-        self.number.borrow().is_some()
+    /// Refuses messaging until the node has caught up with the metadata and has its node number.
+    pub(crate) fn check_joined(&self) -> Result<(), Refusal> {
+        let text =
+            "this node has not caught up with its cluster yet; use another node or try again";
+        self.number.borrow().map(drop).ok_or_else(|| Refusal::unavailable(text))
     }
 
     /// Runs this node's share of the shovels. Their connection IDs need the node number.

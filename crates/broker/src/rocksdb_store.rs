@@ -20,7 +20,7 @@ impl RocksDbStore {
         options.create_if_missing(true);
         options.set_compression_type(rocksdb::DBCompressionType::None);
         // The metadata is small: 10,000 queues take a few megabytes.
-        options.set_write_buffer_size(4 << 20);
+        options.set_write_buffer_size(1 << 20);
         options.set_max_write_buffer_number(2);
         options.set_manifest_preallocation_size(64 << 10);
         options.set_max_open_files(64);

@@ -98,8 +98,12 @@ async fn start_and_serve(
         }
     };
     let node = Arc::clone(&running.node);
-    let reload_task = tokio::spawn(reload::run(Arc::clone(&node), Arc::clone(&signals.reload)));
-    tokio::spawn(forward_shutdown_request(Arc::clone(&node.shutdown_requested), signals.clone()));
+    let reload_task =
+        runtime::task::spawn(reload::run(Arc::clone(&node), Arc::clone(&signals.reload)));
+    runtime::task::spawn(forward_shutdown_request(
+        Arc::clone(&node.shutdown_requested),
+        signals.clone(),
+    ));
     let serve = async {
         prepare_to_serve(&node, definitions, platform).await?;
         let tasks = open_client_listeners(&node).await?;
@@ -107,7 +111,10 @@ async fn start_and_serve(
         // Testcontainers and CI scripts wait for these words, which RabbitMQ logs at this point.
         tracing::info!(name = %node.config.node.name, "Server startup complete");
         platform.notify(ServiceState::Serving);
-        Ok::<_, String>(tokio::spawn(pause_listeners_during_maintenance(Arc::clone(&node), tasks)))
+        Ok::<_, String>(runtime::task::spawn(pause_listeners_during_maintenance(
+            Arc::clone(&node),
+            tasks,
+        )))
     };
     let clean_shutdown = tokio::select! {
         biased;
@@ -158,6 +165,7 @@ async fn prepare_to_serve(
         return result;
     }
     if !node.cluster.is_only_voter() {
+        tracing::warn!("accepting no clients until this node has caught up with a majority");
         platform.notify(ServiceState::WaitingForCluster);
     }
     prepared.await
@@ -194,7 +202,7 @@ impl Signals {
             (SignalKind::hangup(), &signals.reload),
         ] {
             let (mut stream, target) = (signal(kind)?, Arc::clone(target));
-            tokio::spawn(async move {
+            runtime::task::spawn(async move {
                 while stream.recv().await.is_some() {
                     target.notify_one();
                 }

@@ -6,6 +6,7 @@
 //!
 //! Shutdown stops the components in reverse order.
 
+mod ballast;
 mod integrity;
 pub(crate) mod join_file;
 mod local_metadata;
@@ -110,6 +111,8 @@ pub(crate) struct RunningNode {
     kv: Arc<dyn KvStore>,
     shard_tasks: Vec<JoinHandle<()>>,
     queue_reaper: JoinHandle<()>,
+    /// The tasks that change the members of queues.
+    repair_tasks: [JoinHandle<()>; 2],
     tasks: Vec<JoinHandle<()>>,
     pair_supervisor: JoinHandle<()>,
     stop_pairs: oneshot::Sender<oneshot::Sender<()>>,
@@ -242,12 +245,16 @@ impl OpenedStorage {
         is_boot: bool,
     ) -> Result<Self, StartError> {
         let resource_limits = platform.resource_limits(&config);
+        let data_dir = std::path::absolute(&config.data_dir).unwrap_or_default();
+        let (version, data_dir) = (env!("CARGO_PKG_VERSION"), data_dir.display());
+        tracing::info!(%version, %data_dir, "starting Leveret");
         tracing::info!("{resource_limits}");
         // An unsupported format is refused before anything is created.
         let is_new = identity::read(&config.data_dir)?.is_none();
         disk::current().create_dir(&config.data_dir).map_err(|error| {
             StartError(format!("data_dir {}: {error}", config.data_dir.display()))
         })?;
+        ballast::release_if_needed(&config.data_dir);
         let journal_dir = config.data_dir.join("journal");
         let journal_uid = integrity::prepare_journal(&config.data_dir, &journal_dir)?;
 
@@ -575,6 +582,8 @@ impl OpenedStorage {
             settings: node.config.journal,
         };
         let (stop_pairs, stop_pairs_rx) = oneshot::channel();
+        let alarm_forwarder =
+            forward_alarms(alarms, Arc::clone(&resource_alarms), data_dir.clone());
         let queue_reaper = Arc::clone(&gateway).run_queue_reaper(delete_rx);
         let losses = integrity::record_discards(data_dir.clone(), Arc::clone(&totals.discards));
         let monitor = crate::limits::run_monitor(
@@ -584,7 +593,7 @@ impl OpenedStorage {
             alarms_sender,
             usage_sender,
         );
-        let notifier = gateway.notify_connections_of_alarms(Arc::clone(&resource_alarms));
+        let notifier = gateway.notify_connections_of_alarms(resource_alarms);
         let broadcaster = Arc::clone(&node.cluster).broadcast_alarms();
         let mut tasks = vec![
             spawn_critical("loss log", failed, losses),
@@ -593,12 +602,14 @@ impl OpenedStorage {
             spawn_critical("alarm notifier", failed, notifier),
             spawn_critical("alarm broadcaster", failed, broadcaster),
             spawn_critical("resource monitor", failed, monitor),
-            spawn_critical("membership change recovery", failed, change_recovery::run(members)),
-            spawn_critical("reconciler", failed, reconciler.run()),
             spawn_critical("shovel supervisor", failed, Arc::clone(&node).run_shovels()),
-            spawn_critical("alarm forwarder", failed, forward_alarms(alarms, resource_alarms)),
+            spawn_critical("alarm forwarder", failed, alarm_forwarder),
         ];
         tasks.extend(components.tasks);
+        let repair_tasks = [
+            spawn_critical("membership change recovery", failed, change_recovery::run(members)),
+            spawn_critical("reconciler", failed, reconciler.run()),
+        ];
         let queue_reaper = spawn_critical("queue reaper", failed, queue_reaper);
         let supervisor = journal_pair::supervisor::run(pair_context, stop_pairs_rx);
         let pair_supervisor = spawn_critical("journal pair supervisor", failed, supervisor);
@@ -607,6 +618,7 @@ impl OpenedStorage {
             kv: components.kv,
             shard_tasks,
             queue_reaper,
+            repair_tasks,
             tasks,
             pair_supervisor,
             stop_pairs,
@@ -636,9 +648,23 @@ fn highest_seq(recovery: &Recovery, stream: StreamId) -> Seq {
     info.map_or(Seq(0), |info| info.highest_seq)
 }
 
-async fn forward_alarms(mut alarms: watch::Receiver<Alarms>, resource_alarms: Arc<ResourceAlarms>) {
-    while alarms.changed().await.is_ok() {
-        resource_alarms.set_sampled(*alarms.borrow_and_update());
+/// Also restores the ballast file, at first and whenever an alarm has ended.
+async fn forward_alarms(
+    mut alarms: watch::Receiver<Alarms>,
+    resource_alarms: Arc<ResourceAlarms>,
+    data_dir: PathBuf,
+) {
+    let mut sampled = Alarms::default();
+    loop {
+        if !sampled.any() {
+            let data_dir = data_dir.clone();
+            runtime::task::spawn_blocking(move || ballast::restore(&data_dir));
+        }
+        if alarms.changed().await.is_err() {
+            return;
+        }
+        sampled = *alarms.borrow_and_update();
+        resource_alarms.set_sampled(sampled);
     }
 }
 
@@ -772,9 +798,22 @@ impl RunningNode {
     /// `timeout` applies to each phase separately.
     pub(crate) async fn stop(self, timeout: Duration) {
         let Self {
-            node, kv, shard_tasks, queue_reaper, tasks, pair_supervisor, stop_pairs, ..
+            node,
+            kv,
+            shard_tasks,
+            queue_reaper,
+            repair_tasks,
+            tasks,
+            pair_supervisor,
+            stop_pairs,
+            ..
         } = self;
         node.gateway.stopping.store(true, Ordering::Release);
+        // This node could not finish a repair, and would leave the queue with one copy fewer.
+        for task in repair_tasks {
+            task.abort();
+            drop(task.await);
+        }
         node.shovels.stop().await;
         node.mover.stop().await;
         let reason = "broker forced connection closure with reason 'shutdown'";
@@ -787,6 +826,7 @@ impl RunningNode {
             node.abort_connections.send_replace(true);
             drop(tokio::time::timeout(timeout, wait_until_disconnected(&node)).await);
         }
+        drop(tokio::time::timeout(timeout, node.cluster.end_boot()).await);
         // Stop the journal pairs while the links are still up, so that peers can be notified.
         let (reply_tx, reply_rx) = oneshot::channel();
         drop(stop_pairs.send(reply_tx));

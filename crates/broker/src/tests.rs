@@ -59,6 +59,26 @@ async fn connection_panic_releases_messages_and_queues() {
 }
 
 #[tokio::test]
+async fn aborted_connection_writes_nothing_to_queues_that_it_did_not_use() {
+    let fixture = Fixture::start().await;
+    let (mut owner, mut declare) = (fixture.client().await, queue("q"));
+    let kind = AMQPValue::LongString("quorum".into());
+    declare.arguments.insert("x-queue-type".into(), kind);
+    owner.declare(declare).await;
+    let group = fixture.queue_id("q").unwrap().into();
+    let mut appended = Vec::new();
+    for _ in 0..3 {
+        assert!(owner.get("q").await.is_none());
+        appended.push(fixture.running.node.cluster.host.status(group).unwrap().last.unwrap());
+        if appended.len() == 2 {
+            fixture.client().await.panic().await;
+            fixture.view("q").await;
+        }
+    }
+    assert_eq!(appended[2] - appended[1], appended[1] - appended[0]);
+}
+
+#[tokio::test]
 async fn cancelled_get_requeues_message() {
     let fixture = Fixture::start().await;
     let mut client = fixture.client().await;

@@ -18,6 +18,7 @@
 //! backup, and the node could vote twice in a term. The refused node persists the refusal so that a
 //! peer with older metadata cannot admit it later.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -27,7 +28,7 @@ use peer::identity::Identity;
 use peer::refusal::{Reason, Refusal};
 use raft::recovered::RecoveredLog;
 
-use crate::{Cluster, MetadataGroup};
+use crate::Cluster;
 
 const VERSION: u8 = 3;
 
@@ -151,16 +152,6 @@ fn copied_directory_error(cause: &str) -> String {
     )
 }
 
-impl MetadataGroup {
-    /// Persists that the node has since booted from another data directory.
-    fn mark_superseded(&self) {
-        let updated = self.identity.update(|identity| identity.superseded = true);
-        if let Err(error) = updated {
-            tracing::error!(%error, "failed to mark the data directory as superseded");
-        }
-    }
-}
-
 impl Cluster {
     pub fn handshake_info(&self) -> HandshakeInfo {
         HandshakeInfo {
@@ -183,7 +174,8 @@ impl Cluster {
         };
         group
             .identity
-            .update(|identity| identity.cluster_id = cluster_id)
+            .update(move |identity| identity.cluster_id = cluster_id)
+            .await
             .map_err(|error| error.to_string())?;
         *self.cluster_id.lock() = Some(cluster_id);
         let info = self.handshake_info().encode();
@@ -223,7 +215,7 @@ impl Cluster {
     }
 
     /// Handles a handshake refused by `peer`, stopping the node if the refusal is fatal.
-    pub(super) fn on_refused(&self, peer: &str, refusal: &Refusal) {
+    pub(super) fn on_refused(self: Arc<Self>, peer: &str, refusal: &Refusal) {
         let group = &self.metadata_group;
         let state = group.replica.metadata.state();
         let local = self.local;
@@ -233,35 +225,44 @@ impl Cluster {
         if refusal.reason == Reason::OtherCluster {
             self.refused_as_foreign.store(true, Ordering::Relaxed);
         }
-        if refusal.reason == Reason::StaleBoot {
-            group.mark_superseded();
+        if !is_fatal(refusal.reason, is_registered) {
+            return;
         }
-        if is_fatal(refusal.reason, is_registered) {
-            let message = format!("refused by node {peer}: {refusal}");
-            self.fail(&if refusal.reason == Reason::Removed {
-                format!(
-                    "{message}; this data directory no longer belongs to the cluster: run \
-                     `leveretctl reset DIRECTORY` to empty it and join as a new node"
-                )
-            } else {
-                copied_directory_error(&message)
-            });
+        let message = format!("refused by node {peer}: {refusal}");
+        match refusal.reason {
+            Reason::Removed => self.fail(&format!(
+                "{message}; this data directory no longer belongs to the cluster: run \
+                 `leveretctl reset DIRECTORY` to empty it and join as a new node"
+            )),
+            Reason::StaleBoot => {
+                runtime::task::spawn(async move { self.fail_as_superseded(&message).await });
+            }
+            _ => self.fail(&copied_directory_error(&message)),
         }
     }
 
     /// Stops the node if the metadata records a boot that supersedes the current one.
-    pub(crate) fn stop_if_superseded(&self, state: &State) {
+    pub(crate) async fn stop_if_superseded(&self, state: &State) {
         let NodeBoot { node, boot } = self.local;
         if let Some(record) =
             state.node(node).filter(|record| record.supersedes(boot, &self.boot_nonces))
         {
-            self.metadata_group.mark_superseded();
-            self.fail(&copied_directory_error(&format!(
+            let cause = format!(
                 "the cluster has recorded boot {} of this node, which did not run on this \
                  directory (current boot: {boot})",
                 record.boot
-            )));
+            );
+            self.fail_as_superseded(&cause).await;
         }
+    }
+
+    /// Persists that the node has since booted from another data directory, and stops it.
+    async fn fail_as_superseded(&self, cause: &str) {
+        let updated = self.metadata_group.identity.update(|identity| identity.superseded = true);
+        if let Err(error) = updated.await {
+            tracing::error!(%error, "failed to mark the data directory as superseded");
+        }
+        self.fail(&copied_directory_error(cause));
     }
 
     fn fail(&self, reason: &str) {

@@ -42,11 +42,11 @@ impl Alarms {
 }
 
 impl Cluster {
-    /// Sends every change of the local alarms to all peers. Runs until shutdown.
+    /// Reports every change of the local alarms to all peers and to the Raft host. Runs until shutdown.
     pub async fn broadcast_alarms(self: Arc<Self>) {
         let mut local_alarms = self.alarms.subscribe_local();
         loop {
-            local_alarms.mark_unchanged();
+            self.host.set_space_short(local_alarms.borrow_and_update().disk);
             for peer in self.connected_peers() {
                 self.send_alarms(peer.id);
             }

@@ -19,7 +19,7 @@ pub(crate) const METADATA_RAFT_MESSAGES: u8 = PRIORITY | RAFT_MESSAGES;
 pub const QUEUE_COMMANDS: u8 = 3;
 /// Responses from a queue's leader to the nodes of its publishers and consumers.
 pub const QUEUE_RESPONSES: u8 = 4;
-/// Proposals sent to the metadata leader, and applied indexes reported to the proposing node.
+/// Proposals sent to the metadata leader.
 pub(crate) const METADATA: u8 = PRIORITY | 5;
 /// Announcements of queue leadership.
 pub const LEADER_ANNOUNCEMENTS: u8 = 6;
@@ -39,6 +39,8 @@ pub const DIRECT_REPLIES: u8 = 12;
 pub const CLIENT_COUNTS: u8 = 13;
 /// Reads of stream messages from a member.
 pub const STREAM_READS: u8 = 14;
+/// Renewals of read leases, and reports of the applied metadata index.
+pub(crate) const READ_LEASES: u8 = PRIORITY | 15;
 /// One more than the highest channel that can have a [`ChannelHandler`].
 pub(super) const COUNT: usize = STREAM_READS as usize + 1;
 

@@ -4,7 +4,6 @@
 //! bootstraps or joins the metadata group and registers the current boot. On the leader it also
 //! creates the default definitions and cleans up after terminated boots and wiped nodes.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -60,8 +59,21 @@ pub struct ClusterController {
 impl ClusterController {
     /// Runs until shutdown.
     pub async fn run(self) {
+        tokio::join!(self.run_steps(), self.repair_identity_files());
+    }
+
+    /// Repairs the identity files before the next boot needs them.
+    async fn repair_identity_files(&self) {
+        loop {
+            tokio::time::sleep(IDLE_INTERVAL).await;
+            if let Err(error) = self.cluster.metadata_group.identity.update(|_| ()).await {
+                tracing::warn!(%error, "failed to repair the identity file");
+            }
+        }
+    }
+
+    async fn run_steps(&self) {
         let group = &self.cluster.metadata_group;
-        let mut identity_checked_at = tokio::time::Instant::now();
         let mut waiting_since = tokio::time::Instant::now();
         loop {
             let done = self.step().await;
@@ -75,13 +87,6 @@ impl ClusterController {
                      lost their data, use `leveret recover-metadata` on a node that kept its data, \
                      as in 'Recover the cluster' in docs/runbooks/lost-majority.md"
                 );
-            }
-            if done && identity_checked_at.elapsed() >= IDLE_INTERVAL {
-                identity_checked_at = tokio::time::Instant::now();
-                // Repairs the identity files before the next boot needs them.
-                if let Err(error) = group.identity.update(|_| ()) {
-                    tracing::warn!(%error, "failed to repair the identity file");
-                }
             }
             self.cluster.hibernate_if_sole_member().await;
             let interval = if done { IDLE_INTERVAL } else { RETRY_INTERVAL };
@@ -123,7 +128,10 @@ impl ClusterController {
             return false;
         }
         self.cluster.sync_discovered_peers(&self.metadata.state());
-        self.cluster.stop_if_superseded(&self.metadata.state());
+        self.cluster.stop_if_superseded(&self.metadata.state()).await;
+        for node in self.metadata.state().nodes().filter(|node| !node.lost) {
+            self.cluster.start_grace_period(NodeBoot { node: node.id, boot: node.boot });
+        }
         self.resume_first_join().await;
         if !group.proposer.is_available() {
             // If the previous boot ended right after joining, the leader may be in neither the
@@ -138,22 +146,22 @@ impl ClusterController {
             && self.ensure_voter().await
             && self.create_default_definitions().await
             && self.publish_node_number();
-        self.clean_up_departed_nodes().await;
+        let is_clean = self.clean_up_departed_nodes().await;
         if done {
-            self.persist_registration();
+            self.persist_registration().await;
             if let Err(reason) = self.cluster.begin_sole_membership().await {
                 self.log_once(reason, "failed to record that this node is the only member");
             }
             self.observer.on_caught_up(&self.metadata.state());
         }
-        done
+        done && is_clean
     }
 
     /// Repeats the join request of a node that has never been a voter. The leader removes a
     /// disconnected learner whose record has not been applied, which the local log does not show.
     async fn resume_first_join(&self) {
         let (group, local_id) = (&self.cluster.metadata_group, self.cluster.local.node);
-        if group.proposer.members().0.contains(&local_id) || group.identity.is_formed() {
+        if group.proposer.members().0.contains(&local_id) || group.identity.is_formed().await {
             return;
         }
         let request = FormationRequest::Join { name: self.cluster.name.clone() };
@@ -189,9 +197,8 @@ impl ClusterController {
     }
 
     /// Records in the identity file that the cluster has registered the current boot.
-    fn persist_registration(&self) {
-        let mut persisted = self.registration_persisted.lock();
-        if *persisted {
+    async fn persist_registration(&self) {
+        if *self.registration_persisted.lock() {
             return;
         }
         // Keep the older nonces: offline nodes only know an earlier boot.
@@ -199,8 +206,8 @@ impl ClusterController {
             identity.registered_index = identity.boot_nonces.len().saturating_sub(1);
             identity.formed = true;
         });
-        match updated {
-            Ok(()) => *persisted = true,
+        match updated.await {
+            Ok(()) => *self.registration_persisted.lock() = true,
             Err(error) => {
                 tracing::error!(%error, "failed to update the identity file; retrying");
             }
@@ -240,8 +247,11 @@ impl ClusterController {
     }
 
     /// Publishes the node number, which allows clients to connect. Returns `false` until the node
-    /// record and the default definitions exist.
+    /// record and the default definitions exist, and the metadata has been current.
     fn publish_node_number(&self) -> bool {
+        if self.node_number.borrow().is_none() && !self.metadata.read_lease.is_valid() {
+            return false;
+        }
         let state = self.metadata.state();
         let Some(node) = state.node(self.cluster.local.node) else { return false };
         if !state.is_bootstrapped() {
@@ -252,28 +262,34 @@ impl ClusterController {
     }
 
     /// On the leader: removes previous incarnations, and the transient objects (such as exclusive
-    /// queues) of terminated boots.
-    async fn clean_up_departed_nodes(&self) {
+    /// queues) of nodes that no peer has reached for a grace period. Returns `false` if some remain.
+    async fn clean_up_departed_nodes(&self) -> bool {
         if !self.cluster.is_metadata_leader() {
-            return;
+            return true;
         }
         self.remove_previous_incarnations().await;
         self.remove_abandoned_learners().await;
         let state = self.metadata.state();
-        let nodes = state.nodes().filter(|node| !node.lost);
-        self.cluster.start_grace_for_unconnected_nodes(
-            nodes.map(|node| NodeBoot { node: node.id, boot: node.boot }),
-        );
-        let boots = boots_to_clean_up(&state, &mut self.cluster.ended_boots.lock());
+        let mut boots = self.cluster.expired_boots();
+        boots.retain(|boot| has_transient_queues(&state, *boot));
+        if boots.is_empty() {
+            return true;
+        }
+        let peers = self.cluster.poll_peers(&self.cluster.metadata_group.configured_peers).await;
         for NodeBoot { node, boot } in boots {
-            let command = Command::BootEnded { id: node.0, boot };
-            if let Err(refusal) = self.metadata.submit(command).await {
+            if !peers.iter().all(|peer| agrees_on_expiry(peer, node)) {
+                continue;
+            }
+            if let Err(refusal) =
+                self.metadata.submit(Command::BootEnded { id: node.0, boot }).await
+            {
                 tracing::warn!(
                     node = %state.node_name(node), %refusal,
                     "failed to delete transient objects of a stopped node"
                 );
             }
         }
+        false
     }
 
     /// On the leader: removes previous incarnations that an interrupted join left in the metadata
@@ -349,21 +365,34 @@ pub fn removable_incarnations(
     voters.iter().chain(learners).filter(is_removable).copied().collect()
 }
 
-/// Returns the boots in `ended` that still own transient objects.
-///
-/// Boots whose node has restarted or been removed are pruned from `ended`. The others are kept,
-/// because a declaration that they proposed may still commit.
-fn boots_to_clean_up(state: &State, ended: &mut BTreeSet<NodeBoot>) -> Vec<NodeBoot> {
-    ended.retain(|boot| {
-        state.node(boot.node).is_some_and(|node| !node.lost && node.boot <= boot.boot)
-    });
-    let has_transients = |boot: &&NodeBoot| {
-        state.node(boot.node).is_some_and(|node| state.has_transient_queues(node))
-    };
-    ended.iter().filter(has_transients).copied().collect()
+/// Returns whether `boot` is the last boot of its node, and still owns transient objects.
+fn has_transient_queues(state: &State, boot: NodeBoot) -> bool {
+    let node = state.node(boot.node).filter(|node| !node.lost && node.boot <= boot.boot);
+    node.is_some_and(|node| state.has_transient_queues(node))
+}
+
+/// A peer that does not respond may still reach `node`. One that has not joined has no say.
+fn agrees_on_expiry(peer: &PeerStatus, node: NodeId) -> bool {
+    let agrees =
+        |status: &FormationStatus| status.cluster_id.is_none() || status.expired.contains(&node);
+    peer.status.as_ref().is_some_and(agrees)
 }
 
 impl Cluster {
+    /// Deletes the transient objects of this node, which is stopping. Other nodes would keep them for
+    /// a grace period, because they cannot know that.
+    pub async fn end_boot(&self) {
+        let (metadata, NodeBoot { node, boot }) =
+            (&self.metadata_group.replica.metadata, self.local);
+        if self.connected_peers().is_empty() || !has_transient_queues(&metadata.state(), self.local)
+        {
+            return;
+        }
+        if let Err(refusal) = metadata.submit(Command::BootEnded { id: node.0, boot }).await {
+            tracing::warn!(%refusal, "failed to delete this node's transient queues before stopping");
+        }
+    }
+
     /// Runs one step of cluster formation. An error says why it cannot proceed yet.
     async fn try_form(&self, configured: &[String]) -> Result<(), String> {
         if !self.metadata_group.proposer.members().0.is_empty() {
@@ -633,9 +662,7 @@ mod tests {
         let mut state = State::new();
         state.apply(Command::PutVhost(Vhost::named("/"))).expect("create vhost");
         state.apply(put_node(3)).expect("register node");
-        let mut ended = BTreeSet::from([DEAD, NodeBoot { node: NodeId(8), boot: 1 }]);
-        assert_eq!(boots_to_clean_up(&state, &mut ended), []);
-        assert_eq!(ended, BTreeSet::from([DEAD]), "unknown node 8 is pruned");
+        assert!(!has_transient_queues(&state, DEAD));
         let owner = ConnectionId::new(1, 3, 1);
         let declare = DeclareQueue {
             vhost: "/".into(),
@@ -651,11 +678,20 @@ mod tests {
             offline_members: Vec::new(),
         };
         state.apply(Command::DeclareQueue(declare)).expect("declare queue");
-        assert_eq!(boots_to_clean_up(&state, &mut ended), [DEAD]);
+        assert!(has_transient_queues(&state, DEAD));
+        assert!(!has_transient_queues(&state, NodeBoot { boot: 2, ..DEAD }));
         state.apply(Command::BootEnded { id: 7, boot: 3 }).expect("end boot");
-        assert_eq!(boots_to_clean_up(&state, &mut ended), []);
-        state.apply(put_node(4)).expect("register next boot");
-        assert_eq!(boots_to_clean_up(&state, &mut ended), []);
-        assert!(ended.is_empty(), "{ended:?}");
+        assert!(!has_transient_queues(&state, DEAD));
+    }
+
+    #[test]
+    fn only_a_member_that_has_lost_a_node_agrees_on_its_expiry() {
+        let agrees = |status| {
+            agrees_on_expiry(&PeerStatus { name: "b".into(), id: NodeId(2), status }, DEAD.node)
+        };
+        let member =
+            |expired| FormationStatus { cluster_id: Some(1), expired, ..Default::default() };
+        assert!(agrees(Some(member(vec![DEAD.node]))) && agrees(Some(FormationStatus::default())));
+        assert!(!agrees(Some(member(vec![NodeId(8)]))) && !agrees(None));
     }
 }

@@ -44,6 +44,8 @@ pub(crate) struct FormationStatus {
     pub(crate) members: Vec<NodeId>,
     /// `None` unless the leader and a majority are reachable.
     pub(crate) leader: Option<NodeId>,
+    /// The nodes that have been disconnected from the sender for their whole grace period.
+    pub(crate) expired: Vec<NodeId>,
     /// Names and addresses of the other nodes, for peer discovery.
     pub(crate) nodes: Vec<(Name, String)>,
 }
@@ -118,6 +120,7 @@ impl FormationStatus {
         out.put_u64_le(self.cluster_id.unwrap_or(0));
         out.put_u64_le(self.leader.map_or(0, |leader| leader.0));
         put_nodes(&mut out, &self.members);
+        put_nodes(&mut out, &self.expired);
         put_count(&mut out, self.nodes.len());
         for (name, address) in &self.nodes {
             put_string(&mut out, name);
@@ -130,11 +133,11 @@ impl FormationStatus {
         let cluster_id = Some(bytes.try_get_u64_le().map_err(truncated)?).filter(|id| *id != 0);
         let leader = bytes.try_get_u64_le().map_err(truncated)?;
         let leader = (leader != 0).then_some(NodeId(leader));
-        let members = get_nodes(&mut bytes)?;
+        let (members, expired) = (get_nodes(&mut bytes)?, get_nodes(&mut bytes)?);
         let count = bytes.try_get_u32_le().map_err(truncated)?;
         let mut get_node = || Ok((get_string(&mut bytes)?.into(), get_string(&mut bytes)?));
         let nodes = (0..count).map(|_| get_node()).collect::<Result<_, DecodeError>>()?;
-        Ok(Self { cluster_id, members, leader, nodes })
+        Ok(Self { cluster_id, members, leader, expired, nodes })
     }
 }
 
@@ -285,7 +288,12 @@ mod tests {
     }
 
     fn formed(members: &[NodeId], leader: Option<NodeId>) -> FormationStatus {
-        FormationStatus { cluster_id: Some(7), members: members.to_vec(), leader, nodes: vec![] }
+        FormationStatus {
+            cluster_id: Some(7),
+            members: members.to_vec(),
+            leader,
+            ..FormationStatus::default()
+        }
     }
 
     fn configured() -> Vec<String> {
@@ -394,8 +402,13 @@ mod tests {
         let mut statuses = Vec::new();
         for leader in [None, Some(B)] {
             let nodes = vec![("a".into(), "host:1".to_owned()), ("b".into(), String::new())];
-            let status =
-                FormationStatus { cluster_id: Some(7), members: vec![A, B], leader, nodes };
+            let status = FormationStatus {
+                cluster_id: Some(7),
+                members: vec![A, B],
+                leader,
+                expired: vec![C],
+                nodes,
+            };
             for length in 0..status.encode().len() {
                 assert!(FormationStatus::decode(status.encode().slice(..length)).is_err());
             }

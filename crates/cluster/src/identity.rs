@@ -26,6 +26,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use journal::data_dir::{
     HEADER_PREFIX, IDENTITY_COPY_FILE, IDENTITY_FILE, UnsupportedVersion, VERSION, check_version,
@@ -34,7 +35,7 @@ use journal::data_dir::{
 use journal::{atomic_file, disk};
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
-use parking_lot::Mutex;
+use tokio::sync::Mutex;
 
 /// Length of the boot history. A peer that was offline for all of these boots cannot distinguish
 /// this directory from a copy.
@@ -210,38 +211,46 @@ pub fn update(
 pub struct IdentityStore {
     directory: PathBuf,
     /// Includes every change, because restoring an outdated flag such as `sole_member` is unsafe.
-    latest: Mutex<NodeIdentity>,
+    latest: Arc<Mutex<NodeIdentity>>,
 }
 
 impl IdentityStore {
     /// Reads an existing identity. All later changes must go through the returned store.
     pub fn open(directory: &Path) -> Result<Self, IdentityError> {
         let missing = || IdentityError::Missing(directory.join(IDENTITY_FILE));
-        let latest = Mutex::new(read(directory)?.ok_or_else(missing)?);
+        let latest = Arc::new(Mutex::new(read(directory)?.ok_or_else(missing)?));
         Ok(Self { directory: directory.to_owned(), latest })
     }
 
     /// Returns [`NodeIdentity::formed`].
-    pub(crate) fn is_formed(&self) -> bool {
-        self.latest.lock().formed
+    pub(crate) async fn is_formed(&self) -> bool {
+        self.latest.lock().await.formed
     }
 
-    /// Like [`update`], but first restores the files if both are damaged or missing.
-    pub fn update(&self, change: impl FnOnce(&mut NodeIdentity)) -> Result<(), IdentityError> {
-        let mut latest = self.latest.lock();
-        let is_lost = matches!(read(&self.directory), Ok(None) | Err(IdentityError::Corrupt(_)));
-        // An emptied data directory must start as a new node.
-        if is_lost && disk::current().exists(&self.directory.join("journal")) {
-            tracing::warn!(
-                directory = %self.directory.display(),
-                "both identity files are damaged or missing; rewriting them from memory"
-            );
-            write(&self.directory, &latest)?;
-        }
-        update(&self.directory, |identity| {
-            change(identity);
-            (*latest).clone_from(identity);
-        })
+    /// Like [`update`], but on a thread that may block, and after restoring the files if both are
+    /// damaged or missing.
+    pub async fn update(
+        &self,
+        change: impl FnOnce(&mut NodeIdentity) + Send + 'static,
+    ) -> Result<(), IdentityError> {
+        let mut latest = Arc::clone(&self.latest).lock_owned().await;
+        let directory = self.directory.clone();
+        let updated = runtime::task::spawn_blocking(move || {
+            let is_lost = matches!(read(&directory), Ok(None) | Err(IdentityError::Corrupt(_)));
+            // An emptied data directory must start as a new node.
+            if is_lost && disk::current().exists(&directory.join("journal")) {
+                tracing::warn!(
+                    directory = %directory.display(),
+                    "both identity files are damaged or missing; rewriting them from memory"
+                );
+                write(&directory, &latest)?;
+            }
+            update(&directory, |identity| {
+                change(identity);
+                (*latest).clone_from(identity);
+            })
+        });
+        updated.await.map_err(|error| IdentityError::Io(self.directory.clone(), error.into()))?
     }
 }
 
@@ -405,13 +414,13 @@ mod tests {
         }
     }
 
-    #[test]
-    fn running_node_restores_both_files_with_the_latest_change() {
+    #[tokio::test]
+    async fn running_node_restores_both_files_with_the_latest_change() {
         let dir = tempfile::tempdir().expect("create temp dir");
         fs::create_dir(dir.path().join("journal")).expect("create journal directory");
         let expected = NodeIdentity { formed: true, ..begin_boot(dir.path()).expect("first boot") };
         let store = IdentityStore::open(dir.path()).expect("open identity");
-        store.update(|identity| identity.formed = true).expect("update identity");
+        store.update(|identity| identity.formed = true).await.expect("update identity");
         let paths = [IDENTITY_FILE, IDENTITY_COPY_FILE].map(|name| dir.path().join(name));
         for removed in [[true, true], [true, false], [false, true], [false, false]] {
             for (path, is_removed) in paths.iter().zip(removed) {
@@ -421,23 +430,23 @@ mod tests {
                     fs::write(path, "damaged").expect("write file");
                 }
             }
-            store.update(|_| ()).expect("restore identity");
+            store.update(|_| ()).await.expect("restore identity");
             for path in &paths {
                 assert_eq!(fs::read_to_string(path).expect("read file"), serialize(&expected));
             }
         }
     }
 
-    #[test]
-    fn running_node_does_not_restore_a_deleted_or_emptied_directory() {
+    #[tokio::test]
+    async fn running_node_does_not_restore_a_deleted_or_emptied_directory() {
         let dir = tempfile::tempdir().expect("create temp dir");
         fs::create_dir(dir.path().join("journal")).expect("create journal directory");
         begin_boot(dir.path()).expect("first boot");
         let store = IdentityStore::open(dir.path()).expect("open identity");
         fs::remove_dir_all(dir.path()).expect("remove directory");
-        assert!(matches!(store.update(|_| ()), Err(IdentityError::Missing(_))));
+        assert!(matches!(store.update(|_| ()).await, Err(IdentityError::Missing(_))));
         fs::create_dir(dir.path()).expect("create directory");
-        assert!(matches!(store.update(|_| ()), Err(IdentityError::Missing(_))));
+        assert!(matches!(store.update(|_| ()).await, Err(IdentityError::Missing(_))));
         assert_eq!(fs::read_dir(dir.path()).expect("list directory").count(), 0);
     }
 

@@ -7,6 +7,7 @@
 //! ```text
 //!  links ─┬─ Raft requests and messages ─► Raft host ─► metadata and queue replicas
 //!         ├─ metadata proposals ─────────► Raft host, on the metadata leader
+//!         ├─ lease renewals ─────────────► read leases
 //!         ├─ alarms ─────────────────────► resource alarms
 //!         ├─ formation requests ─────────► formation, controller
 //!         └─ other channels ─────────────► registered channel handlers
@@ -15,7 +16,7 @@
 //! | Concern | Modules |
 //! |---|---|
 //! | Joining a cluster | [`identity`], [`admission`], `formation`, [`controller`], [`resync`] |
-//! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`], [`stored_metadata`] |
+//! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`], [`stored_metadata`], [`read_lease`] |
 //! | A cluster of one | `sole_member` |
 //! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`], `partial_partition` |
 //! | Blocking publishers | [`alarms`], [`resource_alarms`] |
@@ -37,6 +38,7 @@ pub mod observer;
 mod partial_partition;
 pub mod proposal;
 pub mod proposer;
+pub mod read_lease;
 pub mod resource_alarms;
 pub mod resync;
 pub mod send_queues;
@@ -44,7 +46,7 @@ mod sole_member;
 pub mod stored_metadata;
 pub mod transport;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
@@ -110,10 +112,8 @@ pub struct Cluster {
     pub alarms: Arc<ResourceAlarms>,
     /// Serialises reading and sending the local alarm state.
     alarm_send_lock: Mutex<()>,
-    /// Start of the grace period of each unreachable node. Removed on reconnect or expiry.
-    disconnected_at: Mutex<BTreeMap<NodeId, Instant>>,
-    /// Boots that are considered terminated. The metadata leader deletes their transient objects.
-    pub ended_boots: Mutex<BTreeSet<NodeBoot>>,
+    /// The nodes that are not connected.
+    absences: Mutex<BTreeMap<NodeId, Absence>>,
     discovered_peers: Mutex<DiscoveredPeers>,
     journal: Arc<Journal>,
     /// Highest version of the quorum queue state machine that this node supports.
@@ -121,6 +121,18 @@ pub struct Cluster {
     /// Indexed by channel. Handlers and the observer are held weakly because they own the cluster.
     handlers: [OnceLock<Weak<dyn ChannelHandler>>; channel::COUNT],
     observer: OnceLock<Weak<dyn PeerObserver>>,
+}
+
+/// What is known about a node that is not connected.
+struct Absence {
+    boot: u64,
+    /// The start of the grace period.
+    since: Instant,
+    /// The node seems to have stopped, so its consumers have been removed. This justifies nothing
+    /// irreversible, because a firewall or a proxy can also refuse connections.
+    is_presumed_down: bool,
+    /// A metadata leader, and since when it has reported that the node holds a read lease.
+    running_since: Option<(NodeId, Instant)>,
 }
 
 /// Node components and settings needed to construct a [`Cluster`].
@@ -193,8 +205,7 @@ impl Cluster {
             node_grace_period: deps.node_grace_period,
             alarms: deps.alarms,
             alarm_send_lock: Mutex::default(),
-            disconnected_at: Mutex::default(),
-            ended_boots: Mutex::default(),
+            absences: Mutex::default(),
             discovered_peers: Mutex::default(),
             journal: deps.journal,
             machine_version: deps.machine_version,
@@ -256,6 +267,7 @@ impl Cluster {
     /// Shuts down the links and the Raft host. The queues must already be stopped.
     pub async fn stop(&self) {
         self.transfer_metadata_leadership().await;
+        self.release_read_lease().await;
         if let Some(links) = self.transport.links() {
             links.stop().await;
         }
@@ -283,7 +295,8 @@ impl Cluster {
         let cluster_id = self.cluster_id.lock().filter(|_| formed);
         let (members, leader) = (self.metadata_members(), self.metadata_leader());
         let nodes = peer_addresses(&group.replica.metadata.state(), self.local.node);
-        FormationStatus { cluster_id, members, leader, nodes: nodes.into_iter().collect() }
+        let expired = self.expired_boots().iter().map(|boot| boot.node).collect();
+        FormationStatus { cluster_id, members, leader, expired, nodes: nodes.into_iter().collect() }
     }
 
     /// Returns the voters and learners known to the local metadata replica.
@@ -298,7 +311,7 @@ impl Cluster {
         request: FormationRequest,
         responder: Responder,
     ) {
-        tokio::spawn(async move {
+        runtime::task::spawn(async move {
             let result = match request {
                 FormationRequest::Status => {
                     return responder.send(self.formation_status().encode());
@@ -333,7 +346,7 @@ impl Cluster {
 
     fn on_applied_index(&self, from: NodeId, mut message: &[u8]) {
         if let Ok(index) = message.try_get_u64_le() {
-            self.metadata_group.proposer.on_peer_applied(from, index);
+            self.read_lease().update(|table, _| table.on_applied(from, index));
         }
     }
 
@@ -377,9 +390,18 @@ impl Cluster {
         self.peers.lock().get(&node).map_or_else(|| node.to_string(), |peer| peer.name.to_string())
     }
 
-    /// Returns whether `node` is known to have stopped, or has outlasted its grace period.
+    /// Returns whether `node` seems to have stopped, or has outlasted its grace period.
     pub fn is_presumed_down(&self, node: NodeId) -> bool {
-        self.ended_boots.lock().iter().any(|boot| boot.node == node)
+        self.absences.lock().get(&node).is_some_and(|absence| absence.is_presumed_down)
+    }
+
+    /// Returns the last known boots of the nodes that have outlasted their grace period.
+    fn expired_boots(&self) -> Vec<NodeBoot> {
+        let absences = self.absences.lock();
+        let expired = absences
+            .iter()
+            .filter(|(_, absence)| absence.since.elapsed() >= self.node_grace_period);
+        expired.map(|(&node, absence)| NodeBoot { node, boot: absence.boot }).collect()
     }
 
     fn on_up(&self, peer: &Identity) {
@@ -395,9 +417,8 @@ impl Cluster {
         {
             // Hold the lock so that a concurrent grace period expiry is observed before the
             // reconnect.
-            let mut disconnected_at = self.disconnected_at.lock();
-            disconnected_at.remove(&peer.id);
-            self.ended_boots.lock().retain(|boot| boot.node != peer.id);
+            let mut absences = self.absences.lock();
+            absences.remove(&peer.id);
             self.notify(PeerEvent::Up(NodeBoot { node: peer.id, boot: peer.boot }));
         }
         self.notify(PeerEvent::Ready(peer.id));
@@ -414,74 +435,72 @@ impl Cluster {
         self.alarms.set_remote(node, Alarms::default());
         self.host.on_down(node);
         self.notify(PeerEvent::Down(node));
+        let boot = NodeBoot { node, boot: peer.boot };
         match reason {
-            // The peer's process is known to be gone, so no grace period applies.
             DisconnectReason::Refused | DisconnectReason::Restarted | DisconnectReason::Removed => {
-                self.on_boot_ended(NodeBoot { node, boot: peer.boot }, None);
+                self.presume_down(boot);
+            }
+            DisconnectReason::Unreachable | DisconnectReason::TimedOut => {
+                self.start_grace_period(boot);
             }
             DisconnectReason::Reset => {}
-            DisconnectReason::Unreachable | DisconnectReason::TimedOut => {
-                Arc::clone(&self).start_grace_period(NodeBoot { node, boot: peer.boot });
-            }
         }
         self.metadata_group.proposer.on_down(peer.id);
         self.metadata_group.changed.notify_one();
     }
 
-    /// Marks a boot of a disconnected node as terminated. `since` is the start of the grace period
-    /// that expired, or `None` if the process is known to be gone.
-    fn on_boot_ended(&self, boot: NodeBoot, since: Option<Instant>) {
-        let node = boot.node;
+    /// Removes the consumers of a disconnected node without waiting for its grace period.
+    fn presume_down(self: &Arc<Self>, boot: NodeBoot) {
+        self.start_grace_period(boot);
+        self.expire_consumers(boot.node, |_| true);
+    }
+
+    fn expire_consumers(&self, node: NodeId, is_due: impl FnOnce(&Absence) -> bool) {
+        if let Some(absence) = self.absences.lock().get_mut(&node)
+            && is_due(absence)
+            && !std::mem::replace(&mut absence.is_presumed_down, true)
         {
-            let mut disconnected_at = self.disconnected_at.lock();
-            if since.is_some_and(|since| disconnected_at.get(&node) != Some(&since)) {
-                // Stale timer: the node has reconnected since the timer was started.
-                return;
-            }
-            disconnected_at.remove(&node);
-            self.ended_boots.lock().insert(boot);
             self.notify(PeerEvent::Expired(node));
         }
         self.metadata_group.changed.notify_one();
     }
 
     /// Covers nodes that stopped before this one started: the links never report those as down.
-    fn on_not_listening(&self, name: &str) {
-        let group = &self.metadata_group;
-        let state = group.replica.metadata.state();
+    fn on_not_listening(self: &Arc<Self>, name: &str) {
+        let state = self.metadata_group.replica.metadata.state();
         for node in state.nodes().filter(|node| !node.lost && *node.name == *name) {
-            if self.boot_of(node.id).is_none() && !self.is_presumed_down(node.id) {
-                self.on_boot_ended(NodeBoot { node: node.id, boot: node.boot }, None);
+            if !self.is_presumed_down(node.id) {
+                self.presume_down(NodeBoot { node: node.id, boot: node.boot });
             }
         }
     }
 
-    /// Starts a grace period for nodes that have not connected since this node booted. `boots`
-    /// yields the last recorded boot of each node.
-    pub(crate) fn start_grace_for_unconnected_nodes(
-        self: &Arc<Self>,
-        boots: impl Iterator<Item = NodeBoot>,
-    ) {
-        for boot in boots {
-            let is_tracked = boot.node == self.local.node
-                || self.peers.lock().contains_key(&boot.node)
-                || self.disconnected_at.lock().contains_key(&boot.node)
-                || self.is_presumed_down(boot.node);
-            if !is_tracked {
-                Arc::clone(self).start_grace_period(boot);
+    /// Starts the grace period of a node, unless it is connected or already has one.
+    fn start_grace_period(self: &Arc<Self>, NodeBoot { node, boot }: NodeBoot) {
+        let since = Instant::now();
+        {
+            let mut absences = self.absences.lock();
+            if self.boot_of(node).is_some() {
+                return;
+            }
+            if let Some(absence) = absences.get_mut(&node) {
+                // A boot that this node has not met gets a grace period of its own.
+                if absence.boot >= boot {
+                    return;
+                }
+                (absence.boot, absence.since) = (boot, since);
+            } else {
+                absences.insert(
+                    node,
+                    Absence { boot, since, is_presumed_down: false, running_since: None },
+                );
             }
         }
-    }
-
-    /// Marks `boot` as terminated unless the node reconnects within the grace period.
-    fn start_grace_period(self: Arc<Self>, boot: NodeBoot) {
-        let (node, since) = (boot.node, Instant::now());
-        self.disconnected_at.lock().insert(node, since);
-        let (cluster, node_grace_period) = (Arc::downgrade(&self), self.node_grace_period);
-        tokio::spawn(async move {
+        let (cluster, node_grace_period) = (Arc::downgrade(self), self.node_grace_period);
+        runtime::task::spawn(async move {
             tokio::time::sleep(node_grace_period).await;
             if let Some(cluster) = cluster.upgrade() {
-                cluster.on_boot_ended(boot, Some(since));
+                cluster.expire_consumers(node, |absence| absence.since == since);
             }
         });
     }
@@ -534,7 +553,7 @@ impl Handler for PeerDispatcher {
 
     fn on_terminated(&self, peer: &Identity) {
         if let Some(cluster) = self.0.upgrade() {
-            cluster.on_boot_ended(NodeBoot { node: peer.id, boot: peer.boot }, None);
+            cluster.presume_down(NodeBoot { node: peer.id, boot: peer.boot });
         }
     }
 
@@ -550,7 +569,7 @@ impl Handler for PeerDispatcher {
             channel::RAFT_MESSAGES | channel::METADATA_RAFT_MESSAGES => {
                 cluster.host.on_messages(from, messages);
             }
-            channel::METADATA => {
+            channel::READ_LEASES => {
                 messages.drain(..).for_each(|message| cluster.on_applied_index(from, &message));
             }
             channel::ALARMS => {
@@ -574,6 +593,7 @@ impl Handler for PeerDispatcher {
                 cluster.host.on_request(from, payload, respond);
             }
             channel::METADATA => cluster.on_proposal(payload, responder),
+            channel::READ_LEASES => cluster.on_renewal(from, &payload, responder),
             channel::FORMATION => match FormationRequest::decode(payload) {
                 Ok(request) => cluster.on_formation_request(from, request, responder),
                 Err(error) => tracing::warn!(

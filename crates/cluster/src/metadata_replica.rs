@@ -1,7 +1,7 @@
 //! The local replica of the metadata Raft group. It applies committed entries to the metadata store
 //! and passes the results to the proposer.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -76,31 +76,28 @@ impl StateMachine for MetadataReplica {
         let Some(last) = entries.last().map(|last| last.index) else { return };
         let positions = entries.iter().map(|entry| (entry.index, entry.position));
         self.retained.lock().entries.extend(positions);
-        let mut proposers = BTreeSet::new();
-        let results = match self.metadata.apply_committed(&entries) {
-            Ok(results) => results,
+        let (results, is_awaited) = match self.metadata.apply_committed(&entries) {
+            Ok(applied) => applied,
             Err(error) => return self.fail(error.to_string()),
         };
         self.metadata.set_early_lsn(self.update_early_commit());
         for result in results {
             match result {
-                ApplyResult::Applied { sender, seq, index, result } => {
-                    if sender == self.proposer.local() {
-                        self.proposer.on_command_applied(index, seq, *result);
-                    } else {
-                        proposers.insert(sender.node);
-                    }
+                ApplyResult::Applied { sender, seq, result } if sender == self.proposer.local() => {
+                    self.proposer.on_command_applied(seq, *result);
                 }
                 ApplyResult::Gap { sender, seq } if sender == self.proposer.local() => {
                     self.proposer.on_gap(seq);
                 }
-                ApplyResult::Gap { .. } => {}
+                ApplyResult::Applied { .. } | ApplyResult::Gap { .. } => {}
             }
         }
-        for node in proposers.into_iter().filter(|node| *node != self.local_id) {
-            let applied_index = Bytes::copy_from_slice(&last.to_le_bytes());
-            // A failed send is harmless: a disconnected proposer does not wait for this node.
-            self.transport.send(node, channel::METADATA, applied_index);
+        if is_awaited {
+            for node in self.metadata.read_lease.other_members() {
+                let applied_index = Bytes::copy_from_slice(&last.to_le_bytes());
+                // If this fails, the node learns the index from the leader.
+                self.transport.send(node, channel::READ_LEASES, applied_index);
+            }
         }
         self.changed.notify_one();
     }
@@ -108,18 +105,20 @@ impl StateMachine for MetadataReplica {
     fn on_role_change(&self, role: Role) {
         tracing::info!(%role, "metadata group role changed");
         self.metadata.set_lease_tracking(matches!(role, Role::Leader { .. }));
-        match role {
-            Role::Leader { term } => self.proposer.on_leader_changed(term, Some(self.local_id)),
-            Role::Follower { term, leader } => self.proposer.on_leader_changed(term, leader),
-        }
+        let (term, leader) = match role {
+            Role::Leader { term } => (term, Some(self.local_id)),
+            Role::Follower { term, leader } => (term, leader),
+        };
+        self.metadata.read_lease.update(|table, now| table.on_leader_changed(term, leader, now));
+        self.proposer.on_leader_changed(term, leader);
         self.changed.notify_one();
     }
 
     fn snapshot(&self, reply: oneshot::Sender<Bytes>) {
         // The log is purged next, so the store can no longer catch up from an earlier position.
-        let (snapshot, flush) = (self.metadata.snapshot(), self.metadata.flush());
-        tokio::spawn(async move {
-            if let Err(error) = flush.await {
+        let (snapshot, metadata) = (self.metadata.snapshot(), Arc::clone(&self.metadata));
+        runtime::task::spawn(async move {
+            if let Err(error) = metadata.flush().await {
                 tracing::error!(%error, "failed to flush the metadata store");
             }
             // The receiver is gone if the group is stopping.
@@ -173,6 +172,8 @@ impl StateMachine for MetadataReplica {
     }
 
     fn on_membership_change(&self, voters: Vec<NodeId>, learners: Vec<NodeId>) {
+        let members = [&voters[..], &learners].concat();
+        self.metadata.read_lease.update(|table, now| table.on_members_changed(members, now));
         self.proposer.on_members_changed(voters, learners);
         self.changed.notify_one();
     }

@@ -1,11 +1,12 @@
 //! Owns the metadata state machine on this node.
 //!
 //! ```text
-//!  command ─► proposer ─► Raft log ─► State::apply ─► observer ─► key-value store ─► publish
+//!  command ─► proposer ─► Raft log ─► State::apply ─► observer ─► publish ─► key-value store
 //! ```
 //!
-//! The key-value store is written without sync. A start loads it and applies the later entries, or
-//! rebuilds it from the Raft snapshot and log.
+//! The key-value store is written in the background and without sync, so a slow disk does not delay
+//! changes. A start loads it and applies the later entries, or rebuilds it from the Raft snapshot
+//! and log.
 //!
 //! A cluster of one commits entries before they are synced. Callers then wait for the sync only if
 //! the command affects a durable object.
@@ -28,7 +29,7 @@ use metadata::outcome::Outcome;
 use metadata::placement;
 use metadata::refusal::Refusal;
 use metadata::state::State;
-use metadata::store::{KvStore, StoreError};
+use metadata::store::{KvStore, StoreError, WriteOp};
 use model::id::{NodeId, QueueId};
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
 use model::time::Millis;
@@ -42,7 +43,11 @@ use crate::feature_levels::FeatureLevels;
 use crate::observer::MetadataObserver;
 use crate::proposal::Proposal;
 use crate::proposer::{CommandResult, Proposer};
+use crate::read_lease::ReadLease;
 use crate::stored_metadata::{AppliedMetadata, StoreWriter, VERSION};
+
+/// Beyond this many unsaved records, the key-value store is rewritten instead of updated.
+const MAX_UNSAVED_RECORDS: usize = 100_000;
 
 /// Applies metadata commands, notifies the observer and publishes the resulting state.
 pub struct MetadataStore {
@@ -55,6 +60,9 @@ pub struct MetadataStore {
     early_lsn: AtomicU64,
     durable: watch::Receiver<Lsn>,
     pub local_node: LocalNode,
+    pub read_lease: ReadLease,
+    writer: Arc<tokio::sync::Mutex<StoreWriter>>,
+    needs_save: Notify,
     access_changed: Notify,
     assignments_changed: Notify,
 }
@@ -80,8 +88,8 @@ pub struct LocalNode {
 /// The result of processing one command from the Raft log.
 #[derive(Debug)]
 pub enum ApplyResult {
-    /// The command was executed or refused at log index `index`.
-    Applied { sender: NodeBoot, seq: u64, index: u64, result: Box<CommandResult> },
+    /// The command was executed or refused.
+    Applied { sender: NodeBoot, seq: u64, result: Box<CommandResult> },
     /// The sender's command `seq` is missing from the log, so its later commands were skipped.
     Gap { sender: NodeBoot, seq: u64 },
 }
@@ -99,22 +107,24 @@ pub enum ApplyError {
     CorruptSnapshot(String),
 }
 
+/// Who must be told about a new state.
+#[derive(Clone, Copy)]
+struct Changes {
+    /// See [`needs_propagation`].
+    is_change: bool,
+    access_changed: bool,
+    assignments_changed: bool,
+}
+
 struct Inner {
     applied: AppliedMetadata,
-    writer: StoreWriter,
+    /// The changes that the key-value store lacks, or `None` if it must be rewritten.
+    unsaved: Option<Vec<WriteOp>>,
     /// Suppresses `before_publish` during startup, when the shards are built from the full
     /// state.
     starting: bool,
     /// Lock lease timers, tracked only on the metadata leader.
     leases: LeaseTracker,
-}
-
-impl Inner {
-    fn rewrite_store_if_stale(&mut self) {
-        if let Err(error) = self.writer.rewrite_if_stale(&self.applied) {
-            tracing::error!(%error, "failed to rewrite the metadata store; retrying at the next snapshot");
-        }
-    }
 }
 
 impl std::fmt::Debug for MetadataStore {
@@ -135,15 +145,17 @@ pub struct MetadataStoreDeps {
 
 impl MetadataStore {
     /// Creates the store. Without `loaded`, the state starts empty and replaces the contents of the
-    /// key-value store in [`MetadataStore::finish_startup`].
+    /// key-value store after [`MetadataStore::finish_startup`].
     pub fn new(deps: MetadataStoreDeps, loaded: Option<AppliedMetadata>) -> Self {
         let MetadataStoreDeps { published, observer, kv, durable, local_node } = deps;
         let loaded_index = loaded.as_ref().map(|loaded| loaded.last.index);
         let applied = loaded.unwrap_or_else(AppliedMetadata::empty);
         published.store(Arc::new(applied.state.clone()));
         let writer = StoreWriter { kv, owner: local_node.local.node, index: loaded_index };
+        let read_lease = ReadLease::new(local_node.local.node, applied.last.index);
+        let unsaved = loaded_index.map(|_| Vec::new());
         let inner =
-            Mutex::new(Inner { applied, writer, starting: true, leases: LeaseTracker::new() });
+            Mutex::new(Inner { applied, unsaved, starting: true, leases: LeaseTracker::new() });
         let (early_lsn, access_changed) = (AtomicU64::new(0), Notify::new());
         Self {
             inner,
@@ -153,6 +165,9 @@ impl MetadataStore {
             early_lsn,
             durable,
             local_node,
+            read_lease,
+            writer: Arc::new(writer.into()),
+            needs_save: Notify::new(),
             access_changed,
             assignments_changed: Notify::new(),
         }
@@ -209,7 +224,7 @@ impl MetadataStore {
         let mut inner = self.inner.lock();
         initialize(&inner.applied.state);
         inner.starting = false;
-        inner.rewrite_store_if_stale();
+        self.needs_save.notify_one();
         inner.applied.state.clone()
     }
 
@@ -219,8 +234,8 @@ impl MetadataStore {
         self.local_node.proposer.wait_available().await
     }
 
-    /// Applies a command. On return the change is visible and, if it affects a durable object,
-    /// synced on a majority.
+    /// Applies a command. On return the change is visible on every node that is current and, if it
+    /// affects a durable object, synced on a majority.
     ///
     /// Dropping the future does not cancel the command.
     ///
@@ -255,6 +270,9 @@ impl MetadataStore {
             || outcome.queues_deleted.iter().any(|queue| queue.durable)
             || outcome.exchanges_deleted.iter().any(|exchange| exchange.durable);
         let lsn = Lsn(self.early_lsn.load(Ordering::Acquire));
+        if needs_propagation(&command) {
+            self.read_lease.wait_propagated(self.read_lease.last_change()).await;
+        }
         Ok((outcome, (is_durable && lsn > *self.durable.borrow()).then_some(lsn)))
     }
 
@@ -337,8 +355,8 @@ impl MetadataStore {
         };
     }
 
-    /// Applies committed Raft entries. Malformed entries and commands are rejected identically on
-    /// every replica and in every replay.
+    /// Applies committed Raft entries, and also returns whether other nodes wait for that. Malformed
+    /// entries and commands are rejected identically on every replica and in every replay.
     ///
     /// # Errors
     /// Fails if an entry has an unknown version, because skipping it would make this replica
@@ -346,9 +364,9 @@ impl MetadataStore {
     pub fn apply_committed(
         &self,
         entries: &[CommittedEntry],
-    ) -> Result<Vec<ApplyResult>, ApplyError> {
+    ) -> Result<(Vec<ApplyResult>, bool), ApplyError> {
         let (mut results, mut records) = (Vec::new(), Vec::new());
-        let (mut access_changed, mut assignments_changed) = (false, false);
+        let (mut access_changed, mut assignments_changed, mut is_change) = (false, false, false);
         let mut inner = self.inner.lock();
         for entry in entries.iter().filter(|entry| Some(entry.index) > self.loaded_index) {
             inner.applied.last = LogEnd { term: entry.term, index: entry.index };
@@ -387,6 +405,7 @@ impl MetadataStore {
                     match Command::decode(&bytes) {
                         Ok(command) => {
                             assignments_changed |= affects_assignments(&command);
+                            is_change |= needs_propagation(&command);
                             self.apply_command(&mut inner, command)
                         }
                         Err(CommandDecodeError::Malformed(reason)) => Err(reject(&reason)),
@@ -400,15 +419,18 @@ impl MetadataStore {
                     records.append(&mut outcome.records);
                 }
                 let result = Box::new(result);
-                results.push(ApplyResult::Applied { sender, seq, index: entry.index, result });
+                results.push(ApplyResult::Applied { sender, seq, result });
             }
         }
-        let Inner { applied, leases, writer, .. } = &mut *inner;
-        writer.append(applied, records);
+        let Inner { applied, leases, unsaved, .. } = &mut *inner;
+        unsaved.take_if(|unsaved| {
+            unsaved.append(&mut records);
+            unsaved.len() > MAX_UNSAVED_RECORDS
+        });
         leases.on_applied(&applied.state, lease_clock::now());
         // Publish once per batch, before any caller receives its result.
-        self.publish(&inner.applied.state, access_changed, assignments_changed);
-        Ok(results)
+        self.publish(applied, Changes { is_change, access_changed, assignments_changed });
+        Ok((results, is_change))
     }
 
     fn apply_command(&self, inner: &mut Inner, command: Command) -> CommandResult {
@@ -431,14 +453,20 @@ impl MetadataStore {
         Ok(outcome)
     }
 
-    /// Makes `state` visible to connections.
-    fn publish(&self, state: &State, access_changed: bool, assignments_changed: bool) {
-        self.published.store(Arc::new(state.clone()));
+    /// Makes the applied state visible to connections.
+    fn publish(&self, applied: &AppliedMetadata, changes: Changes) {
+        let index = applied.last.index;
+        if changes.is_change {
+            self.read_lease.update(|table, now| table.on_change(index, now));
+        }
+        self.published.store(Arc::new(applied.state.clone()));
+        self.read_lease.update(|table, _| table.on_applied(self.local_id(), index));
         self.observer.after_publish();
-        if access_changed {
+        self.needs_save.notify_one();
+        if changes.access_changed {
             self.access_changed.notify_one();
         }
-        if assignments_changed {
+        if changes.assignments_changed {
             self.assignments_changed.notify_one();
         }
     }
@@ -475,27 +503,61 @@ impl MetadataStore {
         let mut inner = self.inner.lock();
         let outcome = diff_states(&inner.applied.state, &applied.state);
         inner.leases.on_applied(&applied.state, lease_clock::now());
-        (inner.applied, inner.writer.index) = (applied, None);
+        (inner.applied, inner.unsaved) = (applied, None);
         if !inner.starting {
-            inner.rewrite_store_if_stale();
             self.observer.before_publish(&self.local_node, &inner.applied.state, &outcome, false);
         }
-        self.publish(&inner.applied.state, true, true);
+        let all = Changes { is_change: true, access_changed: true, assignments_changed: true };
+        self.publish(&inner.applied, all);
         Ok(inner.applied.dedup.clone())
     }
 
     /// Makes the current state durable in the key-value store.
-    pub fn flush(&self) -> impl Future<Output = Result<(), StoreError>> + use<> {
-        let mut inner = self.inner.lock();
-        let Inner { applied, writer, .. } = &mut *inner;
-        let (rewritten, kv) = (writer.rewrite_if_stale(applied), Arc::clone(&writer.kv));
-        drop(inner);
-        async move {
-            rewritten?;
-            let flushed = runtime::task::spawn_blocking(move || kv.flush()).await;
-            flushed.map_err(|error| StoreError { reason: error.to_string() })?
+    pub async fn flush(&self) -> Result<(), StoreError> {
+        self.save(true).await
+    }
+
+    /// Keeps the key-value store up to date. Runs until shutdown.
+    pub async fn save_changes(self: Arc<Self>) {
+        loop {
+            self.needs_save.notified().await;
+            if let Err(error) = self.save(false).await {
+                tracing::error!(
+                    %error,
+                    "failed to write the metadata store; it will be rewritten at the next snapshot"
+                );
+            }
         }
     }
+
+    async fn save(&self, sync: bool) -> Result<(), StoreError> {
+        let mut writer = Arc::clone(&self.writer).lock_owned().await;
+        let (applied, unsaved) = {
+            let mut inner = self.inner.lock();
+            // The state of a starting node may be less complete than the store that it replaces.
+            if !sync && inner.starting && inner.unsaved.is_none() {
+                return Ok(());
+            }
+            (inner.applied.clone(), inner.unsaved.replace(Vec::new()))
+        };
+        let save = move || {
+            match unsaved {
+                Some(records) if !sync || writer.index.is_some() => {
+                    writer.append(&applied, records)?;
+                }
+                _ => writer.rewrite(&applied)?,
+            }
+            if sync { writer.kv.flush() } else { Ok(()) }
+        };
+        let saved = runtime::task::spawn_blocking(save).await;
+        saved.map_err(|error| StoreError { reason: error.to_string() })?
+    }
+}
+
+/// Returns whether the result of `command` waits until other nodes have applied it. Locks must be
+/// renewed promptly after a node has failed, and their users read them through the log.
+fn needs_propagation(command: &Command) -> bool {
+    !matches!(command, Command::Coordinate(_))
 }
 
 /// Returns whether `command` must be applied even after a timeout, because the shard has already

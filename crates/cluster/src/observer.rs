@@ -42,7 +42,7 @@ pub enum PeerEvent {
     Disconnected(NodeId),
     /// The Raft host has been notified of the disconnect.
     Down(NodeId),
-    /// The peer is known to have stopped, or its grace period has ended. Also reported for peers
+    /// The peer seems to have stopped, or its grace period has ended. Also reported for peers
     /// that never connected.
     Expired(NodeId),
 }

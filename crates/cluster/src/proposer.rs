@@ -1,22 +1,16 @@
 //! Sends the local node's metadata commands to the Raft leader and returns their results.
 //!
 //! ```text
-//!  submit ─► resend buffer ─► leader ─► Raft log ─► applied locally ─► applied by connected peers
-//!    ▲             ▲            │                                             │
-//!    │             └────────────┘ leader changed: resend unapplied commands   │
-//!    └──────────────────────────────── result ◄───────────────────────────────┘
+//!  submit ─► resend buffer ─► leader ─► Raft log ─► applied locally ─► result
+//!                  ▲            │
+//!                  └────────────┘ leader changed: resend unapplied commands
 //! ```
-//!
-//! A client that declares an object on this node must be able to use it through another node
-//! immediately. The result is therefore held back until all connected members have applied the
-//! command too, or a short timeout expires.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use metadata::command::Command;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use model::id::NodeId;
@@ -42,8 +36,6 @@ const MAX_WAIT_ROUNDS: u32 = 10;
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before resending a proposal that the leader did not accept.
 const RETRY_DELAY: Duration = Duration::from_millis(30);
-/// How long a result is held back for peers to apply the command.
-const PROPAGATION_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long accepted commands may remain unapplied before they are resent.
 const RESEND_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -78,15 +70,6 @@ struct PendingCommand {
     reply: Option<oneshot::Sender<CommandResult>>,
 }
 
-/// A result that is held back until the peers have applied `index`.
-#[derive(Debug)]
-struct PendingReply {
-    index: u64,
-    deadline: Instant,
-    reply: oneshot::Sender<CommandResult>,
-    outcome: CommandResult,
-}
-
 #[derive(Debug)]
 struct State {
     resend_buffer: ResendBuffer<PendingCommand>,
@@ -94,31 +77,23 @@ struct State {
     leader: Option<(u64, NodeId)>,
     voters: Vec<NodeId>,
     learners: Vec<NodeId>,
-    /// The applied index last reported by each connected peer.
-    peer_applied: BTreeMap<NodeId, u64>,
+    connected: BTreeSet<NodeId>,
     /// `None` while a majority is reachable.
     no_majority_since: Option<Instant>,
     /// `None` while a leader is reachable.
     leaderless_since: Option<Instant>,
     /// `None` unless a majority is reachable and no leader is.
     cut_off_since: Option<Instant>,
-    pending_replies: VecDeque<PendingReply>,
     /// Start of the resend timeout for the in-flight commands.
     sent_at: Instant,
-    /// The number of the first command submitted since the local replica may have fallen behind.
-    /// Once that is applied, the replica has caught up.
-    barrier_number: u64,
 }
 
 impl State {
     fn is_up(&self, local_id: NodeId, node: NodeId) -> bool {
-        node == local_id || self.peer_applied.contains_key(&node)
+        node == local_id || self.connected.contains(&node)
     }
 
     fn update_availability(&mut self, local_id: NodeId) {
-        if !self.is_available() {
-            self.barrier_number = self.resend_buffer.next_number();
-        }
         let reachable = self.voters.iter().filter(|voter| self.is_up(local_id, **voter)).count();
         let has_majority = reachable > self.voters.len() / 2;
         let has_leader = self.leader.is_some_and(|(_, leader)| self.is_up(local_id, leader));
@@ -140,21 +115,6 @@ impl State {
         };
         exceeds(self.no_majority_since, MAJORITY_TIMEOUT)
             || exceeds(self.leaderless_since, ELECTION_TIMEOUT)
-    }
-
-    /// Sends the results that all connected members have applied or whose deadline has passed.
-    fn send_ready_replies(&mut self) {
-        let members: BTreeSet<&NodeId> = self.voters.iter().chain(&self.learners).collect();
-        let applied = self.peer_applied.iter().filter(|(node, _)| members.contains(node));
-        let min_applied = applied.map(|(_, applied)| *applied).min().unwrap_or(u64::MAX);
-        let now = Instant::now();
-        while let Some(oldest) = self.pending_replies.front()
-            && (oldest.index <= min_applied || oldest.deadline <= now)
-            && let Some(PendingReply { reply, outcome, .. }) = self.pending_replies.pop_front()
-        {
-            // The caller may have stopped waiting.
-            drop(reply.send(outcome));
-        }
     }
 }
 
@@ -183,13 +143,11 @@ impl Proposer {
             leader: None,
             voters: Vec::new(),
             learners: Vec::new(),
-            peer_applied: BTreeMap::new(),
+            connected: BTreeSet::new(),
             no_majority_since: Some(now),
             leaderless_since: Some(now),
             cut_off_since: None,
-            pending_replies: VecDeque::new(),
             sent_at: now,
-            barrier_number: 1,
         };
         Self { local, state: Mutex::new(state), wake: Notify::new() }
     }
@@ -199,9 +157,8 @@ impl Proposer {
         self.local
     }
 
-    /// Submits a command and waits until it is applied locally and, normally, on all connected
-    /// nodes. With `must_apply`, the command stays queued even if this call fails because the group
-    /// is unavailable.
+    /// Submits a command and waits until it is applied locally. With `must_apply`, the command
+    /// stays queued even if this call fails because the group is unavailable.
     ///
     /// # Errors
     /// Returns the state machine's refusal, or an error if no leader was reachable. In the latter
@@ -265,7 +222,6 @@ impl Proposer {
         let leader = leader.map(|leader| (term, leader));
         if state.leader != leader {
             state.leader = leader;
-            state.barrier_number = state.resend_buffer.next_number();
             state.resend_buffer.rewind();
         }
         state.update_availability(self.local.node);
@@ -295,7 +251,7 @@ impl Proposer {
     }
 
     pub(crate) fn is_connected(&self, node: NodeId) -> bool {
-        self.state.lock().peer_applied.contains_key(&node)
+        self.state.lock().connected.contains(&node)
     }
 
     /// Returns whether both the leader and a majority are reachable.
@@ -303,17 +259,8 @@ impl Proposer {
         self.state.lock().is_available()
     }
 
-    /// Returns whether the local replica follows a leader and has caught up since it last did not.
-    /// If that is unknown, submits a barrier, after which this returns `true`.
-    pub fn confirm_caught_up(&self) -> bool {
-        let state = self.state.lock();
-        let (is_available, barrier) = (state.is_available(), state.barrier_number);
-        let (first, next) = (state.resend_buffer.first_number(), state.resend_buffer.next_number());
-        drop(state);
-        if is_available && next == barrier {
-            self.submit_detached(Command::barrier().encode());
-        }
-        is_available && first > barrier
+    pub(crate) fn has_majority(&self) -> bool {
+        self.state.lock().no_majority_since.is_none()
     }
 
     /// Returns whether a majority, but no leader, has been reachable for some time.
@@ -331,12 +278,11 @@ impl Proposer {
         let mut state = self.state.lock();
         (state.voters, state.learners) = (voters, learners);
         state.update_availability(self.local.node);
-        state.send_ready_replies();
     }
 
     pub fn on_up(&self, node: NodeId) {
         let mut state = self.state.lock();
-        state.peer_applied.insert(node, 0);
+        state.connected.insert(node);
         state.update_availability(self.local.node);
         drop(state);
         self.wake.notify_one();
@@ -344,34 +290,21 @@ impl Proposer {
 
     pub fn on_down(&self, node: NodeId) {
         let mut state = self.state.lock();
-        state.peer_applied.remove(&node);
+        state.connected.remove(&node);
         state.update_availability(self.local.node);
-        state.send_ready_replies();
     }
 
-    /// Records that `node` has applied the log up to `index`.
-    pub fn on_peer_applied(&self, node: NodeId, index: u64) {
+    /// Records that this proposer's command `seq` was applied locally.
+    pub fn on_command_applied(&self, seq: u64, result: CommandResult) {
         let mut state = self.state.lock();
-        if let Some(applied) = state.peer_applied.get_mut(&node) {
-            *applied = index.max(*applied);
-            state.send_ready_replies();
-        }
-    }
-
-    /// Records the result of this proposer's command `seq`, applied locally at log index `index`.
-    pub fn on_command_applied(&self, index: u64, seq: u64, outcome: CommandResult) {
-        let mut state = self.state.lock();
-        let mut outcome = Some(outcome);
-        let deadline = Instant::now() + PROPAGATION_TIMEOUT;
-        let completed: Vec<_> = state.resend_buffer.acknowledge(seq).collect();
+        let mut result = Some(result);
         state.sent_at = Instant::now();
-        for (completed_seq, pending) in completed {
+        for (completed_seq, pending) in state.resend_buffer.acknowledge(seq) {
             let Some(reply) = pending.reply else { continue };
-            let outcome =
-                outcome.take_if(|_| completed_seq == seq).unwrap_or_else(|| Err(unknown_outcome()));
-            state.pending_replies.push_back(PendingReply { index, deadline, reply, outcome });
+            let result = result.take_if(|_| completed_seq == seq);
+            // The caller may have stopped waiting.
+            drop(reply.send(result.unwrap_or_else(|| Err(unknown_outcome()))));
         }
-        state.send_ready_replies();
     }
 
     /// Completes the commands up to `seq`, which an installed snapshot covers. Snapshots contain no
@@ -394,9 +327,8 @@ impl Proposer {
     /// Sends queued commands to the leader. Runs until shutdown.
     pub async fn run(self: Arc<Self>, transport: Arc<impl ProposalTransport>) {
         loop {
-            // Wake periodically to release results whose propagation deadline has passed.
-            drop(tokio::time::timeout(PROPAGATION_TIMEOUT, self.wake.notified()).await);
-            self.check_timeouts();
+            drop(tokio::time::timeout(RESEND_TIMEOUT / 4, self.wake.notified()).await);
+            self.check_resend_timeout();
             while let Some((leader, first_seq, proposal)) = self.next_proposal() {
                 let accepted = if leader == self.local.node {
                     transport.propose_local(proposal)
@@ -411,9 +343,8 @@ impl Proposer {
         }
     }
 
-    fn check_timeouts(&self) {
+    fn check_resend_timeout(&self) {
         let mut state = self.state.lock();
-        state.send_ready_replies();
         if state.resend_buffer.in_flight() > 0 && state.sent_at.elapsed() >= RESEND_TIMEOUT {
             state.resend_buffer.rewind();
         }

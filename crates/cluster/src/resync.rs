@@ -78,9 +78,12 @@ impl Cluster {
         let written = self.journal.submit(Vec::new());
         self.journal.request_sync();
         metadata.wait_durable(written).await;
-        group.identity.update(|identity| {
-            (identity.resync, identity.metadata_damaged) = (false, false);
-        })?;
+        group
+            .identity
+            .update(|identity| {
+                (identity.resync, identity.metadata_damaged) = (false, false);
+            })
+            .await?;
         tracing::info!(replacing_queue_members = has_lost_data, "resynchronised the metadata");
         Ok(())
     }

@@ -48,7 +48,7 @@ impl<S: MessageSink> SendQueues<S> {
             Err(SendError::Full) => {
                 backlog.insert(to, VecDeque::from([(channel, payload)]));
                 drop(backlog);
-                tokio::spawn(Arc::clone(self).drain(to));
+                runtime::task::spawn(Arc::clone(self).drain(to));
                 true
             }
             Err(SendError::NotConnected) => false,

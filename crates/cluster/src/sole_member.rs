@@ -31,6 +31,7 @@ impl Cluster {
         group
             .identity
             .update(|identity| identity.sole_member = true)
+            .await
             .map_err(|error| error.to_string())?;
         group.replica.set_sole_member(true);
         Ok(())
@@ -51,6 +52,6 @@ impl Cluster {
         let group = &self.metadata_group;
         let early_lsn = group.replica.set_sole_member(false);
         group.replica.metadata.wait_durable(early_lsn).await;
-        group.identity.update(|identity| identity.sole_member = false)
+        group.identity.update(|identity| identity.sole_member = false).await
     }
 }

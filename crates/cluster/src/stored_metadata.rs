@@ -119,7 +119,7 @@ fn get_dedup(bytes: &mut Bytes) -> Result<DedupTable, bytes::TryGetError> {
     Ok(DedupTable::restore(entries))
 }
 
-/// Keeps the key-value store up to date, without syncing it.
+/// Keeps the key-value store up to date, without syncing it. Its methods block.
 pub(crate) struct StoreWriter {
     pub(crate) kv: Arc<dyn KvStore>,
     pub(crate) owner: NodeId,
@@ -128,27 +128,26 @@ pub(crate) struct StoreWriter {
 }
 
 impl StoreWriter {
-    /// Writes `records`, the changes that led to `applied`.
-    pub(crate) fn append(&mut self, applied: &AppliedMetadata, mut records: Vec<WriteOp>) {
-        let Some(previous) = self.index.take() else { return };
+    /// Writes `records`, the changes that led to `applied`. Does nothing after a failed write.
+    pub(crate) fn append(
+        &mut self,
+        applied: &AppliedMetadata,
+        mut records: Vec<WriteOp>,
+    ) -> Result<(), StoreError> {
+        let index = applied.last.index;
+        let Some(previous) = self.index.take_if(|stored| *stored != index) else { return Ok(()) };
         records.extend([WriteOp::Delete(position_key(previous)), applied.position_record()]);
-        match store::save(&*self.kv, &Outcome { records, ..Outcome::default() }, applied.last.index)
-        {
-            Ok(()) => self.index = Some(applied.last.index),
-            Err(error) => tracing::error!(
-                %error,
-                "failed to write the metadata store; it will be rewritten at the next snapshot"
-            ),
-        }
+        store::save(&*self.kv, &Outcome { records, ..Outcome::default() }, index)?;
+        self.index = Some(index);
+        Ok(())
     }
 
-    pub(crate) fn rewrite_if_stale(&mut self, applied: &AppliedMetadata) -> Result<(), StoreError> {
-        if self.index.is_none() {
-            store::save_all(&*self.kv, &applied.state, applied.last.index)?;
-            let owner = WriteOp::Put(OWNER_KEY.to_vec(), self.owner.0.to_le_bytes().to_vec());
-            self.kv.write(vec![owner, applied.position_record()])?;
-            self.index = Some(applied.last.index);
-        }
+    pub(crate) fn rewrite(&mut self, applied: &AppliedMetadata) -> Result<(), StoreError> {
+        self.index = None;
+        store::save_all(&*self.kv, &applied.state, applied.last.index)?;
+        let owner = WriteOp::Put(OWNER_KEY.to_vec(), self.owner.0.to_le_bytes().to_vec());
+        self.kv.write(vec![owner, applied.position_record()])?;
+        self.index = Some(applied.last.index);
         Ok(())
     }
 }
@@ -174,8 +173,10 @@ mod tests {
             let outcome = applied.state.apply(Command::PutVhost(Vhost::named(format!("v{index}"))));
             applied.last = LogEnd { term: 2, index };
             applied.dedup.check_and_record(NodeBoot { node: OWNER, boot: 1 }, index);
-            writer.append(&applied, outcome.unwrap().records);
-            writer.rewrite_if_stale(&applied).unwrap();
+            match index {
+                1 => writer.rewrite(&applied).unwrap(),
+                _ => writer.append(&applied, outcome.unwrap().records).unwrap(),
+            }
         }
         (kv, applied)
     }

@@ -106,9 +106,15 @@ pub(crate) fn check_running(cx: &CommandContext<'_>) -> Result<()> {
         return check_health(cx, "is-in-service");
     }
     // Health checks written for RabbitMQ expect an open AMQP port. Liveness probes expect success
-    // in maintenance mode and at the connection limit.
+    // in maintenance mode, at the connection limit and during a partition.
     let is_running = |reason: &str| {
-        reason.ends_with("in maintenance mode") || reason.ends_with("connection limit is reached")
+        let ends = [
+            "in maintenance mode",
+            "connection limit is reached",
+            "metadata is current",
+            "that are running",
+        ];
+        ends.iter().any(|end| reason.ends_with(end))
     };
     check_health(cx, "reached-target-cluster-size")?;
     match check_health(cx, "ready-to-serve-clients") {

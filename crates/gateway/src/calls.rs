@@ -120,6 +120,7 @@ impl Gateway {
         max_bytes: u64,
     ) -> Result<Reply, Error> {
         let id = self.check_removable(queue, "basic.get").await?;
+        self.track_use(id);
         let connection = self.id();
         let get = |reply_tx| QueueOp::Get { connection, no_ack, max_bytes, reply_tx };
         match self.call_shard(id, get).await? {
@@ -226,6 +227,7 @@ impl Gateway {
                 reply_tx,
             }))
         };
+        self.track_use(id);
         match self.call_shard(id, subscribe).await? {
             ConsumeResult::Subscribed => {
                 let timeout =

@@ -5,7 +5,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use client_api::error::code;
-use client_api::request::{Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply};
+use client_api::request::{
+    Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply, Request,
+};
 use cluster::proposer::no_majority;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers, SerdeQueueId};
 use metadata::objects::Name;
@@ -23,7 +25,33 @@ use crate::{Gateway, ShardReply, VhostSession, reply_to, to_amqp_error};
 const MIN_RETRY_DELAY: Duration = Duration::from_millis(1);
 const MAX_RETRY_DELAY: Duration = Duration::from_millis(4096);
 
+/// Whether `request` declares, binds, unbinds or deletes.
+pub(super) fn changes_definitions(request: &Request) -> bool {
+    match request {
+        Request::ExchangeDeclare(ExchangeDeclare { passive, .. })
+        | Request::QueueDeclare(QueueDeclare { passive, .. }) => !passive,
+        Request::Bind(_)
+        | Request::Unbind(_)
+        | Request::ExchangeDelete { .. }
+        | Request::QueueDelete { .. } => true,
+        _ => false,
+    }
+}
+
 impl Gateway {
+    /// Handles a request for which [`changes_definitions`] holds. One that finds nothing to change
+    /// makes the same promise as one that is written to the log, so it needs current metadata.
+    pub(super) async fn dispatch_change(&mut self, request: Request) -> Result<Reply, Error> {
+        if !self.cx.metadata_store.read_lease.is_valid() && !self.cx.cluster.is_only_voter() {
+            self.change_metadata(Command::barrier()).await?;
+        }
+        self.refresh_metadata();
+        let seen = self.cx.metadata_store.read_lease.last_change();
+        let reply = self.dispatch_call(request).await?;
+        self.cx.metadata_store.read_lease.wait_propagated(seen).await;
+        Ok(reply)
+    }
+
     /// Applies a metadata command. The caller may reply at once: replies are withheld until the
     /// change is durable.
     pub(super) async fn change_metadata(&mut self, command: Command) -> Result<Outcome, Error> {
@@ -289,7 +317,7 @@ impl Gateway {
                 // The queue may still apply the deletion; its metadata record must then be removed
                 // too.
                 let cx = Arc::clone(&self.cx);
-                tokio::spawn(async move {
+                runtime::task::spawn(async move {
                     if let Ok(DeleteResult::Deleted(_) | DeleteResult::NoQueue) = reply_rx.await
                         && let Err(refusal) = cx.delete_queue_by_id(id).await
                     {

@@ -60,7 +60,7 @@ use metadata::state::State;
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use model::time::Millis;
 use queue_core::command::Detach;
-use queue_shard::command::{Batch, Command, QueueOp, Settlement, ShardEvent};
+use queue_shard::command::{Batch, Command, QueueOp, Settlement};
 use queue_shard::connection_handle::ConnectionHandle;
 use queue_shard::totals::Counters;
 use queue_shard::traffic::TrafficMeter;
@@ -69,6 +69,7 @@ use tokio::sync::oneshot;
 use crate::connection_limits::Permit;
 use crate::connections::ConnectionRecord;
 use crate::context::GatewayContext;
+use crate::declare::changes_definitions;
 use crate::pacing::PacedCommands;
 
 /// The addresses and TLS identity of a connection, as reported by its listener.
@@ -149,8 +150,12 @@ pub struct Gateway {
     detached: BTreeMap<QueueId, Detach>,
     /// Queues that lost a consumer to a channel close that has not been answered yet.
     unsubscribed: BTreeSet<QueueId>,
+    /// The queues in which this connection may have consumers or messages.
+    used_queues: BTreeSet<QueueId>,
     /// Events generated without a shard: returns, and confirms of unroutable messages.
     events: Vec<Event>,
+    /// Until this time on the lease clock, the session's snapshot has every completed binding.
+    routes_valid_until: Millis,
     routes: RouteSet,
     last_route: CachedRoute,
     /// The consumer timeout looked up last, so that polling does not match policies every time.
@@ -213,7 +218,9 @@ impl Gateway {
             routing_steps: 0,
             detached: BTreeMap::new(),
             unsubscribed: BTreeSet::new(),
+            used_queues: BTreeSet::new(),
             events: Vec::new(),
+            routes_valid_until: Millis(0),
             routes: RouteSet::new(),
             last_route: CachedRoute::default(),
             last_timeout: None,
@@ -486,12 +493,20 @@ impl Gateway {
         reply.map(ShardReply::Received).map_err(stopping)
     }
 
+    /// Call before requesting a consumer or a message.
+    fn track_use(&mut self, queue: QueueId) {
+        if self.used_queues.insert(queue) && self.used_queues.len().is_power_of_two() {
+            let state = self.cx.router.state();
+            self.used_queues.retain(|queue| state.queue_by_id(*queue).is_some());
+        }
+    }
+
     /// Cleans up after the connection task panicked or a shard request was abandoned. The gateway
-    /// does not know which messages the connection holds, so every shard searches its queues.
+    /// does not know which messages the connection holds, so the queues search for them.
     fn clean_up_after_abort(&mut self) {
-        for index in 0..self.cx.shards.len() {
-            let command = Command::Event(ShardEvent::ConnectionAborted(self.handle.id));
-            self.cx.shards.inbox(index).post(Batch::single(command));
+        for &queue in &self.used_queues {
+            let command = Command::Queue(queue, QueueOp::ConnectionAborted(self.handle.id));
+            self.cx.shards.post(queue, Batch::single(command));
         }
         // During shutdown, exclusive queues are left for the next boot to delete.
         if !self.internal && !self.cx.stopping.load(Ordering::Acquire) {
@@ -509,6 +524,7 @@ impl Gateway {
     /// snapshot.
     fn refresh_metadata(&mut self) {
         let Some(session) = &mut self.session else { return };
+        self.routes_valid_until = self.cx.metadata_store.read_lease.valid_until();
         if self.cx.router.is_current(&session.state) {
             return;
         }
@@ -546,8 +562,13 @@ impl ClientSession for Gateway {
         Box::pin(async move {
             self.flush_all().await;
             self.auto_delete().await;
-            self.refresh_metadata();
-            self.dispatch_call(request).await.unwrap_or_else(Reply::Refused)
+            let reply = if changes_definitions(&request) {
+                self.dispatch_change(request).await
+            } else {
+                self.refresh_metadata();
+                self.dispatch_call(request).await
+            };
+            reply.unwrap_or_else(Reply::Refused)
         })
     }
 

@@ -169,7 +169,7 @@ impl Gateway {
         // Publishes on the cached route skip the permission checks.
         self.last_route.route.clear();
         let (cx, record) = (Arc::clone(&self.cx), Arc::clone(&self.record));
-        tokio::spawn(revocation::cancel_forbidden_consumers(cx, record));
+        runtime::task::spawn(revocation::cancel_forbidden_consumers(cx, record));
         Ok(())
     }
 

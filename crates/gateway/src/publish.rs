@@ -21,6 +21,7 @@ use queue_shard::command::{Command, ConfirmTarget, Content, Enqueue};
 use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
 use queue_shard::discards::DiscardReason;
 use queue_shard::router::{DeliveryOptions, MessageContent, parse_expiration};
+use runtime::lease_clock;
 use tokio::sync::oneshot;
 
 use crate::pacing::PacedCommands;
@@ -316,6 +317,9 @@ impl Gateway {
         self.exchange_meter.confirm_requested += u64::from(publish.confirm.is_some());
         self.trace_publish(&publish, targets);
         if targets.is_empty() {
+            if lease_clock::now() >= self.routes_valid_until && self.refuse_unrouted(mode) {
+                return;
+            }
             if publish.mandatory {
                 self.exchange_meter.returned += 1;
                 self.return_unroutable(&publish);
@@ -417,6 +421,20 @@ impl Gateway {
             reply_text: "NO_ROUTE",
             message: cc_bcc::strip_bcc(publish.message.clone()),
         });
+    }
+
+    /// Nacks a message for which an outdated routing table has no queue. Returns `false` if the
+    /// publisher takes no confirms.
+    fn refuse_unrouted(&mut self, mode: &mut ConfirmMode) -> bool {
+        match mode {
+            ConfirmMode::Disabled => return false,
+            &mut ConfirmMode::Confirm { channel, number } => {
+                self.events.push(Event::Confirmed { channel, number, accepted: false });
+            }
+            // A closed channel counts as a refusal.
+            ConfirmMode::Transaction(receivers) => receivers.push(oneshot::channel().1),
+        }
+        true
     }
 
     /// Immediately confirms a message that goes to no queue.

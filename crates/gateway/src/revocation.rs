@@ -30,7 +30,7 @@ pub async fn run(cx: Arc<GatewayContext>) {
                 record.close(&reason);
             } else if record.refresh_access(&cx.router.state()) {
                 // A busy connection must not delay the others.
-                tokio::spawn(cancel_forbidden_consumers(Arc::clone(&cx), record));
+                runtime::task::spawn(cancel_forbidden_consumers(Arc::clone(&cx), record));
             }
         }
     }
@@ -56,7 +56,7 @@ pub(crate) struct ExpiryTimer(JoinHandle<()>);
 impl ExpiryTimer {
     pub(crate) fn start(record: Arc<ConnectionRecord>, expires_at_ms: u64) -> Self {
         let remaining = expires_at_ms.saturating_sub(clock::system_time_ms());
-        Self(tokio::spawn(async move {
+        Self(runtime::task::spawn(async move {
             tokio::time::sleep(Duration::from_millis(remaining)).await;
             record.close("credential expired");
         }))

@@ -103,6 +103,10 @@ impl ClusterStatus for NoPeers {
         false
     }
 
+    fn has_current_metadata(&self) -> bool {
+        true
+    }
+
     fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
         true
     }

@@ -143,7 +143,9 @@ where
         }
     }
     let (result_tx, result_rx) = oneshot::channel();
+    let node_runtime = Handle::current();
     let run = move || {
+        runtime::task::set_node_runtime(node_runtime);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         runtime.block_on(async {
             let mut listeners = Vec::new();

@@ -18,6 +18,14 @@ impl From<Duration> for Millis {
     }
 }
 
+impl Add for Millis {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self(self.0.saturating_add(other.0))
+    }
+}
+
 impl Add<Millis> for Timestamp {
     type Output = Timestamp;
 

@@ -32,7 +32,6 @@ use metadata::state::State;
 use model::id::{ConnectionId, QueueId};
 use parking_lot::Mutex;
 use queue_shard::command::Command;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};
@@ -92,15 +91,13 @@ impl Entry {
 #[derive(Debug)]
 pub struct Mover {
     node_name: String,
-    runtime: Handle,
     /// Oldest first.
     entries: Mutex<Vec<Entry>>,
 }
 
 impl Mover {
-    /// Creates a mover whose tasks run on the current runtime.
     pub fn new(node_name: String) -> Self {
-        Self { node_name, runtime: Handle::current(), entries: Mutex::default() }
+        Self { node_name, entries: Mutex::default() }
     }
 
     /// Starts a move. `id` must be unused: it identifies the move and holds its messages.
@@ -139,8 +136,6 @@ impl Mover {
         let excess = (entries.len() - running).saturating_sub(MAX_FINISHED);
         entries.extract_if(.., |entry| entry.is_finished()).take(excess).for_each(drop);
         let status = watch::Sender::new(initial.clone());
-        // The caller may run on the thread of the HTTP listener, which large listings block.
-        let _runtime = self.runtime.enter();
         let task = runtime::task::spawn(Transfer::new(host, id, plan, status.clone()).run());
         entries.push(Entry { id, status, task });
         Ok(initial)

@@ -107,7 +107,10 @@ impl MoveHost for Mutex<Queues> {
                 }
                 Command::Queue(_, QueueOp::Count { reply_tx }) => {
                     let ready = queues.ready().len() as u64;
-                    send_reply(reply_tx, Some(QueueCounts { ready, consumers: 0 }));
+                    send_reply(
+                        reply_tx,
+                        Some(QueueCounts { ready, consumers: 0, is_draining: false }),
+                    );
                 }
                 Command::Queue(_, QueueOp::Detach { connection, detach }) => {
                     for seq in &detach.gets {

@@ -58,7 +58,7 @@ impl IncomingConnection {
     pub(crate) fn refuse(mut self, refusal: Refusal) {
         let name = &self.authenticated.process.identity.name;
         tracing::warn!(peer = &**name, address = %self.address, %refusal, "refused a peer connection");
-        tokio::spawn(async move {
+        runtime::task::spawn(async move {
             let mut stream = self.authenticated.stream;
             let mut out = BytesMut::new();
             self.acceptor.refuse(&mut out, refusal);

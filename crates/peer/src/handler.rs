@@ -35,7 +35,7 @@ pub trait Handler: Send + Sync + 'static {
     fn on_down(&self, peer: &Identity, reason: DisconnectReason);
 
     /// A peer that went down as [`DisconnectReason::Unreachable`] or [`DisconnectReason::TimedOut`]
-    /// is now known to be dead: its port refuses connections, another incarnation or a later boot
+    /// now seems to be dead: its port refuses connections, another incarnation or a later boot
     /// connected, or it was removed. Called at most once between `on_down` and the next `on_up`.
     fn on_terminated(&self, _peer: &Identity) {}
 
@@ -60,7 +60,7 @@ pub trait Handler: Send + Sync + 'static {
 /// The reason a link went down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum DisconnectReason {
-    /// A connection broke and the peer's port refuses connections, so its process is dead.
+    /// A connection broke and the peer's port refuses connections, so its process is probably dead.
     Refused,
     /// A connection broke and could not be re-established.
     Unreachable,

@@ -106,10 +106,9 @@ impl Links {
         }
         let mut listener_state = self.listener_state.lock();
         *listener_state = match std::mem::replace(&mut *listener_state, ListenerState::Stopped) {
-            ListenerState::Bound(listener) => ListenerState::Accepting(tokio::spawn(accept_loop(
-                listener,
-                Arc::clone(&self.shared),
-            ))),
+            ListenerState::Bound(listener) => ListenerState::Accepting(runtime::task::spawn(
+                accept_loop(listener, Arc::clone(&self.shared)),
+            )),
             other => other,
         };
     }

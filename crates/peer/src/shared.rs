@@ -166,7 +166,7 @@ impl Shared {
     ) -> TaskHandle {
         let (commands, receiver) = mpsc::unbounded_channel();
         let task = PeerTask::new(Arc::clone(self), Arc::clone(state), receiver);
-        let running = tokio::spawn(async move {
+        let running = runtime::task::spawn(async move {
             if let Some(predecessor) = predecessor {
                 let _panicked = predecessor.await.is_err();
             }
@@ -174,7 +174,7 @@ impl Shared {
         });
         let handler = Arc::clone(self.handler());
         let name = Arc::clone(&state.lock().name);
-        let join_handle = tokio::spawn(async move {
+        let join_handle = runtime::task::spawn(async move {
             if let Err(error) = running.await
                 && error.is_panic()
             {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use journal::error::ReadError;
 use journal::op::Lsn;
-use model::id::{ConnectionId, QueueId, Seq};
+use model::id::{QueueId, Seq};
 use queue_core::command::Command as CoreCommand;
 use queue_rpc::transport::QueueTransport;
 use queue_shard::command::{
@@ -132,19 +132,6 @@ impl ClassicQueues {
         }
         result
     }
-
-    /// Searches all queues for the connection's consumers and messages. This is rare, because a
-    /// connection that closes cleanly detaches them explicitly.
-    fn on_connection_aborted(&mut self, cx: &mut ShardContext, connection: ConnectionId) {
-        let used = self.queues.values().filter(|queue| queue.is_used_by(connection));
-        let mut ids: Vec<QueueId> = used.map(|queue| queue.spec.id).collect();
-        ids.sort_unstable();
-        for id in ids {
-            if let Some(queue) = self.mark_dirty(cx, id) {
-                queue.detach_connections(cx, |other| other == connection, true);
-            }
-        }
-    }
 }
 
 impl QueueType for ClassicQueues {
@@ -222,6 +209,9 @@ impl QueueType for ClassicQueues {
             (QueueOp::Detach { connection, detach }, Some(queue)) => {
                 queue.on_channels_closed(cx, connection, *detach);
             }
+            (QueueOp::ConnectionAborted(connection), Some(queue)) => {
+                queue.detach_connections(cx, |other| other == connection, true);
+            }
             (QueueOp::Consume(consume), Some(queue)) => queue.consume(cx, *consume),
             (QueueOp::Consume(consume), None) => {
                 send_reply(consume.reply_tx, ConsumeResult::NoQueue);
@@ -250,6 +240,7 @@ impl QueueType for ClassicQueues {
                 let counts = queue.map(|queue| QueueCounts {
                     ready: queue.ready(),
                     consumers: queue.consumers.len() as u64,
+                    is_draining: queue.state_machine.is_draining(),
                 });
                 send_reply(reply_tx, counts);
             }
@@ -286,7 +277,6 @@ impl QueueType for ClassicQueues {
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
-            ShardEvent::ConnectionAborted(connection) => self.on_connection_aborted(cx, connection),
             ShardEvent::NodeLost(node) => self.on_remote_node_lost(cx, node),
             ShardEvent::NodeUp(_) | ShardEvent::NodeExpired(_) => {}
         }

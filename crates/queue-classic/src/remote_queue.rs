@@ -68,6 +68,9 @@ impl RemoteQueue {
                 self.subscriptions.insert(consume.consumer, self.proxy.subscription(cx, consume));
             }
             QueueOp::Cancel { consumer, .. } => drop(self.subscriptions.remove(consumer)),
+            QueueOp::ConnectionAborted(connection) => {
+                self.subscriptions.retain(|_, subscription| subscription.connection != *connection);
+            }
             QueueOp::Detach { detach, .. } => {
                 for consumer in &detach.consumers {
                     self.subscriptions.remove(consumer);
@@ -153,10 +156,6 @@ impl RpcQueue for RemoteQueue {
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
-            ShardEvent::ConnectionAborted(connection) => {
-                self.subscriptions.retain(|_, subscription| subscription.connection != connection);
-                self.proxy.on_connection_lost(cx, connection);
-            }
             ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
             ShardEvent::NodeLost(node) => self.on_node_down(cx, node),
             ShardEvent::NodeExpired(_) => {}

@@ -48,6 +48,10 @@ impl ClusterStatus for Endpoint {
         false
     }
 
+    fn has_current_metadata(&self) -> bool {
+        true
+    }
+
     fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
         true
     }

@@ -175,13 +175,6 @@ impl ClassicQueue {
         cx.request_delete(self.spec.id, DeleteConditions::UNUSED);
     }
 
-    /// Whether a connection consumes from this queue, or may hold messages of it.
-    pub(crate) fn is_used_by(&self, connection: ConnectionId) -> bool {
-        self.consumers.iter().any(|existing| existing.view.connection == connection)
-            || self.cancelled_holders.iter().any(|(_, holder)| *holder == connection)
-            || self.get_holders.values().any(|holder| *holder == connection)
-    }
-
     /// Detaches connections that ended without reporting what they held. See [`Detach::failed`].
     pub(crate) fn detach_connections(
         &mut self,

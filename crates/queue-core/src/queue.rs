@@ -285,6 +285,14 @@ impl Queue {
         self.ready.bytes() + self.delayed.bytes() + self.dead_letters.bytes() + self.unsettled_bytes
     }
 
+    /// Whether the queue has a consumer and holds less than about 1 MiB, in messages of any state.
+    pub fn is_draining(&self) -> bool {
+        const OVERHEAD_BYTES: u64 = 256;
+        let waiting = self.ready_count() + self.delayed_count() + self.dead_letter_count();
+        let bytes = self.body_bytes() + (waiting + self.unsettled_count()) * OVERHEAD_BYTES;
+        self.consumer_count() > 0 && bytes < 1 << 20
+    }
+
     /// Number of consumers, excluding cancelled ones.
     pub fn consumer_count(&self) -> usize {
         self.consumers.live_count()

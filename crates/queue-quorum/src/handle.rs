@@ -81,7 +81,7 @@ impl ClusterStatus for NodeClusterHandle {
     }
 
     fn has_current_metadata(&self) -> bool {
-        self.cluster.metadata_group.proposer.confirm_caught_up()
+        self.cluster.read_lease().is_valid()
     }
 
     fn may_consume(&self, user: &str, incarnation: u64, queue: &QueueSpec) -> bool {
@@ -155,7 +155,7 @@ impl ReplicaHost for NodeClusterHandle {
         // A failed replica produces no snapshot and drops the reply channel instead, which stops
         // the Raft group on this node (see `StateMachine::snapshot`).
         let host = self.cluster.host.clone();
-        tokio::spawn(async move { host.trigger_snapshot(GroupId::from(queue)).await });
+        runtime::task::spawn(async move { host.trigger_snapshot(GroupId::from(queue)).await });
     }
 
     fn node_loss_timeout(&self) -> Millis {

@@ -536,7 +536,6 @@ impl RpcQueue for QuorumQueue {
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
-            ShardEvent::ConnectionAborted(id) => self.proxy.on_connection_lost(cx, id),
             ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
             ShardEvent::NodeLost(node) => self.on_node_down(cx, node),
             ShardEvent::NodeExpired(node) => self.on_node_lost(node),

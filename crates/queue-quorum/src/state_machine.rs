@@ -799,7 +799,8 @@ impl QueueStateMachine {
             return Reply::Empty;
         }
         let consumers = self.subscriptions.len() as u64;
-        Reply::Counted(QueueCounts { ready: self.ready_count(), consumers })
+        let is_draining = self.stream().is_none() && self.queue.is_draining();
+        Reply::Counted(QueueCounts { ready: self.ready_count(), consumers, is_draining })
     }
 
     fn detach(&mut self, detach: Detach, outputs: &mut Vec<Output>) {

@@ -276,18 +276,12 @@ impl QueueClient {
         }
     }
 
-    /// Removes the consumers of a closed connection. Returns whether the queue may hold state for
-    /// the connection, which is the case once this node has submitted any command.
-    pub(crate) fn remove_connection(
-        &mut self,
-        outboxes: &mut Outboxes,
-        connection: ConnectionId,
-    ) -> bool {
+    /// Removes the consumers of a closed connection.
+    pub(crate) fn remove_connection(&mut self, outboxes: &mut Outboxes, connection: ConnectionId) {
         let removed = self.consumers.extract_if(.., |_, state| state.connection == connection);
         for (_, mut state) in removed {
             state.deactivate(outboxes);
         }
-        !self.is_unused()
     }
 
     /// Records a leader change. All pending commands are resent to the new leader in order,

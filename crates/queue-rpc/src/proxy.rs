@@ -1,6 +1,5 @@
 //! Translates the operations of local connections into commands for a queue's leader.
 
-use model::id::ConnectionId;
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;
 use queue_shard::command::{ConsumeRequest, QueueOp};
@@ -89,6 +88,10 @@ impl QueueProxy {
                 }
                 (QueueCommand::Detach { connection, detach }, Waiter::None)
             }
+            QueueOp::ConnectionAborted(connection) => {
+                self.client.remove_connection(&mut cx.outboxes, connection);
+                (QueueCommand::ConnectionLost { connection }, Waiter::None)
+            }
             QueueOp::Consume(consume) => {
                 self.used_at = cx.now;
                 let subscription = Box::new(self.subscription(cx, &consume));
@@ -168,13 +171,6 @@ impl QueueProxy {
 
     fn ack_mode(&self, no_ack: bool) -> AckMode {
         if no_ack { self.no_ack_mode } else { AckMode::Client }
-    }
-
-    /// Cleans up after a local connection that ended abruptly.
-    pub fn on_connection_lost(&mut self, cx: &mut ShardContext, connection: ConnectionId) {
-        if self.client.remove_connection(&mut cx.outboxes, connection) {
-            self.client.submit(cx.now, QueueCommand::ConnectionLost { connection }, Waiter::None);
-        }
     }
 
     /// When [`Self::tick`] must be called next.

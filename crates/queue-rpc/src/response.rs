@@ -263,6 +263,7 @@ impl QueueEvent {
                     put_header(out, kind::COUNTED, *number);
                     out.put_u64_le(counts.ready);
                     out.put_u64_le(counts.consumers);
+                    out.put_u8(counts.is_draining.into());
                 }
                 Reply::GetOk { seq, redelivered, message, remaining } => {
                     put_header(out, kind::GET_OK, *number);
@@ -345,6 +346,7 @@ impl QueueEvent {
             kind::COUNTED => reply(Reply::Counted(QueueCounts {
                 ready: bytes.try_get_u64_le()?,
                 consumers: bytes.try_get_u64_le()?,
+                is_draining: bytes.try_get_u8()? != 0,
             })),
             kind::GET_OK => {
                 let seq = Seq(bytes.try_get_u64_le()?);
@@ -460,7 +462,7 @@ mod tests {
                 reply(Reply::TooLarge(7)),
                 reply(Reply::Consumed(ConsumeResult::ExclusiveUse)),
                 reply(Reply::Cancelled(true)),
-                reply(Reply::Counted(QueueCounts { ready: 5, consumers: 6 })),
+                reply(Reply::Counted(QueueCounts { ready: 5, consumers: 6, is_draining: true })),
                 reply(Reply::GetOk { seq: Seq(1), redelivered: false, message, remaining: 12 }),
                 reply(Reply::Empty),
                 reply(Reply::Lost),

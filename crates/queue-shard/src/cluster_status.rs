@@ -9,10 +9,8 @@ pub trait ClusterStatus: fmt::Debug + Send + Sync + 'static {
     /// Whether any node of the cluster has a memory or disk alarm.
     fn has_alarm(&self) -> bool;
 
-    /// Whether this node's routing table can be trusted to contain every confirmed binding.
-    fn has_current_metadata(&self) -> bool {
-        true
-    }
+    /// Whether a routing table that is loaded after this call contains every completed binding.
+    fn has_current_metadata(&self) -> bool;
 
     /// Whether this node's metadata lets the given incarnation of `user` consume from `queue`.
     ///

@@ -103,6 +103,8 @@ pub enum QueueOp {
         max_bytes: u64,
         reply_tx: oneshot::Sender<GetResult>,
     },
+    /// A connection ended without detaching: removes its consumers and requeues its messages.
+    ConnectionAborted(ConnectionId),
     /// Acquires or removes messages that are being moved to another queue.
     Move { command: MoveCommand, reply_tx: oneshot::Sender<MoveResult> },
     /// `queue.purge`. Replies with the number of messages removed, or `None` if the queue does not
@@ -144,8 +146,6 @@ pub enum QueueOp {
 /// An event that is sent to every shard, because it may affect any queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ShardEvent {
-    /// A connection ended without detaching: removes its consumers and requeues its messages.
-    ConnectionAborted(ConnectionId),
     /// A node has connected.
     NodeUp(NodeBoot),
     /// A node has disconnected, so the queues that it led have no leader.
@@ -370,4 +370,8 @@ pub enum DeleteResult {
 pub struct QueueCounts {
     pub ready: u64,
     pub consumers: u64,
+    /// Whether consumers remove what the queue receives; see [`Queue::is_draining`].
+    ///
+    /// [`Queue::is_draining`]: queue_core::queue::Queue::is_draining
+    pub is_draining: bool,
 }

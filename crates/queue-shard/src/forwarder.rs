@@ -5,7 +5,7 @@
 //!  unrouted ─► route ─┬─► one lane per target ─► every target has answered ─► finished
 //!     ▲               │     ▲ retry │
 //!     │               │     └───────┘ unavailable, or refused under at-least-once
-//!     └─ unroutable ◄─┘ at-least-once only; routed again when the routes change
+//!     └─ unroutable ◄─┘ at-least-once, or outdated routes; routed again when they change
 //! ```
 //!
 //! The queue state machine owns the dead letters and the journal holds their bodies. The forwarder
@@ -13,6 +13,7 @@
 //! [`Forwarder::pump`], reads the bodies in [`Forwarder::missing_bodies`], and removes
 //! [`Forwarder::take_finished`] from the state machine.
 
+mod admission;
 mod lane;
 mod route;
 #[cfg(test)]
@@ -28,6 +29,7 @@ use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;
 use tokio::sync::oneshot;
 
+use self::admission::Admission;
 use self::lane::Lane;
 use self::route::{RoutedLetter, RoutingVersion};
 use crate::body_cache::BodyCache;
@@ -158,8 +160,14 @@ pub struct Forwarder {
     lanes: BTreeMap<QueueId, Lane>,
     fanouts: BTreeMap<Seq, Fanout>,
     unroutable: Vec<PendingLetter>,
+    /// The fan-outs that wait for [`Admission`], so that they do not hold up the other messages.
+    held: VecDeque<PendingLetter>,
+    /// Exists only during an alarm.
+    admission: Option<Box<Admission>>,
     /// No newer than the routing table under which any of `unroutable` was tried.
     routing: RoutingVersion,
+    /// See [`route::keeps_unroutable`]. Evaluated before the routing to which it applies.
+    keeps_unroutable: bool,
     reroute_at: Timestamp,
     missing_bodies: Vec<Seq>,
     finished: Vec<Seq>,
@@ -175,7 +183,10 @@ impl Forwarder {
 
     /// Whether no dead letter is waiting or in flight.
     pub fn is_idle(&self) -> bool {
-        self.unrouted.is_empty() && self.lanes.is_empty() && self.unroutable.is_empty()
+        self.unrouted.is_empty()
+            && self.held.is_empty()
+            && self.lanes.is_empty()
+            && self.unroutable.is_empty()
     }
 
     /// Whether every dead letter has been routed.
@@ -222,6 +233,9 @@ impl Forwarder {
         self.lanes.retain(|_, lane| !lane.is_empty());
         if self.unrouted.is_empty() {
             self.unrouted.shrink_to(4);
+        }
+        if self.held.is_empty() {
+            self.held.shrink_to_fit();
         }
         if !self.is_idle() {
             let check = Timestamp((cx.now.0 + 1).next_multiple_of(CHECK_INTERVAL_MS));
@@ -288,7 +302,8 @@ impl Forwarder {
         self.send(cx, source);
         let routed = self.lanes.values().flat_map(|lane| lane.undelivered(cx.now));
         let routed: BTreeSet<Seq> = routed.map(|letter| letter.seq).collect();
-        let count = (self.unrouted.len() + self.unroutable.len() + routed.len()) as u64;
+        let count =
+            (self.unrouted.len() + self.held.len() + self.unroutable.len() + routed.len()) as u64;
         cx.discards.add(reason, count);
         let Self { warn_pending_at, warn_dropped_at, .. } = *self;
         *self = Self { warn_pending_at, warn_dropped_at, ..Self::default() };
@@ -298,6 +313,7 @@ impl Forwarder {
     /// Works through the backlogs of the lanes, then through the unrouted dead letters.
     fn send(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>) {
         let now = cx.now;
+        self.keeps_unroutable = route::keeps_unroutable(cx, source);
         let mut pass = SendPass::default();
         let due = self.lanes.iter().filter(|(_, lane)| lane.peek_sendable(now).is_some());
         for target in due.map(|(target, _)| *target).collect::<Vec<_>>() {
@@ -324,13 +340,19 @@ impl Forwarder {
                 }
             }
         }
+        let has_alarm = cx.cluster.has_alarm();
+        if has_alarm {
+            self.send_held(cx, source, &mut pass);
+        } else if !self.held.is_empty() {
+            self.held.append(&mut self.unrouted);
+            (self.unrouted, self.admission) = (std::mem::take(&mut self.held), None);
+        }
         while let Some(&letter) = self.unrouted.front()
             && !self.lanes.values().any(|lane| lane.is_congested(now))
         {
             match self.route(cx, source, letter, &mut pass) {
-                // Blocking publishers does not stop this kind of growth.
-                Ok(Some(routed)) if routed.multiplies_dead_letter && cx.cluster.has_alarm() => {
-                    return self.warn_pending(cx, source, "a resource alarm is in effect");
+                Ok(Some(routed)) if has_alarm && routed.targets.len() > 1 => {
+                    self.held.extend(self.unrouted.pop_front());
                 }
                 Ok(routed) => {
                     self.unrouted.pop_front();
@@ -341,6 +363,31 @@ impl Forwarder {
                     return add_missing(&mut self.missing_bodies, self.unrouted.iter());
                 }
             }
+        }
+    }
+
+    /// Sends the fan-outs that are admitted during an alarm.
+    fn send_held(&mut self, cx: &mut ShardContext, source: SourceQueue<'_>, pass: &mut SendPass) {
+        while let Some(&letter) = self.held.front() {
+            let routed = match self.route(cx, source, letter, pass) {
+                Ok(routed) => routed,
+                Err(SendBlocked::Throttled) => return,
+                Err(SendBlocked::MissingBody) => {
+                    return add_missing(&mut self.missing_bodies, self.held.iter());
+                }
+            };
+            if let Some(routed) = routed.filter(|routed| routed.targets.len() > 1) {
+                let mut lanes = routed.targets.iter().filter_map(|target| self.lanes.get(target));
+                let is_sending = lanes.any(|lane| !lane.is_empty());
+                let admission = self.admission.get_or_insert_default();
+                if let Err(at) = admission.admit(cx, &routed.targets, routed.bytes(), is_sending) {
+                    self.deadline = Some(at);
+                    let cause = "during a resource alarm, a fan-out waits for its consumers";
+                    return self.warn_pending(cx, source, cause);
+                }
+            }
+            self.held.pop_front();
+            self.assign(cx, source, letter, routed, None);
         }
     }
 
@@ -410,7 +457,8 @@ impl Forwarder {
             }
         } else if !fanout.targets.is_empty() {
             self.finish(letter.seq);
-        } else if routed.is_some() && route::keeps_unroutable(cx, source) {
+        } else if routed.is_some() && self.keeps_unroutable {
+            self.routing.keeps_unroutable = true;
             self.unroutable.push(letter);
         } else {
             let reason =
@@ -432,7 +480,7 @@ impl Forwarder {
             return removed;
         }
         let backlogs = self.lanes.values_mut().map(|lane| &mut lane.backlog);
-        for letters in backlogs.chain([&mut self.unrouted]) {
+        for letters in backlogs.chain([&mut self.unrouted, &mut self.held]) {
             removed
                 .extend(letters.iter().map(|letter| letter.seq).filter(|seq| seqs.contains(seq)));
             letters.retain(|letter| !seqs.contains(&letter.seq));
@@ -530,7 +578,7 @@ fn publish(
     letter: PendingLetter,
     routed: &RoutedLetter,
 ) {
-    let bytes = (routed.content.message().encoded_len() + Enqueue::OVERHEAD) as u64;
+    let bytes = routed.bytes();
     lane.on_sent(letter, bytes);
     let receipt = ForwardReceipt {
         recipient: Recipient::Queue {

@@ -92,18 +92,13 @@ impl Consumers {
                 self.end(cx.now, proxy, |id, _| detach.consumers.contains(&id), true);
                 return Some(op);
             }
+            QueueOp::ConnectionAborted(connection) => {
+                self.end(cx.now, proxy, |_, consumer| consumer.connection == *connection, true);
+                return Some(op);
+            }
             _ => return Some(op),
         }
         None
-    }
-
-    pub(crate) fn on_connection_lost(
-        &mut self,
-        now: Timestamp,
-        proxy: &mut QueueProxy,
-        connection: ConnectionId,
-    ) {
-        self.end(now, proxy, |_, consumer| consumer.connection == connection, true);
     }
 
     fn cursor(&mut self, id: ConsumerId) -> Option<&mut Cursor> {

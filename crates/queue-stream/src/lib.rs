@@ -189,9 +189,6 @@ impl RpcQueue for StreamQueue {
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
-            ShardEvent::ConnectionAborted(connection) => {
-                self.consumers.on_connection_lost(cx.now, self.group.proxy(), connection);
-            }
             // Requests or responses may have been lost with the link.
             ShardEvent::NodeUp(_) | ShardEvent::NodeLost(_) => self.reads.restart(),
             ShardEvent::NodeExpired(_) => {}

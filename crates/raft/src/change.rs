@@ -151,6 +151,11 @@ impl Host {
         self.group(id)?.take_snapshot().await
     }
 
+    /// Like [`Self::take_snapshot`], but retains no entries for members that lag.
+    pub async fn compact_log(&self, id: GroupId) -> Result<(), GroupError> {
+        self.group(id)?.compact_log().await
+    }
+
     /// Requests a snapshot without waiting for the result.
     ///
     /// A broken state machine can drop the request to fail the group on this node until the next

@@ -125,9 +125,7 @@ impl Host {
     pub async fn rewrite_log(&self, id: GroupId) -> Result<(), GroupError> {
         let group = self.group(id)?;
         group.log.rewrite_vote_and_commit();
-        group.take_snapshot().await?;
-        let Some(snapshot) = group.log.snapshot_id() else { return Ok(()) };
-        group.purge(snapshot.index).await
+        group.compact_log().await
     }
 }
 

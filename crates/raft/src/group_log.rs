@@ -117,6 +117,8 @@ pub(crate) struct LogStats {
     pub(crate) snapshot_id: Option<LogId>,
     /// Total payload size of all entries.
     pub(crate) bytes: u64,
+    /// Approximate size of their records.
+    pub(crate) disk_bytes: u64,
     /// Size of the last snapshot stored since the group was started.
     pub(crate) snapshot_bytes: u64,
 }
@@ -142,6 +144,9 @@ struct CacheMiss {
 
 /// Payload bytes that a hibernating group keeps cached.
 const HIBERNATION_CACHE_BYTES: usize = 1024;
+
+/// The approximate size of an entry's record header and index entry in the journal.
+const RECORD_OVERHEAD_BYTES: u64 = 64;
 
 /// Per-entry overhead charged to the cache budget.
 const SLOT_BYTES: usize = size_of::<EntrySlot>();
@@ -421,6 +426,7 @@ impl GroupLog {
             purged: state.purged.map(|(id, _)| id),
             snapshot_id: state.snapshot.map(|(id, _)| id),
             bytes: state.bytes,
+            disk_bytes: state.bytes + state.slots.len() as u64 * RECORD_OVERHEAD_BYTES,
             snapshot_bytes: state.snapshot_bytes,
         }
     }

@@ -27,6 +27,7 @@ use crate::hibernation::policy::HibernationPolicy;
 use crate::hibernation::{self, HibernationState};
 use crate::inbox::{Inbox, SessionOrigin};
 use crate::links::Links;
+use crate::log_budget;
 use crate::maintenance::{self, MaintenanceEvent};
 use crate::records::GroupRecords;
 use crate::recovered::RecoveredLog;
@@ -64,6 +65,8 @@ pub struct Options {
     pub retain_entries: u64,
     /// Maximum total size of the retained entries. Default: 8 MiB.
     pub retain_bytes: u64,
+    /// Node-wide limit on the log entries that hold no live messages. Default: 32 MiB.
+    pub log_budget_bytes: u64,
     /// Hibernation policy for groups without heartbeats. Default: disabled.
     pub hibernation: HibernationPolicy,
 }
@@ -78,6 +81,7 @@ impl Options {
             snapshot_bytes: 16 << 20,
             retain_entries: 1024,
             retain_bytes: 8 << 20,
+            log_budget_bytes: 32 << 20,
             hibernation: HibernationPolicy { idle_timeout: None, max_awake: usize::MAX },
         }
     }
@@ -85,7 +89,12 @@ impl Options {
     /// Scales the log limits to the journal's segment size. Segments of 32 MiB give the defaults.
     #[must_use]
     pub fn with_segment_bytes(self, segment_bytes: u64) -> Self {
-        Self { snapshot_bytes: segment_bytes / 2, retain_bytes: segment_bytes / 4, ..self }
+        Self {
+            snapshot_bytes: segment_bytes / 2,
+            retain_bytes: segment_bytes / 4,
+            log_budget_bytes: segment_bytes,
+            ..self
+        }
     }
 }
 
@@ -170,6 +179,8 @@ pub(crate) struct HostShared {
     pub(crate) unflushed_bootstraps: Mutex<Vec<GroupId>>,
     /// Total number of times a group entered hibernation.
     pub(crate) hibernation_count: AtomicU64,
+    /// See [`Host::set_space_short`].
+    pub(crate) is_space_short: AtomicBool,
     started_at: InstantOf<Types>,
     /// Prevents further starts. Written while holding the `groups` lock.
     closed: AtomicBool,
@@ -241,11 +252,13 @@ impl Host {
             wake_permits: Arc::new(Semaphore::new(hibernation::policy::MAX_WAKING_LEADERS)),
             unflushed_bootstraps: Mutex::default(),
             hibernation_count: AtomicU64::new(0),
+            is_space_short: AtomicBool::new(false),
             started_at: Types::now(),
             closed: AtomicBool::new(false),
         });
         drop(Types::spawn(supervisor::run(Arc::downgrade(&shared), wakeup)));
         drop(Types::spawn(maintenance::run(Arc::downgrade(&shared), receiver)));
+        drop(Types::spawn(log_budget::run(Arc::downgrade(&shared))));
         drop(Types::spawn(hibernation::task::run(Arc::downgrade(&shared))));
         Self { shared }
     }

@@ -60,6 +60,7 @@ mod state_machine_handle;
 mod types;
 
 // Leader election and background maintenance.
+mod log_budget;
 mod maintenance;
 mod supervisor;
 mod vote_guard;

@@ -95,7 +95,14 @@ impl Group {
         self.purge(up_to).await
     }
 
-    pub(crate) async fn purge(self: &Arc<Self>, up_to: u64) -> Result<(), GroupError> {
+    /// Takes a snapshot and purges all entries that it covers.
+    pub(crate) async fn compact_log(self: &Arc<Self>) -> Result<(), GroupError> {
+        self.take_snapshot().await?;
+        let Some(snapshot) = self.log.snapshot_id() else { return Ok(()) };
+        self.purge(snapshot.index).await
+    }
+
+    async fn purge(self: &Arc<Self>, up_to: u64) -> Result<(), GroupError> {
         let instance = self.wake().await?;
         instance.raft.trigger().purge_log(up_to).await.map_err(GroupError::refused)?;
         // After openraft has processed the trigger, end sessions to disconnected members if

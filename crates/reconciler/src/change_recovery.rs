@@ -122,7 +122,8 @@ pub async fn run(members: Arc<MembershipService>) {
         }
         while let Some(queue) = backlog.start_next() {
             let (members, metadata) = (Arc::clone(&members), Arc::clone(&members.metadata));
-            let work = tokio::spawn(async move { recover_queue(&members.executor, queue).await });
+            let work =
+                runtime::task::spawn(async move { recover_queue(&members.executor, queue).await });
             tasks.spawn(async move {
                 // The nested task ensures that a panic does not leave the queue marked as in
                 // progress.

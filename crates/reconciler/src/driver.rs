@@ -246,7 +246,7 @@ impl ReconcileLoop for Arc<Reconciler> {
                         let work = async move { this.perform(queue, &task_step).await };
                         // The nested task ensures that a panic does not leak the queue's
                         // concurrency slot.
-                        let result = tokio::spawn(work).await;
+                        let result = runtime::task::spawn(work).await;
                         let result = result.map_err(|error| StepError::Failed(error.to_string()));
                         (queue, step, result.flatten())
                     });

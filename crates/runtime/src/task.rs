@@ -1,12 +1,31 @@
-//! Task spawning that an [`Env`](env::Env) can override.
+//! Spawns tasks on the node's runtime. An [`Env`](env::Env) can wrap them.
 
+use std::cell::OnceCell;
 use std::pin::Pin;
 
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
 use crate::env::{self, Task};
 
-/// Spawns a task on the current Tokio runtime.
+thread_local! {
+    static NODE_RUNTIME: OnceCell<Handle> = const { OnceCell::new() };
+}
+
+/// Sends the tasks that this thread spawns to `runtime`. A thread with a runtime of its own must call
+/// this before it calls into the node, or the node's tasks would end with that thread.
+///
+/// # Panics
+/// Panics if called twice on one thread.
+pub fn set_node_runtime(runtime: Handle) {
+    NODE_RUNTIME.with(|cell| cell.set(runtime)).expect("a thread serves one node");
+}
+
+fn node_runtime() -> Handle {
+    NODE_RUNTIME.with(|cell| cell.get().cloned()).unwrap_or_else(Handle::current)
+}
+
+/// Spawns a task on the node's runtime, which by default is the current one.
 pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     spawn_boxed(Box::pin(task))
 }
@@ -14,7 +33,7 @@ pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) 
 /// Tokio's task harness is large, and this way it is compiled once per output type instead of once
 /// per future.
 fn spawn_boxed<T: Send + 'static>(task: Pin<Box<dyn Future<Output = T> + Send>>) -> JoinHandle<T> {
-    tokio::spawn(match env::current() {
+    node_runtime().spawn(match env::current() {
         Some(env) => downcast(env.wrap_task(Box::pin(async { Box::new(task.await) as _ }))),
         None => task,
     })
@@ -30,10 +49,29 @@ where
         Some(env) => {
             tokio::spawn(downcast(env.wrap_blocking(Box::pin(async { Box::new(work()) as _ }))))
         }
-        None => tokio::task::spawn_blocking(work),
+        None => node_runtime().spawn_blocking(work),
     }
 }
 
 fn downcast<T: 'static>(task: Task) -> Pin<Box<dyn Future<Output = T> + Send>> {
     Box::pin(async { *task.await.downcast().expect("the wrapper returns the task's output") })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn task_outlives_the_runtime_of_the_thread_that_spawned_it() {
+        let (node, (sender, receiver)) = (Handle::current(), tokio::sync::oneshot::channel());
+        let thread = std::thread::spawn(move || {
+            set_node_runtime(node);
+            let own = tokio::runtime::Builder::new_current_thread().build().unwrap();
+            let _context = own.enter();
+            spawn(receiver)
+        });
+        let task = thread.join().unwrap();
+        sender.send(7).unwrap();
+        assert_eq!(task.await.unwrap(), Ok(7));
+    }
 }

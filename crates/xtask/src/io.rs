@@ -39,6 +39,23 @@ fn only_listed_files_do_io() {
     compare_with_list("io.txt", HEADER, &found);
 }
 
+/// `tokio::spawn` uses the runtime of its caller, which for a management request is that of the HTTP
+/// thread. Tasks that belong to such a runtime are exempt.
+#[test]
+fn node_tasks_are_spawned_through_the_runtime_crate() {
+    let exempt = ["runtime/", "management/", "ctl/", "perf/"];
+    for file in sources().iter().filter(|file| file.path.contains("/src/") && !is_test(&file.path))
+    {
+        let Some(path) = file.path.strip_prefix("crates/") else { continue };
+        let code = production_code(&file.text);
+        assert!(
+            exempt.iter().any(|prefix| path.starts_with(prefix))
+                || !(code.contains("tokio::spawn") || code.contains("tokio::task::spawn")),
+            "{path} must use runtime::task to spawn tasks"
+        );
+    }
+}
+
 fn is_test(path: &str) -> bool {
     path.starts_with("crates/xtask/") || path.ends_with("/tests.rs") || path.contains("/tests/")
 }

@@ -28,6 +28,9 @@ pub const SECRET: &str = "known-to-all-nodes-of-this-test";
 const UNROUTABLE_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::BROADCAST), 1);
 /// Timeout of a single attempt while polling.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout of a metadata change, which can wait for an election and then for the read lease of a
+/// failed node.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Configures and starts a [`Cluster`].
 #[derive(Debug)]
@@ -222,7 +225,8 @@ impl Cluster {
         self.node(node).spawn();
     }
 
-    /// Starts a node on its existing data and waits until the cluster has formed.
+    /// Starts a node on its existing data and waits until the cluster has formed. That needs a
+    /// majority, so [`spawn`](Self::spawn) the other stopped nodes first.
     pub fn start(&mut self, node: usize) {
         self.spawn(node);
         self.await_formed();
@@ -310,6 +314,7 @@ impl Cluster {
             let description = format!("{} accepts metadata changes", node_name(node));
             let change = |delete: bool| {
                 let mut client = channel_with_timeout(self.amqp(node), ATTEMPT_TIMEOUT).ok()?;
+                client.timeout = CHANGE_TIMEOUT;
                 if delete {
                     client.delete_queue(1, &queue).ok().map(drop)
                 } else {

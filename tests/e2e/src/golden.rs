@@ -180,8 +180,10 @@ fn run_with_backup_file(cluster: &Cluster, command: &str, root: &Path) {
 }
 
 fn pack(root: &Path, archive: &Path) {
-    // RocksDB's diagnostic logs describe the machine, and a killed node leaves its socket.
-    let excludes = ["--exclude=LOG", "--exclude=LOG.old.*", "--exclude=control.sock"];
+    // RocksDB's diagnostic logs describe the machine, and a killed node leaves its socket. The
+    // ballast file does not compress, and a node recreates it.
+    let excludes =
+        ["--exclude=LOG", "--exclude=LOG.old.*", "--exclude=control.sock", "--exclude=ballast"];
     let search = Command::new("grep").arg("-rlF").args(excludes).args([root, root]).status();
     assert_eq!(search.expect("run grep").code(), Some(1), "a file contains its own path");
     let mut tar = Command::new("tar");

@@ -1,6 +1,6 @@
 //! Classic queues in a cluster: each is stored on its home node and accessible through any node.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use e2e::client::topology::{AUTO_DELETE, DURABLE, EXCLUSIVE, PASSIVE};
 use e2e::client::{ClientError, assert_channel_error};
@@ -135,7 +135,9 @@ fn declare_and_consume_fail_while_home_node_is_down() {
 
 #[test]
 fn exclusive_queue_is_deleted_on_connection_or_node_loss() {
-    let mut cluster = ClusterBuilder::new().start();
+    let grace_period = Duration::from_secs(3);
+    let mut cluster =
+        ClusterBuilder::new().set("quorum_queue.consumer_disconnected_timeout", "3s").start();
     let is_deleted = |cluster: &Cluster, node: usize| {
         channel(cluster.amqp(node)).is_ok_and(|mut client| {
             matches!(
@@ -156,10 +158,20 @@ fn exclusive_queue_is_deleted_on_connection_or_node_loss() {
     });
     let mut owner = cluster.channel(1);
     owner.declare_queue(1, "mine", EXCLUSIVE, &table! {}).unwrap();
+    let killed_at = Instant::now();
     cluster.kill(1);
     until("the queue is deleted after its node crashed", || is_deleted(&cluster, 2));
+    assert!(killed_at.elapsed() >= grace_period, "refused connections prove nothing");
     cluster.start(1);
     cluster.channel(1).declare_queue(1, "mine", EXCLUSIVE, &table! {}).unwrap();
+}
+
+#[test]
+fn node_deletes_its_transient_queues_when_it_stops() {
+    let mut cluster = ClusterBuilder::new().start();
+    cluster.channel(1).declare_queue(1, "cache", 0, &table! {}).unwrap();
+    cluster.node(1).stop();
+    cluster.channel(2).declare_queue(1, "cache", 0, &table! {}).unwrap();
 }
 
 #[test]

@@ -326,10 +326,11 @@ fn alarms_block_publishers_only() {
         consumer.ack(1, message.tag, false).unwrap();
     }
     consumer.round_trip(1).unwrap();
-    // The publish that triggered `connection.blocked` was accepted. Later ones are not read.
+    // No publish is read, not even the one that triggered `connection.blocked`.
     publisher.publish_to_queue(1, "q", "waits in the socket").unwrap();
     publisher.flush().unwrap();
-    assert!(consumer.inspect_queue(1, "q").unwrap().messages <= 1);
+    assert_eq!(consumer.inspect_queue(1, "q").unwrap().messages, 0);
+    assert!(consumer.take_delivery(1).is_none());
     // Publishing over HTTP is refused.
     let path = format!("{}/publish", broker.exchange_path("amq.default"));
     let body = json!({
@@ -353,11 +354,11 @@ fn zero_memory_limit_blocks_publishers() {
     client.declare_queue(1, "q", DURABLE, &table! {}).unwrap();
     client.publish_to_queue(1, "q", "blocked").unwrap();
     assert_eq!(client.await_blocked().unwrap(), "low on memory");
-    // The publish that triggered `connection.blocked` was accepted. Later ones are not read.
+    // No publish is read, not even the one that triggered `connection.blocked`.
     client.publish_to_queue(1, "q", "waits in the socket").unwrap();
     client.flush().unwrap();
     let mut other = broker.channel();
-    assert!(other.inspect_queue(1, "q").unwrap().messages <= 1);
+    assert_eq!(other.inspect_queue(1, "q").unwrap().messages, 0);
 }
 
 #[test]

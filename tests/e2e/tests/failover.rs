@@ -142,7 +142,8 @@ fn requests_time_out_without_majority() {
         ("get", |client| client.get(1, "q", false).map(drop)),
         ("consume", |client| client.consume(1, "q", "c").map(drop)),
         ("purge", |client| client.purge(1, "q").map(drop)),
-        ("declare", |client| client.declare_queue(1, "q", DURABLE, &quorum_arguments()).map(drop)),
+        // Any other declaration would be refused for lack of a metadata majority.
+        ("passive declare", |client| client.inspect_queue(1, "q").map(drop)),
     ];
     for (operation, request) in requests {
         let started_at = Instant::now();
@@ -317,7 +318,8 @@ fn metadata_stays_writable_after_leader_crash() {
                 client.declare_queue(1, format!("q{victim}"), DURABLE, &quorum_arguments()).is_ok()
             })
         });
-        assert!(started_at.elapsed() < Duration::from_secs(5), "{:?}", started_at.elapsed());
+        // After the election, the change waits up to three seconds for the victim's read lease.
+        assert!(started_at.elapsed() < Duration::from_secs(8), "{:?}", started_at.elapsed());
         cluster.await_available(survivor, &format!("q{victim}"));
         cluster.start(victim);
         cluster.await_available(victim, &format!("q{victim}"));

@@ -157,8 +157,10 @@ fn minority_refuses_metadata_changes_promptly_and_keeps_routing() {
     client.publish_to_queue(1, "local", "m").unwrap();
     assert_eq!(client.collect_confirms(1, 1).unwrap().acked(), [1]);
     assert_eq!(client.await_get(1, "local").text(), "m");
-    // Redeclaring an existing queue needs no majority.
-    client.declare_queue(1, "local", DURABLE, &table! {}).unwrap();
+    // Only a passive declaration needs no majority, which could have deleted the queue.
+    until("the node is not ready", || !cluster.node(0).is_ready());
+    client.inspect_queue(1, "local").unwrap();
+    assert!(client.declare_queue(1, "local", DURABLE, &table! {}).is_err());
     cluster.start(1);
     cluster.channel(0).declare_queue(1, "new", DURABLE, &table! {}).unwrap();
     cluster.await_available(0, "q");

@@ -4,9 +4,11 @@ use std::time::{Duration, Instant};
 
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
+use e2e::content::Properties;
 use e2e::table;
 use e2e::wait::until;
 use e2e::workload::WorkloadSpec;
+use serde_json::json;
 
 const DRAIN_TIMEOUT: Duration = Duration::from_mins(1);
 
@@ -178,6 +180,39 @@ fn deliveries_held_on_isolated_node_are_requeued_after_timeout() {
 }
 
 #[test]
+fn node_that_missed_a_binding_is_not_ready_and_confirms_nothing_for_it() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    declare(&cluster, 0, "q");
+    let message = json!({"routing_key": "key", "payload": "m", "payload_encoding": "string", "properties": {}});
+    let publish_over_http = |cluster: &Cluster| {
+        cluster.api(2).post("exchanges/%2F/amq.direct/publish", &message).status
+    };
+    cluster.isolate(2);
+    until("the majority adds the binding", || {
+        cluster.channel(0).bind(1, "q", "amq.direct", "key", &table! {}).is_ok()
+    });
+    assert!(!cluster.node(2).is_ready());
+    let mut client = cluster.channel(2);
+    client.confirm_select(1).unwrap();
+    client.publish(1, "amq.direct", "key", &Properties::persistent(), b"m").unwrap();
+    assert_eq!(client.collect_confirms(1, 1).unwrap().nacked(), [1]);
+    assert_eq!(publish_over_http(&cluster), 503);
+    let redeclared = client.declare_queue(1, "q", DURABLE, &quorum_arguments());
+    assert!(redeclared.is_err(), "the majority may have deleted the queue");
+
+    // After a restart, it serves no messaging clients at all.
+    cluster.kill(2);
+    cluster.spawn(2);
+    until("the node waits", || cluster.node(2).log().contains("accepting no clients"));
+    assert!(!cluster.node(2).accepts_amqp());
+    assert_eq!(publish_over_http(&cluster), 503);
+    cluster.rejoin(2);
+    cluster.await_formed();
+    assert_eq!(publish_over_http(&cluster), 200);
+    cluster.await_depth(0, "q", 1);
+}
+
+#[test]
 fn minority_refuses_metadata_changes_and_catches_up() {
     let mut cluster = ClusterBuilder::new().proxied().start();
     let mut client = cluster.channel(2);
@@ -200,5 +235,23 @@ fn minority_refuses_metadata_changes_and_catches_up() {
         e2e::cluster::channel(cluster.amqp(2))
             .is_ok_and(|mut client| client.inspect_queue(1, "theirs").is_ok())
     });
+    cluster.await_formed();
+}
+
+#[test]
+fn nodes_at_the_ends_of_a_broken_link_are_not_ready() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    let cut = |cluster: &Cluster, is_cut| {
+        cluster.cut(0, 2, is_cut);
+        cluster.cut(2, 0, is_cut);
+    };
+    cut(&cluster, true);
+    until("the node between them reports the link", || {
+        cluster.api(1).get_json("problems").to_string().contains("link_broken")
+    });
+    until("only that node is ready", || {
+        [0, 1, 2].map(|node| cluster.node(node).is_ready()) == [false, true, false]
+    });
+    cut(&cluster, false);
     cluster.await_formed();
 }

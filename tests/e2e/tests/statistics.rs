@@ -270,6 +270,7 @@ fn the_startup_probe_waits_for_formation_but_not_for_stopped_nodes() {
     assert_eq!(probe(&cluster), 503);
     assert_ne!(cluster.api(0).get("health/checks/metadata-store/initialized").status, 200);
     assert_eq!(metric(&cluster, 0, "leveret_node_serving", ""), 0);
+    assert_eq!(metric(&cluster, 0, "leveret_metadata_current", ""), 0);
     cluster.spawn(1);
     cluster.start(2);
     cluster.kill(2);
@@ -277,6 +278,7 @@ fn the_startup_probe_waits_for_formation_but_not_for_stopped_nodes() {
     cluster.start(0);
     assert_eq!(probe(&cluster), 200);
     assert_eq!(metric(&cluster, 0, "leveret_node_serving", ""), 1);
+    assert_eq!(metric(&cluster, 0, "leveret_metadata_current", ""), 1);
 }
 
 #[test]

@@ -53,6 +53,8 @@ faults! {
     RestartAfterExpiry,
     /// Two nodes fail one after the other, and the one with the older data returns first.
     StaleNodeFirst,
+    /// All nodes stop, and the one that stopped first runs alone for a while.
+    StartWithoutMajority,
     Join,
     /// A node of an earlier cluster with the same name and secret starts.
     ForeignNode,
@@ -90,7 +92,8 @@ impl Fault {
             | Self::OneWayPartition
             | Self::ConnectionReset
             | Self::ForeignNode
-            | Self::StaleNodeFirst => nodes >= 2,
+            | Self::StaleNodeFirst
+            | Self::StartWithoutMajority => nodes >= 2,
             Self::Join => nodes < MAX_NODES,
             _ => self < Self::BystanderIsolation || nodes >= 3,
         }
@@ -330,6 +333,7 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
             }
             operator.start(node);
         }
+        Fault::StartWithoutMajority => with_assertions::start_without_majority(operator).await,
         Fault::ForeignNode => return with_assertions::start_foreign_node(operator).await,
         Fault::BystanderIsolation => return with_assertions::isolate_bystander(operator).await,
         Fault::RestartAfterExpiry => return with_assertions::restart_after_expiry(operator).await,

@@ -5,6 +5,7 @@
 //!
 //! ```text
 //!  sweep ─► one process per seed ─► scenario ─┬─ workload ─► oracle
+//!                                             ├─ definitions
 //!                                             ├─ delayed
 //!                                             ├─ shovel
 //!                                             ├─ stream
@@ -15,6 +16,7 @@
 
 mod client;
 mod deduplication;
+mod definitions;
 mod delayed;
 mod entropy;
 mod faults;

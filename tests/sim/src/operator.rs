@@ -131,7 +131,6 @@ impl Operator {
         let restarts = Cell::new(0);
         eventually("become healthy", async || {
             self.restart_failed_node(&restarts);
-            self.shrink_stopped_churn_queue().await;
             self.check_healthy().await
         })
         .await;
@@ -153,28 +152,6 @@ impl Operator {
                 host(node).wipe();
             }
             self.start(node);
-        }
-    }
-
-    /// A queue that is declared while a node is down starts with two voters. If one of them is then
-    /// damaged, the queue has no majority, and its log tells the operator to force a shrink.
-    async fn shrink_stopped_churn_queue(&self) {
-        if !self.is_victim_damaged.get() {
-            return;
-        }
-        let (node, path) = (self.intact_node(), "queues/quorum/%2F/churn.Quorum");
-        let status = http::get(node, &format!("{path}/status")).await;
-        let Ok(Value::Array(members)) = status else { return };
-        let has_lost_member = members.iter().any(|member| member["Raft State"] == "lost");
-        let is_intact_voter =
-            |member: &&Value| member["Membership"] == "voter" && member["Raft State"] != "lost";
-        let intact: Vec<&Value> = members.iter().filter(is_intact_voter).collect();
-        if has_lost_member && let [survivor] = intact[..] {
-            let body = json!({"node": survivor["Node Name"], "force": true});
-            let path = format!("{path}/replicas/force-shrink");
-            if http::request(node, "POST", &path, &body).await.is_ok() {
-                trace::count("forced shrinks by the operator");
-            }
         }
     }
 

@@ -3,13 +3,14 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use futures_util::future::{join_all, join3, join5};
+use futures_util::future::{join_all, join4, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
 use crate::client::amqp::Client;
 use crate::client::http;
 use crate::deduplication::DeduplicationFlow;
+use crate::definitions;
 use crate::delayed::DelayedFlow;
 use crate::entropy::{one_in, pick, sleep_up_to};
 use crate::faults::{self, Fault};
@@ -36,6 +37,7 @@ pub(crate) async fn run(plan: Plan) {
         )
         .await;
     operator.declare_queue("restricted", operator.random_kind(), json!({})).await;
+    definitions::declare(operator).await;
     let delayed = Box::pin(DelayedFlow::declare(operator)).await;
     let shovel = Box::pin(ShovelFlow::declare(operator)).await;
     let deduplication = Box::pin(DeduplicationFlow::declare(operator)).await;
@@ -47,6 +49,7 @@ pub(crate) async fn run(plan: Plan) {
     check.await.expect("a new queue does not respond").expect("a client failed without a fault");
 
     let (has_churn, has_revocations) = (Cell::new(one_in(2)), Cell::new(one_in(3)));
+    let has_changes = Cell::new(true);
     let clients = join5(
         join_all(flows.iter().map(|flow| flow.run(operator))),
         repeat(operator, &has_churn, async |node| workload::churn(operator, node).await),
@@ -54,7 +57,8 @@ pub(crate) async fn run(plan: Plan) {
             workload::revoke_access(operator, node, "restricted").await
         }),
         join_all(delayed.iter().map(DelayedFlow::run)),
-        join3(
+        join4(
+            repeat(operator, &has_changes, async |node| definitions::change(operator, node).await),
             join_all(shovel.iter().map(ShovelFlow::run)),
             join_all(deduplication.iter().map(DeduplicationFlow::run)),
             join_all(stream.iter().map(StreamFlow::run)),
@@ -64,6 +68,7 @@ pub(crate) async fn run(plan: Plan) {
         sleep_up_to(2000).await;
         inject_faults(operator).await;
         has_churn.set(false);
+        has_changes.set(false);
         has_revocations.set(false);
         if let Some(delayed) = &delayed {
             delayed.is_publishing.set(false);

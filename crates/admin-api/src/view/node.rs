@@ -25,6 +25,10 @@ pub struct NodeStats {
     pub started_at_ms: u64,
     /// False until recovery is complete.
     pub serving: bool,
+    /// Whether the node holds a read lease, which shows that it has every completed change.
+    pub metadata_current: bool,
+    /// The names of the nodes that serve queues, but that this node cannot reach.
+    pub broken_links: Vec<String>,
     /// Whether the node is in maintenance mode.
     pub draining: bool,
     /// Resident memory.

@@ -162,10 +162,6 @@ impl Session {
         if let Some(channel) = self.channels.get_mut(number) {
             channel.content = ContentState::Body { mandatory, assembly };
         }
-        // Block within a message: large partial messages on many channels could exhaust memory.
-        if self.alarm.is_active() {
-            self.block();
-        }
         Ok(None)
     }
 
@@ -177,9 +173,6 @@ impl Session {
         mandatory: bool,
         message: Message,
     ) -> FrameResult {
-        if self.alarm.is_active() {
-            self.block();
-        }
         let Some(channel) = self.channels.get_mut(number) else { return Ok(None) };
         channel.counts.published += 1;
         let confirm = channel.confirms.as_mut().map(|confirms| confirms.allocate_number());
@@ -195,6 +188,16 @@ impl Session {
         let max = self.config.max_message_size;
         let text = format!("message size {size} is larger than configured max size {max}");
         MethodFailure { channel, ids: publish::IDS, error: Error::precondition_failed(text) }
+    }
+}
+
+/// Whether `input` starts with a frame of a publish: its method, its header or a part of its body.
+pub(super) fn starts_with_publish_frame(input: &[u8]) -> bool {
+    const METHOD: u8 = FrameKind::Method as u8;
+    match *input {
+        [METHOD, _, _, _, _, _, _, 0, 60, 0, 40, ..] => true,
+        [kind, ..] => kind == FrameKind::Header as u8 || kind == FrameKind::Body as u8,
+        [] => false,
     }
 }
 

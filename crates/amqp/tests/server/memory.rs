@@ -128,8 +128,10 @@ async fn stalled_partial_messages_are_evicted_for_active_publisher() {
 async fn disconnect_of_blocked_publisher_is_detected() {
     let (mut client, server) = connect(&budget()).await;
     server.mailbox.post_one(Event::Blocked { reason: "low on memory".into() });
+    // The response shows that the connection has seen the alarm.
+    server.mailbox.request_status().await.unwrap();
     client.publish(1).await;
-    server.shared.wait_until(|log| log.iter().any(|line| line == "publish 1")).await;
+    while server.mailbox.request_status().await.unwrap().session.state != "blocked" {}
     drop(client);
     // Sooner than the first regular heartbeat.
     timeout(Duration::from_secs(3), server.task).await.unwrap().unwrap();

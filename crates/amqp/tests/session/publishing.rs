@@ -298,13 +298,13 @@ fn alarm_blocks_only_publishers() {
     assert_eq!(harness.take_settlements(), [(vec![1], Outcome::Accept)]);
     assert_eq!(harness.session.status().state, "blocking");
     harness.take_frames();
-    // The first publish is accepted and blocks the connection; the second is not parsed.
+    // Not even the first message is accepted.
     harness.publish(1, "", "q", b"one");
     harness.publish(1, "", "q", b"two");
     assert_eq!(harness.take_method(0), blocked);
     assert_eq!(harness.session.status().state, "blocked");
     assert!(!harness.session.wants_read());
-    assert!(matches!(&harness.requests[..], [Request::Publish(Publish { .. })]));
+    assert!(harness.requests.is_empty());
     // Deliveries continue.
     harness.deliver(1, consumer, 2);
     assert_eq!(harness.take_frames().len(), 3);
@@ -345,11 +345,13 @@ fn a_blocked_publisher_can_be_closed() {
 fn alarm_blocks_within_multi_frame_publish() {
     // Each channel can hold a partial message in memory, so reading stops within the message.
     let (mut harness, blocked) = with_alarm();
+    harness.event(Event::Unblocked);
     let mut bytes = bytes::BytesMut::new();
     amqp_codec::publish::write(&mut bytes, 1, "", "q", false, &[0, 0], &[1; 9000], 4096);
-    harness.feed(&bytes[..20]);
+    harness.feed(&bytes[..5000]);
     assert_eq!(harness.take_frames(), []);
-    harness.feed(&bytes[20..]);
+    harness.event(Event::Blocked { reason: "low on memory".to_owned() });
+    harness.feed(&bytes[5000..]);
     assert_eq!(harness.take_method(0), blocked);
     assert!(harness.requests.is_empty() && !harness.session.wants_read());
     harness.event(Event::Unblocked);

@@ -49,10 +49,7 @@ pub(super) fn start(
     access: Access,
     request: MoveRequest,
 ) -> Result<MoveStatus, Refusal> {
-    // The ID of a move must contain the node number.
-    if !node.is_joined() {
-        return Err(Refusal::unavailable("this node has not joined its cluster yet; try again"));
-    }
+    node.check_joined()?;
     node.mover.start(Arc::clone(node), node.gateway.connections.internal().id, access, request)
 }
 

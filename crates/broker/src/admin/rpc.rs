@@ -276,7 +276,7 @@ impl ChannelHandler for Node {
                 );
             }
         };
-        tokio::spawn(async move {
+        runtime::task::spawn(async move {
             let bytes = handle_request(&self, request).await;
             if bytes.len() > MAX_PAYLOAD_BYTES {
                 tracing::warn!(
@@ -376,7 +376,7 @@ pub(super) async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> V
 async fn take_local_snapshots(node: &Node, queues: Vec<QueueId>) -> Vec<(u64, String)> {
     let mut failed = Vec::new();
     for queue in queues {
-        if let Err(error) = node.cluster.host.take_snapshot(GroupId::from(queue)).await {
+        if let Err(error) = node.cluster.host.compact_log(GroupId::from(queue)).await {
             failed.push((queue.0, error.to_string()));
         }
     }

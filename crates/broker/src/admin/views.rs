@@ -302,6 +302,8 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         cpu_time: usage::cpu_time(),
         started_at_ms: node.started_at_ms,
         serving: !stopping && node.has_started.load(Ordering::Acquire),
+        metadata_current: node.metadata_store.read_lease.is_valid(),
+        broken_links: node.cluster.broken_links(),
         draining: stopping || *node.maintenance.borrow(),
         memory_used: usage.resident,
         memory_limit: resources.memory_limit,

@@ -79,11 +79,12 @@ pub(super) async fn join(
         cluster.start_metadata_group(log).await.map_err(StartError::new)?;
     }
     let state = router.state();
-    let local_record = state.node(opened.local.node).filter(|_| state.is_bootstrapped());
-    let initial_number = local_record.map(|node| node.number);
-    let (number_sender, number) = watch::channel(initial_number);
-
     let is_only_voter = cluster.is_only_voter();
+    // Any other node may have missed changes, and waits for the controller to confirm its number.
+    let local_record =
+        state.node(opened.local.node).filter(|_| is_only_voter && state.is_bootstrapped());
+    let (number_sender, number) = watch::channel(local_record.map(|node| node.number));
+
     if let Some(listener) = &config.listeners.peer
         && !config.cluster.secret.is_empty()
     {
@@ -119,6 +120,12 @@ pub(super) async fn join(
     }
     let mut tasks = vec![
         spawn_critical("metadata proposer", &opened.failed_sender, proposer_loop),
+        spawn_critical("read lease", &opened.failed_sender, Arc::clone(&cluster).hold_read_lease()),
+        spawn_critical(
+            "metadata store",
+            &opened.failed_sender,
+            Arc::clone(&metadata_store).save_changes(),
+        ),
         spawn_critical(
             "lease expiry",
             &opened.failed_sender,

@@ -26,7 +26,7 @@ fn vhost(name: &str) -> Command {
 
 /// Applies an entry and returns a short description of each result.
 fn apply(fixture: &Fixture, entry: CommittedEntry) -> Vec<String> {
-    let results =
+    let (results, _) =
         fixture.running.node.metadata_store.apply_committed(&[entry]).expect("the entry decodes");
     results
         .into_iter()

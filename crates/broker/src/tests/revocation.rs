@@ -1,15 +1,24 @@
 //! Forced closes, and deleted users and vhosts on a node that catches up by snapshot.
 
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::AdminApi;
+use admin_api::view::message::{GetMode, GetRequest};
 use client_api::request::{Error, Event, Publish, Reply, Request};
 use client_api::session::ClientSession;
 use metadata::command::Command;
 use metadata::objects::user::User;
 use metadata::objects::vhost::Vhost;
+use model::address::ClientAddress;
 use model::message::Message;
 
 use super::fixture::{Fixture, queue};
+use crate::admin::AdminBackend;
+
+const LOOPBACK: ClientAddress =
+    ClientAddress { ip: IpAddr::V4(Ipv4Addr::LOCALHOST), is_proxied: false };
 
 /// Connects `guest` to one node, changes another, and installs its snapshot on the first.
 async fn check_closed_by_snapshot(delete: Command, recreate: bool, reason: &str) {
@@ -67,4 +76,29 @@ async fn a_forced_close_rolls_back_a_commit() {
     let reply = client.gateway.call(commit).await;
     assert!(matches!(&reply, Reply::Refused(error) if error.code == 320), "{reply:?}");
     assert_eq!(fixture.view("q").await.ready, 0);
+}
+
+#[tokio::test]
+async fn an_http_get_returns_the_messages_that_it_took_before_a_revocation() {
+    const COUNT: u32 = 500;
+    let fixture = Fixture::start().await;
+    let (mut client, node) = (fixture.client().await, &fixture.running.node);
+    client.declare(queue("q")).await;
+    for _ in 0..COUNT {
+        client.publish("q", false, b"");
+    }
+    let backend = AdminBackend::new(Arc::clone(node));
+    let user = backend.authenticate("guest", Some(b"guest"), Some(LOOPBACK)).await.unwrap();
+    let (vhost, queue) = ("/".into(), "q".into());
+    let request =
+        GetRequest { user, vhost, queue, count: COUNT, max_bytes: usize::MAX, mode: GetMode::Ack };
+    let mut memory = node.memory.http.charge(1 << 20);
+    let revoke = async {
+        while fixture.view("q").await.ready == u64::from(COUNT) {}
+        node.metadata_store.submit(Command::DeleteUser { name: "guest".into() }).await.unwrap();
+    };
+    let (messages, ()) = tokio::join!(backend.get(request, &mut memory), revoke);
+    let left = fixture.view("q").await.ready;
+    assert!(left > 0, "the revocation came too late");
+    assert_eq!(messages.unwrap().len() as u64 + left, u64::from(COUNT));
 }

@@ -59,33 +59,6 @@ fn created() -> Outcome {
 }
 
 #[tokio::test(start_paused = true)]
-async fn result_waits_for_connected_peers_to_apply() {
-    let mut fixture = fixture();
-    fixture.proposer.on_up(OTHER);
-    fixture.proposer.on_up(THIRD);
-    fixture.proposer.on_leader_changed(4, Some(OTHER));
-    let submitted = fixture.submit(b"a");
-    assert_eq!(fixture.next_proposal().await, (OTHER, 1, vec![Bytes::from_static(b"a")]));
-    fixture.proposer.on_command_applied(9, 1, Ok(created()));
-    fixture.proposer.on_peer_applied(OTHER, 9);
-    tokio::task::yield_now().await;
-    assert!(!submitted.is_finished(), "node 3 has not applied the command");
-    fixture.proposer.on_down(THIRD);
-    assert_eq!(submitted.await.unwrap(), Ok(created()));
-
-    let started_at = Instant::now();
-    let submitted = fixture.submit(b"b");
-    assert_eq!(fixture.next_proposal().await.1, 2);
-    fixture.proposer.on_command_applied(10, 2, Ok(created()));
-    assert_eq!(
-        submitted.await.unwrap(),
-        Ok(created()),
-        "an unresponsive peer must not block the result"
-    );
-    assert!(started_at.elapsed() <= PROPAGATION_TIMEOUT * 2);
-}
-
-#[tokio::test(start_paused = true)]
 async fn submit_without_majority_times_out_then_fails_fast() {
     let mut fixture = fixture();
     let started_at = Instant::now();
@@ -94,7 +67,7 @@ async fn submit_without_majority_times_out_then_fails_fast() {
         refused.to_string(),
         "INTERNAL_ERROR - metadata: no majority of the cluster is reachable"
     );
-    assert!(started_at.elapsed() <= MAJORITY_TIMEOUT + PROPAGATION_TIMEOUT);
+    assert!(started_at.elapsed() <= MAJORITY_TIMEOUT);
     let started_at = Instant::now();
     assert!(fixture.submit(b"b").await.unwrap().is_err());
     assert_eq!(started_at.elapsed(), Duration::ZERO);
@@ -115,8 +88,7 @@ async fn unapplied_commands_are_resent_to_new_leader() {
     assert_eq!(fixture.next_proposal().await.1, 1);
     let second = fixture.submit(b"b");
     assert_eq!(fixture.next_proposal().await.1, 2);
-    fixture.proposer.on_peer_applied(OTHER, 99);
-    fixture.proposer.on_command_applied(5, 1, Ok(created()));
+    fixture.proposer.on_command_applied(1, Ok(created()));
     assert!(first.await.unwrap().is_ok());
     fixture.proposer.on_leader_changed(2, None);
     *fixture.transport.accepts.lock() = false;
@@ -125,7 +97,7 @@ async fn unapplied_commands_are_resent_to_new_leader() {
     assert_eq!(fixture.next_proposal().await, (LOCAL.node, 2, vec![Bytes::from_static(b"b")]));
     *fixture.transport.accepts.lock() = true;
     assert_eq!(fixture.next_proposal().await, (LOCAL.node, 2, vec![Bytes::from_static(b"b")]));
-    fixture.proposer.on_command_applied(6, 2, Err(Refusal::not_found("x")));
+    fixture.proposer.on_command_applied(2, Err(Refusal::not_found("x")));
     assert_eq!(second.await.unwrap(), Err(Refusal::not_found("x")));
     fixture.proposer.on_gap(2);
     assert_eq!(fixture.proposer.leader(), Some(LOCAL.node));
@@ -142,19 +114,4 @@ async fn command_covered_by_snapshot_has_unknown_outcome() {
     assert_eq!(dedup.check_and_record(LOCAL, 1), SeqCheck::New);
     fixture.proposer.on_snapshot_installed(dedup.last_applied(LOCAL));
     assert!(submitted.await.unwrap().unwrap_err().text.contains("not known"));
-}
-
-#[test]
-fn catching_up_needs_a_barrier_after_each_reconnection() {
-    let proposer = Proposer::new(LOCAL);
-    proposer.on_members_changed(vec![LOCAL.node, OTHER, THIRD], Vec::new());
-    proposer.on_leader_changed(1, Some(OTHER));
-    for barrier in [1, 2] {
-        assert!(!proposer.confirm_caught_up());
-        proposer.on_up(OTHER);
-        assert!(!proposer.confirm_caught_up() && !proposer.confirm_caught_up());
-        proposer.on_command_applied(barrier, barrier, Ok(Outcome::default()));
-        assert!(proposer.confirm_caught_up());
-        proposer.on_down(OTHER);
-    }
 }

@@ -37,7 +37,7 @@ impl WriterTask {
             task.step(epoch.elapsed());
             task.result.is_none().then_some(task.writer.wake_at)
         };
-        tokio::spawn(async move {
+        runtime::task::spawn(async move {
             while let Ok(Some(wake_at)) = runtime::task::spawn_blocking(step.clone()).await {
                 let woken = queue.task_wakeup.notified();
                 match wake_at {

@@ -80,12 +80,12 @@ pub(super) async fn check_runtime_stall(client_runtime: &Handle) -> Option<ApiRe
     }
 }
 
-/// Checks that the node has started and is not in maintenance mode.
+/// Checks that the node has started, is not cut off from others and is not in maintenance mode.
 #[utoipa::path(get, path = "/health/checks/is-in-service",
     responses((status = 200), (status = 503)))]
 async fn check_in_service<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     let stats = api.node.stats();
-    if stats.serving && !stats.draining {
+    if stats.serving && stats.metadata_current && stats.broken_links.is_empty() && !stats.draining {
         ok(json!({}))
     } else {
         failed("this rabbit is not in service", json!({}))
@@ -527,7 +527,8 @@ async fn check_certificates<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     })
 }
 
-/// Checks that the node can accept AMQP connections.
+/// Checks that the node can accept AMQP connections, has current metadata and reaches every
+/// running node.
 #[utoipa::path(get, path = "/health/checks/ready-to-serve-clients",
     responses((status = 200), (status = 503)))]
 async fn check_ready<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
@@ -537,6 +538,13 @@ async fn check_ready<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     }
     if !stats.serving || stats.draining {
         return failed("the node is booting or in maintenance mode", json!({}));
+    }
+    if !stats.metadata_current {
+        return failed("the node cannot confirm that its metadata is current", json!({}));
+    }
+    if !stats.broken_links.is_empty() {
+        let details = json!({"nodes": stats.broken_links});
+        return failed("the node cannot reach other nodes that are running", details);
     }
     if !stats.listeners.iter().any(|listener| listener.protocol.starts_with("amqp")) {
         return failed("there are no active listeners for AMQP clients", json!({}));

@@ -68,7 +68,7 @@ async fn publish<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         message: Message::from_parts(name, &routing_key, &properties, &body),
         user: cx.user.clone(),
     };
-    match cx.node.publish(request).await.map_err(|refusal| publish_error(&refusal))? {
+    match cx.node.publish(request).await.map_err(publish_error)? {
         PublishOutcome::Routed => Ok(ApiResponse::Json(json!({"routed": true}))),
         PublishOutcome::Unroutable => Ok(ApiResponse::Json(json!({"routed": false}))),
         PublishOutcome::Rejected => {
@@ -85,7 +85,10 @@ async fn publish<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Formats a refusal as RabbitMQ does, which publishes on a temporary channel and reports its close
 /// code and reason.
-fn publish_error(refusal: &Refusal) -> ApiError {
+fn publish_error(refusal: Refusal) -> ApiError {
+    if refusal.code == 541 {
+        return refusal.into();
+    }
     ApiError::bad_request(format!("{} {refusal}", refusal.code))
 }
 

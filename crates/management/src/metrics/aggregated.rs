@@ -87,6 +87,8 @@ pub fn write_node(families: &mut MetricFamilies, node: &NodeStats, now_ms: u64) 
     families.gauge("rabbitmq_alarms_free_disk_space_watermark", help, u64::from(node.disk_alarm));
     let help = "is 1 once recovery is complete and clients are served";
     families.gauge("leveret_node_serving", help, u64::from(node.serving));
+    let help = "1 if the node can confirm that its metadata is current";
+    families.gauge("leveret_metadata_current", help, u64::from(node.metadata_current));
 }
 
 pub fn write_journal(families: &mut MetricFamilies, node: &NodeStats) {

@@ -50,8 +50,10 @@ pub(super) enum ProblemKind {
     FileDescriptorsLow,
     NodeUnreachable,
     NodeUnresponsive,
+    LinkBroken,
     NodeDrained,
     MetadataNoMajority,
+    MetadataOutdated,
     JournalDamaged,
     JournalNotServed,
     JournalOutOfSync,
@@ -176,6 +178,22 @@ impl ProblemKind {
             Self::MetadataNoMajority => {
                 (Critical, Cluster, "No metadata majority in", MAJORITY_REMEDY, "cluster_status")
             }
+            Self::LinkBroken => (
+                Critical,
+                Node,
+                "A broken link to another node on",
+                "Repair the network between the two nodes, or stop one of them. Meanwhile, use the \
+                 nodes that are ready.",
+                "cluster_status",
+            ),
+            Self::MetadataOutdated => (
+                Critical,
+                Node,
+                "Outdated metadata on",
+                "Use other nodes. Check this node's links to the metadata leader, its disk and its \
+                 CPU load.",
+                "cluster_status",
+            ),
             Self::JournalDamaged => (
                 Critical,
                 Node,

@@ -151,6 +151,12 @@ fn check_nodes(facts: &Facts, findings: &mut Findings) {
             findings.add(ProblemKind::NodeUnresponsive, cause, ProblemExample::named(name));
         }
     }
+    let nodes = facts.stats.nodes.values().filter_map(|info| info.stats.as_ref());
+    for stats in nodes.filter(|stats| !stats.broken_links.is_empty()) {
+        let (name, peers) = (&stats.name, stats.broken_links.join(", "));
+        let cause = format!("{name} is not ready, because it cannot reach running nodes: {peers}.");
+        findings.add(ProblemKind::LinkBroken, cause, ProblemExample::named(name));
+    }
     for node in facts.state.nodes() {
         if facts.health.node(node.id) == MemberHealth::DiskStalled {
             let name = facts.names.name_of(node.id);
@@ -233,6 +239,15 @@ fn check_metadata(facts: &Facts, findings: &mut Findings) {
             missing.join(", ")
         );
         findings.add(ProblemKind::MetadataNoMajority, cause, ProblemExample::default());
+        return;
+    }
+    let nodes = facts.stats.nodes.values().filter_map(|info| info.stats.as_ref());
+    for NodeStats { name, .. } in nodes.filter(|stats| !stats.metadata_current) {
+        let cause = format!(
+            "{name} cannot confirm that it has every change. It is not ready, and nacks messages \
+             that it cannot route."
+        );
+        findings.add(ProblemKind::MetadataOutdated, cause, ProblemExample::named(name));
     }
 }
 

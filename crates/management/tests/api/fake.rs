@@ -1064,6 +1064,7 @@ impl AdminApi for FakeNode {
             processors: 2,
             started_at_ms: 1_700_000_000_000,
             serving: !inner.not_serving,
+            metadata_current: true,
             memory_used: 50_000_000,
             memory_limit: 1_000_000_000,
             memory_alarm: inner.alarm,

@@ -153,7 +153,12 @@ async fn replication_problems_name_their_queues() {
     declare(&api, "small", &[LOCAL_ID], RaftRole::Leader);
     api.node.add_node("leveret@b", peer_report(B, &[leaderless, lost, damaged, failed, lagging]));
     let damaged_queues = [damaged.0].into();
-    let node = Some(NodeStats { name: "leveret@c".into(), damaged_queues, ..NodeStats::default() });
+    let node = Some(NodeStats {
+        name: "leveret@c".into(),
+        metadata_current: true,
+        damaged_queues,
+        ..NodeStats::default()
+    });
     api.node.add_node("leveret@c", NodeReport { node, ..peer_report(C, &[damaged, lagging]) });
     api.node.set_lost_members(&[lost]);
     api.node.mark_lagging(C);

@@ -6,10 +6,9 @@ use metadata::effective::QueueSettings;
 use metadata::routes::VhostRoutes;
 use model::id::{QueueId, Seq};
 use model::message::Message;
-use queue_core::effect::DeadLetterReason;
 
 use super::{PendingLetter, SourceQueue};
-use crate::command::Content;
+use crate::command::{Content, Enqueue};
 use crate::context::ShardContext;
 use crate::dead_letter::{self, DeathInfo};
 use crate::discards::DiscardReason;
@@ -29,8 +28,6 @@ pub(super) struct RoutedLetter {
     pub(super) targets: Vec<QueueId>,
     /// The reason to count if `targets` is empty.
     pub(super) discard_reason: DiscardReason,
-    /// Whether this fans out a message that was already a dead letter, with no client involved.
-    pub(super) multiplies_dead_letter: bool,
 }
 
 impl RoutedLetter {
@@ -71,11 +68,13 @@ impl RoutedLetter {
             } else {
                 DiscardReason::DeadLetterUnroutable
             },
-            multiplies_dead_letter: targets.len() > 1
-                && message.is_dead_lettered()
-                && reason != DeadLetterReason::Rejected,
             targets,
         }
+    }
+
+    /// The memory that one copy occupies on its way to a target.
+    pub(super) fn bytes(&self) -> u64 {
+        (self.content.message().encoded_len() + Enqueue::OVERHEAD) as u64
     }
 
     /// Needs no cycle detection, because a message passes through a delay queue only once.
@@ -94,21 +93,16 @@ impl RoutedLetter {
             options: Router::delivery_options(&due.message),
             content: Content::for_targets(due.message, matched.len()),
             discard_reason: DiscardReason::DelayedUnroutable,
-            multiplies_dead_letter: false,
             targets: matched.into_iter().map(|(id, _)| id).collect(),
         }
     }
 }
 
-/// Whether unroutable messages are kept and routed again. A delay queue drops them, as an exchange
-/// does, unless this node may not know their bindings yet.
+/// Whether unroutable messages are kept and routed again. Only at-least-once dead-lettering always
+/// keeps them, but no queue drops a message whose binding this node may not know yet.
 pub(super) fn keeps_unroutable(cx: &ShardContext, source: SourceQueue<'_>) -> bool {
     let settings = source.queue.settings();
-    if settings.is_delay_queue {
-        !cx.cluster.has_current_metadata()
-    } else {
-        settings.at_least_once
-    }
+    (settings.at_least_once && !settings.is_delay_queue) || !cx.cluster.has_current_metadata()
 }
 
 /// Whether a fan-out loop must be cut early. When n queues dead-letter to each other, cycle
@@ -130,7 +124,7 @@ pub(super) fn target_settings(cx: &ShardContext, queue: QueueId) -> QueueSetting
 pub(super) struct RoutingVersion {
     routes: Weak<VhostRoutes>,
     target: Option<DeadLetterTarget>,
-    keeps_unroutable: bool,
+    pub(super) keeps_unroutable: bool,
 }
 
 impl RoutingVersion {

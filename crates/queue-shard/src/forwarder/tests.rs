@@ -12,7 +12,7 @@ use queue_core::settings::{Semantics, Settings};
 
 use super::*;
 use crate::body_cache::CachedBody;
-use crate::command::QueueOp;
+use crate::command::{QueueCounts, QueueOp};
 use crate::spec::{DeadLetterTarget, Placement};
 
 /// A forwarder with simulated target queues.
@@ -24,6 +24,8 @@ struct Fixture {
     forwarder: Forwarder,
     last_seq: Seq,
     pending_receipts: Vec<ForwardReceipt>,
+    /// The targets whose consumers keep up.
+    draining: Vec<QueueId>,
 }
 
 impl Fixture {
@@ -52,6 +54,7 @@ impl Fixture {
             forwarder: Forwarder::default(),
             last_seq: Seq(0),
             pending_receipts: Vec::new(),
+            draining: Vec::new(),
         }
     }
 
@@ -115,6 +118,10 @@ impl Fixture {
                     ..
                 }) => {
                     self.pending_receipts.push(*receipt);
+                }
+                Command::Queue(target, QueueOp::Count { reply_tx }) => {
+                    let is_draining = self.draining.contains(&target);
+                    send_reply(reply_tx, Some(QueueCounts { ready: 0, consumers: 1, is_draining }));
                 }
                 other => panic!("{other:?}"),
             }
@@ -230,4 +237,25 @@ fn only_large_fanout_loops_are_cut() {
     assert!((0..=6).all(|visited| !route::exceeds_loop_copy_limit(visited, 6 - visited)));
     assert!(!route::exceeds_loop_copy_limit(0, 5_000) && !route::exceeds_loop_copy_limit(1, 5_000));
     assert!(route::exceeds_loop_copy_limit(2, 10));
+}
+
+#[test]
+fn during_an_alarm_a_fanout_proceeds_only_while_all_targets_drain() {
+    let mut fixture = Fixture::new(false);
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
+    let a = fixture.declare("a");
+    fixture.expire(1, 300_000);
+    assert_eq!(fixture.serve(a, Some(true)), [1], "one target needs no more space");
+
+    let b = fixture.declare("b");
+    fixture.expire(5, 300_000);
+    fixture.draining = vec![a];
+    assert!(fixture.serve(a, Some(true)).is_empty());
+    assert!(fixture.forwarder.is_caught_up(), "later messages are not held up");
+    fixture.draining = vec![a, b];
+    assert_eq!(fixture.serve(a, Some(true)), [2, 3], "b has not confirmed its allowance");
+    fixture.draining = vec![b];
+    assert_eq!(fixture.serve(b, Some(true)), [2, 3]);
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: false });
+    assert_eq!(fixture.serve(b, Some(true)), [4, 5, 6]);
 }

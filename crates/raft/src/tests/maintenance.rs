@@ -433,3 +433,20 @@ async fn new_leader_commits_although_it_cannot_read_entries_that_the_followers_h
     cluster.wait_for_entries(&cluster.ids(), 5).await;
     assert!(cluster.host(node(3)).damaged_streams().contains(GROUP.stream()));
 }
+
+#[tokio::test(start_paused = true)]
+async fn hibernating_members_give_up_their_logs_when_space_is_short() {
+    let mut cluster = Cluster::new(3);
+    cluster.hibernate_after(Duration::from_secs(2));
+    let leader = cluster.create_group().await;
+    (0..10).for_each(|number| cluster.propose(leader, payload(number)));
+    cluster.wait_for_entries(&cluster.ids(), 10).await;
+    cluster.wait_for_hibernation(&cluster.ids()).await;
+    for id in cluster.ids() {
+        assert_eq!(cluster.recorded(id).purged, 0, "the log is within the budget");
+        cluster.host(id).set_space_short(true);
+        cluster.recorder(id).wait_until("log purge", |recorded| recorded.purged >= 10).await;
+    }
+    cluster.propose(leader, "more");
+    cluster.wait_for_entries(&cluster.ids(), 11).await;
+}

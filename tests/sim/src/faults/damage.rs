@@ -53,6 +53,8 @@ fn damage_file(disk: &SimDisk, fault: Fault) {
     let files: Vec<(PathBuf, Vec<u8>)> = disk
         .paths()
         .into_iter()
+        // The ballast file is never read, and its size would attract much of the damage.
+        .filter(|path| !path.ends_with("ballast"))
         .filter_map(|path| disk.bytes(&path).map(|bytes| (path, bytes)))
         .collect();
     let (path, bytes) = files

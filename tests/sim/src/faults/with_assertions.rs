@@ -55,6 +55,23 @@ pub(super) async fn start_foreign_node(operator: &Operator) -> bool {
     true
 }
 
+/// A node that may have missed changes must not serve clients before it has caught up.
+pub(super) async fn start_without_majority(operator: &Operator) {
+    let first = pick(&operator.nodes());
+    let others = operator.nodes_except(first);
+    host(first).terminate().await;
+    sleep_up_to(5000).await;
+    join_all(others.iter().map(|node| host(*node).terminate())).await;
+    operator.start(first);
+    sleep(Duration::from_secs(5)).await;
+    let is_ready = health_check(first, "ready-to-serve-clients").await.is_ok();
+    let is_admitted = succeeds_promptly(Client::connect(first, "guest")).await;
+    assert!(!is_ready && !is_admitted, "a node that started without a majority serves clients");
+    for node in others {
+        operator.start(node);
+    }
+}
+
 pub(super) async fn isolate_bystander(operator: &Operator) -> bool {
     let mut candidates = operator.nodes();
     candidates.retain(|node| !operator.plan.pair.is_some_and(|pair| pair.contains(node)));

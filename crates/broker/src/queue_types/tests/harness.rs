@@ -173,6 +173,10 @@ impl ClusterStatus for TestClusterHandle {
         false
     }
 
+    fn has_current_metadata(&self) -> bool {
+        true
+    }
+
     fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
         true
     }

@@ -43,9 +43,18 @@ impl ShardStorage for NoopBackend {
     }
 }
 
-impl ClusterStatus for NoopBackend {
+#[derive(Debug)]
+pub(super) struct StubCluster {
+    pub(super) has_alarm: bool,
+}
+
+impl ClusterStatus for StubCluster {
     fn has_alarm(&self) -> bool {
-        false
+        self.has_alarm
+    }
+
+    fn has_current_metadata(&self) -> bool {
+        true
     }
 
     fn may_consume(&self, _: &str, _: u64, _: &QueueSpec) -> bool {
@@ -75,7 +84,7 @@ pub(super) fn test_context() -> ShardContext {
         inbox,
         shards,
         router: Arc::new(Router::new(state)),
-        cluster: Arc::new(NoopBackend),
+        cluster: Arc::new(StubCluster { has_alarm: false }),
         publish_timeout: Millis(1),
         ack_delay: Millis(0),
         delete_requests: tokio::sync::mpsc::unbounded_channel().0,

@@ -1,0 +1,46 @@
+//! A file that holds disk space for the next start, which writes the identity and opens RocksDB.
+//!
+//! Without it, a node on a full disk could not start, and so could not deliver the messages that
+//! fill the disk.
+
+use std::io;
+use std::path::Path;
+
+use journal::disk::{self, Access};
+
+const FILE: &str = "ballast";
+/// Twice the write buffer of the metadata store, which RocksDB may flush when it opens.
+const BYTES: u64 = 2 << 20;
+
+/// Deletes the file if the disk lacks the space for a start. Blocks.
+pub(super) fn release_if_needed(directory: &Path) {
+    let disk = disk::current();
+    if disk.free_bytes(directory).is_ok_and(|free| free < BYTES)
+        && disk.remove(&directory.join(FILE)).is_ok()
+    {
+        tracing::warn!("the disk is full; deleted the ballast file in order to start");
+        // Some file systems reuse the space only once the deletion is durable.
+        drop(disk.sync_dir(directory));
+    }
+}
+
+/// Creates the file, unless it exists or the disk is almost full. Blocks.
+pub(super) fn restore(directory: &Path) {
+    let (disk, path) = (disk::current(), directory.join(FILE));
+    let write = || -> io::Result<()> {
+        let length = disk.open(&path, Access::Read).and_then(|file| file.length());
+        if length.is_ok_and(|length| length >= BYTES) || disk.free_bytes(directory)? < 2 * BYTES {
+            return Ok(());
+        }
+        // Random data, because a file system may compress zeros.
+        let (file, mut block) = (disk.create(&path)?, vec![0_u8; 128 << 10]);
+        rand::fill(&mut block[..]);
+        (0..BYTES).step_by(block.len()).try_for_each(|offset| file.write_at(&block, offset))
+    };
+    if let Err(error) = write() {
+        tracing::warn!(
+            file = %path.display(), %error,
+            "failed to write the ballast file; the node may be unable to start on a full disk"
+        );
+    }
+}

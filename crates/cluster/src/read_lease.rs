@@ -1,0 +1,241 @@
+//! Read leases, by which a node knows that its metadata is current (ADR 0082).
+//!
+//! ```text
+//!  holder ── renewal ─► leader ── confirms its leadership ─► grant with the commit index
+//!  holder ── applies that index ─► current until the lease ends, counted from the renewal
+//! ```
+//!
+//! A change is *propagated* once every other node has either applied it or holds no lease from
+//! before it. A request completes only then, so its effect is visible on every current node.
+
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use model::id::NodeId;
+use model::time::Millis;
+use peer::responder::Responder;
+use runtime::lease_clock;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+pub use self::table::Change;
+use self::table::{Grant, LEASE, Renewal, Table};
+use crate::{Cluster, METADATA_GROUP, channel};
+
+const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time between failed renewals, and between questions to the leader about a lagging node.
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// A node that holds a lease for this long without being connected is running behind a broken
+/// link. The lease of one that has stopped ends sooner.
+const BROKEN_LINK_DELAY: Duration = Duration::from_millis(LEASE.0 * 3 / 2);
+/// How long a stopping node tries to give up its lease.
+const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The lease of this node, and what it knows about those of the others.
+#[derive(Debug)]
+pub struct ReadLease {
+    table: watch::Sender<Table>,
+    /// A copy of [`Table::valid_until`] for the message path.
+    valid_until: AtomicU64,
+    /// Requests a renewal now, because its grant says which nodes hold no lease.
+    renew_now: Notify,
+}
+
+impl ReadLease {
+    /// Creates the state of a node that has applied the log up to `applied`, and holds no lease.
+    pub(crate) fn new(local_id: NodeId, applied: u64) -> Self {
+        Self {
+            table: watch::Sender::new(Table::new(local_id, applied, lease_clock::now())),
+            valid_until: AtomicU64::new(0),
+            renew_now: Notify::new(),
+        }
+    }
+
+    /// Returns the end of the lease on the [`lease_clock`]. Until then, any state that is loaded
+    /// *after* this call includes every completed change.
+    pub fn valid_until(&self) -> Millis {
+        Millis(self.valid_until.load(Ordering::Acquire))
+    }
+
+    /// Returns whether the local metadata includes every completed change.
+    pub fn is_valid(&self) -> bool {
+        lease_clock::now() < self.valid_until()
+    }
+
+    /// Returns the last change that this node has applied.
+    pub fn last_change(&self) -> Change {
+        self.table.borrow().last_change
+    }
+
+    /// Waits until every current node has applied `change`, for at most the duration of a lease.
+    pub async fn wait_propagated(&self, change: Change) {
+        let mut should_ask = {
+            let table = self.table.borrow();
+            if table.is_propagated(change.index) {
+                return;
+            }
+            table.has_absent_member
+        };
+        let mut table = self.table.subscribe();
+        while lease_clock::now() < change.applied_at + LEASE {
+            if std::mem::replace(&mut should_ask, true) {
+                self.renew_now.notify_one();
+            }
+            let propagated = table.wait_for(|table| table.is_propagated(change.index));
+            if timeout(RETRY_INTERVAL, propagated).await.is_ok() {
+                return;
+            }
+        }
+    }
+
+    pub(crate) fn other_members(&self) -> Vec<NodeId> {
+        self.table.borrow().other_members().collect()
+    }
+
+    /// Changes the table, passing the current time.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Table, Millis) -> T) -> T {
+        let mut result = None;
+        self.table.send_modify(|table| {
+            result = Some(change(table, lease_clock::now()));
+            self.valid_until.store(table.valid_until.0, Ordering::Release);
+        });
+        result.expect("the closure was called")
+    }
+
+    fn accept(&self, from: NodeId, renewal: Renewal) -> Option<u64> {
+        self.update(|table, now| table.accept(from, renewal, now))
+    }
+
+    async fn wait_for(&self, condition: impl FnMut(&Table) -> bool) {
+        drop(self.table.subscribe().wait_for(condition).await);
+    }
+
+    /// Logs each loss of the lease, and its return.
+    async fn log_outages(&self) {
+        self.wait_for(|_| self.is_valid()).await;
+        loop {
+            while let Some(left @ 1..) = self.valid_until().0.checked_sub(lease_clock::now().0) {
+                sleep(Duration::from_millis(left.min(LEASE.0))).await;
+            }
+            tracing::warn!(
+                "cannot confirm that the metadata is current; this node is not ready, and nacks \
+                 messages that it cannot route. Check that it reaches a majority of the nodes"
+            );
+            self.wait_for(|_| self.is_valid()).await;
+            tracing::info!("the metadata is current again");
+        }
+    }
+}
+
+impl Cluster {
+    pub fn read_lease(&self) -> &ReadLease {
+        &self.metadata_group.replica.metadata.read_lease
+    }
+
+    /// Returns the names of the nodes that can host queues and reach the metadata leader, but that
+    /// this node cannot reach. Clients of this node cannot use the queues that they lead.
+    ///
+    /// The list is empty if no connected node could serve those clients instead.
+    pub fn broken_links(&self) -> Vec<String> {
+        let state = self.metadata_group.replica.metadata.state();
+        let can_host = |peer: NodeId| state.node(peer).is_some_and(|node| node.can_host_queues());
+        if !self.read_lease().is_valid() || !self.peers.lock().keys().copied().any(can_host) {
+            return Vec::new();
+        }
+        let absences = self.absences.lock();
+        let is_running = |node| {
+            let since = absences.get(&node).and_then(|absence| absence.running_since);
+            since.is_some_and(|(_, since)| since.elapsed() >= BROKEN_LINK_DELAY)
+        };
+        let nodes = state.nodes().filter(|node| node.can_host_queues() && is_running(node.id));
+        nodes.map(|node| node.name.to_string()).collect()
+    }
+
+    /// Keeps this node's lease valid until the node stops.
+    pub async fn hold_read_lease(self: Arc<Self>) {
+        tokio::join!(self.renew_read_lease(), self.read_lease().log_outages());
+    }
+
+    async fn renew_read_lease(&self) {
+        let lease = self.read_lease();
+        loop {
+            lease.wait_for(Table::needs_renewals).await;
+            let sent_at = lease_clock::now();
+            let Some((renewal, read_index)) = self.request_grant().await else {
+                sleep(RETRY_INTERVAL).await;
+                continue;
+            };
+            lease.wait_for(|table| table.applied >= read_index).await;
+            let was_valid = lease.is_valid();
+            if lease.update(|table, now| table.on_caught_up(renewal, sent_at, now)) {
+                if !was_valid {
+                    self.metadata_group.changed.notify_one();
+                }
+                drop(timeout(RENEWAL_INTERVAL, lease.renew_now.notified()).await);
+            }
+        }
+    }
+
+    /// Gives up the lease for good, so that changes need not wait for its end.
+    pub(crate) async fn release_read_lease(&self) {
+        let needs_release = self.read_lease().update(|table, _| table.stop());
+        let release = async {
+            while self.request_grant().await.is_none() {
+                sleep(RETRY_INTERVAL).await;
+            }
+        };
+        if needs_release && self.metadata_group.proposer.has_majority() {
+            drop(timeout(RELEASE_TIMEOUT, release).await);
+        }
+    }
+
+    /// Sends a renewal to the leader, and returns it with the read index of its grant.
+    async fn request_grant(&self) -> Option<(Renewal, u64)> {
+        let lease = self.read_lease();
+        let (leader, renewal) = lease.update(|table, _| table.renewal())?;
+        let request = async {
+            if leader == self.local.node {
+                return self.grant(lease.accept(leader, renewal)?).await;
+            }
+            let (channel, request) = (channel::READ_LEASES, renewal.encode());
+            let response = self.transport.request(leader, channel, request, RENEWAL_TIMEOUT);
+            Grant::decode(&response.await?)
+        };
+        let grant = tokio::select! {
+            grant = request => grant?,
+            () = lease.wait_for(|table| table.leader() != Some(leader)) => return None,
+        };
+        lease.update(|table, _| table.on_grant(&grant));
+        for (node, applied) in &grant.members {
+            if let Some(absence) = self.absences.lock().get_mut(node) {
+                // A new leader assumes at first that every node holds a lease.
+                let known = absence.running_since.filter(|(reporter, _)| *reporter == leader);
+                absence.running_since = applied.map(|_| known.unwrap_or((leader, Instant::now())));
+            }
+        }
+        Some((renewal, grant.read_index))
+    }
+
+    /// On the leader: answers a renewal. Responds only on success.
+    pub(crate) fn on_renewal(self: Arc<Self>, from: NodeId, request: &Bytes, responder: Responder) {
+        let accept = |renewal| self.read_lease().accept(from, renewal);
+        let Some(term) = Renewal::decode(request).and_then(accept) else { return };
+        runtime::task::spawn(async move {
+            if let Some(grant) = self.grant(term).await {
+                responder.send(grant.encode());
+            }
+        });
+    }
+
+    async fn grant(&self, term: u64) -> Option<Grant> {
+        let read_index = self.host.read_index(METADATA_GROUP).await.ok()?;
+        self.read_lease().table.borrow().grant(term, read_index, lease_clock::now())
+    }
+}

@@ -1,0 +1,244 @@
+//! The state of the read leases on one node, and their messages. Times are readings of that node's
+//! lease clock.
+//!
+//! ```text
+//!  renewal = applied index u64 · wants lease u8
+//!  grant   = read index u64 · (node u64 · applied index u64, or all ones without a lease)*
+//! ```
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes};
+use model::id::NodeId;
+use model::time::Millis;
+
+/// How long the leader assumes that a lease is in use. After a node fails, changes wait this long.
+pub(super) const LEASE: Millis = Millis(3_000);
+/// How long the holder uses a lease. The difference allows for clocks that run at different rates.
+const USABLE_LEASE: Millis = Millis(LEASE.0 / 10 * 9);
+const NO_LEASE: u64 = u64::MAX;
+
+/// A request for a [`Grant`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Renewal {
+    pub(super) applied: u64,
+    /// If `false`, the sender has given up any earlier lease.
+    pub(super) wants_lease: bool,
+}
+
+/// The leader's response to a [`Renewal`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Grant {
+    /// Includes every change that was committed before the renewal was sent.
+    pub(super) read_index: u64,
+    /// The index that each member has applied, or `None` if it holds no lease.
+    pub(super) members: Vec<(NodeId, Option<u64>)>,
+}
+
+/// A log entry whose request waits for propagation.
+#[derive(Debug, Clone, Copy)]
+pub struct Change {
+    pub(super) index: u64,
+    pub(super) applied_at: Millis,
+}
+
+#[derive(Debug)]
+pub(crate) struct Table {
+    local_id: NodeId,
+    /// Voters and learners.
+    members: Vec<NodeId>,
+    /// The term and its leader, if known.
+    leader: Option<(u64, NodeId)>,
+    pub(super) applied: u64,
+    pub(super) last_change: Change,
+    pub(super) valid_until: Millis,
+    /// Whether the last grant was applied in time. Changes wait for the holders of leases, so a
+    /// node that lags does not ask for one.
+    keeps_up: bool,
+    is_stopped: bool,
+    /// For each other node, an index that it applies before it next counts as current.
+    propagated: BTreeMap<NodeId, u64>,
+    /// Whether a member held no lease at the last grant. It will not report what it applies.
+    pub(super) has_absent_member: bool,
+    /// On the leader: the end of each lease that was requested in this term.
+    granted_until: BTreeMap<NodeId, Millis>,
+    /// On the leader: the end of the leases that earlier leaders may have granted.
+    inherited_until: Millis,
+}
+
+impl Table {
+    pub(super) fn new(local_id: NodeId, applied: u64, now: Millis) -> Self {
+        Self {
+            local_id,
+            members: Vec::new(),
+            leader: None,
+            applied,
+            last_change: Change { index: applied, applied_at: now },
+            valid_until: Millis(0),
+            keeps_up: false,
+            is_stopped: false,
+            propagated: BTreeMap::new(),
+            has_absent_member: false,
+            granted_until: BTreeMap::new(),
+            inherited_until: Millis(0),
+        }
+    }
+
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        self.leader.map(|(_, leader)| leader)
+    }
+
+    pub(super) fn other_members(&self) -> impl Iterator<Item = NodeId> {
+        self.members.iter().copied().filter(|node| *node != self.local_id)
+    }
+
+    /// A leader is announced only once it has applied all earlier entries.
+    pub(crate) fn on_leader_changed(&mut self, term: u64, leader: Option<NodeId>, now: Millis) {
+        let leader = leader.map(|leader| (term, leader));
+        if std::mem::replace(&mut self.leader, leader) != leader {
+            self.granted_until.clear();
+            self.inherited_until = now + LEASE;
+        }
+        self.update_sole_lease(now);
+    }
+
+    pub(crate) fn on_members_changed(&mut self, members: Vec<NodeId>, now: Millis) {
+        self.propagated.retain(|node, _| members.contains(node));
+        self.members = members;
+        self.update_sole_lease(now);
+    }
+
+    /// The lease of the only member does not end, because no other node can change the metadata.
+    fn update_sole_lease(&mut self, now: Millis) {
+        if self.members != [self.local_id] {
+            if self.has_sole_lease() {
+                self.valid_until = now + LEASE;
+                self.granted_until.insert(self.local_id, self.valid_until);
+            }
+        } else if self.leader() == Some(self.local_id) {
+            (self.valid_until, self.keeps_up) = (Millis(u64::MAX), true);
+        }
+    }
+
+    fn has_sole_lease(&self) -> bool {
+        self.valid_until == Millis(u64::MAX)
+    }
+
+    /// Call before the change is visible, so that whoever sees it also waits for it.
+    pub(crate) fn on_change(&mut self, index: u64, now: Millis) {
+        self.last_change = Change { index, applied_at: now };
+    }
+
+    /// Records that the state at `index` is visible on `node`.
+    pub(crate) fn on_applied(&mut self, node: NodeId, index: u64) {
+        let known = if node == self.local_id {
+            &mut self.applied
+        } else {
+            self.propagated.entry(node).or_default()
+        };
+        *known = index.max(*known);
+    }
+
+    pub(super) fn is_propagated(&self, index: u64) -> bool {
+        self.other_members().all(|node| self.propagated.get(&node) >= Some(&index))
+    }
+
+    pub(super) fn needs_renewals(&self) -> bool {
+        self.leader.is_some() && !self.has_sole_lease() && !self.is_stopped
+    }
+
+    /// Returns the next request and its recipient.
+    pub(super) fn renewal(&mut self) -> Option<(NodeId, Renewal)> {
+        let wants_lease = self.keeps_up && !self.is_stopped;
+        if !wants_lease {
+            self.valid_until = Millis(0);
+        }
+        Some((self.leader()?, Renewal { applied: self.applied, wants_lease }))
+    }
+
+    /// Records that the read index for `renewal` is applied. Returns whether the lease was extended.
+    pub(super) fn on_caught_up(&mut self, renewal: Renewal, sent_at: Millis, now: Millis) -> bool {
+        let until = sent_at + USABLE_LEASE;
+        self.keeps_up = now < until || self.has_sole_lease();
+        let is_extended = renewal.wants_lease && self.keeps_up && !self.is_stopped;
+        if is_extended {
+            self.valid_until = until.max(self.valid_until);
+        }
+        is_extended
+    }
+
+    /// Ends the renewals. Returns whether the leader must be told.
+    pub(super) fn stop(&mut self) -> bool {
+        self.is_stopped = true;
+        !self.has_sole_lease() && self.valid_until > Millis(0)
+    }
+
+    pub(super) fn on_grant(&mut self, grant: &Grant) {
+        self.has_absent_member = grant.members.iter().any(|(_, applied)| applied.is_none());
+        for &(node, applied) in &grant.members {
+            if node != self.local_id {
+                // A node without a lease must apply at least this read index to obtain one.
+                self.on_applied(node, applied.unwrap_or(grant.read_index));
+            }
+        }
+    }
+
+    /// On the leader: records a renewal and returns the term. This precedes the choice of its read
+    /// index, so that no grant with a higher index can report the sender as having no lease.
+    pub(super) fn accept(&mut self, from: NodeId, renewal: Renewal, now: Millis) -> Option<u64> {
+        let (term, leader) = self.leader?;
+        if leader != self.local_id || !self.members.contains(&from) {
+            return None;
+        }
+        self.on_applied(from, renewal.applied);
+        self.granted_until.insert(from, if renewal.wants_lease { now + LEASE } else { Millis(0) });
+        Some(term)
+    }
+
+    /// On the leader: answers a renewal that was accepted in `term`, once a majority has confirmed
+    /// `read_index`.
+    pub(super) fn grant(&self, term: u64, read_index: u64, now: Millis) -> Option<Grant> {
+        let member = |&node: &NodeId| {
+            let holds_lease = now < *self.granted_until.get(&node).unwrap_or(&self.inherited_until);
+            let applied = if node == self.local_id {
+                self.applied
+            } else {
+                self.propagated.get(&node).copied().unwrap_or(0)
+            };
+            (node, holds_lease.then_some(applied))
+        };
+        let members = self.members.iter().map(member).collect();
+        (self.leader == Some((term, self.local_id))).then_some(Grant { read_index, members })
+    }
+}
+
+impl Renewal {
+    pub(super) fn encode(&self) -> Bytes {
+        [&self.applied.to_le_bytes()[..], &[self.wants_lease.into()]].concat().into()
+    }
+
+    pub(super) fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let applied = bytes.try_get_u64_le().ok()?;
+        matches!(bytes, [0 | 1]).then(|| Self { applied, wants_lease: bytes == [1] })
+    }
+}
+
+impl Grant {
+    pub(super) fn encode(&self) -> Bytes {
+        let mut out = self.read_index.to_le_bytes().to_vec();
+        for (node, applied) in &self.members {
+            out.put_u64_le(node.0);
+            out.put_u64_le(applied.unwrap_or(NO_LEASE));
+        }
+        out.into()
+    }
+
+    pub(super) fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let (read_index, mut members) = (bytes.try_get_u64_le().ok()?, Vec::new());
+        while !bytes.is_empty() {
+            let (node, applied) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
+            members.push((NodeId(node), (applied != NO_LEASE).then_some(applied)));
+        }
+        Some(Self { read_index, members })
+    }
+}

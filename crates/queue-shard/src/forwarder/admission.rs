@@ -1,0 +1,82 @@
+//! Decides whether a message may be forwarded during a resource alarm.
+//!
+//! Forwarding to one queue moves a message, and forwarding to none removes it. A fan-out multiplies
+//! it, so it proceeds only as fast as the consumers of its targets remove the copies. They can then
+//! end an alarm that the source's backlog has caused.
+
+use model::id::QueueId;
+use model::time::{Millis, Timestamp};
+use tokio::sync::oneshot::{self, error::TryRecvError};
+
+use crate::command::{Batch, Command, QueueCounts, QueueOp};
+use crate::context::ShardContext;
+
+/// What each target receives before it is checked again, or one message if that is larger.
+const ALLOWANCE_BYTES: u64 = 512 << 10;
+/// Time between polls for the responses of the targets.
+const POLL_INTERVAL: Millis = Millis(20);
+/// The time between checks doubles up to this limit while a target is not draining.
+const MAX_BACKOFF_MS: u64 = 3_000;
+
+/// The state of one source queue's fan-out.
+#[derive(Debug, Default)]
+pub(super) struct Admission {
+    targets: Vec<QueueId>,
+    allowance: u64,
+    checks: Vec<oneshot::Receiver<Option<QueueCounts>>>,
+    backoff_ms: u64,
+    retry_at: Timestamp,
+}
+
+impl Admission {
+    /// Admits a message of `bytes` for `targets`, or returns when to ask again. `is_sending` says
+    /// whether one of them has yet to confirm an earlier message.
+    pub(super) fn admit(
+        &mut self,
+        cx: &ShardContext,
+        targets: &[QueueId],
+        bytes: u64,
+        is_sending: bool,
+    ) -> Result<(), Timestamp> {
+        if self.targets != targets {
+            *self = Self { targets: targets.to_vec(), ..Self::default() };
+        }
+        if self.allowance == 0 {
+            if self.checks.is_empty() {
+                if is_sending || cx.now < self.retry_at {
+                    return Err(self
+                        .retry_at
+                        .max(cx.now + Millis(self.backoff_ms) + POLL_INTERVAL));
+                }
+                self.checks = targets.iter().map(|target| request_counts(cx, *target)).collect();
+            }
+            self.poll_checks(cx.now)?;
+            (self.allowance, self.backoff_ms) = (ALLOWANCE_BYTES, 0);
+        }
+        self.allowance = self.allowance.saturating_sub(bytes);
+        Ok(())
+    }
+
+    /// Succeeds once every target has reported that it is draining.
+    fn poll_checks(&mut self, now: Timestamp) -> Result<(), Timestamp> {
+        while let Some(check) = self.checks.last_mut() {
+            match check.try_recv() {
+                Ok(Some(QueueCounts { is_draining: true, .. })) => drop(self.checks.pop()),
+                Err(TryRecvError::Empty) => return Err(now + POLL_INTERVAL),
+                Ok(_) | Err(TryRecvError::Closed) => {
+                    self.checks.clear();
+                    self.backoff_ms = (self.backoff_ms * 2).clamp(POLL_INTERVAL.0, MAX_BACKOFF_MS);
+                    self.retry_at = now + Millis(self.backoff_ms);
+                    return Err(self.retry_at);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn request_counts(cx: &ShardContext, queue: QueueId) -> oneshot::Receiver<Option<QueueCounts>> {
+    let (reply_tx, reply_rx) = oneshot::channel();
+    cx.shards.post(queue, Batch::single(Command::Queue(queue, QueueOp::Count { reply_tx })));
+    reply_rx
+}

@@ -1,0 +1,134 @@
+//! Keeps the sum of a node's Raft logs within a budget.
+//!
+//! A log holds on to the messages in its entries even after they were consumed. Each group limits
+//! its own log as it grows, but that leaves a remainder in every queue that has ever been used.
+//!
+//! Compacting a log discards all applied entries, so a member that lacks them needs a snapshot.
+//! That is the cheaper way to catch up once the log is larger than the live messages.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
+use openraft::type_config::TypeConfigExt;
+
+use crate::api::StateMachine;
+use crate::group::GroupId;
+use crate::host::{Group, Host, HostShared};
+use crate::types::{LogId, Types};
+
+const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// A group whose snapshot is stuck must not delay the others for long.
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_CONCURRENT_COMPACTIONS: usize = 16;
+/// A smaller log is not worth waking its group.
+const MIN_LOG_BYTES: u64 = 4 << 10;
+
+/// The sizes that decide whether a log is compacted.
+#[derive(Debug, Clone, Copy)]
+struct LogUsage {
+    log_bytes: u64,
+    /// Live messages, which stay on disk in any case.
+    body_bytes: u64,
+    /// The log size that justifies a snapshot.
+    snapshot_cost: u64,
+}
+
+impl Host {
+    /// While disk space is short, every log is compacted that is larger than its snapshot.
+    pub fn set_space_short(&self, is_short: bool) {
+        self.shared.is_space_short.store(is_short, Ordering::Relaxed);
+    }
+}
+
+/// Runs until the host is closed or dropped.
+pub(crate) async fn run(shared: Weak<HostShared>) {
+    let mut last_applied = BTreeMap::new();
+    loop {
+        Types::sleep(SCAN_INTERVAL).await;
+        let Some(host) = shared.upgrade().filter(|host| !host.is_closed()) else { return };
+        let logs = measure(&host, &mut last_applied);
+        let is_short = host.is_space_short.load(Ordering::Relaxed);
+        let groups = select(logs, (!is_short).then_some(host.options.log_budget_bytes));
+        drop(host);
+        let compact = |group: Arc<Group>| async move {
+            // The next scan retries, and a group that has failed is reported elsewhere.
+            if let Ok(Err(error)) = Types::timeout(COMPACTION_TIMEOUT, group.compact_log()).await {
+                let group = group.state_machine.display_name.as_str();
+                tracing::debug!(group, %error, "failed to compact the Raft log");
+            }
+        };
+        stream::iter(groups).for_each_concurrent(MAX_CONCURRENT_COMPACTIONS, compact).await;
+    }
+}
+
+/// Returns the groups that have applied entries to discard.
+fn measure(
+    host: &HostShared,
+    last_applied: &mut BTreeMap<GroupId, Option<LogId>>,
+) -> Vec<(Arc<Group>, LogUsage)> {
+    let previous = std::mem::take(last_applied);
+    let mut logs = Vec::new();
+    for group in host.all_groups() {
+        let (log, applied) = (group.log.stats(), group.applied());
+        if log.disk_bytes < MIN_LOG_BYTES || applied <= log.purged {
+            continue;
+        }
+        last_applied.insert(group.id, applied);
+        // The last snapshot predicts the size of the next, but the queue may have been emptied
+        // since. An idle group pays for a wrong guess only once.
+        let is_idle = previous.get(&group.id) == Some(&applied);
+        let snapshot_bytes = if is_idle { 0 } else { log.snapshot_bytes };
+        let snapshot_cost = group.state_machine.call(StateMachine::snapshot_cost);
+        let usage = LogUsage {
+            log_bytes: log.disk_bytes,
+            body_bytes: group.state_machine.body_bytes(),
+            snapshot_cost: snapshot_cost.max(snapshot_bytes),
+        };
+        logs.push((group, usage));
+    }
+    logs
+}
+
+/// Chooses the logs to compact, largest first. Without a budget, space is short, and even a log
+/// that is small beside its queue's backlog is compacted.
+fn select<T>(mut logs: Vec<(T, LogUsage)>, budget: Option<u64>) -> Vec<T> {
+    let excess = |usage: &LogUsage| {
+        usage.log_bytes.saturating_sub(if budget.is_some() { usage.body_bytes } else { 0 })
+    };
+    logs.retain(|(_, usage)| usage.log_bytes >= usage.snapshot_cost);
+    logs.sort_by_key(|(_, usage)| std::cmp::Reverse(excess(usage)));
+    let mut total: u64 = logs.iter().map(|(_, usage)| excess(usage)).sum();
+    let is_needed = |(_, usage): &(T, LogUsage)| {
+        let is_over = total > budget.unwrap_or(0);
+        total -= excess(usage);
+        is_over
+    };
+    logs.into_iter().take_while(is_needed).map(|(group, _)| group).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn largest_logs_are_compacted_until_the_rest_fits() {
+        let log = |log_bytes, body_bytes, snapshot_cost| LogUsage {
+            log_bytes,
+            body_bytes,
+            snapshot_cost,
+        };
+        let logs = vec![
+            ("small", log(10, 0, 0)),
+            ("backlog", log(90, 500, 50)),
+            ("large", log(40, 0, 0)),
+            ("costly", log(95, 0, 100)),
+            ("medium", log(25, 5, 1)),
+        ];
+        assert!(select(logs.clone(), Some(70)).is_empty());
+        assert_eq!(select(logs.clone(), Some(29)), ["large", "medium"]);
+        assert_eq!(select(logs, None), ["backlog", "large", "medium", "small"]);
+    }
+}
