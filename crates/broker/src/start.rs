@@ -23,6 +23,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use cluster::alarms::Alarms;
+use cluster::clock::ClusterClock;
 use cluster::feature_levels::FeatureLevels;
 use cluster::identity::{self, IdentityError, NodeIdentity};
 use cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
@@ -192,6 +193,7 @@ struct OpenedStorage {
     identity: NodeIdentity,
     /// The cluster ID, if the journal is expected to hold a metadata replica.
     cluster_id: Option<u64>,
+    clock: Arc<ClusterClock>,
     shards: Arc<Shards>,
     resource_alarms: Arc<ResourceAlarms>,
     durable: watch::Receiver<Lsn>,
@@ -309,6 +311,7 @@ impl OpenedStorage {
                 .ok_or_else(|| integrity::lost_identity_error(&config.data_dir))?
         };
         Ok(Self {
+            clock: Arc::new(ClusterClock::open(&config.data_dir)),
             config,
             config_file,
             platform,
@@ -395,6 +398,7 @@ impl OpenedStorage {
                     .unwrap_or(usize::MAX),
             },
             alarms: Arc::clone(&self.resource_alarms),
+            clock: Arc::clone(&self.clock),
             boot_nonces: self.identity.boot_nonces.clone(),
             cluster_id: self.cluster_id,
             machine_version: version::LATEST,
@@ -500,7 +504,7 @@ impl OpenedStorage {
             resource_limits: watch::Sender::new(resource_limits.clone()),
             shutdown_requested: Arc::default(),
             memory,
-            started_at_ms: clock::now().0,
+            started_at_ms: clock::system_time_ms(),
             shards: Arc::clone(&shards),
             router,
             metadata_store,
@@ -852,6 +856,7 @@ impl RunningNode {
             tracing::warn!("timed out waiting for queue deletions to finish");
         }
         node.cluster.stop().await;
+        drop(tokio::time::timeout(timeout, node.cluster.clock.save()).await);
         // The first flush may rewrite the store, which would delete the marks.
         let flushed = node.metadata_store.flush().await;
         let marked = flushed.and_then(|()| kv.put(DELIVERY_MARKS_KEY, &delivery_marks));

@@ -41,6 +41,8 @@ pub const CLIENT_COUNTS: u8 = 13;
 pub const STREAM_READS: u8 = 14;
 /// Renewals of read leases, and reports of the applied metadata index.
 pub(crate) const READ_LEASES: u8 = PRIORITY | 15;
+/// Requests for the readings of a node's clocks.
+pub(crate) const CLOCKS: u8 = PRIORITY | 16;
 /// One more than the highest channel that can have a [`ChannelHandler`].
 pub(super) const COUNT: usize = STREAM_READS as usize + 1;
 

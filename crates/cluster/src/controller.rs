@@ -247,9 +247,10 @@ impl ClusterController {
     }
 
     /// Publishes the node number, which allows clients to connect. Returns `false` until the node
-    /// record and the default definitions exist, and the metadata has been current.
+    /// record and the default definitions exist, the clock is set and the metadata has been current.
     fn publish_node_number(&self) -> bool {
-        if self.node_number.borrow().is_none() && !self.metadata.read_lease.is_valid() {
+        let is_current = self.metadata.read_lease.is_valid() && runtime::clock::is_set();
+        if self.node_number.borrow().is_none() && !is_current {
             return false;
         }
         let state = self.metadata.state();

@@ -19,6 +19,7 @@
 //! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`], [`stored_metadata`], [`read_lease`] |
 //! | A cluster of one | `sole_member` |
 //! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`], `partial_partition` |
+//! | The time of queues | [`clock`] |
 //! | Blocking publishers | [`alarms`], [`resource_alarms`] |
 //!
 //! Nothing here depends on queue implementations or client connections. Those attach through
@@ -27,6 +28,7 @@
 pub mod admission;
 pub mod alarms;
 pub mod channel;
+pub mod clock;
 pub mod controller;
 pub mod discovered_peers;
 pub mod feature_levels;
@@ -73,6 +75,7 @@ use tokio::time::Instant;
 use crate::admission::HandshakeInfo;
 use crate::alarms::Alarms;
 use crate::channel::ChannelHandler;
+use crate::clock::ClusterClock;
 use crate::discovered_peers::{DiscoveredPeers, peer_addresses};
 use crate::formation::{FormationRequest, FormationStatus};
 use crate::metadata_replica::MetadataReplica;
@@ -110,6 +113,7 @@ pub struct Cluster {
     /// How long the consumers of an unreachable node keep their unacknowledged messages.
     pub node_grace_period: Duration,
     pub alarms: Arc<ResourceAlarms>,
+    pub clock: Arc<ClusterClock>,
     /// Serialises reading and sending the local alarm state.
     alarm_send_lock: Mutex<()>,
     /// The nodes that are not connected.
@@ -146,6 +150,7 @@ pub struct ClusterDeps {
     pub segment_bytes: u64,
     /// Provides the local alarms and receives those of peers.
     pub alarms: Arc<ResourceAlarms>,
+    pub clock: Arc<ClusterClock>,
     /// Nonces of earlier boots and of the current one, oldest first.
     pub boot_nonces: Vec<u64>,
     /// `None` if the node has not yet bootstrapped or joined a cluster.
@@ -204,6 +209,7 @@ impl Cluster {
             peers: Mutex::default(),
             node_grace_period: deps.node_grace_period,
             alarms: deps.alarms,
+            clock: deps.clock,
             alarm_send_lock: Mutex::default(),
             absences: Mutex::default(),
             discovered_peers: Mutex::default(),
@@ -414,6 +420,8 @@ impl Cluster {
         self.host.on_up(peer.id);
         self.notify(PeerEvent::Connected(peer.id));
         self.send_alarms(peer.id);
+        // This machine may have been suspended.
+        self.clock.compare_now.notify_one();
         {
             // Hold the lock so that a concurrent grace period expiry is observed before the
             // reconnect.
@@ -594,6 +602,7 @@ impl Handler for PeerDispatcher {
             }
             channel::METADATA => cluster.on_proposal(payload, responder),
             channel::READ_LEASES => cluster.on_renewal(from, &payload, responder),
+            channel::CLOCKS => responder.send(cluster.clock.response()),
             channel::FORMATION => match FormationRequest::decode(payload) {
                 Ok(request) => cluster.on_formation_request(from, request, responder),
                 Err(error) => tracing::warn!(

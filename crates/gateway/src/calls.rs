@@ -153,7 +153,7 @@ impl Gateway {
         }
     }
 
-    async fn consume(&mut self, consume: Consume) -> Result<Reply, Error> {
+    async fn consume(&mut self, mut consume: Consume) -> Result<Reply, Error> {
         if consume.queue == reply_to::PSEUDO_QUEUE_NAME {
             return self.consume_replies(&consume);
         }
@@ -167,6 +167,7 @@ impl Gateway {
         let holds_messages = capabilities.destructive_reads;
         if !holds_messages {
             stream::check_consume(&queue, &consume)?;
+            stream::convert_start_time(&mut consume.arguments);
         }
         let priority = match consume.arguments.inner().get("x-priority") {
             None => 0,

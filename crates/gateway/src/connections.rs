@@ -104,7 +104,7 @@ impl Connections {
             name: format!("{} -> {}", peer.remote, peer.local),
             peer,
             handle: Arc::new(make_handle(id)),
-            connected_at_ms: clock::now().0,
+            connected_at_ms: clock::system_time_ms(),
             force_closed: AtomicBool::new(false),
             login: Mutex::default(),
         });

@@ -1,9 +1,10 @@
 //! The rules for reading from a stream, with RabbitMQ's replies.
 
+use amq_protocol_types::{AMQPValue, FieldTable};
 use client_api::request::{Consume, Error, Flow};
 use metadata::objects::queue::Queue;
 use stream_core::log::MAX_TRACKED_OFFSETS;
-use stream_core::options::{ConsumerOptions, TRACKING};
+use stream_core::options::{ConsumerOptions, OFFSET, TRACKING};
 
 fn describe(queue: &Queue) -> String {
     format!("queue '{}' in vhost '{}'", queue.name, queue.vhost)
@@ -41,6 +42,14 @@ pub(crate) fn check_consume(queue: &Queue, consume: &Consume) -> Result<(), Erro
         return Err(Error::precondition_failed(text));
     }
     Ok(())
+}
+
+/// Converts a timestamp at which a consumer starts to the cluster time, which streams store.
+pub(crate) fn convert_start_time(arguments: &mut FieldTable) {
+    if let Some(&AMQPValue::Timestamp(seconds)) = arguments.inner().get(OFFSET) {
+        let seconds = runtime::clock::from_wall_time(seconds.saturating_mul(1000)) / 1000;
+        arguments.insert(OFFSET.into(), AMQPValue::Timestamp(seconds));
+    }
 }
 
 /// The 406 error for a new consumer name that the stream has no room to track.

@@ -271,6 +271,29 @@ fn a_target_that_stores_a_refused_dead_letter_answers_after_the_sync() {
     );
 }
 
+#[tokio::test]
+async fn shard_serves_only_statistics_until_the_clock_is_set() {
+    runtime::clock::reset(Timestamp(1));
+    let (mut cx, inbox) = test_context();
+    let queue = ClassicQueue::new(test_spec(""), Timestamp(1));
+    let id = queue.spec.id;
+    let queues = ClassicQueues::new(&mut cx, Arc::<RecordingTransport>::default(), vec![queue]);
+    runtime::task::spawn(Shard::new(cx, queues).run());
+    let last_used_at = async || {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        inbox.post(Batch::single(Command::ViewAll { only: None, reply_tx }));
+        reply_rx.await.unwrap().queues[0].last_used_at
+    };
+    let (reply_tx, mut count) = oneshot::channel();
+    inbox.post(Batch::single(Command::Queue(id, QueueOp::Count { reply_tx })));
+    assert_eq!(last_used_at().await, 1);
+    assert!(count.try_recv().is_err());
+
+    runtime::clock::adjust(0, 0);
+    count.await.unwrap();
+    assert_eq!(last_used_at().await, 1000, "the queue has been idle only since the shard started");
+}
+
 fn no_limit() -> Settings {
     Settings { max_length: None, ..test_spec("").settings }
 }

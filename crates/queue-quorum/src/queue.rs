@@ -326,7 +326,7 @@ impl QuorumQueue {
                 }
             }
             RaftEvent::Role(Role::Leader { term }) => {
-                replica.become_leader(cx.now, term, &self.proxy.spec);
+                replica.become_leader(term, &self.proxy.spec);
                 let leader = Leader { node: self.proxy.client.local_boot().node, term };
                 self.proxy.client.set_leader(cx.now, Some(leader));
                 self.check_holder_nodes(cx);

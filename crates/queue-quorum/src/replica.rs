@@ -120,9 +120,6 @@ struct LeaderState {
     deferred_releases: BTreeSet<Seq>,
     /// Unreadable messages whose removal may not be committed yet.
     discarded: BTreeSet<Seq>,
-    /// How far an earlier leader's clock was ahead of the local one. Added to timestamps, so that
-    /// the state machine's time does not stall until the local clock catches up.
-    clock_offset: Millis,
     /// Whether a tick has been submitted but not yet committed.
     tick_pending: bool,
     /// The highest version submitted in this term.
@@ -256,7 +253,7 @@ impl Replica {
     }
 
     /// Takes over as leader for `term`.
-    pub(crate) fn become_leader(&mut self, now: Timestamp, term: u64, spec: &QueueSpec) {
+    pub(crate) fn become_leader(&mut self, term: u64, spec: &QueueSpec) {
         self.step_down();
         // Earlier entries are counted in the totals of the node that was leader then.
         self.reported = self.counters();
@@ -269,8 +266,7 @@ impl Replica {
             leader.internal_commands.push(configure);
         }
         if spec.settings.expires.is_some() {
-            // Restart the expiry timer: this clock may be ahead of the previous leader's, and
-            // clients could not use the queue during the election.
+            // Restart the expiry timer: clients could not use the queue during the election.
             leader.internal_commands.push(QueueCommand::Touch);
         }
         let consumers = self.machine.subscriptions().values();
@@ -279,7 +275,6 @@ impl Replica {
             leader.dead_letters.push(seq, reason);
         }
         self.last_leader_term = Some(term);
-        leader.clock_offset = self.machine.time_ahead_of(now);
         self.leader = Some(leader);
     }
 
@@ -370,11 +365,10 @@ impl Replica {
         leader.pending_version = (next > current).then_some(next);
     }
 
-    /// When the state machine needs its next tick, by the local clock.
+    /// When the state machine needs its next tick.
     pub(crate) fn deadline(&self) -> Option<Timestamp> {
         let leader = self.leader.as_ref()?;
-        let deadline = self.machine.next_deadline().filter(|_| !leader.tick_pending);
-        deadline.map(|deadline| Timestamp(deadline.0.saturating_sub(leader.clock_offset.0)))
+        self.machine.next_deadline().filter(|_| !leader.tick_pending)
     }
 
     /// Submits a tick unless one is pending.
@@ -418,8 +412,7 @@ impl Replica {
         leader.internal_commands.splice(0..0, deferred);
         let (count, size) = leader.batches_for_entry();
         let mut entry = BytesMut::with_capacity(command::ENTRY_HEADER_LEN + size + 64);
-        leader.clock_offset = leader.clock_offset.max(self.machine.time_ahead_of(now));
-        command::begin_entry(&mut entry, self.machine.version(), now + leader.clock_offset);
+        command::begin_entry(&mut entry, self.machine.version(), now);
         if !leader.internal_commands.is_empty() {
             command::write_batch(&mut entry, LEADER_SENDER, 0, leader.internal_commands.iter());
             leader.internal_commands.clear();

@@ -156,7 +156,7 @@ impl FoundMessages {
             stream,
             keys: machine.keys().clone(),
             messages: stored.map(|(seq, meta, _)| (seq, meta)).collect(),
-            now: Timestamp(runtime::clock::system_time_ms()),
+            now: runtime::clock::now(),
             last_replayed: machine.last_seq(),
             last_seq: Seq(machine.last_seq().max(last_key).0 + SEQ_GAP),
         }

@@ -27,7 +27,7 @@ use client_api::request::{Flow, Outcome};
 use model::DecodeError;
 use model::id::{ConnectionId, ConsumerId, NodeId, Seq};
 use model::sequencing::{DedupTable, NodeBoot, SeqCheck};
-use model::time::{Millis, Timestamp};
+use model::time::Timestamp;
 use queue_core::command::{
     Command, Detach, Outcome as CoreOutcome, Reply as CoreReply, Subscription,
 };
@@ -201,11 +201,6 @@ impl QueueStateMachine {
     /// Whether the queue was deleted and awaits removal from the metadata.
     pub(crate) fn is_deleted(&self) -> bool {
         self.is_deleted
-    }
-
-    /// How far the state machine's time is ahead of `now`.
-    pub(crate) fn time_ahead_of(&self, now: Timestamp) -> Millis {
-        Millis(self.timestamp.0.saturating_sub(now.0))
     }
 
     /// The highest entry timestamp so far.

@@ -8,6 +8,7 @@ use std::time::Duration;
 use client_api::request::Event;
 use journal::op::Lsn;
 use model::id::{QueueId, Seq};
+use runtime::clock;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -67,9 +68,12 @@ impl Shard {
         let (mut batches, mut processed) = (VecDeque::new(), 0);
         let inbox = Arc::clone(&self.cx.inbox);
         let (mut timer, mut timer_at) = (pin!(tokio::time::sleep(Duration::ZERO)), None);
+        self.wait_for_clock(&mut batches).await;
         loop {
-            inbox.drain_into(&mut batches);
-            processed += self.process_batch(&mut batches);
+            if self.stop_reply.is_none() {
+                inbox.drain_into(&mut batches);
+                processed += self.process_batch(&mut batches);
+            }
             if let Some(reply_tx) = self.stop_reply.take() {
                 let highest_delivered =
                     self.types.iter().flat_map(|queues| queues.highest_delivered()).collect();
@@ -107,6 +111,36 @@ impl Shard {
                 () = inbox.notified() => {}
                 () = &mut timer, if timer_at.is_some() => timer_at = None,
             }
+        }
+    }
+
+    /// Waits until the cluster time is known, so that nothing expires by an unchecked clock, or until
+    /// the shard is stopped. Meanwhile it serves statistics, and collects other commands in `held`.
+    async fn wait_for_clock(&mut self, held: &mut VecDeque<Batch>) {
+        let (inbox, mut batches) = (Arc::clone(&self.cx.inbox), VecDeque::new());
+        while !clock::is_set() {
+            inbox.drain_into(&mut batches);
+            for batch in batches.drain(..) {
+                match batch.commands[..] {
+                    [Command::ViewAll { .. } | Command::Stop { .. }] => self.apply_commands(batch),
+                    _ => held.push_back(batch),
+                }
+            }
+            if self.stop_reply.is_some() {
+                return;
+            }
+            tokio::select! {
+                biased;
+                () = clock::wait_until_set() => {}
+                () = inbox.notified() => {}
+            }
+        }
+        // The queues were restored with an estimate of the time, from which `x-expires` would count.
+        self.cx.now = self.cx.journal.now();
+        let mut restored = self.types[LOCAL_TYPE].queue_ids();
+        restored.sort_unstable();
+        for id in restored {
+            self.handle(id, QueueOp::Touch);
         }
     }
 

@@ -24,10 +24,10 @@ use reconciler_planner::plan::{Plan, plan};
 use reconciler_planner::scheduler::{Event, Outcome, Scheduler, Task};
 use reconciler_planner::skip_reason::SkipReason;
 use reconciler_planner::step::{Action, Step};
-use runtime::clock;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::clock;
 use crate::config::ReconciliationConfig;
 use crate::event_loop::{ReconcileLoop, run_loop};
 use crate::members::MembershipService;

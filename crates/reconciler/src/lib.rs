@@ -22,6 +22,7 @@
 
 pub mod change_executor;
 pub mod change_recovery;
+mod clock;
 pub mod config;
 mod driver;
 mod event_loop;

@@ -1,73 +1,132 @@
-//! Monotonic clock for TTLs and timeouts, unaffected by steps of the system clock.
+//! The node's copy of the cluster time, which all queues use (ADR 0084).
 //!
 //! ```text
-//!  system clock   ──────────┐ stepped manually or after a suspend
+//!  system clock   ──────────┐ stepped by an operator or NTP
 //!                           └──────────────────────────
-//!  this clock     ───────────────────────────___________   slews towards it at 1%
+//!  cluster time   ───────────────────────────___________   slews towards it at 1%
 //! ```
 //!
-//! The clock starts at the system time, so stored timestamps remain meaningful after a restart.
+//! Until the difference has been slewed away, [`to_wall_time`] and [`from_wall_time`] convert the
+//! timestamps that users see. A process that runs no node starts at its system time.
 
 use std::sync::LazyLock;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-use model::time::Timestamp;
+use model::time::{Millis, Timestamp};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 
 use crate::env;
 
 /// The clock is corrected by at most 1 ms per interval, the same rate as in the Erlang runtime.
 const SLEW_INTERVAL_MS: u64 = 100;
+/// Conversions ignore a smaller correction, so that jitter does not change reported timestamps.
+const MIN_CONVERSION_MS: i64 = 1000;
 
-/// Returns the current time in milliseconds since the Unix epoch.
-pub fn now() -> Timestamp {
-    static START: LazyLock<(Instant, Mutex<SlewingClock>)> =
-        LazyLock::new(|| (Instant::now(), Mutex::new(SlewingClock::new(system_time_ms()))));
-    if let Some(env) = env::current() {
-        return env.wall_clock();
-    }
-    let (start, clock) = &*START;
-    let elapsed = u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX);
-    Timestamp(clock.lock().advance(elapsed, system_time_ms()))
+/// The clock of one process.
+#[derive(Debug)]
+pub struct Clock {
+    time: Mutex<SlewingClock>,
+    is_set: watch::Sender<bool>,
 }
 
-/// Returns the system clock in milliseconds since the Unix epoch. Unlike [`now`], it can jump.
+impl Clock {
+    pub fn new(start: Timestamp) -> Self {
+        let time = SlewingClock { origin: start.0, last_slew_ms: 0, correction_ms: 0 };
+        Self { time: Mutex::new(time), is_set: watch::Sender::new(true) }
+    }
+}
+
+/// Returns the clock of this process and the monotonic milliseconds that drive it.
+fn current() -> (&'static Clock, u64) {
+    static PROCESS: LazyLock<(Clock, Instant)> =
+        LazyLock::new(|| (Clock::new(Timestamp(system_time_ms())), Instant::now()));
+    match env::current() {
+        Some(env) => (env.clock(), env.now().0),
+        None => (&PROCESS.0, Millis::from(PROCESS.1.elapsed()).0),
+    }
+}
+
+/// Returns the cluster time in milliseconds since the Unix epoch. Once it [is set](is_set), it never
+/// goes backwards.
+pub fn now() -> Timestamp {
+    let (clock, elapsed) = current();
+    Timestamp(clock.time.lock().advance(elapsed))
+}
+
+/// Returns the system clock in milliseconds since the Unix epoch. It can jump in both directions.
 pub fn system_time_ms() -> u64 {
     if let Some(env) = env::current() {
-        return env.wall_clock().0;
+        return env.system_time().0;
     }
-    let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
+    Millis::from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default()).0
 }
 
-/// A monotonic clock that gradually converges on the system clock.
+/// Returns `false` between [`reset`] and [`adjust`], while [`now`] is an unchecked estimate.
+pub fn is_set() -> bool {
+    *current().0.is_set.borrow()
+}
+
+pub async fn wait_until_set() {
+    drop(current().0.is_set.subscribe().wait_for(|is_set| *is_set).await);
+}
+
+/// Restarts the clock from an estimate. No queue may be running.
+pub fn reset(estimate: Timestamp) {
+    let (clock, elapsed) = current();
+    let origin = estimate.0.saturating_sub(elapsed);
+    *clock.time.lock() = SlewingClock { origin, last_slew_ms: elapsed, correction_ms: 0 };
+    clock.is_set.send_replace(false);
+}
+
+/// Sets the clock: moves it by `step_ms` at once, and then slews it by `correction_ms`.
+pub fn adjust(step_ms: i64, correction_ms: i64) {
+    let (clock, elapsed) = current();
+    let mut time = clock.time.lock();
+    time.advance(elapsed);
+    (time.origin, time.correction_ms) = (time.origin.saturating_add_signed(step_ms), correction_ms);
+    drop(time);
+    clock.is_set.send_if_modified(|is_set| !std::mem::replace(is_set, true));
+}
+
+/// Returns how far the wall-clock time is ahead of the cluster time, in milliseconds.
+pub fn correction_ms() -> i64 {
+    current().0.time.lock().correction_ms
+}
+
+fn conversion_ms() -> i64 {
+    Some(correction_ms()).filter(|ms| ms.saturating_abs() >= MIN_CONVERSION_MS).unwrap_or(0)
+}
+
+/// Converts a cluster time to the wall-clock time, both in milliseconds since the Unix epoch.
+pub fn to_wall_time(time_ms: u64) -> u64 {
+    time_ms.saturating_add_signed(conversion_ms())
+}
+
+/// The inverse of [`to_wall_time`].
+pub fn from_wall_time(time_ms: u64) -> u64 {
+    time_ms.saturating_sub_signed(conversion_ms())
+}
+
+/// A monotonic clock that applies a correction gradually.
 #[derive(Debug)]
-pub struct SlewingClock {
-    /// Unix time in milliseconds that corresponds to an elapsed time of zero. Adjusted by slewing.
+struct SlewingClock {
+    /// The reading that corresponds to an elapsed time of zero. Adjusted by slewing.
     origin: u64,
     /// Elapsed time at the last correction.
     last_slew_ms: u64,
+    /// What remains to be added to `origin`.
+    correction_ms: i64,
 }
 
 impl SlewingClock {
-    /// Starts at the `system` time, in milliseconds since the Unix epoch.
-    pub fn new(system: u64) -> Self {
-        Self { origin: system, last_slew_ms: 0 }
-    }
-
-    /// Slews towards the `system` time and returns the reading `elapsed` milliseconds after
-    /// startup.
-    pub fn advance(&mut self, elapsed: u64, system: u64) -> u64 {
+    /// Returns the reading at `elapsed` milliseconds.
+    fn advance(&mut self, elapsed: u64) -> u64 {
         let steps = elapsed.saturating_sub(self.last_slew_ms) / SLEW_INTERVAL_MS;
-        if steps > 0 {
-            self.last_slew_ms += steps * SLEW_INTERVAL_MS;
-            let reading = self.origin.saturating_add(elapsed);
-            if reading < system {
-                self.origin += steps.min(system - reading);
-            } else {
-                self.origin = self.origin.saturating_sub(steps.min(reading - system));
-            }
-        }
+        self.last_slew_ms += steps * SLEW_INTERVAL_MS;
+        let slew = self.correction_ms.clamp(-steps.cast_signed(), steps.cast_signed());
+        self.correction_ms -= slew;
+        self.origin = self.origin.saturating_add_signed(slew);
         self.origin.saturating_add(elapsed)
     }
 }
@@ -79,32 +138,19 @@ mod tests {
     const START_MS: u64 = 1_700_000_000_000;
 
     #[test]
-    fn stays_monotonic_and_converges_after_system_clock_step() {
-        for jump in [3_600_000_i64, -3_600_000] {
-            let mut clock = SlewingClock::new(START_MS);
-            let system = |elapsed: u64| (START_MS + elapsed).strict_add_signed(jump);
+    fn stays_monotonic_while_it_applies_a_correction() {
+        for correction_ms in [3_600_000, -3_600_000] {
+            let mut clock = SlewingClock { origin: START_MS, last_slew_ms: 0, correction_ms };
             let mut last = 0;
             for elapsed in (0..60_000).step_by(7) {
-                let reading = clock.advance(elapsed, system(elapsed));
+                let reading = clock.advance(elapsed);
                 assert!(reading >= last, "the clock went backwards");
-                assert!(
-                    reading.abs_diff(START_MS + elapsed) <= elapsed / SLEW_INTERVAL_MS,
-                    "{elapsed}: {reading}"
-                );
+                assert_eq!(reading.abs_diff(START_MS + elapsed), elapsed / SLEW_INTERVAL_MS);
                 last = reading;
             }
             // Corrections accumulate while the clock is not read.
-            let day = 24 * 3_600_000;
-            assert_eq!(clock.advance(10 * day, system(10 * day)), system(10 * day));
-        }
-    }
-
-    #[test]
-    fn tracks_system_clock_drift() {
-        let mut clock = SlewingClock::new(START_MS);
-        for elapsed in (0..10_000_000).step_by(1000) {
-            let system = START_MS + elapsed + elapsed / 5000;
-            assert!(clock.advance(elapsed, system).abs_diff(system) <= 1);
+            let later = 240 * 3_600_000;
+            assert_eq!(clock.advance(later), (START_MS + later).strict_add_signed(correction_ms));
         }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use model::time::{Millis, Timestamp};
 
+use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::net::{TcpListener, TcpStream};
 
@@ -22,8 +23,10 @@ pub trait Env {
     /// Returns the reading of [`crate::lease_clock`].
     fn now(&self) -> Millis;
 
-    /// Returns the reading of [`crate::clock`].
-    fn wall_clock(&self) -> Timestamp;
+    fn system_time(&self) -> Timestamp;
+
+    /// Returns the state of [`crate::clock`].
+    fn clock(&self) -> &Clock;
 
     fn disk(&self) -> Arc<dyn Disk>;
 

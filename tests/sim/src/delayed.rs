@@ -40,8 +40,8 @@ struct Message {
 }
 
 impl Message {
-    /// A queue's clock gains on world time when a leader with a later clock takes over, and by 1%
-    /// while the leader's clock slews. Without a clock jump there is no tolerance.
+    /// The cluster time gains on world time when a majority restarts with later clocks, and by 1%
+    /// while it slews. Without a clock jump there is no tolerance.
     fn earliest_due_time(&self, operator: &Operator) -> u64 {
         let (lowest, highest) = operator.clock_skew_range.get();
         let spread = highest.abs_diff(lowest);

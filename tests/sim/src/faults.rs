@@ -2,6 +2,7 @@
 
 mod damage;
 pub(crate) mod with_assertions;
+mod wrong_clock;
 
 use std::time::Duration;
 
@@ -55,6 +56,8 @@ faults! {
     StaleNodeFirst,
     /// All nodes stop, and the one that stopped first runs alone for a while.
     StartWithoutMajority,
+    /// A node boots with a clock that is hours wrong.
+    WrongClock,
     Join,
     /// A node of an earlier cluster with the same name and secret starts.
     ForeignNode,
@@ -176,7 +179,6 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
             let skew: i64 = rand::random_range(-20_000..20_000);
             host.clock_skew.set(skew);
             operator.clock_skew_range.update(|(low, high)| (low.min(skew), high.max(skew)));
-            // A running node slews towards the new time, whereas a restart adopts it at once.
             if one_in(2) {
                 host.kill().await;
             }
@@ -334,6 +336,7 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
             operator.start(node);
         }
         Fault::StartWithoutMajority => with_assertions::start_without_majority(operator).await,
+        Fault::WrongClock => wrong_clock::inject(operator).await,
         Fault::ForeignNode => return with_assertions::start_foreign_node(operator).await,
         Fault::BystanderIsolation => return with_assertions::isolate_bystander(operator).await,
         Fault::RestartAfterExpiry => return with_assertions::restart_after_expiry(operator).await,

@@ -18,7 +18,7 @@ use broker::run::{Signals, run_node};
 use futures_util::future::LocalBoxFuture;
 use journal::sim::SimDisk;
 use model::time::{Millis, Timestamp};
-use runtime::clock::SlewingClock;
+use runtime::clock::Clock;
 use runtime::disk::Disk;
 use runtime::env::{Connecting, Env, Task};
 use runtime::net::TcpListener;
@@ -99,7 +99,7 @@ pub(crate) struct Host {
     pub(crate) started: Notify,
     /// A world time and the matching reading of the process's clock.
     clock: Cell<(u64, Instant)>,
-    wall_clock: RefCell<SlewingClock>,
+    cluster_time: Clock,
     signals: RefCell<Signals>,
     process: RefCell<Option<Process<ExitCode>>>,
 }
@@ -120,7 +120,7 @@ impl Host {
             logged: Notify::new(),
             started: Notify::new(),
             clock: Cell::new((0, Instant::now())),
-            wall_clock: RefCell::new(SlewingClock::new(START_TIME)),
+            cluster_time: Clock::new(Timestamp(START_TIME)),
             signals: RefCell::default(),
             process: RefCell::default(),
         }
@@ -130,8 +130,6 @@ impl Host {
     pub(crate) fn start(&self, config: Config) {
         assert!(self.process.borrow().is_none(), "node {} is already running", self.name);
         tracing::info!("starting node {}", self.name);
-        let origin = START_TIME.strict_add_signed(self.clock_skew.get());
-        self.wall_clock.replace(SlewingClock::new(origin));
         self.signals.take();
         let signals = self.signals.borrow().clone();
         let main = run_node(config, Reloader::default(), &store::SimPlatform, signals);
@@ -202,10 +200,12 @@ impl Env for Host {
         Millis(time + Millis::from(reading.elapsed()).0)
     }
 
-    fn wall_clock(&self) -> Timestamp {
-        let elapsed = self.now().0;
-        let system = (START_TIME + elapsed).strict_add_signed(self.clock_skew.get());
-        Timestamp(self.wall_clock.borrow_mut().advance(elapsed, system))
+    fn system_time(&self) -> Timestamp {
+        Timestamp((START_TIME + self.now().0).strict_add_signed(self.clock_skew.get()))
+    }
+
+    fn clock(&self) -> &Clock {
+        &self.cluster_time
     }
 
     fn disk(&self) -> Arc<dyn Disk> {

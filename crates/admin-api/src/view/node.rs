@@ -29,6 +29,10 @@ pub struct NodeStats {
     pub metadata_current: bool,
     /// The names of the nodes that serve queues, but that this node cannot reach.
     pub broken_links: Vec<String>,
+    /// How far the system clock is ahead of that of a majority of the nodes.
+    pub clock_skew_ms: i64,
+    /// How far the system clocks of a majority are ahead of the cluster time.
+    pub clock_correction_ms: i64,
     /// Whether the node is in maintenance mode.
     pub draining: bool,
     /// Resident memory.

@@ -61,15 +61,18 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         consumers: view.consumers.len() as u64,
         consumer_capacity: (view.capacity.value_at(now) * 1000.0).round() / 1000.0,
         memory: ready_memory + (view.unsettled + view.delayed + view.dead_letters) * 40 + 1024,
-        idle_since_ms: idle.then_some(view.last_used_at),
+        idle_since_ms: idle.then(|| clock::to_wall_time(view.last_used_at)),
         state: QueueState::Running,
         counters: queue_counters(&view.counters),
         head_message_timestamp: view.head_timestamp.get(),
-        oldest_ready_ms: view.oldest_ready_at,
-        oldest_unsettled_ms: view.oldest_unsettled_at,
-        forwarding_stalled_ms: view.forwarding_stalled_at,
+        oldest_ready_ms: view.oldest_ready_at.map(clock::to_wall_time),
+        oldest_unsettled_ms: view.oldest_unsettled_at.map(clock::to_wall_time),
+        forwarding_stalled_ms: view.forwarding_stalled_at.map(clock::to_wall_time),
         commit_latency: view.commit_latency.map(|latency| latency.as_secs_f64()),
-        stream: view.stream,
+        stream: view.stream.map(|mut stream| {
+            stream.first_timestamp_ms = stream.first_timestamp_ms.map(clock::to_wall_time);
+            stream
+        }),
     }
 }
 
@@ -304,6 +307,8 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
         serving: !stopping && node.has_started.load(Ordering::Acquire),
         metadata_current: node.metadata_store.read_lease.is_valid(),
         broken_links: node.cluster.broken_links(),
+        clock_skew_ms: node.cluster.clock.skew_ms(),
+        clock_correction_ms: clock::correction_ms(),
         draining: stopping || *node.maintenance.borrow(),
         memory_used: usage.resident,
         memory_limit: resources.memory_limit,

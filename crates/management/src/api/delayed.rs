@@ -71,7 +71,7 @@ impl From<DelayedMessage> for PendingMessage {
     fn from(message: DelayedMessage) -> Self {
         Self {
             id: message.position.id.to_string(),
-            due: message.position.due_ms,
+            due: runtime::clock::to_wall_time(message.position.due_ms),
             routing_key: message.routing_key,
             message_id: message.message_id,
             delay_id: message.delay_id,

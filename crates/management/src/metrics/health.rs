@@ -13,6 +13,15 @@ pub fn write(families: &mut MetricFamilies, node: &NodeStats, listeners: &[Liste
     families.gauge("leveret_journal_data_loss", help, u64::from(node.journal_loss.is_some()));
     let help = "Whether writes to the node's journal make no progress";
     families.gauge("leveret_journal_stalled", help, u64::from(node.journal_stalled));
+    let seconds = |ms: i64| to_f64(ms.unsigned_abs()) / if ms < 0 { -1000.0 } else { 1000.0 };
+    let help = "How far the system clock is ahead of that of a majority of the nodes";
+    families.float_gauge("leveret_clock_skew_seconds", help, seconds(node.clock_skew_ms));
+    let help = "How far the system clocks of a majority are ahead of the time that queues use";
+    families.float_gauge(
+        "leveret_clock_correction_seconds",
+        help,
+        seconds(node.clock_correction_ms),
+    );
     let help = "AMQP connections that the file descriptor limit allows";
     families.gauge("rabbitmq_process_max_tcp_sockets", help, node.amqp_socket_limit);
 
@@ -55,6 +64,8 @@ mod tests {
             draining: true,
             journal_loss: Some("segment 1 is missing".into()),
             journal_stalled: true,
+            clock_skew_ms: -1500,
+            clock_correction_ms: 7_200_000,
             amqp_socket_limit: 704,
             ..NodeStats::default()
         };
@@ -62,6 +73,8 @@ mod tests {
             "leveret_node_draining 1",
             "leveret_journal_data_loss 1",
             "leveret_journal_stalled 1",
+            "leveret_clock_skew_seconds -1.5",
+            "leveret_clock_correction_seconds 7200",
             "rabbitmq_process_max_tcp_sockets 704",
         ];
         assert_eq!(samples(&node, &[]), expected);

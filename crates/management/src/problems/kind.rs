@@ -52,6 +52,8 @@ pub(super) enum ProblemKind {
     NodeUnresponsive,
     LinkBroken,
     NodeDrained,
+    ClockSkew,
+    ClockChanged,
     MetadataNoMajority,
     MetadataOutdated,
     JournalDamaged,
@@ -178,6 +180,23 @@ impl ProblemKind {
             Self::MetadataNoMajority => {
                 (Critical, Cluster, "No metadata majority in", MAJORITY_REMEDY, "cluster_status")
             }
+            Self::ClockSkew => (
+                Warning,
+                Node,
+                "Clock skew on",
+                "Compare the system clocks of all nodes with a reliable source, and synchronise \
+                 them. No restart is needed.",
+                "",
+            ),
+            Self::ClockChanged => (
+                Warning,
+                Node,
+                "A changed system clock on",
+                "Correct the system clock if it is wrong, before stopping the node. Otherwise \
+                 nothing is needed: TTLs and delays run 1% faster or slower until the difference \
+                 is gone.",
+                "",
+            ),
             Self::LinkBroken => (
                 Critical,
                 Node,

@@ -34,6 +34,8 @@ const MAX_BACKLOG_IDLE_MS: u64 = 60 * MINUTE_MS;
 const MAX_UNSETTLED_AGE_MS: u64 = 5 * MINUTE_MS;
 /// How long a delayed message may be due. Longer than a failover of its target queue.
 const MAX_OVERDUE_MS: u64 = MINUTE_MS;
+/// Larger than the error with which nodes measure the difference between their clocks.
+const MIN_CLOCK_DIFFERENCE_MS: u64 = 5000;
 /// Shorter than the 30 days at which certificates are commonly renewed.
 const CERTIFICATE_NOTICE_MS: u64 = 14 * DAY_MS;
 
@@ -169,6 +171,12 @@ fn check_nodes(facts: &Facts, findings: &mut Findings) {
     }
 }
 
+/// Describes by how much a clock is ahead of another, unless the difference is small.
+fn clock_difference(ahead_ms: i64) -> Option<String> {
+    let (ms, side) = (ahead_ms.unsigned_abs(), if ahead_ms > 0 { "ahead of" } else { "behind" });
+    (ms >= MIN_CLOCK_DIFFERENCE_MS).then(|| format!("{} s {side}", ms / 1000))
+}
+
 /// Every cause names the node, so that each node gets its own problem and command.
 pub(super) fn check_node_stats(stats: &NodeStats, now_ms: u64, findings: &mut Findings) {
     let name = stats.name.as_str();
@@ -176,6 +184,13 @@ pub(super) fn check_node_stats(stats: &NodeStats, now_ms: u64, findings: &mut Fi
         |kind: ProblemKind, cause: String| findings.add(kind, cause, ProblemExample::named(name));
     if stats.draining {
         add(ProblemKind::NodeDrained, format!("{name} accepts no clients and gets no new queues."));
+    }
+    if let Some(skew) = clock_difference(stats.clock_skew_ms) {
+        add(ProblemKind::ClockSkew, format!("The system clock of {name} is {skew} the cluster's."));
+    }
+    if let Some(change) = clock_difference(stats.clock_correction_ms) {
+        let cause = format!("The wall-clock time is {change} the time of the queues on {name}.");
+        add(ProblemKind::ClockChanged, cause);
     }
     if let Some(loss) = &stats.journal_loss {
         add(ProblemKind::JournalDamaged, format!("{name} reports: {loss}."));

@@ -27,6 +27,16 @@ fn node_problems(stats: &NodeStats) -> Vec<ProblemKind> {
 }
 
 #[test]
+fn large_clock_differences_are_reported() {
+    let problems = |clock_skew_ms, clock_correction_ms| {
+        node_problems(&NodeStats { clock_skew_ms, clock_correction_ms, ..NodeStats::default() })
+    };
+    assert_eq!(problems(4999, -4999), []);
+    assert_eq!(problems(-5000, 0), [ProblemKind::ClockSkew]);
+    assert_eq!(problems(0, 5000), [ProblemKind::ClockChanged]);
+}
+
+#[test]
 fn backlog_is_reported_between_rare_publishes() {
     let backlog = QueueStats {
         ready: 20,

@@ -16,7 +16,7 @@ impl Replica {
     /// Serves the request on the leader, and drops it on a follower.
     pub(crate) fn browse(&self, cx: &ShardContext, queue: QueueId, request: BrowseRequest) {
         let Some(leader) = &self.leader else { return };
-        let now = cx.now + leader.clock_offset;
+        let now = cx.now.max(self.machine.timestamp());
         let mut batch = request.select(self.machine.queue(), &self.bodies, now);
         let (mut reads, body_index) =
             (ReadBatch::new(leader.target_entry_bytes), self.body_index.lock());
@@ -42,8 +42,10 @@ impl Replica {
 
     /// Serves the request on the leader, and drops it on a follower.
     pub(crate) fn list_unacknowledged(&self, cx: &ShardContext, request: UnacknowledgedRequest) {
-        let Some(leader) = &self.leader else { return };
-        let (machine, now) = (&self.machine, cx.now + leader.clock_offset);
+        if self.leader.is_none() {
+            return;
+        }
+        let (machine, now) = (&self.machine, cx.now.max(self.machine.timestamp()));
         request.reply(machine.queue(), now, |consumer, seq| machine.find_holder(consumer, seq));
     }
 }

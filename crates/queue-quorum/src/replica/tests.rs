@@ -118,7 +118,7 @@ fn new_leader_restarts_queue_expiry() {
     let mut machine = QueueStateMachine::new(LATEST);
     let mut expired = |term: u64, now: u64| {
         let mut replica = Replica::new(StreamId(1), Arc::default());
-        replica.become_leader(Timestamp(now), term, &spec);
+        replica.become_leader(term, &spec);
         replica.tick();
         let entry = replica.next_proposal(Timestamp(now)).expect("a command is pending");
         let mut outputs = Vec::new();
@@ -128,7 +128,7 @@ fn new_leader_restarts_queue_expiry() {
         (has_expired, machine.queue().next_deadline())
     };
     assert_eq!(expired(1, 1000), (false, Some(Timestamp(2500))));
-    // A long election, or a new leader whose clock is ahead.
+    // A long election.
     assert_eq!(expired(2, 9000), (false, Some(Timestamp(10_500))));
 }
 
@@ -183,10 +183,10 @@ fn new_leader_takes_over_pending_dead_letters() {
     command::write_batch(&mut entry, LEADER_SENDER, 0, std::iter::once(&settings));
     command::write_batch(&mut entry, LOST_BOOT, 1, commands.iter());
     replica.machine.apply(entry.freeze(), &mut Vec::new()).expect("valid entry");
-    replica.become_leader(Timestamp(1), 2, &spec);
+    replica.become_leader(2, &spec);
     replica.step_down();
     assert!(replica.is_live(Seq(1)));
-    replica.become_leader(Timestamp(1), 3, &spec);
+    replica.become_leader(3, &spec);
     let leader = replica.leader.as_mut().expect("the replica is leader");
     assert_eq!(leader.dead_letters.drop_unreadable(&[Seq(1)].into()), 1);
     let entry = replica.next_proposal(Timestamp(2)).expect("a command is pending");
@@ -196,27 +196,6 @@ fn new_leader_takes_over_pending_dead_letters() {
     let released =
         |output: &Output| matches!(output, Output::Effect(Effect::Release { first: Seq(1), .. }));
     assert!(outputs.iter().any(released), "{outputs:?}");
-}
-
-/// Otherwise nothing would expire until the new leader's clock has caught up.
-#[test]
-fn time_advances_after_leader_with_fast_clock() {
-    const HOUR: u64 = 3_600_000;
-    let mut replica = Replica::new(StreamId(1), Arc::default());
-    replica.machine = QueueStateMachine::new(LATEST);
-    let mut late = BytesMut::new();
-    command::begin_entry(&mut late, LATEST, Timestamp(1000 + HOUR));
-    replica.machine.apply(late.freeze(), &mut Vec::new()).expect("valid entry");
-    replica.leader = Some(LeaderState {
-        clock_offset: replica.machine.time_ahead_of(Timestamp(1000)),
-        ..LeaderState::default()
-    });
-    let expires = Some(Millis(500));
-    let settings = Settings { expires, ..Settings::new(Semantics::Quorum) };
-    replica.submit_internal(QueueCommand::Configure(settings.encode().into()));
-    let entry = replica.next_proposal(Timestamp(1200)).expect("a command is pending");
-    replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
-    assert_eq!(replica.deadline(), Some(Timestamp(1700)));
 }
 
 #[test]
@@ -278,7 +257,7 @@ fn leader_of_unused_queue_proposes_nothing() {
         ..at_least_once_spec()
     };
     let mut replica = Replica::new(StreamId(1), Arc::default());
-    replica.become_leader(Timestamp(1), 1, &plain);
+    replica.become_leader(1, &plain);
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "the queue is unused");
     let shorter = Settings { max_length: Some(5), ..plain.settings.clone() };
     replica.configure(&QueueSpec { settings: shorter, ..plain.clone() });
@@ -309,22 +288,22 @@ fn new_leader_proposes_missed_settings() {
         }
         replica.machine.queue().settings().max_length
     };
-    replica.become_leader(Timestamp(1), 1, &with_max_length(7));
+    replica.become_leader(1, &with_max_length(7));
     replica.submit_internal(QueueCommand::Tick);
     assert_eq!(apply(&mut replica), Some(7));
     replica.step_down();
     replica.configure(&with_max_length(5));
     assert_eq!(apply(&mut replica), Some(7), "there is no leader");
-    replica.become_leader(Timestamp(1), 2, &with_max_length(5));
+    replica.become_leader(2, &with_max_length(5));
     assert_eq!(apply(&mut replica), Some(5));
     replica.configure(&with_max_length(3));
     assert!(
         replica.next_proposal(Timestamp(1)).is_some(),
         "the change is proposed but never committed"
     );
-    replica.become_leader(Timestamp(1), 4, &with_max_length(3));
+    replica.become_leader(4, &with_max_length(3));
     assert_eq!(apply(&mut replica), Some(3));
-    replica.become_leader(Timestamp(1), 5, &with_max_length(3));
+    replica.become_leader(5, &with_max_length(3));
     assert_eq!(replica.next_proposal(Timestamp(1)), None, "the settings are up to date");
 }
 

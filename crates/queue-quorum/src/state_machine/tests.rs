@@ -2,6 +2,7 @@
 
 use bytes::BytesMut;
 use model::message::Message;
+use model::time::Millis;
 use queue_rpc::version::{INITIAL, LATEST};
 use queue_shard::command::{MoveCommand, MoveStep};
 

@@ -43,7 +43,8 @@ impl RoutedLetter {
             return Self::for_due_message(cx, spec, &destination.exchange, seq, message);
         }
         let routing_key = destination.routing_key.as_deref();
-        let death = DeathInfo { queue: &spec.name, reason, time: cx.now.0 / 1000, routing_key };
+        let time = runtime::clock::to_wall_time(cx.now.0) / 1000;
+        let death = DeathInfo { queue: &spec.name, reason, time, routing_key };
         let dead = dead_letter::build_dead_letter(message, &destination.exchange, death);
         let (matched, routing_steps) =
             cx.router.dead_letter_targets(&spec.vhost, &destination.exchange, &dead);

@@ -5,14 +5,15 @@ use admin_api::view::reconciliation::{
 };
 use model::address::qualified_node_name;
 use model::id::QueueId;
+use model::time::Timestamp;
 use reconciler_planner::dry_run::dry_run;
 use reconciler_planner::observed::{Leadership, Member, ObservedState, ReplicaData};
 use reconciler_planner::skip_reason::SkipReason;
 use reconciler_planner::step::Step;
-use runtime::clock;
+use runtime::clock::system_time_ms;
 
-use crate::Reconciler;
 use crate::membership_backend::fetch_members;
+use crate::{Reconciler, clock};
 
 /// Higher than any queue needs to converge.
 const MAX_DRY_RUN_STEPS: usize = 64;
@@ -22,9 +23,12 @@ impl Reconciler {
     pub fn report(&self) -> ReconciliationReport {
         let settings = self.settings();
         let counts = self.scheduler.lock().stats();
+        let now = system_time_ms();
+        let origin = now.saturating_sub(clock::now().0);
+        let to_system_time = |at: Timestamp| origin.saturating_add(at.0);
         ReconciliationReport {
             node: qualified_node_name(&self.cluster.name),
-            now: clock::now().0,
+            now,
             enabled: settings.enabled,
             auto_remove: settings.auto_remove,
             target_group_size: settings.target_group_size,
@@ -37,9 +41,9 @@ impl Reconciler {
             waiting: counts.waiting,
             examined: counts.examined,
             passes: counts.passes,
-            last_pass: counts.last_pass.map(|at| at.0),
+            last_pass: counts.last_pass.map(to_system_time),
             last_duration: counts.last_duration.map(|span| span.0),
-            next_pass: counts.next_pass.map(|at| at.0),
+            next_pass: counts.next_pass.map(to_system_time),
         }
     }
 
