@@ -151,6 +151,8 @@ struct PlacementIds {
     members: NodeIds,
     online: NodeIds,
     has_leader: bool,
+    /// Whether most voters are online. Without a leader's report, all members count as voters.
+    has_majority: bool,
 }
 
 impl PlacementIds {
@@ -165,6 +167,7 @@ impl PlacementIds {
             online: members.clone(),
             members,
             has_leader: true,
+            has_majority: true,
         }
     }
 
@@ -413,6 +416,7 @@ fn merge_quorum<'a>(
         with_leader.max_by_key(|replica| replica.term).map(|replica| replica.leader)
     };
     let leader = leader_report.map(|(node, _)| node).or_else(leader_hint);
+    let has_majority = voters.iter().copied().filter(is_online).count() * 2 > voters.len();
     let mut members = voters;
     members.extend_from_slice(learners);
     let ids = PlacementIds {
@@ -421,19 +425,19 @@ fn merge_quorum<'a>(
         online: members.iter().copied().filter(is_online).collect(),
         members,
         has_leader: leader_report.is_some(),
+        has_majority,
     };
     (leader_report.map(|(_, hosted)| hosted), ids)
 }
 
-/// Applies RabbitMQ's rules: a quorum queue is `minority` if too few members are online, and `down`
+/// Applies RabbitMQ's rules: a quorum queue is `minority` if too few voters are online, and `down`
 /// if none is online or if it has a majority but no leader.
 fn derive_state(kind: QueueKind, reported: QueueState, ids: &PlacementIds) -> QueueState {
-    let (members, online) = (ids.members.len(), ids.online.len());
     match kind {
         QueueKind::Classic if ids.has_leader => reported,
         QueueKind::Classic => QueueState::Down,
-        QueueKind::Quorum | QueueKind::Stream if online == 0 => QueueState::Down,
-        QueueKind::Quorum | QueueKind::Stream if online < members / 2 + 1 => QueueState::Minority,
+        QueueKind::Quorum | QueueKind::Stream if ids.online.is_empty() => QueueState::Down,
+        QueueKind::Quorum | QueueKind::Stream if !ids.has_majority => QueueState::Minority,
         QueueKind::Quorum | QueueKind::Stream if !ids.has_leader => QueueState::Down,
         QueueKind::Quorum | QueueKind::Stream => reported,
     }

@@ -99,8 +99,6 @@ const ACTIVATION_LIST: &str = "activation list --journal={name}";
 
 const DESCRIPTORS_REMEDY: &str =
     "Close unused connections, or raise the hard limit on open files and restart the node.";
-const MAJORITY_REMEDY: &str = "Start the missing nodes or repair the network. If they are \
-    permanently lost, see docs/runbooks/lost-majority.md.";
 const CERTIFICATE_REMEDY: &str =
     "Replace the file with a renewed certificate, and check that this problem disappears.";
 const STOP_MAJORITY_REMEDY: &str =
@@ -177,9 +175,14 @@ impl ProblemKind {
                 "Revive or restart the node when the maintenance is complete.",
                 "revive {name}",
             ),
-            Self::MetadataNoMajority => {
-                (Critical, Cluster, "No metadata majority in", MAJORITY_REMEDY, "cluster_status")
-            }
+            Self::MetadataNoMajority => (
+                Critical,
+                Cluster,
+                "No metadata majority in",
+                "Start the missing nodes or repair the network. If they are permanently lost, see \
+                 docs/runbooks/lost-majority.md.",
+                "cluster_status",
+            ),
             Self::ClockSkew => (
                 Warning,
                 Node,
@@ -237,9 +240,15 @@ impl ProblemKind {
                  running until then.",
                 ACTIVATION_LIST,
             ),
-            Self::QueueNoMajority => {
-                (Critical, Queue, "No majority for", MAJORITY_REMEDY, QUORUM_STATUS)
-            }
+            Self::QueueNoMajority => (
+                Critical,
+                Queue,
+                "No majority for",
+                "Start the missing nodes, or repair their network or disks. If their members are \
+                 permanently lost, use `leveretctl force_shrink` as in \
+                 docs/runbooks/lost-majority.md.",
+                QUORUM_STATUS,
+            ),
             Self::QueueNoLeader => (
                 Critical,
                 Queue,

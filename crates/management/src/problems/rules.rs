@@ -308,7 +308,7 @@ fn check_queue(
     findings: &mut Findings,
 ) {
     if info.stats.state != QueueState::Running {
-        let (kind, cause) = explain_outage(queue, &info.placement);
+        let (kind, cause) = explain_outage(facts, queue, &info.placement);
         findings.add(kind, cause, ProblemExample::queue(queue));
         return;
     }
@@ -347,8 +347,12 @@ fn check_queue(
     }
 }
 
-fn explain_outage(queue: &Queue, placement: &QueuePlacement) -> (ProblemKind, String) {
-    let QueuePlacement { node, members, online, .. } = placement;
+fn explain_outage(
+    facts: &Facts,
+    queue: &Queue,
+    placement: &QueuePlacement,
+) -> (ProblemKind, String) {
+    let node = &placement.node;
     match queue.kind {
         // Only monitoring users may see which journal it is.
         QueueKind::Classic if queue.journal.is_some() => {
@@ -358,21 +362,39 @@ fn explain_outage(queue: &Queue, placement: &QueuePlacement) -> (ProblemKind, St
         QueueKind::Classic => {
             (ProblemKind::QueueUnavailable, format!("The home node {node} does not respond."))
         }
-        QueueKind::Quorum | QueueKind::Stream if online.len() * 2 > members.len() => {
-            let cause = "A majority of the members is running, but no leader responds.";
-            (ProblemKind::QueueNoLeader, cause.to_owned())
-        }
-        QueueKind::Quorum | QueueKind::Stream => {
-            let missing = members.iter().filter(|member| !online.contains(member));
-            let missing: Vec<&str> = missing.map(String::as_str).collect();
-            let (running, size) = (online.len(), members.len());
-            let cause = format!(
-                "{running} of {size} members are running. Missing: {}.",
-                missing.join(", ")
-            );
-            (ProblemKind::QueueNoMajority, cause)
-        }
+        QueueKind::Quorum | QueueKind::Stream => explain_missing_leader(facts, queue),
     }
+}
+
+/// Counts the voters of the Raft group, which can be fewer than the recorded members.
+fn explain_missing_leader(facts: &Facts, queue: &Queue) -> (ProblemKind, String) {
+    let voters = || facts.health.voters(Some(queue.id));
+    let size = voters().count();
+    if size == 0 {
+        let members: Vec<&str> = queue.nodes().map(|node| facts.names.name_of(node)).collect();
+        let cause = format!("No running member has the log. Members: {}.", members.join(", "));
+        return (ProblemKind::QueueNoMajority, cause);
+    }
+    let mut missing = Vec::new();
+    for (node, voter) in voters() {
+        let reason = match voter.health {
+            MemberHealth::Ready | MemberHealth::Lagging => continue,
+            MemberHealth::Down if facts.health.node(node) == MemberHealth::Down => "",
+            MemberHealth::Down => " (its node runs, but the member is lost or has failed)",
+            MemberHealth::DiskFull => " (its disk is full)",
+            MemberHealth::DiskStalled => " (its disk is stalled)",
+        };
+        missing.push(format!("{}{reason}", facts.names.name_of(node)));
+    }
+    let available = size - missing.len();
+    if available * 2 > size {
+        let cause = "A majority of the voters is running, but no leader responds.";
+        return (ProblemKind::QueueNoLeader, cause.to_owned());
+    }
+    missing.sort_unstable();
+    let cause =
+        format!("{available} of {size} voters are available. Missing: {}.", missing.join(", "));
+    (ProblemKind::QueueNoMajority, cause)
 }
 
 fn check_members(facts: &Facts, queue: &Queue, target: u64, findings: &mut Findings) {

@@ -204,6 +204,17 @@ async fn queue_state_reflects_missing_majority_or_leader() {
 }
 
 #[tokio::test]
+async fn learner_that_is_down_does_not_put_a_queue_in_the_minority() {
+    let api = test_api();
+    let queue = api.node.declare_quorum_queue("q", &[LOCAL_ID, SECOND, THIRD]);
+    api.node.add_member(member(queue, RaftRole::Follower, 7));
+    let mut second = second_node_report(queue);
+    second.queues[0].learners.push(NodeId(4444));
+    api.node.add_node("leveret@second", second);
+    assert_eq!(api.get("queues/%2F/q").await.json["state"], "running");
+}
+
+#[tokio::test]
 async fn clients_of_all_nodes_are_listed() {
     let (api, _) = setup_cluster();
     api.node.add_connection(5001);

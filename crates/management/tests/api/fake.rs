@@ -110,6 +110,8 @@ struct Inner {
     remote_alarms: Vec<String>,
     /// Number of peers that are not yet voters in the metadata group.
     metadata_learners: usize,
+    /// Nodes whose queue members do not vote.
+    queue_learners: Vec<NodeId>,
     stalled_node: Option<NodeId>,
     /// A node whose replicas lack 100 committed entries.
     lagging_node: Option<NodeId>,
@@ -366,6 +368,10 @@ impl FakeNode {
     /// Sets how many running peers are not yet metadata voters.
     pub(crate) fn set_metadata_learners(&self, count: usize) {
         self.inner.lock().metadata_learners = count;
+    }
+
+    pub(crate) fn set_queue_learners(&self, nodes: &[NodeId]) {
+        self.inner.lock().queue_learners = nodes.to_vec();
     }
 
     /// Pass `false` to simulate a node that is still recovering.
@@ -996,7 +1002,8 @@ impl AdminApi for FakeNode {
             replicas.push(replica(None, voters.clone()));
             for queue in report.members.iter().filter_map(|member| state.queue_by_id(member.queue))
             {
-                replicas.push(replica(Some(queue.id.0), queue.nodes().collect()));
+                let voters = queue.nodes().filter(|node| !inner.queue_learners.contains(node));
+                replicas.push(replica(Some(queue.id.0), voters.collect()));
             }
         }
         if let Some(node) = inner.stalled_node {

@@ -190,6 +190,24 @@ async fn replication_problems_name_their_queues() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn members_that_do_not_vote_are_no_majority() {
+    let api = setup_cluster();
+    let queue = declare(&api, "q", &ALL, RaftRole::Follower);
+    api.node.add_node("leveret@b", peer_report(B, &[queue]));
+    api.node.add_unreachable(C, "leveret@c");
+    for (learners, kind, text) in [
+        (&[][..], "queue_no_leader", "Wait for the election"),
+        (&[B], "queue_no_majority", "1 of 2 voters are available. Missing: leveret@c"),
+        (&[B], "queue_no_majority", "force_shrink"),
+        (&ALL, "queue_no_majority", "No running member has the log"),
+    ] {
+        api.node.set_queue_learners(learners);
+        let list = api.get("problems?fresh=true").await.json["problems"].take();
+        assert!(kinds(&list).contains(&kind) && list.to_string().contains(text), "{list}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn delay_queue_may_have_a_backlog_without_consumers() {
     let api = setup_cluster();
     let queue = declare(&api, "q", &ALL, RaftRole::Follower);
