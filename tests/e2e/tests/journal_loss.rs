@@ -185,6 +185,15 @@ fn a_node_without_its_journal_directory_gets_new_members() {
     await_three_voters(&cluster, "q");
     await_three_voters(&cluster, "unused");
     cluster.await_depth(2, "q", 10);
+    until("the repair is complete", || cluster.api(2).get(INTEGRITY_CHECK).status == 200);
+
+    // An earlier loss still needs its acknowledgement.
+    cluster.kill(2);
+    let losses = cluster.node(2).directory.join("journal-losses");
+    fs::write(&losses, "1 unreadable messages discarded: 1\n").unwrap();
+    fs::remove_dir_all(cluster.node(2).directory.join("journal")).unwrap();
+    cluster.start(2);
+    assert!(losses.exists());
 }
 
 #[test]

@@ -130,6 +130,7 @@ fn damaged_node_is_repaired_or_rebuilt() {
         let mut cluster = ClusterBuilder::new().start();
         let loads = start_load(&cluster, 100);
         let directory = cluster.node(0).directory.clone();
+        cluster.channel(0).declare_queue(1, "unreplicated", DURABLE, &table! {}).unwrap();
         await_healthy(&cluster);
         cluster.kill(0);
         fs::remove_dir_all(directory.join("journal")).unwrap();

@@ -56,7 +56,31 @@ pub(super) fn lost_identity_error(data_dir: &Path) -> StartError {
 pub(super) fn report_loss(data_dir: &Path, state: &State, local_id: NodeId) {
     const MAX_LISTED_QUEUES: usize = 50;
     let Some(loss) = loss_log::unacknowledged(data_dir) else { return };
-    let mut queues: Vec<String> = state
+    let mut queues = unreplicated_queues(state, local_id);
+    let unreplicated_queues = queues.len();
+    queues.truncate(MAX_LISTED_QUEUES);
+    tracing::error!(unreplicated_queues, ?queues, "{loss}");
+}
+
+/// Withdraws the loss for which the node has just resynchronised, if other nodes have copies of
+/// everything in its journal. Members that await their replacement are reported as lost members.
+pub(super) async fn withdraw_repaired_loss(data_dir: &Path, state: &State, local_id: NodeId) {
+    if !unreplicated_queues(state, local_id).is_empty() {
+        return;
+    }
+    let data_dir = data_dir.to_owned();
+    let withdraw = move || loss_log::withdraw_only_entry(&data_dir);
+    // After a failure, the loss simply remains for the operator to acknowledge.
+    if let Ok(Ok(true)) = runtime::task::spawn_blocking(withdraw).await {
+        tracing::warn!(
+            "the journal that lost data held only replicated queues, so the loss needs no \
+             acknowledgement; check this node's disk"
+        );
+    }
+}
+
+fn unreplicated_queues(state: &State, local_id: NodeId) -> Vec<String> {
+    state
         .all_queues()
         .filter(|queue| queue.durable && queue.stream(local_id).is_some())
         .filter(|queue| {
@@ -67,10 +91,7 @@ pub(super) fn report_loss(data_dir: &Path, state: &State, local_id: NodeId) {
             }
         })
         .map(|queue| format!("'{}' in vhost '{}'", queue.name, queue.vhost))
-        .collect();
-    let unreplicated_queues = queues.len();
-    queues.truncate(MAX_LISTED_QUEUES);
-    tracing::error!(unreplicated_queues, ?queues, "{loss}");
+        .collect()
 }
 
 /// Adds the messages that queues discard as unreadable to the loss log. Runs until shutdown.

@@ -28,7 +28,9 @@ use tokio::sync::{Notify, watch};
 use crate::config::Config;
 use crate::platform::ServiceState;
 use crate::start::local_metadata::LocalMetadata;
-use crate::start::{ClusterComponents, OpenedStorage, StartError, highest_seq, move_queues};
+use crate::start::{
+    ClusterComponents, OpenedStorage, StartError, highest_seq, integrity, move_queues,
+};
 
 /// How long the only voter waits for its own election and registration. If the disk is too full for
 /// them, the node starts anyway so that consumers can free space.
@@ -161,6 +163,11 @@ pub(super) async fn join(
             Ok(reason) = failed.wait_for(Option::is_some) => {
                 return Err(StartError(reason.clone().unwrap_or_default()));
             }
+        }
+        if has_lost_data {
+            // Before queues move into named journals, which would hide that they were affected.
+            let (state, local_id) = (metadata_store.state(), opened.local.node);
+            integrity::withdraw_repaired_loss(&config.data_dir, &state, local_id).await;
         }
     }
     if formed && !is_only_voter {
