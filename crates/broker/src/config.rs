@@ -595,6 +595,7 @@ impl EffectiveConfig {
         ReconciliationConfig {
             enabled: self.flag(&name("enabled")),
             auto_remove: self.flag(&name("auto_remove")),
+            replace_after: self.optional_duration(&name("replace_after")),
             interval: self.duration(&name("interval")),
             trigger_interval: self.duration(&name("trigger_interval")),
             target_group_size: self.count(&name("target_group_size")),

@@ -14,12 +14,14 @@ use metadata::objects::node::NodeRole;
 use metadata::state::State;
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
+use model::time::Millis;
 use parking_lot::Mutex;
 use raft::change::MembershipChange;
 use raft::host::GroupError;
 use tokio::sync::watch;
 
 use crate::discovered_peers::peer_addresses;
+use crate::downtime::reported_absences;
 use crate::formation::{self, FormationRequest, FormationStatus, FormationStep, PeerStatus};
 use crate::metadata_store::MetadataStore;
 use crate::observer::ControllerObserver;
@@ -278,7 +280,9 @@ impl ClusterController {
         }
         let peers = self.cluster.poll_peers(&self.cluster.metadata_group.configured_peers).await;
         for NodeBoot { node, boot } in boots {
-            if !peers.iter().all(|peer| agrees_on_expiry(peer, node)) {
+            let is_expired =
+                |absence: &Millis| *absence >= Millis::from(self.cluster.node_grace_period);
+            if !reported_absences(&peers, node).is_some_and(|all| all.iter().all(is_expired)) {
                 continue;
             }
             if let Err(refusal) =
@@ -370,13 +374,6 @@ pub fn removable_incarnations(
 fn has_transient_queues(state: &State, boot: NodeBoot) -> bool {
     let node = state.node(boot.node).filter(|node| !node.lost && node.boot <= boot.boot);
     node.is_some_and(|node| state.has_transient_queues(node))
-}
-
-/// A peer that does not respond may still reach `node`. One that has not joined has no say.
-fn agrees_on_expiry(peer: &PeerStatus, node: NodeId) -> bool {
-    let agrees =
-        |status: &FormationStatus| status.cluster_id.is_none() || status.expired.contains(&node);
-    peer.status.as_ref().is_some_and(agrees)
 }
 
 impl Cluster {
@@ -683,16 +680,5 @@ mod tests {
         assert!(!has_transient_queues(&state, NodeBoot { boot: 2, ..DEAD }));
         state.apply(Command::BootEnded { id: 7, boot: 3 }).expect("end boot");
         assert!(!has_transient_queues(&state, DEAD));
-    }
-
-    #[test]
-    fn only_a_member_that_has_lost_a_node_agrees_on_its_expiry() {
-        let agrees = |status| {
-            agrees_on_expiry(&PeerStatus { name: "b".into(), id: NodeId(2), status }, DEAD.node)
-        };
-        let member =
-            |expired| FormationStatus { cluster_id: Some(1), expired, ..Default::default() };
-        assert!(agrees(Some(member(vec![DEAD.node]))) && agrees(Some(FormationStatus::default())));
-        assert!(!agrees(Some(member(vec![NodeId(8)]))) && !agrees(None));
     }
 }

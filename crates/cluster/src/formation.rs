@@ -11,10 +11,13 @@
 //! A node has a group once its journal contains records of one. A wiped node has a new ID under the
 //! same name; it joins the existing group and replaces its previous incarnation.
 
+use std::collections::BTreeMap;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use metadata::objects::Name;
 use model::DecodeError;
 use model::id::NodeId;
+use model::time::Millis;
 
 /// A request on the formation channel. Except for `Status`, the response is written by
 /// [`encode_result`].
@@ -44,8 +47,8 @@ pub(crate) struct FormationStatus {
     pub(crate) members: Vec<NodeId>,
     /// `None` unless the leader and a majority are reachable.
     pub(crate) leader: Option<NodeId>,
-    /// The nodes that have been disconnected from the sender for their whole grace period.
-    pub(crate) expired: Vec<NodeId>,
+    /// The nodes that are not connected to the sender, and for how long.
+    pub(crate) absences: BTreeMap<NodeId, Millis>,
     /// Names and addresses of the other nodes, for peer discovery.
     pub(crate) nodes: Vec<(Name, String)>,
 }
@@ -120,7 +123,11 @@ impl FormationStatus {
         out.put_u64_le(self.cluster_id.unwrap_or(0));
         out.put_u64_le(self.leader.map_or(0, |leader| leader.0));
         put_nodes(&mut out, &self.members);
-        put_nodes(&mut out, &self.expired);
+        put_count(&mut out, self.absences.len());
+        for (node, duration) in &self.absences {
+            out.put_u64_le(node.0);
+            out.put_u64_le(duration.0);
+        }
         put_count(&mut out, self.nodes.len());
         for (name, address) in &self.nodes {
             put_string(&mut out, name);
@@ -133,11 +140,16 @@ impl FormationStatus {
         let cluster_id = Some(bytes.try_get_u64_le().map_err(truncated)?).filter(|id| *id != 0);
         let leader = bytes.try_get_u64_le().map_err(truncated)?;
         let leader = (leader != 0).then_some(NodeId(leader));
-        let (members, expired) = (get_nodes(&mut bytes)?, get_nodes(&mut bytes)?);
+        let members = get_nodes(&mut bytes)?;
+        let mut absences = BTreeMap::new();
+        for _ in 0..bytes.try_get_u32_le().map_err(truncated)? {
+            let node = NodeId(bytes.try_get_u64_le().map_err(truncated)?);
+            absences.insert(node, Millis(bytes.try_get_u64_le().map_err(truncated)?));
+        }
         let count = bytes.try_get_u32_le().map_err(truncated)?;
         let mut get_node = || Ok((get_string(&mut bytes)?.into(), get_string(&mut bytes)?));
         let nodes = (0..count).map(|_| get_node()).collect::<Result<_, DecodeError>>()?;
-        Ok(Self { cluster_id, members, leader, expired, nodes })
+        Ok(Self { cluster_id, members, leader, absences, nodes })
     }
 }
 
@@ -406,7 +418,7 @@ mod tests {
                 cluster_id: Some(7),
                 members: vec![A, B],
                 leader,
-                expired: vec![C],
+                absences: [(C, Millis(1500))].into(),
                 nodes,
             };
             for length in 0..status.encode().len() {

@@ -18,7 +18,7 @@
 //! | Joining a cluster | [`identity`], [`admission`], `formation`, [`controller`], [`resync`] |
 //! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`], [`stored_metadata`], [`read_lease`] |
 //! | A cluster of one | `sole_member` |
-//! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`], `partial_partition` |
+//! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`], `partial_partition`, `downtime` |
 //! | The time of queues | [`clock`] |
 //! | Blocking publishers | [`alarms`], [`resource_alarms`] |
 //!
@@ -31,6 +31,7 @@ pub mod channel;
 pub mod clock;
 pub mod controller;
 pub mod discovered_peers;
+mod downtime;
 pub mod feature_levels;
 mod formation;
 pub mod identity;
@@ -301,8 +302,14 @@ impl Cluster {
         let cluster_id = self.cluster_id.lock().filter(|_| formed);
         let (members, leader) = (self.metadata_members(), self.metadata_leader());
         let nodes = peer_addresses(&group.replica.metadata.state(), self.local.node);
-        let expired = self.expired_boots().iter().map(|boot| boot.node).collect();
-        FormationStatus { cluster_id, members, leader, expired, nodes: nodes.into_iter().collect() }
+        let absences = self.absence_durations();
+        FormationStatus {
+            cluster_id,
+            members,
+            leader,
+            absences,
+            nodes: nodes.into_iter().collect(),
+        }
     }
 
     /// Returns the voters and learners known to the local metadata replica.

@@ -130,8 +130,8 @@ fn print_plan(cx: &mut CommandContext<'_>, queue: &str) -> Result<()> {
         rows.push(vec![json!("afterwards"), json!(format!("{size} members")), json!("")]);
     } else if rows.is_empty() {
         let reason = if elements(&plan["members"]).iter().any(|member| member["running"] == false) {
-            "members that are down are not replaced; start or forget their nodes, or check the log \
-             of a node that is running"
+            "members that are down are replaced only with replace_after; start or forget their \
+             nodes, or check the log of a node that is running"
         } else {
             "no changes are needed"
         };

@@ -163,6 +163,13 @@ pub enum Command {
         /// The ID of a node that can host queues.
         node: u64,
     },
+    /// Like `AddMember` on `to`, and records that the new member replaces the one on `from`.
+    /// Refused unless `from` has a member that is not being replaced yet, and `to` has none.
+    RelocateMember {
+        queue: SerdeQueueId,
+        from: u64,
+        to: u64,
+    },
     /// Records that these members have received their group's log. Removed members are skipped.
     MembersStarted(Vec<MemberRef>),
     /// Records that a member has lost its data and must be replaced on the same node. A no-op for

@@ -65,3 +65,21 @@ pub(crate) mod optional_connection {
         Ok(Option::<u64>::deserialize(deserializer)?.map(ConnectionId))
     }
 }
+
+pub(crate) mod optional_node {
+    use super::{Deserialize, Deserializer, NodeId, Serialize, Serializer};
+
+    #[expect(clippy::ref_option, reason = "signature required by serde")]
+    pub(crate) fn serialize<S: Serializer>(
+        id: &Option<NodeId>,
+        output: S,
+    ) -> Result<S::Ok, S::Error> {
+        id.map(|id| id.0).serialize(output)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        input: D,
+    ) -> Result<Option<NodeId>, D::Error> {
+        Ok(Option::<u64>::deserialize(input)?.map(NodeId))
+    }
+}

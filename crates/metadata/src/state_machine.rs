@@ -92,7 +92,12 @@ impl State {
             Command::SetMaintenance { id, enabled } => {
                 self.set_maintenance(NodeId(id), enabled, out)?;
             }
-            Command::AddMember { queue, node } => self.add_member(queue.0, NodeId(node), out)?,
+            Command::AddMember { queue, node } => {
+                self.add_member(queue.0, NodeId(node), None, out)?;
+            }
+            Command::RelocateMember { queue, from, to } => {
+                self.add_member(queue.0, NodeId(to), Some(NodeId(from)), out)?;
+            }
             Command::MembersStarted(members) => self.mark_members_started(&members, out),
             Command::MemberLost(member) => self.mark_member_lost(member, out),
             Command::ForceShrink(member) => self.force_shrink(member, out)?,

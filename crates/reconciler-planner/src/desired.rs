@@ -1,5 +1,7 @@
 //! The desired membership of a queue.
 
+use model::time::Millis;
+
 /// Reconciliation settings for a queue, from the config, policies and queue arguments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DesiredState {
@@ -7,6 +9,8 @@ pub struct DesiredState {
     /// Whether to remove members whose node has left the cluster. Members that lost their data are
     /// replaced regardless.
     pub auto_remove: bool,
+    /// The downtime of a node after which its members are relocated. `None` means never.
+    pub replace_after: Option<Millis>,
     /// The minimum group size.
     pub target: TargetSize,
     /// `None` disables all safety checks beyond those of the original design (RabbitMQ PR 8218).

@@ -29,9 +29,9 @@ pub fn apply_action(observed: &mut ObservedState, action: &Action) {
     match action {
         Action::Add { node } | Action::Promote { node } => add_voter(observed, node.id),
         Action::Remove { node } => remove_member(observed, node.id),
-        Action::Replace { lost, replacement } => {
-            remove_member(observed, lost.id);
-            add_voter(observed, replacement.id);
+        Action::Replace { lost: from, replacement: to } | Action::Relocate { from, to } => {
+            remove_member(observed, from.id);
+            add_voter(observed, to.id);
         }
     }
 }
@@ -57,6 +57,7 @@ fn add_voter(observed: &mut ObservedState, node: NodeId) {
 
 fn remove_member(observed: &mut ObservedState, node: NodeId) {
     observed.members.retain(|member| member.node != node);
+    observed.unstarted.retain(|id| *id != node);
     adjust_load(observed, node, -1);
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use model::id::{NodeId, QueueId};
+use model::time::Millis;
 
 /// A queue's Raft group and the cluster's nodes, as seen by the planning node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +19,8 @@ pub struct ObservedState {
     pub members: Vec<Member>,
     /// Nodes that were selected at declaration but were down, and are not members yet.
     pub unstarted: Vec<NodeId>,
+    /// Members whose replacement on another node has been recorded.
+    pub outgoing: Vec<NodeId>,
     /// Whether a membership change is in progress.
     pub is_changing: bool,
     /// The index of the leader's last entry.
@@ -47,6 +50,8 @@ pub struct Node {
     pub name: Arc<str>,
     /// Whether the node is the local node or connected to it.
     pub is_up: bool,
+    /// How long the node has been down. `None` unless the other nodes confirm that it is.
+    pub downtime: Option<Millis>,
     /// Whether the node is in maintenance mode and gets no new members.
     pub is_drained: bool,
     /// False for a witness.
@@ -80,6 +85,16 @@ pub enum ReplicaData {
         /// The node's current incarnation, which should host the new member.
         replacement: NodeId,
     },
+}
+
+impl Member {
+    /// The current incarnation of the member's node.
+    pub fn host(&self) -> NodeId {
+        match self.data {
+            ReplicaData::Intact => self.node,
+            ReplicaData::Lost { replacement } => replacement,
+        }
+    }
 }
 
 impl ObservedState {

@@ -8,18 +8,26 @@ use model::id::{NodeId, QueueId};
 
 use crate::observed::{Node, ObservedState, ReplicaData};
 
-/// Returns the best candidate, or `None` if there are none.
-pub fn choose(candidates: &[&Node], observed: &ObservedState) -> Option<NodeId> {
+/// Returns the best candidate, or `None` if there are none. The member on `leaving` does not count
+/// towards its zone.
+pub fn choose(
+    candidates: &[&Node],
+    observed: &ObservedState,
+    leaving: Option<NodeId>,
+) -> Option<NodeId> {
     let best = candidates.iter().min_by_key(|node| {
         let tie_breaker = placement_hash(observed.queue, node.id);
-        (members_in_zone(node, observed), node.load, tie_breaker, node.id)
+        (members_in_zone(node, observed, leaving), node.load, tie_breaker, node.id)
     });
     best.map(|node| node.id)
 }
 
 /// Counts the intact members in the zone of `node`. All nodes without a zone form one zone.
-fn members_in_zone(node: &Node, observed: &ObservedState) -> usize {
-    let intact = observed.members.iter().filter(|member| member.data == ReplicaData::Intact);
+fn members_in_zone(node: &Node, observed: &ObservedState, leaving: Option<NodeId>) -> usize {
+    let intact = observed
+        .members
+        .iter()
+        .filter(|member| member.data == ReplicaData::Intact && Some(member.node) != leaving);
     let zones = intact.filter_map(|member| observed.node(member.node)).map(|node| &node.zone);
     zones.filter(|zone| **zone == node.zone).count()
 }

@@ -4,6 +4,7 @@
 //!  preconditions     nodes known → leader → not in maintenance → no change in progress
 //!  first that fits   replace a member that lost its data
 //!                    remove a dangling member, if auto_remove is on
+//!                    relocate a member whose node has been down for replace_after
 //!                    add a member whose node was down at declaration
 //!                    promote a learner that has caught up
 //!                    add a member if the group is below its target size
@@ -11,6 +12,9 @@
 //!
 //! Removals come first: growing while ghost members still count can leave the group with an even
 //! size or unable to commit.
+
+use model::id::NodeId;
+use model::time::Millis;
 
 use crate::desired::{DesiredState, SafetyLimits};
 use crate::observed::{Leadership, Member, Node, ObservedState, ReplicaData};
@@ -111,6 +115,9 @@ impl<'p> Planner<'p> {
         if let Some(step) = self.plan_replace().or_else(|| self.plan_remove()) {
             return Some(step);
         }
+        if let Some(step) = self.plan_relocate() {
+            return Some(step);
+        }
         // Do not add members while a removal or replacement is outstanding.
         let observed = self.observed;
         let removal_pending = self.desired.auto_remove && self.dangling().next().is_some();
@@ -124,9 +131,15 @@ impl<'p> Planner<'p> {
     /// Members whose node has left the cluster, including after being wiped.
     fn dangling(&self) -> impl Iterator<Item = &'p Member> + use<'p> {
         let observed = self.observed;
-        observed.members.iter().filter(move |member| match member.data {
-            ReplicaData::Intact => observed.node(member.node).is_none(),
-            ReplicaData::Lost { replacement } => observed.node(replacement).is_none(),
+        observed.members.iter().filter(move |member| observed.node(member.host()).is_none())
+    }
+
+    /// Nodes that can take a new member of the queue.
+    fn candidates(&self) -> impl Iterator<Item = &'p Node> + use<'p> {
+        let observed = self.observed;
+        observed.nodes.iter().filter(move |node| {
+            let is_eligible = node.is_up && !node.is_drained && node.hosts_queues;
+            is_eligible && observed.member(node.id).is_none()
         })
     }
 
@@ -156,12 +169,7 @@ impl<'p> Planner<'p> {
             return Ok(remove(StepReason::BecameWitness));
         }
         self.check_node_ready(node)?;
-        if let Some(limits) = &self.desired.limits {
-            if let Some(learner) = self.learner() {
-                return Err(SkipReason::MemberWithoutVote { node: observed.label(learner.node) });
-            }
-            self.check_transfer_size(limits)?;
-        }
+        self.check_can_copy()?;
         let replacement = observed.label(node.id);
         Ok(Step { action: Action::Replace { lost, replacement }, reason: StepReason::Lost })
     }
@@ -183,6 +191,56 @@ impl<'p> Planner<'p> {
             }
         }
         None
+    }
+
+    /// Relocates a member whose node has been down for too long.
+    fn plan_relocate(&mut self) -> Option<Step> {
+        let (observed, delay) = (self.observed, self.desired.replace_after?);
+        let members = observed.members.iter().map(|member| (member.node, member.host()));
+        for (id, host) in members.chain(observed.unstarted.iter().map(|id| (*id, *id))) {
+            let Some(node) = observed.node(host).filter(|node| !node.is_up) else { continue };
+            match self.relocation(id, node, delay) {
+                Ok(action) => return Some(Step { action, reason: StepReason::NodeDown }),
+                Err(skip_reason) => self.skip_reasons.push(skip_reason),
+            }
+        }
+        None
+    }
+
+    /// The action for the member `id`, whose node is unreachable.
+    fn relocation(&self, id: NodeId, node: &Node, delay: Millis) -> Result<Action, SkipReason> {
+        let (observed, from) = (self.observed, self.observed.label(id));
+        if node.is_drained {
+            return Err(SkipReason::NodeDrained { node: from });
+        }
+        let Some(downtime) = node.downtime else {
+            return Err(SkipReason::DownUnconfirmed { node: from });
+        };
+        let action = match observed.member(id).filter(|member| member.is_voter) {
+            // This ends an addition, which is then planned again with another node.
+            None => Action::Remove { node: from },
+            Some(_) if observed.outgoing.contains(&id) => return Err(SkipReason::Changing),
+            Some(member) => {
+                self.check_removable(member)?;
+                self.check_can_copy()?;
+                Action::Relocate { from, to: observed.label(self.choose_spare(id)?) }
+            }
+        };
+        if downtime < delay {
+            return Err(SkipReason::Scheduled { action, remaining: Millis(delay.0 - downtime.0) });
+        }
+        Ok(action)
+    }
+
+    fn choose_spare(&self, leaving: NodeId) -> Result<NodeId, SkipReason> {
+        let observed = self.observed;
+        let spares = self.candidates().filter(|node| !observed.unstarted.contains(&node.id));
+        let (avoided, usable): (Vec<&Node>, Vec<&Node>) =
+            spares.partition(|node| observed.avoided.contains(&node.id));
+        placement::choose(&usable, observed, Some(leaving)).ok_or_else(|| match avoided.first() {
+            Some(node) => SkipReason::Avoided { node: observed.label(node.id) },
+            None => SkipReason::NoSpare { node: observed.label(leaving) },
+        })
     }
 
     /// Adds a member on a node that was down when the queue was declared.
@@ -223,14 +281,7 @@ impl<'p> Planner<'p> {
         if size >= target {
             return None;
         }
-        let candidates: Vec<&Node> = observed
-            .nodes
-            .iter()
-            .filter(|node| {
-                let is_eligible = node.is_up && !node.is_drained && node.hosts_queues;
-                is_eligible && observed.member(node.id).is_none()
-            })
-            .collect();
+        let candidates: Vec<&Node> = self.candidates().collect();
         let mut skip_reasons = Vec::new();
         if candidates.is_empty() {
             skip_reasons.push(SkipReason::NoCandidate { size, target });
@@ -262,7 +313,7 @@ impl<'p> Planner<'p> {
         if !can_grow {
             return None;
         }
-        let chosen = placement::choose(&usable, observed)?;
+        let chosen = placement::choose(&usable, observed, None)?;
         Some(Step {
             action: Action::Add { node: observed.label(chosen) },
             reason: StepReason::BelowTarget { size, target },
@@ -307,6 +358,15 @@ impl<'p> Planner<'p> {
             return Err(SkipReason::Avoided { node: label() });
         }
         Ok(())
+    }
+
+    /// Checks that a replacement can be copied now.
+    fn check_can_copy(&self) -> Result<(), SkipReason> {
+        let Some(limits) = &self.desired.limits else { return Ok(()) };
+        if let Some(learner) = self.learner() {
+            return Err(SkipReason::MemberWithoutVote { node: self.observed.label(learner.node) });
+        }
+        self.check_transfer_size(limits)
     }
 
     fn check_transfer_size(&self, limits: &SafetyLimits) -> Result<(), SkipReason> {

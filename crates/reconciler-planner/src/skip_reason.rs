@@ -2,7 +2,10 @@
 
 use std::fmt;
 
+use model::time::Millis;
+
 use crate::observed::NodeLabel;
+use crate::step::Action;
 
 /// The reason a step was not planned. The `Display` output is shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,6 +46,12 @@ pub enum SkipReason {
     LogTooLarge { bytes: u64, limit: u64 },
     /// Adding a member recently failed on every eligible node, of which `node` is the first.
     Avoided { node: NodeLabel },
+    /// The leader cannot reach the member's node, but the other nodes have not confirmed that.
+    DownUnconfirmed { node: NodeLabel },
+    /// The member's node is down, and no other node can take its place.
+    NoSpare { node: NodeLabel },
+    /// The member's node is down, and `action` is due after `remaining`.
+    Scheduled { action: Action, remaining: Millis },
 }
 
 /// The variant of a [`SkipReason`], used as a key in statistics.
@@ -66,6 +75,9 @@ pub enum SkipKind {
     MemberLags,
     LogTooLarge,
     Avoided,
+    DownUnconfirmed,
+    NoSpare,
+    Scheduled,
 }
 
 impl SkipKind {
@@ -90,6 +102,9 @@ impl SkipKind {
             Self::MemberLags => "member_lags",
             Self::LogTooLarge => "log_too_large",
             Self::Avoided => "avoided",
+            Self::DownUnconfirmed => "down_unconfirmed",
+            Self::NoSpare => "no_spare",
+            Self::Scheduled => "scheduled",
         }
     }
 }
@@ -115,6 +130,9 @@ impl SkipReason {
             Self::MemberLags { .. } => SkipKind::MemberLags,
             Self::LogTooLarge { .. } => SkipKind::LogTooLarge,
             Self::Avoided { .. } => SkipKind::Avoided,
+            Self::DownUnconfirmed { .. } => SkipKind::DownUnconfirmed,
+            Self::NoSpare { .. } => SkipKind::NoSpare,
+            Self::Scheduled { .. } => SkipKind::Scheduled,
         }
     }
 
@@ -139,7 +157,10 @@ impl SkipReason {
             | Self::NodeDrained { .. }
             | Self::NoCandidate { .. }
             | Self::EvenSize { .. }
-            | Self::MemberDown { .. } => false,
+            | Self::MemberDown { .. }
+            | Self::DownUnconfirmed { .. }
+            | Self::NoSpare { .. }
+            | Self::Scheduled { .. } => false,
         }
     }
 }
@@ -193,6 +214,18 @@ impl fmt::Display for SkipReason {
             }
             Self::Avoided { node } => {
                 write!(f, "adding a member on {node} failed; will retry later")
+            }
+            Self::DownUnconfirmed { node } => {
+                write!(
+                    f,
+                    "{node} is unreachable, but the other nodes do not confirm that it is down"
+                )
+            }
+            Self::NoSpare { node } => {
+                write!(f, "cannot replace the member on {node}, which is down: no eligible node")
+            }
+            Self::Scheduled { action, remaining } => {
+                write!(f, "in {} s, unless its node returns: {action}", remaining.0.div_ceil(1000))
             }
         }
     }

@@ -31,6 +31,9 @@ pub enum Action {
         /// The node that hosts the new member.
         replacement: NodeLabel,
     },
+    /// Add and promote a member on `to`, and only then remove the one on `from`. If interrupted,
+    /// the next leader completes the change.
+    Relocate { from: NodeLabel, to: NodeLabel },
 }
 
 /// The reason a step was planned.
@@ -50,6 +53,8 @@ pub enum StepReason {
     Superseded,
     /// The member's node was wiped, and its new incarnation hosts no queues.
     BecameWitness,
+    /// The member's node has been down for longer than `replace_after`.
+    NodeDown,
 }
 
 /// The variant of an [`Action`], used as a key in statistics.
@@ -59,6 +64,7 @@ pub enum ActionKind {
     Promote,
     Remove,
     Replace,
+    Relocate,
 }
 
 impl ActionKind {
@@ -69,6 +75,7 @@ impl ActionKind {
             Self::Promote => "promote",
             Self::Remove => "remove",
             Self::Replace => "replace",
+            Self::Relocate => "relocate",
         }
     }
 }
@@ -80,14 +87,17 @@ impl Action {
             Self::Promote { .. } => ActionKind::Promote,
             Self::Remove { .. } => ActionKind::Remove,
             Self::Replace { .. } => ActionKind::Replace,
+            Self::Relocate { .. } => ActionKind::Relocate,
         }
     }
 
     /// The node that must take part for the action to succeed. `None` for a removal.
     pub fn target_node(&self) -> Option<NodeId> {
         match self {
-            Self::Add { node } | Self::Promote { node } => Some(node.id),
-            Self::Replace { replacement, .. } => Some(replacement.id),
+            Self::Add { node }
+            | Self::Promote { node }
+            | Self::Replace { replacement: node, .. }
+            | Self::Relocate { to: node, .. } => Some(node.id),
             Self::Remove { .. } => None,
         }
     }
@@ -105,8 +115,8 @@ impl fmt::Display for Action {
             Self::Add { node } => write!(f, "add a member on {node}"),
             Self::Promote { node } => write!(f, "promote the member on {node} to voter"),
             Self::Remove { node } => write!(f, "remove the member on {node}"),
-            Self::Replace { lost, replacement } => {
-                write!(f, "replace the member on {lost} with a new member on {replacement}")
+            Self::Replace { lost: from, replacement: to } | Self::Relocate { from, to } => {
+                write!(f, "replace the member on {from} with a new member on {to}")
             }
         }
     }
@@ -123,6 +133,7 @@ impl fmt::Display for StepReason {
             Self::Dangling => f.write_str("the node has left the cluster"),
             Self::Lost => f.write_str("the node lost the member's data"),
             Self::Superseded => f.write_str("it has already been replaced"),
+            Self::NodeDown => f.write_str("the node has been down for longer than replace_after"),
             Self::BecameWitness => {
                 f.write_str("the node lost the member's data and no longer hosts queues")
             }

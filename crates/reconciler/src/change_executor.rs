@@ -6,6 +6,7 @@
 //!                                 ─► add learner ─► …
 //!           replica lost data:  record as lost ─► remove from group
 //!                                 ─► record as unstarted (new stream) ─► add learner ─► …
+//!  relocate add, recording the member that is replaced ─► delete that member
 //!  delete   remove from group ─► remove record
 //! ```
 //!
@@ -111,15 +112,37 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         node: NodeId,
         change: MemberChange,
     ) -> MemberChangeResult {
-        let _guard = self.try_lock(queue).ok_or(MemberError::ChangeInProgress)?;
+        let _guard = self.begin_change(queue)?;
+        match change {
+            MemberChange::Add => self.add_member(queue, node, None).await,
+            MemberChange::Delete { force } => self.delete_member(queue, node, force).await,
+        }
+    }
+
+    /// Adds a voter on `to` to a queue that this node leads, and then removes the member on `from`,
+    /// even if its node has returned meanwhile.
+    pub(crate) async fn relocate(
+        &self,
+        queue: QueueId,
+        from: NodeId,
+        to: NodeId,
+    ) -> MemberChangeResult {
+        let _guard = self.begin_change(queue)?;
+        let added = self.add_member(queue, to, Some(from)).await?;
+        // A member that existed before replaces nothing.
+        if self.queue(queue)?.member(to).is_none_or(|member| member.replaces != Some(from)) {
+            return Ok(added);
+        }
+        self.delete_member(queue, from, false).await
+    }
+
+    fn begin_change(&self, queue: QueueId) -> Result<ChangeGuard<'_>, MemberError> {
+        let guard = self.try_lock(queue).ok_or(MemberError::ChangeInProgress)?;
         let record = self.queue(queue)?;
         if record.members.iter().any(|member| member.stage == MemberStage::SoleSurvivor) {
             return Err(MemberError::ChangeInProgress);
         }
-        match change {
-            MemberChange::Add => self.add_member(queue, node).await,
-            MemberChange::Delete { force } => self.delete_member(queue, node, force).await,
-        }
+        Ok(guard)
     }
 
     pub(crate) fn try_lock(&self, queue: QueueId) -> Option<ChangeGuard<'_>> {
@@ -227,18 +250,14 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
     }
 
-    /// A lost replica has no Raft status, so the member records stand in for the voters.
     async fn check_lost_survivor(&self, queue: &Queue) -> Result<Member, MemberError> {
         let local = queue.member(self.backend.local_id()).ok_or(MemberError::NoLocalMember)?;
         let (mut running, mut voters) = (0, 0);
-        for member in &queue.members {
-            if member.stage == MemberStage::Unstarted {
-                continue;
-            }
-            let is_running = member.node != local.node
-                && member.stage != MemberStage::Lost
-                && self.backend.is_up(member.node)
-                && !self.backend.is_replica_unhealthy(queue.id, member.node).await;
+        for node in self.voters(queue).await {
+            let is_running = node != local.node
+                && queue.member(node).is_some_and(|member| member.stage != MemberStage::Lost)
+                && self.backend.is_up(node)
+                && !self.backend.is_replica_unhealthy(queue.id, node).await;
             running += usize::from(is_running);
             voters += 1;
         }
@@ -246,6 +265,17 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             return Err(MemberError::HasQuorum { running, voters });
         }
         Ok(*local)
+    }
+
+    /// Returns the voters of `queue`, also if the local replica has stopped. The records only stand
+    /// in if no replica knows them, because an unstarted member may or may not be a voter.
+    pub(crate) async fn voters(&self, queue: &Queue) -> Vec<NodeId> {
+        let voters = self.backend.fetch_voters(queue).await;
+        if !voters.is_empty() {
+            return voters;
+        }
+        let started = queue.members.iter().filter(|member| member.stage != MemberStage::Unstarted);
+        started.map(|member| member.node).collect()
     }
 
     async fn commit_forced_shrink(&self, id: QueueId, member: &Member) -> MemberChangeResult {
@@ -267,7 +297,12 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         Ok(MemberChangeOutcome { changed: true, size: 1 })
     }
 
-    async fn add_member(&self, id: QueueId, node: NodeId) -> MemberChangeResult {
+    async fn add_member(
+        &self,
+        id: QueueId,
+        node: NodeId,
+        outgoing: Option<NodeId>,
+    ) -> MemberChangeResult {
         self.validate(id, node, MemberChange::Add)?;
         let view = self.leader_view(id)?;
         let lost = self.find_lost_member(&view, node).await;
@@ -303,7 +338,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             let command = Command::MemberLost(MemberRef::new(id, &lost));
             self.backend.submit(command).await.map_err(unavailable_error)?;
         }
-        let (member, is_new) = self.ensure_record(&view, node).await?;
+        let (member, is_new) = self.ensure_record(&view, node, outgoing).await?;
         let result = match self.delete_members(id, &previous).await {
             Ok(()) => self.promote(id, &member).await,
             Err(error) => Err(error),
@@ -338,7 +373,8 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         loop {
             let view = self.leader_view(id)?;
             let is_pending = |member: &Member| {
-                matches!(member.stage, MemberStage::Lost | MemberStage::Unstarted)
+                member.stage == MemberStage::Lost
+                    || member.stage == MemberStage::Unstarted && !view.is_voter(member.node)
             };
             if view.queue.members.iter().any(is_pending) || Instant::now() > deadline {
                 return Err(MemberError::NotStable);
@@ -399,6 +435,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         &self,
         view: &GroupView,
         node: NodeId,
+        outgoing: Option<NodeId>,
     ) -> Result<(Member, bool), MemberError> {
         let id = view.queue.id;
         // Reload the queue: the caller may just have recorded the member as lost.
@@ -418,7 +455,12 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             None if view.contains(node) => self.remove_from_group(id, node, false).await?,
             None => {}
         }
-        let add = Command::AddMember { queue: SerdeQueueId(id), node: node.0 };
+        let add = match outgoing {
+            None => Command::AddMember { queue: SerdeQueueId(id), node: node.0 },
+            Some(from) => {
+                Command::RelocateMember { queue: SerdeQueueId(id), from: from.0, to: node.0 }
+            }
+        };
         let outcome = self.backend.submit(add).await.map_err(unavailable_error)?;
         let member = outcome.queue.as_ref().and_then(|queue| queue.member(node)).copied();
         member.map(|member| (member, true)).ok_or(MemberError::NotFound)

@@ -8,6 +8,7 @@
 //!  lost                any                        replace
 //!  not started, lost   absent, node wiped/gone    add new incarnation, or remove the record
 //!  started             absent                     remove the record
+//!  replaces another    voter                      delete the other member
 //!  none                present                    remove from the group
 //! ```
 //!
@@ -52,6 +53,8 @@ struct RecoveryPlan {
     to_add: Vec<NodeId>,
     stale_records: Vec<Member>,
     to_remove: Vec<NodeId>,
+    /// Members whose replacement on another node votes.
+    relocated: Vec<NodeId>,
 }
 
 /// Queues waiting for or undergoing recovery. Recoveries run concurrently, so a large log or a slow
@@ -138,7 +141,7 @@ pub async fn run(members: Arc<MembershipService>) {
 }
 
 /// Records started members in batches and returns the queues that need further recovery. Queues
-/// whose members are all started are skipped unless `full_scan` is set.
+/// whose records show no unfinished change are skipped unless `full_scan` is set.
 pub async fn scan<S: MembershipBackend>(
     executor: &ChangeExecutor<S>,
     led_queues: &[QueueId],
@@ -150,9 +153,9 @@ pub async fn scan<S: MembershipBackend>(
         let state = executor.backend.state();
         for id in led_queues.iter().copied() {
             let Some(queue) = state.queue_by_id(id) else { continue };
-            let all_started =
-                queue.members.iter().all(|member| member.stage == MemberStage::Started);
-            if (all_started && !full_scan) || executor.is_busy(id) {
+            let is_settled =
+                |member: &Member| member.stage == MemberStage::Started && member.replaces.is_none();
+            if (queue.members.iter().all(is_settled) && !full_scan) || executor.is_busy(id) {
                 continue;
             }
             let Ok(status) = executor.leader_status(id) else { continue };
@@ -199,12 +202,12 @@ async fn drain_if_in_maintenance(members: &Arc<MembershipService>) {
 
 /// Computes and executes the recovery plan of one queue.
 pub async fn recover_queue<S: MembershipBackend>(executor: &ChangeExecutor<S>, id: QueueId) {
-    let to_add = {
+    let (to_add, relocated) = {
         let Some(_guard) = executor.try_lock(id) else { return };
         let state = executor.backend.state();
         let Some(queue) = state.queue_by_id(id) else { return };
         let Ok(status) = executor.leader_status(id) else { return };
-        let RecoveryPlan { to_add, stale_records, to_remove, .. } =
+        let RecoveryPlan { to_add, stale_records, to_remove, relocated, .. } =
             plan_recovery(&state, queue, &status, |node| executor.backend.is_up(node));
         for node in to_remove {
             tracing::warn!(
@@ -233,8 +236,18 @@ pub async fn recover_queue<S: MembershipBackend>(executor: &ChangeExecutor<S>, i
                 );
             }
         }
-        to_add
+        (to_add, relocated)
     };
+    for node in relocated {
+        if let Err(error) = executor.execute(id, node, MemberChange::Delete { force: false }).await
+        {
+            let (vhost, name) = executor.backend.state().queue_label(id);
+            tracing::info!(
+                %vhost, queue = %name, node = %executor.backend.state().node_name(node), %error,
+                "failed to remove replaced member; will retry"
+            );
+        }
+    }
     for node in to_add {
         if let Err(error) = executor.execute(id, node, MemberChange::Add).await {
             let (vhost, name) = executor.backend.state().queue_label(id);
@@ -325,6 +338,13 @@ fn plan_recovery(
             (Some(_) | None, _) => {}
         }
     }
+    let is_voter = |node| status.members.iter().any(|peer| peer.node == node && peer.is_voter);
+    let voting = queue
+        .members
+        .iter()
+        .filter(|member| member.stage == MemberStage::Started && is_voter(member.node));
+    plan.relocated = voting.filter_map(|member| member.replaces).collect();
+    plan.to_add.retain(|node| !plan.relocated.contains(node));
     let recorded = |node: NodeId| queue.member(node).is_some();
     let unrecorded = status.members.iter().filter(|peer| !recorded(peer.node));
     plan.to_remove = unrecorded.map(|peer| peer.node).collect();
@@ -347,6 +367,7 @@ mod tests {
             stream: StreamId(9),
             stage: *stage,
             group: 0,
+            replaces: None,
         };
         Queue {
             id: QueueId(9),

@@ -15,6 +15,8 @@ pub struct ReconciliationConfig {
     pub enabled: bool,
     /// Whether to remove members whose node has left the cluster.
     pub auto_remove: bool,
+    /// The downtime of a node after which its members are relocated. `None` means never.
+    pub replace_after: Option<Duration>,
     /// Interval between periodic passes; at least 1 s.
     pub interval: Duration,
     /// Delay between a trigger and its pass; from 100 ms to `interval`.
@@ -49,6 +51,7 @@ impl ReconciliationConfig {
         DesiredState {
             enabled: self.enabled,
             auto_remove: self.auto_remove,
+            replace_after: self.replace_after.map(Millis::from),
             target: TargetSize {
                 configured: self.target_group_size,
                 policy: sizes.policy,

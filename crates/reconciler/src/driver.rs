@@ -13,7 +13,7 @@ use metadata::objects::node::Node;
 use metadata::objects::policy::Policy;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
-use model::time::Timestamp;
+use model::time::{Millis, Timestamp};
 use parking_lot::Mutex;
 use raft::api::Role;
 use raft::group::GroupId;
@@ -35,6 +35,8 @@ use crate::observer::{ObserveContext, Observer};
 
 /// How long a majority may take to confirm that this node leads.
 const LEADERSHIP_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time between the questions to the peers about a node that is down.
+const DOWNTIME_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of scheduler tasks handled before yielding to the runtime.
 const TASKS_PER_YIELD: u32 = 32;
 
@@ -104,7 +106,35 @@ impl Reconciler {
 
     /// Runs until shutdown.
     pub async fn run(self: Arc<Self>) {
-        tokio::join!(run_loop(&self), crate::repair::run(&self.members));
+        tokio::join!(run_loop(&self), self.watch_downtimes(), crate::repair::run(&self.members));
+    }
+
+    /// Keeps the observed downtimes current, and starts a pass when one reaches `replace_after`.
+    async fn watch_downtimes(&self) {
+        let mut overdue = BTreeSet::new();
+        loop {
+            tokio::time::sleep(DOWNTIME_POLL_INTERVAL).await;
+            let settings = self.settings();
+            let delay = settings.replace_after.filter(|_| settings.enabled).map(Millis::from);
+            let downtimes =
+                if delay.is_some() { self.cluster.downtimes().await } else { BTreeMap::new() };
+            let previous = std::mem::take(&mut overdue);
+            let due = downtimes.iter().filter(|(_, downtime)| Some(**downtime) >= delay);
+            overdue.extend(due.map(|(node, _)| *node));
+            let mut observer = self.observer.lock();
+            if !observer.downtimes.keys().eq(downtimes.keys()) {
+                self.members.triggers.on_peers_changed();
+            }
+            observer.downtimes = downtimes;
+            for node in overdue.difference(&previous) {
+                tracing::warn!(
+                    node = %self.metadata.state().node_name(*node),
+                    "node has been down for longer than replace_after; its queue members are \
+                     replaced where possible. Start the node, or forget it if it is lost"
+                );
+                self.members.triggers.request_pass();
+            }
+        }
     }
 
     fn on_leadership_lost(&self, queue: QueueId) {
@@ -174,6 +204,9 @@ impl Reconciler {
             | Action::Promote { node }
             | Action::Replace { replacement: node, .. } => {
                 self.members.add_as_leader(queue, node.id).await
+            }
+            Action::Relocate { from, to } => {
+                self.members.executor.relocate(queue, from.id, to.id).await
             }
             Action::Remove { node } => self.members.delete_as_leader(queue, node.id, false).await,
         };

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::admin_request::{self, AdminRequest};
+use admin_api::member_health::{ClusterHealth, NodeProgress};
 use admin_api::view::raft::{RaftMember, RaftRole};
 use bytes::Bytes;
 use cluster::metadata_store::MetadataStore;
 use cluster::{Cluster, channel};
 use metadata::command::Command;
+use metadata::objects::queue::Queue;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -41,6 +43,10 @@ pub trait MembershipBackend: Send + Sync + 'static {
 
     /// Returns the Raft status of the local replica of `queue`.
     fn status(&self, queue: QueueId) -> Option<GroupStatus>;
+
+    /// Returns the Raft voters of `queue` as the local replica knows them, or else the reachable
+    /// members. Empty if none knows them.
+    fn fetch_voters(&self, queue: &Queue) -> impl Future<Output = Vec<NodeId>> + Send;
 
     /// Wakes a hibernating group. A failure shows up in the group's status.
     fn wake(&self, queue: QueueId) -> impl Future<Output = ()> + Send;
@@ -119,6 +125,24 @@ impl MembershipBackend for NodeBackend {
 
     fn status(&self, queue: QueueId) -> Option<GroupStatus> {
         self.cluster.host.status(GroupId::from(queue))
+    }
+
+    async fn fetch_voters(&self, queue: &Queue) -> Vec<NodeId> {
+        let running = self.status(queue.id).filter(|status| !status.has_failed);
+        if let Some(status) = running.filter(|status| !status.members.is_empty()) {
+            let voters = status.members.iter().filter(|member| member.is_voter);
+            return voters.map(|member| member.node).collect();
+        }
+        let peers: Vec<NodeId> = queue.nodes().filter(|node| *node != self.local_id()).collect();
+        let requests = peers.into_iter().map(|node| async move {
+            let request = AdminRequest::Progress { queue: Some(queue.id.0) };
+            let response = request_peer(&self.cluster, node, request, POLL_TIMEOUT).await?;
+            Some((node, admin_request::decode::<NodeProgress>(&response).ok()?))
+        });
+        let sample = futures_util::future::join_all(requests).await.into_iter().flatten().collect();
+        let mut health = ClusterHealth::default();
+        health.update(&sample);
+        health.voters(Some(queue.id)).map(|(node, _)| node).collect()
     }
 
     async fn wake(&self, queue: QueueId) {

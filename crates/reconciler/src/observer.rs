@@ -36,6 +36,8 @@ pub struct Observer {
     /// Number of quorum queue members on each node.
     load: BTreeMap<NodeId, u64>,
     load_updated_at: Option<Timestamp>,
+    /// The latest result of [`Cluster::downtimes`](cluster::Cluster::downtimes).
+    pub(crate) downtimes: BTreeMap<NodeId, Millis>,
 }
 
 impl Observer {
@@ -62,6 +64,7 @@ impl Observer {
             id: node.id,
             name: Arc::from(&*node.name),
             is_up: is_up(node.id),
+            downtime: self.downtimes.get(&node.id).copied(),
             is_drained: node.maintenance,
             hosts_queues: node.role == NodeRole::Full,
             zone: node.zone.as_deref().map(Arc::from),
@@ -119,6 +122,7 @@ impl Observer {
             },
             nodes: nodes.into(),
             unstarted: unstarted.map(|member| member.node).collect(),
+            outgoing: queue.members.iter().filter_map(|member| member.replaces).collect(),
             members,
             is_changing: status.is_changing || cx.is_busy,
             last_index: status.last.unwrap_or(0),

@@ -183,11 +183,7 @@ async fn repair_member(
         // A follower that is stuck behind the damage cannot win an election.
         others.retain(|_, other| other.last_index >= status.committed.unwrap_or(0));
     }
-    let is_voter = |record: &&Member| {
-        record.stage != MemberStage::Unstarted
-            || others.get(&record.node).is_some_and(|other| other.role.is_voting())
-    };
-    let step = plan_repair(role, queue.members.iter().filter(is_voter).count(), &others);
+    let step = plan_repair(role, members.executor.voters(queue).await.len(), &others);
     if previous != Some(step) {
         log_step(queue, step);
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::hibernation::HibernationStats;
+use e2e::http::Api;
 use e2e::table;
 use e2e::wait::{scaled_count, until, until_equal, until_some, until_some_within};
 use e2e::workload::WorkloadSpec;
@@ -485,4 +486,70 @@ fn without_a_target_a_queue_returns_to_its_declared_size() {
     cluster.start(2);
     await_size(&cluster, 0, "q", 3);
     consume_all(&cluster, 2, "q", 5);
+}
+
+#[test]
+fn five_nodes_outlive_the_loss_of_two_without_an_operator() {
+    const QUEUES: [&str; 6] = ["q0", "q1", "q2", "q3", "q4", "stream"];
+    let mut cluster = setup(5).prepare();
+    for node in 0..5 {
+        cluster.node(node).write_config("");
+        cluster.spawn(node);
+    }
+    cluster.await_formed();
+    let set_delay = |cluster: &mut Cluster, delay: &str| {
+        for node in cluster.reachable() {
+            cluster
+                .node(node)
+                .write_config(&format!("{CONFIG_PREFIX}.replace_after = '{delay}'\n"));
+            cluster.node(node).reload();
+        }
+    };
+    // Each node leads a queue, and the node that is lost first also a stream and a delay queue.
+    for (node, queue) in QUEUES[..5].iter().enumerate() {
+        cluster.channel(node).declare_queue(1, queue, DURABLE, &quorum_arguments()).unwrap();
+    }
+    let mut client = cluster.channel(4);
+    client.declare_queue(1, "stream", DURABLE, &table! { "x-queue-type" => "stream" }).unwrap();
+    let delayed = table! { "x-delayed-type" => "fanout" };
+    client.declare_exchange(1, "later", "x-delayed-message", DURABLE, &delayed).unwrap();
+    let publish = |cluster: &Cluster| {
+        for queue in QUEUES {
+            crate::identity::fill(cluster, 0, queue, 1);
+        }
+    };
+    let await_members_below = |cluster: &Cluster, lost: usize| {
+        let is_left = |name: &String| (0..lost).any(|node| *name == format!("leveret@n{node}"));
+        for queue in QUEUES.into_iter().chain(["amq.delayed.later"]) {
+            until(&format!("{queue} has three voters on the first {lost} nodes"), || {
+                voters(cluster, 0, queue)
+                    .is_some_and(|all| all.len() == 3 && all.iter().all(is_left))
+            });
+        }
+    };
+    publish(&cluster);
+
+    cluster.kill(4);
+    set_delay(&mut cluster, "1h");
+    until("the plan announces the replacement", || {
+        let plan = cluster.api(0).get("queues/quorum/%2F/q4/plan").text();
+        plan.contains("s, unless its node returns: replace the member on n4 with a new member")
+    });
+    set_delay(&mut cluster, "1s");
+    publish(&cluster);
+    await_members_below(&cluster, 4);
+    cluster.kill(3);
+    publish(&cluster);
+    await_members_below(&cluster, 3);
+
+    cluster.start(4);
+    until("n4 has deleted its replicas", || {
+        let response = Api::new(cluster.nodes[4].metrics).request("GET", "/metrics", None);
+        response.unwrap().text().lines().any(|line| line == "leveret_raft_members 0")
+    });
+    cluster.kill(2);
+    publish(&cluster);
+    for queue in &QUEUES[..5] {
+        cluster.await_depth(4, queue, 4);
+    }
 }

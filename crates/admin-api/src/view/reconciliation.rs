@@ -81,7 +81,7 @@ pub struct PlannedMember {
 /// A planned membership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlannedStep {
-    /// `add`, `promote`, `remove` or `replace`.
+    /// `add`, `promote`, `remove`, `replace` or `relocate`.
     pub kind: String,
     /// Human-readable description.
     pub step: String,

@@ -357,6 +357,19 @@ pub const KEYS: &[Key] = &[
          false, such members are only reported.",
     ),
     key(
+        "quorum_queue.continuous_membership_reconciliation.replace_after",
+        Kind::Duration {
+            unit: Milliseconds,
+            min: Duration::from_secs(1),
+            max: Duration::from_hours(365 * 24),
+            allow_none: true,
+        },
+        "\"none\"",
+        "Time for which a node must be down before reconciliation replaces its members on other\n\
+         nodes. Drained nodes are exempt. Choose more than a restart or an upgrade takes.\n\
+         \"none\" keeps the members until the node returns or is forgotten.",
+    ),
+    key(
         "quorum_queue.continuous_membership_reconciliation.interval",
         millis(1000, 24 * 3_600_000),
         "\"60m\"",

@@ -391,6 +391,7 @@ fn started_members(members: &[(u64, u64)]) -> Vec<Member> {
         stream: StreamId(*stream),
         stage: MemberStage::Started,
         group: 0,
+        replaces: None,
     };
     members.iter().map(member).collect()
 }
@@ -497,8 +498,13 @@ async fn force_shrunk_queue_ignores_former_members() {
     for node in &removed {
         cluster.kill(*node).await;
     }
-    let sole_member =
-        |stage| Member { node: sole, stream: StreamId(initial_stream), stage, group: 700 };
+    let sole_member = |stage| Member {
+        node: sole,
+        stream: StreamId(initial_stream),
+        stage,
+        group: 700,
+        replaces: None,
+    };
     cluster.set_members(QUEUE, &[sole_member(MemberStage::SoleSurvivor)]);
     cluster.nodes()[index].wait_for_leadership(QUEUE, &[sole]).await;
     publish(&cluster.nodes()[index], 20..30).await;

@@ -29,6 +29,9 @@ pub struct Member {
     /// The group address. 0 stands for the queue ID, which is used until the group is force-shrunk.
     #[serde(default, skip_serializing_if = "ids::is_zero")]
     pub group: u64,
+    /// The node whose member is to be removed once this one votes. Cleared with that member.
+    #[serde(default, with = "ids::optional_node", skip_serializing_if = "Option::is_none")]
+    pub replaces: Option<NodeId>,
 }
 
 /// The lifecycle stage of a member.
@@ -54,12 +57,12 @@ pub enum MemberStage {
 impl Member {
     /// Creates a member that is a voter from the start.
     pub fn initial(queue: QueueId, node: NodeId) -> Self {
-        Self { node, stream: queue.into(), stage: MemberStage::Initial, group: 0 }
+        Self { node, stream: queue.into(), stage: MemberStage::Initial, group: 0, replaces: None }
     }
 
     /// Creates a member that is added later, or is one of the [late members](crate::placement::late_members).
     pub fn unstarted(stream: StreamId, node: NodeId) -> Self {
-        Self { node, stream, stage: MemberStage::Unstarted, group: 0 }
+        Self { node, stream, stage: MemberStage::Unstarted, group: 0, replaces: None }
     }
 }
 
@@ -83,11 +86,11 @@ mod tests {
     #[test]
     fn records_round_trip() {
         let started =
-            Member { node: NodeId(8), stream: StreamId(21), stage: MemberStage::Started, group: 0 };
+            Member { stage: MemberStage::Started, ..Member::unstarted(StreamId(21), NodeId(8)) };
         let text = serde_json::to_string(&started).unwrap();
         assert_eq!(text, r#"{"node":8,"stream":21,"stage":"started"}"#);
         assert_eq!(serde_json::from_str::<Member>(&text).unwrap(), started);
-        let shrunk = Member { group: 30, ..started };
+        let shrunk = Member { group: 30, replaces: Some(NodeId(4)), ..started };
         let text = serde_json::to_string(&shrunk).unwrap();
         assert_eq!(serde_json::from_str::<Member>(&text).unwrap(), shrunk);
     }

@@ -15,7 +15,13 @@ use crate::state::State;
 use crate::store::record::Record;
 
 impl State {
-    pub(super) fn add_member(&mut self, id: QueueId, node: NodeId, out: &mut Outcome) -> Result {
+    pub(super) fn add_member(
+        &mut self,
+        id: QueueId,
+        node: NodeId,
+        replaces: Option<NodeId>,
+        out: &mut Outcome,
+    ) -> Result {
         let queue = self.queue_by_id(id).cloned();
         let queue = queue.ok_or_else(|| Refusal::not_found(format!("no {id}")))?;
         if !queue.kind.capabilities().raft_group {
@@ -27,6 +33,15 @@ impl State {
         }
         if host.role != NodeRole::Full {
             return Err(Refusal::not_allowed(format!("node '{}' cannot host queues", host.name)));
+        }
+        if let Some(old) = replaces
+            && (queue.member(old).is_none()
+                || queue.member(node).is_some()
+                || queue.members.iter().any(|member| member.replaces == replaces))
+        {
+            return Err(Refusal::precondition(
+                "the members have changed since the relocation was planned",
+            ));
         }
         if queue.member(node).is_some_and(|member| member.stage != MemberStage::Lost) {
             out.queue = Some(queue);
@@ -41,7 +56,8 @@ impl State {
         // All members have the same group address.
         let group = queue.members.first().map_or(0, |member| member.group);
         let member = Member::unstarted(StreamId(self.last_queue_id), node);
-        changed.members.push(Member { group, ..member });
+        let replaces = queue.member(node).map_or(replaces, |lost| lost.replaces);
+        changed.members.push(Member { group, replaces, ..member });
         out.created = true;
         out.queue = Some(self.change_members(changed, out));
         Ok(())
@@ -136,7 +152,11 @@ impl State {
         }
     }
 
-    fn change_members(&mut self, queue: Queue, out: &mut Outcome) -> Arc<Queue> {
+    fn change_members(&mut self, mut queue: Queue, out: &mut Outcome) -> Arc<Queue> {
+        let nodes: Vec<NodeId> = queue.nodes().collect();
+        for member in &mut queue.members {
+            member.replaces = member.replaces.filter(|old| nodes.contains(old));
+        }
         let queue = Arc::new(queue);
         out.put_record(Record::Queue(&queue));
         self.replace_queue(Arc::clone(&queue));
@@ -415,5 +435,23 @@ mod tests {
         assert!(
             state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 33 }).unwrap().created
         );
+    }
+
+    #[test]
+    fn relocation_is_recorded_once_and_until_the_old_member_is_removed() {
+        let (mut state, id) = cluster();
+        add_node(&mut state, 5, NodeRole::Full);
+        let relocate = |from, to| Command::RelocateMember { queue: SerdeQueueId(id), from, to };
+        let new_member = |state: &State| *state.queue_by_id(id).unwrap().member(NodeId(3)).unwrap();
+        state.apply(relocate(2, 3)).unwrap();
+        for (from, to) in [(2, 5), (1, 3), (4, 5)] {
+            assert!(state.expect_refusal(relocate(from, to)).text.contains("have changed"));
+        }
+        // The successor of a lost member continues the relocation.
+        state.apply(Command::MemberLost(MemberRef::new(id, &new_member(&state)))).unwrap();
+        state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 3 }).unwrap();
+        assert_eq!(new_member(&state).replaces, Some(NodeId(2)));
+        state.apply(Command::RemoveMember(member_ref(id, 2, id.0))).unwrap();
+        assert_eq!(new_member(&state).replaces, None);
     }
 }

@@ -75,7 +75,13 @@ fn as_desired(world: &Cluster, rng: &mut Rng) -> DesiredState {
         2 => target.operator_policy = Some(world.target),
         _ => target.argument = Some(world.target),
     }
-    DesiredState { enabled: true, auto_remove: world.auto_remove, target, limits: None }
+    DesiredState {
+        enabled: true,
+        auto_remove: world.auto_remove,
+        replace_after: None,
+        target,
+        limits: None,
+    }
 }
 
 fn matches_oracle(decision: &Decision, action: Option<&Action>) -> bool {

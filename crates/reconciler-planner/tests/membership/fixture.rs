@@ -24,6 +24,7 @@ pub(crate) fn observed(nodes: u64, members: &[u64]) -> ObservedState {
         nodes: (1..=nodes).map(node).collect(),
         members: sorted.into_iter().map(member).collect(),
         unstarted: Vec::new(),
+        outgoing: Vec::new(),
         is_changing: false,
         last_index: LAST_INDEX,
         transfer_bytes: 1000,
@@ -38,6 +39,7 @@ pub(crate) fn node(id: u64) -> Node {
         id: NodeId(id),
         name: format!("n{id}").into(),
         is_up: true,
+        downtime: None,
         is_drained: false,
         hosts_queues: true,
         zone: None,
@@ -109,7 +111,13 @@ pub(crate) fn update_member(
 
 pub(crate) fn desired(target: u64) -> DesiredState {
     let target = TargetSize { configured: target, ..TargetSize::default() };
-    DesiredState { enabled: true, auto_remove: false, target, limits: Some(LIMITS) }
+    DesiredState {
+        enabled: true,
+        auto_remove: false,
+        replace_after: None,
+        target,
+        limits: Some(LIMITS),
+    }
 }
 
 pub(crate) fn with_auto_remove(target: u64) -> DesiredState {
@@ -145,7 +153,10 @@ pub(crate) fn member_ids(observed: &ObservedState) -> Vec<u64> {
 pub(crate) fn added_node(action: &Action) -> Option<u64> {
     match action {
         Action::Add { node } => Some(node.id.0),
-        Action::Promote { .. } | Action::Remove { .. } | Action::Replace { .. } => None,
+        Action::Promote { .. }
+        | Action::Remove { .. }
+        | Action::Replace { .. }
+        | Action::Relocate { .. } => None,
     }
 }
 

@@ -6,5 +6,6 @@ mod group_sizes;
 mod oracle;
 mod properties;
 mod reasons;
+mod relocation;
 mod scenarios;
 mod schedule;

@@ -13,7 +13,7 @@ use crate::fixture::{
 };
 
 /// A queue in a cluster with random faults.
-fn random_state(rng: &mut Rng) -> (DesiredState, ObservedState) {
+pub(crate) fn random_state(rng: &mut Rng) -> (DesiredState, ObservedState) {
     let nodes = 1 + rng.below(9);
     let mut members: Vec<u64> = (1..=nodes).filter(|_| rng.one_in(2)).collect();
     if members.is_empty() {
@@ -61,7 +61,7 @@ fn voters(observed: &ObservedState) -> impl Iterator<Item = &Member> {
     observed.members.iter().filter(|member| member.is_voter)
 }
 
-fn has_quorum(observed: &ObservedState) -> bool {
+pub(crate) fn has_quorum(observed: &ObservedState) -> bool {
     let running = voters(observed).filter(|member| observed.is_running(member)).count();
     running * 2 > voters(observed).count()
 }

@@ -167,6 +167,11 @@ impl MembershipBackend for FakeBackend {
         })
     }
 
+    async fn fetch_voters(&self, _: &Queue) -> Vec<NodeId> {
+        let fixture = self.fixture.lock();
+        fixture.group.iter().filter(|(_, is_voter)| **is_voter).map(|(node, _)| *node).collect()
+    }
+
     async fn wake(&self, _: QueueId) {
         self.fixture.lock().hibernating = false;
     }
@@ -464,8 +469,7 @@ async fn fail_over(executor: ChangeExecutor<FakeBackend>) -> ChangeExecutor<Fake
             .expect("another healthy voter exists"),
     );
     let queue = fixture.queue;
-    let backend = FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
-    let executor = ChangeExecutor::new(backend);
+    let executor = executor_for(fixture);
     for _ in 0..4 {
         for id in change_recovery::scan(&executor, &[queue], true).await {
             change_recovery::recover_queue(&executor, id).await;
@@ -480,9 +484,7 @@ async fn interrupted_change_completes_or_has_no_effect() {
     for (number, case) in CASES.iter().enumerate() {
         for (step, takes_effect) in (1..30).flat_map(|step| [(step, false), (step, true)]) {
             let fixture = Fixture { crash_point: Some((step, takes_effect)), ..(case.fixture)() };
-            let backend =
-                FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
-            let executor = ChangeExecutor::new(backend);
+            let executor = executor_for(fixture);
             let result = run_change(&executor, case).await;
             let completed = result.is_some();
             if let Some(result) = result {
@@ -519,6 +521,96 @@ async fn interrupted_change_completes_or_has_no_effect() {
         }
     }
     assert!(crashes > 20, "only {crashes} changes were interrupted");
+}
+
+fn executor_for(fixture: Fixture) -> ChangeExecutor<FakeBackend> {
+    ChangeExecutor::new(FakeBackend {
+        fixture: Mutex::new(fixture),
+        crashed: watch::Sender::new(false),
+    })
+}
+
+/// Node 3 was down when the queue was declared, so it is an unstarted voter.
+fn with_unstarted_voter() -> Fixture {
+    let mut fixture = Fixture { down: [NodeId(3)].into(), ..with_unused_queue() };
+    let members = fixture.queue().members[..2].iter();
+    let started = members.map(|member| MemberRef::new(fixture.queue, member)).collect();
+    fixture.state.apply(Command::MembersStarted(started)).expect("record members as started");
+    assert_eq!(fixture.stage(3), Some(MemberStage::Unstarted));
+    fixture
+}
+
+#[tokio::test(start_paused = true)]
+async fn interrupted_relocation_keeps_the_size_even_if_the_node_returns() {
+    let fixtures: [fn() -> Fixture; 2] = [with_stopped_node, with_unstarted_voter];
+    let faults = [(false, false), (false, true), (true, false), (true, true)];
+    for (fixture, (takes_effect, returns)) in
+        fixtures.into_iter().flat_map(|fixture| faults.map(|fault| (fixture, fault)))
+    {
+        for step in 1.. {
+            let executor =
+                executor_for(Fixture { crash_point: Some((step, takes_effect)), ..fixture() });
+            let queue = executor.backend.fixture.lock().queue;
+            let mut crashed = executor.backend.crashed.subscribe();
+            let result = tokio::select! {
+                biased;
+                result = executor.relocate(queue, NodeId(3), NodeId(4)) => Some(result),
+                _ = crashed.wait_for(|crashed| *crashed) => None,
+            };
+            let context = format!("crash at step {step}, {takes_effect}, returns: {returns}");
+            let expected = {
+                let mut fixture = executor.backend.fixture.lock();
+                let voters = fixture.group.values().filter(|is_voter| **is_voter).count();
+                assert!(voters >= 3, "the old member left too early: {context}");
+                assert!(result.is_none() || fixture.stage(3).is_none(), "{result:?}");
+                if returns {
+                    fixture.down.clear();
+                }
+                if fixture.stage(4).is_some() { [1, 2, 4] } else { [1, 2, 3] }.map(NodeId)
+            };
+            let fixture = fail_over(executor).await.backend.fixture.into_inner();
+            assert_eq!(fixture.group, expected.map(|node| (node, true)).into(), "{context}");
+            assert!(fixture.queue().nodes().eq(expected), "{context}");
+            if result.is_some() {
+                assert!(step > 5, "{context}");
+                break;
+            }
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_relocation_keeps_the_old_member() {
+    let executor =
+        executor_for(Fixture { fails_before_promotion: Some(NodeId(4)), ..with_stopped_node() });
+    let before = executor.backend.fixture.lock().queue().clone();
+    let result = executor.relocate(before.id, NodeId(3), NodeId(4)).await;
+    assert_eq!(result, Err(MemberError::NodeNotRunning));
+    let fixture = fail_over(executor).await.backend.fixture.into_inner();
+    assert_eq!(fixture.queue().members, before.members);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unstarted_voter_counts_towards_the_majority_that_refuses_a_forced_shrink() {
+    let executor = executor_for(Fixture {
+        can_salvage: true,
+        down: BTreeSet::new(),
+        ..with_unstarted_voter()
+    });
+    let queue = executor.backend.fixture.lock().queue;
+    let result = executor.force_shrink(queue).await;
+    assert_eq!(result, Err(MemberError::HasQuorum { running: 2, voters: 3 }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unstarted_voter_does_not_delay_the_replacement_of_a_damaged_member() {
+    let executor = executor_for(Fixture {
+        damaged: [NodeId(2)].into(),
+        down: BTreeSet::new(),
+        ..with_unstarted_voter()
+    });
+    let queue = executor.backend.fixture.lock().queue;
+    assert_eq!(executor.wait_for_other_voters(queue, NodeId(2)).await, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -593,9 +685,7 @@ async fn force_shrink_accepts_an_unstarted_member_only_if_it_can_be_salvaged() {
         let old = MemberRef { queue: id, node: 1, stream: queue.0 };
         fixture.state.apply(Command::RemoveMember(old)).expect("remove member");
         fixture.state.apply(Command::AddMember { queue: id, node: 1 }).expect("add member");
-        let backend =
-            FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
-        let executor = ChangeExecutor::new(backend);
+        let executor = executor_for(fixture);
         let result = executor.force_shrink(queue).await;
         let expected = if can_salvage {
             (Ok(MemberChangeOutcome { changed: true, size: 1 }), Some(MemberStage::SoleSurvivor))
@@ -611,9 +701,7 @@ async fn force_shrink_accepts_an_unstarted_member_only_if_it_can_be_salvaged() {
 async fn force_shrink_does_not_count_lost_replicas() {
     let force_shrink = |fixture: Fixture| async move {
         let queue = fixture.queue;
-        let backend =
-            FakeBackend { fixture: Mutex::new(fixture), crashed: watch::Sender::new(false) };
-        let executor = ChangeExecutor::new(backend);
+        let executor = executor_for(fixture);
         let result = executor.force_shrink(queue).await;
         let stage = executor.backend.fixture.lock().stage(1);
         (result, stage)

@@ -1,0 +1,88 @@
+//! Measures how long a node has been down, in the view of the cluster and not of one observer.
+//!
+//! Each node measures absences on its own monotonic clock, from its own start at the earliest.
+//! Only durations are exchanged, so system clocks play no part.
+
+use std::collections::BTreeMap;
+
+use model::id::NodeId;
+use model::time::Millis;
+
+use crate::Cluster;
+use crate::formation::PeerStatus;
+
+impl Cluster {
+    /// Returns the nodes that neither this node nor any connected peer reaches, each with the time
+    /// for which a majority of the nodes has been without it. Asks the peers if a node is absent.
+    pub async fn downtimes(&self) -> BTreeMap<NodeId, Millis> {
+        let state = self.metadata_group.replica.metadata.state();
+        let mut absences = self.absence_durations();
+        absences.retain(|id, _| state.node(*id).is_some_and(|node| !node.lost));
+        if absences.is_empty() {
+            return absences;
+        }
+        let peers = self.poll_peers(&self.metadata_group.configured_peers).await;
+        let size = state.nodes().filter(|node| !node.lost).count();
+        let agreed = |(node, own)| Some((node, downtime(node, own, &peers, size)?));
+        absences.into_iter().filter_map(agreed).collect()
+    }
+
+    pub(crate) fn absence_durations(&self) -> BTreeMap<NodeId, Millis> {
+        let absences = self.absences.lock();
+        absences.iter().map(|(node, absence)| (*node, absence.since.elapsed().into())).collect()
+    }
+}
+
+/// Returns for how long each of `peers` has been without `node`, or `None` if one may reach it.
+/// That includes a peer that did not respond. One that has not joined has no say.
+pub(crate) fn reported_absences(peers: &[PeerStatus], node: NodeId) -> Option<Vec<Millis>> {
+    let statuses = peers.iter().map(|peer| peer.status.as_ref());
+    let members = statuses.filter(|status| status.is_none_or(|status| status.cluster_id.is_some()));
+    members.map(|status| status?.absences.get(&node).copied()).collect()
+}
+
+/// Uses the majority's measurement instead of the shortest, so that a peer that keeps restarting
+/// does not reset it.
+fn downtime(node: NodeId, own: Millis, peers: &[PeerStatus], size: usize) -> Option<Millis> {
+    let mut absences = reported_absences(peers, node)?;
+    absences.push(own);
+    absences.sort_unstable();
+    absences.into_iter().nth_back(size / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::formation::FormationStatus;
+
+    const ABSENT: NodeId = NodeId(9);
+
+    fn peer(status: Option<FormationStatus>) -> PeerStatus {
+        PeerStatus { name: "b".into(), id: NodeId(2), status }
+    }
+
+    fn member(absence: Option<u64>) -> PeerStatus {
+        let absences = absence.map(|duration| (ABSENT, Millis(duration))).into_iter().collect();
+        peer(Some(FormationStatus { cluster_id: Some(1), absences, ..FormationStatus::default() }))
+    }
+
+    #[test]
+    fn node_is_down_for_as_long_as_a_majority_has_missed_it_and_no_peer_reaches_it() {
+        let joining = peer(Some(FormationStatus::default()));
+        for (third_peer, expected) in [
+            (member(Some(80)), Some(70)),
+            (member(Some(1)), Some(60)),
+            (joining, Some(60)),
+            (member(None), None),
+            (peer(None), None),
+        ] {
+            let peers = [member(Some(60)), member(Some(70)), third_peer];
+            assert_eq!(
+                downtime(ABSENT, Millis(5000), &peers, 5),
+                expected.map(Millis),
+                "{peers:?}"
+            );
+        }
+        assert_eq!(downtime(ABSENT, Millis(5000), &[member(Some(60))], 5), None, "a minority");
+    }
+}
