@@ -155,7 +155,12 @@ impl ClassicQueues {
             // learns from the metadata that the queue was deleted.
             return;
         }
-        let batches = match command::read_batches(batch) {
+        let batches = match command::split_term(batch) {
+            // Numbers are kept only for one term, and the addressed term may have applied these.
+            Ok((term, _)) if term != self.transport.local_boot().boot => return,
+            request => request.and_then(|(_, batches)| command::read_batches(batches)),
+        };
+        let batches = match batches {
             Ok(batches) => batches,
             Err(error) => return self.log_malformed(queue, &error),
         };
@@ -439,7 +444,8 @@ mod tests {
         first: u64,
         commands: &[QueueCommand],
     ) {
-        let mut batch = bytes::BytesMut::new();
+        let term = queues.transport.local_boot().boot;
+        let mut batch = bytes::BytesMut::from(&term.to_le_bytes()[..]);
         command::write_batch(
             &mut batch,
             NodeBoot { node: NodeId(2), boot: 1 },

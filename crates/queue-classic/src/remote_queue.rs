@@ -144,10 +144,6 @@ impl RpcQueue for RemoteQueue {
                 if client.leader().is_some_and(|home| self.transport.is_disk_full(home.node)) {
                     client.on_home_disk_full(cx.now);
                 }
-                if matches!(self.proxy.spec.placement, Placement::Paired(_)) {
-                    // The pair can be activated again on the same node without a disconnect.
-                    client.probe_if_due(cx.now);
-                }
                 self.proxy.tick(cx);
             }
             op => self.proxy.handle(cx, op),

@@ -208,6 +208,28 @@ async fn pair_gets_a_publish_again_only_if_its_current_term_lacks_it() {
 }
 
 #[tokio::test]
+async fn delayed_gap_response_does_not_repeat_a_publish_in_the_next_term() {
+    let mut fixture = Fixture::new(QUEUE);
+    fixture.configure_pair(1);
+    fixture.publish(1);
+    // The first term has applied the publish since it reported the gap.
+    fixture.link.commands.lock().clear();
+    let endpoint = Endpoint(NodeBoot { boot: 2, ..HOME }, Arc::clone(&fixture.link));
+    fixture.home = ClassicQueues::new(&mut fixture.cx, Arc::new(endpoint), Vec::new());
+    fixture.home.open(&mut fixture.cx, spec(QUEUE));
+    let events = Vec::new();
+    let gap =
+        QueueResponse { queue: QUEUE, term: 1, boot: 1, first: 0, up_to: 0, expected: 1, events };
+    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Internal(Box::new(gap)));
+    fixture.exchange();
+    assert_eq!(fixture.stored(), 0);
+    fixture.configure_pair(2);
+    fixture.publish(2);
+    fixture.exchange();
+    assert_eq!((fixture.take_confirmed(), fixture.stored()), (vec![2], 1));
+}
+
+#[tokio::test]
 async fn failover_nacks_a_publish_that_was_about_to_be_resent() {
     let mut fixture = Fixture::new(QUEUE);
     fixture.configure_pair(1);

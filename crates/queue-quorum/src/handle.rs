@@ -1,7 +1,7 @@
 //! Implements `ReplicaHost` for the shards and dispatches incoming queue traffic to them.
 //!
 //! ```text
-//!  commands      = queue u64 · batch
+//!  commands      = queue u64 · term u64 · batch*
 //!  stream reads  = queue u64 · read message
 //!  announcements = (queue u64 · leader node u64 · term u64)*
 //! ```

@@ -10,7 +10,7 @@ use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
 use queue_rpc::client::{Leader, Waiter};
-use queue_rpc::command::{AckMode, QueueCommand};
+use queue_rpc::command::{self, AckMode, QueueCommand};
 use queue_rpc::proxy::QueueProxy;
 use queue_rpc::queues::RpcQueue;
 use queue_rpc::version::FormatError;
@@ -221,10 +221,12 @@ impl QuorumQueue {
         self.host.delete_replica(self.proxy.spec.id, replica.stream());
     }
 
-    /// Handles command batches addressed to this node as the leader.
-    fn on_commands(&mut self, batch: Bytes) {
+    /// Handles command batches addressed to this node as the leader. Their term does not matter,
+    /// because the log deduplicates them across terms.
+    fn on_commands(&mut self, request: Bytes) {
         if let Some(replica) = &mut self.replica
-            && let Err(error) = replica.on_commands(batch)
+            && let Err(error) =
+                command::split_term(request).and_then(|(_, batches)| replica.on_commands(batches))
         {
             tracing::error!(queue = %self.proxy.spec.name, vhost = %self.proxy.spec.vhost, %error,
                 "dropping a malformed command batch");

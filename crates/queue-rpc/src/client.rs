@@ -16,7 +16,7 @@ pub mod waiter;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outcome};
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::sequencing::{NodeBoot, ResendBuffer};
@@ -356,23 +356,6 @@ impl QueueClient {
         }
     }
 
-    /// Replaces the resend of a due [`Self::tick`] with a no-op, to which the queue responds with
-    /// the first command that it lacks. For queues that deduplicate only within a term: a blind
-    /// resend could reach a later term that this node does not know yet, and be applied again.
-    pub fn probe_if_due(&mut self, now: Timestamp) {
-        if self.leader.is_none() || self.deadline().is_none_or(|deadline| deadline > now) {
-            return;
-        }
-        self.last_progress = now;
-        self.drop_abandoned();
-        let last = self.resend_buffer.pending().last();
-        if last.is_some_and(|pending| matches!(pending.command, QueueCommand::Noop)) {
-            self.resend_buffer.rewind_to(self.resend_buffer.next_number() - 1);
-        } else {
-            self.push(now, QueueCommand::Noop, Waiter::None);
-        }
-    }
-
     /// Resends all pending commands. The queue deduplicates them.
     fn resend(&mut self, now: Timestamp) {
         self.last_progress = now;
@@ -396,7 +379,8 @@ impl QueueClient {
         self.skip_to = Some(self.resend_buffer.first_number());
     }
 
-    /// Encodes the next batch. Returns `None` if there is nothing to send or no leader.
+    /// Encodes the next batch, preceded by the leader's term. Returns `None` if there is nothing to
+    /// send or no leader.
     pub fn next_batch(&mut self) -> Option<(Leader, Bytes)> {
         let leader = self.leader?;
         let (first, pending) = self.resend_buffer.take_unsent_within(
@@ -407,7 +391,8 @@ impl QueueClient {
         let pending: Vec<&QueueCommand> = pending.map(|pending| &pending.command).collect();
         self.first_unsent = self.first_unsent.max(first + pending.len() as u64);
         let size: usize = pending.iter().map(|command| command.size_hint()).sum();
-        let mut out = BytesMut::with_capacity(2 * command::BATCH_HEADER_LEN + size);
+        let mut out = BytesMut::with_capacity(8 + 2 * command::BATCH_HEADER_LEN + size);
+        out.put_u64_le(leader.term);
         if let Some(next) = self.skip_to.take() {
             command::write_batch(&mut out, self.local_boot, next, std::iter::empty());
         }

@@ -1,6 +1,7 @@
 //! Queue commands and their encoding, which is used both between nodes and in the Raft log.
 //!
 //! ```text
+//! request = term of the addressed leader u64 · batch*
 //! entry   = effective version u8 · timestamp u64 · batch*
 //! batch   = node u64 · boot u64 · first command number u64 · count u32 · command*
 //! command = length of the rest u32 · kind u8 · fields
@@ -281,6 +282,14 @@ pub fn write_batch<'a>(
     for command in commands {
         command.encode(out);
     }
+}
+
+/// Splits a request into the term that it is addressed to, and its batches.
+///
+/// # Errors
+/// Returns an error if the term is truncated.
+pub fn split_term(mut request: Bytes) -> Result<(u64, Bytes), DecodeError> {
+    Ok((request.try_get_u64_le()?, request))
 }
 
 /// Validates a node's batches before they are proposed, because broken framing would invalidate the
