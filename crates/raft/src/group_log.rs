@@ -468,7 +468,8 @@ impl GroupLog {
     pub(crate) fn commit_early(&self, term: u64, payload: &Bytes) -> Option<(LogId, Seq)> {
         let state = Some(self.state.lock()).filter(|state| state.commits_early)?;
         let (id, position) = (log_id(term, state.next_index()), Seq(state.next_position));
-        let entry = Entry { log_id: id, payload: Payload::Normal(ProposalData(payload.clone())) };
+        let entry =
+            Entry { log_id: id, payload: Payload::Normal(ProposalData::Opaque(payload.clone())) };
         self.append_locked(state, [entry], FlushCallback::noop());
         self.save_committed(id);
         Some((id, position))
@@ -955,7 +956,7 @@ fn standalone_records(bodies: &[(u64, Seq)]) -> impl Iterator<Item = BodyRecord>
 pub(crate) fn encode_payload(payload: &Payload) -> (EntryKind, Bytes) {
     match payload {
         Payload::Blank => (EntryKind::Blank, Bytes::new()),
-        Payload::Normal(data) => (EntryKind::Normal, data.0.clone()),
+        Payload::Normal(data) => (EntryKind::Normal, data.bytes().clone()),
         Payload::Membership(membership) => {
             let mut bytes = BytesMut::new();
             bytes.put_membership(membership);
@@ -967,7 +968,7 @@ pub(crate) fn encode_payload(payload: &Payload) -> (EntryKind, Bytes) {
 pub(crate) fn decode_payload(kind: EntryKind, bytes: Bytes) -> Result<Payload, DecodeError> {
     Ok(match kind {
         EntryKind::Blank => Payload::Blank,
-        EntryKind::Normal => Payload::Normal(ProposalData(bytes)),
+        EntryKind::Normal => Payload::Normal(ProposalData::Opaque(bytes)),
         EntryKind::Membership => {
             let mut reader = Reader::new(bytes);
             let membership = reader.membership()?;

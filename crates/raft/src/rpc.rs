@@ -144,7 +144,7 @@ const MIN_ENTRY_BYTES: usize = 1 + 16 + 4;
 
 fn estimate_encoded_len(entries: &[Entry]) -> usize {
     let payload = |entry: &Entry| match &entry.payload {
-        Payload::Normal(data) => data.0.len(),
+        Payload::Normal(data) => data.bytes().len(),
         Payload::Blank | Payload::Membership(_) => 64,
     };
     entries.iter().map(|entry| MIN_ENTRY_BYTES + payload(entry)).sum()

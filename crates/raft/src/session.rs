@@ -267,7 +267,7 @@ impl<S> AppendSession<S> {
         self.delayed_commit = None;
         strip_placeholder(&mut request);
         let bytes = request.entries.iter().map(|entry| match &entry.payload {
-            Payload::Normal(data) => data.0.len(),
+            Payload::Normal(data) => data.bytes().len(),
             Payload::Blank | Payload::Membership(_) => 0,
         });
         let bytes = bytes.sum();

@@ -90,7 +90,7 @@ impl StateMachineAdapter {
         for (entry, position) in entries.drain(..).zip(positions) {
             let id = entry.log_id;
             let payload = match entry.payload {
-                Payload::Normal(data) => data.0,
+                Payload::Normal(data) => data.bytes().clone(),
                 Payload::Blank => Bytes::new(),
                 Payload::Membership(members) => {
                     membership = Some(StoredMembership::new(Some(id), members));
@@ -138,7 +138,7 @@ impl RaftStateMachine<Types> for StateMachineAdapter {
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
             if let Payload::Normal(data) = &entry.payload {
-                bytes += data.0.len();
+                bytes += data.bytes().len();
             }
             batch.push(entry);
             responders.extend(responder);

@@ -20,13 +20,31 @@ openraft::declare_raft_types!(
         AsyncRuntime = Runtime,
 );
 
-/// The opaque payload of a proposal.
+/// The payload of a proposal.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) struct ProposalData(pub(crate) Bytes);
+pub(crate) enum ProposalData {
+    Opaque(Bytes),
+    /// What replication reads in place of an unreadable entry. It is never sent, stored or applied.
+    Placeholder,
+}
+
+impl ProposalData {
+    /// # Panics
+    /// Panics for a placeholder, because any bytes in its place would make the logs diverge.
+    pub(crate) fn bytes(&self) -> &Bytes {
+        match self {
+            Self::Opaque(bytes) => bytes,
+            Self::Placeholder => panic!("the placeholder of an unreadable entry was not stripped"),
+        }
+    }
+}
 
 impl fmt::Debug for ProposalData {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.0.len())
+        match self {
+            Self::Opaque(bytes) => write!(f, "{} bytes", bytes.len()),
+            Self::Placeholder => f.write_str("placeholder"),
+        }
     }
 }
 

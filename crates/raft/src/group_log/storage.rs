@@ -6,7 +6,6 @@ use std::ops::{Bound, Range, RangeBounds, RangeInclusive};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use openraft::storage::{LogState, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 
@@ -19,25 +18,21 @@ use crate::types::{
 const MAX_APPEND_BYTES: u64 = 1 << 20;
 const UNREADABLE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The payload that replication reads in place of an unreadable one. It is recognised by its
-/// address, so no proposal can be mistaken for it.
-static PLACEHOLDER: [u8; 1] = [0];
-
 /// The log handle passed to openraft.
 #[derive(Debug, Clone)]
 pub(crate) struct LogStore(pub(crate) Arc<GroupLog>);
 
-/// Turns an append of an unreadable entry into an empty append that follows that entry, which the
-/// follower accepts only if it already has the entry. Every append must pass through this function.
+/// Turns an append with an unreadable entry into one that follows that entry, which the follower
+/// accepts only if it already has the entry. Every append must pass through this function.
 ///
 /// A new leader searches for the end of a follower's log by sending old entries, and would
 /// otherwise never get past an unreadable one.
 pub(crate) fn strip_placeholder(request: &mut AppendRequest) {
-    if let [Entry { log_id, payload: Payload::Normal(data) }] = request.entries.as_slice()
-        && std::ptr::eq(data.0.as_ptr(), PLACEHOLDER.as_ptr())
-    {
-        request.prev_log_id = Some(*log_id);
-        request.entries.clear();
+    let is_placeholder =
+        |entry: &Entry| matches!(entry.payload, Payload::Normal(ProposalData::Placeholder));
+    if let Some(offset) = request.entries.iter().rposition(is_placeholder) {
+        request.prev_log_id = Some(request.entries[offset].log_id);
+        request.entries.drain(..=offset);
     }
 }
 
@@ -80,7 +75,7 @@ impl RaftLogReader<Types> for LogStore {
         self.0.mark_entry_damaged(start);
         Types::sleep(UNREADABLE_RETRY_DELAY).await;
         let log_id = self.0.state.lock().slot(start).map(|slot| slot.id(start));
-        let payload = Payload::Normal(ProposalData(Bytes::from_static(&PLACEHOLDER)));
+        let payload = Payload::Normal(ProposalData::Placeholder);
         Ok(log_id.map(|log_id| Entry { log_id, payload }).into_iter().collect())
     }
 

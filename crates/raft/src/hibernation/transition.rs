@@ -58,7 +58,7 @@ async fn wait_for_leadership(
 
 /// Passes a proposal to openraft without blocking.
 pub(super) fn submit_proposal(instance: &RaftInstance, payload: Bytes) -> Result<(), NotLeader> {
-    let proposed = instance.raft.client_write_ff(ProposalData(payload), None);
+    let proposed = instance.raft.client_write_ff(ProposalData::Opaque(payload), None);
     // The future only waits for capacity in a channel far larger than the number of proposals in
     // flight. `unconstrained` keeps Tokio's cooperative budget from making it yield.
     match tokio::task::unconstrained(proposed).now_or_never() {

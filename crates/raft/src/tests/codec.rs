@@ -22,7 +22,7 @@ use crate::{golden, snapshot};
 
 fn entries() -> impl Strategy<Value = Vec<Entry>> {
     let normal = proptest::collection::vec(any::<u8>(), 0..300)
-        .prop_map(|bytes| Payload::Normal(ProposalData(Bytes::from(bytes))));
+        .prop_map(|bytes| Payload::Normal(ProposalData::Opaque(Bytes::from(bytes))));
     let membership = proptest::collection::btree_set(any::<u64>(), 1..6).prop_map(|nodes| {
         let voters: BTreeSet<u64> = nodes.iter().copied().skip(nodes.len() / 2).collect();
         let nodes: Vec<(u64, ())> = nodes.into_iter().map(|node| (node, ())).collect();
@@ -82,7 +82,7 @@ fn sample_membership() -> Membership {
 #[test]
 fn messages_match_golden() {
     let (group, session, seq) = (GroupId(1), 2, 3);
-    let data = ProposalData(Bytes::from_static(b"data"));
+    let data = ProposalData::Opaque(Bytes::from_static(b"data"));
     let request = AppendRequest {
         vote: vote(4, 5, true),
         prev_log_id: Some(log_id(3, 6)),

@@ -10,13 +10,15 @@ use openraft::storage::{RaftLogReader, RaftLogStorage};
 
 use crate::cache_budget::EntryCacheBudget;
 use crate::group::GroupId;
-use crate::group_log::storage::LogStore;
+use crate::group_log::storage::{LogStore, strip_placeholder};
 use crate::group_log::{GroupLog, LogLimits, SharedStorage};
 use crate::recovered::RecoveredLog;
 use crate::state_machine_handle::StateMachineHandle;
 use crate::supervisor::ballot::Ballot;
 use crate::tests::support::{LIMITS, MemoryJournal, Recorder};
-use crate::types::{Entry, FlushCallback, Payload, ProposalData, SnapshotMeta, log_id, vote};
+use crate::types::{
+    AppendRequest, Entry, FlushCallback, Payload, ProposalData, SnapshotMeta, log_id, vote,
+};
 
 const GROUP: GroupId = GroupId(40);
 
@@ -52,7 +54,7 @@ fn open_with_limits(
 }
 
 fn entry(term: u64, index: u64) -> Entry {
-    let payload = Payload::Normal(ProposalData(Bytes::from(format!("{term}/{index}"))));
+    let payload = Payload::Normal(ProposalData::Opaque(Bytes::from(format!("{term}/{index}"))));
     Entry { log_id: log_id(term, index), payload }
 }
 
@@ -245,12 +247,32 @@ async fn evicted_entries_are_read_from_journal() {
 async fn reads_for_followers_are_bounded_but_never_empty() {
     let log = MemoryJournal::new();
     let mut store = open(&log, 1 << 20);
-    let big = Payload::Normal(ProposalData(Bytes::from(vec![7; 3 << 20])));
+    let big = Payload::Normal(ProposalData::Opaque(Bytes::from(vec![7; 3 << 20])));
     let entries = (0..4).map(|index| Entry { log_id: log_id(1, index), payload: big.clone() });
     store.append(entries, FlushCallback::noop()).await.unwrap();
     assert_eq!(store.limited_get_log_entries(1, 4).await.unwrap().len(), 1);
     assert_eq!(store.try_get_log_entries(1..4).await.unwrap().len(), 3);
     assert_eq!(store.limited_get_log_entries(9, 12).await.unwrap().len(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn unreadable_entry_is_not_sent_wherever_it_is_in_an_append() {
+    let log = MemoryJournal::new();
+    append(&mut open(&log, 1 << 20), 1, 0..4).await;
+    let log = log.crash();
+    let mut store = open(&log, 1 << 20);
+    log.set_unreadable(true);
+    let placeholder = store.limited_get_log_entries(2, 4).await.unwrap();
+    for (before, after) in [(vec![], vec![]), (vec![entry(1, 1)], vec![entry(1, 3)])] {
+        let mut request = AppendRequest {
+            vote: vote(1, 1, true),
+            prev_log_id: Some(log_id(1, 1 - before.len() as u64)),
+            entries: [before, placeholder.clone(), after.clone()].concat(),
+            leader_commit: None,
+        };
+        strip_placeholder(&mut request);
+        assert_eq!((request.prev_log_id, request.entries), (Some(log_id(1, 2)), after));
+    }
 }
 
 #[tokio::test]
@@ -294,7 +316,7 @@ async fn large_entry_applied_before_sync_is_evicted_after_sync() {
         recovered,
     )));
     log.set_stalled(true);
-    let payload = Payload::Normal(ProposalData(Bytes::from(vec![0; 1 << 20])));
+    let payload = Payload::Normal(ProposalData::Opaque(Bytes::from(vec![0; 1 << 20])));
     store.append([Entry { log_id: log_id(1, 0), payload }], FlushCallback::noop()).await.unwrap();
     store.0.on_applied(0);
     assert!(budget.used_bytes() > 0);

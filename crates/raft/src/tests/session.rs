@@ -148,7 +148,7 @@ async fn hibernating_leader_sends_commit_index_unless_acknowledged() {
 fn append(prev: u64, commit: u64, bytes: Option<usize>) -> AppendRequest {
     let entry = |bytes| Entry {
         log_id: log_id(4, prev + 1),
-        payload: Payload::Normal(ProposalData(vec![0; bytes].into())),
+        payload: Payload::Normal(ProposalData::Opaque(vec![0; bytes].into())),
     };
     AppendRequest {
         vote: vote(4, 1, true),
