@@ -159,11 +159,16 @@ impl ClusterController {
         done && is_clean
     }
 
-    /// Repeats the join request of a node that has never been a voter. The leader removes a
-    /// disconnected learner whose record has not been applied, which the local log does not show.
+    /// Repeats the join request of a node that has never been a registered voter. The leader removes
+    /// a disconnected member whose record has not been applied, which the local log does not show.
     async fn resume_first_join(&self) {
         let (group, local_id) = (&self.cluster.metadata_group, self.cluster.local.node);
-        if group.proposer.members().0.contains(&local_id) || group.identity.is_formed().await {
+        let is_registered_voter = group.proposer.members().0.contains(&local_id)
+            && self.metadata.state().node(local_id).is_some();
+        if is_registered_voter
+            || self.cluster.connected_peers().is_empty()
+            || group.identity.is_formed().await
+        {
             return;
         }
         let request = FormationRequest::Join { name: self.cluster.name.clone() };
@@ -271,7 +276,7 @@ impl ClusterController {
             return true;
         }
         self.remove_previous_incarnations().await;
-        self.remove_abandoned_learners().await;
+        self.remove_unregistered_members().await;
         let state = self.metadata.state();
         let mut boots = self.cluster.expired_boots();
         boots.retain(|boot| has_transient_queues(&state, *boot));
@@ -317,15 +322,27 @@ impl ClusterController {
         }
     }
 
-    /// On the leader: removes learners that disconnected before they registered. They cannot be
-    /// forgotten, and would keep the last node from becoming the sole member.
-    async fn remove_abandoned_learners(&self) {
-        let (_, learners) = self.cluster.metadata_group.proposer.members();
-        for id in learners {
+    /// On the leader: removes members that stopped before they registered. They cannot be forgotten
+    /// or replaced by name, and would keep the last node from becoming the sole member.
+    ///
+    /// A voter, which must be one of the nodes that bootstrapped the cluster, becomes a learner
+    /// first. If it has registered in the meantime, it is thus kept and asks to be promoted again.
+    async fn remove_unregistered_members(&self) {
+        let (voters, _) = self.cluster.metadata_group.proposer.members();
+        for id in self.cluster.metadata_members() {
             if self.cluster.boot_of(id).is_some() || self.metadata.state().node(id).is_some() {
                 continue;
             }
-            match self.cluster.change_metadata_members(MembershipChange::Remove(id)).await {
+            let mut change = MembershipChange::Remove(id);
+            if voters.contains(&id) {
+                self.cluster.start_grace_period(NodeBoot { node: id, boot: 0 });
+                if !self.cluster.is_presumed_down(id) || !self.metadata.read_lease.is_valid() {
+                    continue;
+                }
+                change = MembershipChange::Demote(id);
+            }
+            match self.cluster.change_metadata_members(change).await {
+                Ok(()) if voters.contains(&id) => self.cluster.metadata_group.changed.notify_one(),
                 Ok(()) => tracing::info!(%id, "removed a node that did not finish joining"),
                 Err(error) => self.log_once(
                     error.to_string(),

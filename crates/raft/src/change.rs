@@ -28,6 +28,8 @@ pub enum MembershipChange {
     AddLearner(NodeId),
     /// Promotes a learner to voter. Wait until the learner has caught up ([`Host::status`]).
     Promote(NodeId),
+    /// Turns a voter into a learner.
+    Demote(NodeId),
     /// Removes a voter or learner.
     Remove(NodeId),
 }
@@ -84,7 +86,8 @@ impl Host {
         };
         let change_members = async |changes| {
             let _in_progress = group.changes.read().await;
-            instance.raft.change_membership(changes, false).await
+            let keeps_learner = matches!(change, MembershipChange::Demote(_));
+            instance.raft.change_membership(changes, keeps_learner).await
         };
         let changed = match change {
             MembershipChange::AddLearner(node) => {
@@ -93,11 +96,11 @@ impl Host {
             MembershipChange::Promote(node) => {
                 change_members(ChangeMembers::AddVoterIds(BTreeSet::from([node.0]))).await
             }
-            MembershipChange::Remove(node) if group.voters().contains(&node) => {
-                change_members(ChangeMembers::RemoveVoters(BTreeSet::from([node.0]))).await
-            }
-            MembershipChange::Remove(node) => {
+            MembershipChange::Remove(node) if !group.voters().contains(&node) => {
                 change_members(ChangeMembers::RemoveNodes(BTreeSet::from([node.0]))).await
+            }
+            MembershipChange::Demote(node) | MembershipChange::Remove(node) => {
+                change_members(ChangeMembers::RemoveVoters(BTreeSet::from([node.0]))).await
             }
         };
         let committed = Some(changed.map_err(|error| to_error(&error))?.log_id);

@@ -309,7 +309,7 @@ fn concurrently_joining_nodes_all_become_voters() {
     });
 }
 
-/// A voter without a record could never be removed, and would count towards every majority.
+/// A voter without a record could not be forgotten, and would count towards every majority.
 #[test]
 fn node_that_fails_to_register_does_not_become_a_voter() {
     let mut cluster = ClusterBuilder::new().size(2).joining_node(1, 0).prepare();
@@ -330,6 +330,34 @@ fn node_that_fails_to_register_does_not_become_a_voter() {
     cluster.node(1).write_config("");
     cluster.start(1);
     until_equal("the new node is promoted", &1, || promotions(&mut cluster));
+}
+
+#[test]
+fn bootstrap_voter_that_stops_before_it_registers_is_removed_and_can_join_again() {
+    for is_wiped in [true, false] {
+        let mut cluster = ClusterBuilder::new().prepare();
+        // The zone makes the node record exceed the size limit of a metadata command.
+        cluster.node(2).write_config(&format!("node.zone = \"{}\"", "z".repeat(600 << 10)));
+        (0..3).for_each(|node| cluster.spawn(node));
+        until("the registration fails", || cluster.node(2).log().contains("failed to register"));
+        (0..2).for_each(|node| cluster.node(node).await_ready());
+        cluster.kill(2);
+        let await_log = |cluster: &Cluster, text: &str| {
+            until(text, || cluster.nodes.iter().any(|node| node.log().contains(text)));
+        };
+        if is_wiped {
+            cluster.node(2).wipe();
+        } else {
+            await_log(&cluster, "did not finish joining");
+        }
+        cluster.node(2).write_config("");
+        cluster.start(2);
+        await_log(&cluster, "did not finish joining");
+        await_log(&cluster, "promoted node to metadata voter");
+        // Two nodes would be no majority of four voters.
+        cluster.kill(1);
+        cluster.await_formed();
+    }
 }
 
 #[test]

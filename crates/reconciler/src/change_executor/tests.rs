@@ -209,6 +209,7 @@ impl MembershipBackend for FakeBackend {
                     assert!(fixture.has_data(node), "{node} votes without data");
                     fixture.group.insert(node, true);
                 }
+                MembershipChange::Demote(_) => unreachable!("queue members are not demoted"),
                 MembershipChange::Remove(node) => {
                     fixture.group.remove(&node);
                 }
