@@ -94,6 +94,8 @@ pub enum AdminRequest {
     Forget(#[serde(with = "node_id")] NodeId),
     /// Checks whether `Forget` would be accepted. Response: [`AdminResult`].
     CheckForget(#[serde(with = "node_id")] NodeId),
+    /// Reads the node's member of a quorum queue in full. Response: [`AdminResult`].
+    VerifyMember(#[serde(with = "queue_id")] QueueId),
     /// Lists the quorum queues of which the node is a member but has no data. Response: queue IDs.
     LostMembers,
     /// Reads the reconciler status. Response:

@@ -420,6 +420,10 @@ pub trait AdminApi: Send + Sync + 'static {
     /// See [`AdminApi::forget`].
     fn check_forget(&self, node: NodeId) -> impl Future<Output = Result<(), Refusal>> + Send;
 
+    /// Makes `node` read its member of a quorum queue in full. Returns `false` if the member is
+    /// damaged or not running, or the node does not respond.
+    fn is_member_intact(&self, queue: QueueId, node: NodeId) -> impl Future<Output = bool> + Send;
+
     /// Deletes a quorum queue, and with it all messages, whose members are all permanently lost.
     /// Only changes the metadata, since there is no leader to contact.
     fn delete_lost_queue(&self, queue: QueueId)

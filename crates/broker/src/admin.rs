@@ -544,6 +544,13 @@ impl admin_api::AdminApi for AdminBackend {
         rpc::call(&self.node, leader, request).await?.map_err(Refusal::unavailable)
     }
 
+    async fn is_member_intact(&self, queue: QueueId, node: NodeId) -> bool {
+        if node == self.node.cluster.local.node {
+            return self.node.members.verify_local(queue).await.is_ok();
+        }
+        matches!(rpc::call(&self.node, node, AdminRequest::VerifyMember(queue)).await, Ok(Ok(())))
+    }
+
     async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal> {
         let state = self.node.metadata_store.state();
         let Some(queue) = state.queue_by_id(queue) else { return Ok(()) };

@@ -352,6 +352,14 @@ impl MembershipService {
         self.executor.is_known_damaged(queue, node).await
     }
 
+    /// Reads the local member of `queue` in full.
+    ///
+    /// # Errors
+    /// Fails if the member is damaged or not running.
+    pub async fn verify_local(&self, queue: QueueId) -> Result<(), String> {
+        self.executor.backend.verify_replica(queue).await.map_err(|error| error.to_string())
+    }
+
     /// Returns whether this node is changing the membership of `queue`.
     pub fn is_busy(&self, queue: QueueId) -> bool {
         self.executor.is_busy(queue)

@@ -60,6 +60,20 @@ fn scrub_finds_damage_on_two_members_and_both_are_replaced() {
 }
 
 #[test]
+fn node_with_the_only_intact_copy_is_not_forgotten_even_if_its_members_are_kept() {
+    let mut cluster = start_with_message(ClusterBuilder::new().set("journal.scrub_rate", "0"));
+    cluster.await_replicated(0, "q");
+    cluster.kill(2);
+    for node in 0..2 {
+        corrupt(&cluster, node, BODY);
+        cluster.await_down(node, 2);
+    }
+    let output =
+        leveretctl(&cluster.api(0), &["forget_cluster_node", "leveret@n2", "--keep-members"]);
+    assert!(output.error.contains("only intact copy"), "{output:?}");
+}
+
+#[test]
 fn damaged_metadata_log_is_rewritten_while_the_node_runs() {
     let mut cluster =
         start_with_message(ClusterBuilder::new().set("journal.scrub_interval", "200ms"));

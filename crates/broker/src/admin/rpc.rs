@@ -345,6 +345,7 @@ pub(super) async fn handle_request(node: &Arc<Node>, request: AdminRequest) -> V
         AdminRequest::Forget(target) => {
             encode(&node.members.forget_node(target).await.map_err(to_text))
         }
+        AdminRequest::VerifyMember(queue) => encode(&node.members.verify_local(queue).await),
         AdminRequest::LostMembers => {
             let lost: Vec<u64> =
                 node.subsystems.queues.replicas.lost_queues().iter().map(|queue| queue.0).collect();

@@ -9,7 +9,9 @@ use std::time::Duration;
 use admin_api::AdminApi;
 use admin_api::admin_request::StatsQuery;
 use axum::http::StatusCode;
+use futures_util::{StreamExt as _, stream};
 use metadata::objects::journal::Journal;
+use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::queue::{Queue, QueueKind};
 use model::id::NodeId;
 use serde_json::{Value, json};
@@ -100,16 +102,11 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queues = cx.state.all_queues().map(|queue| &**queue);
     let lost_queues: Vec<&Queue> = queues.filter(|queue| is_only_on(queue, &nodes)).collect();
     if !lost_queues.is_empty() && !force {
-        let examples: Vec<String> = lost_queues
-            .iter()
-            .take(5)
-            .map(|queue| format!("'{}' in vhost '{}'", queue.name, queue.vhost))
-            .collect();
         let reason = format!(
             "{} queues are only on {name} and would be lost, such as {}; use force to accept the \
              loss",
             lost_queues.len(),
-            examples.join(", ")
+            examples(&lost_queues)
         );
         return Err(ApiError::precondition_failed(reason));
     }
@@ -129,6 +126,19 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     // any members.
     for node in &recorded {
         cx.node.check_forget(*node).await?;
+    }
+    // Removing a member makes this check, but no later removal of a dangling member does.
+    if keep_members && !force {
+        let at_risk = queues_at_risk(&cx, &nodes).await;
+        if !at_risk.is_empty() {
+            let reason = format!(
+                "{name} may have the only intact copy of {} queues, such as {}, because no other \
+                 running member is intact and up to date; use force to accept the loss",
+                at_risk.len(),
+                examples(&at_risk)
+            );
+            return Err(ApiError::precondition_failed(reason));
+        }
     }
     let mut rows = if keep_members {
         Vec::new()
@@ -155,6 +165,54 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         cx.node.forget(node).await?;
     }
     Ok(ApiResponse::Json(json!({ "queues": rows })))
+}
+
+fn examples(queues: &[&Queue]) -> String {
+    let label = |queue: &&Queue| format!("'{}' in vhost '{}'", queue.name, queue.vhost);
+    queues.iter().take(5).map(label).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the quorum queues and streams whose only intact copy may be on `nodes`.
+async fn queues_at_risk<'a, N: AdminApi>(
+    cx: &'a RequestContext<N>,
+    nodes: &[NodeId],
+) -> Vec<&'a Queue> {
+    let may_have_copy = |member: &Member| {
+        nodes.contains(&member.node)
+            && !matches!(member.stage, MemberStage::Unstarted | MemberStage::Lost)
+            && cx.state.node(member.node).is_some_and(|record| !record.lost)
+    };
+    let mut checks = Vec::new();
+    for queue in cx.state.all_queues().filter(|queue| queue.members.iter().any(may_have_copy)) {
+        checks.push(
+            async move { (!has_other_intact_copy(cx, queue, nodes).await).then_some(&**queue) },
+        );
+    }
+    let results = stream::iter(checks).buffered(replicas::MAX_CONCURRENT_CHANGES);
+    results.collect::<Vec<_>>().await.into_iter().flatten().collect()
+}
+
+/// Whether a voter that is not on `nodes` has all entries that are known to be committed, and can
+/// read all its records. The queue need not have a leader.
+async fn has_other_intact_copy<N: AdminApi>(
+    cx: &RequestContext<N>,
+    queue: &Queue,
+    nodes: &[NodeId],
+) -> bool {
+    let (reports, names) = (cx.node.quorum_status(queue.id).await, cx.node.node_names());
+    let committed =
+        reports.iter().filter_map(|report| Some(report.member.ok()?.commit_index)).max();
+    for report in reports {
+        if let (Some(node), Ok(member)) = (names.find(&report.node), report.member)
+            && !nodes.contains(&node)
+            && member.role.is_voting()
+            && Some(member.last_index) >= committed
+            && cx.node.is_member_intact(queue.id, node).await
+        {
+            return true;
+        }
+    }
+    false
 }
 
 /// Returns the quoted names of journals whose newest copy may exist only on `nodes`.
@@ -296,7 +354,6 @@ fn plan_transfers<'a>(
 #[cfg(test)]
 mod tests {
     use amq_protocol_types::FieldTable;
-    use metadata::objects::member::Member;
     use model::id::QueueId;
 
     use super::*;

@@ -21,7 +21,7 @@ use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
 
-const MAX_CONCURRENT_CHANGES: usize = 16;
+pub(super) const MAX_CONCURRENT_CHANGES: usize = 16;
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![

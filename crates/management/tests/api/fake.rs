@@ -903,6 +903,11 @@ impl AdminApi for FakeNode {
         }
     }
 
+    async fn is_member_intact(&self, queue: QueueId, node: NodeId) -> bool {
+        let is_intact = |member: &RaftMember| member.queue == queue && !member.damaged;
+        node == LOCAL_ID && self.inner.lock().members.iter().any(is_intact)
+    }
+
     async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal> {
         let queue = self.state().queue_by_id(queue).map(Arc::clone).expect("queue exists");
         let (vhost, name) = (Arc::clone(&queue.vhost), Arc::clone(&queue.name));

@@ -40,11 +40,16 @@ fn setup_cluster() -> TestApi {
 
 fn add_local_queue(api: &TestApi, name: &str) -> QueueId {
     let id = api.node.declare_quorum_queue(name, &[LOCAL_ID]);
+    api.node.add_member(leader_status(id));
+    id
+}
+
+fn leader_status(queue: QueueId) -> RaftMember {
     let (role, has_leader) = (RaftRole::Leader, true);
     let (term, last_index, commit_index, applied_index, snapshot_index, log_bytes) =
         (1, 1, 1, 1, 0, 0);
-    api.node.add_member(RaftMember {
-        queue: id,
+    RaftMember {
+        queue,
         role,
         has_leader,
         term,
@@ -56,8 +61,7 @@ fn add_local_queue(api: &TestApi, name: &str) -> QueueId {
         hibernated: false,
         damaged: false,
         machine_version: Some(1),
-    });
-    id
+    }
 }
 
 fn member_nodes(api: &TestApi, name: &str) -> Vec<NodeId> {
@@ -207,6 +211,20 @@ async fn forced_forget_keeps_sole_members_on_request() {
     let forgotten = api.delete_with_body("nodes/leveret%40second", body).await;
     assert_eq!(forgotten.status, 200, "{}", forgotten.text);
     assert_eq!(member_nodes(&api, "sole"), [SECOND]);
+}
+
+#[tokio::test]
+async fn node_with_the_only_intact_copy_is_forgotten_only_with_force() {
+    for (damaged, force, status) in [(true, false, 412), (true, true, 200), (false, false, 200)] {
+        let api = setup_cluster();
+        let queue = api.node.declare_quorum_queue("shared", &[LOCAL_ID, SECOND]);
+        api.node.add_member(RaftMember { damaged, ..leader_status(queue) });
+        api.node.mark_stopped(SECOND);
+        let body = json!({"force": force, "keep_members": true});
+        let response = api.delete_with_body("nodes/leveret%40second", body).await;
+        assert_eq!(response.status, status, "{}", response.text);
+        assert_eq!(api.node.state().node(SECOND).is_some(), status == 412);
+    }
 }
 
 #[tokio::test]
