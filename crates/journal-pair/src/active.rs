@@ -140,6 +140,7 @@ impl ActiveJournal {
     ) -> Result<Self, OpenFailure> {
         let (journal, recovery, listener) = dir.open(cx, name, io_progress)?;
         let inbox = Arc::<Inbox>::default();
+        inbox.set_paused(true);
         // From here on, changes to the journal's queues are buffered in the inbox.
         let specs = cx.metadata.with_locked_state(|state| {
             cx.pairs.register_inbox(uid, Arc::clone(&inbox));
@@ -250,7 +251,8 @@ impl ActiveJournal {
             queue.advance_seq_past(Seq(term << TERM_BITS));
         }
         let queues = ClassicQueues::new(&mut shard_cx, Arc::clone(&cluster) as _, queues).paired();
-        let shard = cluster.run_under_lease(Shard::new(shard_cx, queues).run());
+        let shard =
+            cluster.run_under_lease(Arc::clone(&self.inbox), Shard::new(shard_cx, queues).run());
         self.task = Some(critical_task::spawn_critical("journal shard", &cx.failed, shard));
     }
 

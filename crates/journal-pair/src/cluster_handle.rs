@@ -15,6 +15,7 @@ use queue_rpc::response::QueueResponse;
 use queue_rpc::transport::QueueTransport;
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{Batch, Command};
+use queue_shard::inbox::Inbox;
 use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
 use runtime::lease_clock;
@@ -39,10 +40,16 @@ impl PairClusterHandle {
     /// Runs `shard`, and pauses it while the lease is lapsed. If a lapsed lease ends, the shard is
     /// dropped without executing its backlog, because the other node may be active. If the lease
     /// ends earlier, as when an unpaired journal closes, only the responses are dropped.
-    pub(crate) async fn run_under_lease(self: Arc<Self>, shard: impl Future<Output = ()>) {
+    pub(crate) async fn run_under_lease(
+        self: Arc<Self>,
+        inbox: Arc<Inbox>,
+        shard: impl Future<Output = ()>,
+    ) {
         let mut shard = pin!(shard);
         poll_fn(|context| {
-            let is_valid = ready!(self.deadline.poll_valid(context, lease_clock::now()));
+            let validity = self.deadline.poll_valid(context, lease_clock::now());
+            inbox.set_paused(validity.is_pending());
+            let is_valid = ready!(validity);
             let held = std::mem::take(&mut *self.held.lock());
             if is_valid {
                 for (to, response) in held {

@@ -471,3 +471,33 @@ async fn lapsed_lease_pauses_shard_until_renewed_or_given_up() {
     driver.on_renew_response(token, Millis(too_late), Some(true));
     assert_eq!(check(&mut driver, too_late), Poll::Ready(false));
 }
+
+#[tokio::test]
+async fn inbox_is_bounded_while_the_shard_is_not_started_or_paused() {
+    use queue_shard::command::{Command, ShardEvent};
+
+    for is_started in [false, true] {
+        let fixture = Fixture::new(stale_state());
+        let Driver { cx, uid, name, dir, io_progress, deadline, sender, .. } = &fixture.driver;
+        fixture.resume();
+        let (lease, sender) = (Arc::clone(deadline), sender.clone());
+        let opened = ActiveJournal::open(cx, *uid, name, &**dir, io_progress, lease, sender);
+        let mut active = opened.unwrap();
+        if is_started {
+            deadline.set_unlimited();
+            active.serve(cx, deadline, 1);
+            tokio::task::yield_now().await;
+            deadline.grant(Millis(1));
+            tokio::task::yield_now().await;
+        }
+        let batch = Bytes::from(vec![0; 1 << 20]);
+        for _ in 0..1000 {
+            cx.pairs.post_commands(*uid, QueueId(1024), batch.clone());
+        }
+        cx.pairs.post_all(|| Command::Event(ShardEvent::NodeLost(PEER)));
+        let mut batches = std::collections::VecDeque::new();
+        cx.pairs.inboxes()[0].drain_into(&mut batches);
+        assert!((2..100).contains(&batches.len()), "{} batches", batches.len());
+        assert!(matches!(batches[batches.len() - 1].commands[..], [Command::Event(_)]));
+    }
+}
