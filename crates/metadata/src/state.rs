@@ -56,6 +56,8 @@ pub struct State {
     pub(crate) cluster_id: u64,
     pub(crate) journals: OrdMap<Name, Arc<Journal>>,
     pub(crate) routes: Routes,
+    /// See [`State::policy_changes`].
+    pub(crate) policy_changes: u64,
 }
 
 /// A vhost and the objects it contains.
@@ -280,6 +282,12 @@ impl State {
     pub fn policies(&self, vhost: &str) -> impl Iterator<Item = &Policy> {
         let policies = self.vhosts.get(vhost).map(|vhost| &vhost.policies);
         policies.into_iter().flatten().map(|(_, compiled)| &compiled.policy)
+    }
+
+    /// The number of policy changes applied since this state was loaded. It is not stored, and
+    /// differs between nodes.
+    pub fn policy_changes(&self) -> u64 {
+        self.policy_changes
     }
 
     pub fn operator_policy(&self, vhost: &str, name: &str) -> Option<&Policy> {

@@ -59,6 +59,7 @@ pub struct Reconciler {
 struct ReconcileInputs {
     nodes: Vec<Arc<Node>>,
     policies: Vec<Policy>,
+    policy_changes: u64,
     /// `(node, boot number)` of each connected peer.
     connected: BTreeSet<(NodeId, u64)>,
 }
@@ -338,13 +339,19 @@ impl ReconcileInputs {
             state.policies(&vhost.name).chain(state.operator_policies(&vhost.name)).cloned()
         });
         let connected = BTreeSet::new();
-        Self { nodes: state.nodes().cloned().collect(), policies: policies.collect(), connected }
+        Self {
+            nodes: state.nodes().cloned().collect(),
+            policies: policies.collect(),
+            policy_changes: state.policy_changes(),
+            connected,
+        }
     }
 
-    /// Compares node records by identity. A node can be drained and revived between two calls, and
-    /// a queue that was examined meanwhile must be examined again.
+    /// Also detects a drain or a policy that was reverted between two calls, because a queue that
+    /// was examined meanwhile must be examined again.
     fn same_metadata(&self, other: &Self) -> bool {
         self.nodes.iter().map(Arc::as_ptr).eq(other.nodes.iter().map(Arc::as_ptr))
+            && self.policy_changes == other.policy_changes
             && self.policies == other.policies
     }
 }
@@ -362,8 +369,28 @@ fn to_instant(at: Timestamp) -> Instant {
 mod tests {
     use metadata::command::{Command, PutNode};
     use metadata::objects::node::NodeRole;
+    use metadata::objects::policy::ApplyTo;
+    use metadata::objects::vhost::Vhost;
 
     use super::*;
+
+    #[test]
+    fn policy_that_has_already_been_reverted_counts_as_a_change() {
+        let mut state = State::new();
+        state.apply(Command::PutVhost(Vhost::named("/"))).unwrap();
+        let before = ReconcileInputs::from_state(&state);
+        let policy = Policy {
+            vhost: "/".into(),
+            name: "p".into(),
+            pattern: ".*".into(),
+            apply_to: ApplyTo::Queues,
+            definition: [("target-group-size".to_owned(), 5.into())].into_iter().collect(),
+            priority: 0,
+        };
+        state.apply(Command::PutPolicy(policy)).unwrap();
+        state.apply(Command::DeletePolicy { vhost: "/".into(), name: "p".into() }).unwrap();
+        assert!(!ReconcileInputs::from_state(&state).same_metadata(&before));
+    }
 
     #[test]
     fn drain_that_has_already_ended_counts_as_a_change() {

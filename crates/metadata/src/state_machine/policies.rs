@@ -69,6 +69,7 @@ impl State {
         changed: &[Option<Arc<CompiledPolicy>>],
         out: &mut Outcome,
     ) {
+        self.policy_changes += 1;
         let Some(vhost_state) = self.vhosts.get(vhost) else { return };
         for queue in vhost_state.queues.values() {
             let affected = changed.iter().flatten().any(|policy| policy.applies_to_queue(queue));

@@ -132,6 +132,27 @@ fn new_leader_restarts_queue_expiry() {
     assert_eq!(expired(2, 9000), (false, Some(Timestamp(10_500))));
 }
 
+#[test]
+fn settings_that_are_reverted_before_they_commit_are_restored() {
+    for is_proposed in [false, true] {
+        let (spec, mut changed) = (at_least_once_spec(), at_least_once_spec());
+        changed.settings.max_length = Some(1);
+        let mut replica = Replica::new(StreamId(1), Arc::default());
+        replica.leader = Some(leader_state());
+        replica.configure(&spec);
+        let entry = replica.next_proposal(Timestamp(1)).expect("the settings are proposed");
+        replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
+        replica.leader = Some(leader_state());
+        replica.configure(&changed);
+        let first = if is_proposed { replica.next_proposal(Timestamp(1)) } else { None };
+        replica.configure(&spec);
+        for entry in first.into_iter().chain(replica.next_proposal(Timestamp(1))) {
+            replica.machine.apply(entry, &mut Vec::new()).expect("valid entry");
+        }
+        assert_eq!(*replica.machine.queue().settings(), spec.settings);
+    }
+}
+
 fn at_least_once_spec() -> QueueSpec {
     QueueSpec {
         id: QueueId(9),
