@@ -113,7 +113,7 @@ impl BodyIndex {
     }
 
     /// Adds a single-message record, and frees any earlier one for the same message.
-    pub(crate) fn add_single(&mut self, seq: Seq, position: Seq) {
+    fn add_single(&mut self, seq: Seq, position: Seq) {
         self.free.extend(self.singles.insert(seq.0, position));
     }
 
@@ -127,9 +127,16 @@ impl BodyIndex {
         self.on_container_changed(first);
     }
 
-    /// Updates the compaction candidates, and removes the container once it is unused.
+    /// Updates the compaction candidates, and frees the record and the container once they are
+    /// unused.
     fn on_container_changed(&mut self, first: u64) {
-        let Some(container) = self.by_first.get(&first) else { return };
+        let Some(container) = self.by_first.get_mut(&first) else { return };
+        // The messages of a damaged record are restored as single-message records.
+        if container.owned_position().is_some()
+            && self.singles.range(first..container.span.end()).count() >= container.live as usize
+        {
+            self.free.extend(container.position.take());
+        }
         if container.needs_compaction() {
             self.candidates.insert(first);
         } else {
@@ -226,12 +233,17 @@ impl BodyIndex {
         records: impl IntoIterator<Item = (Seq, Seq)>,
         is_live: impl Fn(Seq) -> bool,
     ) {
+        let mut changed = BTreeSet::new();
         for (seq, position) in records {
             if is_live(seq) {
                 self.add_single(seq, position);
+                changed.extend(self.by_first.range(..=seq.0).next_back().map(|(first, _)| *first));
             } else {
                 self.free.push(position);
             }
+        }
+        for first in changed {
+            self.on_container_changed(first);
         }
     }
 
@@ -316,6 +328,7 @@ impl BodyIndex {
         for (span, live) in spans.iter().zip(live_counts) {
             self.add_container(*span, live, None);
         }
+        let mut singles = Vec::new();
         for record in records {
             match record {
                 BodyRecord::Entry { index, term, position } => {
@@ -331,11 +344,11 @@ impl BodyIndex {
                 }
                 BodyRecord::Standalone { key, position } => match decode_body_key(key) {
                     (first, true) => self.set_record(first.0, Some(position), false),
-                    (seq, false) if is_live(seq) => self.add_single(seq, position),
-                    (_, false) => self.free.push(position),
+                    (seq, false) => singles.push((seq, position)),
                 },
             }
         }
+        self.add_standalone_records(singles, is_live);
         // The record of a restored entry follows those of later entries.
         self.log.make_contiguous().sort_by_key(|(index, ..)| *index);
         Ok(())

@@ -240,7 +240,7 @@ impl LocalReplicas {
                 this.0.salvageable.lock().insert(queue, replica);
                 restored.and(synced)
             } else if let Some(stream) = this.0.host.stream(GroupId::from(queue)) {
-                Box::pin(sources.restore_running(stream)).await
+                Box::pin(sources.restore_running(stream, |_| true)).await
             } else {
                 Ok(())
             };
@@ -273,8 +273,7 @@ impl LocalReplicas {
                 Ok(None) => responder.send(Bytes::new()),
                 Err(error) => tracing::warn!(
                     %vhost, queue = %name, %error,
-                    "failed to read a record for a forced shrink on another node; check this \
-                     node's disk"
+                    "failed to read a record for another member; check this node's disk"
                 ),
             }
         });

@@ -1,6 +1,7 @@
-//! Copies the records that the survivor of a forced shrink cannot read from the other members.
+//! Copies the records that a member cannot read from the other members: before a forced shrink, and
+//! when all members are damaged.
 //!
-//! The copies are durable before the shrink is committed, because the other members then delete
+//! The copies are durable before a shrink is committed, because the other members then delete
 //! their data. Each request transfers one record.
 //!
 //! ```text
@@ -181,13 +182,22 @@ impl RestoreSources {
         Ok(records)
     }
 
-    /// Restores the records of a replica that runs on `stream`.
-    pub(crate) async fn restore_running(&self, stream: StreamId) -> io::Result<()> {
+    /// Restores the records of a replica that runs on `stream`. Checks only those whose position
+    /// `is_suspect`.
+    ///
+    /// # Errors
+    /// Fails if a member does not respond, or the replica stops.
+    pub async fn restore_running(
+        &self,
+        stream: StreamId,
+        is_suspect: impl Fn(Seq) -> bool,
+    ) -> io::Result<()> {
         let (host, group) = (&self.cluster.host, GroupId::from(self.queue));
         // Treat a read error as an unreadable record: the replica may have just released it.
         for (anchor, position) in host.entries_after_snapshot(group) {
             let record = RecordId::Entry { index: anchor.index, anchor };
-            if host.read_record(stream, position).await.ok().flatten().is_none()
+            if is_suspect(position)
+                && host.read_record(stream, position).await.ok().flatten().is_none()
                 && let Some(payload) = self.fetch_payload(record).await?
             {
                 host.restore_entry(group, anchor, payload).await?;
@@ -195,10 +205,13 @@ impl RestoreSources {
         }
         let (mut next, mut batch, mut bytes) = (0, Vec::new(), 0);
         while let Some((span, bodies)) = host.find_bodies(group, next..u64::MAX) {
+            tokio::task::consume_budget().await;
             next = bodies.index + 1;
             let mut seqs = Vec::new();
             for (key, position) in bodies.records {
-                if host.read_record(stream, position).await.ok().flatten().is_none() {
+                if is_suspect(position)
+                    && host.read_record(stream, position).await.ok().flatten().is_none()
+                {
                     let (first, is_container) = decode_body_key(key);
                     let count = if is_container { u64::from(span.count) } else { 1 };
                     seqs.extend((first.0..first.0 + count).map(Seq));

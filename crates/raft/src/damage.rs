@@ -57,6 +57,11 @@ impl DamagedStreams {
         self.0.lock().get(&stream).is_some_and(|condition| *condition != Condition::NeedsUpgrade)
     }
 
+    pub fn contains_record(&self, stream: StreamId, position: Seq) -> bool {
+        let streams = self.0.lock();
+        matches!(streams.get(&stream), Some(Condition::Records(known)) if known.contains(&position))
+    }
+
     pub fn to_set(&self) -> BTreeSet<StreamId> {
         let streams = self.0.lock();
         let damaged =

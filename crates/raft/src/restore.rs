@@ -1,4 +1,4 @@
-//! Restores unreadable records from the copies of other members, before a forced shrink.
+//! Restores unreadable records from the copies of other members.
 
 use std::io;
 use std::ops::Range;

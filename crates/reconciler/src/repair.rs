@@ -17,6 +17,7 @@ use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::queue::Queue;
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
+use queue_quorum::restore::RestoreSources;
 use raft::api::Role;
 use raft::group::GroupId;
 use tokio::time::{Instant, sleep, timeout};
@@ -187,9 +188,8 @@ async fn repair_member(
     if previous != Some(step) {
         log_step(queue, step);
     }
-    // Take a snapshot, so that a restart does not replay the damaged entry.
     if step == RepairStep::Keep && may_snapshot && others.values().all(|other| other.damaged) {
-        drop(timeout(REPAIR_TIMEOUT, host.rewrite_log(group)).await);
+        drop(timeout(REPAIR_TIMEOUT, repair_in_place(members, queue, member, &others)).await);
         return (step, RepairOutcome::SnapshotAttempted);
     }
     let repair = async {
@@ -219,6 +219,36 @@ async fn repair_member(
     (step, if is_replaced { RepairOutcome::Replaced } else { RepairOutcome::Pending })
 }
 
+/// Takes a snapshot, so that a restart does not replay a damaged entry, and copies the messages in
+/// damaged records from `others`. The member is intact once those records are released.
+async fn repair_in_place(
+    members: &MembershipService,
+    queue: &Queue,
+    member: &Member,
+    others: &BTreeMap<NodeId, RaftMember>,
+) {
+    let cluster = &members.cluster;
+    if cluster.host.rewrite_log(queue.id.into()).await.is_err()
+        || cluster.alarms.local_alarms().disk
+    {
+        return;
+    }
+    let reachable = queue.members.iter().filter(|other| others.contains_key(&other.node));
+    let sources = RestoreSources {
+        cluster: Arc::clone(cluster),
+        queue: queue.id,
+        members: reachable.map(|other| (other.node, other.stream)).collect(),
+    };
+    let is_damaged =
+        |position| cluster.host.damaged_streams().contains_record(member.stream, position);
+    if let Err(error) = sources.restore_running(member.stream, is_damaged).await {
+        tracing::warn!(
+            vhost = %queue.vhost, queue = %queue.name, %error,
+            "failed to copy damaged records from the other members; retrying"
+        );
+    }
+}
+
 fn log_step(queue: &Queue, step: RepairStep) {
     let action = match step {
         RepairStep::TransferLeadership(_) => "transferring leadership to an intact member",
@@ -229,7 +259,7 @@ fn log_step(queue: &Queue, step: RepairStep) {
         RepairStep::Keep => {
             "it keeps voting until the other members are a majority with an intact leader; start \
              their nodes, or run `leveretctl add_member` if the queue has fewer than three members. \
-             If every member is damaged, each recovers once its damaged messages are consumed. \
+             If every member is damaged, each copies its damaged messages from the others. \
              If the queue is unavailable although all nodes run, `leveretctl force_shrink` it to \
              the member with the longest log"
         }

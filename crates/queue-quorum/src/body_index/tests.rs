@@ -41,6 +41,22 @@ fn unreadable_container_does_not_block_compaction() {
 }
 
 #[test]
+fn container_is_freed_once_it_is_purged_and_all_its_messages_are_restored() {
+    for is_purged_first in [true, false] {
+        let mut body_index = BodyIndex::default();
+        body_index.add_entry(span(1, 1, 2), Seq(10));
+        if is_purged_first {
+            body_index.on_purged(1);
+        }
+        body_index.add_standalone_records([(Seq(1), Seq(11))], |_| true);
+        assert_eq!(body_index.take_free(), []);
+        body_index.add_standalone_records([(Seq(2), Seq(12))], |_| true);
+        body_index.on_purged(1);
+        assert_eq!(body_index.take_free(), [Seq(10)]);
+    }
+}
+
+#[test]
 fn snapshot_that_omits_the_entry_of_a_live_message_is_rejected() {
     let mut body_index = BodyIndex::default();
     body_index.add_entry(span(1, 1, 1), Seq(10));

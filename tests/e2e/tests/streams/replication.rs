@@ -3,8 +3,9 @@
 use e2e::cluster::{Cluster, ClusterBuilder};
 use e2e::content::{Delivery, Properties};
 use e2e::ctl::leveretctl;
+use e2e::pair::SYNC_TIMEOUT;
 use e2e::table;
-use e2e::wait::{DEFAULT_TIMEOUT, until, until_equal, until_ok_within};
+use e2e::wait::{DEFAULT_TIMEOUT, until, until_equal, until_ok_within, until_some_within};
 use serde_json::json;
 
 use super::{
@@ -145,6 +146,34 @@ fn record_that_is_damaged_on_one_member_is_read_from_another() {
     let deliveries = read_from_start(&cluster, 2, 3);
     assert_eq!(texts_of(&deliveries), texts);
     assert_eq!(offsets_of(&deliveries), [0, 1, 2]);
+}
+
+#[test]
+fn members_that_are_all_damaged_in_different_records_heal() {
+    let mut cluster =
+        start(ClusterBuilder::new().set("journal.scrub_interval", "200ms"), table! {});
+    let texts = ["damaged on n0", "damaged on n1", "damaged on n2"];
+    publish_each(&cluster, &texts);
+    cluster.await_replicated(0, STREAM);
+    for (node, text) in texts.iter().enumerate() {
+        corrupt(&cluster, node, text);
+    }
+    for node in 0..3 {
+        until("the damage is found", || cluster.node(node).log().contains("member is damaged"));
+    }
+    for node in 0..3 {
+        until_some_within(SYNC_TIMEOUT, "the member is intact", || {
+            (cluster.api(node).get("health/checks/journal-integrity").status == 200).then_some(())
+        });
+    }
+    await_three_voters(&cluster, STREAM);
+    (0..3).for_each(|node| cluster.kill(node));
+    (0..3).for_each(|node| cluster.spawn(node));
+    cluster.await_formed();
+    for node in 0..3 {
+        cluster.await_depth(node, STREAM, 3);
+        assert_eq!(texts_of(&read_from_start(&cluster, node, 3)), texts);
+    }
 }
 
 #[test]
