@@ -26,6 +26,9 @@ pub trait JournalHandle: Send + Sync + 'static {
         false
     }
 
+    /// See [`Journal::set_space_short`].
+    fn set_space_short(&self, _is_short: bool) {}
+
     /// Reads payloads on a blocking thread. Must be called within a Tokio runtime.
     fn read_in_background(
         self: Arc<Self>,
@@ -44,6 +47,10 @@ pub trait JournalHandle: Send + Sync + 'static {
 impl JournalHandle for Journal {
     fn is_released(&self, stream: StreamId, seq: Seq) -> bool {
         !self.has_record(stream, seq)
+    }
+
+    fn set_space_short(&self, is_short: bool) {
+        Journal::set_space_short(self, is_short);
     }
 
     fn submit(&self, ops: Vec<Op>) -> Lsn {

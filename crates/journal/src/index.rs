@@ -330,6 +330,8 @@ pub(crate) struct Index {
     pub(crate) live_records: u64,
     /// Set when a segment loses its last live record.
     pub(crate) segment_emptied: bool,
+    /// See [`Journal::set_space_short`](crate::journal::Journal::set_space_short).
+    pub(crate) is_space_short: bool,
     /// Number of corrupt records encountered.
     pub(crate) quarantined: u64,
     /// Damaged live records that the listener has not been notified of.

@@ -148,6 +148,13 @@ impl Journal {
         self.shared.submit_queue.request_sync();
     }
 
+    /// While space is short, the journal also compacts segments that are only a quarter dead, and
+    /// deletes the free segments that it can do without. It does the former on a full disk anyway.
+    pub fn set_space_short(&self, is_short: bool) {
+        self.shared.index.lock().is_space_short = is_short;
+        self.shared.submit_queue.wake_writer();
+    }
+
     /// Reads payloads and appends one result per sequence number to `out`. Blocks on disk I/O.
     ///
     /// A record is readable from the time its put is durable until it is released. Adjacent records
@@ -340,11 +347,13 @@ fn apply_step(shared: &SharedState, step: StepOutput, jobs: &mpsc::Sender<Job>) 
     }
     if let Some(lsn) = step.reserved_durable {
         shared.reserved_durable.store(lsn.0, Ordering::Release);
-        shared.listener.on_reserved_durable(lsn);
     }
     if let Some(lsn) = step.durable {
         shared.durable.store(lsn.0, Ordering::Release);
         shared.listener.on_durable(lsn);
+    }
+    if let Some(lsn) = step.reserved_durable {
+        shared.listener.on_reserved_durable(lsn);
     }
     if let Some(full) = step.full {
         shared.listener.on_full(full);

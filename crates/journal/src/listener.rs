@@ -14,14 +14,15 @@ pub trait Listener: Send + Sync {
 
     /// All operations up to `lsn` are durable, except bulk puts that are waiting for space.
     ///
-    /// `lsn` increases monotonically. It is reported before, and is never lower than, the LSN of
-    /// [`Listener::on_durable`]. Only needed by callers that submit reserved puts.
+    /// `lsn` increases monotonically. It is reported after [`Listener::on_durable`], so a bulk put
+    /// that only this LSN covers is blocked. Only needed by callers that submit reserved puts.
     fn on_reserved_durable(&self, _lsn: Lsn) {}
 
-    /// The disk has run out of space for bulk puts (`true`) or has space again (`false`).
+    /// The disk has no space for another segment (`true`) or has space again (`false`).
     ///
-    /// Submitted bulk puts wait in order, while reserved puts, releases, metadata updates and drops
-    /// proceed. The journal resumes automatically.
+    /// Bulk puts can normally still fill about one segment. After that they wait in order, while
+    /// reserved puts, releases, metadata updates and drops proceed. The journal resumes
+    /// automatically.
     fn on_full(&self, is_full: bool);
 
     /// The scrub or a read has found that the live `records` are damaged on disk. They are reported

@@ -248,7 +248,8 @@ impl SegmentWorker {
 
     fn prepare(&self, slot: Slot, bytes: u64) -> io::Result<JobResult> {
         let free_bytes = self.disk.free_bytes(&self.dir)?;
-        if self.min_free_bytes > 0 && free_bytes < self.min_free_bytes.saturating_add(bytes) {
+        // Failing early leaves more of the current segment to the puts that are under way.
+        if free_bytes < self.min_free_bytes.saturating_add(bytes) {
             return Ok(JobResult::PrepareFailed { slot });
         }
         let temp_path = self.dir.join(format!("{slot:08}.new"));

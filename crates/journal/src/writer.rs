@@ -67,7 +67,7 @@ const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct StepOutput {
     /// New durable watermark for the listener.
     pub(crate) durable: Option<Lsn>,
-    /// New reserved watermark, to be reported before `durable`.
+    /// New reserved watermark, to be reported after `durable`.
     pub(crate) reserved_durable: Option<Lsn>,
     /// Change of the disk-full state for the listener.
     pub(crate) full: Option<bool>,
@@ -123,9 +123,9 @@ pub(crate) struct Writer {
     blocked_reserved: BlockedReserved,
     /// Reserved puts go to `blocked_reserved` until a segment is available.
     reserved_paused: bool,
-    /// Fewer than `reserve_segments` are free, so bulk puts may not use a segment taken from the
-    /// reserve.
-    reserve_low: bool,
+    /// The number of free segments, which is kept up to date while it is below `reserve_segments`.
+    /// Bulk puts may then not use a segment taken from the reserve.
+    free_segments: usize,
 
     current: Option<CurrentSegment>,
     next_generation: u64,
@@ -196,7 +196,7 @@ impl Writer {
             bulk_paused: false,
             blocked_reserved: BlockedReserved::default(),
             reserved_paused: false,
-            reserve_low: true,
+            free_segments: 0,
             current,
             next_generation: params.next_generation,
             buffer: Vec::new(),
@@ -321,8 +321,9 @@ impl Writer {
 
     fn write_all(&mut self, now: Duration, step: &mut StepOutput) -> io::Result<()> {
         let mut budget = MAX_STEP_BYTES;
-        if self.reserve_low {
-            self.reserve_low = self.is_reserve_low(&self.index.lock());
+        if self.is_reserve_low() {
+            self.free_segments =
+                reclaim::free_count(&self.index.lock(), self.options.segment_bytes);
         }
         self.try_unblock();
         loop {
@@ -485,8 +486,12 @@ impl Writer {
             Some(Stall::SegmentFull { needed: record + entry + overhead, write_class })
         };
         let Some(current) = &self.current else { return full() };
-        let uses_reserve = current.from_reserve && self.reserve_low;
-        if uses_reserve && !self.may_use_reserve(write_class, record) {
+        let uses_reserve = current.from_reserve && self.is_reserve_low();
+        // Compaction may need the whole of the last segment before it can free another.
+        let must_yield = write_class == WriteClass::Reserved
+            && self.free_segments == 0
+            && self.reclaim.is_freeing();
+        if uses_reserve && (must_yield || !self.may_use_reserve(write_class, record)) {
             return full();
         }
         let release_bytes = self.releases.max_bytes() as u64;
@@ -705,7 +710,7 @@ impl Writer {
         self.next_generation += 1;
         let mut index = self.index.lock();
         index.segments[slot as usize].state = SegmentState::Current;
-        self.reserve_low = self.is_reserve_low(&index);
+        self.free_segments = reclaim::free_count(&index, self.options.segment_bytes);
         let segment = &mut index.segments[slot as usize];
         segment.written = RECORDS_OFFSET;
         segment.generation = generation;
@@ -817,9 +822,8 @@ impl Writer {
         }
     }
 
-    fn is_reserve_low(&self, index: &Index) -> bool {
-        let free = reclaim::free_count(index, self.options.segment_bytes);
-        free < self.options.reserve_segments as usize
+    fn is_reserve_low(&self) -> bool {
+        self.free_segments < self.options.reserve_segments as usize
     }
 
     /// Returns a free segment of at least `needed` bytes that `write_class` may use.
@@ -832,11 +836,17 @@ impl Writer {
         let segment_size = self.options.segment_bytes;
         let free = |segment: &Segment| segment.is_free() && segment.bytes == segment_size;
         let count = reclaim::free_count(index, segment_size);
+        let is_sparse = |current: &CurrentSegment| {
+            index.segments[current.slot as usize].live_bytes <= segment_size / RESERVED_PUT_DIVISOR
+        };
         let headroom = match write_class {
             _ if !self.may_use_reserve(write_class, needed) => {
                 self.options.reserve_segments as usize
             }
             WriteClass::Compaction => 0,
+            // Short-lived records must not use up the reserve. Once the current segment is sealed,
+            // compaction frees it.
+            _ if self.current.as_ref().is_some_and(is_sparse) => 0,
             _ => 1,
         };
         let found = if needed <= segment_size {

@@ -172,6 +172,29 @@ fn reserved_puts_leave_space_for_releases() {
     assert!(!journal.is_full());
 }
 
+/// The log of a queue that is being consumed writes many times the size of the reserve.
+#[test]
+fn short_lived_reserved_puts_never_use_up_the_reserve() {
+    let mut now = Duration::ZERO;
+    let (mut journal, _) = fill_disk(&SimDisk::new(1), &mut now);
+    for seq in 1..=300 {
+        journal.submit(vec![put_reserved(2, seq, &PAYLOAD), release(2, 0, seq - 1)]);
+        now = journal.run_until_idle(now, 20).unwrap();
+        assert_eq!(journal.reserved_durable(), journal.submitted(), "{:?}", journal.stats());
+    }
+}
+
+/// Purging one of three interleaved queues leaves every segment two thirds live.
+#[test]
+fn full_journal_compacts_even_if_no_put_is_blocked() {
+    let mut now = Duration::ZERO;
+    let (mut journal, durable_seq) = fill_disk(&SimDisk::new(1), &mut now);
+    journal.submit(vec![release(1, durable_seq + 1, 600)]);
+    journal.submit((1..=durable_seq).step_by(3).map(|seq| release(1, seq, seq)).collect());
+    journal.run_until_idle(now, 300).unwrap();
+    assert!(!journal.is_full(), "{:?}", journal.stats());
+}
+
 /// When a reserved put and a release replace a record, either the old or the new record must
 /// survive a crash.
 #[test]
@@ -183,7 +206,8 @@ fn blocked_reserved_put_blocks_its_stream() {
     let mut newest = 0;
     while journal.stats().blocked_reserved_ops == 0 {
         newest += 1;
-        let mut ops = vec![put_reserved(2, newest, &[1; 2000])];
+        let mut ops =
+            vec![put_reserved(3, newest, &[1; 2000]), put_reserved(2, newest, &[1; 2000])];
         ops.extend((newest > 1).then(|| release(2, newest - 1, newest - 1)));
         journal.submit(ops);
         now = journal.run_until_idle(now, 5).unwrap();
@@ -208,7 +232,11 @@ fn blocked_reserved_put_blocks_its_stream() {
     assert_eq!(seqs, [newest - 1]);
     // Block many operations on one stream, then free space. They must apply in order.
     journal.submit((newest..newest + 50).map(|seq| put_reserved(2, seq, &[1; 2000])).collect());
-    journal.submit(vec![release(2, 1, newest + 48), release(1, 1, durable_seq)]);
+    journal.submit(vec![
+        release(2, 1, newest + 48),
+        release(3, 1, newest),
+        release(1, 1, durable_seq),
+    ]);
     journal.run_until_idle(now, 300).unwrap();
     assert_eq!(journal.durable(), journal.submitted(), "{:?}", journal.stats());
     assert_eq!(journal.stats().live_records, 1);

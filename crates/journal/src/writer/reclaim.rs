@@ -44,7 +44,8 @@ pub(crate) struct ReclaimState {
     collecting: bool,
     live_records: Option<LiveRecords>,
     dead_records: Option<DeadRecords>,
-    /// The last attempt to create a segment failed for lack of space or file descriptors.
+    /// Creating a segment failed for lack of space or file descriptors, and none is free yet beyond
+    /// the reserve.
     prepare_failed: bool,
     /// Free space is below `disk_free_min`.
     low_space: bool,
@@ -71,6 +72,11 @@ impl ReclaimState {
     /// Whether collected records are waiting to be written.
     fn has_collected(&self) -> bool {
         self.live_records.is_some() || self.dead_records.is_some()
+    }
+
+    /// Whether a segment is being compacted or freed.
+    pub(crate) fn is_freeing(&self) -> bool {
+        self.retiring > 0 || self.collecting || self.has_collected()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -111,7 +117,6 @@ impl Writer {
                 segment.file = Some(file);
                 index.segments[slot as usize] = segment;
                 self.reclaim.preparing = false;
-                self.reclaim.prepare_failed = false;
             }
             JobResult::PrepareFailed { slot } => {
                 index.segments[slot as usize] = Segment::absent();
@@ -268,9 +273,10 @@ impl Writer {
         let sealed = || index.segments.iter().filter(|segment| segment.is_sealed());
         let sealed_bytes: u64 = sealed().map(|segment| segment.bytes).sum();
         let target_bytes = 2 * index.live_bytes() + self.options.segment_bytes;
-        let needs_space = sealed_bytes > target_bytes || self.has_blocked_puts();
+        let is_short = index.is_space_short || self.reclaim.is_full() || self.has_blocked_puts();
+        let needs_space = sealed_bytes > target_bytes || is_short;
         // Compacting a damaged segment may free no space, so it must not use up the reserve.
-        let has_damage = sealed().any(|segment| segment.damaged) && !self.is_reserve_low(index);
+        let has_damage = sealed().any(|segment| segment.damaged) && !self.is_reserve_low();
         if busy || now < self.reclaim.compact_after || !needs_space && !has_damage {
             return;
         }
@@ -295,7 +301,11 @@ impl Writer {
             })
             .min()
             .unzip();
-        let max_live_permille = if self.has_blocked_puts() { 750 } else { 500 };
+        let max_live_permille = match (self.reserved_paused, is_short) {
+            (true, _) => 900,
+            (false, true) => 750,
+            (false, false) => 500,
+        };
         let must_unpin =
             needs_space || sealed().any(|segment| segment.damaged && segment.live_records == 0);
         let (slot, rewrite_tombstones) = match (damaged, sparsest.filter(|_| needs_space), blocker)
@@ -351,10 +361,7 @@ impl Writer {
         // created.
         let bound = 3 * index.live_bytes().saturating_sub(segment_size) + 6 * segment_size;
         let dead = |segment: &Segment| segment.is_sealed() && segment.live_records == 0;
-        let freeing = self.reclaim.retiring > 0
-            || self.reclaim.collecting
-            || self.reclaim.has_collected()
-            || index.segments.iter().any(dead);
+        let freeing = self.reclaim.is_freeing() || index.segments.iter().any(dead);
         if oversized.is_none() && freeing && disk_bytes(index) + bytes > bound {
             let since = *self.reclaim.prepare_deferred_since.get_or_insert(now);
             if now < since + DISK_FULL_RETRY_DELAY {
@@ -694,5 +701,5 @@ fn disk_bytes(index: &Index) -> u64 {
 /// Whether disk usage is high enough to delete free segments. A steady workload cycles through six
 /// segments; with fewer, files would be deleted and created constantly.
 fn exceeds_disk_target(index: &Index, segment_size: u64) -> bool {
-    disk_bytes(index) > 2 * index.live_bytes() + 6 * segment_size
+    index.is_space_short || disk_bytes(index) > 2 * index.live_bytes() + 6 * segment_size
 }
