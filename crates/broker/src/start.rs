@@ -163,6 +163,7 @@ impl Listener for NodeJournalListener {
         } else {
             tracing::info!("the journal has free space again");
         }
+        self.watermark.on_full(full);
         self.resource_alarms.set_journal_full(full);
     }
 

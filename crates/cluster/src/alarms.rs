@@ -2,7 +2,7 @@
 //! because their messages may be stored on the affected node.
 //!
 //! ```text
-//!  message = flags u8 (1 = memory, 2 = disk)
+//!  message = flags u8 (1 = memory, 2 = disk, 4 = full journal)
 //! ```
 
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use crate::{Cluster, channel};
 
 const MEMORY_FLAG: u8 = 1;
 const DISK_FLAG: u8 = 2;
+const JOURNAL_FULL_FLAG: u8 = 4;
 
 /// The state of the memory and disk alarms.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -22,6 +23,8 @@ pub struct Alarms {
     pub memory: bool,
     /// The data directory's file system is nearly full.
     pub disk: bool,
+    /// The node's journal cannot grow. Implies `disk`.
+    pub journal_full: bool,
 }
 
 impl Alarms {
@@ -46,7 +49,8 @@ impl Cluster {
     pub async fn broadcast_alarms(self: Arc<Self>) {
         let mut local_alarms = self.alarms.subscribe_local();
         loop {
-            self.host.set_space_short(local_alarms.borrow_and_update().disk);
+            local_alarms.mark_unchanged();
+            self.report_space();
             for peer in self.connected_peers() {
                 self.send_alarms(peer.id);
             }
@@ -54,6 +58,12 @@ impl Cluster {
                 return;
             }
         }
+    }
+
+    /// Tells the Raft host where disk space is short.
+    pub(super) fn report_space(&self) {
+        let _guard = self.alarm_send_lock.lock();
+        self.host.set_space_short(self.alarms.local_alarms().disk, self.alarms.combined().disk);
     }
 
     pub(super) fn send_alarms(&self, to: NodeId) {
@@ -70,20 +80,24 @@ impl Cluster {
                 "failed to decode alarm message from peer"
             );
         };
-        self.alarms.set_remote(from, alarms);
+        self.alarms.set_remote(from, Some(alarms));
+        self.report_space();
     }
 }
 
 fn encode(alarms: Alarms) -> Bytes {
     let memory = if alarms.memory { MEMORY_FLAG } else { 0 };
     let disk = if alarms.disk { DISK_FLAG } else { 0 };
-    Bytes::copy_from_slice(&[memory | disk])
+    let journal_full = if alarms.journal_full { JOURNAL_FULL_FLAG } else { 0 };
+    Bytes::copy_from_slice(&[memory | disk | journal_full])
 }
 
 /// Ignores the flags and fields of later releases, so that the known alarms still take effect.
 fn decode(message: &[u8]) -> Option<Alarms> {
     let flags = *message.first()?;
-    Some(Alarms { memory: flags & MEMORY_FLAG != 0, disk: flags & DISK_FLAG != 0 })
+    let [memory, disk, journal_full] =
+        [MEMORY_FLAG, DISK_FLAG, JOURNAL_FULL_FLAG].map(|flag| flags & flag != 0);
+    Some(Alarms { memory, disk, journal_full })
 }
 
 #[cfg(test)]
@@ -94,14 +108,15 @@ mod tests {
     #[test]
     fn unknown_flags_and_fields_are_ignored() {
         for flags in 0..=u8::MAX {
-            assert_eq!(*encode(decode(&[flags, 9]).unwrap()), [flags & 3]);
+            assert_eq!(*encode(decode(&[flags, 9]).unwrap()), [flags & 7]);
         }
         assert_eq!(decode(&[]), None);
     }
 
     #[test]
     fn alarms_match_golden() {
-        let samples = [true, false].map(|memory| Alarms { memory, disk: !memory });
+        let samples =
+            [true, false].map(|memory| Alarms { memory, disk: !memory, journal_full: false });
         golden::assert_values(
             "alarms",
             &samples,

@@ -74,7 +74,6 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::admission::HandshakeInfo;
-use crate::alarms::Alarms;
 use crate::channel::ChannelHandler;
 use crate::clock::ClusterClock;
 use crate::discovered_peers::{DiscoveredPeers, peer_addresses};
@@ -447,7 +446,8 @@ impl Cluster {
         self.peers.lock().remove(&node);
         self.send_queues.on_disconnected(node);
         self.notify(PeerEvent::Disconnected(node));
-        self.alarms.set_remote(node, Alarms::default());
+        self.alarms.set_remote(node, None);
+        self.report_space();
         self.host.on_down(node);
         self.notify(PeerEvent::Down(node));
         let boot = NodeBoot { node, boot: peer.boot };

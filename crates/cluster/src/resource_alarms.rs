@@ -1,7 +1,7 @@
 //! Combines all conditions that block publishers: low memory, low disk space or a full journal, on
 //! this node or any other.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use model::id::NodeId;
@@ -29,6 +29,8 @@ struct AlarmSources {
     full_named_journals: usize,
     /// The peers that have an alarm raised.
     remote: BTreeMap<NodeId, Alarms>,
+    /// The peers whose journal was full in their last report, even if they are now disconnected.
+    full_peers: BTreeSet<NodeId>,
 }
 
 impl ResourceAlarms {
@@ -50,6 +52,17 @@ impl ResourceAlarms {
         self.sources.lock().remote.get(&node).copied().unwrap_or_default()
     }
 
+    /// Returns the alarms that are raised on any node.
+    pub(crate) fn combined(&self) -> Alarms {
+        self.sources.lock().combined()
+    }
+
+    /// Returns the nodes whose journal is full, or was when they disconnected.
+    pub fn full_journals(&self, local: NodeId) -> BTreeSet<NodeId> {
+        let sources = self.sources.lock();
+        sources.full_peers.iter().copied().chain(sources.journal_full.then_some(local)).collect()
+    }
+
     /// Subscribes to changes of the reason for blocking.
     pub fn subscribe(&self) -> watch::Receiver<Option<&'static str>> {
         self.reason.subscribe()
@@ -60,14 +73,14 @@ impl ResourceAlarms {
         self.local.subscribe()
     }
 
-    /// Records the alarms reported by a peer. Pass cleared alarms when the peer is lost.
-    pub(crate) fn set_remote(&self, node: NodeId, alarms: Alarms) {
+    /// Records the alarms reported by a peer, or `None` when the peer is lost.
+    pub(crate) fn set_remote(&self, node: NodeId, alarms: Option<Alarms>) {
         self.update(|sources| {
-            if alarms.any() {
-                sources.remote.insert(node, alarms);
-            } else {
-                sources.remote.remove(&node);
-            }
+            sources.remote.remove(&node);
+            let Some(alarms) = alarms else { return };
+            sources.remote.extend(alarms.any().then_some((node, alarms)));
+            sources.full_peers.remove(&node);
+            sources.full_peers.extend(alarms.journal_full.then_some(node));
         });
     }
 
@@ -101,14 +114,15 @@ impl ResourceAlarms {
 
 impl AlarmSources {
     fn local(&self) -> Alarms {
-        let journal_full = self.journal_full || self.full_named_journals > 0;
-        Alarms { disk: self.sampled.disk || journal_full, ..self.sampled }
+        let disk = self.sampled.disk || self.journal_full || self.full_named_journals > 0;
+        Alarms { disk, journal_full: self.journal_full, ..self.sampled }
     }
 
     fn combined(&self) -> Alarms {
         self.remote.values().fold(self.local(), |combined, remote| Alarms {
             memory: combined.memory || remote.memory,
             disk: combined.disk || remote.disk,
+            journal_full: combined.journal_full || remote.journal_full,
         })
     }
 }
@@ -121,7 +135,7 @@ mod tests {
     fn unblocks_when_last_alarm_clears() {
         let resource_alarms = ResourceAlarms::new();
         resource_alarms.set_journal_full(true);
-        resource_alarms.set_sampled(Alarms { memory: true, disk: true });
+        resource_alarms.set_sampled(Alarms { memory: true, disk: true, journal_full: false });
         assert_eq!(*resource_alarms.subscribe().borrow(), Some("low on memory & disk"));
         resource_alarms.set_sampled(Alarms::default());
         assert_eq!(*resource_alarms.subscribe().borrow(), Some("low on disk"));
@@ -156,11 +170,14 @@ mod tests {
         let resource_alarms = ResourceAlarms::new();
         let (mut local, mut reason) =
             (resource_alarms.subscribe_local(), resource_alarms.subscribe());
-        let [memory, disk] =
-            [(true, false), (false, true)].map(|(memory, disk)| Alarms { memory, disk });
+        let [memory, disk] = [(true, false), (false, true)].map(|(memory, disk)| Alarms {
+            memory,
+            disk,
+            journal_full: false,
+        });
         let (b, c) = (NodeId(2), NodeId(3));
-        resource_alarms.set_remote(b, disk);
-        resource_alarms.set_remote(c, memory);
+        resource_alarms.set_remote(b, Some(disk));
+        resource_alarms.set_remote(c, Some(memory));
         assert_eq!(*reason.borrow_and_update(), Some("low on memory & disk"));
         assert_eq!(
             (resource_alarms.local_alarms(), resource_alarms.remote_alarms(c)),
@@ -168,12 +185,12 @@ mod tests {
         );
         assert!(!local.has_changed().expect("sender is alive"), "local alarms are unchanged");
         // Node c is lost or clears its alarm.
-        resource_alarms.set_remote(c, Alarms::default());
+        resource_alarms.set_remote(c, None);
         assert_eq!(*reason.borrow_and_update(), Some("low on disk"));
         resource_alarms.set_sampled(disk);
         assert!(!reason.has_changed().expect("sender is alive"), "the reason is unchanged");
         assert_eq!(*local.borrow_and_update(), disk);
-        resource_alarms.set_remote(b, Alarms::default());
+        resource_alarms.set_remote(b, Some(Alarms::default()));
         assert!(resource_alarms.is_blocked());
         resource_alarms.set_sampled(Alarms::default());
         assert_eq!(*reason.borrow_and_update(), None);

@@ -313,6 +313,12 @@ impl Gateway {
                 DeleteResult::NotEmpty
             }
             ShardReply::Received(result) => result,
+            // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
+            ShardReply::TimedOut(..)
+                if !if_unused && !if_empty && queue.kind.capabilities().raft_group =>
+            {
+                DeleteResult::Deleted(0)
+            }
             ShardReply::TimedOut(reply_rx, error) => {
                 // The queue may still apply the deletion; its metadata record must then be removed
                 // too.

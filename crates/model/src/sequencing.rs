@@ -147,6 +147,17 @@ impl<T> ResendBuffer<T> {
         self.first + self.pending.len() as u64
     }
 
+    /// The unacknowledged items from `number` on. Reordering them changes their numbers.
+    pub fn items_from(&mut self, number: u64) -> &mut [T] {
+        let skipped = usize::try_from(number.saturating_sub(self.first)).unwrap_or(usize::MAX);
+        self.pending.make_contiguous().get_mut(skipped..).unwrap_or_default()
+    }
+
+    /// The items that have yet to be sent to the current leader, with their numbers.
+    pub fn unsent(&self) -> impl Iterator<Item = (u64, &T)> {
+        (self.first + self.sent as u64..).zip(self.pending.range(self.sent..))
+    }
+
     /// The item with this number, if it is unacknowledged.
     pub fn get_mut(&mut self, number: u64) -> Option<&mut T> {
         let index = number.checked_sub(self.first)?;

@@ -142,7 +142,7 @@ impl RpcQueue for RemoteQueue {
             QueueOp::Tick => {
                 let client = &mut self.proxy.client;
                 if client.leader().is_some_and(|home| self.transport.is_disk_full(home.node)) {
-                    client.on_home_disk_full(cx.now);
+                    client.on_disk_full(cx.now);
                 }
                 self.proxy.tick(cx);
             }

@@ -6,7 +6,7 @@
 //!  announcements = (queue u64 · leader node u64 · term u64)*
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -14,6 +14,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use cluster::Cluster;
 use cluster::channel::{self, ChannelHandler};
 use journal_activation::file::JournalUid;
+use memory_budget::Pool;
 use metadata::access::Right;
 use metadata::objects::user::User;
 use model::id::{NodeId, QueueId, Seq, StreamId};
@@ -62,6 +63,7 @@ pub struct NodeClusterHandle {
     pub replicas: LocalReplicas,
     observer: Arc<dyn LeadershipObserver>,
     post_to_pair: PostToPair,
+    send_budget: Pool,
     /// Queues that this node leads.
     led_queues: Mutex<BTreeMap<QueueId, Leader>>,
     /// Leaders announced by peers. Cached because an announcement can arrive before the queue's
@@ -144,6 +146,14 @@ impl QueueTransport for NodeClusterHandle {
 impl ReplicaHost for NodeClusterHandle {
     fn is_presumed_down(&self, node: NodeId) -> bool {
         self.cluster.is_presumed_down(node)
+    }
+
+    fn full_journals(&self) -> BTreeSet<NodeId> {
+        self.cluster.alarms.full_journals(self.cluster.local.node)
+    }
+
+    fn send_budget(&self) -> &Pool {
+        &self.send_budget
     }
 
     fn max_machine_version(&self, node: NodeId) -> Option<u8> {
@@ -274,7 +284,18 @@ impl NodeClusterHandle {
         post_to_pair: PostToPair,
     ) -> Self {
         let (led_queues, remote_leaders) = Default::default();
-        Self { cluster, shards, replicas, observer, post_to_pair, led_queues, remote_leaders }
+        // What three nodes have in flight fits into the segment that a full journal has left.
+        let send_budget = Pool::new(cluster.host.segment_bytes() / 3);
+        Self {
+            cluster,
+            shards,
+            replicas,
+            observer,
+            post_to_pair,
+            send_budget,
+            led_queues,
+            remote_leaders,
+        }
     }
 
     /// Returns the quorum queues whose last known leader is this node, in ascending order.

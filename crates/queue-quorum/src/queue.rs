@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use client_api::request::Flow;
+use memory_budget::Reservation;
 use metadata::objects::member::{Member, initial_members};
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
@@ -84,11 +85,18 @@ pub enum RaftEvent {
 /// Delay before an entry that the Raft host did not accept is proposed again.
 const PROPOSE_RETRY_DELAY: Millis = Millis(5);
 
+/// How often publishes that wait for disk space are retried.
+const FULL_DISK_RETRY_DELAY: Millis = Millis(100);
+/// A queue may always have this fraction of the node's send budget in flight.
+const MIN_WINDOW_DIVISOR: u64 = 128;
+
 /// Connects the client and the optional local replica of a queue to their shard.
 #[derive(Debug)]
 pub struct QuorumQueue {
     proxy: QueueProxy,
     host: Arc<dyn ReplicaHost>,
+    /// This queue's part of [`ReplicaHost::send_budget`].
+    in_flight: Reservation,
     replica: Option<Replica>,
     records: Option<GroupRecords>,
     voters: Vec<NodeId>,
@@ -422,6 +430,35 @@ impl QuorumQueue {
         }
     }
 
+    /// Whether a member that a publish would reach, or that it needs for a majority, has a full
+    /// journal.
+    fn lacks_space(&self) -> bool {
+        let full = self.host.full_journals();
+        let Placement::Quorum { members, .. } = &self.proxy.spec.placement else { return false };
+        let is_connected = |member: &&Member| self.host.boot_of(member.node).is_some();
+        let mut full_members = members.iter().filter(|member| full.contains(&member.node));
+        full_members.clone().next().is_some()
+            && (full_members.any(|member| is_connected(&member))
+                || members.iter().filter(is_connected).count() * 2 <= members.len())
+    }
+
+    /// Limits the publishes in flight, so that they still fit if a journal becomes full.
+    fn update_send_window(&mut self, cx: &ShardContext) {
+        let window = if self.lacks_space() {
+            if cx.cluster.has_alarm() {
+                self.proxy.client.on_disk_full(cx.now);
+            }
+            0
+        } else {
+            // Taking half of what the others leave gives busy queues equal shares.
+            let budget = self.host.send_budget();
+            let others = budget.used().saturating_sub(self.in_flight.bytes());
+            let share = budget.capacity().saturating_sub(others) / 2;
+            share.max(budget.capacity() / MIN_WINDOW_DIVISOR)
+        };
+        self.proxy.client.set_send_window(usize::try_from(window).unwrap_or(usize::MAX));
+    }
+
     /// When [`Self::tick`] must be called next.
     fn next_deadline(&self, cx: &ShardContext) -> Option<Timestamp> {
         let machine = self.replica.as_ref().and_then(Replica::deadline);
@@ -432,9 +469,9 @@ impl QuorumQueue {
         let client = self.proxy.next_deadline(cx);
         let replica_retry = self.replica.as_ref().and_then(Replica::retry_deadline);
         let flush = self.replica.as_ref().and_then(Replica::flush_deadline);
-        let deadlines =
-            [machine, replica_retry, proposal_retry, flush, client].into_iter().flatten();
-        deadlines.chain(reconnect_deadlines).min()
+        let held = self.proxy.client.is_holding_publishes().then(|| cx.now + FULL_DISK_RETRY_DELAY);
+        let deadlines = [machine, replica_retry, proposal_retry, flush, client, held];
+        deadlines.into_iter().flatten().chain(reconnect_deadlines).min()
     }
 
     /// Runs the timers that are due.
@@ -477,6 +514,7 @@ impl RpcQueue for QuorumQueue {
     fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {
         let mut queue = Self {
             proxy: QueueProxy::new(spec, host.local_boot(), AckMode::Node, cx.now),
+            in_flight: host.send_budget().charge(0),
             host,
             replica: None,
             records: None,
@@ -554,6 +592,9 @@ impl RpcQueue for QuorumQueue {
         }
         loop {
             let mut progressed = false;
+            if self.proxy.client.has_unsent_commands() {
+                self.update_send_window(cx);
+            }
             while let Some((leader, batch)) = self.proxy.client.next_batch() {
                 progressed = true;
                 if leader.node == local.node {
@@ -582,6 +623,10 @@ impl RpcQueue for QuorumQueue {
                 break;
             }
         }
+        // An unavailable queue must not slow down the others.
+        let client = &self.proxy.client;
+        let is_available = client.leader().is_some() && !client.is_backlogged(cx.now);
+        self.in_flight.resize(if is_available { client.in_flight_bytes() as u64 } else { 0 });
         cx.discards.add_refused(&self.proxy.spec.settings, self.proxy.client.take_refused());
         if let (Some(replica), Some(records)) = (&mut self.replica, &self.records) {
             self.capacity.observe(cx.now, replica.machine().queue());

@@ -74,6 +74,10 @@ impl StateMachine for RaftAdapter {
         self.post(RaftEvent::InstallSnapshot { state, records: bodies, done });
     }
 
+    fn has_bodies(&self, payload: &[u8]) -> bool {
+        queue_rpc::command::has_publish(payload)
+    }
+
     fn body_bytes(&self) -> u64 {
         self.body_index.lock().body_bytes()
     }

@@ -1,8 +1,10 @@
 //! The interface from quorum queues to the local Raft groups.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use memory_budget::Pool;
 use metadata::objects::Name;
 use metadata::objects::member::MemberStage;
 use model::id::{NodeId, QueueId, Seq, StreamId};
@@ -23,6 +25,12 @@ use crate::body_fetch::FetchedBody;
 pub trait ReplicaHost: QueueTransport {
     /// Whether a disconnected node is known to have stopped, or its grace period has ended.
     fn is_presumed_down(&self, node: NodeId) -> bool;
+
+    /// The nodes whose journal is full, or was when they disconnected.
+    fn full_journals(&self) -> BTreeSet<NodeId>;
+
+    /// Bounds the commands that this node has sent to all Raft groups and that are not yet applied.
+    fn send_budget(&self) -> &Pool;
 
     /// The newest queue state machine version that a node supported when it last connected.
     fn max_machine_version(&self, node: NodeId) -> Option<u8>;

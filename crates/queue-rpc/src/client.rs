@@ -12,6 +12,7 @@
 //! connections through the shard's outboxes and the reply channels of the requests.
 
 pub mod waiter;
+mod window;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,6 +33,7 @@ use queue_shard::outboxes::Outboxes;
 
 pub use crate::client::waiter::Waiter;
 use crate::client::waiter::{nack_refused, nack_unavailable};
+use crate::client::window::SendWindow;
 use crate::command::{self, AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use crate::local_consumer::LocalConsumer;
 use crate::response::{QueueEvent, QueueResponse, Reply};
@@ -102,6 +104,7 @@ pub struct QueueClient {
     skip_to: Option<u64>,
     /// Commands from this number on have never been sent. A rewind does not lower it.
     first_unsent: u64,
+    window: SendWindow,
     /// Time of the last response, leader change, or submission to an empty buffer.
     last_progress: Timestamp,
     resend_buffer: ResendBuffer<PendingCommand>,
@@ -112,7 +115,7 @@ pub struct QueueClient {
     auto_acks: Vec<SeqRange>,
     /// The attach in progress, if any.
     attaching: Option<AttachState>,
-    /// When the home node's disk was last seen full. Publish timeouts start no earlier than this.
+    /// When the queue's disk was last seen full. Publish timeouts start no earlier than this.
     disk_full_at: Timestamp,
     /// Subscriptions to submit to the next leader.
     deferred_subscriptions: Vec<(ConsumerSpec, Waiter)>,
@@ -135,6 +138,7 @@ impl QueueClient {
             is_leader_unconfirmed: false,
             skip_to: None,
             first_unsent: 0,
+            window: SendWindow::default(),
             last_progress: Timestamp(0),
             resend_buffer: ResendBuffer::default(),
             awaiting_reply: BTreeMap::new(),
@@ -164,9 +168,9 @@ impl QueueClient {
         self.leader
     }
 
-    /// Whether the queue has a leader and no command has timed out.
+    /// Whether the queue has a leader, takes publishes, and no command has timed out.
     pub(crate) fn is_responsive(&self, now: Timestamp) -> bool {
-        self.leader.is_some() && !self.is_backlogged(now)
+        self.leader.is_some() && !self.is_holding_publishes() && !self.is_backlogged(now)
     }
 
     /// Whether a command has been waiting for longer than the resend timeout.
@@ -383,14 +387,19 @@ impl QueueClient {
     /// send or no leader.
     pub fn next_batch(&mut self) -> Option<(Leader, Bytes)> {
         let leader = self.leader?;
+        let max_commands = self.sendable_commands();
         let (first, pending) = self.resend_buffer.take_unsent_within(
-            MAX_BATCH_COMMANDS,
+            max_commands,
             self.max_batch_bytes,
             |pending| pending.command.size_hint(),
         )?;
         let pending: Vec<&QueueCommand> = pending.map(|pending| &pending.command).collect();
-        self.first_unsent = self.first_unsent.max(first + pending.len() as u64);
+        let end = first + pending.len() as u64;
         let size: usize = pending.iter().map(|command| command.size_hint()).sum();
+        if end > self.first_unsent {
+            self.first_unsent = end;
+            self.window.on_sent(end, size);
+        }
         let mut out = BytesMut::with_capacity(8 + 2 * command::BATCH_HEADER_LEN + size);
         out.put_u64_le(leader.term);
         if let Some(next) = self.skip_to.take() {
@@ -479,6 +488,7 @@ impl QueueClient {
             }
         }
         confirms.send();
+        self.window.on_applied(up_to);
     }
 
     fn on_event(&mut self, now: Timestamp, outboxes: &mut Outboxes, event: QueueEvent) {
@@ -673,13 +683,12 @@ impl QueueClient {
     /// may or may not have reached the queue.
     pub(crate) fn expire_publishes(&mut self, cutoff: Timestamp) -> u64 {
         let mut refused = 0;
-        for pending in self.after_deletion.iter_mut().chain(self.resend_buffer.pending_mut()) {
+        let pending = self.after_deletion.iter_mut().chain(self.resend_buffer.pending_mut());
+        for pending in pending.filter(|pending| pending.is_publish()) {
             if pending.submitted_at.max(self.disk_full_at) >= cutoff {
                 break;
             }
-            if pending.is_publish()
-                && let Waiter::Publisher { connection, bytes, confirm } = pending.withdraw()
-            {
+            if let Waiter::Publisher { connection, bytes, confirm } = pending.withdraw() {
                 nack_unavailable(connection.as_deref(), bytes, confirm);
                 refused += 1;
             }
@@ -688,9 +697,9 @@ impl QueueClient {
         refused
     }
 
-    /// Restarts publish timeouts while the home node's disk is full, so that remote publishers
-    /// block like those on the home node.
-    pub fn on_home_disk_full(&mut self, now: Timestamp) {
+    /// Restarts publish timeouts while the queue's disk is full, so that publishers are blocked
+    /// instead of nacked.
+    pub fn on_disk_full(&mut self, now: Timestamp) {
         self.disk_full_at = now;
     }
 

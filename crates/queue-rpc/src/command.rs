@@ -297,23 +297,43 @@ pub fn split_term(mut request: Bytes) -> Result<(u64, Bytes), DecodeError> {
 ///
 /// # Errors
 /// Returns an error for invalid framing, or a sender or command reserved for the leader.
-pub fn check_batches(mut bytes: &[u8]) -> Result<(), DecodeError> {
+pub fn check_batches(bytes: &[u8]) -> Result<(), DecodeError> {
+    visit_kinds(bytes, |is_from_leader, kind| match kind {
+        _ if is_from_leader => Err(DecodeError("batch sender is reserved for the leader")),
+        Some(kind) if LEADER_ONLY_KINDS.contains(&kind) => Err(DecodeError("leader-only command")),
+        // An unknown kind passes, so that the state machine rejects it with a reply. Dropping the
+        // batch would block all later commands of its sender.
+        _ => Ok(()),
+    })
+}
+
+/// Whether an entry contains a publish or is malformed.
+pub fn has_publish(entry: &[u8]) -> bool {
+    let batches = entry.get(ENTRY_HEADER_LEN..).unwrap_or_default();
+    let check = |_, kind| match kind {
+        Some(kind::PUBLISH) => Err(DecodeError("found a publish")),
+        _ => Ok(()),
+    };
+    visit_kinds(batches, check).is_err()
+}
+
+/// Calls `visit` with `None` for each batch and with the kind of each of its commands, without
+/// decoding them. The first argument is whether the leader is the sender.
+fn visit_kinds(
+    mut bytes: &[u8],
+    visit: impl Fn(bool, Option<u8>) -> Result<(), DecodeError>,
+) -> Result<(), DecodeError> {
     while !bytes.is_empty() {
         let header =
             bytes.split_off(..BATCH_HEADER_LEN).ok_or(DecodeError("truncated batch header"))?;
-        if header[..16] == [0; 16] {
-            return Err(DecodeError("batch sender is reserved for the leader"));
-        }
+        let is_from_leader = header[..16] == [0; 16];
+        visit(is_from_leader, None)?;
         let count = u32::from_le_bytes([header[24], header[25], header[26], header[27]]);
         for _ in 0..count {
             let length = bytes.try_get_u32_le()?;
             let command =
                 bytes.split_off(..length as usize).ok_or(DecodeError("truncated command"))?;
-            // An unknown kind passes, so that the state machine rejects it with a reply. Dropping
-            // the batch would block all later commands of its sender.
-            if LEADER_ONLY_KINDS.contains(command.first().ok_or(DecodeError("empty command"))?) {
-                return Err(DecodeError("leader-only command"));
-            }
+            visit(is_from_leader, Some(*command.first().ok_or(DecodeError("empty command"))?))?;
         }
     }
     Ok(())

@@ -146,6 +146,11 @@ pub trait StateMachine: Send + Sync + 'static {
         0
     }
 
+    /// Whether a proposal adds bodies. Such an entry never uses the reserve of a full disk.
+    fn has_bodies(&self, _payload: &[u8]) -> bool {
+        false
+    }
+
     /// Approximate total size of the live bodies.
     fn body_bytes(&self) -> u64 {
         0

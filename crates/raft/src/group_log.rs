@@ -9,7 +9,7 @@
 //!
 //! Positions are allocated and operations submitted under one lock, so operations reach the journal
 //! in position order. The journal is FIFO, except that on a full disk reserved puts overtake bulk
-//! puts (such as queue entries) that are waiting for free space.
+//! puts that are waiting for free space; see [`reserve`].
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -40,6 +40,7 @@ use crate::types::{
 };
 use crate::watermark::{Durability, Watermark};
 
+mod reserve;
 mod restore;
 pub(crate) mod storage;
 
@@ -59,13 +60,15 @@ pub(crate) struct LogLimits {
     pub(crate) snapshot_bytes: u64,
     pub(crate) retain_entries: u64,
     pub(crate) retain_bytes: u64,
+    /// How much of the journal's reserve the entries of one log may use between two purges. A
+    /// snapshot may use half as much.
+    pub(crate) reserve_bytes: u64,
 }
 
 /// The Raft log, vote and snapshot of one group.
 pub(crate) struct GroupLog {
     stream: StreamId,
-    /// Whether bulk or reserved puts store log entries, which determines their behaviour on a full
-    /// disk.
+    /// Whether bulk or reserved puts store log entries while the disk is not full.
     class: PutClass,
     storage: SharedStorage,
     state_machine: Arc<StateMachineHandle>,
@@ -102,6 +105,10 @@ struct State {
     commits_early: bool,
     /// LSN of the last entry that was reported as flushed before its sync.
     early_lsn: Lsn,
+    /// LSN of the last bulk put of an entry or a body.
+    bulk_lsn: Lsn,
+    /// Size of the entries that were allowed to use the reserve since the last purge.
+    reserved_bytes: u64,
     /// Bootstrap records, submitted together with the next operation.
     bootstrap_ops: Vec<Op>,
     /// Recovered or received records outside the log, kept until the snapshot is installed.
@@ -263,11 +270,13 @@ impl GroupLog {
         let mut state = self.state.lock();
         let position = state.allocate_position();
         let old = state.vote.replace((vote, position));
-        let vote_op = self.put_op(position, &RecordHeader::Vote(vote), Bytes::new());
+        let vote_op =
+            self.put_op(position, PutClass::Reserved, &RecordHeader::Vote(vote), Bytes::new());
         let payload = Payload::Membership(bootstrap.membership());
         let (kind, bytes) = encode_payload(&payload);
         let (id, position) = (Bootstrap::entry_id(), state.allocate_position());
-        let membership_op = self.put_op(position, &RecordHeader::Entry { kind, id }, bytes.clone());
+        let header = RecordHeader::Entry { kind, id };
+        let membership_op = self.put_op(position, PutClass::Reserved, &header, bytes.clone());
         (state.first_index, state.cached_from) = (id.index, id.index);
         state.bytes += bytes.len() as u64;
         state.cached_bytes += bytes.len() + SLOT_BYTES;
@@ -317,7 +326,11 @@ impl GroupLog {
             let later_ops = std::mem::replace(&mut ops, std::mem::take(&mut state.bootstrap_ops));
             ops.extend(later_ops);
         }
+        let has_bulk_put = ops.iter().any(|op| matches!(op, Op::Put { class: PutClass::Bulk, .. }));
         let lsn = self.storage.log.submit(ops);
+        if has_bulk_put {
+            state.bulk_lsn = lsn;
+        }
         if has_bootstrap_ops && let Some(slot) = state.slots.front_mut() {
             slot.lsn = lsn;
         }
@@ -332,8 +345,7 @@ impl GroupLog {
 
     /// Waits until all submitted operations are durable.
     pub(crate) async fn wait_synced(&self) -> io::Result<()> {
-        let lsn = Lsn(self.submitted_lsn.load(Ordering::Acquire));
-        self.storage.watermark.wait_for(Durability::All, lsn).await
+        self.wait_durable(Lsn(self.submitted_lsn.load(Ordering::Acquire))).await
     }
 
     /// Shrinks the cache for hibernation, keeping enough that a short log need not be read on
@@ -456,8 +468,10 @@ impl GroupLog {
     }
 
     /// Appends entries; `flushed` is called once they are durable, or at once with early commit.
-    fn append(&self, entries: impl IntoIterator<Item = Entry>, flushed: FlushCallback) {
-        self.append_locked(self.state.lock(), entries, flushed);
+    async fn append(&self, entries: Vec<Entry>, flushed: FlushCallback) -> io::Result<()> {
+        let class = self.entry_class(&entries).await?;
+        self.append_locked(self.state.lock(), class, entries, flushed);
+        Ok(())
     }
 
     pub(crate) fn commits_early(&self) -> bool {
@@ -470,7 +484,7 @@ impl GroupLog {
         let (id, position) = (log_id(term, state.next_index()), Seq(state.next_position));
         let entry =
             Entry { log_id: id, payload: Payload::Normal(ProposalData::Opaque(payload.clone())) };
-        self.append_locked(state, [entry], FlushCallback::noop());
+        self.append_locked(state, self.class, [entry], FlushCallback::noop());
         self.save_committed(id);
         Some((id, position))
     }
@@ -478,6 +492,7 @@ impl GroupLog {
     fn append_locked(
         &self,
         mut state: MutexGuard<'_, State>,
+        class: PutClass,
         entries: impl IntoIterator<Item = Entry>,
         flushed: FlushCallback,
     ) {
@@ -505,7 +520,7 @@ impl GroupLog {
                 cached: Some(payload),
             };
             state.slots.push_back(slot);
-            ops.push(self.put_op(position, &RecordHeader::Entry { kind, id }, bytes));
+            ops.push(self.put_op(position, class, &RecordHeader::Entry { kind, id }, bytes));
         }
         let lsn = self.submit(&mut state, ops);
         state.slots.range_mut(old_len..).for_each(|slot| slot.lsn = lsn);
@@ -517,8 +532,8 @@ impl GroupLog {
             return flushed.io_completed(Ok(()));
         }
         drop(state);
-        let watermark = &self.storage.watermark;
-        watermark.on_reached(self.durability(), lsn, move |result| flushed.io_completed(result));
+        let on_flushed = move |result| flushed.io_completed(result);
+        self.storage.watermark.on_reached(class.into(), lsn, on_flushed);
     }
 
     /// Removes all entries after `last`.
@@ -555,18 +570,11 @@ impl GroupLog {
             state.first_index += 1;
         }
         state.first_index = state.first_index.max(up_to.index + 1);
+        state.reserved_bytes = 0;
         state.cached_from = state.cached_from.max(state.first_index);
         let position = state.allocate_position();
         let old = state.purged.replace((up_to, position)).map(|(_, at)| at);
         self.replace_record(state, &RecordHeader::Purged(up_to), position, old);
-    }
-
-    /// The watermark that determines when this log's entries are durable.
-    fn durability(&self) -> Durability {
-        match self.class {
-            PutClass::Reserved => Durability::Reserved,
-            PutClass::Bulk => Durability::All,
-        }
     }
 
     /// Writes a header-only record and releases its predecessor `old`. The record must be a
@@ -578,7 +586,7 @@ impl GroupLog {
         position: Seq,
         old: Option<Seq>,
     ) -> Lsn {
-        let mut ops = vec![self.put_op(position, header, Bytes::new())];
+        let mut ops = vec![self.put_op(position, PutClass::Reserved, header, Bytes::new())];
         ops.extend(old.map(|at| Op::Release { stream: self.stream, first: at, last: at }));
         self.submit(state, ops)
     }
@@ -595,7 +603,7 @@ impl GroupLog {
         self.storage.watermark.wait_for(Durability::Reserved, lsn).await?;
         // openraft assumes that earlier appends are durable once the vote is, and reports them to
         // the next leader. So also wait for entries that are blocked on a full disk.
-        self.storage.watermark.wait_for(self.durability(), entries_lsn).await
+        self.wait_durable(entries_lsn).await
     }
 
     /// Requests the repair of this replica.
@@ -792,28 +800,28 @@ impl GroupLog {
         }
     }
 
-    /// Waits until all operations through `lsn` are durable.
+    /// Waits until this log's operations through `lsn` are durable, even if other logs are blocked.
     pub(crate) async fn wait_durable(&self, lsn: Lsn) -> io::Result<()> {
-        self.storage.watermark.wait_for(Durability::All, lsn).await
+        let bulk_lsn = self.state.lock().bulk_lsn.min(lsn);
+        self.storage.watermark.wait_for(Durability::Reserved, lsn).await?;
+        self.storage.watermark.wait_for(Durability::All, bulk_lsn).await
     }
 
-    /// Replaces the stored snapshot. Returns once the new snapshot is durable.
-    pub(crate) async fn save_snapshot(&self, meta: &SnapshotMeta, state: &Bytes) -> io::Result<()> {
-        let Some(id) = meta.last_log_id else { return Ok(()) };
+    /// Durably replaces the stored snapshot. Returns `false`, and keeps the old snapshot, if the new
+    /// one does not fit on a full disk.
+    pub(crate) async fn save_snapshot(
+        &self,
+        meta: &SnapshotMeta,
+        state: &Bytes,
+    ) -> io::Result<bool> {
+        let Some(id) = meta.last_log_id else { return Ok(true) };
         let payload = snapshot::encode(meta, state);
         let snapshot_bytes = payload.len() as u64;
         // The snapshot references bodies in log entries, so it must not overtake entries that are
         // blocked on a full disk.
         let entries_lsn = self.state.lock().slot(id.index).map_or(Lsn(0), |slot| slot.lsn);
-        self.storage.watermark.wait_for(Durability::All, entries_lsn).await?;
-        let (position, lsn) = {
-            let mut state = self.state.lock();
-            let position = state.allocate_position();
-            let ops = vec![self.put_op(position, &RecordHeader::Snapshot(id), payload)];
-            (position, self.submit(&mut state, ops))
-        };
-        // The snapshot is a bulk put, so the reserved watermark does not cover it.
-        self.storage.watermark.wait_for(Durability::All, lsn).await?;
+        self.wait_durable(entries_lsn).await?;
+        let Some(position) = self.try_put_snapshot(id, payload).await? else { return Ok(false) };
         // Publish the position only now that the record is readable. A newer snapshot may have been
         // received in the meantime.
         let old = {
@@ -823,12 +831,12 @@ impl GroupLog {
                 Some((newer, _)) if newer > id => position,
                 _ => match state.snapshot.replace((id, position)) {
                     Some((_, old)) => old,
-                    None => return Ok(()),
+                    None => return Ok(true),
                 },
             }
         };
         self.release(&[old]);
-        Ok(())
+        Ok(true)
     }
 
     /// Durably stores a snapshot received from another node, with the key and position of the
@@ -843,28 +851,18 @@ impl GroupLog {
         // The snapshot relies on the received bodies, the applied entries and the truncation of
         // conflicting entries, so it must not survive a crash without them.
         self.wait_synced().await?;
-        self.save_snapshot(meta, data).await?;
+        while !self.save_snapshot(meta, data).await? {
+            Types::sleep(reserve::RETRY_INTERVAL).await;
+        }
         let mut state = self.state.lock();
         (state.snapshot_request_index, state.bytes_since_request) = (id.index, 0);
         state.bodies.extend(standalone_records(bodies));
         Ok(())
     }
 
-    fn put_op(&self, seq: Seq, header: &RecordHeader, payload: Bytes) -> Op {
-        let (class, payload) = (self.record_class(header), op::Payload::Bytes(payload));
-        Op::Put { stream: self.stream, seq, class, meta: header.encode(), payload }
-    }
-
-    /// Small records that Raft needs to make progress on a full disk are reserved puts.
-    fn record_class(&self, header: &RecordHeader) -> PutClass {
-        match header {
-            RecordHeader::Vote(_) | RecordHeader::Purged(_) | RecordHeader::Committed(_) => {
-                PutClass::Reserved
-            }
-            // Must match the watermark chosen by `durability`.
-            RecordHeader::Entry { .. } | RecordHeader::RestoredEntry { .. } => self.class,
-            RecordHeader::Snapshot(_) | RecordHeader::Body { .. } => PutClass::Bulk,
-        }
+    fn put_op(&self, seq: Seq, class: PutClass, header: &RecordHeader, payload: Bytes) -> Op {
+        let (meta, payload) = (header.encode(), op::Payload::Bytes(payload));
+        Op::Put { stream: self.stream, seq, class, meta, payload }
     }
 
     /// Reads the latest snapshot from the journal.

@@ -65,8 +65,9 @@ pub struct Options {
     pub retain_entries: u64,
     /// Maximum total size of the retained entries. Default: 8 MiB.
     pub retain_bytes: u64,
-    /// Node-wide limit on the log entries that hold no live messages. Default: 32 MiB.
-    pub log_budget_bytes: u64,
+    /// The journal's segment size. It is also the node-wide limit on the log entries that hold no
+    /// live messages. Default: 32 MiB.
+    pub segment_bytes: u64,
     /// Hibernation policy for groups without heartbeats. Default: disabled.
     pub hibernation: HibernationPolicy,
 }
@@ -81,7 +82,7 @@ impl Options {
             snapshot_bytes: 16 << 20,
             retain_entries: 1024,
             retain_bytes: 8 << 20,
-            log_budget_bytes: 32 << 20,
+            segment_bytes: 32 << 20,
             hibernation: HibernationPolicy { idle_timeout: None, max_awake: usize::MAX },
         }
     }
@@ -92,7 +93,7 @@ impl Options {
         Self {
             snapshot_bytes: segment_bytes / 2,
             retain_bytes: segment_bytes / 4,
-            log_budget_bytes: segment_bytes,
+            segment_bytes,
             ..self
         }
     }
@@ -233,6 +234,8 @@ impl Host {
             snapshot_bytes: options.snapshot_bytes,
             retain_entries: options.retain_entries,
             retain_bytes: options.retain_bytes,
+            // The reserve takes no record above a quarter of a segment.
+            reserve_bytes: options.segment_bytes / 5,
         };
         let budget = Arc::new(EntryCacheBudget::new(options.entry_cache_bytes));
         let storage = SharedStorage { log, watermark, budget, limits };

@@ -37,9 +37,25 @@ struct LogUsage {
 }
 
 impl Host {
-    /// While disk space is short, every log is compacted that is larger than its snapshot.
-    pub fn set_space_short(&self, is_short: bool) {
-        self.shared.is_space_short.store(is_short, Ordering::Relaxed);
+    /// While disk space is short on any node, every log is compacted that is larger than its
+    /// snapshot. A member on a full disk then need not store messages that are already consumed.
+    pub fn set_space_short(&self, locally: bool, anywhere: bool) {
+        self.shared.storage.log.set_space_short(locally);
+        self.shared.is_space_short.store(anywhere, Ordering::Relaxed);
+    }
+
+    /// See [`Options::segment_bytes`](crate::host::Options::segment_bytes).
+    pub fn segment_bytes(&self) -> u64 {
+        self.shared.options.segment_bytes
+    }
+
+    /// Returns the groups whose entries or bodies are waiting for space on a full disk.
+    pub fn blocked_groups(&self) -> Vec<GroupId> {
+        if !self.shared.storage.watermark.is_full() {
+            return Vec::new();
+        }
+        let groups = self.shared.all_groups().into_iter();
+        groups.filter(|group| group.log.is_blocked()).map(|group| group.id).collect()
     }
 }
 
@@ -51,7 +67,7 @@ pub(crate) async fn run(shared: Weak<HostShared>) {
         let Some(host) = shared.upgrade().filter(|host| !host.is_closed()) else { return };
         let logs = measure(&host, &mut last_applied);
         let is_short = host.is_space_short.load(Ordering::Relaxed);
-        let groups = select(logs, (!is_short).then_some(host.options.log_budget_bytes));
+        let groups = select(logs, (!is_short).then_some(host.options.segment_bytes));
         drop(host);
         let compact = |group: Arc<Group>| async move {
             // The next scan retries, and a group that has failed is reported elsewhere.
@@ -81,7 +97,10 @@ fn measure(
         // since. An idle group pays for a wrong guess only once.
         let is_idle = previous.get(&group.id) == Some(&applied);
         let snapshot_bytes = if is_idle { 0 } else { log.snapshot_bytes };
-        let snapshot_cost = group.state_machine.call(StateMachine::snapshot_cost);
+        let mut snapshot_cost = group.state_machine.call(StateMachine::snapshot_cost);
+        if host.storage.watermark.is_full() {
+            snapshot_cost = snapshot_cost.min(host.storage.limits.reserve_bytes / 4);
+        }
         let usage = LogUsage {
             log_bytes: log.disk_bytes,
             body_bytes: group.state_machine.body_bytes(),

@@ -91,7 +91,7 @@ impl RecoveredLog {
 
     /// Returns whether the replica has no state beyond the bootstrap vote.
     ///
-    /// A crash or full disk can persist that vote without the membership entry. Anything else the
+    /// A crash can persist that vote without the membership entry. Anything else the
     /// replica acknowledged would have been written after that entry.
     pub(crate) fn can_bootstrap(&self, bootstrap: &Bootstrap) -> bool {
         let is_empty = self.entries.is_empty() && self.snapshot.is_none();

@@ -201,6 +201,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         let to_error = |_| io::Error::other("the state machine failed to produce a snapshot");
         let state = (&mut self.state).await.map_err(to_error)?;
+        // If the snapshot does not fit, the log stays: the host purges only what a stored one covers.
         self.log.save_snapshot(&self.meta, &state).await?;
         Ok(Snapshot { meta: self.meta.clone(), snapshot: SnapshotPayload::Local { state } })
     }

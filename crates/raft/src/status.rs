@@ -29,6 +29,8 @@ pub struct GroupStatus {
     pub purged: Option<u64>,
     /// Total payload size of the entries in the log.
     pub log_bytes: u64,
+    /// Approximate total size of the live bodies.
+    pub body_bytes: u64,
     /// Approximate size of the data that a new member needs: the snapshot, live bodies and the log.
     /// Bodies still in the log are counted twice.
     pub catch_up_bytes: u64,
@@ -120,7 +122,7 @@ impl HostShared {
     fn status(&self, group: &Group) -> GroupStatus {
         let role = group.state_machine.role();
         let view = group.view();
-        let log = group.log.stats();
+        let (log, body_bytes) = (group.log.stats(), group.state_machine.body_bytes());
         GroupStatus {
             role,
             leader: self.leader_of(role),
@@ -131,7 +133,8 @@ impl HostShared {
             snapshot: log.snapshot_id.map(|id| id.index),
             purged: log.purged.map(|id| id.index),
             log_bytes: log.bytes,
-            catch_up_bytes: log.snapshot_bytes + group.state_machine.body_bytes() + log.bytes,
+            body_bytes,
+            catch_up_bytes: log.snapshot_bytes + body_bytes + log.bytes,
             members: view.members,
             is_changing: view.is_changing,
             has_failed: group.state_machine.has_failed(),

@@ -3,10 +3,11 @@
 //! The journal listener advances the watermarks on the writer thread, so callbacks must be short.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fmt, io};
 
 use journal::listener::Listener;
-use journal::op::Lsn;
+use journal::op::{Lsn, PutClass};
 use parking_lot::Mutex;
 
 use crate::damage::DamagedStreams;
@@ -22,6 +23,7 @@ type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 pub struct Watermark {
     /// The journal listener adds the streams in which it finds damage.
     pub damaged: DamagedStreams,
+    is_full: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -63,6 +65,15 @@ pub(crate) enum Durability {
     Reserved,
 }
 
+impl From<PutClass> for Durability {
+    fn from(class: PutClass) -> Self {
+        match class {
+            PutClass::Bulk => Self::All,
+            PutClass::Reserved => Self::Reserved,
+        }
+    }
+}
+
 impl fmt::Debug for Watermark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = self.state.lock();
@@ -78,6 +89,11 @@ impl Watermark {
     /// Returns the LSN through which all operations are durable.
     pub fn durable(&self) -> Lsn {
         self.state.lock().durable.reached
+    }
+
+    /// Whether the journal has reported a full disk.
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
     }
 
     /// Advances both watermarks to `lsn` and runs the due callbacks in order before returning.
@@ -158,7 +174,9 @@ impl Listener for Watermark {
         self.advance_reserved(lsn);
     }
 
-    fn on_full(&self, _: bool) {}
+    fn on_full(&self, is_full: bool) {
+        self.is_full.store(is_full, Ordering::Relaxed);
+    }
 
     fn on_failed(&self, error: &io::Error) {
         self.fail(error);

@@ -427,6 +427,7 @@ mod tests {
             applied: Some(7),
             snapshot: None,
             purged: None,
+            body_bytes: 0,
             log_bytes: 0,
             catch_up_bytes: 0,
             members: members.iter().map(member).collect(),

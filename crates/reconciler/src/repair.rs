@@ -28,6 +28,7 @@ use crate::membership_backend::fetch_members;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time between scans of the metadata for queues without a majority.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+const BLOCKED_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// A member that fails again right after its replacement must not be copied continuously.
 const REPLACEMENT_BACKOFF: Duration = Duration::from_secs(10);
 /// Time between the snapshots of a damaged member that is kept, which may find more damage.
@@ -80,7 +81,43 @@ fn plan_repair(
 
 /// Runs until shutdown.
 pub(crate) async fn run(members: &MembershipService) {
-    tokio::join!(repair_replicas(members), report_lost_data(members));
+    tokio::join!(repair_replicas(members), report_lost_data(members), find_blocked(members));
+}
+
+/// Requests the replacement of local members that cannot catch up on a full disk.
+///
+/// Such a member never learns that its messages were consumed, because it cannot store the entries
+/// before that. It would keep its disk full, and all publishers blocked, indefinitely.
+async fn find_blocked(members: &MembershipService) {
+    let (host, local_id) = (&members.cluster.host, members.cluster.local.node);
+    let mut previous = BTreeSet::new();
+    loop {
+        sleep(BLOCKED_SCAN_INTERVAL).await;
+        let blocked: BTreeSet<GroupId> = host.blocked_groups().into_iter().collect();
+        let state = members.metadata.state();
+        for group in blocked.intersection(&previous) {
+            let Some(queue) = state.queue_by_id(QueueId(group.0)) else { continue };
+            let (Some(stream), Some(local)) = (queue.stream(local_id), host.status(*group)) else {
+                continue;
+            };
+            let others = fetch_members(&members.cluster, queue.id, queue.nodes().collect()).await;
+            // The others must commit without this member, and a new copy must be much smaller.
+            let is_replacement = |other: &RaftMember| {
+                other.role.is_voting()
+                    && Some(other.commit_index) >= local.last
+                    && other.body_bytes * 2 <= local.body_bytes.max(local.log_bytes)
+            };
+            if others.values().any(is_replacement) && !host.damaged_streams().contains(stream) {
+                tracing::warn!(
+                    vhost = %queue.vhost, queue = %queue.name,
+                    "the local quorum queue member cannot catch up because the disk is full; \
+                     requesting its replacement, which frees the messages consumed since"
+                );
+                host.damaged_streams().insert(stream);
+            }
+        }
+        previous = blocked;
+    }
 }
 
 async fn repair_replicas(members: &MembershipService) {
@@ -380,6 +417,7 @@ mod tests {
             applied_index: 5,
             snapshot_index: 0,
             log_bytes: 0,
+            body_bytes: 0,
             hibernated: false,
             damaged,
             machine_version: None,

@@ -19,6 +19,8 @@ pub struct RaftMember {
     pub applied_index: u64,
     pub snapshot_index: u64,
     pub log_bytes: u64,
+    /// Approximate total size of the messages in the member's state.
+    pub body_bytes: u64,
     /// Whether the member is hibernating after a period without use.
     pub hibernated: bool,
     /// Whether the member needs to be replaced. Only set in the status of a single queue.

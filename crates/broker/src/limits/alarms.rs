@@ -56,6 +56,7 @@ impl AlarmMonitor {
         let current = Alarms {
             memory: sample.resident >= memory_threshold,
             disk: sample.disk_free < disk_threshold,
+            journal_full: false,
         };
         let changed = current != self.alarms;
         self.alarms = current;

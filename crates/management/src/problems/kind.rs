@@ -128,8 +128,9 @@ impl ProblemKind {
                 Critical,
                 Node,
                 "Disk alarm on",
-                "Free space on the file system of the data directory, or consume or purge \
-                 messages.",
+                "Free space on the file system of the data directory, consume or purge queues, \
+                 or lower the retention of streams. Dead letters and delayed messages that are \
+                 due move on as their target queues are emptied.",
                 "",
             ),
             Self::DiskStalled => (

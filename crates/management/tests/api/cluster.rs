@@ -26,6 +26,7 @@ fn member(queue: QueueId, role: RaftRole, term: u64) -> RaftMember {
         commit_index: 39,
         applied_index: 38,
         snapshot_index: 30,
+        body_bytes: 0,
         log_bytes: 1000,
         hibernated: role == RaftRole::Follower,
         damaged: false,

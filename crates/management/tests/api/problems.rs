@@ -53,6 +53,7 @@ pub(crate) fn add_running_member(api: &TestApi, queue: QueueId, role: RaftRole) 
         commit_index: 0,
         applied_index: 0,
         snapshot_index: 0,
+        body_bytes: 0,
         log_bytes: 0,
         hibernated: true,
         damaged: false,

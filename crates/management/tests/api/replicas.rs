@@ -58,6 +58,7 @@ fn leader_status(queue: QueueId) -> RaftMember {
         applied_index,
         snapshot_index,
         log_bytes,
+        body_bytes: 0,
         hibernated: false,
         damaged: false,
         machine_version: Some(1),

@@ -205,7 +205,7 @@ async fn publishes_do_not_expire_while_disk_is_full() {
     let mut fixture = Fixture::new();
     fixture.publish(1);
     let full_until = Timestamp(NOW.0 + 100_000);
-    fixture.client.on_home_disk_full(full_until);
+    fixture.client.on_disk_full(full_until);
     assert_eq!(fixture.client.oldest_publish(), Some(full_until));
     assert_eq!(fixture.client.expire_publishes(full_until), 0);
     assert_eq!(fixture.client.expire_publishes(Timestamp(full_until.0 + 1)), 1);
@@ -624,4 +624,35 @@ fn cancelled_consumer_keeps_messages_across_leader_changes() {
     fixture
         .receive(next_leader_response(0, vec![QueueEvent::Attaching { number }, deliver(1, true)]));
     assert_eq!(fixture.last_command().0, number, "the message was requeued");
+}
+
+#[test]
+fn publishes_beyond_the_send_window_wait_for_a_response() {
+    let mut fixture = Fixture::new();
+    fixture.client.set_send_window(1);
+    (1..=2).for_each(|number| fixture.publish(number));
+    assert!(fixture.client.next_batch().is_some());
+    assert!(fixture.client.next_batch().is_none());
+    assert_eq!(fixture.client.first_unsent, 3, "the hello and one publish");
+    fixture.receive(response(2, Vec::new()));
+    assert_eq!(fixture.client.in_flight_bytes(), 0);
+    assert!(fixture.client.next_batch().is_some());
+}
+
+#[tokio::test]
+async fn other_commands_overtake_held_publishes() {
+    let mut fixture = Fixture::new();
+    (1..=2).for_each(|number| fixture.publish(number));
+    fixture.client.submit(NOW, QueueCommand::Purge, Waiter::None);
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.client.set_send_window(0);
+    assert!(fixture.client.next_batch().is_some());
+    assert_eq!(fixture.client.first_unsent, 4, "the hello, the purge and the attach");
+    fixture.receive(next_leader_response(3, vec![QueueEvent::Attached { number: 3 }]));
+    assert!(fixture.client.attaching.is_none() && fixture.client.next_batch().is_none());
+    assert_eq!(fixture.confirmed().await, []);
+    fixture.client.set_send_window(1000);
+    assert!(fixture.client.next_batch().is_some());
+    fixture.receive(next_leader_response(5, Vec::new()));
+    assert_eq!(fixture.confirmed().await.last(), Some(&(2, true)));
 }

@@ -41,7 +41,8 @@ impl GroupLog {
             let slot = state.slot(id.index).filter(|slot| slot.id(id.index) == id);
             let Some(&EntrySlot { kind, position: old, .. }) = slot else { return Ok(()) };
             let position = state.allocate_position();
-            let op = self.put_op(position, &RecordHeader::RestoredEntry { kind, id }, payload);
+            let header = RecordHeader::RestoredEntry { kind, id };
+            let op = self.put_op(position, self.class, &header, payload);
             (old, position, self.submit(&mut state, vec![op]))
         };
         self.wait_durable(lsn).await?;

@@ -121,8 +121,8 @@ impl RaftLogStorage<Types> for LogStore {
         I: IntoIterator<Item = Entry> + Send,
         I::IntoIter: Send,
     {
-        self.0.append(entries, callback);
-        Ok(())
+        let entries = entries.into_iter().collect();
+        self.0.append(entries, callback).await
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {

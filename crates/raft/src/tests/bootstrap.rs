@@ -234,13 +234,12 @@ async fn leader_receives_responses_sent_during_start() {
     recorder.wait_until("commit", |recorded| recorded.entries.len() == 1).await;
 }
 
-/// Votes may use the reserve of a full disk but entries may not, so only the bootstrap vote
-/// survives.
+/// Only the bootstrap vote reaches the disk, without the membership entry.
 #[tokio::test(start_paused = true)]
-async fn bootstrap_on_full_disk_is_repeated_after_crash() {
+async fn partial_bootstrap_is_repeated_after_crash() {
     let mut cluster = bootstrapped_cluster(3).await;
     for id in cluster.ids() {
-        cluster.nodes[&id].log.set_full(true);
+        cluster.nodes[&id].log.stop_after(1);
     }
     tokio::time::sleep(IDLE_TIMEOUT).await;
     for id in cluster.ids() {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use journal::listener::Listener;
 use journal::op::PutClass;
 use model::id::NodeId;
 use openraft::storage::{RaftLogReader, RaftLogStorage};
@@ -157,11 +158,11 @@ async fn snapshot_blocked_on_full_disk_keeps_previous_state() {
         store.0.save_snapshot(&meta_at(2), &Bytes::from("old")).await.unwrap();
         let before = log.positions(GROUP.stream()).len();
         log.set_full(true);
-        let (meta, state) = (meta_at(5), Bytes::from("new"));
+        let (meta, state) = (meta_at(5), Bytes::from("too large for the reserve".repeat(100)));
         let saved = if is_received {
             store.0.save_received_snapshot(&meta, &state, &[]).now_or_never()
         } else {
-            store.0.save_snapshot(&meta, &state).now_or_never()
+            store.0.save_snapshot(&meta, &state).map(|saved| saved.map(drop)).now_or_never()
         };
         assert!(saved.is_none(), "the disk is full");
         let log = log.crash();
@@ -175,9 +176,49 @@ async fn snapshot_blocked_on_full_disk_keeps_previous_state() {
         } else {
             store.0.save_snapshot(&meta, &state).await.unwrap();
         }
-        assert_eq!(store.0.read_snapshot().await.unwrap().unwrap().state, "new");
+        assert_eq!(store.0.read_snapshot().await.unwrap().unwrap().state, state);
         assert_eq!(log.positions(GROUP.stream()).len(), before);
     }
+}
+
+/// Opens a log with three entries on a disk that is then reported to be full.
+async fn open_on_full_disk() -> (Arc<MemoryJournal>, LogStore) {
+    let log = MemoryJournal::new();
+    let mut store = open(&log, 1 << 20);
+    append(&mut store, 1, 0..3).await;
+    log.set_full(true);
+    log.watermark().on_full(true);
+    (log, store)
+}
+
+#[tokio::test]
+async fn entries_without_bodies_use_the_reserve_but_overtake_no_entry() {
+    let (log, mut store) = open_on_full_disk().await;
+    append(&mut store, 1, 3..5).await;
+    assert!(!store.0.is_blocked());
+    let payload = Payload::Normal(ProposalData::Opaque(Bytes::from("body")));
+    store.append([Entry { log_id: log_id(1, 5), payload }], FlushCallback::noop()).await.unwrap();
+    append(&mut store, 1, 6..7).await;
+    assert!(store.0.is_blocked());
+    assert_eq!(ids(&mut open(&log.crash(), 1 << 20)).await.len(), 5);
+}
+
+#[tokio::test]
+async fn one_log_cannot_use_up_the_reserve() {
+    let (log, mut store) = open_on_full_disk().await;
+    for index in 3..100 {
+        append(&mut store, 1, index..index + 1).await;
+    }
+    assert!((10..20).contains(&ids(&mut open(&log.crash(), 1 << 20)).await.len()));
+}
+
+#[tokio::test]
+async fn snapshot_that_does_not_fit_on_a_full_disk_does_not_hold_up_the_next() {
+    let (log, store) = open_on_full_disk().await;
+    assert!(!store.0.save_snapshot(&meta_at(1), &vec![0; 1000].into()).await.unwrap());
+    assert!(store.0.save_snapshot(&meta_at(2), &Bytes::from("small")).await.unwrap());
+    let store = open(&log.crash(), 1 << 20);
+    assert_eq!(store.0.read_snapshot().await.unwrap().unwrap().state, "small");
 }
 
 #[tokio::test]

@@ -444,7 +444,7 @@ async fn hibernating_members_give_up_their_logs_when_space_is_short() {
     cluster.wait_for_hibernation(&cluster.ids()).await;
     for id in cluster.ids() {
         assert_eq!(cluster.recorded(id).purged, 0, "the log is within the budget");
-        cluster.host(id).set_space_short(true);
+        cluster.host(id).set_space_short(true, true);
         cluster.recorder(id).wait_until("log purge", |recorded| recorded.purged >= 10).await;
     }
     cluster.propose(leader, "more");

@@ -324,6 +324,10 @@ impl StateMachine for Recorder {
         "recorder".to_owned()
     }
 
+    fn has_bodies(&self, payload: &[u8]) -> bool {
+        payload.starts_with(b"body")
+    }
+
     fn on_open(&self, records: GroupRecords) {
         *self.records.lock() = Some(records);
     }
@@ -655,6 +659,7 @@ pub(crate) const LIMITS: LogLimits = LogLimits {
     snapshot_bytes: u64::MAX,
     retain_entries: 0,
     retain_bytes: 0,
+    reserve_bytes: 1000,
 };
 
 impl Cluster {

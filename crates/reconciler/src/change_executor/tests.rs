@@ -158,6 +158,7 @@ impl MembershipBackend for FakeBackend {
             applied: Some(7),
             snapshot: None,
             purged: None,
+            body_bytes: 0,
             log_bytes: 0,
             catch_up_bytes: 0,
             members: group.iter().map(member).collect(),

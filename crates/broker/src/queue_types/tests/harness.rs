@@ -160,6 +160,7 @@ struct TestClusterHandle {
     host: Host,
     network: Arc<Network>,
     replicas: LocalReplicas,
+    send_budget: memory_budget::Pool,
 }
 
 impl std::fmt::Debug for TestClusterHandle {
@@ -216,6 +217,14 @@ impl QueueTransport for TestClusterHandle {
 impl ReplicaHost for TestClusterHandle {
     fn is_presumed_down(&self, _: NodeId) -> bool {
         false
+    }
+
+    fn full_journals(&self) -> BTreeSet<NodeId> {
+        BTreeSet::new()
+    }
+
+    fn send_budget(&self) -> &memory_budget::Pool {
+        &self.send_budget
     }
 
     fn max_machine_version(&self, node: NodeId) -> Option<u8> {
@@ -617,6 +626,7 @@ impl TestNode {
             host: host.clone(),
             network: Arc::clone(network),
             replicas: replicas.clone(),
+            send_budget: memory_budget::Pool::new(host.segment_bytes() / 3),
         });
         let (delete_requests, _) = mpsc::unbounded_channel();
         let read_errors = Arc::default();

@@ -1,0 +1,93 @@
+//! Decides which records of a log may use the journal's reserve.
+//!
+//! Acknowledging and purging free space, but only after their log entries are committed and, for
+//! messages that are still in the log, after a snapshot. On a full disk these records are therefore
+//! reserved puts. Entries with bodies remain bulk puts, and no entry overtakes another.
+
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use journal::op::PutClass;
+use model::id::Seq;
+use openraft::type_config::TypeConfigExt;
+
+use super::{GroupLog, RECORD_OVERHEAD_BYTES, encode_payload};
+use crate::record::RecordHeader;
+use crate::types::{Entry, LogId, Payload, Types};
+use crate::watermark::Durability;
+
+/// How often a snapshot that waits for space checks the disk.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+impl GroupLog {
+    /// Whether the disk is full and an entry or a body of this log is not yet durable.
+    pub(crate) fn is_blocked(&self) -> bool {
+        let (bulk_lsn, watermark) = (self.state.lock().bulk_lsn, &self.storage.watermark);
+        watermark.is_full() && watermark.durable() < bulk_lsn
+    }
+
+    /// Returns the class of the puts that append `entries`.
+    pub(super) async fn entry_class(&self, entries: &[Entry]) -> io::Result<PutClass> {
+        let watermark = &self.storage.watermark;
+        if self.class == PutClass::Reserved || !watermark.is_full() {
+            return Ok(self.class);
+        }
+        let has_bodies = |entry: &Entry| match &entry.payload {
+            Payload::Normal(data) => {
+                self.state_machine.call(|machine| machine.has_bodies(data.bytes()))
+            }
+            Payload::Blank | Payload::Membership(_) => false,
+        };
+        if entries.iter().any(has_bodies) {
+            return Ok(PutClass::Bulk);
+        }
+        // After this, the last bulk put is either durable or blocked.
+        let bulk_lsn = self.state.lock().bulk_lsn;
+        watermark.wait_for(Durability::Reserved, bulk_lsn).await?;
+        if watermark.durable() < bulk_lsn {
+            return Ok(PutClass::Bulk);
+        }
+        // A log that cannot be compacted must leave room for the deletion of its queue.
+        let size = |entry: &Entry| encode_payload(&entry.payload).1.len() as u64;
+        let bytes: u64 = entries.iter().map(|entry| size(entry) + RECORD_OVERHEAD_BYTES).sum();
+        let mut state = self.state.lock();
+        state.reserved_bytes += bytes;
+        let fits = state.reserved_bytes <= self.storage.limits.reserve_bytes;
+        Ok(if fits { PutClass::Reserved } else { PutClass::Bulk })
+    }
+
+    /// Durably stores a snapshot record, or returns `None` if the disk is too full. Waiting for
+    /// space would hold up the next snapshot, which may be the small one that frees it.
+    pub(super) async fn try_put_snapshot(
+        &self,
+        id: LogId,
+        payload: Bytes,
+    ) -> io::Result<Option<Seq>> {
+        let watermark = &self.storage.watermark;
+        let is_small = payload.len() as u64 <= self.storage.limits.reserve_bytes / 2;
+        if !is_small && watermark.is_full() {
+            return Ok(None);
+        }
+        let class = if is_small { PutClass::Reserved } else { PutClass::Bulk };
+        let (position, lsn) = {
+            let mut state = self.state.lock();
+            let (position, bulk_lsn) = (state.allocate_position(), state.bulk_lsn);
+            let op = self.put_op(position, class, &RecordHeader::Snapshot(id), payload);
+            let lsn = self.submit(&mut state, vec![op]);
+            // Entries may overtake a snapshot.
+            state.bulk_lsn = bulk_lsn;
+            (position, lsn)
+        };
+        loop {
+            match Types::timeout(RETRY_INTERVAL, watermark.wait_for(class.into(), lsn)).await {
+                Ok(durable) => return durable.map(|()| Some(position)),
+                Err(_) if class == PutClass::Bulk && watermark.is_full() => {
+                    self.release(&[position]);
+                    return Ok(None);
+                }
+                Err(_) => {}
+            }
+        }
+    }
+}
