@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -18,19 +18,30 @@ use crate::Measurement;
 const TMPFS_BYTES: u64 = 192 << 20;
 
 /// A mounted tmpfs, unmounted when dropped.
-struct Tmpfs(PathBuf);
+pub(crate) struct Tmpfs(pub(crate) PathBuf);
 
 impl Tmpfs {
-    fn mount() -> Option<Self> {
-        let path = std::env::temp_dir().join(format!("e2e-small-{}", std::process::id()));
+    pub(crate) fn mount(number: usize, bytes: u64) -> Option<Self> {
+        let path = std::env::temp_dir().join(format!("e2e-small-{}-{number}", std::process::id()));
         fs::create_dir_all(&path).ok()?;
         let status = Command::new("mount")
-            .args(["-t", "tmpfs", "-o", &format!("size={TMPFS_BYTES}"), "tmpfs"])
+            .args(["-t", "tmpfs", "-o", &format!("size={bytes}"), "tmpfs"])
             .arg(&path)
             .stderr(std::process::Stdio::null())
             .status()
             .ok()?;
         status.success().then_some(Self(path))
+    }
+
+    pub(crate) fn filler(&self) -> PathBuf {
+        self.0.join("filler")
+    }
+
+    /// Uses up the free space, as another program could.
+    pub(crate) fn fill(&self) {
+        let mut file = File::create(self.filler()).expect("create filler file");
+        let zeros = vec![0; 1 << 20];
+        while file.write_all(&zeros).is_ok() {}
     }
 }
 
@@ -42,7 +53,7 @@ impl Drop for Tmpfs {
 }
 
 pub(crate) fn measure() -> Measurement {
-    let Some(tmpfs) = Tmpfs::mount() else {
+    let Some(tmpfs) = Tmpfs::mount(0, TMPFS_BYTES) else {
         return Measurement {
             summary: "full disk: failed to mount a tmpfs; run as root".into(),
             passed: false,
@@ -55,7 +66,7 @@ pub(crate) fn measure() -> Measurement {
         let directory = tmpfs.0.join("data");
         let mut node =
             NodeBuilder::new().directory(&directory).set("disk.free_limit", limit).start();
-        let result = fill_and_drain(&mut node, &tmpfs.0);
+        let result = fill_and_drain(&mut node, &tmpfs);
         passed &= result.is_ok();
         let text = match result {
             Ok(text) | Err(text) => text,
@@ -117,7 +128,7 @@ fn change_metadata(node: &Node) -> Result<(), String> {
     Ok(())
 }
 
-fn fill_and_drain(node: &mut Node, mount: &Path) -> Result<String, String> {
+fn fill_and_drain(node: &mut Node, tmpfs: &Tmpfs) -> Result<String, String> {
     declare_metadata(&mut open_channel(node));
     let mut publisher = open_channel(node);
     publisher.declare_queue(1, "q", DURABLE, &table! {}).expect("declare");
@@ -150,11 +161,7 @@ fn fill_and_drain(node: &mut Node, mount: &Path) -> Result<String, String> {
     if let Some(status) = node.try_wait() {
         return Err(format!("the node exited: {status}"));
     }
-    // Simulate another process using up the remaining space.
-    let filler = mount.join("filler");
-    let mut file = File::create(&filler).expect("create filler file");
-    while file.write_all(&[0; 4096]).is_ok() {}
-    drop(file);
+    tmpfs.fill();
     let started = Instant::now();
     change_metadata(node)?;
     let change_time = started.elapsed();
@@ -175,7 +182,7 @@ fn fill_and_drain(node: &mut Node, mount: &Path) -> Result<String, String> {
     }
     consumer.round_trip(1).map_err(|failure| format!("after draining: {failure:?}"))?;
     let drain_time = started.elapsed();
-    fs::remove_file(&filler).expect("remove filler file");
+    fs::remove_file(tmpfs.filler()).expect("remove filler file");
     // The broker must recover without intervention.
     publisher.timeout = Duration::from_secs(30);
     publisher.await_unblocked().map_err(|failure| format!("unblocked: {failure:?}"))?;

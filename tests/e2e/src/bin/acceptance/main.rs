@@ -10,6 +10,7 @@ mod damage;
 mod deduplication;
 mod delayed;
 mod disk_reclaim;
+mod fill_disks;
 mod full_disk;
 mod grow;
 mod idle_reconciliation;
@@ -39,6 +40,7 @@ fn main() -> ExitCode {
     let mut arguments = std::env::args().skip(1);
     let scenario = arguments.next().unwrap_or_default();
     let argument: Option<usize> = arguments.next().and_then(|text| text.parse().ok());
+    let seed = arguments.next().and_then(|text| text.parse().ok()).unwrap_or(1);
     let measurements = match scenario.as_str() {
         "crash-recovery" => {
             let rounds = argument.unwrap_or(100);
@@ -55,14 +57,9 @@ fn main() -> ExitCode {
         "resource-limits" => {
             vec![slow_consumer::measure(argument.unwrap_or(600)), full_disk::measure()]
         }
-        "chaos" => {
-            let seed = arguments.next().and_then(|text| text.parse().ok()).unwrap_or(1);
-            vec![chaos::measure(argument.unwrap_or(30), seed)]
-        }
-        "damage" => {
-            let seed = arguments.next().and_then(|text| text.parse().ok()).unwrap_or(1);
-            vec![damage::measure(argument.unwrap_or(100), seed)]
-        }
+        "chaos" => vec![chaos::measure(argument.unwrap_or(30), seed)],
+        "damage" => vec![damage::measure(argument.unwrap_or(100), seed)],
+        "fill-disks" => vec![fill_disks::measure(argument.unwrap_or(20), seed)],
         "deduplication" => vec![deduplication::measure(argument.unwrap_or(50))],
         "delayed" => delayed::measure(argument.unwrap_or(1_000_000)),
         "grow" => vec![grow::measure(argument.unwrap_or(1_000_000))],
@@ -84,7 +81,7 @@ fn main() -> ExitCode {
                  scenarios: crash-recovery, disk-reclaim, backlog, resource-limits, chaos, \
                  leader-failover, many-queues, quorum-disk-reclaim, rolling-restart, \
                  pair-failover, pair-throughput, wiped-node, forget-node, idle-reconciliation, \
-                 restarts, damage, deduplication, delayed, stream, grow, upgrade \
+                 restarts, damage, fill-disks, deduplication, delayed, stream, grow, upgrade \
                  (see tests/e2e/README.md)"
             );
             return ExitCode::from(64);
