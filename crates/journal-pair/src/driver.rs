@@ -196,6 +196,10 @@ pub(crate) struct Driver {
     read_failure: Option<(Millis, String)>,
     /// No initial sync is requested before this time, because the disk was full.
     disk_full_until: Option<Millis>,
+    /// How often an initial sync has run out of space since the last one that succeeded.
+    failed_syncs: u32,
+    /// Since when both copies have been in sync.
+    in_sync_since: Option<Millis>,
     next_prune_at: Millis,
     /// The listener of the copy being received.
     backup_listener: Option<Arc<JournalListener>>,
@@ -269,6 +273,8 @@ impl Driver {
             is_lease_lapsed: false,
             read_failure: None,
             disk_full_until: None,
+            failed_syncs: 0,
+            in_sync_since: None,
             next_prune_at: Millis(0),
             backup_listener: None,
             deferred_state_write: None,

@@ -613,7 +613,8 @@ pub const KEYS: &[Key] = &[
         "2",
         "Number of superseded copies of each journal pair that this node retains, with their\n\
          activation sequences. The oldest are deleted when a new copy is complete. 0 retains\n\
-         none.",
+         none. They are also deleted when disk space is short and, unless unlimited, once\n\
+         the pair has been in sync for 24 hours.",
     ),
     key(
         "default_vhost",

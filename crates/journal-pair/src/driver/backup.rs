@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use journal::op::Lsn;
 use journal_activation::event::Event;
-use journal_activation::machine::{PassivePhase, Phase};
+use journal_activation::machine::{ActiveMode, PassivePhase, Phase};
 use journal_replication::receiver::Effect;
 use model::time::Millis;
 use parking_lot::Mutex;
@@ -21,6 +21,10 @@ use crate::transport::PairSession;
 
 /// Delay before requesting another initial sync after the disk was full.
 const DISK_FULL_RETRY_DELAY: Millis = Millis(5000);
+
+/// How long a pair must be in sync before its saved copies expire. They can hold messages that a
+/// forced recovery gave up, so an operator needs time to notice.
+pub(super) const SAVED_COPY_LIFETIME: Millis = Millis(24 * 60 * 60 * 1000);
 
 /// The outcome of opening an empty journal for initial sync.
 pub(super) type ResetResult = Result<(Box<dyn JournalStore>, Arc<JournalListener>), OpenFailure>;
@@ -54,7 +58,7 @@ impl Driver {
         if self.backup_listener.take().is_some_and(|listener| listener.is_full()) {
             // An immediate retry would fill the disk again.
             tracing::warn!(journal = %self.name, "not enough disk space for the backup copy; will retry");
-            self.disk_full_until = Some(deadline_after(DISK_FULL_RETRY_DELAY));
+            self.postpone_sync();
         }
         let (backup, reset_task) = (self.backup.take(), self.reset_task.take());
         if backup.is_none() && reset_task.is_none() {
@@ -151,7 +155,7 @@ impl Driver {
             }
             Err(OpenFailure { reason, disk_full: true, .. }) => {
                 tracing::error!(journal = %self.name, %reason, "not enough disk space to start the initial sync; will retry");
-                self.disk_full_until = Some(deadline_after(DISK_FULL_RETRY_DELAY));
+                self.postpone_sync();
                 // End the session so that the active node does not wait for this node.
                 self.step(Event::ActiveLost);
             }
@@ -178,21 +182,57 @@ impl Driver {
         }));
     }
 
-    /// Removes saved copies while disk space is short. Until the initial sync is complete, the
-    /// newest is kept, because it may be the only copy besides that of the active node.
+    /// Notes that an initial sync has run out of space.
+    pub(super) fn postpone_sync(&mut self) {
+        self.disk_full_until = Some(deadline_after(DISK_FULL_RETRY_DELAY));
+        self.failed_syncs = self.failed_syncs.saturating_add(1);
+    }
+
+    /// Removes saved copies when they expire or disk space is short.
     pub(super) fn check_saved_copies(&mut self, now: Millis) {
-        let has_failed_sync = self.disk_full_until.is_some_and(|until| now < until);
-        let is_short = has_failed_sync || self.cx.alarms.local_alarms().disk;
-        let max_copies = match self.machine.phase() {
-            Phase::Active { .. } | Phase::Passive(PassivePhase::InSync) => 0,
-            _ if self.backup_listener.is_some() || has_failed_sync => 1,
-            _ => return,
-        };
-        if is_short && self.saved.len() as u64 > max_copies && self.next_prune_at <= now {
-            tracing::warn!(journal = %self.name, "disk space is short; removing saved copies");
+        let is_in_sync = matches!(
+            self.machine.phase(),
+            Phase::Active { mode: ActiveMode::Replicated { .. }, .. }
+                | Phase::Passive(PassivePhase::InSync)
+        );
+        self.in_sync_since = is_in_sync.then(|| self.in_sync_since.unwrap_or(now));
+        if is_in_sync {
+            self.failed_syncs = 0;
+        }
+        if let Some((max_copies, reason)) = self.saved_copy_limit(now)
+            && self.saved.len() as u64 > max_copies
+            && self.next_prune_at <= now
+        {
+            tracing::warn!(journal = %self.name, reason, max_copies, "removing saved copies");
             self.next_prune_at = now + DISK_FULL_RETRY_DELAY;
             self.prune_saved_copies(Some(max_copies));
         }
+    }
+
+    /// Returns how many saved copies may remain and why, if there is a reason to remove any.
+    fn saved_copy_limit(&self, now: Millis) -> Option<(u64, &'static str)> {
+        if self.cx.settings.max_saved_copies.is_some()
+            && self.in_sync_since.is_some_and(|since| since + SAVED_COPY_LIFETIME <= now)
+        {
+            return Some((0, "they have expired"));
+        }
+        let has_alarm = self.cx.alarms.local_alarms().disk;
+        let has_failed_sync = self.disk_full_until.is_some_and(|until| now < until);
+        let is_short = |listener: &Arc<JournalListener>| has_alarm || listener.is_full();
+        let max_copies = match self.machine.phase() {
+            Phase::Active { .. } | Phase::Passive(PassivePhase::InSync) => {
+                has_alarm.then_some(0)?
+            }
+            // A reset is moving the old copy among the saved copies.
+            _ if self.reset_task.is_some() => return None,
+            // The newest may be the only copy besides that of the active node, so it is removed
+            // only if removing the others was not enough.
+            Phase::Passive(_) if has_failed_sync => u64::from(self.failed_syncs < 2 || !has_alarm),
+            Phase::Passive(_) if self.backup_listener.as_ref().is_some_and(is_short) => 1,
+            // No active node has accepted this one, so a recovery may need any of the copies.
+            _ => return None,
+        };
+        Some((max_copies, "disk space is short"))
     }
 
     /// Removes the oldest saved copies in excess of `max_copies`.

@@ -182,6 +182,9 @@ impl Driver {
                  retry");
         }
         self.deferred_state_write = Some((record, deadline_after(WRITE_RETRY_DELAY)));
+        if record.state == CopyState::Syncing {
+            self.postpone_sync();
+        }
     }
 
     /// Increments `generation`, which invalidates the results of earlier tasks, and runs `open` on

@@ -57,6 +57,8 @@ struct SteppedDir {
     open_error: Arc<Mutex<Option<io::ErrorKind>>>,
     /// The error injected when writing the state or declarations file.
     write_error: Arc<Mutex<Option<io::ErrorKind>>>,
+    /// The number of saved copies.
+    saved: Arc<Mutex<usize>>,
 }
 
 impl SteppedDir {
@@ -94,7 +96,9 @@ impl JournalDir for SteppedDir {
         Ok(())
     }
 
-    fn prune(&self, _: Option<u64>) -> io::Result<()> {
+    fn prune(&self, max_copies: Option<u64>) -> io::Result<()> {
+        let mut saved = self.saved.lock();
+        *saved = max_copies.map_or(*saved, |max| usize::try_from(max).unwrap().min(*saved));
         Ok(())
     }
 
@@ -111,7 +115,7 @@ impl JournalDir for SteppedDir {
     }
 
     fn saved_copies(&self) -> io::Result<Vec<SavedCopy>> {
-        Ok(Vec::new())
+        Ok(saved_copies(*self.saved.lock()))
     }
 
     fn write_declarations(&self, _: &str) -> io::Result<()> {
@@ -138,6 +142,11 @@ impl JournalDir for SteppedDir {
         let store = SteppedStore { steps: self.steps.clone(), resume: Arc::clone(&self.resume) };
         Ok((Box::new(store), recovery, listener))
     }
+}
+
+fn saved_copies(count: usize) -> Vec<SavedCopy> {
+    let (name, standing) = (String::new(), String::new());
+    vec![SavedCopy { name, sequence: None, standing, incarnation: None, bytes: 1 }; count]
 }
 
 /// A journal that reports [`Step::Close`] and blocks until resumed.
@@ -171,6 +180,7 @@ struct Fixture {
     resume: mpsc::Sender<()>,
     open_error: Arc<Mutex<Option<io::ErrorKind>>>,
     write_error: Arc<Mutex<Option<io::ErrorKind>>>,
+    saved: Arc<Mutex<usize>>,
 }
 
 impl Fixture {
@@ -181,11 +191,13 @@ impl Fixture {
         let shared_rx = Arc::new(Mutex::new(resume_rx));
         let write_error = Arc::<Mutex<_>>::default();
         let (dir_open_error, dir_write_error) = (Arc::clone(&open_error), Arc::clone(&write_error));
+        let saved = Arc::<Mutex<_>>::default();
         let dir = SteppedDir {
             steps: steps_tx,
             resume: shared_rx,
             open_error: dir_open_error,
             write_error: dir_write_error,
+            saved: Arc::clone(&saved),
         };
         let local = NodeBoot { node: LOCAL, boot: 1 };
         let uid = JournalUid(7);
@@ -206,7 +218,7 @@ impl Fixture {
             state_file_error: None,
             saved: Vec::new(),
         });
-        Self { driver, inputs, steps, resume, open_error, write_error }
+        Self { driver, inputs, steps, resume, open_error, write_error, saved }
     }
 
     /// Starts a session with the active node.
@@ -237,6 +249,34 @@ impl Fixture {
         let input = tokio::time::timeout(TIMEOUT, self.inputs.recv()).await.unwrap().unwrap();
         assert!(is_expected(&input), "{input:?}");
         self.driver.handle_input(input).await;
+    }
+
+    fn set_saved_copies(&mut self, count: usize) {
+        *self.saved.lock() = count;
+        self.driver.saved = saved_copies(count);
+    }
+
+    /// Returns how many saved copies remain after a check at `now`.
+    async fn prune(&mut self, now: Millis) -> usize {
+        self.driver.next_prune_at = Millis(0);
+        self.driver.check_saved_copies(now);
+        while self.driver.next_prune_at > now {
+            let input = tokio::time::timeout(TIMEOUT, self.inputs.recv()).await.unwrap().unwrap();
+            if let Input::SavedCopies(saved) = input {
+                self.driver.saved = saved;
+                break;
+            }
+        }
+        *self.saved.lock()
+    }
+
+    /// Lets a reset that has been started run to its end.
+    async fn finish_reset(&mut self) {
+        for step in [Step::Archive, Step::Open] {
+            self.expect(step);
+            self.resume();
+        }
+        self.wait_for_reset().await;
     }
 
     /// Waits for the reset task and passes its result to the driver.
@@ -333,11 +373,7 @@ fn syncing_fixture() -> Fixture {
 async fn full_disk_postpones_initial_sync() {
     let mut fixture = syncing_fixture();
     *fixture.open_error.lock() = Some(io::ErrorKind::StorageFull);
-    for step in [Step::Archive, Step::Open] {
-        fixture.expect(step);
-        fixture.resume();
-    }
-    fixture.wait_for_reset().await;
+    fixture.finish_reset().await;
     assert_eq!(*fixture.driver.cx.failed.borrow(), None);
     assert!(fixture.driver.backup.is_none(), "the session has ended");
     fixture.driver.step(Event::Read(view()));
@@ -353,11 +389,7 @@ async fn full_disk_postpones_initial_sync() {
 async fn failed_copy_reset_stops_node() {
     let mut fixture = syncing_fixture();
     *fixture.open_error.lock() = Some(io::ErrorKind::PermissionDenied);
-    for step in [Step::Archive, Step::Open] {
-        fixture.expect(step);
-        fixture.resume();
-    }
-    fixture.wait_for_reset().await;
+    fixture.finish_reset().await;
     let failed = fixture.driver.cx.failed.borrow().clone().unwrap();
     assert_eq!(failed, "journal orders: failed to replace the local copy: permission denied");
 }
@@ -365,11 +397,7 @@ async fn failed_copy_reset_stops_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn disk_filling_during_sync_delays_retry() {
     let mut fixture = syncing_fixture();
-    for step in [Step::Archive, Step::Open] {
-        fixture.expect(step);
-        fixture.resume();
-    }
-    fixture.wait_for_reset().await;
+    fixture.finish_reset().await;
     let listener = fixture.driver.backup_listener.clone().unwrap();
     journal::listener::Listener::on_full(&*listener, true);
     assert!(!fixture.driver.cx.alarms.is_blocked(), "a full backup does not block publishers");
@@ -385,6 +413,69 @@ async fn disk_filling_during_sync_delays_retry() {
     let report = fixture.driver.last_report.as_ref().unwrap();
     assert_eq!(report.reason.as_deref(), Some("not enough disk space for a copy"));
     assert_eq!(*fixture.driver.cx.failed.borrow(), None);
+}
+
+/// Makes the copy of a [`syncing_fixture`] complete.
+fn complete_sync(fixture: &mut Fixture) {
+    let sequence = ActivationSequence::new(6).unwrap();
+    let valid =
+        StateRecord { state: CopyState::Valid(sequence), incarnation: Some(Incarnation(1)) };
+    fixture.step_machine(&[Event::SyncDone { sequence }, Event::Written(valid)]);
+    assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::InSync));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn disk_alarm_removes_the_saved_copies_that_a_sync_does_not_need() {
+    let (mut unaccepted, now) = (Fixture::new(stale_state()), lease_clock::now());
+    unaccepted.step_machine(&[Event::Start, Event::Read(view())]);
+    unaccepted.set_saved_copies(3);
+    unaccepted.driver.cx.alarms.set_journal_full(true);
+    assert_eq!(unaccepted.prune(now).await, 3, "the other copy may be lost");
+
+    let mut fixture = syncing_fixture();
+    fixture.finish_reset().await;
+    fixture.set_saved_copies(3);
+    assert_eq!(fixture.prune(now).await, 3);
+    fixture.driver.cx.alarms.set_journal_full(true);
+    assert_eq!(fixture.prune(now).await, 1);
+    complete_sync(&mut fixture);
+    assert_eq!(fixture.prune(now).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn saved_copies_expire_after_a_day_in_sync_unless_unlimited() {
+    let (mut fixture, start) = (syncing_fixture(), lease_clock::now());
+    fixture.finish_reset().await;
+    fixture.set_saved_copies(2);
+    let day = |number: u64| start + Millis(number * backup::SAVED_COPY_LIFETIME.0);
+    assert_eq!([fixture.prune(day(0)).await, fixture.prune(day(1)).await], [2, 2]);
+    complete_sync(&mut fixture);
+    assert_eq!(fixture.prune(day(1)).await, 2);
+    let limit = fixture.driver.cx.settings.max_saved_copies.take();
+    assert_eq!(fixture.prune(day(2)).await, 2);
+    fixture.driver.cx.settings.max_saved_copies = limit;
+    assert_eq!(fixture.prune(day(2)).await, 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sync_that_runs_out_of_space_removes_the_newest_saved_copy_last() {
+    let (mut fixture, now) = (syncing_fixture(), lease_clock::now());
+    fixture.set_saved_copies(3);
+    fixture.driver.cx.alarms.set_journal_full(true);
+    let marked = StateRecord { state: CopyState::Syncing, incarnation: Some(Incarnation(1)) };
+    *fixture.open_error.lock() = Some(io::ErrorKind::StorageFull);
+    for remaining in [1, 0] {
+        fixture.finish_reset().await;
+        fixture.driver.step(Event::Read(view()));
+        assert_eq!(fixture.prune(now).await, remaining);
+        fixture.step_machine(&[Event::Accepted, Event::Read(view()), Event::Written(marked)]);
+        fixture.register(2);
+        fixture.driver.reset_copy();
+    }
+    *fixture.open_error.lock() = None;
+    fixture.finish_reset().await;
+    assert!(fixture.driver.backup_listener.is_some() && fixture.driver.disk_full_until.is_none());
+    complete_sync(&mut fixture);
 }
 
 /// Returns a driver that is about to mark its copy as syncing.
@@ -425,11 +516,17 @@ async fn state_write_is_retried_on_full_disk() {
     fixture.handle_next_input(|input| matches!(input, Input::Event(Event::Written(_)))).await;
     assert_eq!(*fixture.driver.machine.phase(), Phase::Passive(PassivePhase::Copying));
     assert_eq!(*fixture.driver.cx.failed.borrow(), None);
-    for step in [Step::Archive, Step::Open] {
-        fixture.expect(step);
-        fixture.resume();
-    }
-    fixture.wait_for_reset().await;
+    fixture.finish_reset().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn saved_copies_make_room_for_the_state_file() {
+    let (mut fixture, now) = (accepted_fixture(), lease_clock::now());
+    fixture.set_saved_copies(2);
+    *fixture.write_error.lock() = Some(io::ErrorKind::StorageFull);
+    fixture.driver.step(Event::Read(view()));
+    fixture.handle_next_input(|input| matches!(input, Input::StateWriteDeferred(_))).await;
+    assert_eq!(fixture.prune(now).await, 1);
 }
 
 /// A full disk does not stop the node, but other write errors do.
