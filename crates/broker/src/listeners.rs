@@ -229,7 +229,10 @@ async fn bind(
             if tls.settings.client_auth == ClientAuth::Disabled {
                 tls.settings.authorities = None;
             }
-            transport.tls = Some(Arc::new(load_tls(&tls)?));
+            let loaded = runtime::task::spawn_blocking(move || load_tls(&tls)).await;
+            let loader = Arc::new(loaded.map_err(|error| error.to_string())??);
+            loader.watch();
+            transport.tls = Some(loader);
         }
         for address in addresses {
             let bind_error = |error: std::io::Error| format!("listeners.{name} {address}: {error}");

@@ -78,6 +78,9 @@ impl Links {
             Some(files) => Tls::load(files).map_err(LinksError::Tls)?,
             None => Tls::anonymous(),
         };
+        if let Tls::Verified(loader) = &tls {
+            loader.watch();
+        }
         let listen_error = |error| LinksError::Listen { address: options.listen, error };
         let listener =
             TcpListener::bind(&options.listen.to_string()).await.map_err(listen_error)?;

@@ -55,7 +55,7 @@ pub struct TlsFiles {
 /// A TLS acceptor and connector.
 #[derive(Debug)]
 pub(crate) enum Tls {
-    Verified(Box<TlsLoader>),
+    Verified(Arc<TlsLoader>),
     Anonymous { server: Arc<ServerConfig>, client: Arc<ClientConfig> },
 }
 
@@ -74,7 +74,7 @@ impl Tls {
             client_auth: if files.mutual { ClientAuth::Required } else { ClientAuth::Disabled },
             versions: vec![&rustls::version::TLS13],
         };
-        TlsLoader::load(settings).map(Box::new).map(Self::Verified)
+        TlsLoader::load(settings).map(Arc::new).map(Self::Verified)
     }
 
     /// Performs the server handshake. Returns `None` if the client closes the connection without

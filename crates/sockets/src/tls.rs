@@ -8,7 +8,7 @@ use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use rustls::crypto::ring::default_provider;
@@ -20,8 +20,8 @@ use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion
 
 pub use self::client::client_config;
 
-/// Minimum interval between the file checks triggered by [`TlsLoader::current`].
-const RELOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between the file checks of [`TlsLoader::watch`].
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The files and protocol settings of a TLS endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -105,58 +105,54 @@ pub struct TlsConfig {
     pub certificates: Certificates,
 }
 
-/// Holds the last valid [`TlsConfig`]. All methods may perform blocking file I/O.
+/// Holds the last valid [`TlsConfig`].
 #[derive(Debug)]
 pub struct TlsLoader {
     settings: TlsSettings,
-    state: Mutex<ReloadState>,
-}
-
-#[derive(Debug)]
-struct ReloadState {
-    config: Arc<TlsConfig>,
-    mtimes: [Option<SystemTime>; 3],
-    checked_at: Instant,
+    config: Mutex<Arc<TlsConfig>>,
+    /// Locked during a reload.
+    mtimes: Mutex<[Option<SystemTime>; 3]>,
 }
 
 impl TlsLoader {
-    /// Loads the certificates and the key.
+    /// Loads the certificates and the key. Blocks.
     pub fn load(settings: TlsSettings) -> Result<Self, TlsError> {
         // Read the times first, so that a change during loading triggers a reload.
-        let mtimes = settings.read_mtimes();
-        let config = Arc::new(settings.load()?);
-        let state = Mutex::new(ReloadState { config, mtimes, checked_at: Instant::now() });
-        Ok(Self { settings, state })
+        let mtimes = Mutex::new(settings.read_mtimes());
+        let config = Mutex::new(Arc::new(settings.load()?));
+        Ok(Self { settings, config, mtimes })
     }
 
     pub fn settings(&self) -> &TlsSettings {
         &self.settings
     }
 
-    /// The configuration for a new connection. Checks for changed files at most once per second.
+    /// The configuration for a new connection.
     pub fn current(&self) -> Arc<TlsConfig> {
-        let mut state = self.state.lock();
-        if state.checked_at.elapsed() >= RELOAD_CHECK_INTERVAL {
-            self.reload_locked(&mut state);
-        }
-        Arc::clone(&state.config)
+        Arc::clone(&self.config.lock())
     }
 
-    /// Checks for changed files now, and returns whether a new configuration is in use.
+    /// Spawns a task that reloads changed files until the loader is dropped.
+    pub fn watch(self: &Arc<Self>) {
+        let loader = Arc::downgrade(self);
+        runtime::task::spawn(async move {
+            while let Some(loader) = loader.upgrade() {
+                drop(runtime::task::spawn_blocking(move || loader.reload_if_changed()).await);
+                tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
+            }
+        });
+    }
+
+    /// Checks for changed files, and returns whether a new configuration is in use. Blocks.
     pub fn reload_if_changed(&self) -> bool {
-        self.reload_locked(&mut self.state.lock())
-    }
-
-    fn reload_locked(&self, state: &mut ReloadState) -> bool {
-        state.checked_at = Instant::now();
+        let mut loaded = self.mtimes.lock();
         let mtimes = self.settings.read_mtimes();
-        if mtimes == state.mtimes {
+        if std::mem::replace(&mut *loaded, mtimes) == mtimes {
             return false;
         }
-        state.mtimes = mtimes;
         match self.settings.load() {
             Ok(config) => {
-                state.config = Arc::new(config);
+                *self.config.lock() = Arc::new(config);
                 tracing::info!("reloaded TLS certificate {}", self.settings.certificate.display());
                 true
             }

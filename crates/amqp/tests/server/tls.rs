@@ -158,8 +158,10 @@ async fn changed_files_are_reloaded() {
     };
     assert_eq!(served_certificate().await, certificates(&testdata("server.pem"))[0]);
     install("cert.pem", "server2.pem", 50);
-    assert!(tls.reload_if_changed());
-    assert_eq!(served_certificate().await, certificates(&testdata("server2.pem"))[0]);
+    tls.watch();
+    let renewed = certificates(&testdata("server2.pem")).remove(0);
+    let reloaded = async { while served_certificate().await != renewed {} };
+    tokio::time::timeout(Duration::from_secs(20), reloaded).await.unwrap();
 }
 
 #[test]
