@@ -41,6 +41,26 @@ pub(crate) struct BackupCopy {
 /// lost during an initial sync.
 type Previous = [Option<Result<Option<ReadOnlyJournal>, OpenError>>; 2];
 
+/// Closes saved copies on a blocking thread, because closing a deleted file frees its blocks.
+fn close(previous: &mut Previous) {
+    if previous.iter().any(Option::is_some) {
+        let opened = std::mem::take(previous);
+        task::spawn_blocking(move || drop(opened));
+    }
+}
+
+/// Waits for a lookup, and closes the saved copies if that takes long.
+async fn next_lookup(
+    lookups: &mut UnboundedReceiver<(u64, Lookup)>,
+    previous: &mut Previous,
+) -> Option<(u64, Lookup)> {
+    if let Ok(next) = tokio::time::timeout(IDLE_TIMEOUT, lookups.recv()).await {
+        return next;
+    }
+    close(previous);
+    lookups.recv().await
+}
+
 impl BackupCopy {
     /// Answers lookups in order until the session ends.
     pub(crate) async fn serve_lookups(
@@ -48,32 +68,35 @@ impl BackupCopy {
         mut durable: watch::Receiver<Lsn>,
         mut lookups: UnboundedReceiver<(u64, Lookup)>,
         respond: impl Fn(u64, LookupResult),
-    ) -> Option<()> {
+    ) {
         let mut previous = Previous::default();
-        loop {
-            let Ok(next) = tokio::time::timeout(IDLE_TIMEOUT, lookups.recv()).await else {
-                previous = Previous::default();
-                continue;
-            };
-            let (id, lookup) = next?;
-            // An unwritten record would appear to be absent. Waiting also bounds the memory of
-            // compared payloads, which do not count towards the sender's window.
-            let submitted = copy.upgrade()?.journal.submit(Vec::new());
-            durable.wait_for(|durable| *durable >= submitted).await.ok()?;
-            let copy = copy.upgrade()?;
-            let answer = task::spawn_blocking(move || {
-                let result = match lookup {
-                    Lookup::Fetch(stream, seq) => copy.fetch(&mut previous, stream, seq),
-                    Lookup::Compare(stream, digests) => {
-                        copy.compare(&mut previous, stream, &digests)
-                    }
-                };
-                (result, previous)
-            });
-            let (result, opened) = answer.await.ok()?;
-            previous = if result == LookupResult::Failed { Previous::default() } else { opened };
-            respond(id, result);
-        }
+        let serve = async {
+            while let Some((id, lookup)) = next_lookup(&mut lookups, &mut previous).await {
+                // An unwritten record would appear to be absent. Waiting also bounds the memory of
+                // compared payloads, which do not count towards the sender's window.
+                let submitted = copy.upgrade()?.journal.submit(Vec::new());
+                durable.wait_for(|durable| *durable >= submitted).await.ok()?;
+                let (copy, mut opened) = (copy.upgrade()?, std::mem::take(&mut previous));
+                let answer = task::spawn_blocking(move || {
+                    let result = match lookup {
+                        Lookup::Fetch(stream, seq) => copy.fetch(&mut opened, stream, seq),
+                        Lookup::Compare(stream, digests) => {
+                            copy.compare(&mut opened, stream, &digests)
+                        }
+                    };
+                    (
+                        if result == LookupResult::Failed { Previous::default() } else { opened },
+                        result,
+                    )
+                });
+                let (opened, result) = answer.await.ok()?;
+                previous = opened;
+                respond(id, result);
+            }
+            Some(())
+        };
+        serve.await;
+        close(&mut previous);
     }
 
     /// Reads a payload from this copy or else from a saved copy. Blocks.

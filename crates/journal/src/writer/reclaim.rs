@@ -106,6 +106,8 @@ impl Writer {
     ) -> io::Result<()> {
         self.reclaim.jobs_in_flight -= 1;
         self.reclaim.changed = true;
+        // Closing a deleted file frees its blocks, so it must wait until the index is unlocked.
+        let mut deleted_file = None;
         let mut index = self.index.lock();
         match result {
             JobResult::Failed(error) => return Err(error),
@@ -133,14 +135,17 @@ impl Writer {
                 let segment = &mut index.segments[slot as usize];
                 segment.state = SegmentState::Free;
                 if removed {
-                    *segment = Segment::absent();
+                    deleted_file = std::mem::replace(segment, Segment::absent()).file;
                     // Removing the file freed space, so retry now.
                     self.reclaim.retry_at = self.reclaim.retry_at.map(|_| now);
                 }
                 self.reclaim.retiring -= 1;
                 self.stats.lock().recycled_segments += 1;
             }
-            JobResult::Removed { slot } => index.segments[slot as usize] = Segment::absent(),
+            JobResult::Removed { slot } => {
+                let segment = &mut index.segments[slot as usize];
+                deleted_file = std::mem::replace(segment, Segment::absent()).file;
+            }
             JobResult::LiveCollected(live_records) => {
                 self.reclaim.collecting = false;
                 index.quarantined += live_records.corrupt;
@@ -172,6 +177,7 @@ impl Writer {
             }
         }
         drop(index);
+        drop(deleted_file);
         self.report_full(step);
         Ok(())
     }
