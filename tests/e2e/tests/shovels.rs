@@ -317,6 +317,27 @@ fn deleted_destination_blocks_the_shovel_and_loses_nothing() {
 }
 
 #[test]
+fn alarm_blocks_the_shovel_from_its_first_message() {
+    let (node, api, mut client) = start_node(NodeBuilder::new());
+    let set_limit = |limit: &str, status: u16| {
+        let set = leveretctl(&api, &["set_disk_free_limit", limit]);
+        assert_eq!(set.code, 0, "{set:?}");
+        until("the alarm changes", || api.get("health/checks/local-alarms").status == status);
+    };
+    for uri in [LOCAL.to_owned(), remote_uri(node.amqp)] {
+        fill_source(node.amqp, 0..5);
+        set_limit("900TiB", 503);
+        put_shovel(&api, &json!({ "dest-uri": uri }));
+        await_status(&api, |status| reason(status).contains("alarm") && status["pending"] != 0);
+        assert_eq!(ready(&mut client, "destination"), 0, "{uri}");
+        set_limit("0", 200);
+        take_exactly(&mut client, "destination", 0..5);
+        await_status(&api, is_idle);
+        delete_shovel(&api, &mut client);
+    }
+}
+
+#[test]
 fn full_destination_is_retried_with_backoff() {
     const COUNT: usize = 20;
     let (node, api, mut client) = start_node(NodeBuilder::new());

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use admin_api::AdminApi;
+use admin_api::browse::{BrowsedMessage, MessageState};
 use amqp_codec::properties::Properties;
 use auth::Principal;
 use client_api::mailbox::Mailbox;
@@ -10,9 +12,11 @@ use client_api::session::ClientSession;
 use gateway::Gateway;
 use metadata::access::{Resource, Right};
 use metadata::command::Command;
+use model::id::Seq;
 use model::message::Message;
 
 use super::fixture::{Fixture, queue};
+use crate::admin::AdminBackend;
 
 async fn connect_as_guest(fixture: &Fixture) -> (Gateway, Mailbox) {
     let cx = Arc::clone(&fixture.running.node.gateway);
@@ -79,4 +83,27 @@ async fn check_access_fails_once_the_user_is_deleted() {
     fixture.running.node.metadata_store.submit(delete).await.unwrap();
     let error = gateway.check_access(Right::Read, &[]).unwrap_err();
     assert_eq!(error.text, "user 'guest' is deleted");
+}
+
+#[tokio::test]
+async fn restore_is_refused_during_an_alarm() {
+    let fixture = Fixture::start().await;
+    fixture.client().await.declare(queue("q")).await;
+    let (node, id) = (&fixture.running.node, fixture.queue_id("q").unwrap());
+    let message = BrowsedMessage {
+        seq: Seq(1),
+        state: MessageState::Ready,
+        delivered: false,
+        durable: true,
+        delivery_count: 0,
+        ttl: None,
+        body_bytes: 1,
+        message: transient_from_alice(1).message,
+    };
+    let backend = AdminBackend::new(Arc::clone(node));
+    for (has_alarm, ready) in [(true, 0), (false, 1)] {
+        node.resource_alarms.on_named_journal_full(has_alarm);
+        let result = backend.restore_messages(id, vec![message.clone()]).await;
+        assert_eq!((result.is_err(), fixture.view("q").await.ready), (has_alarm, ready));
+    }
 }

@@ -240,6 +240,18 @@ fn only_large_fanout_loops_are_cut() {
 }
 
 #[test]
+fn during_an_alarm_a_due_message_for_several_queues_waits() {
+    let mut fixture = Fixture::new(true);
+    fixture.spec.settings.is_delay_queue = true;
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
+    let (a, _) = (fixture.declare("a"), fixture.declare("b"));
+    fixture.expire(2, 1);
+    assert!(fixture.serve(a, Some(true)).is_empty());
+    fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: false });
+    assert_eq!(fixture.serve(a, Some(true)), [1, 2]);
+}
+
+#[test]
 fn during_an_alarm_a_fanout_proceeds_only_while_all_targets_drain() {
     let mut fixture = Fixture::new(false);
     fixture.cx.cluster = Arc::new(context::StubCluster { has_alarm: true });
