@@ -7,11 +7,12 @@
 //! sampled Usage ─────────────────┘                                reads are paused
 //! ```
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fmt, io};
 
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 pub mod alarms;
 pub mod memory;
@@ -123,20 +124,52 @@ impl fmt::Display for Mebibytes {
     }
 }
 
-/// Returns the alarms at startup, before clients connect. No alarm is raised if sampling fails.
-pub fn initial_alarms(platform: &dyn Platform, limits: &ResourceLimits, data_dir: &Path) -> Alarms {
-    let mut monitor = AlarmMonitor::new(limits.memory_limit, limits.disk_free_limit);
-    let sample = platform.sample_usage(data_dir).ok();
-    sample.and_then(|sample| monitor.update(sample)).unwrap_or_default()
+/// Samples usage in such a way that a hanging disk does not delay the memory alarm.
+pub(crate) struct Sampler {
+    platform: &'static dyn Platform,
+    data_dir: PathBuf,
+    /// The last free space that the disk has reported.
+    disk_free: Option<u64>,
+    query: Option<JoinHandle<io::Result<u64>>>,
+}
+
+impl Sampler {
+    pub(crate) fn new(platform: &'static dyn Platform, data_dir: PathBuf) -> Self {
+        Self { platform, data_dir, disk_free: None, query: None }
+    }
+
+    /// Returns the alarms at startup, before clients connect, or none if sampling fails. Blocks.
+    pub(crate) fn initial_alarms(&mut self, limits: &ResourceLimits) -> Alarms {
+        self.disk_free = self.platform.free_bytes(&self.data_dir).ok();
+        let mut monitor = AlarmMonitor::new(limits.memory_limit, limits.disk_free_limit);
+        self.usage().ok().and_then(|sample| monitor.update(sample)).unwrap_or_default()
+    }
+
+    /// Repeats the last free space if the disk does not respond in time.
+    async fn sample(&mut self) -> io::Result<Usage> {
+        let query = self.query.get_or_insert_with(|| {
+            let (platform, data_dir) = (self.platform, self.data_dir.clone());
+            runtime::task::spawn_blocking(move || platform.free_bytes(&data_dir))
+        });
+        if let Ok(result) = tokio::time::timeout(alarms::MIN_SAMPLE_INTERVAL, query).await {
+            self.query = None;
+            self.disk_free = Some(result??);
+        }
+        self.usage()
+    }
+
+    fn usage(&self) -> io::Result<Usage> {
+        let disk_free = self.disk_free.ok_or(io::ErrorKind::TimedOut)?;
+        Ok(Usage { resident: self.platform.resident_bytes()?, disk_free })
+    }
 }
 
 /// Samples usage periodically and when the limits change, and publishes changes of the alarms.
 ///
 /// Returns when all receivers of `usage` have been dropped. Cancel safe.
-pub async fn run_monitor(
-    platform: &dyn Platform,
+pub(crate) async fn run_monitor(
+    mut sampler: Sampler,
     mut current_limits: watch::Receiver<ResourceLimits>,
-    data_dir: PathBuf,
     alarms: watch::Sender<Alarms>,
     usage: watch::Sender<Usage>,
 ) {
@@ -152,7 +185,7 @@ pub async fn run_monitor(
         }
         let limits = current_limits.borrow_and_update().clone();
         monitor.set_limits(limits.memory_limit, limits.disk_free_limit);
-        let sample = match platform.sample_usage(&data_dir) {
+        let sample = match sampler.sample().await {
             Ok(sample) => sample,
             Err(error) => {
                 if !failed {
@@ -225,21 +258,16 @@ mod tests {
         let mut config = Config::default();
         config.memory.limit = MemoryLimit::Bytes(0);
         let limits = ResourceLimits::detect(&config);
-        assert!(initial_alarms(&crate::platform::System, &limits, dir.path()).memory);
+        let mut sampler = Sampler::new(&crate::platform::System, dir.path().to_owned());
+        assert!(sampler.initial_alarms(&limits).memory);
         let (alarms, mut changed) = watch::channel(Alarms::default());
         let (usage, mut samples) = watch::channel(Usage::default());
         let (limits, current_limits) = watch::channel(limits);
-        let task = tokio::spawn(run_monitor(
-            &crate::platform::System,
-            current_limits,
-            dir.path().to_owned(),
-            alarms,
-            usage,
-        ));
+        let task = tokio::spawn(run_monitor(sampler, current_limits, alarms, usage));
         let raised = *changed.wait_for(|alarms| alarms.memory).await.expect("the alarm is raised");
         assert_eq!(raised.reason(), Some("low on memory"));
         samples.changed().await.expect("usage is sampled");
-        assert!(samples.borrow().resident > 0 && samples.borrow().disk_total > 0);
+        assert!(samples.borrow().resident > 1 << 20 && samples.borrow().disk_free > 0);
         config.memory.limit = MemoryLimit::Bytes(u64::MAX);
         limits.send_modify(|limits| limits.set_alarm_thresholds(&config));
         changed.wait_for(|alarms| !alarms.memory).await.expect("the alarm is cleared");

@@ -80,6 +80,8 @@ pub(crate) struct Node {
     pub(crate) totals: Arc<Totals>,
     pub(crate) resource_alarms: Arc<ResourceAlarms>,
     pub(crate) usage: watch::Receiver<Usage>,
+    /// Describes a loss of journal data that no operator has acknowledged.
+    pub(crate) journal_loss: watch::Receiver<Option<String>>,
     pub(crate) listeners: parking_lot::Mutex<Vec<BoundListener>>,
     /// Set when the client listeners have been opened for the first time.
     pub(crate) has_started: AtomicBool,

@@ -8,8 +8,7 @@ use metadata::store::{KvStore, StoreError};
 use sd_notify::NotifyState::{ExtendTimeoutUsec, Ready, Status, Stopping};
 
 use crate::config::Config;
-use crate::limits::ResourceLimits;
-use crate::limits::usage::Usage;
+use crate::limits::{ResourceLimits, usage};
 use crate::rocksdb_store::RocksDbStore;
 
 /// How long systemd is asked to wait for the recovery of the data directory: one hour.
@@ -36,7 +35,11 @@ pub trait Platform: Sync {
 
     fn resource_limits(&self, config: &Config) -> ResourceLimits;
 
-    fn sample_usage(&self, data_dir: &Path) -> io::Result<Usage>;
+    /// Returns the resident memory of the process.
+    fn resident_bytes(&self) -> io::Result<u64>;
+
+    /// Returns the space that is available to the process in `data_dir`. Blocks.
+    fn free_bytes(&self, data_dir: &Path) -> io::Result<u64>;
 
     /// Informs the service manager, if there is one.
     fn notify(&self, _state: ServiceState) {}
@@ -58,8 +61,12 @@ impl Platform for System {
         ResourceLimits::detect(config)
     }
 
-    fn sample_usage(&self, data_dir: &Path) -> io::Result<Usage> {
-        Usage::sample(data_dir)
+    fn resident_bytes(&self) -> io::Result<u64> {
+        usage::resident_bytes()
+    }
+
+    fn free_bytes(&self, data_dir: &Path) -> io::Result<u64> {
+        runtime::disk::current().free_bytes(data_dir)
     }
 
     fn notify(&self, state: ServiceState) {

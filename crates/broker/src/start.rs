@@ -70,8 +70,8 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
 use crate::config::Config;
-use crate::limits::ResourceLimits;
 use crate::limits::usage::Usage;
+use crate::limits::{ResourceLimits, Sampler};
 use crate::node::{BoundListener, Node, QuorumReplicaHealth};
 use crate::platform::{Platform, System};
 use crate::queue_types;
@@ -257,7 +257,7 @@ impl OpenedStorage {
         disk::current().create_dir(&config.data_dir).map_err(|error| {
             StartError(format!("data_dir {}: {error}", config.data_dir.display()))
         })?;
-        ballast::release_if_needed(&config.data_dir);
+        ballast::release_if_needed(&*disk::current(), &config.data_dir);
         let journal_dir = config.data_dir.join("journal");
         let journal_uid = integrity::prepare_journal(&config.data_dir, &journal_dir)?;
 
@@ -457,11 +457,8 @@ impl OpenedStorage {
         let (usage_sender, usage) = watch::channel(Usage::default());
         let (alarms_sender, alarms) = watch::channel(Alarms::default());
         let data_dir = config.data_dir.clone();
-        resource_alarms.set_sampled(crate::limits::initial_alarms(
-            self.platform,
-            &resource_limits,
-            &data_dir,
-        ));
+        let mut sampler = Sampler::new(self.platform, data_dir.clone());
+        resource_alarms.set_sampled(sampler.initial_alarms(&resource_limits));
         let members = Arc::new(MembershipService::new(
             Arc::clone(&cluster),
             Arc::clone(&metadata_store),
@@ -491,6 +488,8 @@ impl OpenedStorage {
             publishers: AtomicU64::new(0),
             stopping: AtomicBool::new(false),
         });
+        let (loss_sender, journal_loss) =
+            watch::channel(journal_pair::loss_log::unacknowledged(&data_dir));
         let (number_sender, published_number) = watch::channel(None);
         let node = Arc::new(Node {
             members: Arc::clone(&members),
@@ -517,6 +516,7 @@ impl OpenedStorage {
             totals: Arc::clone(&totals),
             resource_alarms: Arc::clone(&resource_alarms),
             usage,
+            journal_loss,
             listeners: parking_lot::Mutex::default(),
             has_started: AtomicBool::new(false),
             maintenance: watch::channel(false).0,
@@ -591,17 +591,14 @@ impl OpenedStorage {
             forward_alarms(alarms, Arc::clone(&resource_alarms), data_dir.clone());
         let queue_reaper = Arc::clone(&gateway).run_queue_reaper(delete_rx);
         let losses = integrity::record_discards(data_dir.clone(), Arc::clone(&totals.discards));
-        let monitor = crate::limits::run_monitor(
-            self.platform,
-            node.resource_limits.subscribe(),
-            data_dir,
-            alarms_sender,
-            usage_sender,
-        );
+        let limits = node.resource_limits.subscribe();
+        let monitor = crate::limits::run_monitor(sampler, limits, alarms_sender, usage_sender);
+        let loss_monitor = integrity::watch_loss_log(data_dir, loss_sender);
         let notifier = gateway.notify_connections_of_alarms(resource_alarms);
         let broadcaster = Arc::clone(&node.cluster).broadcast_alarms();
         let mut tasks = vec![
             spawn_critical("loss log", failed, losses),
+            spawn_critical("loss log monitor", failed, loss_monitor),
             spawn_critical("ID generator setup", failed, init_ids),
             spawn_critical("access revocation", failed, revocation),
             spawn_critical("alarm notifier", failed, notifier),
@@ -663,7 +660,7 @@ async fn forward_alarms(
     loop {
         if !sampled.any() {
             let data_dir = data_dir.clone();
-            runtime::task::spawn_blocking(move || ballast::restore(&data_dir));
+            runtime::task::spawn_blocking(move || ballast::restore(&*disk::current(), &data_dir));
         }
         if alarms.changed().await.is_err() {
             return;

@@ -2,6 +2,7 @@
 //! and the metadata store.
 
 mod fixture;
+mod hanging_disk;
 mod in_process;
 mod replicated_metadata;
 mod revocation;

@@ -215,7 +215,7 @@ fn a_single_node_serves_the_rest_and_reports_the_loss_until_it_is_acknowledged()
         assert_eq!(channel(node.amqp).unwrap().await_get(1, "q").text(), "kept");
         assert_eq!(Api::new(node.http).get(INTEGRITY_CHECK).status, 503);
         fs::remove_file(node.directory.join("journal-losses")).unwrap();
-        assert_eq!(Api::new(node.http).get(INTEGRITY_CHECK).status, 200);
+        until("the check passes", || Api::new(node.http).get(INTEGRITY_CHECK).status == 200);
     }
 }
 
@@ -313,7 +313,7 @@ fn a_named_journal_without_a_backup_reports_its_loss() {
     fs::remove_dir_all(cluster.node(0).directory.join("journals")).unwrap();
     cluster.start(0);
     cluster.await_depth(0, "q", 0);
-    assert_eq!(cluster.api(0).get(INTEGRITY_CHECK).status, 503);
+    until("the check fails", || cluster.api(0).get(INTEGRITY_CHECK).status == 503);
 }
 
 #[test]
@@ -352,7 +352,7 @@ fn unreadable_messages_are_skipped_and_reported_until_acknowledged() {
                 text.split([':', ';']).filter_map(|part| part.trim().parse::<usize>().ok());
             counts.sum::<usize>() == DAMAGED
         });
-        assert_eq!(Api::new(node.http).get(INTEGRITY_CHECK).status, 503);
+        until("the check fails", || Api::new(node.http).get(INTEGRITY_CHECK).status == 503);
         fs::remove_file(losses).unwrap();
         until("the check passes", || Api::new(node.http).get(INTEGRITY_CHECK).status == 200);
     }

@@ -9,7 +9,7 @@ use e2e::ctl::leveretctl;
 use e2e::http::Api;
 use e2e::pair::SYNC_TIMEOUT;
 use e2e::table;
-use e2e::wait::until_some_within;
+use e2e::wait::{until, until_some_within};
 use memchr::memmem;
 use serde_json::json;
 
@@ -236,7 +236,9 @@ fn only_member_keeps_the_messages_around_a_damaged_entry() {
             cluster.node(0).restart();
         }
         cluster.await_depth(1, "q", 2);
-        assert_eq!(cluster.api(0).get("health/checks/journal-integrity").status, 503);
+        until("the check fails", || {
+            cluster.api(0).get("health/checks/journal-integrity").status == 503
+        });
         publish_each(&cluster, 1, &["new"]);
         cluster.node(0).restart();
         cluster.await_depth(0, "q", 3);

@@ -204,12 +204,12 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
             return disk.refused_writes() > refused_writes;
         }
         Fault::SlowDisk => {
-            let calls = host.blocking_calls.get();
+            let steps = host.disk.borrow().steps();
             host.disk_hung_until.set(world::now() + pick(&[0, 1000, 5000]));
             let latency = host.disk_latency.replace(300);
             sleep(Duration::from_secs(5)).await;
             host.disk_latency.set(latency);
-            return host.blocking_calls.get() > calls;
+            return host.disk.borrow().steps() > steps;
         }
         Fault::Drain => {
             let post = async |action| {

@@ -87,8 +87,6 @@ pub(crate) struct Host {
     pub(crate) disk_hung_until: Cell<u64>,
     /// Delays the next blocking operation that start-up awaits while peers can already connect.
     pub(crate) startup_delay: Cell<Option<Duration>>,
-    /// The number of blocking operations started so far.
-    pub(crate) blocking_calls: Cell<u64>,
     /// The probability that a task is preempted before it is polled.
     pub(crate) stall_rate: Cell<f64>,
     /// How far the system clock is ahead of world time, in milliseconds.
@@ -114,7 +112,6 @@ impl Host {
             disk_latency: Cell::new(0),
             disk_hung_until: Cell::new(0),
             startup_delay: Cell::new(None),
-            blocking_calls: Cell::new(0),
             stall_rate: Cell::new(0.0),
             clock_skew: Cell::new(0),
             logged: Notify::new(),
@@ -239,7 +236,6 @@ impl Env for Host {
     }
 
     fn wrap_blocking(&self, work: Task) -> Task {
-        self.blocking_calls.update(|calls| calls + 1);
         let latency = self.disk_latency.get();
         // Start-up runs in the main future, which is not a task.
         let is_startup =

@@ -335,7 +335,7 @@ pub(super) fn node_stats(node: &Node) -> NodeStats {
             .map(|kind| kind.as_str().to_owned())
             .collect(),
         default_queue_type: node.config.default_queue_type.as_str().to_owned(),
-        journal_loss: journal_pair::loss_log::unacknowledged(&config.data_dir),
+        journal_loss: node.journal_loss.borrow().clone(),
         journal_stalled: node.journal.is_stalled(),
         damaged_queues: damaged_queues(node),
         cluster_mismatch: node.cluster.is_foreign(),
@@ -381,7 +381,6 @@ pub(super) fn certificates(node: &Node) -> Vec<ListenerCertificates> {
             (links.certificates()?, Some(&files.certificate), Some(&files.authorities))
         } else {
             let tls = bound.tls.as_ref()?;
-            tls.reload_if_changed();
             let (certificates, files) = (tls.current().certificates.clone(), tls.settings());
             (certificates, Some(&files.certificate), files.authorities.as_ref())
         };

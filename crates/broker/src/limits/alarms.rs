@@ -86,7 +86,7 @@ mod tests {
         const GB: u64 = 1_000_000_000;
         let sample_interval = |resident: u64, disk_free: u64| {
             let mut monitor = AlarmMonitor::new(10 * GB, GB);
-            let sample = Usage { resident, disk_free, ..Usage::default() };
+            let sample = Usage { resident, disk_free };
             monitor.update(sample);
             monitor.sample_interval(sample).as_millis()
         };
@@ -104,7 +104,7 @@ mod tests {
         let mut reason = None;
         for &(resident, disk_free, expected) in samples {
             let before = reason;
-            match monitor.update(Usage { resident, disk_free, ..Usage::default() }) {
+            match monitor.update(Usage { resident, disk_free }) {
                 Some(alarms) => {
                     reason = alarms.reason();
                     assert_ne!(reason, before, "only changes are reported");

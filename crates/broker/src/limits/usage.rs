@@ -1,6 +1,5 @@
 //! Samples the current resource usage of the process.
 
-use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -14,23 +13,10 @@ pub struct Usage {
     pub resident: u64,
     /// Space available to unprivileged processes on the data directory's file system.
     pub disk_free: u64,
-    /// Size of that file system.
-    pub disk_total: u64,
 }
 
-impl Usage {
-    /// Samples memory from `/proc/self/statm` and disk space with `statvfs`. Takes microseconds.
-    pub fn sample(data_dir: &Path) -> io::Result<Self> {
-        let disk = rustix::fs::statvfs(data_dir)?;
-        Ok(Self {
-            resident: resident_bytes()?,
-            disk_free: disk.f_bavail.saturating_mul(disk.f_frsize),
-            disk_total: disk.f_blocks.saturating_mul(disk.f_frsize),
-        })
-    }
-}
-
-fn resident_bytes() -> io::Result<u64> {
+/// Reads the resident memory of this process from `/proc/self/statm`.
+pub fn resident_bytes() -> io::Result<u64> {
     let text = fs::read_to_string("/proc/self/statm")?;
     let pages: u64 =
         text.split_whitespace().nth(1).and_then(|pages| pages.parse().ok()).ok_or_else(|| {
@@ -63,16 +49,6 @@ pub fn raise_open_file_limit() -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sample_reports_memory_and_disk_usage() {
-        let sample = Usage::sample(Path::new("/proc")).expect("/proc exists");
-        assert!(sample.resident > 1 << 20);
-        let sample =
-            Usage::sample(Path::new(env!("CARGO_MANIFEST_DIR"))).expect("the directory exists");
-        assert!(sample.disk_free <= sample.disk_total && sample.disk_total > 0);
-        assert!(Usage::sample(Path::new("/no such directory")).is_err());
-    }
 
     #[test]
     fn counts_open_files_and_raises_limit() {

@@ -6,15 +6,14 @@
 use std::io;
 use std::path::Path;
 
-use journal::disk::{self, Access};
+use journal::disk::{Access, Disk};
 
 const FILE: &str = "ballast";
 /// Twice the write buffer of the metadata store, which RocksDB may flush when it opens.
 const BYTES: u64 = 2 << 20;
 
 /// Deletes the file if the disk lacks the space for a start. Blocks.
-pub(super) fn release_if_needed(directory: &Path) {
-    let disk = disk::current();
+pub(super) fn release_if_needed(disk: &dyn Disk, directory: &Path) {
     if disk.free_bytes(directory).is_ok_and(|free| free < BYTES)
         && disk.remove(&directory.join(FILE)).is_ok()
     {
@@ -25,8 +24,8 @@ pub(super) fn release_if_needed(directory: &Path) {
 }
 
 /// Creates the file, unless it exists or the disk is almost full. Blocks.
-pub(super) fn restore(directory: &Path) {
-    let (disk, path) = (disk::current(), directory.join(FILE));
+pub(super) fn restore(disk: &dyn Disk, directory: &Path) {
+    let path = directory.join(FILE);
     let write = || -> io::Result<()> {
         let length = disk.open(&path, Access::Read).and_then(|file| file.length());
         if length.is_ok_and(|length| length >= BYTES) || disk.free_bytes(directory)? < 2 * BYTES {
@@ -42,5 +41,32 @@ pub(super) fn restore(directory: &Path) {
             file = %path.display(), %error,
             "failed to write the ballast file; the node may be unable to start on a full disk"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use journal::sim::SimDisk;
+
+    use super::*;
+
+    #[test]
+    fn space_is_given_up_on_a_full_disk_and_taken_back_later() {
+        let (disk, directory) = (SimDisk::new(0), Path::new("/data"));
+        disk.create_dir(directory).unwrap();
+        restore(&disk, directory);
+        release_if_needed(&disk, directory);
+        assert_eq!(disk.used_bytes(), BYTES, "a start with enough space keeps the file");
+
+        disk.set_capacity(BYTES);
+        release_if_needed(&disk, directory);
+        restore(&disk, directory);
+        assert_eq!(disk.free_bytes(directory).unwrap(), BYTES);
+
+        disk.set_capacity(2 * BYTES);
+        restore(&disk, directory);
+        disk.truncate(&directory.join(FILE), 0);
+        restore(&disk, directory);
+        assert_eq!(disk.used_bytes(), BYTES, "an incomplete file is replaced");
     }
 }

@@ -12,6 +12,7 @@ use metadata::state::State;
 use model::id::NodeId;
 use queue_shard::discards::Discards;
 use runtime::disk;
+use tokio::sync::watch;
 
 use crate::start::StartError;
 
@@ -108,6 +109,20 @@ pub(super) async fn record_discards(data_dir: PathBuf, discards: Arc<Discards>) 
             tokio::time::sleep(RETRY_DELAY).await;
         } else {
             recorded = total;
+        }
+    }
+}
+
+/// Publishes the unacknowledged loss, so that health checks do not wait for the disk. Runs until
+/// shutdown.
+pub(super) async fn watch_loss_log(data_dir: PathBuf, loss: watch::Sender<Option<String>>) {
+    const POLL_INTERVAL: Duration = Duration::from_millis(500);
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let data_dir = data_dir.clone();
+        let check = move || loss_log::unacknowledged(&data_dir);
+        if let Ok(current) = runtime::task::spawn_blocking(check).await {
+            loss.send_replace(current);
         }
     }
 }

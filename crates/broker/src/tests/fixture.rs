@@ -24,6 +24,7 @@ use tokio::sync::oneshot;
 
 use crate::config::{Config, MemoryLimit};
 use crate::node::Node;
+use crate::platform::{Platform, System};
 use crate::reload::Reloader;
 use crate::start::{self, RunningNode};
 
@@ -46,13 +47,19 @@ impl Fixture {
     }
 
     pub(super) async fn start_with(configure: impl FnOnce(&mut Config)) -> Self {
+        Self::start_on(&System, configure).await
+    }
+
+    pub(super) async fn start_on(
+        platform: &'static dyn Platform,
+        configure: impl FnOnce(&mut Config),
+    ) -> Self {
         let dir = tempfile::tempdir().expect("create temporary directory");
         let mut config = config(dir.path());
         configure(&mut config);
-        let running =
-            Box::pin(start::start_node(config, Reloader::default(), &crate::platform::System))
-                .await
-                .expect("the node starts");
+        let running = Box::pin(start::start_node(config, Reloader::default(), platform))
+            .await
+            .expect("the node starts");
         Self { running, dir }
     }
 
@@ -66,10 +73,9 @@ impl Fixture {
         let Self { running, dir } = self;
         let config = running.node.config.clone();
         running.stop(Duration::from_secs(10)).await;
-        let running =
-            Box::pin(start::start_node(config, Reloader::default(), &crate::platform::System))
-                .await
-                .expect("the node starts again");
+        let running = Box::pin(start::start_node(config, Reloader::default(), &System))
+            .await
+            .expect("the node starts again");
         Self { running, dir }
     }
 

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use broker::config::Config;
 use broker::limits::ResourceLimits;
 use broker::limits::memory::{AvailableMemory, MemorySource};
-use broker::limits::usage::Usage;
 use broker::platform::Platform;
 use bytes::{Buf, BufMut};
 use journal::atomic_file;
@@ -55,10 +54,12 @@ impl Platform for SimPlatform {
         ResourceLimits::new(config, memory, 4096, 2)
     }
 
-    fn sample_usage(&self, data_dir: &Path) -> io::Result<Usage> {
-        let disk_total = 1 << 40;
-        let disk_free = disk::current().free_bytes(data_dir)?.min(disk_total);
-        Ok(Usage { resident: 0, disk_free, disk_total })
+    fn resident_bytes(&self) -> io::Result<u64> {
+        Ok(0)
+    }
+
+    fn free_bytes(&self, data_dir: &Path) -> io::Result<u64> {
+        Ok(disk::current().free_bytes(data_dir)?.min(1 << 40))
     }
 }
 
