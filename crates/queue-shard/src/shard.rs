@@ -119,6 +119,7 @@ impl Shard {
     async fn wait_for_clock(&mut self, held: &mut VecDeque<Batch>) {
         let (inbox, mut batches) = (Arc::clone(&self.cx.inbox), VecDeque::new());
         while !clock::is_set() {
+            inbox.set_paused(true);
             inbox.drain_into(&mut batches);
             for batch in batches.drain(..) {
                 match batch.commands[..] {
@@ -135,6 +136,7 @@ impl Shard {
                 () = inbox.notified() => {}
             }
         }
+        inbox.set_paused(false);
         // The queues were restored with an estimate of the time, from which `x-expires` would count.
         self.cx.now = self.cx.journal.now();
         let mut restored = self.types[LOCAL_TYPE].queue_ids();

@@ -60,8 +60,8 @@ pub(crate) struct LogLimits {
     pub(crate) snapshot_bytes: u64,
     pub(crate) retain_entries: u64,
     pub(crate) retain_bytes: u64,
-    /// How much of the journal's reserve the entries of one log may use between two purges. A
-    /// snapshot may use half as much.
+    /// How much of the journal's reserve the entries of all queues may use. A snapshot may use half
+    /// as much.
     pub(crate) reserve_bytes: u64,
 }
 
@@ -107,8 +107,12 @@ struct State {
     early_lsn: Lsn,
     /// LSN of the last bulk put of an entry or a body.
     bulk_lsn: Lsn,
-    /// Size of the entries that were allowed to use the reserve since the last purge.
+    /// This log's part of [`Watermark::reserved_bytes`].
     reserved_bytes: u64,
+    /// A received snapshot is waiting for disk space.
+    awaits_space: bool,
+    /// The [`StateMachine::snapshot_cost`] at the last snapshot, if that did not fit on a full disk.
+    skipped_cost: Option<u64>,
     /// Bootstrap records, submitted together with the next operation.
     bootstrap_ops: Vec<Op>,
     /// Recovered or received records outside the log, kept until the snapshot is installed.
@@ -128,6 +132,8 @@ pub(crate) struct LogStats {
     pub(crate) disk_bytes: u64,
     /// Size of the last snapshot stored since the group was started.
     pub(crate) snapshot_bytes: u64,
+    /// The cost of the last snapshot, if that did not fit on a full disk.
+    pub(crate) skipped_cost: Option<u64>,
 }
 
 /// Index data for one log entry.
@@ -440,6 +446,7 @@ impl GroupLog {
             bytes: state.bytes,
             disk_bytes: state.bytes + state.slots.len() as u64 * RECORD_OVERHEAD_BYTES,
             snapshot_bytes: state.snapshot_bytes,
+            skipped_cost: state.skipped_cost,
         }
     }
 
@@ -570,7 +577,7 @@ impl GroupLog {
             state.first_index += 1;
         }
         state.first_index = state.first_index.max(up_to.index + 1);
-        state.reserved_bytes = 0;
+        self.release_reserve(state);
         state.cached_from = state.cached_from.max(state.first_index);
         let position = state.allocate_position();
         let old = state.purged.replace((up_to, position)).map(|(_, at)| at);
@@ -821,7 +828,10 @@ impl GroupLog {
         // blocked on a full disk.
         let entries_lsn = self.state.lock().slot(id.index).map_or(Lsn(0), |slot| slot.lsn);
         self.wait_durable(entries_lsn).await?;
-        let Some(position) = self.try_put_snapshot(id, payload).await? else { return Ok(false) };
+        let position = self.try_put_snapshot(id, payload).await?;
+        let cost = position.is_none().then(|| self.state_machine.call(StateMachine::snapshot_cost));
+        self.state.lock().skipped_cost = cost;
+        let Some(position) = position else { return Ok(false) };
         // Publish the position only now that the record is readable. A newer snapshot may have been
         // received in the meantime.
         let old = {
@@ -852,9 +862,14 @@ impl GroupLog {
         // conflicting entries, so it must not survive a crash without them.
         self.wait_synced().await?;
         while !self.save_snapshot(meta, data).await? {
+            self.state.lock().awaits_space = true;
             Types::sleep(reserve::RETRY_INTERVAL).await;
+            if self.state.lock().deleted {
+                return Err(io::ErrorKind::Interrupted.into());
+            }
         }
         let mut state = self.state.lock();
+        state.awaits_space = false;
         (state.snapshot_request_index, state.bytes_since_request) = (id.index, 0);
         state.bodies.extend(standalone_records(bodies));
         Ok(())
@@ -907,6 +922,7 @@ impl GroupLog {
         state.bootstrap_ops.clear();
         let lsn = self.submit(&mut state, vec![Op::Drop { stream: self.stream }]);
         state.deleted = true;
+        self.release_reserve(&mut state);
         lsn
     }
 
@@ -943,7 +959,9 @@ impl GroupLog {
 
 impl Drop for GroupLog {
     fn drop(&mut self) {
-        self.storage.budget.sub(self.state.lock().cached_bytes);
+        let mut state = self.state.lock();
+        self.storage.budget.sub(state.cached_bytes);
+        self.release_reserve(&mut state);
     }
 }
 

@@ -20,6 +20,8 @@ use crate::host::{Group, Host, HostShared};
 use crate::types::{LogId, Types};
 
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
+/// On a full disk, logs must be compacted before acknowledgements use up the reserve.
+const FULL_SCAN_INTERVAL: Duration = Duration::from_millis(200);
 /// A group whose snapshot is stuck must not delay the others for long.
 const COMPACTION_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONCURRENT_COMPACTIONS: usize = 16;
@@ -59,12 +61,22 @@ impl Host {
     }
 }
 
+impl HostShared {
+    /// Whether queue entries have used half of their share of the journal's reserve.
+    fn is_reserve_tight(&self) -> bool {
+        let used = self.storage.watermark.reserved_bytes.load(Ordering::Relaxed);
+        used > self.storage.limits.reserve_bytes / 2
+    }
+}
+
 /// Runs until the host is closed or dropped.
 pub(crate) async fn run(shared: Weak<HostShared>) {
-    let mut last_applied = BTreeMap::new();
+    let (mut last_applied, mut interval) = (BTreeMap::new(), SCAN_INTERVAL);
     loop {
-        Types::sleep(SCAN_INTERVAL).await;
+        Types::sleep(interval).await;
         let Some(host) = shared.upgrade().filter(|host| !host.is_closed()) else { return };
+        interval =
+            if host.storage.watermark.is_full() { FULL_SCAN_INTERVAL } else { SCAN_INTERVAL };
         let logs = measure(&host, &mut last_applied);
         let is_short = host.is_space_short.load(Ordering::Relaxed);
         let groups = select(logs, (!is_short).then_some(host.options.segment_bytes));
@@ -99,7 +111,13 @@ fn measure(
         let snapshot_bytes = if is_idle { 0 } else { log.snapshot_bytes };
         let mut snapshot_cost = group.state_machine.call(StateMachine::snapshot_cost);
         if host.storage.watermark.is_full() {
-            snapshot_cost = snapshot_cost.min(host.storage.limits.reserve_bytes / 4);
+            // A snapshot that did not fit is tried again when the queue has become much smaller.
+            if log.skipped_cost.is_some_and(|skipped| snapshot_cost >= skipped / 2) {
+                continue;
+            }
+            if host.is_reserve_tight() {
+                snapshot_cost = 0;
+            }
         }
         let usage = LogUsage {
             log_bytes: log.disk_bytes,

@@ -84,12 +84,17 @@ impl Group {
         // Do not use openraft's metrics here: they lag, and a skipped snapshot is not retried.
         let applied = self.applied();
         if applied > previous {
+            // openraft also knows the snapshots that did not fit on the disk.
+            let built = instance.raft.metrics().borrow_watched().snapshot.max(previous);
             instance.raft.trigger().snapshot().await.map_err(GroupError::refused)?;
-            let is_newer = move |metrics: &openraft::RaftMetrics<Types>| {
-                metrics.snapshot > previous || metrics.running_state.is_err()
+            let is_built = move |metrics: &openraft::RaftMetrics<Types>| {
+                metrics.snapshot > built || built >= applied || metrics.running_state.is_err()
             };
             let wait = instance.raft.wait(Some(SNAPSHOT_TIMEOUT));
-            wait.metrics(is_newer, "snapshot built").await.map_err(GroupError::refused)?;
+            wait.metrics(is_built, "snapshot built").await.map_err(GroupError::refused)?;
+            if self.log.stats().skipped_cost.is_some() {
+                return Err(GroupError::refused("the disk has no space for the snapshot"));
+            }
         }
         let Some(up_to) = self.log.purgeable_index() else { return Ok(()) };
         self.purge(up_to).await

@@ -3,7 +3,7 @@
 //! The journal listener advances the watermarks on the writer thread, so callbacks must be short.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::{fmt, io};
 
 use journal::listener::Listener;
@@ -24,6 +24,8 @@ pub struct Watermark {
     /// The journal listener adds the streams in which it finds damage.
     pub damaged: DamagedStreams,
     is_full: AtomicBool,
+    /// Total size of the queue entries that were allowed to use the reserve and are not purged.
+    pub(crate) reserved_bytes: AtomicU64,
     state: Mutex<State>,
 }
 

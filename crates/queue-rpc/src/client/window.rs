@@ -43,7 +43,11 @@ impl QueueClient {
         }
         let first = self.first_unsent.max(self.resend_buffer.first_number());
         let unsent = self.resend_buffer.items_from(first);
-        unsent.sort_by_key(|pending| pending.command.is_publish());
+        unsent.sort_by_key(|pending| match &pending.command {
+            // It would take the queue for empty, and drop the publishes.
+            QueueCommand::Delete(conditions) => conditions.empty,
+            command => command.is_publish(),
+        });
         let mut numbered = (first..).zip(unsent.iter());
         if let Some(attaching) = &mut self.attaching
             && let Some((number, _)) =

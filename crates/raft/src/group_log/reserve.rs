@@ -5,6 +5,7 @@
 //! reserved puts. Entries with bodies remain bulk puts, and no entry overtakes another.
 
 use std::io;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,7 +13,7 @@ use journal::op::PutClass;
 use model::id::Seq;
 use openraft::type_config::TypeConfigExt;
 
-use super::{GroupLog, RECORD_OVERHEAD_BYTES, encode_payload};
+use super::{GroupLog, RECORD_OVERHEAD_BYTES, State, encode_payload};
 use crate::record::RecordHeader;
 use crate::types::{Entry, LogId, Payload, Types};
 use crate::watermark::Durability;
@@ -20,11 +21,20 @@ use crate::watermark::Durability;
 /// How often a snapshot that waits for space checks the disk.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Every log may use this much of the reserve, so that other logs cannot prevent its purge.
+const MIN_RESERVED_BYTES: u64 = 512;
+
 impl GroupLog {
-    /// Whether the disk is full and an entry or a body of this log is not yet durable.
+    /// Whether the disk is full and an entry, a body or a received snapshot is not yet durable.
     pub(crate) fn is_blocked(&self) -> bool {
-        let (bulk_lsn, watermark) = (self.state.lock().bulk_lsn, &self.storage.watermark);
-        watermark.is_full() && watermark.durable() < bulk_lsn
+        let watermark = &self.storage.watermark;
+        let (durable, state) = (watermark.durable(), self.state.lock());
+        watermark.is_full() && (durable < state.bulk_lsn || state.awaits_space)
+    }
+
+    pub(super) fn release_reserve(&self, state: &mut State) {
+        let bytes = std::mem::take(&mut state.reserved_bytes);
+        self.storage.watermark.reserved_bytes.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Returns the class of the puts that append `entries`.
@@ -48,13 +58,19 @@ impl GroupLog {
         if watermark.durable() < bulk_lsn {
             return Ok(PutClass::Bulk);
         }
-        // A log that cannot be compacted must leave room for the deletion of its queue.
+        // Logs that cannot be compacted must leave room for votes and for deleting their queues.
         let size = |entry: &Entry| encode_payload(&entry.payload).1.len() as u64;
         let bytes: u64 = entries.iter().map(|entry| size(entry) + RECORD_OVERHEAD_BYTES).sum();
         let mut state = self.state.lock();
+        let total = watermark.reserved_bytes.load(Ordering::Relaxed);
+        if total + bytes > self.storage.limits.reserve_bytes
+            && state.reserved_bytes + bytes > MIN_RESERVED_BYTES
+        {
+            return Ok(PutClass::Bulk);
+        }
         state.reserved_bytes += bytes;
-        let fits = state.reserved_bytes <= self.storage.limits.reserve_bytes;
-        Ok(if fits { PutClass::Reserved } else { PutClass::Bulk })
+        watermark.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Ok(PutClass::Reserved)
     }
 
     /// Durably stores a snapshot record, or returns `None` if the disk is too full. Waiting for

@@ -204,7 +204,7 @@ async fn entries_without_bodies_use_the_reserve_but_overtake_no_entry() {
 }
 
 #[tokio::test]
-async fn one_log_cannot_use_up_the_reserve() {
+async fn entries_cannot_use_up_the_reserve() {
     let (log, mut store) = open_on_full_disk().await;
     for index in 3..100 {
         append(&mut store, 1, index..index + 1).await;
@@ -216,6 +216,9 @@ async fn one_log_cannot_use_up_the_reserve() {
 async fn snapshot_that_does_not_fit_on_a_full_disk_does_not_hold_up_the_next() {
     let (log, store) = open_on_full_disk().await;
     assert!(!store.0.save_snapshot(&meta_at(1), &vec![0; 1000].into()).await.unwrap());
+    let large = vec![0; 1000].into();
+    assert!(store.0.save_received_snapshot(&meta_at(9), &large, &[]).now_or_never().is_none());
+    assert!(store.0.is_blocked(), "the member must be replaced");
     assert!(store.0.save_snapshot(&meta_at(2), &Bytes::from("small")).await.unwrap());
     let store = open(&log.crash(), 1 << 20);
     assert_eq!(store.0.read_snapshot().await.unwrap().unwrap().state, "small");
