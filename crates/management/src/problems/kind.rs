@@ -129,8 +129,8 @@ impl ProblemKind {
                 Node,
                 "Disk alarm on",
                 "Free space on the file system of the data directory, consume or purge queues, \
-                 or lower the retention of streams. Dead letters and delayed messages that are \
-                 due move on as their target queues are emptied.",
+                 or lower the retention of streams. If dead letters or delayed messages wait for \
+                 several targets, consume from all of those, or purge the source.",
                 "",
             ),
             Self::DiskStalled => (

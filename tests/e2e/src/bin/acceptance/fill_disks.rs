@@ -13,6 +13,7 @@ use e2e::client::topology::DURABLE;
 use e2e::client::{ClientError, ClientResult};
 use e2e::cluster::{Cluster, ClusterBuilder, channel, channel_with_timeout, quorum_arguments};
 use e2e::content::Properties;
+use e2e::ctl::leveretctl;
 use e2e::load::Rng;
 use e2e::node::directory_size;
 use e2e::table;
@@ -186,7 +187,7 @@ fn publish_until_blocked(address: SocketAddr, route: Route, size: usize) -> Vec<
     confirms.acked().into_iter().map(to_id).collect()
 }
 
-/// Consumes or purges the targets until all queues are empty. Returns the IDs received from each.
+/// Consumes the targets, or purges every queue, until all are empty. Returns the IDs received from each.
 fn drain(cluster: &Cluster, node: usize, purges: bool) -> [BTreeSet<u64>; 3] {
     let mut received = [const { BTreeSet::new() }; 3];
     let mut client = cluster.channel(node);
@@ -200,8 +201,11 @@ fn drain(cluster: &Cluster, node: usize, purges: bool) -> [BTreeSet<u64>; 3] {
         info["messages"] == 0 && info["messages_dlx"].as_u64().unwrap_or(0) == 0
     };
     until_some_within(TIMEOUT, "all queues are empty", || {
-        for queue in TARGETS.iter().filter(|_| purges) {
-            client.purge(1, queue).expect("purge");
+        if purges {
+            leveretctl(&cluster.api(node), &["purge_delayed_messages", "later"]);
+            for queue in ["source"].iter().chain(&TARGETS) {
+                client.purge(1, queue).expect("purge");
+            }
         }
         let mut is_busy = true;
         while std::mem::take(&mut is_busy) {
