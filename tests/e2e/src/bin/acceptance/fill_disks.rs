@@ -172,6 +172,7 @@ fn publish_until_blocked(address: SocketAddr, route: Route, size: usize) -> Vec<
     let mut client = channel(address).expect("connect");
     client.confirm_select(1).expect("enable confirms");
     client.timeout = Duration::from_secs(3);
+    client.stream().set_write_timeout(Some(client.timeout)).expect("set the write timeout");
     loop {
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         body[..8].copy_from_slice(&id.to_le_bytes());
