@@ -132,8 +132,9 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
         let at_risk = queues_at_risk(&cx, &nodes).await;
         if !at_risk.is_empty() {
             let reason = format!(
-                "{name} may have the only intact copy of {} queues, such as {}, because no other \
-                 running member is intact and up to date; use force to accept the loss",
+                "{name} may have the only intact copy of {} queues, such as {}, because fewer than \
+                 half of the members run on other nodes, or the most up-to-date one is damaged; \
+                 start the other nodes, or use force to accept the loss",
                 at_risk.len(),
                 examples(&at_risk)
             );
@@ -149,7 +150,8 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     if failed > 0 {
         let reason = format!(
             "{failed} quorum queues still have a member on {name}, so it was not forgotten; use \
-             keep_members to forget the node anyway, which abandons the data of those members"
+             keep_members to forget the node anyway, which abandons the data of those members and \
+             also needs force if they may have the only intact copy"
         );
         let body = json!({"error": "service_unavailable", "reason": reason, "queues": rows});
         return Ok(ApiResponse::Status(StatusCode::SERVICE_UNAVAILABLE, body));
@@ -177,9 +179,10 @@ async fn queues_at_risk<'a, N: AdminApi>(
     cx: &'a RequestContext<N>,
     nodes: &[NodeId],
 ) -> Vec<&'a Queue> {
+    // An unstarted member may already vote.
     let may_have_copy = |member: &Member| {
         nodes.contains(&member.node)
-            && !matches!(member.stage, MemberStage::Unstarted | MemberStage::Lost)
+            && member.stage != MemberStage::Lost
             && cx.state.node(member.node).is_some_and(|record| !record.lost)
     };
     let mut checks = Vec::new();
@@ -192,23 +195,30 @@ async fn queues_at_risk<'a, N: AdminApi>(
     results.collect::<Vec<_>>().await.into_iter().flatten().collect()
 }
 
-/// Whether a voter that is not on `nodes` has all entries that are known to be committed, and can
-/// read all its records. The queue need not have a leader.
+/// Whether a voter that is not on `nodes` has all committed entries, and can read all its
+/// records. The queue need not have a leader.
 async fn has_other_intact_copy<N: AdminApi>(
     cx: &RequestContext<N>,
     queue: &Queue,
     nodes: &[NodeId],
 ) -> bool {
     let (reports, names) = (cx.node.quorum_status(queue.id).await, cx.node.node_names());
-    let committed =
-        reports.iter().filter_map(|report| Some(report.member.ok()?.commit_index)).max();
-    for report in reports {
-        if let (Some(node), Ok(member)) = (names.find(&report.node), report.member)
-            && !nodes.contains(&node)
-            && member.role.is_voting()
-            && Some(member.last_index) >= committed
-            && cx.node.is_member_intact(queue.id, node).await
-        {
+    let voters: Vec<(NodeId, u64)> = reports
+        .iter()
+        .filter_map(|report| {
+            let (node, member) = (names.find(&report.node)?, report.member.ok()?);
+            let is_other = !nodes.contains(&node) && queue.member(node).is_some();
+            (is_other && member.role.is_voting()).then_some((node, member.last_index))
+        })
+        .collect();
+    // Unless these voters intersect every majority, all of them may lack committed entries. Any
+    // other member may be a voter, even one that has yet to learn of its promotion.
+    if voters.len() * 2 < reports.len().max(queue.members.len()) {
+        return false;
+    }
+    let newest = voters.iter().map(|(_, last_index)| *last_index).max();
+    for (node, last_index) in voters {
+        if Some(last_index) == newest && cx.node.is_member_intact(queue.id, node).await {
             return true;
         }
     }

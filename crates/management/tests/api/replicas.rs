@@ -2,7 +2,7 @@
 
 use admin_api::AdminApi as _;
 use admin_api::view::raft::{RaftMember, RaftRole};
-use metadata::command::{Command, PutNode};
+use metadata::command::{Command, PutNode, SerdeQueueId};
 use metadata::objects::node::NodeRole;
 use model::id::{NodeId, QueueId};
 use serde_json::{Value, json};
@@ -225,6 +225,25 @@ async fn node_with_the_only_intact_copy_is_forgotten_only_with_force() {
         let response = api.delete_with_body("nodes/leveret%40second", body).await;
         assert_eq!(response.status, status, "{}", response.text);
         assert_eq!(api.node.state().node(SECOND).is_some(), status == 412);
+    }
+}
+
+#[tokio::test]
+async fn lone_survivor_of_three_members_is_not_known_to_be_up_to_date() {
+    for is_unstarted in [false, true] {
+        let (api, third) = (setup_cluster(), NodeId(300));
+        register_node(&api, third, "third");
+        api.node.add_unreachable(third, "leveret@third");
+        let members = [LOCAL_ID, third, SECOND];
+        let initial = if is_unstarted { &members[..2] } else { &members[..] };
+        let id = api.node.declare_quorum_queue("shared", initial);
+        api.node.apply(Command::AddMember { queue: SerdeQueueId(id), node: SECOND.0 }).unwrap();
+        api.node.add_member(RaftMember { role: RaftRole::Follower, ..leader_status(id) });
+        api.node.mark_stopped(SECOND);
+        let body = json!({"keep_members": true});
+        let response = api.delete_with_body("nodes/leveret%40second", body).await;
+        assert_eq!(response.status, 412, "{}", response.text);
+        assert!(response.text.contains("only intact copy"), "{}", response.text);
     }
 }
 
