@@ -47,7 +47,7 @@ pub enum ResyncError {
 /// Whether another node may have the log of a quorum queue. If not, the local member is kept.
 ///
 /// Unstarted members count, because a member receives the log before it is recorded as started.
-pub fn has_other_copy(queue: &Queue, local_id: NodeId) -> bool {
+fn has_other_copy(queue: &Queue, local_id: NodeId) -> bool {
     queue.members.iter().any(|member| member.node != local_id && member.stage != MemberStage::Lost)
 }
 

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use cluster::identity;
-use cluster::resync::has_other_copy;
 use journal::loss::{self, CheckResult};
 use journal_pair::loss_log;
+use metadata::objects::member::{Member, MemberStage};
 use metadata::state::State;
 use model::id::NodeId;
 use queue_shard::discards::Discards;
@@ -86,13 +86,23 @@ fn unreplicated_queues(state: &State, local_id: NodeId) -> Vec<String> {
         .filter(|queue| queue.durable && queue.stream(local_id).is_some())
         .filter(|queue| {
             if queue.kind.capabilities().raft_group {
-                !has_other_copy(queue, local_id)
+                !queue
+                    .members
+                    .iter()
+                    .any(|member| member.node != local_id && has_copy(state, member))
             } else {
                 queue.home == local_id && queue.journal.is_none()
             }
         })
         .map(|queue| format!("'{}' in vhost '{}'", queue.name, queue.vhost))
         .collect()
+}
+
+/// Whether `member` is known to hold a copy of its queue. Initial members count: they vote from the
+/// start, and stay in that stage while the queue is unused.
+fn has_copy(state: &State, member: &Member) -> bool {
+    !matches!(member.stage, MemberStage::Unstarted | MemberStage::Lost)
+        && state.node(member.node).is_some_and(|node| !node.lost)
 }
 
 /// Adds the messages that queues discard as unreadable to the loss log. Runs until shutdown.
@@ -123,6 +133,45 @@ pub(super) async fn watch_loss_log(data_dir: PathBuf, loss: watch::Sender<Option
         let check = move || loss_log::unacknowledged(&data_dir);
         if let Ok(current) = runtime::task::spawn_blocking(check).await {
             loss.send_replace(current);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use metadata::command::{Command, PutNode};
+    use metadata::objects::node::NodeRole;
+    use model::id::QueueId;
+
+    use super::*;
+
+    #[test]
+    fn unstarted_and_lost_members_and_those_on_former_nodes_are_not_copies() {
+        let mut state = State::default();
+        // Node 1 was wiped and has rejoined as node 2. Node 3 is not in the cluster.
+        for id in [1, 2] {
+            let put = PutNode {
+                id,
+                name: "n".into(),
+                address: String::new(),
+                role: NodeRole::Full,
+                boot: 1,
+                boot_nonces: Vec::new(),
+                zone: None,
+                feature_level: None,
+            };
+            state.apply(Command::PutNode(put)).unwrap();
+        }
+        for (node, stage, expected) in [
+            (2, MemberStage::Initial, true),
+            (2, MemberStage::Started, true),
+            (2, MemberStage::Unstarted, false),
+            (2, MemberStage::Lost, false),
+            (1, MemberStage::Started, false),
+            (3, MemberStage::Started, false),
+        ] {
+            let member = Member { stage, ..Member::initial(QueueId(1), NodeId(node)) };
+            assert_eq!(has_copy(&state, &member), expected, "node {node}, {stage:?}");
         }
     }
 }
