@@ -240,7 +240,7 @@ impl LocalReplicas {
                 this.0.salvageable.lock().insert(queue, replica);
                 restored.and(synced)
             } else if let Some(stream) = this.0.host.stream(GroupId::from(queue)) {
-                Box::pin(sources.restore_running(stream, |_| true)).await
+                Box::pin(sources.restore_running(stream, |_| true, None)).await
             } else {
                 Ok(())
             };

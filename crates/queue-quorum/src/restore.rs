@@ -25,6 +25,7 @@ use raft::host::Host;
 use raft::offline::LogEnd;
 use raft::restore::EntryHeader;
 use raft::salvage::StoredLog;
+use tokio::time::Instant;
 
 use crate::body_index::{decode_body_key, encode_body_key};
 use crate::salvage::{Replayed, replay};
@@ -183,15 +184,24 @@ impl RestoreSources {
     }
 
     /// Restores the records of a replica that runs on `stream`. Checks only those whose position
-    /// `is_suspect`.
+    /// `is_suspect`. Must not be cancelled, which would leak the records that are being stored.
     ///
     /// # Errors
-    /// Fails if a member does not respond, or the replica stops.
+    /// Fails if a member does not respond, the replica stops, or a copy ends after `deadline`. The
+    /// records copied until then are kept, so that the next call gets further.
     pub async fn restore_running(
         &self,
         stream: StreamId,
         is_suspect: impl Fn(Seq) -> bool,
+        deadline: Option<Instant>,
     ) -> io::Result<()> {
+        let check_deadline = || match deadline {
+            Some(deadline) if Instant::now() >= deadline => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                "timed out; the records copied so far are kept",
+            )),
+            _ => Ok(()),
+        };
         let (host, group) = (&self.cluster.host, GroupId::from(self.queue));
         // Treat a read error as an unreadable record: the replica may have just released it.
         for (anchor, position) in host.entries_after_snapshot(group) {
@@ -201,10 +211,14 @@ impl RestoreSources {
                 && let Some(payload) = self.fetch_payload(record).await?
             {
                 host.restore_entry(group, anchor, payload).await?;
+                check_deadline()?;
             }
         }
         let (mut next, mut batch, mut bytes) = (0, Vec::new(), 0);
-        while let Some((span, bodies)) = host.find_bodies(group, next..u64::MAX) {
+        let mut result = Ok(());
+        while result.is_ok()
+            && let Some((span, bodies)) = host.find_bodies(group, next..u64::MAX)
+        {
             tokio::task::consume_budget().await;
             next = bodies.index + 1;
             let mut seqs = Vec::new();
@@ -218,16 +232,23 @@ impl RestoreSources {
                 }
             }
             let entry = LogEnd { term: span.term, index: bodies.index };
-            for (key, body) in self.fetch_messages(entry, span.first, seqs).await? {
-                bytes += body.len();
-                batch.push((key, body));
-            }
+            result = self.fetch_messages(entry, span.first, seqs).await.and_then(|records| {
+                if records.is_empty() {
+                    return Ok(());
+                }
+                bytes += records.iter().map(|(_, body)| body.len()).sum::<usize>();
+                batch.extend(records);
+                check_deadline()
+            });
             if bytes >= BATCH_BYTES {
                 host.restore_bodies(group, std::mem::take(&mut batch)).await?;
                 bytes = 0;
             }
         }
-        if batch.is_empty() { Ok(()) } else { host.restore_bodies(group, batch).await }
+        if !batch.is_empty() {
+            host.restore_bodies(group, batch).await?;
+        }
+        result
     }
 
     /// Restores the records of a replica that has not been started. The caller must sync `log`.

@@ -226,7 +226,7 @@ async fn repair_member(
         log_step(queue, step);
     }
     if step == RepairStep::Keep && may_snapshot && others.values().all(|other| other.damaged) {
-        drop(timeout(REPAIR_TIMEOUT, repair_in_place(members, queue, member, &others)).await);
+        repair_in_place(members, queue, member, &others).await;
         return (step, RepairOutcome::SnapshotAttempted);
     }
     let repair = async {
@@ -265,9 +265,14 @@ async fn repair_in_place(
     others: &BTreeMap<NodeId, RaftMember>,
 ) {
     let cluster = &members.cluster;
-    if cluster.host.rewrite_log(queue.id.into()).await.is_err()
-        || cluster.alarms.local_alarms().disk
-    {
+    let snapshot = timeout(REPAIR_TIMEOUT, cluster.host.rewrite_log(queue.id.into())).await;
+    if snapshot.is_err() {
+        tracing::warn!(
+            vhost = %queue.vhost, queue = %queue.name,
+            "the snapshot of a damaged member timed out; copying its damaged records anyway"
+        );
+    }
+    if matches!(snapshot, Ok(Err(_))) || cluster.alarms.local_alarms().disk {
         return;
     }
     let reachable = queue.members.iter().filter(|other| others.contains_key(&other.node));
@@ -278,7 +283,8 @@ async fn repair_in_place(
     };
     let is_damaged =
         |position| cluster.host.damaged_streams().contains_record(member.stream, position);
-    if let Err(error) = sources.restore_running(member.stream, is_damaged).await {
+    let deadline = Some(Instant::now() + REPAIR_TIMEOUT);
+    if let Err(error) = sources.restore_running(member.stream, is_damaged, deadline).await {
         tracing::warn!(
             vhost = %queue.vhost, queue = %queue.name, %error,
             "failed to copy damaged records from the other members; retrying"
