@@ -47,6 +47,11 @@ impl State {
             out.queue = Some(queue);
             return Ok(());
         }
+        // The successor of a lost member continues its relocation, even under a new node ID.
+        let is_predecessor =
+            |member: &&Member| self.node(member.node).is_some_and(|old| old.name == host.name);
+        let replaces = replaces
+            .or_else(|| queue.members.iter().filter(is_predecessor).find_map(|old| old.replaces));
         // Queue and stream IDs share a counter, because the initial members use the queue ID as
         // their stream ID.
         self.last_queue_id += 1;
@@ -56,7 +61,6 @@ impl State {
         // All members have the same group address.
         let group = queue.members.first().map_or(0, |member| member.group);
         let member = Member::unstarted(StreamId(self.last_queue_id), node);
-        let replaces = queue.member(node).map_or(replaces, |lost| lost.replaces);
         changed.members.push(Member { group, replaces, ..member });
         out.created = true;
         out.queue = Some(self.change_members(changed, out));
@@ -196,10 +200,13 @@ mod tests {
     use crate::fixture::{StateExt, queue, state, table, text};
 
     fn add_node(state: &mut State, id: u64, role: NodeRole) {
-        let name = format!("n{id}").into();
+        add_named_node(state, id, &format!("n{id}"), role);
+    }
+
+    fn add_named_node(state: &mut State, id: u64, name: &str, role: NodeRole) {
         let put = PutNode {
             id,
-            name,
+            name: name.into(),
             address: String::new(),
             role,
             boot: 1,
@@ -411,17 +418,7 @@ mod tests {
         let (mut state, id) = cluster();
         let classic = state.apply(Command::DeclareQueue(queue("classic"))).unwrap().queue.unwrap();
         // Node 3 was wiped, so its previous incarnation is marked as lost.
-        let put = |id| PutNode {
-            id,
-            name: "n3".into(),
-            address: String::new(),
-            role: NodeRole::Full,
-            boot: 1,
-            boot_nonces: Vec::new(),
-            zone: None,
-            feature_level: None,
-        };
-        state.apply(Command::PutNode(put(33))).unwrap();
+        add_named_node(&mut state, 33, "n3", NodeRole::Full);
         for (queue, node, expected) in [
             (QueueId(999), 1, "no queue#999"),
             (classic.id, 1, "only quorum queues"),
@@ -451,6 +448,11 @@ mod tests {
         state.apply(Command::MemberLost(MemberRef::new(id, &new_member(&state)))).unwrap();
         state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 3 }).unwrap();
         assert_eq!(new_member(&state).replaces, Some(NodeId(2)));
+        // So does the member on a node that was wiped and has rejoined.
+        let mut wiped = state.clone();
+        add_named_node(&mut wiped, 33, "n3", NodeRole::Full);
+        let added = wiped.apply(Command::AddMember { queue: SerdeQueueId(id), node: 33 }).unwrap();
+        assert_eq!(added.queue.unwrap().member(NodeId(33)).unwrap().replaces, Some(NodeId(2)));
         state.apply(Command::RemoveMember(member_ref(id, 2, id.0))).unwrap();
         assert_eq!(new_member(&state).replaces, None);
     }
