@@ -4,4 +4,5 @@ pub(crate) mod amqp;
 pub(crate) mod http;
 
 pub(crate) const AMQP_PORT: u16 = 5672;
+pub(crate) const METRICS_PORT: u16 = 15692;
 pub(crate) const HTTP_PORT: u16 = 15672;

@@ -1,65 +1,166 @@
-//! Changes bindings and users during faults, and checks every node against the completed changes.
+//! Adds and deletes bindings, queues and users during faults, and compares the nodes with a model of
+//! the completed changes.
 
+use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all};
+use rand::seq::IndexedRandom;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::client::amqp::Client;
 use crate::client::http;
-use crate::entropy::sleep_up_to;
+use crate::entropy::{pick, sleep_up_to};
 use crate::operator::{Operator, QueueKind, health_check};
 use crate::trace;
+use crate::workload::repeat;
 use crate::world::{self, host};
 
+/// The destination of the bindings.
 const QUEUE: &str = "bound";
 /// Nodes that do not respond in this time are skipped.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
+/// The oldest object is deleted once this many exist.
+const MAX_OBJECTS: usize = 3;
+/// A node that returns is most likely to have missed one of this many latest changes.
+const RECENT_CHANGES: usize = 4;
 
-pub(crate) async fn declare(operator: &Operator) {
-    operator.declare_queue(QUEUE, QueueKind::Classic, json!({"x-max-length": 1})).await;
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Binding,
+    Queue(QueueKind),
+    User,
 }
 
-/// Adds a binding through `admin`, then adds and deletes a user.
-pub(crate) async fn change(operator: &Operator, admin: usize) -> Result<()> {
-    sleep_up_to(1000).await;
-    let name = &format!("model{}", world::now());
-    let path = format!("bindings/%2F/e/amq.direct/q/{QUEUE}");
-    http::request(admin, "POST", &path, &json!({"routing_key": name})).await?;
-    trace::count("bindings completed");
-    on_all_nodes(operator, async |node| check_binding(node, name).await).await;
-
-    let user = format!("users/{name}");
-    http::request(admin, "PUT", &user, &json!({"password": name, "tags": ""})).await?;
-    let permissions = json!({"configure": "", "write": "", "read": ""});
-    http::request(admin, "PUT", &format!("permissions/%2F/{name}"), &permissions).await?;
-    sleep_up_to(1000).await;
-    http::request(admin, "DELETE", &user, &Value::Null).await?;
-    on_all_nodes(operator, async |node| check_deleted_user(node, name).await).await;
-    Ok(())
+/// A completed creation or deletion. Names are never reused.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Change {
+    kind: Kind,
+    name: String,
+    exists: bool,
 }
 
-async fn on_all_nodes(operator: &Operator, check: impl AsyncFn(usize) -> Result<()>) {
-    join_all(operator.nodes().into_iter().map(|node| timeout(CHECK_TIMEOUT, check(node)))).await;
+pub(crate) struct Definitions<'a> {
+    operator: &'a Operator,
+    /// The last change of each object, oldest first. An object is left out while it is being changed,
+    /// and for good if that fails, because the change may still take effect.
+    model: RefCell<Vec<Change>>,
+    pub(crate) is_changing: Cell<bool>,
 }
 
-/// A node may nack a message for a completed binding, but must not take it for unroutable.
-async fn check_binding(node: usize, key: &str) -> Result<()> {
+impl<'a> Definitions<'a> {
+    pub(crate) async fn declare(operator: &'a Operator) -> Self {
+        operator.declare_queue(QUEUE, QueueKind::Classic, json!({"x-max-length": 1})).await;
+        Self { operator, model: RefCell::default(), is_changing: Cell::new(true) }
+    }
+
+    /// Runs an administrator forever, and a client that checks earlier changes.
+    pub(crate) async fn run(&self) {
+        let recheck = async |node| {
+            sleep_up_to(500).await;
+            let recent: Vec<_> =
+                self.model.borrow().iter().rev().take(RECENT_CHANGES).cloned().collect();
+            let Some(change) = recent.choose(&mut rand::rng()) else { return Ok(()) };
+            timeout(CHECK_TIMEOUT, self.check(node, change)).await?
+        };
+        join(
+            repeat(self.operator, &self.is_changing, async |node| self.change(node).await),
+            repeat(self.operator, &self.is_changing, recheck),
+        )
+        .await;
+    }
+
+    /// Makes one change through `admin`, and at once checks every node.
+    async fn change(&self, admin: usize) -> Result<()> {
+        sleep_up_to(1000).await;
+        let change = match self.take_surplus_object() {
+            Some(object) => delete(admin, object).await?,
+            None => self.create(admin).await?,
+        };
+        trace::count("definitions changed");
+        self.model.borrow_mut().push(change.clone());
+        let check = |node| timeout(CHECK_TIMEOUT, self.check(node, &change));
+        join_all(self.operator.nodes().into_iter().map(check)).await;
+        Ok(())
+    }
+
+    fn take_surplus_object(&self) -> Option<Change> {
+        let mut model = self.model.borrow_mut();
+        let oldest = model.iter().position(|change| change.exists)?;
+        let count = model.iter().filter(|change| change.exists).count();
+        (count >= MAX_OBJECTS).then(|| model.remove(oldest))
+    }
+
+    async fn create(&self, admin: usize) -> Result<Change> {
+        let name = format!("model{}", world::now());
+        let kind = pick(&[Kind::Binding, Kind::Queue(self.operator.random_kind()), Kind::User]);
+        match kind {
+            Kind::Binding => {
+                let path = format!("bindings/%2F/e/amq.direct/q/{QUEUE}");
+                http::request(admin, "POST", &path, &json!({"routing_key": name})).await?;
+            }
+            Kind::Queue(kind) => {
+                // An unreplicated queue on the victim would be lost.
+                let node =
+                    if kind == QueueKind::Classic { self.operator.intact_node() } else { admin };
+                let body = kind.declaration(self.operator.full_size(kind));
+                http::request(node, "PUT", &format!("queues/%2F/{name}"), &body).await?;
+            }
+            Kind::User => {
+                let user = json!({"password": name, "tags": ""});
+                http::request(admin, "PUT", &format!("users/{name}"), &user).await?;
+                let grant = json!({"configure": "", "write": "", "read": ""});
+                http::request(admin, "PUT", &format!("permissions/%2F/{name}"), &grant).await?;
+            }
+        }
+        Ok(Change { kind, name, exists: true })
+    }
+
+    /// A node that is ready must know every completed change. Any other may nack a message for an
+    /// object that exists, but must not take it for unroutable.
+    async fn check(&self, node: usize, change: &Change) -> Result<()> {
+        if !change.exists {
+            health_check(node, "ready-to-serve-clients").await?;
+        }
+        let exists = match change.kind {
+            Kind::Binding => is_routable(node, "amq.direct", &change.name).await?,
+            Kind::Queue(_) => is_routable(node, "", &change.name).await?,
+            // A refused login looks like any other closed connection, and proves nothing.
+            Kind::User => Client::connect(node, &change.name).await.map(|_| true)?,
+        };
+        trace::count("definitions checked");
+        let is_superseded = !self.model.borrow().contains(change);
+        assert!(
+            exists == change.exists || is_superseded,
+            "node {} ignored the completed {change:?}",
+            host(node).name
+        );
+        Ok(())
+    }
+}
+
+async fn delete(admin: usize, Change { kind, name, .. }: Change) -> Result<Change> {
+    let path = match kind {
+        Kind::Binding => format!("bindings/%2F/e/amq.direct/q/{QUEUE}/{name}"),
+        Kind::Queue(_) => format!("queues/%2F/{name}"),
+        Kind::User => format!("users/{name}"),
+    };
+    http::request(admin, "DELETE", &path, &Value::Null).await?;
+    Ok(Change { kind, name, exists: false })
+}
+
+/// Returns whether a message is accepted rather than returned. Fails if it is nacked.
+async fn is_routable(node: usize, exchange: &str, key: &str) -> Result<bool> {
     let mut client = Client::connect(node, "guest").await?;
     client.select_confirms().await?;
-    client.publish("amq.direct", key, vec![0]).await?;
-    let confirm = client.next_confirm().await;
-    let is_returned = confirm.as_ref().is_err_and(|error| error.to_string() == "NO_ROUTE");
-    assert!(!is_returned, "node {} ignored the completed binding {key}", host(node).name);
-    ensure!(confirm?.is_ack);
-    Ok(())
-}
-
-async fn check_deleted_user(node: usize, user: &str) -> Result<()> {
-    health_check(node, "ready-to-serve-clients").await?;
-    let is_admitted = Client::connect(node, user).await.is_ok();
-    assert!(!is_admitted, "node {} is ready, but admitted the deleted {user}", host(node).name);
-    Ok(())
+    client.publish(exchange, key, vec![0]).await?;
+    match client.next_confirm().await {
+        Err(error) if error.to_string() == "NO_ROUTE" => Ok(false),
+        confirm => {
+            ensure!(confirm?.is_ack, "a publish was nacked");
+            Ok(true)
+        }
+    }
 }

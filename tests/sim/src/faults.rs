@@ -1,6 +1,8 @@
 //! Faults and administrative operations. Each ends by itself and leaves its nodes started.
 
 mod damage;
+mod exhaustion;
+mod minority;
 pub(crate) mod with_assertions;
 mod wrong_clock;
 
@@ -45,6 +47,7 @@ faults! {
     ClockJump,
     FullDisk,
     SlowDisk,
+    MemoryAlarm,
     Drain,
     /// Adds or removes a quorum queue member, moves a leader or takes a snapshot.
     ReplicaOperation,
@@ -58,6 +61,10 @@ faults! {
     StartWithoutMajority,
     /// A node boots with a clock that is hours wrong.
     WrongClock,
+    /// Backlogs grow until the disk alarm blocks publishers.
+    DiskAlarm,
+    /// Likewise with the alarm disabled, until the journals are full.
+    FullJournal,
     Join,
     /// A node of an earlier cluster with the same name and secret starts.
     ForeignNode,
@@ -65,7 +72,10 @@ faults! {
     BystanderIsolation,
     LastingPartialPartition,
     SplitPair,
-    HungPairDisk,
+    /// A queue is declared while one node is down. Then another fails, and the first returns.
+    MinorityFailure,
+    /// The whole disk of one node hangs, or only its metadata store.
+    HungDisk,
     /// A node learns of the failover of its pair while it is still restoring its queues.
     SlowStart,
     InterruptedPromotion,
@@ -86,6 +96,11 @@ impl Fault {
 
     fn is_local(self) -> bool {
         self < Self::Blackout
+    }
+
+    /// Whether the fault brings its own clients, because it must account for all disk usage.
+    pub(crate) fn runs_alone(self) -> bool {
+        matches!(self, Self::DiskAlarm | Self::FullJournal)
     }
 
     pub(crate) fn applies_to(self, nodes: usize) -> bool {
@@ -211,6 +226,7 @@ async fn inject_local(operator: &Operator, fault: Fault, node: usize) -> bool {
             host.disk_latency.set(latency);
             return host.disk.borrow().steps() > steps;
         }
+        Fault::MemoryAlarm => return with_assertions::raise_memory_alarm(node).await,
         Fault::Drain => {
             let post = async |action| {
                 http::request(
@@ -340,8 +356,10 @@ async fn inject_global(operator: &Operator, fault: Fault) -> bool {
         Fault::ForeignNode => return with_assertions::start_foreign_node(operator).await,
         Fault::BystanderIsolation => return with_assertions::isolate_bystander(operator).await,
         Fault::RestartAfterExpiry => return with_assertions::restart_after_expiry(operator).await,
-        Fault::LastingPartialPartition => return with_assertions::cut_one_link(operator).await,
-        Fault::HungPairDisk => return with_assertions::hang_pair_disk(operator).await,
+        Fault::LastingPartialPartition => return minority::cut_one_link(operator).await,
+        Fault::MinorityFailure => return minority::fail_in_turn(operator).await,
+        Fault::HungDisk => return minority::hang_disk(operator).await,
+        Fault::DiskAlarm | Fault::FullJournal => exhaustion::run(operator).await,
         Fault::SlowStart => return with_assertions::start_slowly(operator).await,
         Fault::SplitPair => return with_assertions::split_pair(operator).await,
         Fault::InterruptedPromotion => return with_assertions::interrupt_promotion(operator).await,

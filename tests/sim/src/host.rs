@@ -24,6 +24,7 @@ use runtime::env::{Connecting, Env, Task};
 use runtime::net::TcpListener;
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
+use tokio::task;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::entropy::sleep_up_to;
@@ -85,6 +86,14 @@ pub(crate) struct Host {
     pub(crate) disk_latency: Cell<u64>,
     /// Blocking operations do not complete before this world time.
     pub(crate) disk_hung_until: Cell<u64>,
+    /// While set, the blocking operations of the task that writes the metadata store do not complete.
+    pub(crate) is_store_hung: Cell<bool>,
+    /// The task whose blocking operation runs, or ran last.
+    blocking_caller: Cell<Option<task::Id>>,
+    /// The task that has last written to the metadata store.
+    store_writer: Cell<Option<task::Id>>,
+    /// The memory usage that the node measures.
+    pub(crate) resident_bytes: Cell<u64>,
     /// Delays the next blocking operation that start-up awaits while peers can already connect.
     pub(crate) startup_delay: Cell<Option<Duration>>,
     /// The probability that a task is preempted before it is polled.
@@ -111,6 +120,10 @@ impl Host {
             disk: RefCell::new(SimDisk::new(rand::random())),
             disk_latency: Cell::new(0),
             disk_hung_until: Cell::new(0),
+            is_store_hung: Cell::new(false),
+            blocking_caller: Cell::new(None),
+            store_writer: Cell::new(None),
+            resident_bytes: Cell::new(0),
             startup_delay: Cell::new(None),
             stall_rate: Cell::new(0.0),
             clock_skew: Cell::new(0),
@@ -162,6 +175,11 @@ impl Host {
     /// Replaces the disk of a stopped host with an empty one.
     pub(crate) fn wipe(&self) {
         self.disk.replace(SimDisk::new(rand::random()));
+    }
+
+    fn is_hung(&self, caller: Option<task::Id>) -> bool {
+        let is_store_writer = caller.is_some() && caller == self.store_writer.get();
+        world::now() < self.disk_hung_until.get() || (is_store_writer && self.is_store_hung.get())
     }
 
     async fn exited(&self) {
@@ -231,24 +249,32 @@ impl Env for Host {
                 ready!(stall.as_mut().poll(cx));
             }
             stall = None;
-            task.as_mut().poll(cx)
+            // Only blocking operations can hang here, but on a real disk this would stall a worker.
+            let disk_steps = || world::current().disk.borrow().steps();
+            let (before, poll) = (disk_steps(), task.as_mut().poll(cx));
+            if disk_steps() != before {
+                tracing::warn!("TEMP worker io");
+                crate::trace::count("TEMP worker io");
+            }
+            poll
         }))
     }
 
     fn wrap_blocking(&self, work: Task) -> Task {
         let latency = self.disk_latency.get();
         // Start-up runs in the main future, which is not a task.
-        let is_startup =
-            tokio::task::try_id().is_none() && world::network().is_listening(self.index);
+        let caller = task::try_id();
+        let is_startup = caller.is_none() && world::network().is_listening(self.index);
         let delay = if is_startup { self.startup_delay.take() } else { None };
         Box::pin(async move {
             if let Some(delay) = delay {
                 sleep(delay).await;
             }
-            while world::now() < world::current().disk_hung_until.get() {
+            while world::current().is_hung(caller) {
                 sleep(Duration::from_millis(50)).await;
             }
             sleep_up_to(latency).await;
+            world::current().blocking_caller.set(caller);
             work.await
         })
     }

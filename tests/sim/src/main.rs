@@ -10,10 +10,12 @@
 //!                                             ├─ shovel
 //!                                             ├─ stream
 //!                                             ├─ faults
+//!                                             ├─ baseline
 //!                                             └─ operator
 //!  world ─► steps each host (clock, disk, store) and the network
 //! ```
 
+mod baseline;
 mod client;
 mod deduplication;
 mod definitions;

@@ -113,8 +113,17 @@ impl Network {
     /// Blocks traffic in the given directions until `duration` completes. Returns whether data was
     /// held back.
     pub(crate) async fn block(&self, directions: &[(usize, usize)], duration: impl Future) -> bool {
-        self.blocked.borrow_mut().extend(directions);
+        self.start_blocking(directions);
         duration.await;
+        self.stop_blocking(directions)
+    }
+
+    pub(crate) fn start_blocking(&self, directions: &[(usize, usize)]) {
+        self.blocked.borrow_mut().extend(directions);
+    }
+
+    /// Returns whether data was held back.
+    pub(crate) fn stop_blocking(&self, directions: &[(usize, usize)]) -> bool {
         let mut blocked = self.blocked.borrow_mut();
         for direction in directions {
             let index = blocked.iter().position(|other| other == direction).expect("added above");

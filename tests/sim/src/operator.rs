@@ -46,12 +46,23 @@ impl QueueKind {
 
 /// Retries `attempt` until it succeeds. Fails the run if that takes too long.
 pub(crate) async fn eventually<T>(goal: &str, attempt: impl AsyncFn() -> Result<T>) -> T {
+    retry(goal, RECOVERY_TIMEOUT, ATTEMPT_TIMEOUT, attempt).await
+}
+
+/// Like [`eventually`], with other limits for all attempts and for each.
+pub(crate) async fn retry<T>(
+    goal: &str,
+    limit: Duration,
+    attempt_limit: Duration,
+    attempt: impl AsyncFn() -> Result<T>,
+) -> T {
     let started_at = Instant::now();
     loop {
-        match timeout(ATTEMPT_TIMEOUT, attempt()).await.context("timed out").flatten() {
+        match timeout(attempt_limit, attempt()).await.context("timed out").flatten() {
             Ok(value) => return value,
             Err(error) => {
-                assert!(started_at.elapsed() < RECOVERY_TIMEOUT, "failed to {goal}: {error:#}");
+                tracing::debug!("failed to {goal}: {error:#}");
+                assert!(started_at.elapsed() < limit, "failed to {goal}: {error:#}")
             }
         }
         sleep(Duration::from_millis(200) + started_at.elapsed() / 8).await;
@@ -115,6 +126,26 @@ impl Operator {
             http::request(self.intact_node(), method, path, &body).await
         })
         .await;
+    }
+
+    /// Deletes an object, which an attempt that timed out may already have done.
+    pub(crate) async fn delete(&self, path: &str) {
+        eventually("delete an object", async || {
+            let result = http::request(self.intact_node(), "DELETE", path, &Value::Null).await;
+            let is_absent =
+                |error: &anyhow::Error| error.root_cause().to_string().starts_with("404");
+            result.map(drop).or_else(|error| if is_absent(&error) { Ok(()) } else { Err(error) })
+        })
+        .await;
+    }
+
+    /// Returns the arguments that give a queue of `kind` as many members as the reconciler would.
+    pub(crate) fn full_size(&self, kind: QueueKind) -> Value {
+        match kind {
+            QueueKind::Quorum => json!({"x-quorum-initial-group-size": self.plan.group_size}),
+            QueueKind::Stream => json!({"x-initial-cluster-size": self.plan.group_size}),
+            QueueKind::Classic | QueueKind::Paired => json!({}),
+        }
     }
 
     pub(crate) async fn declare_queue(&self, name: &str, kind: QueueKind, arguments: Value) {

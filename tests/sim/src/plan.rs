@@ -5,7 +5,7 @@ use broker::config::{Config, sources};
 use journal::sim::SimRng;
 use rand::seq::IteratorRandom;
 
-use crate::client::{AMQP_PORT, HTTP_PORT};
+use crate::client::{AMQP_PORT, HTTP_PORT, METRICS_PORT};
 use crate::entropy::{one_in, pick};
 use crate::faults::Fault;
 use crate::network::address;
@@ -33,7 +33,9 @@ pub(crate) struct Plan {
     pub(crate) deduplication_seed: Option<u64>,
     /// The seed of the stream workload, if the run includes it.
     pub(crate) stream_seed: Option<u64>,
-    segment_size: u64,
+    pub(crate) segment_size: u64,
+    /// The threshold of the disk alarm in bytes, or 0 if it is disabled.
+    pub(crate) disk_free_limit: u64,
     settings: Vec<String>,
 }
 
@@ -43,8 +45,15 @@ impl Plan {
         let mut sizes = vec![1, 2, 3, 3, 3, 3, 3, 4, 5];
         sizes.retain(|nodes| first_fault.applies_to(*nodes));
         let nodes = pick(&sizes);
-        let faults: Vec<_> =
-            Fault::ALL.iter().copied().filter(|fault| *fault == first_fault || one_in(3)).collect();
+        let is_enabled = |fault: &Fault| {
+            *fault == first_fault || (!first_fault.runs_alone() && !fault.runs_alone() && one_in(3))
+        };
+        let faults: Vec<_> = Fault::ALL.iter().copied().filter(is_enabled).collect();
+        let has_disk_alarm = match first_fault {
+            Fault::DiskAlarm => true,
+            Fault::FullJournal => false,
+            _ => one_in(2),
+        };
         // Only the periodic pass replaces a member that the operator has removed.
         let removes_member =
             |fault: &Fault| matches!(fault, Fault::ReplicaOperation | Fault::InterruptedPromotion);
@@ -79,7 +88,7 @@ impl Plan {
                 nodes >= 3
                     && (matches!(
                         first_fault,
-                        Fault::SplitPair | Fault::HungPairDisk | Fault::SlowStart
+                        Fault::SplitPair | Fault::HungDisk | Fault::SlowStart
                     ) || !one_in(3))
             }),
             first_fault,
@@ -90,7 +99,8 @@ impl Plan {
             deduplication_seed: key_rng.one_in(3).then(|| key_rng.next_u64()),
             stream_seed: stream_rng.one_in(3).then(|| stream_rng.next_u64()),
             // Below the configurable minimum, so that short runs reach compaction and snapshots.
-            segment_size: pick(&[128 << 10, 512 << 10]),
+            segment_size: if first_fault.runs_alone() || one_in(2) { 128 << 10 } else { 512 << 10 },
+            disk_free_limit: if has_disk_alarm { 1536 << 10 } else { 0 },
             settings,
         }
     }
@@ -111,11 +121,11 @@ impl Plan {
             format!("node.name={}", world::host(node).name),
             format!("listeners.amqp={}", address(node, AMQP_PORT)),
             format!("listeners.http={}", address(node, HTTP_PORT)),
+            format!("listeners.metrics={}", address(node, METRICS_PORT)),
+            format!("disk.free_limit={}", self.disk_free_limit),
+            "data_dir=/data".into(),
+            "loopback_users=[]".into(),
         ]);
-        settings.extend(
-            ["data_dir=/data", "listeners.metrics=none", "loopback_users=[]", "disk.free_limit=0"]
-                .map(Into::into),
-        );
         if members.len() > 1 {
             let peer = |&node| format!("{}@{}", world::host(node).name, address(node, PEER_PORT));
             settings.extend([

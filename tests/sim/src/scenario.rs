@@ -1,4 +1,5 @@
-//! One run: form a cluster, inject faults under load, then check health, progress and delivery.
+//! One run: form a cluster, inject faults under load, then check health, progress, delivery and
+//! resource usage.
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -7,10 +8,11 @@ use futures_util::future::{join_all, join4, join5};
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
+use crate::baseline;
 use crate::client::amqp::Client;
 use crate::client::http;
 use crate::deduplication::DeduplicationFlow;
-use crate::definitions;
+use crate::definitions::Definitions;
 use crate::delayed::DelayedFlow;
 use crate::entropy::{one_in, pick, sleep_up_to};
 use crate::faults::{self, Fault};
@@ -25,6 +27,16 @@ pub(crate) async fn run(plan: Plan) {
     tracing::info!("{plan:?}");
     let operator = &Operator::new(plan);
     form_cluster(operator).await;
+    if operator.plan.first_fault.runs_alone() {
+        faults::inject(operator, operator.plan.first_fault).await;
+    } else {
+        Box::pin(run_workloads(operator)).await;
+    }
+    baseline::check(operator).await;
+}
+
+/// Runs the clients during and after the faults, and disconnects them at the end.
+async fn run_workloads(operator: &Operator) {
     let mut flows = vec![Flow::declare(operator, "flow0".into(), QueueKind::Quorum).await];
     let kind = operator.plan.pair.map_or(operator.random_kind(), |_| QueueKind::Paired);
     flows.push(Flow::declare(operator, "flow1".into(), kind).await);
@@ -37,7 +49,7 @@ pub(crate) async fn run(plan: Plan) {
         )
         .await;
     operator.declare_queue("restricted", operator.random_kind(), json!({})).await;
-    definitions::declare(operator).await;
+    let definitions = Definitions::declare(operator).await;
     let delayed = Box::pin(DelayedFlow::declare(operator)).await;
     let shovel = Box::pin(ShovelFlow::declare(operator)).await;
     let deduplication = Box::pin(DeduplicationFlow::declare(operator)).await;
@@ -49,7 +61,6 @@ pub(crate) async fn run(plan: Plan) {
     check.await.expect("a new queue does not respond").expect("a client failed without a fault");
 
     let (has_churn, has_revocations) = (Cell::new(one_in(2)), Cell::new(one_in(3)));
-    let has_changes = Cell::new(true);
     let clients = join5(
         join_all(flows.iter().map(|flow| flow.run(operator))),
         repeat(operator, &has_churn, async |node| workload::churn(operator, node).await),
@@ -58,7 +69,7 @@ pub(crate) async fn run(plan: Plan) {
         }),
         join_all(delayed.iter().map(DelayedFlow::run)),
         join4(
-            repeat(operator, &has_changes, async |node| definitions::change(operator, node).await),
+            definitions.run(),
             join_all(shovel.iter().map(ShovelFlow::run)),
             join_all(deduplication.iter().map(DeduplicationFlow::run)),
             join_all(stream.iter().map(StreamFlow::run)),
@@ -68,7 +79,7 @@ pub(crate) async fn run(plan: Plan) {
         sleep_up_to(2000).await;
         inject_faults(operator).await;
         has_churn.set(false);
-        has_changes.set(false);
+        definitions.is_changing.set(false);
         has_revocations.set(false);
         if let Some(delayed) = &delayed {
             delayed.is_publishing.set(false);

@@ -19,20 +19,32 @@ pub(crate) struct Options {
     /// The number of seeds; by default one for each kind of fault.
     #[arg(env = "SIM_SEEDS", default_value_t = Fault::ALL.len() as u64)]
     count: u64,
+    /// Run only seeds that begin with this kind of fault, such as `DiskAlarm`.
+    #[arg(long, env = "SIM_FAULT", value_parser = parse_fault)]
+    fault: Option<Fault>,
     /// Stop after the first failure.
     #[arg(long, env = "SIM_FAIL_FAST")]
     fail_fast: bool,
 }
 
-/// Fails if a seed fails, or if a sweep with a seed for each kind of fault missed one.
+fn parse_fault(name: &str) -> Result<Fault, String> {
+    let fault = Fault::ALL.iter().find(|fault| format!("{fault:?}") == name);
+    fault.copied().ok_or_else(|| format!("expected one of {:?}", Fault::ALL))
+}
+
+/// Fails if a seed fails, or if a kind of fault had no effect although it was selected or the sweep
+/// had a seed for each kind.
 pub(crate) fn run(options: &Options) -> ExitCode {
     let (end, kinds) = (options.first + options.count, Fault::ALL.len() as u64);
-    let seeds = Mutex::new(options.first..end);
+    let is_selected = |fault| options.fault.is_none_or(|selected| selected == fault);
+    let seeds = (options.first..).filter(|seed| is_selected(Fault::first_for_seed(*seed)));
+    let seeds = Mutex::new(seeds.zip(0..options.count).map(|(seed, _)| seed));
     let counts = Mutex::new(BTreeMap::<String, u64>::new());
     let has_failed = || counts.lock().contains_key("seeds failed");
     let next_seed = || seeds.lock().next().filter(|_| !(options.fail_fast && has_failed()));
+    let is_expected = |fault| options.fault.map_or(options.count >= kinds, |only| only == fault);
     let is_missed =
-        |fault: Fault| options.count >= kinds && !counts.lock().contains_key(&format!("{fault:?}"));
+        |fault: Fault| is_expected(fault) && !counts.lock().contains_key(&format!("{fault:?}"));
     let run_and_count = |seed| {
         for (name, count) in run_seed(seed) {
             *counts.lock().entry(name).or_default() += count;

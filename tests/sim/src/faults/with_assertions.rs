@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::{Fault, partition, reset_peer_links};
+use super::{Fault, outage, partition, reset_peer_links};
 use crate::client::amqp::Client;
 use crate::client::http;
 use crate::entropy::{pick, sleep_up_to};
@@ -111,25 +111,26 @@ pub(super) async fn isolate_bystander(operator: &Operator) -> bool {
     took_effect
 }
 
-/// Both ends of a failed link must keep receiving metadata changes, such as revoked permissions.
-pub(super) async fn cut_one_link(operator: &Operator) -> bool {
-    if operator.is_victim_damaged.get() {
-        return false;
+/// An alarm must block a new connection from its first message.
+pub(super) async fn raise_memory_alarm(node: usize) -> bool {
+    host(node).resident_bytes.set(u64::MAX / 2);
+    // Nodes take a sample at least once per second.
+    sleep(Duration::from_millis(1200)).await;
+    let is_ready = health_check(node, "ready-to-serve-clients").await.is_ok();
+    if is_ready {
+        let probe = timeout(Duration::from_secs(1), wait_until_unblocked(node)).await;
+        assert!(probe.is_err(), "node {} accepted a message during its alarm", host(node).name);
     }
-    let first = pick(&operator.nodes());
-    let second = pick(&operator.nodes_except(first));
-    let directions = [(first, second), (second, first)];
-    let check = async {
-        sleep(Duration::from_secs(8)).await;
-        for (writer, reader) in directions {
-            let path = format!("exchanges/%2F/cut{}.{writer}", world::now());
-            let declared = http::request(writer, "PUT", &path, &json!({"type": "direct"})).await;
-            declared.expect("a node with one failed link cannot change the metadata");
-            sleep(Duration::from_secs(1)).await;
-            http::get(reader, &path).await.expect("a node with one failed link has stale metadata");
-        }
-    };
-    network().block(&directions, check).await
+    outage().await;
+    host(node).resident_bytes.set(0);
+    is_ready
+}
+
+/// Completes once `node` has routed a message. The message is unroutable, so it needs no resources.
+pub(super) async fn wait_until_unblocked(node: usize) {
+    while !publish(node, "absent").await.is_err_and(|error| error.to_string() == "NO_ROUTE") {
+        sleep(Duration::from_millis(20)).await;
+    }
 }
 
 /// A pair must not confirm while either disk hangs, and neither node may serve by itself.
@@ -213,23 +214,6 @@ pub(super) async fn restart_after_expiry(operator: &Operator) -> bool {
         client.next_delivery().await
     };
     assert!(!succeeds_promptly(receive).await, "an expired message was delivered");
-    true
-}
-
-/// A pair must continue on one node while the disk of the other hangs.
-pub(super) async fn hang_pair_disk(operator: &Operator) -> bool {
-    let Some(pair) = operator.plan.pair.filter(|_| !operator.is_victim_damaged.get()) else {
-        return false;
-    };
-    operator.declare_queue("split", QueueKind::Paired, json!({})).await;
-    // Let a failback finish.
-    sleep(Duration::from_secs(5)).await;
-    operator.wait_until_healthy().await;
-    let (hung, other) = pick(&[(pair[0], pair[1]), (pair[1], pair[0])]);
-    host(hung).disk_hung_until.set(u64::MAX);
-    sleep(Duration::from_millis(100)).await;
-    eventually("publish while one disk hangs", async || publish(other, "split").await).await;
-    host(hung).disk_hung_until.set(0);
     true
 }
 

@@ -14,6 +14,8 @@ use journal::atomic_file;
 use metadata::store::{KvStore, MemoryStore, ScanVisitor, StoreError, WriteOp};
 use runtime::disk::{self, Disk};
 
+use crate::world;
+
 /// The state at the last flush. Damage to it fails the open.
 const TABLE: &str = "table";
 /// Later batches. They are replayed up to the first damaged one.
@@ -55,7 +57,7 @@ impl Platform for SimPlatform {
     }
 
     fn resident_bytes(&self) -> io::Result<u64> {
-        Ok(0)
+        Ok(world::current().resident_bytes.get())
     }
 
     fn free_bytes(&self, data_dir: &Path) -> io::Result<u64> {
@@ -82,6 +84,7 @@ impl KvStore for Store {
     }
 
     fn write(&self, batch: Vec<WriteOp>) -> Result<(), StoreError> {
+        world::current().store_writer.set(world::current().blocking_caller.get());
         self.log()
             .and_then(|log| log.write_at(&encode(&batch), log.length()?))
             .map_err(store_error)?;

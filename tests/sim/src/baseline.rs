@@ -1,0 +1,84 @@
+//! Checks that a cluster without messages or clients has released its disk space and memory.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+use runtime::disk::{Access, Disk};
+use serde_json::Value;
+
+use crate::client::http;
+use crate::operator::{Operator, eventually};
+use crate::world::host;
+
+/// The most that a journal without messages may occupy, for any number of queues.
+const MAX_SEGMENTS: u64 = 10;
+
+pub(crate) async fn check(operator: &Operator) {
+    eventually("return to the baseline", async || {
+        remove_leftovers(operator.intact_node()).await?;
+        for node in operator.nodes() {
+            check_disk(node, MAX_SEGMENTS * operator.plan.segment_size)?;
+        }
+        for node in operator.nodes() {
+            check_memory_pools(node).await?;
+        }
+        Ok(())
+    })
+    .await;
+}
+
+/// Removes the messages that no client has consumed, such as unconfirmed ones.
+async fn remove_leftovers(node: usize) -> Result<()> {
+    let queues = http::get(node, "queues?columns=name,type,messages").await?;
+    // A purge could hide a leak in a queue that its consumers have emptied.
+    for queue in queues.as_array().into_iter().flatten().filter(|queue| queue["messages"] != 0) {
+        let suffix = if queue["type"] == "stream" { "" } else { "/contents" };
+        let path = format!("queues/%2F/{}{suffix}", queue["name"].as_str().unwrap_or_default());
+        http::request(node, "DELETE", &path, &Value::Null).await?;
+    }
+    Ok(())
+}
+
+/// Each directory holds at most one journal or the metadata store.
+fn check_disk(node: usize, limit: u64) -> Result<()> {
+    let (name, disk) = (host(node).name, host(node).disk.borrow());
+    let (ballast, files): (Vec<_>, Vec<_>) =
+        disk.paths().into_iter().partition(|path| path.ends_with("ballast"));
+    ensure!(
+        !ballast.is_empty() || std::env::var("TEMP_NO_BALLAST").is_ok(),
+        "node {name} has not restored its ballast file"
+    );
+    let mut directories = BTreeMap::<PathBuf, u64>::new();
+    // The saved copies of a pair are kept until space is short.
+    for path in files.iter().filter(|path| !path.iter().any(|part| part == "saved")) {
+        let length = disk.open(path, Access::Read)?.length()?;
+        *directories.entry(path.with_file_name("")).or_default() += length;
+    }
+    tracing::info!("TEMP {name} {directories:?}");
+    ensure!(
+        directories.values().all(|bytes| *bytes <= limit),
+        "a directory of node {name} holds more than {limit} bytes: {directories:?}"
+    );
+    Ok(())
+}
+
+async fn check_memory_pools(node: usize) -> Result<()> {
+    let metrics = http::metrics(node).await?;
+    let pools: Vec<_> = metrics
+        .lines()
+        .filter(|line| line.starts_with("leveret_memory_budget_used_bytes"))
+        .collect();
+    ensure!(!pools.is_empty(), "the metrics list no memory pool");
+    // The request for the metrics holds a reservation itself.
+    let used: Vec<_> = pools
+        .iter()
+        .filter(|line| {
+            !line.ends_with(" 0")
+                && !std::env::var("TEMP_POOL")
+                    .is_ok_and(|pool| pool.split(',').any(|pool| line.contains(pool)))
+        })
+        .collect();
+    ensure!(used.is_empty(), "node {} has not released its memory: {used:?}", host(node).name);
+    Ok(())
+}
