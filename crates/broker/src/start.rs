@@ -587,8 +587,8 @@ impl OpenedStorage {
             settings: node.config.journal,
         };
         let (stop_pairs, stop_pairs_rx) = oneshot::channel();
-        let alarm_forwarder =
-            forward_alarms(alarms, Arc::clone(&resource_alarms), data_dir.clone());
+        let alarm_forwarder = forward_alarms(alarms, Arc::clone(&resource_alarms));
+        let ballast = ballast::maintain(data_dir.clone());
         let queue_reaper = Arc::clone(&gateway).run_queue_reaper(delete_rx);
         let losses = integrity::record_discards(data_dir.clone(), Arc::clone(&totals.discards));
         let limits = node.resource_limits.subscribe();
@@ -606,6 +606,7 @@ impl OpenedStorage {
             spawn_critical("resource monitor", failed, monitor),
             spawn_critical("shovel supervisor", failed, Arc::clone(&node).run_shovels()),
             spawn_critical("alarm forwarder", failed, alarm_forwarder),
+            spawn_critical("ballast", failed, ballast),
         ];
         tasks.extend(components.tasks);
         let repair_tasks = [
@@ -650,23 +651,9 @@ fn highest_seq(recovery: &Recovery, stream: StreamId) -> Seq {
     info.map_or(Seq(0), |info| info.highest_seq)
 }
 
-/// Also restores the ballast file, at first and whenever an alarm has ended.
-async fn forward_alarms(
-    mut alarms: watch::Receiver<Alarms>,
-    resource_alarms: Arc<ResourceAlarms>,
-    data_dir: PathBuf,
-) {
-    let mut sampled = Alarms::default();
-    loop {
-        if !sampled.any() {
-            let data_dir = data_dir.clone();
-            runtime::task::spawn_blocking(move || ballast::restore(&*disk::current(), &data_dir));
-        }
-        if alarms.changed().await.is_err() {
-            return;
-        }
-        sampled = *alarms.borrow_and_update();
-        resource_alarms.set_sampled(sampled);
+async fn forward_alarms(mut alarms: watch::Receiver<Alarms>, resource_alarms: Arc<ResourceAlarms>) {
+    while alarms.changed().await.is_ok() {
+        resource_alarms.set_sampled(*alarms.borrow_and_update());
     }
 }
 

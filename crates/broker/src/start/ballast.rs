@@ -4,13 +4,15 @@
 //! fill the disk.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use journal::disk::{Access, Disk};
+use journal::disk::{self, Access, Disk};
 
 const FILE: &str = "ballast";
 /// Twice the write buffer of the metadata store, which RocksDB may flush when it opens.
 const BYTES: u64 = 2 << 20;
+const RESTORE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Deletes the file if the disk lacks the space for a start. Blocks.
 pub(super) fn release_if_needed(disk: &dyn Disk, directory: &Path) {
@@ -23,8 +25,17 @@ pub(super) fn release_if_needed(disk: &dyn Disk, directory: &Path) {
     }
 }
 
+/// Creates the file whenever it is missing and there is space. Runs until it is cancelled.
+pub(super) async fn maintain(directory: PathBuf) {
+    loop {
+        let directory = directory.clone();
+        drop(runtime::task::spawn_blocking(move || restore(&*disk::current(), &directory)).await);
+        tokio::time::sleep(RESTORE_INTERVAL).await;
+    }
+}
+
 /// Creates the file, unless it exists or the disk is almost full. Blocks.
-pub(super) fn restore(disk: &dyn Disk, directory: &Path) {
+fn restore(disk: &dyn Disk, directory: &Path) {
     let path = directory.join(FILE);
     let write = || -> io::Result<()> {
         let length = disk.open(&path, Access::Read).and_then(|file| file.length());
