@@ -9,6 +9,7 @@
 //! not survive a restart. Quorum queue members stay on the node and keep voting.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use admin_api::members::DrainReport;
 use metadata::command::Command;
@@ -18,6 +19,22 @@ use crate::node::Node;
 
 /// Sent to clients in `connection.close`.
 const CLOSE_REASON: &str = "Node was put into maintenance mode";
+const STALL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Transfers the leadership of all queues while the node's disk hangs. Runs until it is cancelled.
+///
+/// Such a leader still commits with its followers, so Raft would keep it. It cannot read what it
+/// must deliver, though.
+pub(crate) async fn leave_stalled_disk(node: Arc<Node>) {
+    loop {
+        tokio::time::sleep(STALL_CHECK_INTERVAL).await;
+        if node.journal.is_stalled()
+            && let (moved @ 1.., _) = node.members.transfer_all_leadership().await
+        {
+            tracing::warn!(queues = moved, "transferred leadership because the local disk hangs");
+        }
+    }
+}
 
 /// Enters maintenance mode. Calling it again transfers any leadership acquired in the meantime.
 ///

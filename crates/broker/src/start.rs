@@ -596,6 +596,7 @@ impl OpenedStorage {
         let loss_monitor = integrity::watch_loss_log(data_dir, loss_sender);
         let notifier = gateway.notify_connections_of_alarms(resource_alarms);
         let broadcaster = Arc::clone(&node.cluster).broadcast_alarms();
+        let stall_watch = crate::maintenance::leave_stalled_disk(Arc::clone(&node));
         let mut tasks = vec![
             spawn_critical("loss log", failed, losses),
             spawn_critical("loss log monitor", failed, loss_monitor),
@@ -607,6 +608,7 @@ impl OpenedStorage {
             spawn_critical("shovel supervisor", failed, Arc::clone(&node).run_shovels()),
             spawn_critical("alarm forwarder", failed, alarm_forwarder),
             spawn_critical("ballast", failed, ballast),
+            spawn_critical("stalled disk watch", failed, stall_watch),
         ];
         tasks.extend(components.tasks);
         let repair_tasks = [
