@@ -13,6 +13,8 @@ use crate::world::host;
 
 /// The most that a journal without messages may occupy, for any number of queues.
 const MAX_SEGMENTS: u64 = 10;
+/// What the request for the metrics holds itself.
+const SCRAPE_RESERVATION: &str = r#"{pool="handshakes"} 98304"#;
 
 pub(crate) async fn check(operator: &Operator) {
     eventually("return to the baseline", async || {
@@ -45,17 +47,13 @@ fn check_disk(node: usize, limit: u64) -> Result<()> {
     let (name, disk) = (host(node).name, host(node).disk.borrow());
     let (ballast, files): (Vec<_>, Vec<_>) =
         disk.paths().into_iter().partition(|path| path.ends_with("ballast"));
-    ensure!(
-        !ballast.is_empty() || std::env::var("TEMP_NO_BALLAST").is_ok(),
-        "node {name} has not restored its ballast file"
-    );
+    ensure!(!ballast.is_empty(), "node {name} has not restored its ballast file");
     let mut directories = BTreeMap::<PathBuf, u64>::new();
     // The saved copies of a pair are kept until space is short.
     for path in files.iter().filter(|path| !path.iter().any(|part| part == "saved")) {
         let length = disk.open(path, Access::Read)?.length()?;
         *directories.entry(path.with_file_name("")).or_default() += length;
     }
-    tracing::info!("TEMP {name} {directories:?}");
     ensure!(
         directories.values().all(|bytes| *bytes <= limit),
         "a directory of node {name} holds more than {limit} bytes: {directories:?}"
@@ -70,15 +68,8 @@ async fn check_memory_pools(node: usize) -> Result<()> {
         .filter(|line| line.starts_with("leveret_memory_budget_used_bytes"))
         .collect();
     ensure!(!pools.is_empty(), "the metrics list no memory pool");
-    // The request for the metrics holds a reservation itself.
-    let used: Vec<_> = pools
-        .iter()
-        .filter(|line| {
-            !line.ends_with(" 0")
-                && !std::env::var("TEMP_POOL")
-                    .is_ok_and(|pool| pool.split(',').any(|pool| line.contains(pool)))
-        })
-        .collect();
+    let is_released = |line: &str| line.ends_with(" 0") || line.ends_with(SCRAPE_RESERVATION);
+    let used: Vec<_> = pools.into_iter().filter(|line| !is_released(line)).collect();
     ensure!(used.is_empty(), "node {} has not released its memory: {used:?}", host(node).name);
     Ok(())
 }

@@ -252,10 +252,7 @@ impl Env for Host {
             // Only blocking operations can hang here, but on a real disk this would stall a worker.
             let disk_steps = || world::current().disk.borrow().steps();
             let (before, poll) = (disk_steps(), task.as_mut().poll(cx));
-            if disk_steps() != before {
-                tracing::warn!("TEMP worker io");
-                crate::trace::count("TEMP worker io");
-            }
+            assert!(disk_steps() == before, "a task wrote to the disk without `spawn_blocking`");
             poll
         }))
     }

@@ -62,7 +62,7 @@ pub(crate) async fn retry<T>(
             Ok(value) => return value,
             Err(error) => {
                 tracing::debug!("failed to {goal}: {error:#}");
-                assert!(started_at.elapsed() < limit, "failed to {goal}: {error:#}")
+                assert!(started_at.elapsed() < limit, "failed to {goal}: {error:#}");
             }
         }
         sleep(Duration::from_millis(200) + started_at.elapsed() / 8).await;
