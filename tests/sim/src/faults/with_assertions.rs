@@ -115,7 +115,7 @@ pub(super) async fn isolate_bystander(operator: &Operator) -> bool {
 pub(super) async fn raise_memory_alarm(node: usize) -> bool {
     host(node).resident_bytes.set(u64::MAX / 2);
     // Nodes take a sample at least once per second.
-    sleep(Duration::from_millis(1200)).await;
+    sleep(Duration::from_millis(1500)).await;
     let is_ready = health_check(node, "ready-to-serve-clients").await.is_ok();
     if is_ready {
         let probe = timeout(Duration::from_secs(1), wait_until_unblocked(node)).await;
