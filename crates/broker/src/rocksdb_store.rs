@@ -33,6 +33,8 @@ impl RocksDbStore {
         block_options.set_format_version(5);
         options.set_block_based_table_factory(&block_options);
         options.set_stats_dump_period_sec(0);
+        // RocksDB 7.8 aborts at the next line of its info log after a write has failed on a full disk.
+        options.set_log_level(rocksdb::LogLevel::Header);
         options.set_keep_log_file_num(2);
         options.set_recycle_log_file_num(0);
         options.set_wal_recovery_mode(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords);

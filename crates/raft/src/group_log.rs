@@ -78,6 +78,7 @@ pub(crate) struct GroupLog {
 }
 
 #[derive(Default)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 struct State {
     next_position: u64,
     vote: Option<(Vote, Seq)>,
