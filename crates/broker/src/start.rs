@@ -817,6 +817,7 @@ impl RunningNode {
             node.abort_connections.send_replace(true);
             drop(tokio::time::timeout(timeout, wait_until_disconnected(&node)).await);
         }
+        node.cluster.host.stop_snapshots();
         drop(tokio::time::timeout(timeout, node.cluster.end_boot()).await);
         // Stop the journal pairs while the links are still up, so that peers can be notified.
         let (reply_tx, reply_rx) = oneshot::channel();

@@ -182,6 +182,8 @@ pub(crate) struct HostShared {
     pub(crate) hibernation_count: AtomicU64,
     /// See [`Host::set_space_short`].
     pub(crate) is_space_short: AtomicBool,
+    /// See [`Host::stop_snapshots`].
+    pub(crate) takes_snapshots: AtomicBool,
     started_at: InstantOf<Types>,
     /// Prevents further starts. Written while holding the `groups` lock.
     closed: AtomicBool,
@@ -256,6 +258,7 @@ impl Host {
             unflushed_bootstraps: Mutex::default(),
             hibernation_count: AtomicU64::new(0),
             is_space_short: AtomicBool::new(false),
+            takes_snapshots: AtomicBool::new(true),
             started_at: Types::now(),
             closed: AtomicBool::new(false),
         });

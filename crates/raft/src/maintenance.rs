@@ -1,5 +1,6 @@
 //! The per-host task that takes snapshots as logs grow and reports groups that have failed.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use openraft::type_config::TypeConfigExt;
 use tokio::sync::mpsc;
 
 use crate::group::GroupId;
-use crate::host::{Group, GroupError, HostShared};
+use crate::host::{Group, GroupError, Host, HostShared};
 use crate::types::Types;
 
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_mins(5);
@@ -58,6 +59,14 @@ pub(crate) async fn run(
     }
 }
 
+impl Host {
+    /// Starts no further snapshots. Call before the state machines stop, because a group fails if
+    /// its request for a snapshot is dropped.
+    pub fn stop_snapshots(&self) {
+        self.shared.takes_snapshots.store(false, Ordering::Relaxed);
+    }
+}
+
 impl HostShared {
     /// Marks the group as failed unless the instance was stopped or hibernated deliberately.
     fn on_instance_stopped(&self, id: GroupId, instance_id: u64) {
@@ -80,6 +89,9 @@ impl Group {
     /// Takes a snapshot and purges the log entries that are no longer needed.
     pub(crate) async fn take_snapshot(self: &Arc<Self>) -> Result<(), GroupError> {
         let instance = self.wake().await?;
+        if self.host.upgrade().is_none_or(|host| !host.takes_snapshots.load(Ordering::Relaxed)) {
+            return Err(GroupError::refused("the node is shutting down"));
+        }
         let previous = self.log.snapshot_id();
         // Do not use openraft's metrics here: they lag, and a skipped snapshot is not retried.
         let applied = self.applied();
