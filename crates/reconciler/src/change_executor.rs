@@ -15,6 +15,10 @@
 //! therefore never removed before the need for a replacement is recorded. A new member does not
 //! start while the group still contains an earlier member on the same node.
 //!
+//! Raft identifies a member only by its node, and a node with outdated metadata may still run the
+//! replica of an earlier member, which it is about to delete. A learner is therefore added only
+//! once its node runs the new stream, and promoted only once that stream has the log.
+//!
 //! [`change_recovery`]: crate::change_recovery
 
 use std::collections::BTreeSet;
@@ -42,6 +46,8 @@ use crate::membership_backend::MembershipBackend;
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a new learner to replicate the log.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_mins(10);
+/// Timeout for a node to report the replica of a new member.
+const REPLICA_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout for asking a node whether its replica is lost or failed. A running node responds
 /// quickly; without a response the replica is assumed to be healthy.
@@ -470,11 +476,15 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     /// promotes it.
     async fn promote(&self, id: QueueId, member: &Member) -> Result<(), MemberError> {
         let node = member.node;
+        self.wait_for_replica(id, member, 0).await?;
         let target_index = self.leader_status(id)?.last;
         if self.leader_status(id)?.members.iter().all(|peer| peer.node != node) {
             self.commit_change(id, MembershipChange::AddLearner(node)).await?;
         }
         self.wait_for_catch_up(id, node, target_index).await?;
+        // The match index does not show which replica acknowledged the entries: the node may have
+        // restarted with outdated metadata, or another leader may have added the learner.
+        self.wait_for_replica(id, member, target_index.unwrap_or(0)).await?;
         // The member may vote from here on, so it must never again start without its data.
         let mut started = vec![MemberRef::new(id, member)];
         // A forced shrink needs a started survivor, so the leader must not wait for change recovery.
@@ -502,6 +512,36 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             return Err(MemberError::NoQuorum { running, voters: voters.len() });
         }
         self.commit_change(id, MembershipChange::Promote(node)).await
+    }
+
+    /// Waits until the node of `member` reports that it runs this member's replica, with a log that
+    /// reaches `index`. On timeout the learner is removed, so that the next attempt does not rely on
+    /// what another replica acknowledged.
+    async fn wait_for_replica(
+        &self,
+        id: QueueId,
+        member: &Member,
+        index: u64,
+    ) -> Result<(), MemberError> {
+        let node = member.node;
+        let deadline = Instant::now() + REPLICA_TIMEOUT;
+        while self.backend.fetch_last_index(id, member).await.is_none_or(|last| last < index) {
+            let view = self.leader_view(id)?;
+            if !self.backend.is_up(node) {
+                return Err(MemberError::NodeNotRunning);
+            }
+            if Instant::now() > deadline {
+                if view.contains(node) && !view.is_voter(node) {
+                    self.remove_from_group(id, node, false).await?;
+                }
+                return Err(MemberError::Failed(format!(
+                    "node {} does not run the new member; check that it is ready and try again",
+                    self.backend.state().node_name(node)
+                )));
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
     }
 
     async fn wait_for_catch_up(

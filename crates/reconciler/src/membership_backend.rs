@@ -14,6 +14,7 @@ use bytes::Bytes;
 use cluster::metadata_store::MetadataStore;
 use cluster::{Cluster, channel};
 use metadata::command::Command;
+use metadata::objects::member::Member;
 use metadata::objects::queue::Queue;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
@@ -93,6 +94,14 @@ pub trait MembershipBackend: Send + Sync + 'static {
         node: NodeId,
         index: u64,
     ) -> impl Future<Output = bool> + Send;
+
+    /// Asks the node of `member` for the last log index of its replica, which is 0 for an empty
+    /// log. Returns `None` unless the node responds that it runs the replica with that stream.
+    fn fetch_last_index(
+        &self,
+        queue: QueueId,
+        member: &Member,
+    ) -> impl Future<Output = Option<u64>> + Send;
 
     /// Asks `node` whether its replica of `queue` cannot vote, because it is lost or has failed.
     fn is_replica_unhealthy(
@@ -204,6 +213,11 @@ impl MembershipBackend for NodeBackend {
     async fn is_replica_behind(&self, queue: QueueId, node: NodeId, index: u64) -> bool {
         let members = fetch_members(&self.cluster, queue, vec![node]).await;
         members.get(&node).is_some_and(|member| member.last_index < index)
+    }
+
+    async fn fetch_last_index(&self, queue: QueueId, member: &Member) -> Option<u64> {
+        let replica = fetch_member(&self.cluster, queue, member.node).await?;
+        (replica.stream == Some(member.stream.0)).then_some(replica.last_index)
     }
 
     async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {

@@ -427,6 +427,7 @@ mod tests {
             hibernated: false,
             damaged,
             machine_version: None,
+            stream: None,
         };
         let leader = Some(Role::Leader { term: 1 });
         let follower = Some(Role::Follower { term: 1, leader: None });

@@ -177,6 +177,7 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
         hibernated: false,
         damaged: false,
         machine_version: None,
+        stream: None,
     })
 }
 
@@ -189,7 +190,9 @@ pub(super) async fn member_status(node: &Node, queue: QueueId) -> Option<RaftMem
     let state = node.router.state();
     let stream = state.queue_by_id(queue).and_then(|queue| queue.stream(node.cluster.local.node));
     let damaged = stream.is_some_and(|stream| node.cluster.host.damaged_streams().contains(stream));
-    Some(RaftMember { damaged, machine_version, ..local_raft_member(node, queue)? })
+    // Read before the status, so that a new stream is never reported with its predecessor's log.
+    let stream = node.cluster.host.stream(GroupId::from(queue)).map(|stream| stream.0);
+    Some(RaftMember { damaged, machine_version, stream, ..local_raft_member(node, queue)? })
 }
 
 fn raft_member(local_id: NodeId, queue: QueueId, status: &GroupStatus) -> RaftMember {
@@ -213,6 +216,7 @@ fn raft_member(local_id: NodeId, queue: QueueId, status: &GroupStatus) -> RaftMe
         hibernated: status.is_hibernating,
         damaged: false,
         machine_version: None,
+        stream: None,
     }
 }
 

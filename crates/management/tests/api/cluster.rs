@@ -31,6 +31,7 @@ fn member(queue: QueueId, role: RaftRole, term: u64) -> RaftMember {
         hibernated: role == RaftRole::Follower,
         damaged: false,
         machine_version: Some(1),
+        stream: None,
     }
 }
 

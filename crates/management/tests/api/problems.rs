@@ -58,6 +58,7 @@ pub(crate) fn add_running_member(api: &TestApi, queue: QueueId, role: RaftRole) 
         hibernated: true,
         damaged: false,
         machine_version: None,
+        stream: None,
     });
 }
 

@@ -62,6 +62,7 @@ fn leader_status(queue: QueueId) -> RaftMember {
         hibernated: false,
         damaged: false,
         machine_version: Some(1),
+        stream: None,
     }
 }
 

@@ -51,6 +51,10 @@ struct Fixture {
     depose_on_add_learner: bool,
     /// A member is recorded as started just before its record would be withdrawn.
     starts_before_withdrawal: bool,
+    /// A node with outdated metadata, where the replica of an earlier member still acknowledges.
+    outdated: Option<NodeId>,
+    /// A node whose new replica is empty, although the leader has a match index for it.
+    empty: Option<NodeId>,
 }
 
 struct FakeBackend {
@@ -204,6 +208,8 @@ impl MembershipBackend for FakeBackend {
                     // A new replica must not reuse the record of its predecessor.
                     let stage = fixture.queue().member(node).map(|member| member.stage);
                     assert!(stage.is_some_and(is_unstarted), "{node} starts as {stage:?}");
+                    assert_ne!(fixture.outdated, Some(node), "an earlier replica joins");
+                    fixture.empty.take_if(|empty| *empty == node);
                     fixture.group.insert(node, false);
                 }
                 MembershipChange::Promote(node) => {
@@ -286,6 +292,16 @@ impl MembershipBackend for FakeBackend {
 
     async fn is_replica_behind(&self, _: QueueId, node: NodeId, _: u64) -> bool {
         self.fixture.lock().lagging == Some(node)
+    }
+
+    async fn fetch_last_index(&self, _: QueueId, member: &Member) -> Option<u64> {
+        let (fixture, node) = (self.fixture.lock(), member.node);
+        let has_log = fixture.group.contains_key(&node) && fixture.empty != Some(node);
+        (fixture.has_data(node) && fixture.outdated != Some(node)).then_some(if has_log {
+            7
+        } else {
+            0
+        })
     }
 
     async fn is_replica_unhealthy(&self, queue: QueueId, node: NodeId) -> bool {
@@ -372,6 +388,8 @@ fn with_unused_queue() -> Fixture {
         returns_during_restore: None,
         depose_on_add_learner: false,
         starts_before_withdrawal: false,
+        outdated: None,
+        empty: None,
     }
 }
 
@@ -530,6 +548,46 @@ fn executor_for(fixture: Fixture) -> ChangeExecutor<FakeBackend> {
         fixture: Mutex::new(fixture),
         crashed: watch::Sender::new(false),
     })
+}
+
+#[tokio::test(start_paused = true)]
+async fn learner_is_added_only_once_its_node_runs_the_new_replica() {
+    let node = NodeId(4);
+    let executor = executor_for(Fixture { outdated: Some(node), ..fixture() });
+    let queue = executor.backend.fixture.lock().queue;
+    let result = executor.execute(queue, node, MemberChange::Add).await;
+    assert!(matches!(result, Err(MemberError::Failed(_))), "{result:?}");
+    assert_eq!(executor.backend.fixture.lock().stage(4), None);
+
+    let apply_metadata = async {
+        tokio::time::sleep(REPLICA_TIMEOUT / 2).await;
+        executor.backend.fixture.lock().outdated = None;
+    };
+    let (result, ()) =
+        tokio::join!(executor.execute(queue, node, MemberChange::Add), apply_metadata);
+    assert_eq!(result, Ok(MemberChangeOutcome { changed: true, size: 4 }));
+}
+
+#[tokio::test(start_paused = true)]
+async fn recovery_does_not_promote_a_learner_for_what_an_earlier_replica_acknowledged() {
+    let node = NodeId(4);
+    for (outdated, empty) in [(Some(node), None), (None, Some(node))] {
+        let mut fixture = Fixture { outdated, empty, ..fixture() };
+        let queue = fixture.queue;
+        let add = Command::AddMember { queue: SerdeQueueId(queue), node: node.0 };
+        fixture.state.apply(add).expect("add member");
+        fixture.group.insert(node, false);
+        let executor = executor_for(fixture);
+        change_recovery::recover_queue(&executor, queue).await;
+        {
+            let mut fixture = executor.backend.fixture.lock();
+            assert_eq!(fixture.group.get(&node), None);
+            assert_eq!(fixture.stage(4), Some(MemberStage::Unstarted));
+            fixture.outdated = None;
+        }
+        let fixture = fail_over(executor).await.backend.fixture.into_inner();
+        assert_eq!(fixture.group.get(&node), Some(&true));
+    }
 }
 
 /// Node 3 was down when the queue was declared, so it is an unstarted voter.
