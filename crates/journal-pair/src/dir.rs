@@ -265,6 +265,31 @@ impl JournalDir for FsJournalDir {
         Ok(())
     }
 
+    fn make_room(&self, bytes: u64) -> io::Result<()> {
+        let (disk, data) = (disk::current(), self.data_path());
+        let is_short = || disk.free_bytes(&self.path).map(|free| free < bytes);
+        let saved = self.path.join("saved");
+        if is_short()? && disk.exists(&saved) {
+            tracing::warn!(dir = %saved.display(), "disk space is short; removing saved copies");
+            disk.remove_dir(&saved)?;
+            disk.sync_dir(&self.path)?;
+        }
+        if is_short()? && disk.exists(&data) {
+            tracing::warn!(dir = %data.display(), "disk space is short; removing the stale copy");
+            // Remove the state files first, so that they never vouch for missing data.
+            for file in [STATE_FILE, PREVIOUS_STATE_FILE].map(|name| self.path.join(name)) {
+                match disk.remove(&file) {
+                    Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                    _ => {}
+                }
+            }
+            disk.sync_dir(&self.path)?;
+            disk.remove_dir(&data)?;
+            disk.sync_dir(&self.path)?;
+        }
+        Ok(())
+    }
+
     /// A retry resumes an interrupted call.
     fn discard(&self) -> io::Result<String> {
         let (record, before) = self.describe_state()?;
@@ -462,6 +487,26 @@ mod tests {
 
     fn content(dir: &FsJournalDir) -> String {
         std::fs::read_to_string(dir.data_path().join("segment")).unwrap()
+    }
+
+    #[test]
+    fn copies_are_removed_only_if_space_is_short() {
+        let tmp = tempfile::tempdir().unwrap();
+        let dir = FsJournalDir::open(tmp.path(), "orders", JOURNAL).unwrap();
+        let syncing = StateRecord { state: CopyState::Syncing, incarnation: None };
+        // The disk can fill up before or after the copy is marked as syncing.
+        for state in [record(5), syncing] {
+            fill(&dir, "saved");
+            dir.archive(&record(3)).unwrap();
+            fill(&dir, "stale");
+            dir.write_state(&record(5)).unwrap();
+            dir.write_state(&state).unwrap();
+            dir.make_room(1).unwrap();
+            let kept = dir.read_contents().unwrap();
+            assert_eq!((kept.record, kept.vacant, kept.saved.len()), (state, false, 1));
+            dir.make_room(u64::MAX).unwrap();
+            assert_eq!(disk::current().list(&dir.path).unwrap(), ["LOCK"]);
+        }
     }
 
     #[test]

@@ -28,7 +28,9 @@ use journal_activation::diagnostic::Diagnostic;
 use journal_activation::event::{Event, Timer};
 use journal_activation::file::{JournalUid, StateFileError};
 use journal_activation::lease::Lease;
-use journal_activation::machine::{ActivationMachine, ActiveMode, PassivePhase, Phase, Settings};
+use journal_activation::machine::{
+    ActivationMachine, ActiveMode, AfterClose, PassivePhase, Phase, Settings,
+};
 use journal_activation::register::FencingToken;
 use journal_replication::message::{ActiveMessage, BackupMessage};
 use journal_replication::sender::Limits;
@@ -360,7 +362,15 @@ impl Driver {
     }
 
     fn is_stopped(&self) -> bool {
-        matches!(self.machine.phase(), Phase::Stopped | Phase::Failed) && self.load_task.is_none()
+        let is_done = match self.machine.phase() {
+            Phase::Stopped | Phase::Failed => true,
+            // The disk may stay full. Giving up the write between two attempts is as safe as a crash.
+            Phase::Closing { after_close: AfterClose::AwaitWrite { .. }, .. } => {
+                self.deferred_state_write.is_some_and(|(_, retry_at)| retry_at < Millis(u64::MAX))
+            }
+            _ => false,
+        };
+        is_done && self.load_task.is_none()
     }
 
     async fn handle_input(&mut self, input: Input) {

@@ -46,6 +46,11 @@ pub trait JournalDir: fmt::Debug + Send + Sync + 'static {
     /// Removes the oldest saved copies in excess of `max_copies`. `None` keeps all.
     fn prune(&self, max_copies: Option<u64>) -> io::Result<()>;
 
+    /// If fewer than `bytes` are free, removes the saved copies, and then the current copy if that
+    /// was not enough. Needs no disk space. The current copy must be closed, and the activation
+    /// state machine must have allowed overwriting it.
+    fn make_room(&self, bytes: u64) -> io::Result<()>;
+
     /// Makes the copy authoritative at `sequence` for this incarnation of the register. Returns a
     /// description of the previous state.
     fn adopt(&self, sequence: ActivationSequence, incarnation: Incarnation) -> io::Result<String>;

@@ -10,6 +10,7 @@ use model::time::Millis;
 use parking_lot::Mutex;
 use runtime::{lease_clock, task};
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use crate::active;
 use crate::backup_copy::BackupCopy;
@@ -186,6 +187,21 @@ impl Driver {
     pub(super) fn postpone_sync(&mut self) {
         self.disk_full_until = Some(deadline_after(DISK_FULL_RETRY_DELAY));
         self.failed_syncs = self.failed_syncs.saturating_add(1);
+    }
+
+    /// Returns the free bytes that an initial sync needs, if all local copies may be removed to get
+    /// them. On a full disk, the old copy can be neither marked as syncing nor saved.
+    pub(super) fn room_to_make(&self) -> Option<u64> {
+        // In this phase, a linearizable read has shown that the copy may be overwritten.
+        let is_discardable =
+            matches!(self.machine.phase(), Phase::Passive(PassivePhase::Invalidating { .. }));
+        let is_closed = self.close_task.as_ref().is_none_or(JoinHandle::is_finished);
+        // Without an active node, a forced recovery may need the stale copy.
+        let has_active_peer = self.peer().is_some_and(|peer| self.cx.transport.is_up(peer))
+            && !self.lock_client.is_released();
+        let segments = u64::from(self.cx.settings.reserve_segments) + 2;
+        (is_discardable && is_closed && has_active_peer && self.failed_syncs >= 2)
+            .then_some(segments * self.cx.settings.segment_size)
     }
 
     /// Removes saved copies when they expire or disk space is short.

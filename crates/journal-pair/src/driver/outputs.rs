@@ -160,7 +160,11 @@ impl Driver {
     pub(super) fn spawn_state_write(&self, record: StateRecord) {
         let (sender, dir) = (self.sender.clone(), Arc::clone(&self.dir));
         let name = self.name.clone();
+        let room = self.room_to_make();
         task::spawn_blocking(move || {
+            if let Some(Err(error)) = room.map(|bytes| dir.make_room(bytes)) {
+                tracing::warn!(journal = %name, %error, "failed to free disk space for the initial sync");
+            }
             let input = match dir.write_state(&record) {
                 Ok(()) => Input::Event(Event::Written(record)),
                 Err(error) if storage::is_resource_exhausted(&error) => {

@@ -10,6 +10,9 @@ use journal::op::{Lsn, Op};
 use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::register::{Incarnation, Register, RegisterView};
 use journal_activation::sequence::ActivationSequence;
+use metadata::command::{Command, JournalChange, PutNode};
+use metadata::objects::node::NodeRole;
+use metadata::state::State;
 use model::id::{Seq, StreamId};
 use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
@@ -99,6 +102,11 @@ impl JournalDir for SteppedDir {
     fn prune(&self, max_copies: Option<u64>) -> io::Result<()> {
         let mut saved = self.saved.lock();
         *saved = max_copies.map_or(*saved, |max| usize::try_from(max).unwrap().min(*saved));
+        Ok(())
+    }
+
+    fn make_room(&self, _: u64) -> io::Result<()> {
+        *self.write_error.lock() = None;
         Ok(())
     }
 
@@ -226,6 +234,29 @@ impl Fixture {
         let session = PairSession { journal: JournalUid(7), peer: PEER, id };
         let transport = Arc::new(Stub);
         self.driver.backup = Some(BackupSession::register(session, transport, &mut Vec::new()));
+    }
+
+    /// Adds the pair to the metadata, which makes the other node known.
+    fn add_peer(&self) {
+        let mut state = State::new();
+        for NodeId(id) in [PEER, LOCAL] {
+            let node = PutNode {
+                id,
+                name: format!("node{id}").into(),
+                address: format!("node{id}:1"),
+                role: NodeRole::Full,
+                boot: 1,
+                zone: None,
+                feature_level: None,
+                boot_nonces: Vec::new(),
+            };
+            state.apply(Command::PutNode(node)).unwrap();
+        }
+        let (name, uid) = ("orders".into(), "7".repeat(32).into());
+        let create =
+            JournalChange::Create { name, uid, node: PEER.0, backup: LOCAL.0, incarnation: 1 };
+        state.apply(Command::ChangeJournal(create)).unwrap();
+        self.driver.cx.router.state.store(Arc::new(state));
     }
 
     /// Feeds events to the state machine and discards its outputs.
@@ -527,6 +558,39 @@ async fn saved_copies_make_room_for_the_state_file() {
     fixture.driver.step(Event::Read(view()));
     fixture.handle_next_input(|input| matches!(input, Input::StateWriteDeferred(_))).await;
     assert_eq!(fixture.prune(now).await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stale_copy_makes_room_for_the_state_file_while_the_other_node_is_active() {
+    let mut fixture = accepted_fixture();
+    let is_deferred = |input: &Input| matches!(input, Input::StateWriteDeferred(_));
+    let retry = |driver: &Driver| driver.spawn_state_write(driver.deferred_state_write.unwrap().0);
+    *fixture.write_error.lock() = Some(io::ErrorKind::StorageFull);
+    fixture.driver.step(Event::Read(view()));
+    fixture.handle_next_input(is_deferred).await;
+    for _ in 0..2 {
+        retry(&fixture.driver);
+        fixture.handle_next_input(is_deferred).await;
+    }
+    fixture.add_peer();
+    fixture.driver.failed_syncs = 1;
+    retry(&fixture.driver);
+    fixture.handle_next_input(is_deferred).await;
+    retry(&fixture.driver);
+    fixture.handle_next_input(|input| matches!(input, Input::Event(Event::Written(_)))).await;
+    assert_eq!(fixture.driver.room_to_make(), None, "the new copy is in use");
+    fixture.finish_reset().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stop_does_not_wait_for_space_for_the_state_file() {
+    let mut fixture = accepted_fixture();
+    *fixture.write_error.lock() = Some(io::ErrorKind::StorageFull);
+    fixture.driver.step(Event::Read(view()));
+    let (reply_tx, reply_rx) = oneshot::channel();
+    fixture.driver.sender.send(Input::Stop(reply_tx)).unwrap();
+    tokio::time::timeout(TIMEOUT, fixture.driver.run(fixture.inputs)).await.unwrap();
+    reply_rx.await.unwrap();
 }
 
 /// A full disk does not stop the node, but other write errors do.
