@@ -251,8 +251,7 @@ impl Session {
             return if count == 0 { Step::NeedMoreInput } else { Step::Consumed };
         }
         // The frame stays in `input`. Otherwise each new connection could add one message.
-        if self.alarm.is_active() && self.is_running() && content::starts_with_publish_frame(input)
-        {
+        if self.alarm.is_active() && self.is_running() && self.starts_with_publish(input) {
             self.block();
             return Step::NeedMoreInput;
         }

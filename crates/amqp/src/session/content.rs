@@ -189,15 +189,21 @@ impl Session {
         let text = format!("message size {size} is larger than configured max size {max}");
         MethodFailure { channel, ids: publish::IDS, error: Error::precondition_failed(text) }
     }
-}
 
-/// Whether `input` starts with a frame of a publish: its method, its header or a part of its body.
-pub(super) fn starts_with_publish_frame(input: &[u8]) -> bool {
-    const METHOD: u8 = FrameKind::Method as u8;
-    match *input {
-        [METHOD, _, _, _, _, _, _, 0, 60, 0, 40, ..] => true,
-        [kind, ..] => kind == FrameKind::Header as u8 || kind == FrameKind::Body as u8,
-        [] => false,
+    /// Whether the first frame of `input` is part of a publish, or commits a transaction that has
+    /// publishes.
+    pub(super) fn starts_with_publish(&mut self, input: &[u8]) -> bool {
+        const METHOD: u8 = FrameKind::Method as u8;
+        match *input {
+            [METHOD, _, _, _, _, _, _, 0, 60, 0, 40, ..] => true,
+            [METHOD, high, low, _, _, _, _, 0, 90, 0, 20, ..] => self
+                .channels
+                .get_mut(u16::from_be_bytes([high, low]))
+                .and_then(|channel| channel.transaction.as_ref())
+                .is_some_and(|transaction| transaction.publish_count() > 0),
+            [kind, ..] => kind == FrameKind::Header as u8 || kind == FrameKind::Body as u8,
+            [] => false,
+        }
     }
 }
 

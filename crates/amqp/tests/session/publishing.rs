@@ -317,6 +317,20 @@ fn alarm_blocks_only_publishers() {
 }
 
 #[test]
+fn alarm_blocks_the_commit_of_earlier_publishes() {
+    use amq_protocol::protocol::tx;
+    let (mut harness, blocked) = with_alarm();
+    harness.event(Event::Unblocked);
+    harness.send_method(1, AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {})));
+    harness.publish(1, "", "q", b"one");
+    harness.take_frames();
+    harness.event(Event::Blocked { reason: "low on memory".to_owned() });
+    harness.send_method(1, AMQPClass::Tx(tx::AMQPMethod::Commit(tx::Commit {})));
+    assert_eq!(harness.take_method(0), blocked);
+    assert!(!harness.session.wants_read());
+}
+
+#[test]
 fn blocked_notification_requires_capability() {
     let mut harness = Harness::open_with(SessionConfig::default(), &FieldTable::default());
     harness.take_frames();

@@ -97,6 +97,6 @@ mod tests {
             "leveret_certificate_expiry_timestamp_seconds{protocol=\"amqp/ssl\"} 3",
             "leveret_certificate_expiry_timestamp_seconds{protocol=\"clustering\"} 2",
         ];
-        assert_eq!(samples(&NodeStats::default(), &listeners)[4..], expected);
+        assert_eq!(samples(&NodeStats::default(), &listeners)[6..], expected);
     }
 }
