@@ -318,7 +318,6 @@ fn alarm_blocks_only_publishers() {
 
 #[test]
 fn alarm_blocks_the_commit_of_earlier_publishes() {
-    use amq_protocol::protocol::tx;
     let (mut harness, blocked) = with_alarm();
     harness.event(Event::Unblocked);
     harness.send_method(1, AMQPClass::Tx(tx::AMQPMethod::Select(tx::Select {})));

@@ -12,7 +12,9 @@ use journal::disk::{self, Access, Disk};
 const FILE: &str = "ballast";
 /// Twice the write buffer of the metadata store, which RocksDB may flush when it opens.
 const BYTES: u64 = 2 << 20;
-const RESTORE_INTERVAL: Duration = Duration::from_secs(5);
+/// The file grows in steps of this size, and leaves at least as much for other small files.
+const BLOCK_BYTES: u64 = 128 << 10;
+const RESTORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Deletes the file if the disk lacks the space for a start. Blocks.
 pub(super) fn release_if_needed(disk: &dyn Disk, directory: &Path) {
@@ -25,7 +27,7 @@ pub(super) fn release_if_needed(disk: &dyn Disk, directory: &Path) {
     }
 }
 
-/// Creates the file whenever it is missing and there is space. Runs until it is cancelled.
+/// Takes space back as soon as there is any, so that the node can start repeatedly. Runs until it is cancelled.
 pub(super) async fn maintain(directory: PathBuf) {
     loop {
         let directory = directory.clone();
@@ -34,18 +36,25 @@ pub(super) async fn maintain(directory: PathBuf) {
     }
 }
 
-/// Creates the file, unless it exists or the disk is almost full. Blocks.
+/// Grows the file as far as the free space allows. Blocks.
 fn restore(disk: &dyn Disk, directory: &Path) {
     let path = directory.join(FILE);
     let write = || -> io::Result<()> {
-        let length = disk.open(&path, Access::Read).and_then(|file| file.length());
-        if length.is_ok_and(|length| length >= BYTES) || disk.free_bytes(directory)? < 2 * BYTES {
+        let existing = disk.open(&path, Access::Write).ok();
+        let length = existing.as_ref().map_or(Ok(0), |file| file.length())?;
+        if length >= BYTES {
+            return Ok(());
+        }
+        let blocks = (disk.free_bytes(directory)? / BLOCK_BYTES).saturating_sub(1);
+        if blocks == 0 {
             return Ok(());
         }
         // Random data, because a file system may compress zeros.
-        let (file, mut block) = (disk.create(&path)?, vec![0_u8; 128 << 10]);
+        let (file, mut block) =
+            (existing.map_or_else(|| disk.create(&path), Ok)?, vec![0_u8; 128 << 10]);
         rand::fill(&mut block[..]);
-        (0..BYTES).step_by(block.len()).try_for_each(|offset| file.write_at(&block, offset))
+        let end = BYTES.min(length.saturating_add(blocks * BLOCK_BYTES));
+        (length..end).step_by(block.len()).try_for_each(|offset| file.write_at(&block, offset))
     };
     if let Err(error) = write() {
         tracing::warn!(
@@ -71,13 +80,14 @@ mod tests {
 
         disk.set_capacity(BYTES);
         release_if_needed(&disk, directory);
-        restore(&disk, directory);
         assert_eq!(disk.free_bytes(directory).unwrap(), BYTES);
+        restore(&disk, directory);
+        assert_eq!(disk.free_bytes(directory).unwrap(), BLOCK_BYTES, "the next start has the rest");
 
         disk.set_capacity(2 * BYTES);
         restore(&disk, directory);
         disk.truncate(&directory.join(FILE), 0);
         restore(&disk, directory);
-        assert_eq!(disk.used_bytes(), BYTES, "an incomplete file is replaced");
+        assert_eq!(disk.used_bytes(), BYTES, "an incomplete file is completed");
     }
 }
