@@ -84,6 +84,8 @@ use crate::wiring::metadata_fanout::MetadataFanout;
 const TRANSIENT_MEMORY_DIVISOR: u64 = 8;
 /// How long shutdown waits for other tasks to drop their handles to the journal.
 const JOURNAL_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a stopping node waits for its links and Raft groups.
+const CLUSTER_STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Store key under which a clean shutdown records its boot nonce and how far each queue has
 /// delivered.
 const DELIVERY_MARKS_KEY: &[u8] = &[CALLER_KEY_PREFIX, b'm'];
@@ -843,7 +845,10 @@ impl RunningNode {
         if tokio::time::timeout(timeout, queue_reaper).await.is_err() {
             tracing::warn!("timed out waiting for queue deletions to finish");
         }
-        node.cluster.stop().await;
+        // A Raft group cannot stop while its vote waits behind entries that do not fit on the disk.
+        if tokio::time::timeout(CLUSTER_STOP_TIMEOUT, node.cluster.stop()).await.is_err() {
+            tracing::warn!("timed out waiting for the Raft groups to stop");
+        }
         drop(tokio::time::timeout(timeout, node.cluster.clock.save()).await);
         // The first flush may rewrite the store, which would delete the marks.
         let flushed = node.metadata_store.flush().await;
