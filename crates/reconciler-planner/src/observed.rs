@@ -1,5 +1,6 @@
 //! The observed state of the cluster and of a queue's Raft group.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -27,6 +28,9 @@ pub struct ObservedState {
     pub last_index: u64,
     /// Estimated bytes to copy to a new member: snapshot, live message bodies and log.
     pub transfer_bytes: u64,
+    /// The bytes that each node can store before it raises a disk alarm. A node that is not listed
+    /// is assumed to have space.
+    pub disk_headroom: BTreeMap<NodeId, u64>,
     /// Nodes on which adding a member of this queue recently failed.
     pub avoided: Vec<NodeId>,
 }
@@ -115,6 +119,11 @@ impl ObservedState {
     /// Whether the member has its data and its node is in the cluster and up.
     pub fn is_running(&self, member: &Member) -> bool {
         member.data == ReplicaData::Intact && self.node(member.node).is_some_and(|node| node.is_up)
+    }
+
+    /// Whether a copy of the queue fits on the node without raising a disk alarm.
+    pub fn has_space(&self, id: NodeId) -> bool {
+        self.disk_headroom.get(&id).is_none_or(|bytes| *bytes > self.transfer_bytes)
     }
 
     /// Whether the member's node has permanently left the cluster.

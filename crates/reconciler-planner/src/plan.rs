@@ -47,6 +47,13 @@ impl Plan {
         self.skip_reasons.iter().any(|reason| matches!(reason, SkipReason::MemberLags { .. }))
     }
 
+    /// Whether the step places a member on another node, so that it must be planned again with
+    /// [`ObservedState::disk_headroom`].
+    pub fn needs_space(&self) -> bool {
+        let action = self.step.as_ref().map(|step| &step.action);
+        matches!(action, Some(Action::Add { .. } | Action::Relocate { .. }))
+    }
+
     /// Whether there are fewer voters than the target size.
     pub fn is_below_target(&self) -> bool {
         self.voters < self.target
@@ -143,6 +150,11 @@ impl<'p> Planner<'p> {
         })
     }
 
+    fn no_space(&self, node: &Node) -> SkipReason {
+        let observed = self.observed;
+        SkipReason::NoSpace { node: observed.label(node.id), bytes: observed.transfer_bytes }
+    }
+
     /// Replaces a member that lost its data and whose node is still in the cluster.
     fn plan_replace(&mut self) -> Option<Step> {
         let observed = self.observed;
@@ -235,11 +247,15 @@ impl<'p> Planner<'p> {
     fn choose_spare(&self, leaving: NodeId) -> Result<NodeId, SkipReason> {
         let observed = self.observed;
         let spares = self.candidates().filter(|node| !observed.unstarted.contains(&node.id));
+        let (spares, full): (Vec<&Node>, Vec<&Node>) =
+            spares.partition(|node| observed.has_space(node.id));
         let (avoided, usable): (Vec<&Node>, Vec<&Node>) =
-            spares.partition(|node| observed.avoided.contains(&node.id));
-        placement::choose(&usable, observed, Some(leaving)).ok_or_else(|| match avoided.first() {
-            Some(node) => SkipReason::Avoided { node: observed.label(node.id) },
-            None => SkipReason::NoSpare { node: observed.label(leaving) },
+            spares.into_iter().partition(|node| observed.avoided.contains(&node.id));
+        let chosen = placement::choose(&usable, observed, Some(leaving));
+        chosen.ok_or_else(|| match (avoided.first(), full.first()) {
+            (Some(node), _) => SkipReason::Avoided { node: observed.label(node.id) },
+            (None, Some(node)) => self.no_space(node),
+            (None, None) => SkipReason::NoSpare { node: observed.label(leaving) },
         })
     }
 
@@ -281,12 +297,15 @@ impl<'p> Planner<'p> {
         if size >= target {
             return None;
         }
-        let candidates: Vec<&Node> = self.candidates().collect();
+        let (candidates, full): (Vec<&Node>, Vec<&Node>) =
+            self.candidates().partition(|node| observed.has_space(node.id));
         let mut skip_reasons = Vec::new();
-        if candidates.is_empty() {
-            skip_reasons.push(SkipReason::NoCandidate { size, target });
-        } else if size % 2 == 1 && candidates.len() < 2 {
-            skip_reasons.push(SkipReason::EvenSize { size, target });
+        if candidates.is_empty() || size % 2 == 1 && candidates.len() < 2 {
+            skip_reasons.push(match full.first() {
+                Some(node) => self.no_space(node),
+                None if candidates.is_empty() => SkipReason::NoCandidate { size, target },
+                None => SkipReason::EvenSize { size, target },
+            });
         }
         let usable: Vec<&Node> = candidates
             .iter()

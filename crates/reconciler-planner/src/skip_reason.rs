@@ -50,6 +50,8 @@ pub enum SkipReason {
     DownUnconfirmed { node: NodeLabel },
     /// The member's node is down, and no other node can take its place.
     NoSpare { node: NodeLabel },
+    /// A copy of `bytes` fits on too few nodes. `node` is the first on which it does not fit.
+    NoSpace { node: NodeLabel, bytes: u64 },
     /// The member's node is down, and `action` is due after `remaining`.
     Scheduled { action: Action, remaining: Millis },
 }
@@ -77,6 +79,7 @@ pub enum SkipKind {
     Avoided,
     DownUnconfirmed,
     NoSpare,
+    NoSpace,
     Scheduled,
 }
 
@@ -104,6 +107,7 @@ impl SkipKind {
             Self::Avoided => "avoided",
             Self::DownUnconfirmed => "down_unconfirmed",
             Self::NoSpare => "no_spare",
+            Self::NoSpace => "no_space",
             Self::Scheduled => "scheduled",
         }
     }
@@ -132,6 +136,7 @@ impl SkipReason {
             Self::Avoided { .. } => SkipKind::Avoided,
             Self::DownUnconfirmed { .. } => SkipKind::DownUnconfirmed,
             Self::NoSpare { .. } => SkipKind::NoSpare,
+            Self::NoSpace { .. } => SkipKind::NoSpace,
             Self::Scheduled { .. } => SkipKind::Scheduled,
         }
     }
@@ -146,6 +151,7 @@ impl SkipReason {
             | Self::MemberWithoutVote { .. }
             | Self::MemberLags { .. }
             | Self::LogTooLarge { .. }
+            | Self::NoSpace { .. }
             | Self::Avoided { .. } => true,
             Self::Disabled
             | Self::NotInCluster
@@ -224,6 +230,11 @@ impl fmt::Display for SkipReason {
             Self::NoSpare { node } => {
                 write!(f, "cannot replace the member on {node}, which is down: no eligible node")
             }
+            Self::NoSpace { node, bytes } => write!(
+                f,
+                "cannot add a member on {node}: the copy needs {bytes} bytes above \
+                 disk.free_limit, and the node has less or has a disk alarm"
+            ),
             Self::Scheduled { action, remaining } => {
                 write!(f, "in {} s, unless its node returns: {action}", remaining.0.div_ceil(1000))
             }

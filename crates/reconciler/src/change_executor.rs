@@ -19,6 +19,11 @@
 //! replica of an earlier member, which it is about to delete. A learner is therefore added only
 //! once its node runs the new stream, and promoted only once that stream has the log.
 //!
+//! A learner whose node raises a disk alarm is withdrawn, because its copy would block all
+//! publishers. One that replaces a member on its own node is kept: it takes the space that its
+//! predecessor frees. Change recovery cannot tell those from other additions, so it withdraws only
+//! the learner of a relocation.
+//!
 //! [`change_recovery`]: crate::change_recovery
 
 use std::collections::BTreeSet;
@@ -345,8 +350,11 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             self.backend.submit(command).await.map_err(unavailable_error)?;
         }
         let (member, is_new) = self.ensure_record(&view, node, outgoing).await?;
+        // The replacement of a lost member is never rolled back.
+        let is_addition = is_new && !replaces;
+        let needs_space = is_addition || member.replaces.is_some();
         let result = match self.delete_members(id, &previous).await {
-            Ok(()) => self.promote(id, &member).await,
+            Ok(()) => self.promote(id, &member, needs_space).await,
             Err(error) => Err(error),
         };
         match result {
@@ -362,8 +370,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             // The change may still commit, so leave it to change recovery.
             Err(MemberError::TimedOut) => Err(MemberError::TimedOut),
             Err(error) => {
-                // The replacement of a lost member is never rolled back.
-                if is_new && !replaces {
+                if is_addition || needs_space && self.backend.has_disk_alarm(node) {
                     self.roll_back_add(id, &member).await;
                 }
                 Err(error)
@@ -473,15 +480,20 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     /// Adds a recorded member as a learner, waits for it to catch up, records it as started and
-    /// promotes it.
-    async fn promote(&self, id: QueueId, member: &Member) -> Result<(), MemberError> {
+    /// promotes it. With `needs_space`, fails if its node has a disk alarm during the copy.
+    async fn promote(
+        &self,
+        id: QueueId,
+        member: &Member,
+        needs_space: bool,
+    ) -> Result<(), MemberError> {
         let node = member.node;
         self.wait_for_replica(id, member, 0).await?;
         let target_index = self.leader_status(id)?.last;
         if self.leader_status(id)?.members.iter().all(|peer| peer.node != node) {
             self.commit_change(id, MembershipChange::AddLearner(node)).await?;
         }
-        self.wait_for_catch_up(id, node, target_index).await?;
+        self.wait_for_catch_up(id, node, target_index, needs_space).await?;
         // The match index does not show which replica acknowledged the entries: the node may have
         // restarted with outdated metadata, or another leader may have added the learner.
         self.wait_for_replica(id, member, target_index.unwrap_or(0)).await?;
@@ -549,6 +561,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         id: QueueId,
         node: NodeId,
         target_index: Option<u64>,
+        needs_space: bool,
     ) -> Result<(), MemberError> {
         let deadline = Instant::now() + CATCH_UP_TIMEOUT;
         loop {
@@ -559,6 +572,12 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             if self.queue(id)?.member(node).is_some_and(|record| record.stage == MemberStage::Lost)
             {
                 return Err(MemberError::Failed("the new member has lost its data".into()));
+            }
+            if needs_space && self.backend.has_disk_alarm(node) {
+                return Err(MemberError::Failed(format!(
+                    "node {} has a disk alarm; free disk space there or choose another node",
+                    self.backend.state().node_name(node)
+                )));
             }
             if member.matched.is_some() && member.matched >= target_index {
                 return Ok(());

@@ -31,12 +31,15 @@ use crate::clock;
 use crate::config::ReconciliationConfig;
 use crate::event_loop::{ReconcileLoop, run_loop};
 use crate::members::MembershipService;
+use crate::membership_backend::fetch_progress;
 use crate::observer::{ObserveContext, Observer};
 
 /// How long a majority may take to confirm that this node leads.
 const LEADERSHIP_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time between the questions to the peers about a node that is down.
 const DOWNTIME_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the free disk space of the peers is cached.
+const HEADROOM_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Number of scheduler tasks handled before yielding to the runtime.
 const TASKS_PER_YIELD: u32 = 32;
 
@@ -49,6 +52,8 @@ pub struct Reconciler {
     settings: Mutex<ReconciliationConfig>,
     scheduler: Mutex<Scheduler>,
     observer: Mutex<Observer>,
+    /// The last result of [`Self::fetch_headroom`], and when it arrived.
+    headroom: Mutex<Option<(BTreeMap<NodeId, u64>, Instant)>>,
     /// The error of each queue whose last step failed.
     failures: Mutex<BTreeMap<QueueId, String>>,
     last_inputs: Mutex<ReconcileInputs>,
@@ -86,6 +91,7 @@ impl Reconciler {
             settings: Mutex::new(settings),
             scheduler: Mutex::new(scheduler),
             observer: Mutex::default(),
+            headroom: Mutex::default(),
             failures: Mutex::default(),
             last_inputs: Mutex::default(),
         }
@@ -154,7 +160,12 @@ impl Reconciler {
             Role::Leader { .. } => {}
             Role::Follower { .. } => return None,
         }
-        let (desired, observed) = self.observe(queue)?;
+        let (mut desired, mut observed) = self.observe(queue)?;
+        if plan(&desired, &observed).needs_space() {
+            let headroom = self.fetch_headroom(queue).await;
+            (desired, observed) = self.observe(queue)?;
+            observed.disk_headroom = headroom;
+        }
         let plan = plan(&desired, &observed);
         self.log_skip_reasons(&observed, &plan);
         if plan.awaits_progress() {
@@ -162,6 +173,27 @@ impl Reconciler {
             drop(self.cluster.host.wake(GroupId::from(queue)).await);
         }
         Some(plan)
+    }
+
+    /// Returns the bytes that each connected peer can store before it raises a disk alarm. One that
+    /// does not respond has no limit. `queue` only keeps the responses small.
+    async fn fetch_headroom(&self, queue: QueueId) -> BTreeMap<NodeId, u64> {
+        let peers: Vec<NodeId> =
+            self.cluster.connected_peers().iter().map(|peer| peer.id).collect();
+        let cached = self.headroom.lock().clone();
+        if let Some((headroom, fetched_at)) = cached
+            && fetched_at.elapsed() < HEADROOM_CACHE_TTL
+            && peers.iter().all(|peer| headroom.contains_key(peer))
+        {
+            return headroom;
+        }
+        let mut headroom: BTreeMap<NodeId, u64> =
+            peers.iter().map(|peer| (*peer, u64::MAX)).collect();
+        for (node, progress) in fetch_progress(&self.cluster, queue, peers).await {
+            headroom.insert(node, progress.disk_headroom);
+        }
+        *self.headroom.lock() = Some((headroom.clone(), Instant::now()));
+        headroom
     }
 
     /// Calls [`Observer::observe`] with the current settings and scheduler state.

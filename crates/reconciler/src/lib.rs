@@ -9,8 +9,8 @@
 //! ```
 //!
 //! [`Reconciler`] is the driver; the `reconciler-planner` crate makes the decisions. Examining a
-//! queue uses only the leader's local state and sends no messages. Leadership is confirmed before
-//! each step.
+//! queue sends no messages, except to ask for free disk space before a member is added. Leadership
+//! is confirmed before each step.
 //!
 //! Operator commands and the reconciler's steps share one path: [`members`] finds the
 //! queue's leader, where [`change_executor`] updates the member records and the Raft group.

@@ -42,6 +42,9 @@ pub trait MembershipBackend: Send + Sync + 'static {
     /// Returns whether `node` is the local node or a connected peer.
     fn is_up(&self, node: NodeId) -> bool;
 
+    /// Returns whether the peer `node` has reported a disk alarm.
+    fn has_disk_alarm(&self, node: NodeId) -> bool;
+
     /// Returns the Raft status of the local replica of `queue`.
     fn status(&self, queue: QueueId) -> Option<GroupStatus>;
 
@@ -132,6 +135,10 @@ impl MembershipBackend for NodeBackend {
         node == self.cluster.local.node || self.cluster.peers.lock().contains_key(&node)
     }
 
+    fn has_disk_alarm(&self, node: NodeId) -> bool {
+        self.cluster.alarms.remote_alarms(node).disk
+    }
+
     fn status(&self, queue: QueueId) -> Option<GroupStatus> {
         self.cluster.host.status(GroupId::from(queue))
     }
@@ -143,12 +150,7 @@ impl MembershipBackend for NodeBackend {
             return voters.map(|member| member.node).collect();
         }
         let peers: Vec<NodeId> = queue.nodes().filter(|node| *node != self.local_id()).collect();
-        let requests = peers.into_iter().map(|node| async move {
-            let request = AdminRequest::Progress { queue: Some(queue.id.0) };
-            let response = request_peer(&self.cluster, node, request, POLL_TIMEOUT).await?;
-            Some((node, admin_request::decode::<NodeProgress>(&response).ok()?))
-        });
-        let sample = futures_util::future::join_all(requests).await.into_iter().flatten().collect();
+        let sample = fetch_progress(&self.cluster, queue.id, peers).await;
         let mut health = ClusterHealth::default();
         health.update(&sample);
         health.voters(Some(queue.id)).map(|(node, _)| node).collect()
@@ -261,6 +263,21 @@ pub(crate) async fn fetch_members(
     let requests = nodes.into_iter().map(|node| async move {
         let member = tokio::time::timeout(POLL_TIMEOUT, fetch_member(cluster, queue, node)).await;
         Some((node, member.ok()??))
+    });
+    futures_util::future::join_all(requests).await.into_iter().flatten().collect()
+}
+
+/// Asks each of `peers` about its disk and its replica of `queue`. Omits those that do not respond
+/// promptly.
+pub(crate) async fn fetch_progress(
+    cluster: &Cluster,
+    queue: QueueId,
+    peers: Vec<NodeId>,
+) -> BTreeMap<NodeId, NodeProgress> {
+    let requests = peers.into_iter().map(|node| async move {
+        let request = AdminRequest::Progress { queue: Some(queue.0) };
+        let response = request_peer(cluster, node, request, POLL_TIMEOUT).await?;
+        Some((node, admin_request::decode::<NodeProgress>(&response).ok()?))
     });
     futures_util::future::join_all(requests).await.into_iter().flatten().collect()
 }

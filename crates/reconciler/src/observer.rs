@@ -127,6 +127,7 @@ impl Observer {
             is_changing: status.is_changing || cx.is_busy,
             last_index: status.last.unwrap_or(0),
             transfer_bytes: status.catch_up_bytes,
+            disk_headroom: BTreeMap::new(),
             avoided: cx.avoided,
         };
         Some((desired, observed))

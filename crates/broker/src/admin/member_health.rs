@@ -69,9 +69,12 @@ pub(super) fn local_progress(node: &Node, queue: Option<QueueId>) -> NodeProgres
         let status = host.status(group).filter(|status| !status.has_failed)?;
         Some(replica_progress(group, &status))
     });
+    let free = node.usage.borrow().disk_free;
+    let headroom = free.saturating_sub(node.resource_limits.borrow().disk_free_limit);
     NodeProgress {
         disk_full: node.journal.stats().full,
         disk_stalled: node.journal.is_stalled(),
+        disk_headroom: if node.resource_alarms.local_alarms().disk { 0 } else { headroom },
         replicas: replicas.collect(),
     }
 }

@@ -1,5 +1,6 @@
 //! Builders and helpers for planner tests.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use model::id::{NodeId, QueueId};
@@ -28,6 +29,7 @@ pub(crate) fn observed(nodes: u64, members: &[u64]) -> ObservedState {
         is_changing: false,
         last_index: LAST_INDEX,
         transfer_bytes: 1000,
+        disk_headroom: BTreeMap::new(),
         avoided: Vec::new(),
     };
     recompute_load(&mut observed);

@@ -79,6 +79,46 @@ fn relocation_prefers_the_zone_that_loses_the_member() {
     assert_eq!(actions(down(world, &[6])), ["replace the member on n3 with a new member on n4"]);
 }
 
+fn with_headroom(world: ObservedState, headroom: &[(u64, u64)]) -> ObservedState {
+    let disk_headroom = headroom.iter().map(|(id, bytes)| (NodeId(*id), *bytes)).collect();
+    ObservedState { disk_headroom, ..world }
+}
+
+#[test]
+fn new_member_is_placed_only_where_its_copy_fits() {
+    let relocating = down_for(observed(5, &[1, 2, 3]), 3, DELAY);
+    for (world, action) in [
+        (relocating, "replace the member on n3 with a new member on n"),
+        (observed(5, &[1, 2]), "add a member on n"),
+    ] {
+        let desired = replacing(desired(3));
+        assert!(plan(&desired, &world).needs_space());
+        for (large, small) in [(4, 5), (5, 4)] {
+            let world = with_headroom(world.clone(), &[(3, 0), (large, 1001), (small, 1000)]);
+            assert_eq!(actions(world), [format!("{action}{large}")]);
+        }
+        // A disk alarm excludes a node even for an empty queue.
+        let full =
+            with_headroom(ObservedState { transfer_bytes: 0, ..world }, &[(3, 0), (4, 0), (5, 0)]);
+        let messages = skip_messages(&desired, &full);
+        assert!(messages[0].contains("the copy needs 0 bytes above"), "{messages:?}");
+    }
+}
+
+#[test]
+fn queue_does_not_grow_to_an_even_size_for_lack_of_space() {
+    let world = with_headroom(observed(3, &[1]), &[(2, 5000), (3, 500)]);
+    let messages = skip_messages(&desired(3), &world);
+    assert!(messages[0].starts_with("cannot add a member on n3"), "{messages:?}");
+}
+
+#[test]
+fn lost_member_is_replaced_on_its_own_node_without_space() {
+    let world = with_headroom(wiped(observed(3, &[1, 2, 3]), 3, 30), &[(30, 0)]);
+    let step = plan(&desired(3), &world).step.unwrap();
+    assert!(matches!(step.action, Action::Replace { .. }), "{step}");
+}
+
 #[test]
 fn queue_above_its_target_keeps_its_size() {
     let world = down_for(down_for(observed(7, &[1, 2, 3, 4, 5]), 4, DELAY), 5, DELAY);

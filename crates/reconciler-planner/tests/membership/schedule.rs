@@ -360,6 +360,7 @@ fn only_transient_skips_are_rechecked() {
         (SkipReason::Changing, true),
         (SkipReason::Unconfirmed, true),
         (SkipReason::LogTooLarge { bytes: 2, limit: 1 }, true),
+        (SkipReason::NoSpace { node: NodeLabel { id: NodeId(7), name: None }, bytes: 2 }, true),
         (SkipReason::NoCandidate { size: 2, target: 3 }, false),
     ] {
         let mut harness = Harness::with_idle_queues(3);

@@ -55,6 +55,8 @@ struct Fixture {
     outdated: Option<NodeId>,
     /// A node whose new replica is empty, although the leader has a match index for it.
     empty: Option<NodeId>,
+    /// A node that has a disk alarm while it is in the Raft group.
+    small_disk: Option<NodeId>,
 }
 
 struct FakeBackend {
@@ -135,6 +137,11 @@ impl MembershipBackend for FakeBackend {
     fn is_up(&self, node: NodeId) -> bool {
         let fixture = self.fixture.lock();
         !fixture.down.contains(&node) && fixture.state.node(node).is_some_and(|node| !node.lost)
+    }
+
+    fn has_disk_alarm(&self, node: NodeId) -> bool {
+        let fixture = self.fixture.lock();
+        fixture.small_disk == Some(node) && fixture.group.contains_key(&node)
     }
 
     fn status(&self, _: QueueId) -> Option<GroupStatus> {
@@ -390,6 +397,7 @@ fn with_unused_queue() -> Fixture {
         starts_before_withdrawal: false,
         outdated: None,
         empty: None,
+        small_disk: None,
     }
 }
 
@@ -648,6 +656,38 @@ async fn failed_relocation_keeps_the_old_member() {
     assert_eq!(result, Err(MemberError::NodeNotRunning));
     let fixture = fail_over(executor).await.backend.fixture.into_inner();
     assert_eq!(fixture.queue().members, before.members);
+}
+
+#[tokio::test(start_paused = true)]
+async fn learner_that_fills_its_disk_is_withdrawn() {
+    let (from, to) = (NodeId(3), NodeId(4));
+    for case in ["addition", "relocation", "resumed relocation"] {
+        let executor = executor_for(Fixture { small_disk: Some(to), ..with_stopped_node() });
+        let before = executor.backend.fixture.lock().queue().clone();
+        if case == "resumed relocation" {
+            let queue = SerdeQueueId(before.id);
+            let relocate = Command::RelocateMember { queue, from: from.0, to: to.0 };
+            executor.backend.submit(relocate).await.expect("record the relocation");
+        }
+        let result = if case == "relocation" {
+            executor.relocate(before.id, from, to).await
+        } else {
+            executor.execute(before.id, to, MemberChange::Add).await
+        };
+        assert!(result.is_err_and(|error| error.to_string().contains("disk alarm")), "{case}");
+        let fixture = executor.backend.fixture.lock();
+        assert_eq!(fixture.queue().members, before.members, "{case}");
+        assert!(!fixture.group.contains_key(&to), "{case}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn member_is_replaced_on_its_own_node_during_a_disk_alarm() {
+    let node = NodeId(3);
+    let executor = executor_for(Fixture { small_disk: Some(node), ..with_lost_replica() });
+    let queue = executor.backend.fixture.lock().queue;
+    let result = executor.execute(queue, node, MemberChange::Add).await;
+    assert_eq!(result, Ok(MemberChangeOutcome { changed: true, size: 3 }));
 }
 
 #[tokio::test(start_paused = true)]

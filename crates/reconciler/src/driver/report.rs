@@ -55,7 +55,9 @@ impl Reconciler {
         }
         // The metadata does not record a damaged member until it can be replaced.
         let nodes = observed.members.iter().map(|member| member.node).collect();
-        let statuses = fetch_members(&self.cluster, queue, nodes).await;
+        let (statuses, headroom) =
+            tokio::join!(fetch_members(&self.cluster, queue, nodes), self.fetch_headroom(queue));
+        observed.disk_headroom = headroom;
         for member in &mut observed.members {
             if statuses.get(&member.node).is_some_and(|status| status.damaged) {
                 member.data = ReplicaData::Lost { replacement: member.node };
