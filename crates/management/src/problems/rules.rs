@@ -130,10 +130,25 @@ fn check_alarms(facts: &Facts, findings: &mut Findings) {
         };
         let kind = if is_memory { ProblemKind::MemoryAlarm } else { ProblemKind::DiskAlarm };
         let cause = format!("Publishers on all nodes are blocked: {node} is low on {resource}.");
-        findings.add(kind, cause + usage.as_str(), ProblemExample::named(node));
+        let saved = if is_memory { String::new() } else { describe_saved(&facts.copies, node) };
+        findings.add(kind, format!("{cause}{usage}{saved}"), ProblemExample::named(node));
         let cause = "A resource alarm is in effect.";
         findings.add(ProblemKind::PublishersBlocked, cause, ProblemExample::default());
     }
+}
+
+/// Returns a sentence about the saved journal copies on `node`, or nothing if it has none.
+fn describe_saved(reports: &[NodeCopies], node: &str) -> String {
+    let copies = reports.iter().filter(|report| report.node == node).flat_map(|own| &own.copies);
+    let bytes: u64 = copies.flat_map(|copy| &copy.saved).map(|saved| saved.bytes).sum();
+    if bytes == 0 {
+        return String::new();
+    }
+    format!(
+        " Saved copies of journal pairs take {} MiB in journals/*/saved; see 'Returning nodes' in \
+         docs/journal-pairs.md.",
+        bytes.div_ceil(1 << 20)
+    )
 }
 
 fn check_nodes(facts: &Facts, findings: &mut Findings) {
