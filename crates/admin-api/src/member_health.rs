@@ -38,7 +38,6 @@ pub struct NodeProgress {
     pub disk_full: bool,
     pub disk_stalled: bool,
     /// Free bytes above `disk.free_limit`; 0 during a disk alarm.
-    #[serde(default)]
     pub disk_headroom: u64,
     /// Omits failed and lost replicas.
     pub replicas: Vec<ReplicaProgress>,

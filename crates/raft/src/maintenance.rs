@@ -70,6 +70,10 @@ impl Host {
 impl HostShared {
     /// Marks the group as failed unless the instance was stopped or hibernated deliberately.
     fn on_instance_stopped(&self, id: GroupId, instance_id: u64) {
+        // A snapshot that was already under way finds its state machine stopped.
+        if !self.takes_snapshots.load(Ordering::Relaxed) {
+            return;
+        }
         let Some(group) = self.group(id) else { return };
         let Some(instance) = group.instance_with_id(instance_id) else { return };
         let state = instance.raft.metrics().borrow_watched().running_state.clone();

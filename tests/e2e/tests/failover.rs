@@ -165,15 +165,20 @@ fn requests_time_out_without_majority() {
     assert_eq!(client.await_get(1, "q").text(), "after recovery");
 }
 
-/// The client gets a timeout error, and the deletion completes when the only member restarts.
+/// A deletion with a condition times out, and completes when the only member restarts. One without
+/// succeeds.
 #[test]
 fn timed_out_deletion_eventually_completes() {
     let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "1s").start();
     let mut single_member = quorum_arguments();
     single_member.insert("x-quorum-initial-group-size", 1_i32);
-    cluster.channel(2).declare_queue(1, "alone", DURABLE, &single_member).unwrap();
+    for queue in ["alone", "unwanted"] {
+        cluster.channel(2).declare_queue(1, queue, DURABLE, &single_member).unwrap();
+    }
     cluster.kill(2);
-    let failure = cluster.channel(0).delete_queue(1, "alone").expect_err("the only member is down");
+    assert_eq!(cluster.channel(0).delete_queue(1, "unwanted").unwrap(), 0);
+    let failure = cluster.channel(0).delete_queue_if(1, "alone", false, true);
+    let failure = failure.expect_err("the only member is down");
     assert_eq!(failure.reply(), Some((541, &*timeout_error("alone"))));
     cluster.start(2);
     let api = cluster.api(1);
