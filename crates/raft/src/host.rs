@@ -487,6 +487,13 @@ impl Host {
     /// Reports that a connection to `node` was established.
     pub fn on_up(&self, node: NodeId) {
         self.shared.links.on_up(node);
+        // A member that was down when its group was created does not know that it is behind.
+        let mut lagging = self.shared.all_groups();
+        lagging.retain(|group| {
+            group.state_machine.leader_term().is_some()
+                && group.needs_catch_up(node, group.log.last())
+        });
+        drop(Types::spawn(supervisor::catch_up(lagging, node)));
         self.shared.wakeup.check_all();
     }
 

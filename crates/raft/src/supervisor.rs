@@ -348,7 +348,7 @@ async fn campaign(shared: &HostShared, group: Arc<Group>, above_term: u64) {
 }
 
 /// Wakes hibernating leaders, with limited concurrency, to replicate to a lagging `member`.
-async fn catch_up(groups: Vec<Arc<Group>>, member: NodeId) {
+pub(crate) async fn catch_up(groups: Vec<Arc<Group>>, member: NodeId) {
     let catch_up_group = |group: Arc<Group>| async move {
         let Ok(instance) = group.wake().await else { return };
         let is_caught_up = |metrics: &openraft::RaftMetrics<Types>| {

@@ -55,6 +55,18 @@ async fn first_member_leads_without_messages() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn member_that_was_down_from_the_start_is_caught_up_by_a_hibernating_leader() {
+    let mut cluster = bootstrapped_cluster(2).await;
+    cluster.kill(node(3)).await;
+    cluster.propose(node(1), "one");
+    cluster.wait_for_entries(&[node(1), node(2)], 1).await;
+    cluster.wait_for_hibernation(&[node(1), node(2)]).await;
+    cluster.restart(node(3), &std::collections::BTreeSet::new()).await;
+    cluster.bootstrap(node(3), true).await;
+    cluster.wait_for_entries(&cluster.ids(), 1).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn late_member_catches_up() {
     let mut cluster = bootstrapped_cluster(2).await;
     cluster.propose(node(1), "one");

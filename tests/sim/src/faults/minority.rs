@@ -173,6 +173,8 @@ async fn prepare(operator: &Operator, node: usize) -> Vec<Queue> {
     let paired = operator.plan.pair.map(|_| QueueKind::Paired);
     let kinds = [QueueKind::Quorum, QueueKind::Stream].into_iter().chain(paired);
     let queues = join_all(kinds.map(|kind| declare(operator, node, kind))).await;
+    // A pair that has just become healthy may still fail back, which leaves it with one copy.
+    sleep(Duration::from_secs(1)).await;
     operator.wait_until_healthy().await;
     queues
 }
