@@ -43,6 +43,8 @@ pub const STREAM_READS: u8 = 14;
 pub(crate) const READ_LEASES: u8 = PRIORITY | 15;
 /// Requests for the readings of a node's clocks.
 pub(crate) const CLOCKS: u8 = PRIORITY | 16;
+/// Probes of an unreachable node through another peer.
+pub(crate) const PROBES: u8 = PRIORITY | 0x11;
 /// One more than the highest channel that can have a [`ChannelHandler`].
 pub(super) const COUNT: usize = STREAM_READS as usize + 1;
 

@@ -18,7 +18,7 @@
 //! | Joining a cluster | [`identity`], [`admission`], `formation`, [`controller`], [`resync`] |
 //! | Metadata | [`proposer`], [`proposal`], [`metadata_replica`], [`metadata_store`], [`stored_metadata`], [`read_lease`] |
 //! | A cluster of one | `sole_member` |
-//! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`], `partial_partition`, `downtime` |
+//! | Peer traffic | [`channel`], [`transport`], [`send_queues`], [`discovered_peers`], `partial_partition`, `broken_links`, `downtime` |
 //! | The time of queues | [`clock`] |
 //! | Blocking publishers | [`alarms`], [`resource_alarms`] |
 //!
@@ -27,6 +27,7 @@
 
 pub mod admission;
 pub mod alarms;
+mod broken_links;
 pub mod channel;
 pub mod clock;
 pub mod controller;
@@ -135,8 +136,8 @@ struct Absence {
     /// The node seems to have stopped, so its consumers have been removed. This justifies nothing
     /// irreversible, because a firewall or a proxy can also refuse connections.
     is_presumed_down: bool,
-    /// A metadata leader, and since when it has reported that the node holds a read lease.
-    running_since: Option<(NodeId, Instant)>,
+    /// The time since which the node has answered every probe through other peers.
+    running_since: Option<Instant>,
 }
 
 /// Node components and settings needed to construct a [`Cluster`].
@@ -609,6 +610,7 @@ impl Handler for PeerDispatcher {
             }
             channel::METADATA => cluster.on_proposal(payload, responder),
             channel::READ_LEASES => cluster.on_renewal(from, &payload, responder),
+            channel::PROBES => cluster.on_probe(&payload, responder),
             channel::CLOCKS => responder.send(cluster.clock.response()),
             channel::FORMATION => match FormationRequest::decode(payload) {
                 Ok(request) => cluster.on_formation_request(from, request, responder),

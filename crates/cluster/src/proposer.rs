@@ -32,8 +32,8 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of `MAJORITY_TIMEOUT` periods after which a command is cancelled even if a leader appears
 /// to be available.
 const MAX_WAIT_ROUNDS: u32 = 10;
-/// How long a node that has reconnected to a majority may take to reconnect to the leader.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a node that has reconnected to a majority may take to reconnect to the other nodes.
+pub(crate) const RECONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay before resending a proposal that the leader did not accept.
 const RETRY_DELAY: Duration = Duration::from_millis(30);
 /// How long accepted commands may remain unapplied before they are resent.

@@ -22,7 +22,7 @@ use model::time::Millis;
 use peer::responder::Responder;
 use runtime::lease_clock;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 pub use self::table::Change;
 use self::table::{Grant, LEASE, Renewal, Table};
@@ -32,9 +32,6 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between failed renewals, and between questions to the leader about a lagging node.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// A node that holds a lease for this long without being connected is running behind a broken
-/// link. The lease of one that has stopped ends sooner.
-const BROKEN_LINK_DELAY: Duration = Duration::from_millis(LEASE.0 * 3 / 2);
 /// How long a stopping node tries to give up its lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -139,25 +136,6 @@ impl Cluster {
         &self.metadata_group.replica.metadata.read_lease
     }
 
-    /// Returns the names of the nodes that can host queues and reach the metadata leader, but that
-    /// this node cannot reach. Clients of this node cannot use the queues that they lead.
-    ///
-    /// The list is empty if no connected node could serve those clients instead.
-    pub fn broken_links(&self) -> Vec<String> {
-        let state = self.metadata_group.replica.metadata.state();
-        let can_host = |peer: NodeId| state.node(peer).is_some_and(|node| node.can_host_queues());
-        if !self.read_lease().is_valid() || !self.peers.lock().keys().copied().any(can_host) {
-            return Vec::new();
-        }
-        let absences = self.absences.lock();
-        let is_running = |node| {
-            let since = absences.get(&node).and_then(|absence| absence.running_since);
-            since.is_some_and(|(_, since)| since.elapsed() >= BROKEN_LINK_DELAY)
-        };
-        let nodes = state.nodes().filter(|node| node.can_host_queues() && is_running(node.id));
-        nodes.map(|node| node.name.to_string()).collect()
-    }
-
     /// Keeps this node's lease valid until the node stops.
     pub async fn hold_read_lease(self: Arc<Self>) {
         tokio::join!(self.renew_read_lease(), self.read_lease().log_outages());
@@ -213,13 +191,6 @@ impl Cluster {
             () = lease.wait_for(|table| table.leader() != Some(leader)) => return None,
         };
         lease.update(|table, _| table.on_grant(&grant));
-        for (node, applied) in &grant.members {
-            if let Some(absence) = self.absences.lock().get_mut(node) {
-                // A new leader assumes at first that every node holds a lease.
-                let known = absence.running_since.filter(|(reporter, _)| *reporter == leader);
-                absence.running_since = applied.map(|_| known.unwrap_or((leader, Instant::now())));
-            }
-        }
         Some((renewal, grant.read_index))
     }
 

@@ -125,6 +125,11 @@ pub(super) async fn join(
         spawn_critical("cluster clock", &opened.failed_sender, Arc::clone(&cluster).keep_time()),
         spawn_critical("read lease", &opened.failed_sender, Arc::clone(&cluster).hold_read_lease()),
         spawn_critical(
+            "link probes",
+            &opened.failed_sender,
+            Arc::clone(&cluster).detect_broken_links(),
+        ),
+        spawn_critical(
             "metadata store",
             &opened.failed_sender,
             Arc::clone(&metadata_store).save_changes(),
