@@ -128,7 +128,7 @@ pub struct Cluster {
     observer: OnceLock<Weak<dyn PeerObserver>>,
 }
 
-/// What is known about a node that is not connected.
+/// The local view of a node that is not connected.
 struct Absence {
     boot: u64,
     /// The start of the grace period.

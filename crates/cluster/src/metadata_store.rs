@@ -107,7 +107,7 @@ pub enum ApplyError {
     CorruptSnapshot(String),
 }
 
-/// Who must be told about a new state.
+/// The notifications that a new state requires.
 #[derive(Clone, Copy)]
 struct Changes {
     /// See [`needs_propagation`].

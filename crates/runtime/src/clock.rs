@@ -115,7 +115,7 @@ struct SlewingClock {
     origin: u64,
     /// Elapsed time at the last correction.
     last_slew_ms: u64,
-    /// What remains to be added to `origin`.
+    /// The part of the correction that has not yet been added to `origin`.
     correction_ms: i64,
 }
 

@@ -124,7 +124,7 @@ impl Table {
         self.valid_until == Millis(u64::MAX)
     }
 
-    /// Call before the change is visible, so that whoever sees it also waits for it.
+    /// Call before the change is visible, so that every request that sees it also waits for it.
     pub(crate) fn on_change(&mut self, index: u64, now: Millis) {
         self.last_change = Change { index, applied_at: now };
     }
