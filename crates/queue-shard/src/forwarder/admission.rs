@@ -11,7 +11,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use crate::command::{Batch, Command, QueueCounts, QueueOp};
 use crate::context::ShardContext;
 
-/// What each target receives before it is checked again, or one message if that is larger.
+/// The bytes that each target receives before it is checked again. A larger message is sent alone.
 const ALLOWANCE_BYTES: u64 = 512 << 10;
 /// Time between polls for the responses of the targets.
 const POLL_INTERVAL: Millis = Millis(20);
