@@ -87,6 +87,12 @@ pub trait AdminApi: Send + Sync + 'static {
         peer: Option<ClientAddress>,
     ) -> impl Future<Output = Result<Principal, LoginRefusal>> + Send;
 
+    /// Waits until this node may authenticate a user who wants to use queues or messages.
+    ///
+    /// # Errors
+    /// Fails if the node may have missed a change of users or permissions.
+    fn admit_client(&self) -> impl Future<Output = Result<(), Refusal>> + Send;
+
     /// Hashes a new password as `auth.password_hashing` specifies.
     fn hash_password(
         &self,

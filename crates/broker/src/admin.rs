@@ -187,6 +187,11 @@ impl admin_api::AdminApi for AdminBackend {
         login::authenticate(&self.node.gateway, attempt).await
     }
 
+    async fn admit_client(&self) -> Result<(), Refusal> {
+        self.node.check_joined()?;
+        self.node.cluster.admit_client().await
+    }
+
     async fn hash_password(&self, password: &str) -> Result<(HashingAlgorithm, String), Refusal> {
         self.node.gateway.authenticator.passwords().hash(password.as_bytes()).await
     }

@@ -263,6 +263,11 @@ impl Proposer {
         self.state.lock().no_majority_since.is_none()
     }
 
+    /// Returns whether no majority has been reachable for longer than a reconnect takes.
+    pub(crate) fn has_lost_majority(&self) -> bool {
+        self.state.lock().no_majority_since.is_some_and(|since| since.elapsed() >= MAJORITY_TIMEOUT)
+    }
+
     /// Returns whether a majority, but no leader, has been reachable for some time.
     pub(crate) fn is_cut_off_from_leader(&self) -> bool {
         self.state.lock().cut_off_since.is_some_and(|since| since.elapsed() >= RECONNECT_TIMEOUT)

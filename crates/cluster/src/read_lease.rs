@@ -17,12 +17,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use metadata::refusal::Refusal;
 use model::id::NodeId;
 use model::time::Millis;
 use peer::responder::Responder;
 use runtime::lease_clock;
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 pub use self::table::Change;
 use self::table::{Grant, LEASE, Renewal, Table};
@@ -32,6 +33,9 @@ const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time between failed renewals, and between questions to the leader about a lagging node.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
+/// How long a login waits for the lease. It covers an election or the transfer of leadership after
+/// a broken link, and is shorter than the default handshake timeout.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a stopping node tries to give up its lease.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -122,8 +126,9 @@ impl ReadLease {
                 sleep(Duration::from_millis(left.min(LEASE.0))).await;
             }
             tracing::warn!(
-                "cannot confirm that the metadata is current; this node is not ready, and nacks \
-                 messages that it cannot route. Check that it reaches a majority of the nodes"
+                "cannot confirm that the metadata is current; this node is not ready, may refuse \
+                 logins, and nacks messages that it cannot route. Check that it reaches a majority \
+                 of the nodes"
             );
             self.wait_for(|_| self.is_valid()).await;
             tracing::info!("the metadata is current again");
@@ -134,6 +139,29 @@ impl ReadLease {
 impl Cluster {
     pub fn read_lease(&self) -> &ReadLease {
         &self.metadata_group.replica.metadata.read_lease
+    }
+
+    /// Waits until this node may check the login of a messaging client. The check must use a state
+    /// that is loaded *after* this call.
+    ///
+    /// # Errors
+    /// Returns 541 if the node may have missed a change of users or permissions, and obtains no
+    /// lease within five seconds or has lost the majority.
+    pub async fn admit_client(&self) -> Result<(), Refusal> {
+        let deadline = Instant::now() + LOGIN_TIMEOUT;
+        while !self.read_lease().is_valid()
+            && !is_in_every_majority(self.local.node, &self.host.voters(METADATA_GROUP))
+        {
+            if Instant::now() >= deadline || self.metadata_group.proposer.has_lost_majority() {
+                return Err(Refusal::unavailable(format!(
+                    "node '{}' cannot confirm its users and permissions with a majority of the \
+                     cluster; use another node or try again",
+                    self.name
+                )));
+            }
+            sleep(RETRY_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Keeps this node's lease valid until the node stops.
@@ -209,4 +237,9 @@ impl Cluster {
         let read_index = self.host.read_index(METADATA_GROUP).await.ok()?;
         self.read_lease().table.borrow().grant(term, read_index, lease_clock::now())
     }
+}
+
+/// Returns whether `voters` can commit nothing without `node`.
+fn is_in_every_majority(node: NodeId, voters: &[NodeId]) -> bool {
+    voters.len() <= 2 && voters.contains(&node)
 }

@@ -29,6 +29,7 @@ impl Gateway {
         let within_limits = limits::check_session_table("client_properties", &client_properties);
         // A throttled login must not keep the parsed table while it waits.
         drop(client_properties);
+        self.cx.cluster.admit_client().await.map_err(to_amqp_error)?;
         let (name, user, secret) = match &mechanism {
             SaslCredentials::Password { name, user, password } => {
                 (*name, Some(user), Secret::Password(password))

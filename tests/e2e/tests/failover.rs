@@ -136,6 +136,7 @@ type Request = fn(&mut Client) -> ClientResult<()>;
 fn requests_time_out_without_majority() {
     let mut cluster = ClusterBuilder::new().set("quorum_queue.publish_timeout", "1s").start();
     declare(&cluster, 0, "q");
+    let clients = [(); 4].map(|()| cluster.channel(0));
     cluster.kill(1);
     cluster.kill(2);
     let requests: [(&str, Request); 4] = [
@@ -145,9 +146,9 @@ fn requests_time_out_without_majority() {
         // Any other declaration would be refused for lack of a metadata majority.
         ("passive declare", |client| client.inspect_queue(1, "q").map(drop)),
     ];
-    for (operation, request) in requests {
+    for ((operation, request), mut client) in requests.into_iter().zip(clients) {
         let started_at = Instant::now();
-        let failure = request(&mut cluster.channel(0)).expect_err(operation);
+        let failure = request(&mut client).expect_err(operation);
         assert_eq!(failure.reply(), Some((541, &*timeout_error("q"))), "{operation}");
         assert!(
             started_at.elapsed() < Duration::from_secs(10),

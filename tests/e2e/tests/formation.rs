@@ -134,11 +134,12 @@ fn minority_refuses_metadata_changes_promptly_and_keeps_routing() {
     let mut client = cluster.channel(0);
     client.declare_queue(1, "local", DURABLE, &table! {}).unwrap();
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
+    let mut others: Vec<_> = (0..4).map(|_| cluster.channel(0)).collect();
     cluster.kill(1);
     cluster.kill(2);
     // The first refusal may have to wait until the loss of the majority is detected.
     for (attempt, limit) in [2500, 1500, 1500].into_iter().enumerate() {
-        let mut other = cluster.channel(0);
+        let mut other = others.remove(0);
         let started_at = Instant::now();
         let refused = other.declare_queue(1, format!("new{attempt}"), DURABLE, &table! {});
         let took = started_at.elapsed();
@@ -149,7 +150,7 @@ fn minority_refuses_metadata_changes_promptly_and_keeps_routing() {
         assert!(took < Duration::from_millis(limit), "refused after {took:?}: {refused:?}");
     }
     let started_at = Instant::now();
-    let refused = cluster.channel(0).delete_queue(1, "local");
+    let refused = others[0].delete_queue(1, "local");
     assert!(refused.is_err(), "{refused:?}");
     assert!(started_at.elapsed() < Duration::from_millis(1500), "{:?}", started_at.elapsed());
     // Local queues keep working on the existing connection.
@@ -164,6 +165,18 @@ fn minority_refuses_metadata_changes_promptly_and_keeps_routing() {
     cluster.start(1);
     cluster.channel(0).declare_queue(1, "new", DURABLE, &table! {}).unwrap();
     cluster.await_available(0, "q");
+}
+
+#[test]
+fn survivor_of_two_nodes_admits_clients() {
+    let mut cluster = ClusterBuilder::new().size(2).start();
+    cluster.channel(0).declare_queue(1, "local", DURABLE, &table! {}).unwrap();
+    cluster.kill(1);
+    until("the lease ends", || !cluster.node(0).is_ready());
+    let mut client = cluster.channel(0);
+    client.publish_to_queue(1, "local", "m").unwrap();
+    assert_eq!(client.await_get(1, "local").text(), "m");
+    assert_eq!(cluster.api(0).get("queues/%2F/local/messages").status, 200);
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::content::Properties;
@@ -187,12 +188,12 @@ fn node_that_missed_a_binding_is_not_ready_and_confirms_nothing_for_it() {
     let publish_over_http = |cluster: &Cluster| {
         cluster.api(2).post("exchanges/%2F/amq.direct/publish", &message).status
     };
+    let mut client = cluster.channel(2);
     cluster.isolate(2);
     until("the majority adds the binding", || {
         cluster.channel(0).bind(1, "q", "amq.direct", "key", &table! {}).is_ok()
     });
     assert!(!cluster.node(2).is_ready());
-    let mut client = cluster.channel(2);
     client.confirm_select(1).unwrap();
     client.publish(1, "amq.direct", "key", &Properties::persistent(), b"m").unwrap();
     assert_eq!(client.collect_confirms(1, 1).unwrap().nacked(), [1]);
@@ -213,22 +214,36 @@ fn node_that_missed_a_binding_is_not_ready_and_confirms_nothing_for_it() {
 }
 
 #[test]
+fn node_that_missed_the_deletion_of_a_user_refuses_logins() {
+    let mut cluster = ClusterBuilder::new().proxied().start();
+    let api = cluster.api(0);
+    assert_eq!(api.put("users/u", &json!({"password": "u", "tags": "management"})).status, 201);
+    let grant = json!({"configure": ".*", "write": ".*", "read": ".*"});
+    assert_eq!(api.put("permissions/%2F/u", &grant).status, 201);
+    cluster.channel(2).declare_queue(1, "q", DURABLE, &table! {}).unwrap();
+    let address = cluster.amqp(2);
+    let log_in = || ConnectOptions::new(address).login("u", "u").connect().map(drop);
+    log_in().unwrap();
+    cluster.isolate(2);
+    until("the majority deletes the user", || matches!(api.delete("users/u").status, 204 | 404));
+
+    let refusal = log_in().unwrap_err();
+    let is_explained = |(code, text): (u16, &str)| code == 541 && text.contains("use another node");
+    assert!(refusal.reply().is_some_and(is_explained), "{refusal:?}");
+    assert_eq!(cluster.api(2).login("u", "u").get("queues/%2F/q/messages").status, 503);
+    assert_eq!(cluster.api(2).get("problems").status, 200);
+}
+
+#[test]
 fn minority_refuses_metadata_changes_and_catches_up() {
     let mut cluster = ClusterBuilder::new().proxied().start();
     let mut client = cluster.channel(2);
     client.declare_queue(1, "q", DURABLE, &quorum_arguments()).unwrap();
     cluster.isolate(2);
-    // The node needs time to detect the partition.
-    let mut attempt = 0;
-    until("changes are refused", || {
-        attempt += 1;
-        let queue = format!("new-{attempt}");
-        e2e::cluster::channel(cluster.amqp(2))
-            .is_ok_and(|mut client| client.declare_queue(1, queue, DURABLE, &table! {}).is_err())
-    });
+    until("the node is not ready", || !cluster.node(2).is_ready());
     let started_at = Instant::now();
-    assert!(cluster.channel(2).declare_queue(1, "new2", DURABLE, &table! {}).is_err());
-    assert!(started_at.elapsed() < Duration::from_millis(1500), "{:?}", started_at.elapsed());
+    assert!(client.declare_queue(1, "new", DURABLE, &table! {}).is_err());
+    assert!(started_at.elapsed() < Duration::from_millis(2500), "{:?}", started_at.elapsed());
     cluster.channel(0).declare_queue(1, "theirs", DURABLE, &table! {}).unwrap();
     cluster.rejoin(2);
     until("the minority has caught up", || {

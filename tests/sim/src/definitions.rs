@@ -63,7 +63,9 @@ impl<'a> Definitions<'a> {
             let recent: Vec<_> =
                 self.model.borrow().iter().rev().take(RECENT_CHANGES).cloned().collect();
             let Some(change) = recent.choose(&mut rand::rng()) else { return Ok(()) };
-            timeout(CHECK_TIMEOUT, self.check(node, change)).await?
+            let check =
+                async { self.check(node, Client::connect(node, "guest").await?, change).await };
+            timeout(CHECK_TIMEOUT, check).await?
         };
         join(
             repeat(self.operator, &self.is_changing, async |node| self.change(node).await),
@@ -74,15 +76,20 @@ impl<'a> Definitions<'a> {
 
     /// Makes one change through `admin`, and at once checks every node.
     async fn change(&self, admin: usize) -> Result<()> {
-        sleep_up_to(1000).await;
+        // A node that misses the change refuses logins, but still serves open connections.
+        let connect = async |node| {
+            Some((node, timeout(CHECK_TIMEOUT, Client::connect(node, "guest")).await.ok()?.ok()?))
+        };
+        let clients = join_all(self.operator.nodes().into_iter().map(connect));
+        let (clients, ()) = join(clients, sleep_up_to(1000)).await;
         let change = match self.take_surplus_object() {
             Some(object) => delete(admin, object).await?,
             None => self.create(admin).await?,
         };
         trace::count("definitions changed");
         self.model.borrow_mut().push(change.clone());
-        let check = |node| timeout(CHECK_TIMEOUT, self.check(node, &change));
-        join_all(self.operator.nodes().into_iter().map(check)).await;
+        let check = |(node, client)| timeout(CHECK_TIMEOUT, self.check(node, client, &change));
+        join_all(clients.into_iter().flatten().map(check)).await;
         Ok(())
     }
 
@@ -119,14 +126,14 @@ impl<'a> Definitions<'a> {
     }
 
     /// A node that is ready must know every completed change. Any other may nack a message for an
-    /// object that exists, but must not take it for unroutable.
-    async fn check(&self, node: usize, change: &Change) -> Result<()> {
-        if !change.exists {
+    /// object that exists, but must not take it for unroutable, nor admit a deleted user.
+    async fn check(&self, node: usize, client: Client, change: &Change) -> Result<()> {
+        if !change.exists && change.kind != Kind::User {
             health_check(node, "ready-to-serve-clients").await?;
         }
         let exists = match change.kind {
-            Kind::Binding => is_routable(node, "amq.direct", &change.name).await?,
-            Kind::Queue(_) => is_routable(node, "", &change.name).await?,
+            Kind::Binding => is_routable(client, "amq.direct", &change.name).await?,
+            Kind::Queue(_) => is_routable(client, "", &change.name).await?,
             // A refused login looks like any other closed connection, and proves nothing.
             Kind::User => Client::connect(node, &change.name).await.map(|_| true)?,
         };
@@ -152,8 +159,7 @@ async fn delete(admin: usize, Change { kind, name, .. }: Change) -> Result<Chang
 }
 
 /// Returns whether a message is accepted rather than returned. Fails if it is nacked.
-async fn is_routable(node: usize, exchange: &str, key: &str) -> Result<bool> {
-    let mut client = Client::connect(node, "guest").await?;
+async fn is_routable(mut client: Client, exchange: &str, key: &str) -> Result<bool> {
     client.select_confirms().await?;
     client.publish(exchange, key, vec![0]).await?;
     match client.next_confirm().await {

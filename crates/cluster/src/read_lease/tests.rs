@@ -164,6 +164,14 @@ fn only_member_needs_no_renewals_and_stays_current_when_another_joins() {
 }
 
 #[test]
+fn only_a_voter_among_one_or_two_admits_clients_without_a_lease() {
+    for (voters, expected) in [(0, false), (1, true), (2, true), (3, false)] {
+        assert_eq!(is_in_every_majority(NODES[0], &NODES[..voters]), expected, "{voters} voters");
+    }
+    assert!(!is_in_every_majority(NODES[2], &NODES[..2]), "a learner");
+}
+
+#[test]
 fn messages_match_golden() {
     let renewals = [true, false].map(|wants_lease| Renewal { applied: 9, wants_lease });
     golden::assert_values("read-lease-renewals", &renewals, Renewal::encode, |bytes| {

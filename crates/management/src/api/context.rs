@@ -24,6 +24,7 @@ use super::{authentication, health};
 use crate::clock::now_ms;
 use crate::config::ManagementConfig;
 use crate::http::body::JsonBody;
+use crate::http::client::ControlSocket;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::upload::{MAX_BODY_BYTES, MAX_STRUCTURE_BYTES, Upload, discard};
 use crate::http::uri::{Query, Segment, split_path};
@@ -168,6 +169,10 @@ pub(super) async fn guard<N: AdminApi>(
     }
     if options.access == Access::Public {
         return Ok(next.run(request).await);
+    }
+    // The control socket has no user who could have been deleted.
+    if options.is_messaging && request.extensions().get::<ControlSocket>().is_none() {
+        api.node.admit_client().await?;
     }
     let state = api.node.state();
     let (mut parts, body) = request.into_parts();

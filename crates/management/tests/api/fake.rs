@@ -457,6 +457,10 @@ impl AdminApi for FakeNode {
         Authenticator::default().authenticate(&state, login).await
     }
 
+    async fn admit_client(&self) -> Result<(), Refusal> {
+        self.sync_metadata().await
+    }
+
     async fn hash_password(&self, password: &str) -> Result<(HashingAlgorithm, String), Refusal> {
         Authenticator::default().passwords().hash(password.as_bytes()).await
     }

@@ -43,6 +43,7 @@ pub(super) struct LocalContext {
 impl LocalContext {
     /// Returns the user as whom the endpoint at `uri` acts.
     async fn log_in(&self, uri: &EndpointUri) -> Result<Principal, String> {
+        self.gateway.cluster.admit_client().await.map_err(|refusal| refusal.text)?;
         let Some(credentials) = &uri.credentials else {
             let Some(owner) = &self.owner else { return Ok(Principal::unrestricted(CLIENT_NAME)) };
             return self.gateway.router.state().user(owner).map(Principal::internal).ok_or_else(

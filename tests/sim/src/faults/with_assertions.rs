@@ -15,7 +15,10 @@ use crate::operator::{JOURNAL, Operator, QueueKind, eventually, health_check, no
 use crate::world::{self, FOREIGN, host, network};
 
 async fn publish(node: usize, queue: &str) -> Result<()> {
-    let mut client = Client::connect(node, "guest").await?;
+    publish_on(Client::connect(node, "guest").await?, queue).await
+}
+
+async fn publish_on(mut client: Client, queue: &str) -> Result<()> {
     client.select_confirms().await?;
     client.publish("", queue, vec![0]).await?;
     ensure!(client.next_confirm().await?.is_ack);
@@ -162,10 +165,12 @@ pub(super) async fn split_pair(operator: &Operator) -> bool {
     operator.wait_until_healthy().await;
     host(pair[1]).kill().await;
     eventually("serve without a backup", async || publish(node).await).await;
+    let client = eventually("connect", async || Client::connect(node, "guest").await).await;
     network()
         .block(&blocked, async {
             sleep(Duration::from_millis(2200)).await;
-            assert!(!succeeds_promptly(publish(node)).await, "a node confirmed without a lease");
+            let is_confirmed = succeeds_promptly(publish_on(client, "split")).await;
+            assert!(!is_confirmed, "a node confirmed without a lease");
         })
         .await;
     operator.start(pair[1]);
