@@ -1,14 +1,13 @@
 //! A classic queue that is hosted elsewhere: on another node, or by the shard of a journal pair.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use model::id::{ConsumerId, NodeId};
+use model::id::NodeId;
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;
 use queue_rpc::client::Leader;
-use queue_rpc::command::{AckMode, ConsumerSpec};
+use queue_rpc::command::AckMode;
 use queue_rpc::proxy::QueueProxy;
 use queue_rpc::queues::RpcQueue;
 use queue_rpc::transport::QueueTransport;
@@ -22,8 +21,6 @@ use queue_shard::view::QueueView;
 pub struct RemoteQueue {
     proxy: QueueProxy,
     transport: Arc<dyn QueueTransport>,
-    /// Local consumers, kept to resubscribe them after a failover or a move into a named journal.
-    subscriptions: BTreeMap<ConsumerId, ConsumerSpec>,
 }
 
 impl RemoteQueue {
@@ -52,31 +49,13 @@ impl RemoteQueue {
         client.fail_requests(&mut cx.outboxes);
         client.set_leader(cx.now, leader);
         if leader.is_some() {
-            client.resubscribe(cx.now, self.subscriptions.values());
+            client.resubscribe(cx.now);
         }
     }
 
     fn send_to_journal(&self, batch: Bytes) {
         if let Some(owner) = self.journal() {
             self.transport.send_to_journal(owner.journal, self.proxy.spec.id, batch);
-        }
-    }
-
-    fn track_subscriptions(&mut self, cx: &ShardContext, op: &QueueOp) {
-        match op {
-            QueueOp::Consume(consume) => {
-                self.subscriptions.insert(consume.consumer, self.proxy.subscription(cx, consume));
-            }
-            QueueOp::Cancel { consumer, .. } => drop(self.subscriptions.remove(consumer)),
-            QueueOp::ConnectionAborted(connection) => {
-                self.subscriptions.retain(|_, subscription| subscription.connection != *connection);
-            }
-            QueueOp::Detach { detach, .. } => {
-                for consumer in &detach.consumers {
-                    self.subscriptions.remove(consumer);
-                }
-            }
-            _ => {}
         }
     }
 
@@ -100,7 +79,6 @@ impl RemoteQueue {
             Placement::Home(home) if home == node => {
                 self.proxy.client.set_leader(cx.now, None);
                 self.proxy.client.fail_all(&mut cx.outboxes);
-                self.subscriptions.clear();
             }
             _ => {}
         }
@@ -118,7 +96,7 @@ impl RpcQueue for RemoteQueue {
     fn open(cx: &ShardContext, transport: Arc<dyn QueueTransport>, spec: QueueSpec) -> Self {
         // `no_ack` deliveries need no tracking, because consumers do not outlive the home node.
         let proxy = QueueProxy::new(spec, transport.local_boot(), AckMode::Untracked, cx.now);
-        let mut queue = Self { proxy, transport, subscriptions: BTreeMap::new() };
+        let mut queue = Self { proxy, transport };
         queue.proxy.client.set_leader(cx.now, queue.find_leader());
         queue
     }
@@ -130,7 +108,6 @@ impl RpcQueue for RemoteQueue {
     fn on_dead_letter_deferred(&mut self, _: Timestamp) {}
 
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
-        self.track_subscriptions(cx, &op);
         match op {
             QueueOp::Configure(spec) => {
                 self.proxy.spec = *spec;

@@ -30,6 +30,7 @@ use queue_shard::connection_handle::ConnectionHandle;
 use queue_shard::credit::StandingCredit;
 use queue_shard::discards::DiscardReason;
 use queue_shard::outboxes::Outboxes;
+use tokio::sync::oneshot;
 
 pub use crate::client::waiter::Waiter;
 use crate::client::waiter::{nack_refused, nack_unavailable};
@@ -251,14 +252,12 @@ impl QueueClient {
     pub(crate) fn add_consumer(
         &mut self,
         outboxes: &mut Outboxes,
-        consumer: ConsumerId,
         connection: &Arc<ConnectionHandle>,
-        channel: ChannelId,
-        acks: AckMode,
+        spec: Box<ConsumerSpec>,
         credit: StandingCredit,
     ) {
-        let outbox = outboxes.acquire(connection);
-        let state = LocalConsumer::new(outbox, connection.id, channel, acks, credit);
+        let consumer = spec.consumer;
+        let state = LocalConsumer::new(outboxes.acquire(connection), spec, credit);
         if let Some(mut old) = self.consumers.insert(consumer, state) {
             old.deactivate(outboxes);
         }
@@ -280,9 +279,24 @@ impl QueueClient {
         }
     }
 
+    /// Answers a cancellation, whether or not the queue has applied it. The session then forgets the
+    /// consumer, so nothing else would deactivate it.
+    fn complete_cancel(
+        &mut self,
+        outboxes: &mut Outboxes,
+        consumer: ConsumerId,
+        reply_to: oneshot::Sender<bool>,
+        should_delete: bool,
+    ) {
+        self.deactivate_consumer(outboxes, consumer);
+        // Buffered deliveries must reach the session before the reply.
+        outboxes.flush();
+        send_reply(reply_to, should_delete);
+    }
+
     /// Removes the consumers of a closed connection.
     pub(crate) fn remove_connection(&mut self, outboxes: &mut Outboxes, connection: ConnectionId) {
-        let removed = self.consumers.extract_if(.., |_, state| state.connection == connection);
+        let removed = self.consumers.extract_if(.., |_, state| state.spec.connection == connection);
         for (_, mut state) in removed {
             state.deactivate(outboxes);
         }
@@ -571,7 +585,7 @@ impl QueueClient {
         if let Some(state) = self.consumers.get(&consumer)
             && let Some(outbox) = state.outbox
         {
-            outboxes.push(outbox, event(state.channel));
+            outboxes.push(outbox, event(state.spec.channel));
         }
     }
 
@@ -588,9 +602,9 @@ impl QueueClient {
     ) -> Option<ChannelId> {
         let state = self.consumers.get_mut(&consumer);
         if let Some(state) = &state
-            && state.acks == AckMode::Untracked
+            && state.spec.acks == AckMode::Untracked
         {
-            return Some(state.channel);
+            return Some(state.spec.channel);
         }
         match &self.attaching {
             // The attach was sent twice and has already completed.
@@ -605,10 +619,10 @@ impl QueueClient {
             Some(state) if resent && state.holds(seq) => None,
             Some(state) if !state.is_cancelled() => {
                 state.on_delivered(seq);
-                if state.acks == AckMode::Node {
+                if state.spec.acks == AckMode::Node {
                     command::push_seq(&mut self.auto_acks, Some(consumer), seq);
                 }
-                Some(state.channel)
+                Some(state.spec.channel)
             }
             // The consumer was cancelled, so requeue the message.
             _ => {
@@ -639,10 +653,7 @@ impl QueueClient {
             // The queue is being deleted.
             (Waiter::Count(to), _) => send_reply(to, None),
             (Waiter::Cancel(consumer, to), Reply::Cancelled(last)) => {
-                self.deactivate_consumer(outboxes, consumer);
-                // Buffered deliveries must reach the session before the reply.
-                outboxes.flush();
-                send_reply(to, last);
+                self.complete_cancel(outboxes, consumer, to, last);
             }
             (
                 Waiter::Get { reply_to, acks, .. },
@@ -768,11 +779,7 @@ impl QueueClient {
     }
 
     /// Submits deferred subscriptions to the new leader and resubscribes the other local consumers.
-    pub fn resubscribe<'s>(
-        &mut self,
-        now: Timestamp,
-        specs: impl Iterator<Item = &'s ConsumerSpec>,
-    ) {
+    pub fn resubscribe(&mut self, now: Timestamp) {
         let mut requested = BTreeSet::new();
         for (spec, waiter) in std::mem::take(&mut self.deferred_subscriptions) {
             let consumer = spec.consumer;
@@ -782,12 +789,11 @@ impl QueueClient {
                 self.push(now, QueueCommand::Consume(Box::new(spec)), waiter);
             }
         }
-        for spec in specs.filter(|spec| !requested.contains(&spec.consumer)) {
-            let consumer = spec.consumer;
-            if self.is_active(consumer) {
-                let command = QueueCommand::Consume(Box::new(spec.clone()));
-                self.push(now, command, Waiter::Resubscribe(consumer));
-            }
+        let others = self.consumers.iter();
+        let others = others.filter(|(id, state)| !state.is_cancelled() && !requested.contains(*id));
+        for spec in others.map(|(_, state)| state.spec.clone()).collect::<Vec<_>>() {
+            let waiter = Waiter::Resubscribe(spec.consumer);
+            self.push(now, QueueCommand::Consume(spec), waiter);
         }
     }
 
@@ -808,7 +814,7 @@ impl QueueClient {
                 self.remove_consumer(outboxes, consumer);
                 send_reply(to, ConsumeResult::NoQueue);
             }
-            Waiter::Cancel(_, to) => send_reply(to, false),
+            Waiter::Cancel(consumer, to) => self.complete_cancel(outboxes, consumer, to, false),
             Waiter::Get { reply_to, .. } => send_reply(reply_to, GetResult::NoQueue),
             Waiter::Move(to) => send_reply(to, MoveResult::Unavailable),
             Waiter::Count(to) => send_reply(to, None),

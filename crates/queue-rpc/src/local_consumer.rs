@@ -5,21 +5,18 @@
 
 use std::collections::BTreeMap;
 
-use client_api::request::ChannelId;
-use model::id::{ConnectionId, Seq};
+use model::id::Seq;
 use queue_shard::credit::StandingCredit;
 use queue_shard::outboxes::{OutboxId, Outboxes};
 
-use crate::command::AckMode;
+use crate::command::{AckMode, ConsumerSpec};
 
 /// A consumer's outbox, outstanding grants and unsettled deliveries.
 #[derive(Debug)]
 pub(super) struct LocalConsumer {
     /// `None` if the consumer was cancelled but its session still has unsettled messages.
     pub(super) outbox: Option<OutboxId>,
-    pub(super) connection: ConnectionId,
-    pub(super) channel: ChannelId,
-    pub(super) acks: AckMode,
+    pub(super) spec: Box<ConsumerSpec>,
     unsettled: RangeSet,
     /// Granted deliveries that have been neither used nor returned.
     pub(super) granted: u32,
@@ -29,18 +26,10 @@ pub(super) struct LocalConsumer {
 }
 
 impl LocalConsumer {
-    pub(super) fn new(
-        outbox: OutboxId,
-        connection: ConnectionId,
-        channel: ChannelId,
-        acks: AckMode,
-        credit: StandingCredit,
-    ) -> Self {
+    pub(super) fn new(outbox: OutboxId, spec: Box<ConsumerSpec>, credit: StandingCredit) -> Self {
         Self {
             outbox: Some(outbox),
-            connection,
-            channel,
-            acks,
+            spec,
             unsettled: RangeSet::default(),
             granted: 0,
             start_offset: None,
@@ -65,7 +54,7 @@ impl LocalConsumer {
     }
 
     pub(super) fn on_delivered(&mut self, seq: Seq) {
-        if self.acks != AckMode::Untracked {
+        if self.spec.acks != AckMode::Untracked {
             self.unsettled.insert(seq.0);
             self.granted = self.granted.saturating_sub(1);
         }

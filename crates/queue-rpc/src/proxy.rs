@@ -95,10 +95,9 @@ impl QueueProxy {
             QueueOp::Consume(consume) => {
                 self.used_at = cx.now;
                 let subscription = Box::new(self.subscription(cx, &consume));
-                let ConsumeRequest { consumer, connection, channel, credit, reply_tx, .. } =
-                    *consume;
-                let (outboxes, acks) = (&mut cx.outboxes, subscription.acks);
-                self.client.add_consumer(outboxes, consumer, &connection, channel, acks, credit);
+                let ConsumeRequest { consumer, connection, credit, reply_tx, .. } = *consume;
+                let outboxes = &mut cx.outboxes;
+                self.client.add_consumer(outboxes, &connection, subscription.clone(), credit);
                 (QueueCommand::Consume(subscription), Waiter::Consume(consumer, reply_tx))
             }
             QueueOp::Cancel { consumer, reply_tx } => {
@@ -149,7 +148,7 @@ impl QueueProxy {
     }
 
     /// The description of a local consumer that is sent to the leader.
-    pub fn subscription(&self, cx: &ShardContext, consume: &ConsumeRequest) -> ConsumerSpec {
+    fn subscription(&self, cx: &ShardContext, consume: &ConsumeRequest) -> ConsumerSpec {
         ConsumerSpec {
             node_boot: self.client.local_boot(),
             connection: consume.connection.id,

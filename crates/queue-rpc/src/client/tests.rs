@@ -3,11 +3,12 @@
 use std::sync::Arc;
 
 use client_api::mailbox::Mailbox;
+use client_api::request::Flow;
+use memory_budget::Pool;
 use model::message::Message;
 use queue_shard::command::{DeleteConditions, QueueCounts};
 use queue_shard::connection_handle::InFlightBytes;
 use queue_shard::event_sink::EventSink;
-use tokio::sync::oneshot;
 
 use super::*;
 use crate::command::PublishedMessage;
@@ -70,15 +71,29 @@ impl Fixture {
     }
 
     fn with_consumer(acks: AckMode) -> Self {
+        Self::with_consumer_and_credit(acks, StandingCredit::default())
+    }
+
+    fn with_consumer_and_credit(acks: AckMode, credit: StandingCredit) -> Self {
         let mut fixture = Self::new();
-        fixture.client.add_consumer(
-            &mut fixture.outboxes,
-            CONSUMER,
-            &fixture.connection,
-            1,
+        let spec = Box::new(ConsumerSpec {
+            node_boot: LOCAL,
+            connection: fixture.connection.id,
+            channel: 1,
+            consumer: CONSUMER,
+            tag: "tag".to_owned(),
             acks,
-            StandingCredit::default(),
-        );
+            exclusive: false,
+            priority: 0,
+            timeout: None,
+            flow: Flow::Prefetch(0),
+            window: 0,
+            credit: credit.bytes,
+            arguments: amq_protocol_types::FieldTable::default(),
+            user: "guest".to_owned(),
+            user_incarnation: 0,
+        });
+        fixture.client.add_consumer(&mut fixture.outboxes, &fixture.connection, spec, credit);
         fixture.client.submit(NOW, QueueCommand::Count, Waiter::None);
         fixture
     }
@@ -624,6 +639,26 @@ fn cancelled_consumer_keeps_messages_across_leader_changes() {
     fixture
         .receive(next_leader_response(0, vec![QueueEvent::Attaching { number }, deliver(1, true)]));
     assert_eq!(fixture.last_command().0, number, "the message was requeued");
+}
+
+#[test]
+fn cancellation_during_a_pair_failover_ends_the_consumer() {
+    let pool = Pool::new(1 << 20);
+    let credit = StandingCredit::reserve(&pool, &Pool::new(1 << 20), 1024, false);
+    let mut fixture = Fixture::with_consumer_and_credit(AckMode::Client, credit);
+    fixture.receive(response(0, vec![deliver(1, false)]));
+    let (reply_to, mut reply) = oneshot::channel();
+    let cancel = QueueCommand::Cancel { consumer: CONSUMER };
+    fixture.client.submit(NOW, cancel, Waiter::Cancel(CONSUMER, reply_to));
+
+    fixture.client.fail_requests(&mut fixture.outboxes);
+    assert_eq!(reply.try_recv(), Ok(false));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let attach = fixture.last_command();
+    fixture.client.resubscribe(NOW);
+    assert_eq!(fixture.last_command(), attach, "the consumer was subscribed again");
+    fixture.settle(1..=1);
+    assert_eq!(pool.used(), 0);
 }
 
 #[test]
