@@ -8,12 +8,18 @@ is_root() { [ "$(id -u)" = 0 ]; }
 has_data() { [ -e "$1/identity" ] || [ -e "$1/identity.copy" ] || [ -e "$1/journal" ]; }
 has_rabbitmq_config() { [ -n "${RABBITMQ_CONFIG_FILE:-}${RABBITMQ_CONFIG_FILES:-}$(find /etc/rabbitmq/ ! -type d ! -name 10-defaults.conf)" ]; }
 as_broker() { setpriv --reuid 999 --regid 999 --clear-groups --no-new-privs "$@"; }
+is_volume() { [ -d "$1" ] && mountpoint -q "$1"; }
 
 fail() { log "$*"; exit 78; }
 
 # Prefers the configured directory $1, then one that has data, then a volume that was mounted for
 # RabbitMQ.
 select_data_dir() {
+  # RabbitMQ's data is in a node directory below this base, and that may be the only volume.
+  base=${RABBITMQ_MNESIA_BASE:-/var/lib/rabbitmq/mnesia}
+  for volume in "${base%/}"/*@*; do
+    if [ "$1" = "${base%/}/leveret" ] && ! has_data "$1" && is_volume "$volume"; then set -- "$volume/leveret"; fi
+  done
   found=$1
   if [ -n "$found" ] && has_data "$found"; then echo "$found" && return; fi
   for directory in /var/lib/leveret/data /var/lib/rabbitmq/leveret /var/lib/rabbitmq/mnesia/leveret /var/lib/rabbitmq/mnesia/*@*/leveret; do
@@ -23,7 +29,7 @@ select_data_dir() {
     found=$directory
   done
   for volume in /var/lib/rabbitmq/mnesia/*@* /var/lib/rabbitmq/mnesia /var/lib/rabbitmq; do
-    if [ -z "$found" ] && [ -d "$volume" ] && mountpoint -q "$volume"; then found=$volume/leveret; fi
+    if [ -z "$found" ] && is_volume "$volume"; then found=$volume/leveret; fi
   done
   echo "${found:-/var/lib/leveret/data}"
 }
@@ -96,7 +102,7 @@ warn_about_rabbitmq_files() {
 
 # Configuration errors are left for the node to report.
 warn_about_guest() {
-  settings=$(leveret config check "$@" 2>/dev/null) || return 0
+  settings=$(leveret config check "$@" 2>/dev/null) || true
   if echo "$settings" | grep -q '^default_user = "guest"' && ! echo "$settings" | grep -q '^loopback_users = .*"guest"'; then
     log "warning: the default user guest may log in from any host; set RABBITMQ_DEFAULT_USER and RABBITMQ_DEFAULT_PASS before the first start, or LEVERET_LOOPBACK_USERS=guest"
   fi

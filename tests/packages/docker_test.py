@@ -179,8 +179,14 @@ def volume_named_by_a_variable(_work):
     assert "data_dir=/data/leveret" in node.log()
 
 
+def volume_below_the_directory_named_by_a_variable(_work):
+    check_persistence(GUEST, env={"RABBITMQ_MNESIA_BASE": "/data"}, mounts={"/data/rabbit@mq": NAME})
+
+
 def volume_named_in_a_file(work):
-    config = write(work / "rabbitmq.conf", "data_dir = /data/mq\n")
+    # The unused TLS files fail `config check`, but not the start.
+    text = "data_dir = /data/mq\nssl_options.certfile = /missing\nssl_options.keyfile = /missing\n"
+    config = write(work / "rabbitmq.conf", text)
     check_persistence(GUEST, mounts={"/data": NAME, "/etc/rabbitmq/rabbitmq.conf": config})
 
 
@@ -325,6 +331,7 @@ for test in (
     volume_at_mnesia_directory,
     volume_at_node_directory,
     volume_named_by_a_variable,
+    volume_below_the_directory_named_by_a_variable,
     volume_named_in_a_file,
     environment_file_with_a_data_directory_is_refused,
     remote_guest_is_allowed_with_a_warning,

@@ -146,7 +146,7 @@ impl ConfigSources {
     }
 }
 
-/// Runs `leveret config check`: prints the effective values, or all errors.
+/// Runs `leveret config check`: prints the effective values, unless one is invalid, and all errors.
 pub fn check_config(sources: &ConfigSources) -> ExitCode {
     let (config, effective) = match sources.load() {
         Ok(loaded) => loaded,
@@ -155,13 +155,12 @@ pub fn check_config(sources: &ConfigSources) -> ExitCode {
     for notice in &effective.notices {
         print_error(notice);
     }
-    let problems = check_files(&config);
-    if !problems.is_empty() {
-        problems.iter().for_each(print_error);
-        return ExitCode::from(EXIT_CONFIG);
-    }
+    // Even if a file is invalid: a node starts without an unused one, and the image's entry point
+    // must then still learn `data_dir`.
     print_line(effective.to_string().trim_end());
-    ExitCode::SUCCESS
+    let problems = check_files(&config);
+    problems.iter().for_each(print_error);
+    if problems.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_CONFIG) }
 }
 
 /// Loads the files that the configuration names, even unused ones. Returns the errors.

@@ -39,7 +39,13 @@ impl DefinitionFiles {
     /// Reads and validates the configured files, if any. Blocks.
     pub(crate) fn read(config: &Config) -> Result<Option<Self>, String> {
         let Some(path) = &config.definitions.path else { return Ok(None) };
-        let paths = files::list(path, "").map_err(|error| describe(path, error))?;
+        let mut paths = files::list(path, "").map_err(|error| describe(path, error))?;
+        paths.retain(|path| !path.is_dir());
+        // Docker creates an empty directory in place of a mounted file that does not exist. The
+        // node would start with the default user instead of the defined ones.
+        if paths.is_empty() {
+            return Err(describe(path, "the directory has no files; check the path or the mount"));
+        }
         let (mut files, mut hash) = (Vec::new(), Sha256::new());
         for path in paths {
             let bytes = std::fs::read(&path).map_err(|error| describe(&path, error))?;

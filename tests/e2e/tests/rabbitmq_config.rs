@@ -50,10 +50,10 @@ fn definitions_are_imported_at_every_start_unless_unchanged() {
         "users": [{"name": "ops", "password": "pw", "tags": ["administrator"]}],
         "permissions": [{"user": "ops", "vhost": "/", "configure": ".*", "write": "", "read": ""}],
     });
+    let mut node = NodeBuilder::new().set("definitions.path", etc.path().to_str().unwrap()).spawn();
+    assert_startup_fails(&mut node, "the directory has no files");
     write(etc.path(), "1-users", users);
     write(etc.path(), "2-queues.json", queue_definitions("q"));
-    let mut node =
-        NodeBuilder::new().set("definitions.path", etc.path().to_str().unwrap()).prepare();
     node.start_for("ops", "pw");
     let api = e2e::http::Api::new(node.http).login("ops", "pw");
     assert_eq!(api.get("users/guest").status, 404);
@@ -106,6 +106,8 @@ fn config_check_opens_the_files_that_are_named() {
         let output = run_leveret(&arguments.iter().map(String::as_str).collect::<Vec<_>>());
         assert_eq!(output.status.code(), Some(78), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains("missing.file"), "{output:?}");
+        let has_values = String::from_utf8_lossy(&output.stdout).contains("data_dir = ");
+        assert_eq!(has_values, keys != ["default_pass_file"], "{output:?}");
     }
 }
 

@@ -73,7 +73,7 @@ impl Files {
     }
 }
 
-/// Returns the files of a directory whose names end with `suffix`, in name order, or `path` itself
+/// Returns the entries of a directory whose names end with `suffix`, in name order, or `path` itself
 /// if it is not a directory. Hidden entries, such as those of a Kubernetes volume, are skipped.
 pub(crate) fn list(path: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
@@ -83,7 +83,7 @@ pub(crate) fn list(path: &Path, suffix: &str) -> io::Result<Vec<PathBuf>> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let name = entry.file_name().to_string_lossy().into_owned();
-        if !name.starts_with('.') && name.ends_with(suffix) && !entry.path().is_dir() {
+        if !name.starts_with('.') && name.ends_with(suffix) {
             files.push(entry.path());
         }
     }
@@ -203,6 +203,14 @@ mod tests {
     fn empty_directory_is_accepted_but_a_missing_file_is_not() {
         assert_eq!(load(&[], ""), (vec![], vec![]));
         assert!(load(&[], "rabbitmq.conf").1[0].starts_with("cannot read"));
+    }
+
+    /// Docker creates a directory in place of a mounted file that does not exist.
+    #[test]
+    fn directory_in_place_of_a_file_in_conf_d_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir_all(directory.path().join("conf.d/20-users.conf")).unwrap();
+        assert_eq!(read(Some(directory.path()), &Host::default()).errors.len(), 1);
     }
 
     #[test]
