@@ -1,9 +1,11 @@
 //! Log output: levels, format, destination.
 
 use std::fmt;
-use std::io::IsTerminal;
+use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
+use std::time::Duration;
 
+use parking_lot::{Condvar, Mutex};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -12,18 +14,24 @@ use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use crate::config::{Log, LogFormat};
 
+/// Limit for the lines that wait for standard error, in bytes.
+const BUFFER_BYTES: usize = 4 << 20;
+/// How long [`flush`] waits.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
+
+static BUFFER: LogBuffer = LogBuffer::new(BUFFER_BYTES);
 /// Replaces the filter of the global logger. Unset if [`init`] has not installed one.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
-/// Installs the global logger, which writes to standard error, and a panic hook that logs. Call
-/// once, early in `main`.
+/// Installs the global logger and a panic hook that logs. A separate thread writes the lines to
+/// standard error. Call once, early in `main`, and call [`flush`] before the process exits.
 pub fn init(log: &Log) {
     // Call sites cache whether they are enabled, so disabled events never take the filter's lock.
     let (filter, handle) = reload::Layer::new(build_filter(&log.level));
     let registry = tracing_subscriber::registry().with(filter);
     let output = tracing_subscriber::fmt::layer()
-        .with_ansi(std::io::stderr().is_terminal())
-        .with_writer(std::io::stderr);
+        .with_ansi(io::stderr().is_terminal())
+        .with_writer(|| &BUFFER);
     // A second call (several nodes in one test process) leaves the first logger in place.
     let installed = match log.format {
         LogFormat::Text => registry.with(output.fmt_fields(EscapedFields)).try_init(),
@@ -34,13 +42,98 @@ pub fn init(log: &Log) {
         return;
     }
     FILTER.get_or_init(|| handle);
+    let write_lines = || loop {
+        BUFFER.write_batch(io::stderr());
+    };
+    std::thread::Builder::new()
+        .name("log".into())
+        .spawn(write_lines)
+        .expect("start the log thread");
     std::panic::set_hook(Box::new(|panic| {
         // A panic is a bug, so always log its location and backtrace.
         let location = panic.location().map(ToString::to_string).unwrap_or_default();
         let text = panic.payload_as_str().unwrap_or("no message");
         let backtrace = std::backtrace::Backtrace::force_capture();
         tracing::error!(location, %backtrace, "panic: {text}");
+        // The process ends without another flush if this is the main thread or the panic aborts.
+        flush();
     }));
+}
+
+/// Blocks until the lines logged so far have been written, for at most two seconds.
+pub fn flush() {
+    BUFFER.wait_until_written(FLUSH_TIMEOUT);
+}
+
+/// Passes lines to the log thread, so that a full pipe or a hanging disk blocks no other thread.
+/// Lines that do not fit are dropped and counted.
+struct LogBuffer {
+    capacity: usize,
+    state: Mutex<BufferState>,
+    changed: Condvar,
+}
+
+struct BufferState {
+    lines: Vec<u8>,
+    dropped: u64,
+    is_writing: bool,
+}
+
+impl BufferState {
+    fn is_empty(&self) -> bool {
+        self.lines.is_empty() && self.dropped == 0
+    }
+}
+
+impl LogBuffer {
+    const fn new(capacity: usize) -> Self {
+        let state = BufferState { lines: Vec::new(), dropped: 0, is_writing: false };
+        Self { capacity, state: Mutex::new(state), changed: Condvar::new() }
+    }
+
+    /// Waits for lines, writes them to `output`, and logs how many were dropped.
+    fn write_batch(&self, mut output: impl Write) {
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, |state| state.is_empty());
+        let writing = BufferState { lines: Vec::new(), dropped: 0, is_writing: true };
+        let BufferState { lines, dropped, .. } = std::mem::replace(&mut *state, writing);
+        drop(state);
+        // Before the write, during which the buffer may fill again.
+        if dropped > 0 {
+            tracing::error!(
+                dropped,
+                "log lines were dropped because standard error is too slow; check its reader or \
+                 disk, or log less with log.level"
+            );
+        }
+        // There is nowhere to report this failure.
+        let _failed = output.write_all(&lines);
+        self.state.lock().is_writing = false;
+        self.changed.notify_all();
+    }
+
+    fn wait_until_written(&self, timeout: Duration) {
+        let is_pending = |state: &mut BufferState| state.is_writing || !state.is_empty();
+        self.changed.wait_while_for(&mut self.state.lock(), is_pending, timeout);
+    }
+}
+
+/// The formatter passes each line in a single call.
+impl Write for &LogBuffer {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let mut state = self.state.lock();
+        if state.lines.len() + line.len() <= self.capacity {
+            state.lines.extend_from_slice(line);
+        } else {
+            state.dropped += 1;
+        }
+        self.changed.notify_all();
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
 }
 
 /// Changes the filter of the global logger. `level` must have passed [`check_filter`].
@@ -97,7 +190,42 @@ pub(crate) fn check_filter(level: &str) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read as _;
+    use std::time::Instant;
+
     use super::*;
+
+    #[test]
+    fn lines_that_do_not_fit_are_dropped_and_counted() {
+        static SMALL: LogBuffer = LogBuffer::new(1000);
+        let logger = tracing_subscriber::fmt().with_ansi(false).without_time();
+        let mut output = Vec::new();
+        tracing::subscriber::with_default(logger.with_writer(|| &SMALL).finish(), || {
+            for number in 0..5 {
+                tracing::warn!("{number:0>400}");
+            }
+            SMALL.write_batch(&mut output);
+            SMALL.write_batch(&mut output);
+        });
+        let log = String::from_utf8(output).unwrap();
+        let ends: Vec<_> = log.lines().map(|line| line.split_at(line.len() - 9).1).collect();
+        assert_eq!(ends, ["000000000", "000000001", "dropped=3"]);
+    }
+
+    #[test]
+    fn flush_waits_for_a_write_in_progress_until_the_timeout() {
+        static LARGE: LogBuffer = LogBuffer::new(BUFFER_BYTES);
+        (&LARGE).write_all(&vec![b'a'; BUFFER_BYTES]).unwrap();
+        let (mut reader, writer) = io::pipe().unwrap();
+        std::thread::spawn(|| LARGE.write_batch(writer));
+        reader.read_exact(&mut [0]).unwrap();
+
+        let (started_at, timeout) = (Instant::now(), Duration::from_millis(20));
+        LARGE.wait_until_written(timeout);
+        assert!(started_at.elapsed() >= timeout);
+        assert_eq!(io::read_to_string(reader).unwrap().len(), BUFFER_BYTES - 1);
+        LARGE.wait_until_written(Duration::MAX);
+    }
 
     #[test]
     fn client_text_cannot_start_a_log_line() {
@@ -111,7 +239,7 @@ mod tests {
                 tracing::warn!(%name, "queue {name}");
             },
         );
-        let log = std::io::read_to_string(file).unwrap();
+        let log = io::read_to_string(file).unwrap();
         assert!(!log.trim_end().contains(char::is_control), "{log:?}");
         assert_eq!(log.matches(r"é\r\n\u{2028}").count(), 3, "{log:?}");
     }

@@ -55,6 +55,7 @@ fn run(sources: &ConfigSources) -> ExitCode {
             broker::logging::init(&config.log);
             effective.notices.iter().for_each(Notice::log);
             let code = broker::run::run(config, Reloader::new(sources.clone(), effective));
+            broker::logging::flush();
             // Other threads may still be using or closing the metadata store. A normal exit would
             // destroy RocksDB's static objects under them, which can abort the process.
             signal_hook::low_level::exit(i32::from(code != ExitCode::SUCCESS))

@@ -210,15 +210,19 @@ impl Node {
 
     /// Starts the process on the same data directory and ports.
     pub fn spawn(&mut self) {
-        assert!(self.child.is_none(), "the node is already running");
         let log = File::options().create(true).append(true).open(&self.log).expect("open log file");
-        let stderr = log.try_clone().expect("clone log file handle");
+        self.spawn_with_stderr(log.into());
+    }
+
+    /// Like [`spawn`](Self::spawn), with another destination for the log.
+    pub fn spawn_with_stderr(&mut self, stderr: Stdio) {
+        assert!(self.child.is_none(), "the node is already running");
         let mut command = Command::new(&self.binary);
         for argument in &self.arguments {
             command.arg("--set").arg(argument);
         }
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
-        command.stdin(Stdio::null()).stdout(log).stderr(stderr);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(stderr);
         self.child = Some(command.spawn().expect("spawn broker"));
     }
 
@@ -375,6 +379,13 @@ impl Node {
         fs::read(&self.log)
             .map(|log| String::from_utf8_lossy(&log).into_owned())
             .unwrap_or_default()
+    }
+
+    /// Waits until the log contains `text`, and returns the log. A running node writes its lines
+    /// asynchronously, but in order.
+    pub fn await_log(&self, text: &str) -> String {
+        let condition = format!("the log contains {text:?}");
+        wait::until_some(&condition, || Some(self.log()).filter(|log| log.contains(text)))
     }
 
     pub fn resident_bytes(&self) -> u64 {

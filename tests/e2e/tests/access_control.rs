@@ -274,7 +274,7 @@ fn changes_failed_logins_and_channel_errors_are_logged() {
     );
     assert_eq!(reply_code(connect_as_tenant(node.amqp).unwrap().inspect_queue(1, "misspelt")), 404);
 
-    let log = node.log();
+    let log = node.await_log("misspelt");
     for parts in [
         [r#"create user "tenant""#, "administrator", r#"by="guest""#],
         [r#"set permissions of user "tenant""#, "applied", r#"by="guest""#],

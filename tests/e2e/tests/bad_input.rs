@@ -535,8 +535,24 @@ fn corrupt_record_loses_at_most_its_batch() {
     assert_eq!(numbers, sorted, "messages must be in order and unique");
     assert!(!numbers.contains(&100), "the corrupt message must not be delivered");
     assert!(numbers.len() >= total - 10, "only its batch may be lost: {} left", numbers.len());
-    let log = broker.node().log().to_lowercase();
-    assert!(log.contains("damage") || log.contains("quarantine") || log.contains("corrupt"));
+    broker.node().await_log("quarantined a corrupt part");
+}
+
+#[test]
+fn node_serves_and_stops_while_nobody_reads_its_log() {
+    let (_reader, writer) = std::io::pipe().unwrap();
+    let mut node = NodeBuilder::new().prepare();
+    node.spawn_with_stderr(writer.into());
+    node.await_ready();
+    // Each error logs the name, and a pipe holds 64 KiB.
+    let name = "q".repeat(250);
+    let mut client = ConnectOptions::new(node.amqp).connect().unwrap();
+    for channel in 1..=500 {
+        client.open_channel(channel).unwrap();
+        assert!(client.inspect_queue(channel, &name).is_err());
+    }
+    assert!(node.is_ready());
+    assert!(node.stop().success());
 }
 
 #[test]
@@ -559,7 +575,7 @@ fn shutdown_closes_connections_with_320() {
 fn guest_is_restricted_to_loopback() {
     let address = local_address().expect("this machine has a non-loopback address");
     let port = free_port();
-    let Some(broker) =
+    let Some(mut broker) =
         Broker::start_local(NodeBuilder::new().set("listeners.amqp", format!("0.0.0.0:{port}")))
     else {
         return;
@@ -571,7 +587,7 @@ fn guest_is_restricted_to_loopback() {
         "ACCESS_REFUSED - Login was refused using authentication mechanism PLAIN. For details \
          see the broker logfile.",
     );
-    assert!(broker.node.as_ref().unwrap().log().contains("localhost"));
+    broker.node().await_log("localhost");
 }
 
 /// Returns a non-loopback address of this machine, without sending a packet.

@@ -56,7 +56,7 @@ fn is_private_replaced_after_a_kill_and_removed_on_shutdown() {
 
     node.set("control_socket", "absent/control.sock");
     node.start();
-    assert!(node.log().contains("failed to open the control socket"));
+    node.await_log("failed to open the control socket");
 }
 
 #[test]

@@ -225,10 +225,9 @@ fn clustered_node_shuts_down_cleanly() {
         let log = cluster.node(node).log();
         assert!(!log.contains("stopped while"), "the journal was still in use at shutdown: {log}");
         cluster.start(node);
-        let log = cluster.node(node).log();
-        let count_boots =
-            |clean: &str| log.matches(&format!("journal opened clean={clean}")).count();
-        assert_eq!((count_boots("true"), count_boots("false")), (2, 0), "{log}");
+        until("both starts are logged as clean", || {
+            cluster.node(node).log().matches("journal opened clean=true").count() == 2
+        });
     }
 }
 

@@ -118,7 +118,7 @@ fn a_node_with_a_damaged_metadata_record_keeps_its_queues() {
     let journal = cluster.node(2).directory.join("journal");
     flip(&journal, "seg", |bytes| memmem::find(bytes, b"Bootstrap"));
     cluster.start(2);
-    assert!(cluster.node(2).log().contains("the metadata log is damaged"));
+    cluster.node(2).await_log("the metadata log is damaged");
     for (queue, _) in &queues {
         cluster.await_depth(2, queue, 10);
     }
@@ -210,7 +210,7 @@ fn a_single_node_serves_the_rest_and_reports_the_loss_until_it_is_acknowledged()
         node.kill();
         truncate(&node.directory.join("journal"));
         node.start();
-        assert!(node.log().contains("segment 00000001.seg is truncated"), "{}", node.log());
+        node.await_log("segment 00000001.seg is truncated");
         node.restart();
         assert_eq!(channel(node.amqp).unwrap().await_get(1, "q").text(), "kept");
         assert_eq!(Api::new(node.http).get(INTEGRITY_CHECK).status, 503);

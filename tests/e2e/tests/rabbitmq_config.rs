@@ -40,7 +40,7 @@ fn node_starts_from_the_files_and_variables_of_a_rabbitmq_container() {
     let api = api.login("app", "s3cret");
     assert_eq!(api.get_json("overview")["cluster_name"], "shop");
     assert_eq!(api.get("queues/%2F/orders").status, 200);
-    assert!(node.log().contains("rabbitmq.conf:2: mqtt.vhost is not supported"), "{}", node.log());
+    node.await_log("rabbitmq.conf:2: mqtt.vhost is not supported");
 }
 
 #[test]

@@ -12,6 +12,7 @@ use e2e::wait::{DEFAULT_TIMEOUT, until, until_equal, until_some};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+const STARTED: &str = "Server startup complete";
 const NODE: &str = "nodes/leveret@leveret";
 
 fn start(config: &str) -> (Node, Api) {
@@ -153,13 +154,12 @@ fn any_node_can_be_reconfigured_and_stopped_through_another() {
     assert_eq!(api.get(&format!("{target}/config")).status, 503);
     assert_eq!(api.get("nodes/leveret@absent/config").status, 404);
 
-    let log = cluster.node(0).log();
     for change in [r#"set "disk.free_limit" to "1MiB" on"#, "reload configuration of", "shut down"]
     {
         let entry = format!(r#"audit: {change} node "leveret@n1" by="guest" outcome="applied""#);
-        assert!(log.contains(&entry), "{entry}");
+        cluster.node(0).await_log(&entry);
     }
-    assert!(!log.contains("must-not-be-logged"));
+    assert!(!cluster.node(0).log().contains("must-not-be-logged"));
 }
 
 /// The receiving end of `NOTIFY_SOCKET`.
@@ -192,7 +192,7 @@ fn service_manager_is_notified_of_readiness_and_shutdown() {
     manager.expect_message("EXTEND_TIMEOUT_USEC=");
     manager.expect_message("READY=1\nSTATUS=Serving clients");
     assert!(node.accepts_amqp());
-    assert_eq!(node.log().matches("Server startup complete").count(), 1);
+    assert_eq!(node.await_log(STARTED).matches(STARTED).count(), 1);
     assert_eq!(Api::new(node.http).post(&format!("{NODE}/shutdown"), &json!({})).status, 202);
     manager.expect_message("STOPPING=1");
     assert!(node.await_exit().success());
@@ -208,5 +208,5 @@ fn node_that_waits_for_its_cluster_reports_that_it_has_started() {
     manager.expect_message("EXTEND_TIMEOUT_USEC=");
     manager.expect_message("READY=1\nSTATUS=Waiting for other nodes");
     assert!(!node.accepts_amqp());
-    assert!(!node.log().contains("Server startup complete"));
+    assert!(!node.log().contains(STARTED));
 }

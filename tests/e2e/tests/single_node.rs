@@ -171,7 +171,7 @@ fn a_damaged_log_is_repaired_from_the_store_and_can_be_replicated() {
     cluster.node(0).stop();
     flip(&dir.join("journal"), "seg", |bytes| memmem::find(bytes, b"Bootstrap"));
     cluster.node(0).start();
-    assert!(cluster.node(0).log().contains("repairing the metadata log"));
+    cluster.node(0).await_log("repairing the metadata log");
     cluster.kill(0);
     fs::remove_dir_all(dir.join("metadata")).unwrap();
     cluster.node(0).start();
@@ -227,7 +227,7 @@ fn an_existing_classic_queue_gets_a_backup_and_survives_the_first_node() {
     fs::remove_dir_all(&journal).unwrap();
     copy_dir(&old, &journal);
     cluster.node(0).start();
-    assert_eq!(cluster.node(0).log().matches("moving queues").count(), 2);
+    until("the queues move again", || cluster.node(0).log().matches("moving queues").count() == 2);
 
     grow(&mut cluster);
     assert_eq!(leveretctl(&api, &["journal", "set_backup", "j", "n1"]).code, 0);
@@ -287,7 +287,7 @@ fn a_queue_with_a_damaged_message_gets_a_backup_after_the_cluster_has_grown() {
     });
     cluster.start(0);
     cluster.await_depth(2, "classic", 10);
-    assert!(cluster.node(0).log().contains("dropping damaged messages"));
+    cluster.node(0).await_log("dropping damaged messages");
     assert_eq!(api.get("health/checks/journal-integrity").status, 503);
     let losses = fs::read_to_string(cluster.node(0).directory.join("journal-losses")).unwrap();
     assert!(losses.contains("unreadable messages discarded: 1;"), "{losses}");
