@@ -495,6 +495,8 @@ impl EffectiveConfig {
             segment_size: self.size("journal.segment_size"),
             reserve_segments: u32::try_from(self.count("journal.reserve_segments"))
                 .expect("bounded to 64"),
+            log_reserve_segments: u32::try_from(self.count("journal.log_reserve_segments"))
+                .expect("bounded to 64"),
             sync_delay: self.duration("journal.sync_delay"),
             write_delay: self.duration("journal.write_delay"),
             scrub_rate: self.size("journal.scrub_rate"),

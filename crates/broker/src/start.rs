@@ -136,10 +136,13 @@ struct NodeJournalListener {
 }
 
 impl Listener for NodeJournalListener {
-    fn on_durable(&self, lsn: Lsn) {
+    fn on_durable(&self, _: Lsn) {
         tracing::trace!(target: "message_path", "sync");
-        self.watermark.advance(lsn);
         self.shards.on_sync();
+    }
+
+    fn on_log_durable(&self, lsn: Lsn) {
+        self.watermark.advance(lsn);
     }
 
     fn on_damage(&self, records: &[(StreamId, Seq)]) {
@@ -281,6 +284,7 @@ impl OpenedStorage {
         let mut options = journal::options::Options::new(journal_dir);
         options.segment_bytes = config.journal.segment_size;
         options.reserve_segments = config.journal.reserve_segments;
+        options.log_reserve_segments = config.journal.log_reserve_segments;
         options.sync_delay = config.journal.sync_delay;
         options.write_delay = config.journal.write_delay;
         options.scrub_rate = config.journal.scrub_rate;

@@ -9,6 +9,8 @@ pub struct JournalConfig {
     pub segment_size: u64,
     /// Number of empty segments that are unavailable to publishers, 2 to 64.
     pub reserve_segments: u32,
+    /// Number of further empty segments for Raft logs, up to 64. Only the node's journal has them.
+    pub log_reserve_segments: u32,
     /// How long acknowledgements may wait for an `fdatasync`, up to 1 s.
     pub sync_delay: Duration,
     /// How long acknowledgements may wait to be written, at most `sync_delay`.

@@ -74,6 +74,7 @@ pub(super) fn isolated_pair_context(
         settings: JournalConfig {
             segment_size: 1 << 20,
             reserve_segments: 2,
+            log_reserve_segments: 0,
             sync_delay: Duration::from_millis(20),
             write_delay: Duration::from_millis(2),
             scrub_rate: 0,

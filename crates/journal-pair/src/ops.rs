@@ -39,7 +39,8 @@ pub(crate) fn encode(op: &Op, is_compared: bool, out: &mut BytesMut) {
             out.put_u64_le(stream.0);
             out.put_u64_le(seq.0);
             out.put_u8(match class {
-                PutClass::Bulk => 0,
+                // The journal of a pair has no log reserve.
+                PutClass::Bulk | PutClass::Log => 0,
                 PutClass::Reserved => 1,
             });
             put_meta(meta, out);

@@ -33,6 +33,7 @@ pub struct InlineJournal {
     jobs: VecDeque<Job>,
     submitted: u64,
     durable: u64,
+    log_durable: Lsn,
     reserved_durable: u64,
     full: bool,
     damaged_records: BTreeSet<(StreamId, Seq)>,
@@ -57,6 +58,7 @@ impl InlineJournal {
             jobs: VecDeque::new(),
             submitted: 0,
             durable: 0,
+            log_durable: Lsn(0),
             reserved_durable: 0,
             full: false,
             damaged_records: BTreeSet::new(),
@@ -97,6 +99,7 @@ impl InlineJournal {
             self.reserved_durable >= self.durable,
             "the reserved watermark must not lag behind the durable watermark"
         );
+        self.log_durable = step.log_durable.unwrap_or(self.log_durable);
         self.full = step.full.unwrap_or(self.full);
         self.damaged_records.extend(step.damaged_records);
         self.wake_at = step.wake_at;
@@ -115,6 +118,11 @@ impl InlineJournal {
     /// The durable watermark.
     pub fn durable(&self) -> Lsn {
         Lsn(self.durable)
+    }
+
+    /// The log watermark; see [`crate::listener::Listener::on_log_durable`].
+    pub fn log_durable(&self) -> Lsn {
+        self.log_durable
     }
 
     /// The reserved watermark; see [`crate::journal::Journal::reserved_durable`].

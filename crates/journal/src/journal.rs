@@ -136,7 +136,7 @@ impl Journal {
         Lsn(self.shared.durable.load(Ordering::Acquire))
     }
 
-    /// The reserved watermark: all operations up to this LSN are on disk, except bulk puts that are
+    /// The reserved watermark: all operations up to this LSN are on disk, except other puts that are
     /// waiting for space. Never lower than [`Journal::durable`].
     pub fn reserved_durable(&self) -> Lsn {
         Lsn(self.shared.reserved_durable.load(Ordering::Acquire))
@@ -350,6 +350,11 @@ fn apply_step(shared: &SharedState, step: StepOutput, jobs: &mpsc::Sender<Job>) 
     }
     if let Some(lsn) = step.durable {
         shared.durable.store(lsn.0, Ordering::Release);
+    }
+    if let Some(lsn) = step.log_durable {
+        shared.listener.on_log_durable(lsn);
+    }
+    if let Some(lsn) = step.durable {
         shared.listener.on_durable(lsn);
     }
     if let Some(lsn) = step.reserved_durable {

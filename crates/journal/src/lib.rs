@@ -25,7 +25,7 @@ pub mod read_only;
 pub mod stats;
 
 // Write and read paths.
-mod blocked_bulk;
+mod blocked_puts;
 mod blocked_reserved;
 mod index;
 mod read;

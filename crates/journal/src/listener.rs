@@ -12,17 +12,21 @@ pub trait Listener: Send + Sync {
     /// All operations up to `lsn` are durable. `lsn` increases monotonically.
     fn on_durable(&self, lsn: Lsn);
 
-    /// All operations up to `lsn` are durable, except bulk puts that are waiting for space.
+    /// All operations up to `lsn` are durable, except bulk puts that are waiting for space. `lsn`
+    /// increases monotonically. Only needed by callers that submit log puts.
+    fn on_log_durable(&self, _lsn: Lsn) {}
+
+    /// All operations up to `lsn` are durable, except bulk and log puts that are waiting for space.
     ///
-    /// `lsn` increases monotonically. It is reported after [`Listener::on_durable`], so a bulk put
+    /// `lsn` increases monotonically. It is reported after the other watermarks, so such a put
     /// that only this LSN covers is blocked. Only needed by callers that submit reserved puts.
     fn on_reserved_durable(&self, _lsn: Lsn) {}
 
     /// The disk has no space for another segment (`true`) or has space again (`false`).
     ///
-    /// Bulk puts can normally still fill about one segment. After that they wait in order, while
-    /// reserved puts, releases, metadata updates and drops proceed. The journal resumes
-    /// automatically.
+    /// Bulk puts can normally still fill about one segment, and log puts also the log reserve. After
+    /// that they wait in order, while reserved puts, releases, metadata updates and drops proceed.
+    /// The journal resumes automatically.
     fn on_full(&self, is_full: bool);
 
     /// The scrub or a read has found that the live `records` are damaged on disk. They are reported

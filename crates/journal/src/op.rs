@@ -113,8 +113,13 @@ pub enum PutClass {
     /// Other operations overtake the put, **including releases in the same stream**. To replace a
     /// record with a bulk put, release the old record only after the new record is durable.
     Bulk,
-    /// May use the reserve segments and overtakes blocked bulk puts. Intended for small, infrequent
-    /// records that must be written so that space can be freed.
+    /// Like `Bulk`, but on a full disk it may use the log reserve and overtakes blocked bulk puts.
+    ///
+    /// Intended for a sequential log, in which a put that waits would hold up the later records
+    /// that free space.
+    Log,
+    /// May use the reserve segments and overtakes blocked bulk and log puts. Intended for small,
+    /// infrequent records that must be written so that space can be freed.
     ///
     /// A record larger than a quarter of a segment cannot use the reserve, and half of each reserve
     /// segment is kept for releases. If a reserved put does not fit, it waits in order, together

@@ -17,6 +17,9 @@ pub struct Options {
     /// Number of free segments that bulk puts may not use, from 2 to 64. Default: 2. The reserve
     /// lets other operations and compaction proceed on a full disk.
     pub reserve_segments: u32,
+    /// Number of further free segments for [log puts](crate::op::PutClass::Log) on a full disk, up
+    /// to 64. Default: 0.
+    pub log_reserve_segments: u32,
     /// Free space in bytes below which the journal creates no segments and reports a full disk.
     /// Default: 0, which relies on file system errors alone.
     pub disk_free_min: u64,
@@ -44,12 +47,18 @@ impl Options {
             dir: dir.into(),
             segment_bytes: Self::DEFAULT_SEGMENT_BYTES,
             reserve_segments: 2,
+            log_reserve_segments: 0,
             disk_free_min: 0,
             sync_delay: Duration::from_millis(20),
             write_delay: Duration::from_millis(2),
             scrub_rate: 8 << 20,
             scrub_interval: Duration::from_hours(24),
         }
+    }
+
+    /// The number of free segments that bulk puts may not use.
+    pub(crate) fn total_reserve(&self) -> usize {
+        (self.reserve_segments + self.log_reserve_segments) as usize
     }
 
     /// Checks each option against its documented range.
@@ -59,6 +68,7 @@ impl Options {
         let max = Self::MAX_SEGMENT_BYTES;
         check_range("segment_bytes", self.segment_bytes, min, max)?;
         check_range("reserve_segments", self.reserve_segments.into(), 2, 64)?;
+        check_range("log_reserve_segments", self.log_reserve_segments.into(), 0, 64)?;
         check_range("sync_delay (ms)", millis(self.sync_delay), 0, 1000)?;
         check_range("write_delay (ms)", millis(self.write_delay), 0, millis(self.sync_delay))
     }

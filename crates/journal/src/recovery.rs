@@ -233,7 +233,7 @@ pub(crate) fn open(
     if let Some(tail) = replayed.tail.take() {
         let segment_size = options.segment_bytes;
         let is_low_on_segments =
-            free_count(&replayed.index, segment_size) <= options.reserve_segments as usize;
+            free_count(&replayed.index, segment_size) <= options.total_reserve();
         if is_low_on_segments && tail.can_resume() {
             resumed =
                 Some(tail.reopen().map_err(directory.io_error("reopening the last segment"))?);

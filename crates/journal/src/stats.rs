@@ -21,7 +21,7 @@ pub struct Stats {
     pub pending_bytes: u64,
     /// Operations submitted but not yet durable.
     pub pending_ops: u64,
-    /// Bulk puts waiting for disk space.
+    /// Bulk and log puts waiting for disk space.
     pub blocked_bulk_puts: u64,
     /// Reserved puts waiting for disk space, plus later operations on their streams.
     pub blocked_reserved_ops: u64,

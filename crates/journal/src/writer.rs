@@ -4,7 +4,7 @@
 //! ```text
 //!  submitted ─▶ backlog ─▶ records in the buffer ─▶ written ─▶ synced: durable
 //!                  │                        ▲
-//!                  ├──▶ blocked_bulk ───────┤   bulk puts waiting for a segment
+//!                  ├──▶ blocked_puts ───────┤   bulk and log puts waiting for a segment
 //!                  └──▶ blocked_reserved ───┘   reserved puts and later operations on their streams
 //! ```
 //!
@@ -30,7 +30,7 @@ use std::vec::IntoIter;
 use model::id::{Seq, StreamId};
 use parking_lot::Mutex;
 
-use crate::blocked_bulk::{BlockedBulk, BlockedPut};
+use crate::blocked_puts::{BlockedPut, BlockedPuts};
 use crate::blocked_reserved::BlockedReserved;
 use crate::format::{
     Encoder, PREFIX_LEN, PUT_PREFIX_LEN, RECORDS_OFFSET, REF_PREFIX_LEN, SYNC_MARK_LEN,
@@ -61,13 +61,18 @@ const RELEASE_SPACE_DIVISOR: u64 = 2;
 /// After writing this many bytes, a step syncs and reports progress before taking more operations.
 const MAX_STEP_BYTES: u64 = 4 << 20;
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Positions in [`Writer::blocked_puts`]. Log puts are resumed first.
+const LOG: usize = 0;
+const BULK: usize = 1;
 
 /// The effects of a step, which the caller must perform.
 #[derive(Debug, Default)]
 pub(crate) struct StepOutput {
     /// New durable watermark for the listener.
     pub(crate) durable: Option<Lsn>,
-    /// New reserved watermark, to be reported after `durable`.
+    /// New log watermark.
+    pub(crate) log_durable: Option<Lsn>,
+    /// New reserved watermark, to be reported after the others.
     pub(crate) reserved_durable: Option<Lsn>,
     /// Change of the disk-full state for the listener.
     pub(crate) full: Option<bool>,
@@ -90,6 +95,8 @@ pub(crate) struct StepOutput {
 enum WriteClass {
     /// A bulk put. Never uses the reserve.
     Bulk,
+    /// A log put. Uses only the log reserve, and only on a full disk.
+    Log,
     /// A reserved put. Leaves the last free segment to compaction, and half of a reserve segment to
     /// the classes below. A large put cannot use the reserve.
     Reserved,
@@ -97,6 +104,16 @@ enum WriteClass {
     Release,
     /// May use the entire reserve.
     Compaction,
+}
+
+impl From<PutClass> for WriteClass {
+    fn from(class: PutClass) -> Self {
+        match class {
+            PutClass::Bulk => Self::Bulk,
+            PutClass::Log => Self::Log,
+            PutClass::Reserved => Self::Reserved,
+        }
+    }
 }
 
 /// Appends records to the current segment and schedules space reclamation.
@@ -117,14 +134,12 @@ pub(crate) struct Writer {
     backlog: VecDeque<IntoIter<Op>>,
     /// LSN of the last operation taken from the backlog.
     processed: u64,
-    blocked_bulk: BlockedBulk,
-    /// Bulk puts go to `blocked_bulk` until a segment is available.
-    bulk_paused: bool,
+    blocked_puts: [BlockedPuts; 2],
     blocked_reserved: BlockedReserved,
     /// Reserved puts go to `blocked_reserved` until a segment is available.
     reserved_paused: bool,
-    /// The number of free segments, which is kept up to date while it is below `reserve_segments`.
-    /// Bulk puts may then not use a segment taken from the reserve.
+    /// The number of free segments, which is kept up to date while a reserve is in use.
+    /// Bulk puts may then not use a segment taken from it.
     free_segments: usize,
 
     current: Option<CurrentSegment>,
@@ -139,6 +154,7 @@ pub(crate) struct Writer {
     /// The current step must sync without waiting for the sync delay.
     urgent: bool,
     durable: u64,
+    log_durable: u64,
     reserved_durable: u64,
 
     reclaim: reclaim::ReclaimState,
@@ -192,8 +208,7 @@ impl Writer {
             recovering: params.recovering,
             backlog: VecDeque::new(),
             processed: 0,
-            blocked_bulk: BlockedBulk::default(),
-            bulk_paused: false,
+            blocked_puts: Default::default(),
             blocked_reserved: BlockedReserved::default(),
             reserved_paused: false,
             free_segments: 0,
@@ -206,6 +221,7 @@ impl Writer {
             unsynced_since: None,
             urgent: false,
             durable: 0,
+            log_durable: 0,
             reserved_durable: 0,
             reclaim: reclaim::ReclaimState::default(),
             clean: params.clean,
@@ -275,12 +291,15 @@ impl Writer {
         let timers = [sync_at, self.scrub_at, self.reclaim.wake_at(now)];
         debug_assert!(timers.iter().flatten().all(|at| *at > now), "{timers:?} at {now:?}");
         step.wake_at = timers.into_iter().chain([step.wake_at]).flatten().min();
-        step.idle = self.backlog.is_empty()
-            && self.blocked_bulk.is_empty()
-            && self.blocked_reserved.is_empty()
-            && self.synced == self.written
-            && self.reclaim.is_idle();
+        step.idle = self.is_drained() && self.synced == self.written && self.reclaim.is_idle();
         Ok(())
+    }
+
+    /// Whether no operation is waiting to be written.
+    fn is_drained(&self) -> bool {
+        self.backlog.is_empty()
+            && self.blocked_puts.iter().all(BlockedPuts::is_empty)
+            && self.blocked_reserved.is_empty()
     }
 
     /// Schedules the scrub, reports damaged records and leaves a damaged current segment.
@@ -305,16 +324,20 @@ impl Writer {
     fn report_durable(&mut self, step: &mut StepOutput) {
         let reserved_durable =
             self.blocked_reserved.first().map_or(self.processed, |(lsn, _)| lsn - 1);
-        let first_bulk = self.blocked_bulk.first();
-        let durable = first_bulk.map_or(reserved_durable, |(lsn, _)| reserved_durable.min(lsn - 1));
-        if reserved_durable > self.reserved_durable {
-            self.reserved_durable = reserved_durable;
-            step.reserved_durable = Some(Lsn(reserved_durable));
-        }
-        if durable > self.durable {
-            self.durable = durable;
-            step.durable = Some(Lsn(durable));
-        }
+        let before = |queue: usize, limit: u64| {
+            self.blocked_puts[queue].first().map_or(limit, |(lsn, _)| limit.min(lsn - 1))
+        };
+        let log_durable = before(LOG, reserved_durable);
+        let durable = before(BULK, log_durable);
+        let advance = |watermark: &mut u64, lsn: u64| {
+            (lsn > *watermark).then(|| {
+                *watermark = lsn;
+                Lsn(lsn)
+            })
+        };
+        step.reserved_durable = advance(&mut self.reserved_durable, reserved_durable);
+        step.log_durable = advance(&mut self.log_durable, log_durable);
+        step.durable = advance(&mut self.durable, durable);
     }
 
     // ---- record encoding ----
@@ -335,8 +358,7 @@ impl Writer {
             budget = budget.saturating_sub(self.buffer.len() as u64);
             self.flush(now)?;
             match stall {
-                // The put at the front of `blocked_bulk` or `blocked_reserved` may just have been
-                // cancelled.
+                // The first blocked put may just have been cancelled.
                 None if self.try_unblock() => {}
                 None => return Ok(()),
                 Some(_) if budget == 0 => {
@@ -348,7 +370,8 @@ impl Writer {
                 Some(Stall::SegmentFull { needed, write_class }) => {
                     if !self.roll_segment(needed, write_class, step)? {
                         match write_class {
-                            WriteClass::Bulk => self.bulk_paused = true,
+                            WriteClass::Bulk => self.blocked_puts[BULK].is_paused = true,
+                            WriteClass::Log => self.blocked_puts[LOG].is_paused = true,
                             WriteClass::Reserved => self.reserved_paused = true,
                             // The reserve is exhausted too, so all operations wait.
                             WriteClass::Release | WriteClass::Compaction => return Ok(()),
@@ -370,16 +393,18 @@ impl Writer {
                 self.apply(index, lsn, op, step);
             }
         }
-        if !self.bulk_paused {
-            while let Some((_, put)) = self.blocked_bulk.first() {
+        for queue in [LOG, BULK] {
+            while !self.blocked_puts[queue].is_paused
+                && let Some((_, put)) = self.blocked_puts[queue].first()
+            {
                 if self.blocked_reserved.contains_stream(put.key.0) {
-                    self.bulk_paused = true;
+                    self.blocked_puts[queue].is_paused = true;
                     break;
                 }
                 if let Some(stall) = self.check_space_for_put(put) {
                     return Some(stall);
                 }
-                let put = self.blocked_bulk.pop().expect("the queue is not empty");
+                let put = self.blocked_puts[queue].pop().expect("the queue is not empty");
                 step.consumed_bytes += put.payload.len();
                 self.put(index, put.key, put.meta, put.payload);
             }
@@ -408,7 +433,8 @@ impl Writer {
     /// Whether `op` must queue behind operations that are waiting for disk space.
     fn must_wait(&self, op: &Op) -> bool {
         match op {
-            Op::Put { class: PutClass::Bulk, .. } if self.bulk_paused => true,
+            Op::Put { class: PutClass::Bulk, .. } if self.blocked_puts[BULK].is_paused => true,
+            Op::Put { class: PutClass::Log, .. } if self.blocked_puts[LOG].is_paused => true,
             Op::Put { class: PutClass::Reserved, .. } if self.reserved_paused => true,
             op => self.blocked_reserved.contains_stream(op.stream()),
         }
@@ -416,11 +442,13 @@ impl Writer {
 
     fn defer(&mut self, op: Op) {
         match op {
-            Op::Put { stream, seq, class: PutClass::Bulk, meta, payload } => {
-                // Later bulk puts must not overtake this put.
-                self.bulk_paused = true;
-                self.blocked_bulk
-                    .push(self.processed, BlockedPut { key: (stream, seq), meta, payload });
+            Op::Put { stream, seq, class, meta, payload } if class != PutClass::Reserved => {
+                let blocked =
+                    &mut self.blocked_puts[if class == PutClass::Log { LOG } else { BULK }];
+                // Later puts of the class must not overtake this put.
+                blocked.is_paused = true;
+                blocked
+                    .push(self.processed, BlockedPut { key: (stream, seq), class, meta, payload });
             }
             op => self.blocked_reserved.push(self.processed, op),
         }
@@ -434,25 +462,24 @@ impl Writer {
             }
             Op::UpdateMeta { stream, seq, meta } => self.update_meta(index, (stream, seq), meta),
             Op::Release { stream, first, last } => {
-                step.consumed_bytes += self.blocked_bulk.release(lsn, stream, first, last);
+                step.consumed_bytes += self.cancel_blocked(lsn, stream, first, last);
                 self.release(index, stream, first, last);
             }
             Op::Drop { stream } => {
-                step.consumed_bytes +=
-                    self.blocked_bulk.release(lsn, stream, Seq(0), Seq(u64::MAX));
+                step.consumed_bytes += self.cancel_blocked(lsn, stream, Seq(0), Seq(u64::MAX));
                 self.drop_stream(index, stream);
             }
         }
     }
 
+    fn cancel_blocked(&mut self, lsn: u64, stream: StreamId, first: Seq, last: Seq) -> usize {
+        self.blocked_puts.iter_mut().map(|blocked| blocked.release(lsn, stream, first, last)).sum()
+    }
+
     fn check_space_for_op(&self, op: &Op) -> Option<Stall> {
         match op {
             Op::Put { class, meta, payload, .. } => {
-                let write_class = match class {
-                    PutClass::Bulk => WriteClass::Bulk,
-                    PutClass::Reserved => WriteClass::Reserved,
-                };
-                self.check_space(space_for_put(meta, payload), write_class)
+                self.check_space(space_for_put(meta, payload), (*class).into())
             }
             Op::Release { .. } => self.check_space(
                 (ReleaseBatch::MAX_BYTES_PER_RANGE, ReleaseBatch::MAX_BYTES_PER_RANGE),
@@ -469,7 +496,7 @@ impl Writer {
     }
 
     fn check_space_for_put(&self, put: &BlockedPut) -> Option<Stall> {
-        self.check_space(space_for_put(&put.meta, &put.payload), WriteClass::Bulk)
+        self.check_space(space_for_put(&put.meta, &put.payload), put.class.into())
     }
 
     /// Returns `None` if a record fits. `needed` is its padded length and the length of its index
@@ -486,12 +513,13 @@ impl Writer {
             Some(Stall::SegmentFull { needed: record + entry + overhead, write_class })
         };
         let Some(current) = &self.current else { return full() };
-        let uses_reserve = current.from_reserve && self.is_reserve_low();
         // Compaction may need the whole of the last segment before it can free another.
         let must_yield = write_class == WriteClass::Reserved
             && self.free_segments == 0
             && self.reclaim.is_freeing();
-        if uses_reserve && (must_yield || !self.may_use_reserve(write_class, record)) {
+        if current.from_reserve
+            && (must_yield || self.free_segments < self.segments_to_keep(write_class, record))
+        {
             return full();
         }
         let release_bytes = self.releases.max_bytes() as u64;
@@ -502,6 +530,8 @@ impl Writer {
             None => 0,
         };
         let bytes = current.header.bytes;
+        let uses_reserve =
+            current.from_reserve && self.free_segments < self.options.reserve_segments as usize;
         let headroom = if uses_reserve && write_class == WriteClass::Reserved {
             bytes / RELEASE_SPACE_DIVISOR
         } else {
@@ -592,7 +622,9 @@ impl Writer {
     }
 
     fn update_meta(&mut self, index: &mut Index, key: Key, meta: RecordMeta) {
-        self.blocked_bulk.update_meta(key, meta);
+        for blocked in &mut self.blocked_puts {
+            blocked.update_meta(key, meta);
+        }
         if index.location(key).is_none() {
             return;
         }
@@ -721,7 +753,7 @@ impl Writer {
             file: segment.file.clone().expect("a free segment has a file"),
             header,
             header_written: false,
-            from_reserve: self.may_use_reserve(write_class, needed),
+            from_reserve: self.segments_to_keep(write_class, needed) < self.options.total_reserve(),
             seed: segment.seed,
             end: RECORDS_OFFSET,
             synced: RECORDS_OFFSET,
@@ -759,10 +791,7 @@ impl Writer {
 
     /// Whether operations are blocked on a full disk, so that closing cannot complete.
     pub(crate) fn is_stuck(&self) -> bool {
-        let is_done = self.blocked_bulk.is_empty()
-            && self.blocked_reserved.is_empty()
-            && self.backlog.is_empty();
-        !is_done && self.reclaim.is_full() && self.synced == self.written
+        !self.is_drained() && self.reclaim.is_full() && self.synced == self.written
     }
 
     /// Seals the journal. All submitted operations must be durable.
@@ -786,22 +815,26 @@ impl Writer {
         self.seal(true, &mut step)
     }
 
-    /// Resumes each of `blocked_bulk` and `blocked_reserved` whose first operation can proceed.
-    /// Returns whether any queue was resumed.
+    /// Resumes each blocked queue whose first operation can proceed. Returns whether there was one.
     fn try_unblock(&mut self) -> bool {
         let reserved = self.reserved_paused
             && self
                 .blocked_reserved
                 .first()
                 .is_none_or(|(_, op)| self.can_resolve(self.check_space_for_op(op).as_ref()));
-        let bulk = self.bulk_paused
-            && self.blocked_bulk.first().is_none_or(|(_, put)| {
-                !self.blocked_reserved.contains_stream(put.key.0)
-                    && self.can_resolve(self.check_space_for_put(put).as_ref())
-            });
         self.reserved_paused &= !reserved;
-        self.bulk_paused &= !bulk;
-        reserved || bulk
+        let mut any = reserved;
+        for queue in [LOG, BULK] {
+            let blocked = &self.blocked_puts[queue];
+            let can_proceed = blocked.is_paused
+                && blocked.first().is_none_or(|(_, put)| {
+                    !self.blocked_reserved.contains_stream(put.key.0)
+                        && self.can_resolve(self.check_space_for_put(put).as_ref())
+                });
+            self.blocked_puts[queue].is_paused &= !can_proceed;
+            any |= can_proceed;
+        }
+        any
     }
 
     /// Whether flushing the buffer or starting a new segment would clear the stall.
@@ -814,16 +847,24 @@ impl Writer {
         }
     }
 
-    fn may_use_reserve(&self, write_class: WriteClass, bytes: u64) -> bool {
+    /// The number of free segments that a write of `bytes` must leave; 0 if it may use all reserves.
+    fn segments_to_keep(&self, write_class: WriteClass, bytes: u64) -> usize {
+        let is_small = bytes <= self.options.segment_bytes / RESERVED_PUT_DIVISOR;
         match write_class {
-            WriteClass::Bulk => false,
-            WriteClass::Reserved => bytes <= self.options.segment_bytes / RESERVED_PUT_DIVISOR,
-            WriteClass::Release | WriteClass::Compaction => true,
+            WriteClass::Release | WriteClass::Compaction => 0,
+            WriteClass::Reserved if is_small => 0,
+            // Otherwise a busy log would use up its reserve while segments are being prepared.
+            WriteClass::Log | WriteClass::Reserved if self.reclaim.is_full() => {
+                self.options.reserve_segments as usize
+            }
+            WriteClass::Bulk | WriteClass::Log | WriteClass::Reserved => {
+                self.options.total_reserve()
+            }
         }
     }
 
     fn is_reserve_low(&self) -> bool {
-        self.free_segments < self.options.reserve_segments as usize
+        self.free_segments < self.options.total_reserve()
     }
 
     /// Returns a free segment of at least `needed` bytes that `write_class` may use.
@@ -839,11 +880,9 @@ impl Writer {
         let is_sparse = |current: &CurrentSegment| {
             index.segments[current.slot as usize].live_bytes <= segment_size / RESERVED_PUT_DIVISOR
         };
-        let headroom = match write_class {
-            _ if !self.may_use_reserve(write_class, needed) => {
-                self.options.reserve_segments as usize
-            }
-            WriteClass::Compaction => 0,
+        let headroom = match self.segments_to_keep(write_class, needed) {
+            keep @ 1.. => keep,
+            _ if write_class == WriteClass::Compaction => 0,
             // Short-lived records must not use up the reserve. Once the current segment is sealed,
             // compaction frees it.
             _ if self.current.as_ref().is_some_and(is_sparse) => 0,
@@ -864,7 +903,7 @@ impl Writer {
 
     fn publish_stats(&mut self) {
         let mut stats = self.stats.lock();
-        stats.blocked_bulk_puts = self.blocked_bulk.len() as u64;
+        stats.blocked_bulk_puts = self.blocked_puts.iter().map(|puts| puts.len() as u64).sum();
         stats.blocked_reserved_ops = self.blocked_reserved.len() as u64;
         stats.full = self.reclaim.is_full();
         stats.failed |= self.failed;

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Positions are allocated and operations submitted under one lock, so operations reach the journal
-//! in position order. The journal is FIFO, except that on a full disk reserved puts overtake bulk
+//! in position order. The journal is FIFO, except that on a full disk reserved puts overtake log
 //! puts that are waiting for free space; see [`reserve`].
 
 use std::collections::VecDeque;
@@ -61,14 +61,14 @@ pub(crate) struct LogLimits {
     pub(crate) retain_entries: u64,
     pub(crate) retain_bytes: u64,
     /// How much of the journal's reserve the entries of all queues may use. A snapshot may use half
-    /// as much.
+    /// as much. Anything beyond that needs the log reserve.
     pub(crate) reserve_bytes: u64,
 }
 
 /// The Raft log, vote and snapshot of one group.
 pub(crate) struct GroupLog {
     stream: StreamId,
-    /// Whether bulk or reserved puts store log entries while the disk is not full.
+    /// Whether log or reserved puts store log entries while the disk is not full.
     class: PutClass,
     storage: SharedStorage,
     state_machine: Arc<StateMachineHandle>,
@@ -106,8 +106,8 @@ struct State {
     commits_early: bool,
     /// LSN of the last entry that was reported as flushed before its sync.
     early_lsn: Lsn,
-    /// LSN of the last bulk put of an entry or a body.
-    bulk_lsn: Lsn,
+    /// LSN of the last log put of an entry or a body.
+    log_put_lsn: Lsn,
     /// This log's part of [`Watermark::reserved_bytes`].
     reserved_bytes: u64,
     /// A received snapshot is waiting for disk space.
@@ -333,10 +333,10 @@ impl GroupLog {
             let later_ops = std::mem::replace(&mut ops, std::mem::take(&mut state.bootstrap_ops));
             ops.extend(later_ops);
         }
-        let has_bulk_put = ops.iter().any(|op| matches!(op, Op::Put { class: PutClass::Bulk, .. }));
+        let has_log_put = ops.iter().any(|op| matches!(op, Op::Put { class: PutClass::Log, .. }));
         let lsn = self.storage.log.submit(ops);
-        if has_bulk_put {
-            state.bulk_lsn = lsn;
+        if has_log_put {
+            state.log_put_lsn = lsn;
         }
         if has_bootstrap_ops && let Some(slot) = state.slots.front_mut() {
             slot.lsn = lsn;
@@ -653,7 +653,7 @@ impl GroupLog {
     /// next operation. A follower that has no later entry saves it at once: its leader is idle.
     fn save_committed(&self, id: LogId) {
         let mut state = self.state.lock();
-        let is_queue = self.class == PutClass::Bulk;
+        let is_queue = self.class == PutClass::Log;
         let is_leader = self.state_machine.leader_term().is_some();
         let can_wait = is_queue && (is_leader || state.last() > Some(id));
         if let Some((old, _)) = &mut state.committed {
@@ -810,9 +810,9 @@ impl GroupLog {
 
     /// Waits until this log's operations through `lsn` are durable, even if other logs are blocked.
     pub(crate) async fn wait_durable(&self, lsn: Lsn) -> io::Result<()> {
-        let bulk_lsn = self.state.lock().bulk_lsn.min(lsn);
+        let log_put_lsn = self.state.lock().log_put_lsn.min(lsn);
         self.storage.watermark.wait_for(Durability::Reserved, lsn).await?;
-        self.storage.watermark.wait_for(Durability::All, bulk_lsn).await
+        self.storage.watermark.wait_for(Durability::Log, log_put_lsn).await
     }
 
     /// Durably replaces the stored snapshot. Returns `false`, and keeps the old snapshot, if the new
@@ -949,7 +949,7 @@ impl GroupLog {
         drop(state);
         let (log, (sender, synced)) = (Arc::downgrade(self), oneshot::channel());
         let watermark = &self.storage.watermark;
-        watermark.on_reached(Durability::All, lsn, move |result| drop(sender.send(result)));
+        watermark.on_reached(Durability::Log, lsn, move |result| drop(sender.send(result)));
         drop(Types::spawn(async move {
             if let (Ok(Ok(())), Some(log)) = (synced.await, log.upgrade()) {
                 log.evict(index);

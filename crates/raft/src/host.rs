@@ -298,7 +298,7 @@ impl Host {
         let ballot = Ballot::new(id, Arc::clone(&shared.wakeup));
         let state_machine = Arc::new(StateMachineHandle::new(local_id, machine, term, ballot));
         let class = match detection {
-            FailureDetection::Supervised => PutClass::Bulk,
+            FailureDetection::Supervised => PutClass::Log,
             FailureDetection::Heartbeats => PutClass::Reserved,
         };
         let (storage, handle) = (shared.storage.clone(), Arc::clone(&state_machine));

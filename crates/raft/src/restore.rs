@@ -90,7 +90,7 @@ impl Host {
         let group = self.group(id).map_err(io::Error::other)?;
         let keys: Vec<u64> = bodies.iter().map(|(key, _)| *key).collect();
         let bodies = bodies.into_iter().map(|(key, body)| (key, Payload::Bytes(body))).collect();
-        let (positions, lsn) = group.log.store_bodies(PutClass::Bulk, bodies);
+        let (positions, lsn) = group.log.store_bodies(PutClass::Log, bodies);
         group.log.wait_durable(lsn).await?;
         let records = keys.into_iter().zip(positions).collect();
         group.state_machine.call(|machine| machine.on_bodies_restored(records));

@@ -249,7 +249,7 @@ impl StoredLog {
 
     /// Waits until the stored records are durable, and therefore readable.
     pub async fn sync(&self) -> io::Result<()> {
-        self.host.shared.storage.watermark.wait_for(Durability::All, self.stored_lsn).await
+        self.host.shared.storage.watermark.wait_for(Durability::Log, self.stored_lsn).await
     }
 
     async fn store(&mut self, header: &RecordHeader, payload: Bytes) -> io::Result<()> {
@@ -279,13 +279,13 @@ impl StoredLog {
     fn put_op(&mut self, header: &RecordHeader, payload: Bytes) -> Op {
         let (seq, meta) = (Seq(self.recovered.highest + 1), header.encode());
         self.recovered.add_record(seq, meta.as_slice(), 0);
-        let (class, payload) = (PutClass::Bulk, RecordPayload::Bytes(payload));
+        let (class, payload) = (PutClass::Log, RecordPayload::Bytes(payload));
         Op::Put { stream: self.stream, seq, class, meta, payload }
     }
 
     async fn write_durably(&mut self, ops: Vec<Op>) -> io::Result<()> {
         self.unsynced_bytes = 0;
         let storage = &self.host.shared.storage;
-        storage.watermark.wait_for(Durability::All, storage.log.submit(ops)).await
+        storage.watermark.wait_for(Durability::Log, storage.log.submit(ops)).await
     }
 }

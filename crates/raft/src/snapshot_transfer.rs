@@ -347,7 +347,7 @@ impl IncomingTransfer {
         let keys: Vec<u64> = complete.iter().map(|(key, _)| *key).collect();
         let to_record = |(key, body)| (key, Payload::Bytes(body));
         let complete = complete.into_iter().map(to_record).collect();
-        let (positions, lsn) = log.store_bodies(PutClass::Bulk, complete);
+        let (positions, lsn) = log.store_bodies(PutClass::Log, complete);
         self.last_lsn = lsn;
         self.bodies.extend(keys.into_iter().zip(positions));
     }

@@ -24,7 +24,7 @@ openraft::declare_raft_types!(
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum ProposalData {
     Opaque(Bytes),
-    /// What replication reads in place of an unreadable entry. It is never sent, stored or applied.
+    /// Stands in for an unreadable entry when replication reads it. Never sent, stored or applied.
     Placeholder,
 }
 

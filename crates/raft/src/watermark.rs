@@ -16,9 +16,9 @@ type Callback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// The journal's durable watermarks and their waiters.
 ///
-/// There are two because reserved puts overtake bulk puts that are blocked on a full disk. The
-/// durable watermark covers all operations. The reserved watermark covers all except blocked bulk
-/// puts, and is never lower.
+/// There are two because reserved puts overtake log puts that are blocked on a full disk. The
+/// durable watermark is the journal's log watermark, and covers all operations of the host. The
+/// reserved watermark covers all except blocked log puts, and is never lower.
 #[derive(Default)]
 pub struct Watermark {
     /// The journal listener adds the streams in which it finds damage.
@@ -61,16 +61,16 @@ impl WaitQueue {
 /// Selects the watermark to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Durability {
-    /// All operations are durable.
-    All,
-    /// All operations are durable except bulk puts blocked on a full disk.
+    /// All operations of the host are durable.
+    Log,
+    /// All of them are durable except log puts blocked on a full disk.
     Reserved,
 }
 
 impl From<PutClass> for Durability {
     fn from(class: PutClass) -> Self {
         match class {
-            PutClass::Bulk => Self::All,
+            PutClass::Bulk | PutClass::Log => Self::Log,
             PutClass::Reserved => Self::Reserved,
         }
     }
@@ -143,7 +143,7 @@ impl Watermark {
         state.next_seq += 1;
         let failure = state.failure.clone();
         let queue = match durability {
-            Durability::All => &mut state.durable,
+            Durability::Log => &mut state.durable,
             Durability::Reserved => &mut state.reserved,
         };
         if lsn <= queue.reached {
@@ -168,7 +168,9 @@ impl Watermark {
 
 /// For a journal used only by a host. Other users forward these events from their own listener.
 impl Listener for Watermark {
-    fn on_durable(&self, lsn: Lsn) {
+    fn on_durable(&self, _: Lsn) {}
+
+    fn on_log_durable(&self, lsn: Lsn) {
         self.advance(lsn);
     }
 
@@ -197,7 +199,7 @@ mod tests {
         let calls = Arc::new(Mutex::new(Vec::new()));
         let wait = |lsn: u64, id: u32| {
             let calls = Arc::clone(&calls);
-            watermark.on_reached(Durability::All, Lsn(lsn), move |result| {
+            watermark.on_reached(Durability::Log, Lsn(lsn), move |result| {
                 calls.lock().push((id, result.is_ok()));
             });
         };

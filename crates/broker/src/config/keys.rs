@@ -542,7 +542,7 @@ pub const KEYS: &[Key] = &[
         size(MIB, GIB),
         "\"32MiB\"",
         "Size of a journal segment file. Segments are preallocated and reused. Disk usage stays\n\
-         below three times the live data plus six segments. Changing this value does not resize\n\
+         below three times the live data plus eight segments. Changing this value does not resize\n\
          existing segments. A Raft group takes a snapshot after half a segment of log, and keeps\n\
          up to a quarter of a segment of older entries for lagging members.",
     ),
@@ -552,6 +552,15 @@ pub const KEYS: &[Key] = &[
         "2",
         "Number of empty segments that are not available to publishers, so that acknowledging,\n\
          purging and deleting still work when the disk is full.",
+    ),
+    key(
+        "journal.log_reserve_segments",
+        count(0, 64),
+        "2",
+        "Number of further empty segments for quorum queues and streams. When the disk becomes\n\
+         full, they take the publishes that are already being replicated, which must be stored\n\
+         before the queue can be consumed or purged. Two suffice for a message of half a segment\n\
+         from each of three nodes.",
     ),
     key(
         "journal.sync_delay",

@@ -40,17 +40,23 @@ struct Record {
 #[derive(Debug, Default, Clone, Copy)]
 struct Watermarks {
     durable: u64,
+    log_durable: u64,
     reserved_durable: u64,
 }
 
 impl Watermarks {
     fn from_journal(journal: &InlineJournal) -> Self {
-        Self { durable: journal.durable().0, reserved_durable: journal.reserved_durable().0 }
+        Self {
+            durable: journal.durable().0,
+            log_durable: journal.log_durable().0,
+            reserved_durable: journal.reserved_durable().0,
+        }
     }
 
     fn class(&mut self, class: PutClass) -> &mut u64 {
         match class {
             PutClass::Bulk => &mut self.durable,
+            PutClass::Log => &mut self.log_durable,
             PutClass::Reserved => &mut self.reserved_durable,
         }
     }
@@ -182,7 +188,8 @@ impl Simulation {
         let next_seq = (1..5).map(|stream| (stream, 1)).collect();
         let disk = SimDisk::new(seed);
         if let Some(segments) = segments {
-            disk.set_capacity(INITIAL_BYTES + segments * (64 << 10));
+            // One more for the log reserve.
+            disk.set_capacity(INITIAL_BYTES + (segments + 1) * (64 << 10));
         }
         Self {
             disk,
@@ -201,7 +208,7 @@ impl Simulation {
     }
 
     fn options() -> Options {
-        Options { segment_bytes: 64 << 10, ..Options::new("/journal") }
+        Options { segment_bytes: 64 << 10, log_reserve_segments: 1, ..Options::new("/journal") }
     }
 
     fn random_bytes(&mut self) -> Bytes {
@@ -228,7 +235,13 @@ impl Simulation {
         // Leave occasional gaps in the sequence numbers.
         *seq += 1 + if self.rng.one_in(20) { self.rng.below(1000) } else { 0 };
         let seq = *seq;
-        let class = if self.rng.one_in(5) { PutClass::Reserved } else { PutClass::Bulk };
+        let class = if self.rng.one_in(5) {
+            PutClass::Reserved
+        } else if self.rng.one_in(3) {
+            PutClass::Log
+        } else {
+            PutClass::Bulk
+        };
         Op::Put {
             stream: StreamId(stream),
             seq: Seq(seq),
@@ -419,7 +432,11 @@ fn run(seed: u64, segments: Option<u64>, boots: u64) -> Coverage {
                 let submitted = journal.submitted().0;
                 match journal.close(sim.now) {
                     Ok(()) => {
-                        watermarks = Watermarks { durable: submitted, reserved_durable: submitted }
+                        watermarks = Watermarks {
+                            durable: submitted,
+                            log_durable: submitted,
+                            reserved_durable: submitted,
+                        }
                     }
                     Err(error) => assert!(sim.is_small, "{error}"),
                 }

@@ -13,7 +13,7 @@ use crate::disk::Disk;
 use crate::error::ReadError;
 use crate::inline::InlineJournal;
 use crate::manifest::INITIAL_BYTES;
-use crate::op::Op;
+use crate::op::{Op, PutClass};
 use crate::options::Options;
 use crate::sim::SimDisk;
 
@@ -58,6 +58,39 @@ fn single_releases_proceed_while_puts_are_blocked() {
         now = journal.run_until_idle(now, 150).unwrap();
     }
     assert!(!journal.is_full());
+}
+
+/// Entries that were on their way when the disk filled must not hold up the ones that free it.
+#[test]
+fn log_puts_use_their_reserve_while_bulk_puts_are_blocked() {
+    let sim = SimDisk::new(1);
+    sim.set_capacity(INITIAL_BYTES + 9 * SEGMENT_BYTES + 100);
+    let options = Options { log_reserve_segments: 2, ..options(Path::new(DIR)) };
+    let mut journal = InlineJournal::open(options, Arc::new(sim)).unwrap().0;
+    journal.submit((1..=600).map(|seq| put(1, seq, &PAYLOAD)).collect());
+    let mut now = journal.run_until_idle(Duration::ZERO, 100).unwrap();
+    let durable = journal.durable();
+    let mut submit = |op| {
+        let lsn = journal.submit(vec![op]);
+        now = journal.run_until_idle(now, 20).unwrap();
+        assert_eq!((journal.durable(), journal.reserved_durable()), (durable, lsn));
+        journal.log_durable() == lsn
+    };
+    let half_segment = |seq| {
+        let mut op = put(2, seq, &vec![7; SEGMENT_BYTES as usize / 2]);
+        if let Op::Put { class, .. } = &mut op {
+            *class = PutClass::Log;
+        }
+        op
+    };
+    assert!(submit(half_segment(1)));
+    assert!(submit(put_reserved(3, 1, b"does not take a segment of its own")));
+    assert!(submit(half_segment(2)));
+    assert!(!submit(half_segment(3)), "the other reserve is not available");
+    assert!(!submit(put_reserved(3, 2, b"overtakes")));
+    let lsn = journal.submit(vec![release(1, 1, 600)]);
+    journal.run_until_idle(now, 300).unwrap();
+    assert_eq!((journal.durable(), journal.is_full()), (lsn, false));
 }
 
 /// Each boot starts with a put, as on a real node, and may end in a crash.

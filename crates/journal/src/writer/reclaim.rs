@@ -8,7 +8,7 @@
 //!
 //! The target is to keep sealed segments below twice the live bytes plus one segment. Including the
 //! current segment, the reserve and one segment in preparation, disk usage stays below 3 x live
-//! bytes + 6 segments.
+//! bytes + 4 segments + the reserves.
 
 use std::io;
 use std::sync::Arc;
@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::{DISK_FULL_RETRY_DELAY, Stall, StepOutput, WriteClass, Writer};
+use crate::blocked_puts::BlockedPuts;
 use crate::format::{
     PREFIX_LEN, PUT_PREFIX_LEN, RECORDS_OFFSET, REF_PREFIX_LEN, SegmentHeader, padded, push_range,
 };
@@ -229,7 +230,19 @@ impl Writer {
     }
 
     fn has_blocked_puts(&self) -> bool {
-        self.bulk_paused || self.reserved_paused
+        self.reserved_paused || self.blocked_puts.iter().any(|blocked| blocked.is_paused)
+    }
+
+    /// The size of the segments that a steady workload cycles through. With fewer, files would be
+    /// deleted and created constantly.
+    fn working_set_bytes(&self) -> u64 {
+        (4 + self.options.total_reserve() as u64) * self.options.segment_bytes
+    }
+
+    /// Whether disk usage is high enough to delete free segments.
+    fn exceeds_disk_target(&self, index: &Index) -> bool {
+        index.is_space_short
+            || disk_bytes(index) > 2 * index.live_bytes() + self.working_set_bytes()
     }
 
     pub(super) fn submit_job(&mut self, job: Job, step: &mut StepOutput) {
@@ -262,8 +275,8 @@ impl Writer {
             let segment_size = self.options.segment_bytes;
             let remove = segment.damaged
                 || segment.bytes != segment_size
-                || free_count(index, segment_size) > self.options.reserve_segments as usize
-                    && exceeds_disk_target(index, segment_size);
+                || free_count(index, segment_size) > self.options.total_reserve()
+                    && self.exceeds_disk_target(index);
             let file = segment.file.clone().expect("a sealed segment has a file");
             let header = self.header(segment);
             index.segments[slot as usize].state = SegmentState::Retiring;
@@ -337,8 +350,9 @@ impl Writer {
     fn plan_prepare(&mut self, now: Duration, index: &mut Index, step: &mut StepOutput) {
         let segment_size = self.options.segment_bytes;
         let reserved = self.blocked_reserved.first().map(|(_, op)| self.check_space_for_op(op));
-        let bulk = self.blocked_bulk.first().map(|(_, put)| self.check_space_for_put(put));
-        let blocked_size = [reserved, bulk].into_iter().flatten().find_map(|stall| match stall {
+        let others = self.blocked_puts.iter().filter_map(BlockedPuts::first);
+        let others = others.map(|(_, put)| self.check_space_for_put(put));
+        let blocked_size = reserved.into_iter().chain(others).find_map(|stall| match stall {
             Some(Stall::SegmentFull { needed, .. }) if self.has_blocked_puts() => Some(needed),
             _ => None,
         });
@@ -350,7 +364,7 @@ impl Writer {
         });
         let bytes = match oversized {
             Some(needed) => needed.next_multiple_of(4096),
-            None if free_count(index, segment_size) > self.options.reserve_segments as usize => {
+            None if free_count(index, segment_size) > self.options.total_reserve() => {
                 self.reclaim.prepare_failed = false;
                 self.reclaim.retry_at = None;
                 self.reclaim.prepare_deferred_since = None;
@@ -365,7 +379,7 @@ impl Writer {
         // Rather than exceed the disk usage bound, wait briefly for a segment to be freed. The
         // bound discounts one segment of live data, which may be released while the file is being
         // created.
-        let bound = 3 * index.live_bytes().saturating_sub(segment_size) + 6 * segment_size;
+        let bound = 3 * index.live_bytes().saturating_sub(segment_size) + self.working_set_bytes();
         let dead = |segment: &Segment| segment.is_sealed() && segment.live_records == 0;
         let freeing = self.reclaim.is_freeing() || index.segments.iter().any(dead);
         if oversized.is_none() && freeing && disk_bytes(index) + bytes > bound {
@@ -397,8 +411,8 @@ impl Writer {
         let segment_size = self.options.segment_bytes;
         let is_odd_sized = |segment: &Segment| segment.is_free() && segment.bytes != segment_size;
         let count = free_count(index, segment_size);
-        let has_surplus = count > self.options.reserve_segments as usize + 1
-            && (count > MAX_FREE_SEGMENTS || exceeds_disk_target(index, segment_size));
+        let has_surplus = count > self.options.total_reserve() + 1
+            && (count > MAX_FREE_SEGMENTS || self.exceeds_disk_target(index));
         let is_blocked = self.has_blocked_puts();
         let free = |segment: &Segment| segment.is_free() && segment.bytes == segment_size;
         let is_unusable = |segment: &Segment| {
@@ -702,10 +716,4 @@ pub(crate) fn free_count(index: &Index, segment_size: u64) -> usize {
 
 fn disk_bytes(index: &Index) -> u64 {
     index.segments.iter().map(|segment| segment.bytes).sum()
-}
-
-/// Whether disk usage is high enough to delete free segments. A steady workload cycles through six
-/// segments; with fewer, files would be deleted and created constantly.
-fn exceeds_disk_target(index: &Index, segment_size: u64) -> bool {
-    index.is_space_short || disk_bytes(index) > 2 * index.live_bytes() + 6 * segment_size
 }

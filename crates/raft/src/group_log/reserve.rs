@@ -2,7 +2,7 @@
 //!
 //! Acknowledging and purging free space, but only after their log entries are committed and, for
 //! messages that are still in the log, after a snapshot. On a full disk these records are therefore
-//! reserved puts. Entries with bodies remain bulk puts, and no entry overtakes another.
+//! reserved puts. Entries with bodies remain log puts, and no entry overtakes another.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -29,7 +29,7 @@ impl GroupLog {
     pub(crate) fn is_blocked(&self) -> bool {
         let watermark = &self.storage.watermark;
         let (durable, state) = (watermark.durable(), self.state.lock());
-        watermark.is_full() && (durable < state.bulk_lsn || state.awaits_space)
+        watermark.is_full() && (durable < state.log_put_lsn || state.awaits_space)
     }
 
     pub(super) fn release_reserve(&self, state: &mut State) {
@@ -50,13 +50,13 @@ impl GroupLog {
             Payload::Blank | Payload::Membership(_) => false,
         };
         if entries.iter().any(has_bodies) {
-            return Ok(PutClass::Bulk);
+            return Ok(PutClass::Log);
         }
-        // After this, the last bulk put is either durable or blocked.
-        let bulk_lsn = self.state.lock().bulk_lsn;
-        watermark.wait_for(Durability::Reserved, bulk_lsn).await?;
-        if watermark.durable() < bulk_lsn {
-            return Ok(PutClass::Bulk);
+        // After this, the last log put is either durable or blocked.
+        let log_put_lsn = self.state.lock().log_put_lsn;
+        watermark.wait_for(Durability::Reserved, log_put_lsn).await?;
+        if watermark.durable() < log_put_lsn {
+            return Ok(PutClass::Log);
         }
         // Logs that cannot be compacted must leave room for votes and for deleting their queues.
         let size = |entry: &Entry| encode_payload(&entry.payload).1.len() as u64;
@@ -66,7 +66,7 @@ impl GroupLog {
         if total + bytes > self.storage.limits.reserve_bytes
             && state.reserved_bytes + bytes > MIN_RESERVED_BYTES
         {
-            return Ok(PutClass::Bulk);
+            return Ok(PutClass::Log);
         }
         state.reserved_bytes += bytes;
         watermark.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -82,23 +82,20 @@ impl GroupLog {
     ) -> io::Result<Option<Seq>> {
         let watermark = &self.storage.watermark;
         let is_small = payload.len() as u64 <= self.storage.limits.reserve_bytes / 2;
-        if !is_small && watermark.is_full() {
-            return Ok(None);
-        }
-        let class = if is_small { PutClass::Reserved } else { PutClass::Bulk };
+        let class = if is_small { PutClass::Reserved } else { PutClass::Log };
         let (position, lsn) = {
             let mut state = self.state.lock();
-            let (position, bulk_lsn) = (state.allocate_position(), state.bulk_lsn);
+            let (position, log_put_lsn) = (state.allocate_position(), state.log_put_lsn);
             let op = self.put_op(position, class, &RecordHeader::Snapshot(id), payload);
             let lsn = self.submit(&mut state, vec![op]);
             // Entries may overtake a snapshot.
-            state.bulk_lsn = bulk_lsn;
+            state.log_put_lsn = log_put_lsn;
             (position, lsn)
         };
         loop {
             match Types::timeout(RETRY_INTERVAL, watermark.wait_for(class.into(), lsn)).await {
                 Ok(durable) => return durable.map(|()| Some(position)),
-                Err(_) if class == PutClass::Bulk && watermark.is_full() => {
+                Err(_) if class == PutClass::Log && watermark.is_full() => {
                     self.release(&[position]);
                     return Ok(None);
                 }

@@ -47,7 +47,7 @@ fn open_with_limits(
     let state_machine = Arc::new(StateMachineHandle::new(NodeId(1), recorder, 0, ballot));
     LogStore(Arc::new(GroupLog::new(
         GROUP.stream(),
-        PutClass::Bulk,
+        PutClass::Log,
         storage,
         state_machine,
         recovered,
@@ -212,12 +212,13 @@ async fn entries_cannot_use_up_the_reserve() {
     assert!((10..20).contains(&ids(&mut open(&log.crash(), 1 << 20)).await.len()));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn snapshot_that_does_not_fit_on_a_full_disk_does_not_hold_up_the_next() {
     let (log, store) = open_on_full_disk().await;
     assert!(!store.0.save_snapshot(&meta_at(1), &vec![0; 1000].into()).await.unwrap());
-    let large = vec![0; 1000].into();
-    assert!(store.0.save_received_snapshot(&meta_at(9), &large, &[]).now_or_never().is_none());
+    let (meta, large) = (meta_at(9), vec![0; 1000].into());
+    let save = store.0.save_received_snapshot(&meta, &large, &[]);
+    assert!(tokio::time::timeout(std::time::Duration::from_millis(1500), save).await.is_err());
     assert!(store.0.is_blocked(), "the member must be replaced");
     assert!(store.0.save_snapshot(&meta_at(2), &Bytes::from("small")).await.unwrap());
     let store = open(&log.crash(), 1 << 20);
@@ -354,7 +355,7 @@ async fn large_entry_applied_before_sync_is_evicted_after_sync() {
     let recovered = log.recovered(GROUP.stream());
     let mut store = LogStore(Arc::new(GroupLog::new(
         GROUP.stream(),
-        PutClass::Bulk,
+        PutClass::Log,
         storage,
         state_machine,
         recovered,

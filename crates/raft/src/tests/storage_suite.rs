@@ -99,7 +99,7 @@ impl StoreBuilder<Types, LogStore, AppendingAdapter, ()> for TestStoreBuilder {
             let (storage, state_machine) = (storage.clone(), Arc::clone(&state_machine));
             Arc::new(GroupLog::new(
                 StreamId(stream),
-                PutClass::Bulk,
+                PutClass::Log,
                 storage,
                 state_machine,
                 RecoveredLog::new(Seq(0)),

@@ -46,7 +46,7 @@ struct JournalState {
     last_lsn: u64,
     /// Syncs are suspended.
     stalled: bool,
-    /// The disk is full, so bulk puts go to `blocked`.
+    /// The disk is full, so log puts go to `blocked`.
     full: bool,
     blocked: Vec<(Lsn, Op)>,
     /// How many more operations reach the disk, if limited.
@@ -81,7 +81,7 @@ impl MemoryJournal {
         self.state.lock().remaining_ops == Some(0)
     }
 
-    /// Simulates a full disk, on which bulk puts block and other operations overtake them.
+    /// Simulates a full disk, on which log puts block and other operations overtake them.
     pub(crate) fn set_full(&self, full: bool) {
         let mut state = self.state.lock();
         state.full = full;
@@ -123,7 +123,7 @@ impl MemoryJournal {
                     Some(remaining) => *remaining -= 1,
                     None => {}
                 }
-                if state.full && matches!(op, Op::Put { class: PutClass::Bulk, .. }) {
+                if state.full && matches!(op, Op::Put { class: PutClass::Log, .. }) {
                     state.blocked.push((lsn, op));
                 } else {
                     state.apply(op);
@@ -180,7 +180,7 @@ impl JournalState {
                 let highest = self.highest.entry(stream).or_insert(Seq(0));
                 let out_of_order = *highest >= seq;
                 assert!(
-                    !out_of_order || class == PutClass::Bulk,
+                    !out_of_order || class == PutClass::Log,
                     "positions must ascend: {seq} after {highest}"
                 );
                 *highest = seq.max(*highest);

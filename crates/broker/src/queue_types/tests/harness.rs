@@ -315,9 +315,12 @@ struct TestJournalListener {
 }
 
 impl Listener for TestJournalListener {
-    fn on_durable(&self, lsn: Lsn) {
-        self.watermark.advance(lsn);
+    fn on_durable(&self, _: Lsn) {
         self.shards.on_sync();
+    }
+
+    fn on_log_durable(&self, lsn: Lsn) {
+        self.watermark.advance(lsn);
     }
 
     fn on_full(&self, _: bool) {}

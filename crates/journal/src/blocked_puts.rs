@@ -1,4 +1,4 @@
-//! Bulk puts that are waiting for disk space.
+//! Bulk or log puts that are waiting for disk space.
 //!
 //! The puts keep their order. Releases and drops cancel them and metadata updates modify them in
 //! place, so obsolete data never reaches the disk.
@@ -7,24 +7,27 @@ use std::collections::BTreeMap;
 
 use model::id::{Seq, StreamId};
 
-use crate::op::{Key, Payload, RecordMeta};
+use crate::op::{Key, Payload, PutClass, RecordMeta};
 
-/// A bulk put that has not been written yet.
+/// A put that has not been written yet.
 #[derive(Debug)]
 pub(crate) struct BlockedPut {
     pub(crate) key: Key,
+    pub(crate) class: PutClass,
     pub(crate) meta: RecordMeta,
     pub(crate) payload: Payload,
 }
 
-/// Blocked bulk puts, ordered by LSN.
+/// The blocked puts of one class, ordered by LSN.
 #[derive(Debug, Default)]
-pub(crate) struct BlockedBulk {
+pub(crate) struct BlockedPuts {
+    /// New puts of the class join this queue until a segment is available.
+    pub(crate) is_paused: bool,
     puts: BTreeMap<u64, BlockedPut>,
     lsn_by_key: BTreeMap<Key, u64>,
 }
 
-impl BlockedBulk {
+impl BlockedPuts {
     pub(crate) fn is_empty(&self) -> bool {
         self.puts.is_empty()
     }
