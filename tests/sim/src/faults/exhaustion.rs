@@ -76,14 +76,14 @@ async fn use_many_queues(operator: &Operator) {
         let mut client = Client::connect(operator.intact_node(), "guest").await?;
         client.select_confirms().await?;
         for number in 0..count {
-            client.publish("many", "", body(number)).await?;
+            client.publish("many", "", body(number, MESSAGE_BYTES)).await?;
             ensure!(client.next_confirm().await?.is_ack, "a publish was nacked");
         }
         Ok(())
     })
     .await;
-    join_all(queues.iter().map(|queue| consume(operator, queue, false, (0..count).collect())))
-        .await;
+    let consume = |queue| consume(operator, queue, false, MESSAGE_BYTES, (0..count).collect());
+    join_all(queues.iter().map(String::as_str).map(consume)).await;
 }
 
 /// One backlog, from an empty disk to a full one and back.
@@ -97,6 +97,7 @@ struct Round<'a> {
     targets: Vec<String>,
     /// The world time at which the delayed messages are due.
     due_at: u64,
+    message_bytes: u64,
     published: Cell<u64>,
     confirmed: RefCell<BTreeSet<u64>>,
 }
@@ -120,7 +121,13 @@ impl<'a> Round<'a> {
         operator.wait_until_healthy().await;
         let (due_at, published, confirmed) =
             (world::now() + DELAY, Cell::new(0), RefCell::default());
-        Self { operator, kind, cause, name, targets, due_at, published, confirmed }
+        // Without the alarm, only the log reserve has room for a large message from each node.
+        let is_large = operator.plan.disk_free_limit == 0
+            && operator.size.get() <= 3
+            && !cause.is_fan_out()
+            && one_in(2);
+        let message_bytes = if is_large { operator.plan.segment_size / 2 } else { MESSAGE_BYTES };
+        Self { operator, kind, cause, name, targets, due_at, message_bytes, published, confirmed }
     }
 
     async fn run(self) {
@@ -237,7 +244,7 @@ impl<'a> Round<'a> {
 
     /// Publishes a backlog of `bytes`, or less if publishers are blocked before.
     async fn publish(&self, bytes: u64) {
-        let is_done = || self.confirmed.borrow().len() as u64 >= bytes / MESSAGE_BYTES;
+        let is_done = || self.confirmed.borrow().len() as u64 >= bytes / self.message_bytes;
         // Without the alarm, enough must be in flight to fill the journals of all members.
         let publishers = if self.operator.plan.disk_free_limit > 0 { 1 } else { 6 };
         let publisher = async || -> Result<()> {
@@ -279,7 +286,8 @@ impl<'a> Round<'a> {
             let mut headers = FieldTable::default();
             headers.insert("x-delay".into(), AMQPValue::LongLongInt(delay));
             let properties = BasicProperties::default().with_headers(headers);
-            client.publish_with(exchange, &self.name, body(*number), properties).await?;
+            let body = body(*number, self.message_bytes);
+            client.publish_with(exchange, &self.name, body, properties).await?;
         }
         while !pending.is_empty() {
             let confirm = client.next_confirm().await?;
@@ -296,7 +304,8 @@ impl<'a> Round<'a> {
         // Reading a stream frees nothing, so a fan-out to it would not finish.
         if remedy == Remedy::Consume || (is_stream && !self.cause.is_fan_out()) {
             let confirmed = self.confirmed.take();
-            let consume = |queue| consume(operator, queue, is_stream, confirmed.clone());
+            let consume =
+                |queue| consume(operator, queue, is_stream, self.message_bytes, confirmed.clone());
             join_all(self.targets.iter().map(String::as_str).map(consume)).await;
         }
         let purge = async |path: String| {
@@ -337,8 +346,8 @@ impl Cause {
     }
 }
 
-fn body(number: u64) -> Vec<u8> {
-    (0..MESSAGE_BYTES / 8).flat_map(|_| number.to_be_bytes()).collect()
+fn body(number: u64, bytes: u64) -> Vec<u8> {
+    (0..bytes / 8).flat_map(|_| number.to_be_bytes()).collect()
 }
 
 fn used_bytes(operator: &Operator) -> Vec<u64> {
@@ -351,7 +360,13 @@ async fn declare_bound(operator: &Operator, exchange: &str, queue: &str, kind: Q
 }
 
 /// Consumes until every one of the `confirmed` messages has arrived, and the queue is idle.
-async fn consume(operator: &Operator, queue: &str, is_stream: bool, confirmed: BTreeSet<u64>) {
+async fn consume(
+    operator: &Operator,
+    queue: &str,
+    is_stream: bool,
+    message_bytes: u64,
+    confirmed: BTreeSet<u64>,
+) {
     let missing = RefCell::new(confirmed);
     eventually(&format!("consume {queue}"), async || {
         let mut arguments = FieldTable::default();
@@ -364,7 +379,10 @@ async fn consume(operator: &Operator, queue: &str, is_stream: bool, confirmed: B
         while let Ok(delivery) = timeout(patience(), client.next_delivery()).await {
             let delivery = delivery?;
             let number = delivery.body.as_slice().get_u64();
-            assert!(delivery.body == body(number), "message {number} of {queue} is corrupt");
+            assert!(
+                delivery.body == body(number, message_bytes),
+                "message {number} of {queue} is corrupt"
+            );
             missing.borrow_mut().remove(&number);
             client.ack(delivery.tag).await?;
         }
