@@ -19,6 +19,8 @@ pub struct GroupStatus {
     pub term: u64,
     /// Index of the last log entry.
     pub last: Option<u64>,
+    /// Term of the last log entry, or 0 if there is none.
+    pub last_term: u64,
     /// Highest index known to be committed.
     pub committed: Option<u64>,
     /// Index of the last applied entry.
@@ -128,6 +130,7 @@ impl HostShared {
             leader: self.leader_of(role),
             term: log.vote.map_or(0, |vote| vote.leader_id.term),
             last: log.last.map(|id| id.index),
+            last_term: log.last.map_or(0, |id| id.leader_id.term),
             committed: view.committed.map(|id| id.index),
             applied: view.applied.map(|id| id.index),
             snapshot: log.snapshot_id.map(|id| id.index),

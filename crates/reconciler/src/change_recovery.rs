@@ -423,6 +423,7 @@ mod tests {
             leader: Some(NodeId(1)),
             term: 3,
             last: Some(7),
+            last_term: 3,
             committed: Some(7),
             applied: Some(7),
             snapshot: None,

@@ -419,6 +419,7 @@ mod tests {
             has_leader: true,
             term: 1,
             last_index: 5,
+            last_term: 1,
             commit_index: 5,
             applied_index: 5,
             snapshot_index: 0,

@@ -15,6 +15,8 @@ pub struct RaftMember {
     pub has_leader: bool,
     pub term: u64,
     pub last_index: u64,
+    /// The term of the entry at `last_index`; 0 for a lost member.
+    pub last_term: u64,
     pub commit_index: u64,
     pub applied_index: u64,
     pub snapshot_index: u64,

@@ -203,12 +203,14 @@ async fn has_other_intact_copy<N: AdminApi>(
     nodes: &[NodeId],
 ) -> bool {
     let (reports, names) = (cx.node.quorum_status(queue.id).await, cx.node.node_names());
-    let voters: Vec<(NodeId, u64)> = reports
+    let voters: Vec<(NodeId, (u64, u64))> = reports
         .iter()
         .filter_map(|report| {
             let (node, member) = (names.find(&report.node)?, report.member.ok()?);
             let is_other = !nodes.contains(&node) && queue.member(node).is_some();
-            (is_other && member.role.is_voting()).then_some((node, member.last_index))
+            // A longer log from an earlier term may lack committed entries.
+            let last = (member.last_term, member.last_index);
+            (is_other && member.role.is_voting()).then_some((node, last))
         })
         .collect();
     // Unless these voters intersect every majority, all of them may lack committed entries. Any
@@ -216,9 +218,9 @@ async fn has_other_intact_copy<N: AdminApi>(
     if voters.len() * 2 < reports.len().max(queue.members.len()) {
         return false;
     }
-    let newest = voters.iter().map(|(_, last_index)| *last_index).max();
-    for (node, last_index) in voters {
-        if Some(last_index) == newest && cx.node.is_member_intact(queue.id, node).await {
+    let newest = voters.iter().map(|(_, last)| *last).max();
+    for (node, last) in voters {
+        if Some(last) == newest && cx.node.is_member_intact(queue.id, node).await {
             return true;
         }
     }

@@ -23,6 +23,7 @@ fn member(queue: QueueId, role: RaftRole, term: u64) -> RaftMember {
         has_leader: role == RaftRole::Leader,
         term,
         last_index: 40,
+        last_term: term,
         commit_index: 39,
         applied_index: 38,
         snapshot_index: 30,

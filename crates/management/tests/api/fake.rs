@@ -94,6 +94,8 @@ struct Inner {
     /// If set, forgetting a node is refused with this reason.
     forget_refusal: Option<String>,
     members: Vec<RaftMember>,
+    /// Members on other nodes. None of them is intact.
+    remote_members: BTreeMap<(QueueId, NodeId), RaftMember>,
     closed_connections: Vec<(String, String)>,
     stats_queries: Vec<StatsQuery>,
     copies: Vec<NodeCopies>,
@@ -271,6 +273,10 @@ impl FakeNode {
     /// Adds a local quorum queue member.
     pub(crate) fn add_member(&self, member: RaftMember) {
         self.inner.lock().members.push(member);
+    }
+
+    pub(crate) fn add_remote_member(&self, node: NodeId, member: RaftMember) {
+        self.inner.lock().remote_members.insert((member.queue, node), member);
     }
 
     /// Sets the statistics of a quorum queue that this node leads.
@@ -642,7 +648,11 @@ impl AdminApi for FakeNode {
         let nodes = state.queue_by_id(queue).into_iter().flat_map(|queue| queue.nodes());
         let report = |node: NodeId| MemberReport {
             node: names.name_of(node).to_owned(),
-            member: if node == LOCAL_ID { member.ok_or("noproc") } else { Err("nodedown") },
+            member: if node == LOCAL_ID {
+                member.ok_or("noproc")
+            } else {
+                self.inner.lock().remote_members.get(&(queue, node)).copied().ok_or("nodedown")
+            },
         };
         nodes.map(report).collect()
     }

@@ -50,6 +50,7 @@ pub(crate) fn add_running_member(api: &TestApi, queue: QueueId, role: RaftRole) 
         has_leader: role == RaftRole::Leader,
         term: 1,
         last_index: 0,
+        last_term: 0,
         commit_index: 0,
         applied_index: 0,
         snapshot_index: 0,

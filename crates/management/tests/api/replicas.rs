@@ -54,6 +54,7 @@ fn leader_status(queue: QueueId) -> RaftMember {
         has_leader,
         term,
         last_index,
+        last_term: term,
         commit_index,
         applied_index,
         snapshot_index,
@@ -226,6 +227,29 @@ async fn node_with_the_only_intact_copy_is_forgotten_only_with_force() {
         let response = api.delete_with_body("nodes/leveret%40second", body).await;
         assert_eq!(response.status, status, "{}", response.text);
         assert_eq!(api.node.state().node(SECOND).is_some(), status == 412);
+    }
+}
+
+#[tokio::test]
+async fn longer_log_of_an_earlier_term_is_not_the_newest_copy() {
+    for (intact, damaged, status) in [((1, 100), (2, 5), 412), ((2, 5), (1, 100), 200)] {
+        let (api, third) = (setup_cluster(), NodeId(300));
+        register_node(&api, third, "third");
+        api.node.add_unreachable(third, "leveret@third");
+        let queue = api.node.declare_quorum_queue("shared", &[LOCAL_ID, third, SECOND]);
+        let member = |(last_term, last_index)| RaftMember {
+            role: RaftRole::Follower,
+            term: 3,
+            last_term,
+            last_index,
+            ..leader_status(queue)
+        };
+        api.node.add_member(member(intact));
+        api.node.add_remote_member(third, RaftMember { damaged: true, ..member(damaged) });
+        api.node.mark_stopped(SECOND);
+        let body = json!({"keep_members": true});
+        let response = api.delete_with_body("nodes/leveret%40second", body).await;
+        assert_eq!(response.status, status, "{}", response.text);
     }
 }
 

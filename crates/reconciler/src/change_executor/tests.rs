@@ -165,6 +165,7 @@ impl MembershipBackend for FakeBackend {
             leader: Some(fixture.leader),
             term: 3,
             last: Some(7),
+            last_term: 3,
             committed: Some(7),
             applied: Some(7),
             snapshot: None,
