@@ -651,6 +651,9 @@ impl GroupLog {
     /// The saved index only determines how much is applied before the first election after a
     /// restart. Queues commit too often to write and sync it separately, so they leave it to the
     /// next operation. A follower that has no later entry saves it at once: its leader is idle.
+    ///
+    /// The metadata group must never defer it. Its entries start replicas, whose records must not
+    /// survive a crash that the commit index of those entries does not.
     fn save_committed(&self, id: LogId) {
         let mut state = self.state.lock();
         let is_queue = self.class == PutClass::Log;

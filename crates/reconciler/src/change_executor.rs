@@ -17,7 +17,9 @@
 //!
 //! Raft identifies a member only by its node, and a node with outdated metadata may still run the
 //! replica of an earlier member, which it is about to delete. A learner is therefore added only
-//! once its node runs the new stream, and promoted only once that stream has the log.
+//! once its node runs the new stream, and promoted only once that stream has the log. The node then
+//! cannot restart with outdated metadata, because its journal has synced the metadata's commit index
+//! before the first vote of the new replica.
 //!
 //! A learner whose node raises a disk alarm is withdrawn, because its copy would block all
 //! publishers. One that replaces a member on its own node is kept: it takes the space that its
@@ -489,10 +491,11 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     ) -> Result<(), MemberError> {
         let node = member.node;
         self.wait_for_replica(id, member, 0).await?;
-        let target_index = self.leader_status(id)?.last;
         if self.leader_status(id)?.members.iter().all(|peer| peer.node != node) {
             self.commit_change(id, MembershipChange::AddLearner(node)).await?;
         }
+        // Includes the entry that added the learner, so that an empty replica never qualifies.
+        let target_index = self.leader_status(id)?.last;
         self.wait_for_catch_up(id, node, target_index, needs_space).await?;
         // The match index does not show which replica acknowledged the entries: the node may have
         // restarted with outdated metadata, or another leader may have added the learner.

@@ -57,6 +57,10 @@ struct Fixture {
     empty: Option<NodeId>,
     /// A node that has a disk alarm while it is in the Raft group.
     small_disk: Option<NodeId>,
+    /// The index of the leader's last entry.
+    last: u64,
+    /// A node that restarts when it is added, so that an earlier replica acknowledges the log.
+    restarts_as_learner: Option<NodeId>,
 }
 
 struct FakeBackend {
@@ -164,7 +168,7 @@ impl MembershipBackend for FakeBackend {
             role,
             leader: Some(fixture.leader),
             term: 3,
-            last: Some(7),
+            last: Some(fixture.last),
             last_term: 3,
             committed: Some(7),
             applied: Some(7),
@@ -218,6 +222,8 @@ impl MembershipBackend for FakeBackend {
                     assert!(stage.is_some_and(is_unstarted), "{node} starts as {stage:?}");
                     assert_ne!(fixture.outdated, Some(node), "an earlier replica joins");
                     fixture.empty.take_if(|empty| *empty == node);
+                    fixture.empty = fixture.empty.or(fixture.restarts_as_learner);
+                    fixture.last = 7;
                     fixture.group.insert(node, false);
                 }
                 MembershipChange::Promote(node) => {
@@ -399,6 +405,8 @@ fn with_unused_queue() -> Fixture {
         outdated: None,
         empty: None,
         small_disk: None,
+        last: 7,
+        restarts_as_learner: None,
     }
 }
 
@@ -597,6 +605,16 @@ async fn recovery_does_not_promote_a_learner_for_what_an_earlier_replica_acknowl
         let fixture = fail_over(executor).await.backend.fixture.into_inner();
         assert_eq!(fixture.group.get(&node), Some(&true));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_replica_of_an_unused_queue_is_not_promoted() {
+    let node = NodeId(4);
+    let executor =
+        executor_for(Fixture { last: 0, restarts_as_learner: Some(node), ..with_unused_queue() });
+    let queue = executor.backend.fixture.lock().queue;
+    let result = executor.execute(queue, node, MemberChange::Add).await;
+    assert!(matches!(result, Err(MemberError::Failed(_))), "{result:?}");
 }
 
 /// Node 3 was down when the queue was declared, so it is an unstarted voter.

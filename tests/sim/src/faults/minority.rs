@@ -62,7 +62,7 @@ impl Failure {
     }
 }
 
-fn links(operator: &Operator, node: usize) -> Vec<(usize, usize)> {
+pub(super) fn links(operator: &Operator, node: usize) -> Vec<(usize, usize)> {
     let others = operator.nodes_except(node).into_iter();
     others.flat_map(|other| [(node, other), (other, node)]).collect()
 }

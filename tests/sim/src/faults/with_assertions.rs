@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use super::{Fault, outage, partition, reset_peer_links};
+use super::{Fault, minority, outage, partition, reset_peer_links};
 use crate::client::amqp::Client;
 use crate::client::http;
 use crate::entropy::{pick, sleep_up_to};
@@ -184,6 +184,7 @@ pub(super) async fn interrupt_promotion(operator: &Operator) -> bool {
     }
     let target = pick(&operator.nodes());
     let others = operator.nodes_except(target);
+    restart_readded_member(operator, target).await;
     let change = async |method, action| {
         let path = format!("queues/quorum/%2F/flow0.0.0/replicas/{action}");
         http::request(others[0], method, &path, &json!({"node": node_name(target)})).await
@@ -200,6 +201,40 @@ pub(super) async fn interrupt_promotion(operator: &Operator) -> bool {
         operator.start(node);
     }
     true
+}
+
+/// A member that was removed and added again must restart with its new log, although its metadata
+/// store has missed both changes and no peer can tell it about them.
+async fn restart_readded_member(operator: &Operator, node: usize) {
+    let (path, name) = ("queues/quorum/%2F/flow0.0.0", node_name(node));
+    let status = async || {
+        let members = http::get(node, &format!("{path}/status")).await?;
+        members.as_array().cloned().context("no members")
+    };
+    let before = eventually("read the status", &status).await;
+    let committed = before.iter().filter_map(|member| member["Commit Index"].as_u64()).max();
+    host(node).is_store_hung.set(true);
+    for (method, action) in [("DELETE", "delete"), ("POST", "add")] {
+        operator.apply(method, &format!("{path}/replicas/{action}"), json!({"node": name})).await;
+    }
+    host(node).cut_power().await;
+    host(node).is_store_hung.set(false);
+    let restart = async {
+        operator.start(node);
+        eventually("restart with the new log", async || {
+            let members = status().await?;
+            let has_log = |member: &Value| {
+                member["Node Name"] == name
+                    && member["Raft State"] == "follower"
+                    && member["Last Log Index"].as_u64() > committed
+            };
+            ensure!(members.iter().any(has_log), "{members:?}");
+            Ok(())
+        })
+        .await;
+    };
+    network().block(&minority::links(operator, node), restart).await;
+    operator.wait_until_healthy().await;
 }
 
 /// Replaying the log must not revive a message that has expired.
