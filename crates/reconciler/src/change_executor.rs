@@ -775,7 +775,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         if is_damaged && !force {
             return Err(MemberError::Failed(format!(
                 "the leader may have the only intact copy of some messages, because every other \
-                 running member is damaged; {DAMAGE_ADVICE}"
+                 running member is damaged or has a full disk; {DAMAGE_ADVICE}"
             )));
         }
         let transfer = self.backend.transfer_leadership(view.queue.id, successor.node);

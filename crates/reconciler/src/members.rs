@@ -21,6 +21,7 @@
 //! [`change_executor`]: crate::change_executor
 //! [`change_recovery`]: crate::change_recovery
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,7 +35,8 @@ use metadata::command::Command;
 use metadata::objects::member::MemberStage;
 use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
-use model::id::{NodeId, QueueId};
+use model::id::{NodeId, QueueId, StreamId};
+use parking_lot::Mutex;
 use queue_quorum::handle::NodeClusterHandle;
 use raft::api::Role;
 use raft::change::MembershipChange;
@@ -66,6 +68,8 @@ pub struct MembershipService {
     pub(super) queues: Arc<NodeClusterHandle>,
     pub(super) triggers: Arc<Triggers>,
     pub(super) executor: ChangeExecutor<NodeBackend>,
+    /// See [`Self::is_blocked`].
+    pub(super) blocked: Mutex<BTreeSet<StreamId>>,
     drain_lock: tokio::sync::Mutex<()>,
 }
 
@@ -88,6 +92,7 @@ impl MembershipService {
             queues,
             triggers,
             executor,
+            blocked: Mutex::default(),
             drain_lock: tokio::sync::Mutex::new(()),
         }
     }
@@ -347,7 +352,13 @@ impl MembershipService {
         }
     }
 
-    /// Returns whether the peer `node` promptly reports that its member of `queue` is damaged.
+    /// Returns whether the local member on `stream` must be replaced because it cannot catch up on
+    /// a full disk.
+    pub fn is_blocked(&self, stream: StreamId) -> bool {
+        self.blocked.lock().contains(&stream)
+    }
+
+    /// Returns whether the peer `node` promptly reports that its member of `queue` must be replaced.
     pub async fn is_known_damaged(&self, queue: QueueId, node: NodeId) -> bool {
         self.executor.is_known_damaged(queue, node).await
     }

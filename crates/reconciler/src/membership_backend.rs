@@ -87,7 +87,8 @@ pub trait MembershipBackend: Send + Sync + 'static {
     /// Reads the whole local replica of a queue.
     fn verify_replica(&self, queue: QueueId) -> impl Future<Output = io::Result<()>> + Send;
 
-    /// Asks `node` whether its replica of `queue` has lost data, and so must be replaced.
+    /// Asks `node` whether its replica of `queue` must be replaced, because it has lost data or
+    /// cannot catch up on a full disk.
     fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> impl Future<Output = bool> + Send;
 
     /// Asks `node` whether the log of its replica of `queue` ends before `index`.
@@ -209,7 +210,7 @@ impl MembershipBackend for NodeBackend {
 
     async fn is_replica_lost(&self, queue: QueueId, node: NodeId) -> bool {
         let member = fetch_member(&self.cluster, queue, node).await;
-        member.is_some_and(|member| member.damaged)
+        member.is_some_and(|member| member.needs_replacement())
     }
 
     async fn is_replica_behind(&self, queue: QueueId, node: NodeId, index: u64) -> bool {

@@ -1,5 +1,5 @@
-//! Repairs the local replicas that are damaged, have failed or cannot start, and reports the queues
-//! that need an operator. Runs even if reconciliation is disabled.
+//! Repairs the local replicas that are damaged, have failed, cannot start or are blocked by a full
+//! disk, and reports the queues that need an operator. Runs even if reconciliation is disabled.
 //!
 //! A quorum queue member asks its leader to replace it. The leader runs one change at a time and
 //! checks the majority again, so members that are damaged together cannot all give up their data.
@@ -37,7 +37,7 @@ const SNAPSHOT_BACKOFF: Duration = Duration::from_secs(30);
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_CONCURRENT_REPAIRS: usize = 8;
 
-/// The next step for a damaged member.
+/// The next step for a damaged or blocked member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RepairStep {
     TransferLeadership(NodeId),
@@ -63,7 +63,7 @@ fn plan_repair(
     others: &BTreeMap<NodeId, RaftMember>,
 ) -> RepairStep {
     let voting = || others.iter().filter(|(_, member)| member.role.is_voting());
-    let mut intact = voting().filter(|(_, member)| !member.damaged);
+    let mut intact = voting().filter(|(_, member)| !member.needs_replacement());
     let has_majority = voting().count() * 2 > voters;
     match role {
         None if has_majority => RepairStep::Replace,
@@ -95,6 +95,7 @@ async fn find_blocked(members: &MembershipService) {
         sleep(BLOCKED_SCAN_INTERVAL).await;
         let blocked: BTreeSet<GroupId> = host.blocked_groups().into_iter().collect();
         let state = members.metadata.state();
+        let mut replaceable = BTreeSet::new();
         for group in blocked.intersection(&previous) {
             let Some(queue) = state.queue_by_id(QueueId(group.0)) else { continue };
             let (Some(stream), Some(local)) = (queue.stream(local_id), host.status(*group)) else {
@@ -107,15 +108,9 @@ async fn find_blocked(members: &MembershipService) {
                     && Some(other.commit_index) >= local.last
                     && other.body_bytes * 2 <= local.body_bytes.max(local.log_bytes)
             };
-            if others.values().any(is_replacement) && !host.damaged_streams().contains(stream) {
-                tracing::warn!(
-                    vhost = %queue.vhost, queue = %queue.name,
-                    "the local quorum queue member cannot catch up because the disk is full; \
-                     requesting its replacement, which frees the messages consumed since"
-                );
-                host.damaged_streams().insert(stream);
-            }
+            replaceable.extend(others.values().any(is_replacement).then_some(stream));
         }
+        *members.blocked.lock() = replaceable;
         previous = blocked;
     }
 }
@@ -129,6 +124,7 @@ async fn repair_replicas(members: &MembershipService) {
         sleep(POLL_INTERVAL).await;
         let previous = std::mem::take(&mut last_steps);
         let mut streams = damaged.to_set();
+        streams.extend(members.blocked.lock().iter());
         if streams.is_empty() {
             continue;
         }
@@ -146,7 +142,8 @@ async fn repair_replicas(members: &MembershipService) {
                 // Change recovery on the leader replaces a member that is recorded as lost.
                 Some(member)
                     if streams.remove(&member.stream)
-                        && members.cluster.host.recheck_damage(member.stream)
+                        && (members.cluster.host.recheck_damage(member.stream)
+                            || members.is_blocked(member.stream))
                         && member.stage != MemberStage::Lost
                         && !replaced_at.contains_key(&queue.id) =>
                 {
@@ -216,6 +213,7 @@ async fn repair_member(
     let (host, group) = (&members.cluster.host, GroupId::from(queue.id));
     let status = host.status(group).filter(|status| !status.has_failed);
     let role = status.as_ref().map(|status| status.role);
+    let is_damaged = host.damaged_streams().contains(member.stream);
     let mut others = fetch_members(&members.cluster, queue.id, queue.nodes().collect()).await;
     if let (Some(Role::Leader { .. }), Some(status)) = (role, &status) {
         // A follower that is stuck behind the damage cannot win an election.
@@ -223,9 +221,10 @@ async fn repair_member(
     }
     let step = plan_repair(role, members.executor.voters(queue).await.len(), &others);
     if previous != Some(step) {
-        log_step(queue, step);
+        log_step(queue, step, is_damaged);
     }
-    if step == RepairStep::Keep && may_snapshot && others.values().all(|other| other.damaged) {
+    let are_all_damaged = is_damaged && others.values().all(|other| other.damaged);
+    if step == RepairStep::Keep && may_snapshot && are_all_damaged {
         repair_in_place(members, queue, member, &others).await;
         return (step, RepairOutcome::SnapshotAttempted);
     }
@@ -238,7 +237,7 @@ async fn repair_member(
                     let lost = Command::MemberLost(MemberRef::new(queue.id, member));
                     return members.metadata.submit(lost).await.is_ok();
                 }
-                // Adding a member on a node whose member is damaged replaces that member.
+                // Adding a member on a node whose member is damaged or blocked replaces that member.
                 match members.add(queue.id, member.node).await {
                     Ok(outcome) => return outcome.changed,
                     Err(error) if previous != Some(step) => tracing::warn!(
@@ -292,10 +291,19 @@ async fn repair_in_place(
     }
 }
 
-fn log_step(queue: &Queue, step: RepairStep) {
+fn log_step(queue: &Queue, step: RepairStep, is_damaged: bool) {
+    let condition = if is_damaged {
+        "is damaged (check this node's disk)"
+    } else {
+        "cannot catch up because the disk is full"
+    };
     let action = match step {
         RepairStep::TransferLeadership(_) => "transferring leadership to an intact member",
         RepairStep::Replace => "replacing it with a copy from the leader",
+        RepairStep::Keep if !is_damaged => {
+            "it can be replaced only if the other members are a majority with a leader; start their \
+             nodes, or free disk space"
+        }
         RepairStep::Keep if queue.members.len() == 1 => {
             "it is the only member, so the messages in the damaged records may be lost"
         }
@@ -310,7 +318,7 @@ fn log_step(queue: &Queue, step: RepairStep) {
     };
     tracing::warn!(
         vhost = %queue.vhost, queue = %queue.name,
-        "the local quorum queue member is damaged (check this node's disk); {action}"
+        "the local quorum queue member {condition}; {action}"
     );
 }
 
@@ -427,6 +435,7 @@ mod tests {
             body_bytes: 0,
             hibernated: false,
             damaged,
+            blocked: false,
             machine_version: None,
             stream: None,
         };

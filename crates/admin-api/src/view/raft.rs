@@ -7,6 +7,7 @@ use super::report::queue_id;
 
 /// The Raft status of one member of a quorum queue. An index of 0 means none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct RaftMember {
     #[serde(with = "queue_id")]
     pub queue: QueueId,
@@ -25,8 +26,12 @@ pub struct RaftMember {
     pub body_bytes: u64,
     /// Whether the member is hibernating after a period without use.
     pub hibernated: bool,
-    /// Whether the member needs to be replaced. Only set in the status of a single queue.
+    /// Whether the member has unreadable records or has stopped. Only set in the status of a single
+    /// queue.
     pub damaged: bool,
+    /// Whether the member cannot catch up on its full disk, and a new copy would be much smaller.
+    /// Only set in the status of a single queue.
+    pub blocked: bool,
     /// The effective state machine version. Only set in the status of a single queue.
     pub machine_version: Option<u8>,
     /// The journal stream of the running replica, which distinguishes it from earlier members on
@@ -36,9 +41,17 @@ pub struct RaftMember {
 }
 
 impl RaftMember {
-    /// The value of the `Raft State` column. A damaged leader is still shown as the leader.
+    pub fn needs_replacement(&self) -> bool {
+        self.damaged || self.blocked
+    }
+
+    /// The value of the `Raft State` column. A damaged or blocked leader is shown as the leader.
     pub fn state(&self) -> &'static str {
-        if self.damaged && self.role == RaftRole::Follower { "damaged" } else { self.role.state() }
+        match self.role {
+            RaftRole::Follower if self.damaged => "damaged",
+            RaftRole::Follower if self.blocked => "disk_full",
+            role => role.state(),
+        }
     }
 }
 

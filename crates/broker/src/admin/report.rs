@@ -177,6 +177,7 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
         body_bytes: 0,
         hibernated: false,
         damaged: false,
+        blocked: false,
         machine_version: None,
         stream: None,
     })
@@ -191,9 +192,16 @@ pub(super) async fn member_status(node: &Node, queue: QueueId) -> Option<RaftMem
     let state = node.router.state();
     let stream = state.queue_by_id(queue).and_then(|queue| queue.stream(node.cluster.local.node));
     let damaged = stream.is_some_and(|stream| node.cluster.host.damaged_streams().contains(stream));
+    let blocked = stream.is_some_and(|stream| node.members.is_blocked(stream));
     // Read before the status, so that a new stream is never reported with its predecessor's log.
     let stream = node.cluster.host.stream(GroupId::from(queue)).map(|stream| stream.0);
-    Some(RaftMember { damaged, machine_version, stream, ..local_raft_member(node, queue)? })
+    Some(RaftMember {
+        damaged,
+        blocked,
+        machine_version,
+        stream,
+        ..local_raft_member(node, queue)?
+    })
 }
 
 fn raft_member(local_id: NodeId, queue: QueueId, status: &GroupStatus) -> RaftMember {
@@ -217,6 +225,7 @@ fn raft_member(local_id: NodeId, queue: QueueId, status: &GroupStatus) -> RaftMe
         body_bytes: status.body_bytes,
         hibernated: status.is_hibernating,
         damaged: false,
+        blocked: false,
         machine_version: None,
         stream: None,
     }

@@ -394,7 +394,10 @@ async fn transfer_local_leadership(node: &Node, queue: QueueId, to: NodeId) -> A
         return Err("the node is not running".to_owned());
     }
     if node.members.is_known_damaged(queue, to).await {
-        return Err("the member is damaged; choose another or wait for its repair".to_owned());
+        return Err(
+            "the member is damaged or its disk is full; choose another or wait for its repair"
+                .to_owned(),
+        );
     }
     let transferred = node.cluster.host.transfer_leadership(GroupId::from(queue), to).await;
     // Raft errors refer to nodes by ID.

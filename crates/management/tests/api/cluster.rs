@@ -31,6 +31,7 @@ fn member(queue: QueueId, role: RaftRole, term: u64) -> RaftMember {
         log_bytes: 1000,
         hibernated: role == RaftRole::Follower,
         damaged: false,
+        blocked: false,
         machine_version: Some(1),
         stream: None,
     }

@@ -58,6 +58,7 @@ pub(crate) fn add_running_member(api: &TestApi, queue: QueueId, role: RaftRole) 
         log_bytes: 0,
         hibernated: true,
         damaged: false,
+        blocked: false,
         machine_version: None,
         stream: None,
     });

@@ -62,6 +62,7 @@ fn leader_status(queue: QueueId) -> RaftMember {
         body_bytes: 0,
         hibernated: false,
         damaged: false,
+        blocked: false,
         machine_version: Some(1),
         stream: None,
     }
@@ -227,6 +228,18 @@ async fn node_with_the_only_intact_copy_is_forgotten_only_with_force() {
         let response = api.delete_with_body("nodes/leveret%40second", body).await;
         assert_eq!(response.status, status, "{}", response.text);
         assert_eq!(api.node.state().node(SECOND).is_some(), status == 412);
+    }
+}
+
+#[tokio::test]
+async fn member_that_is_blocked_by_a_full_disk_is_not_shown_as_damaged() {
+    for (damaged, expected) in [(false, "disk_full"), (true, "damaged")] {
+        let api = setup_cluster();
+        let queue = api.node.declare_quorum_queue("shared", &[LOCAL_ID]);
+        let role = RaftRole::Follower;
+        api.node.add_member(RaftMember { role, damaged, blocked: true, ..leader_status(queue) });
+        let status = api.get("queues/quorum/%2F/shared/status").await.json;
+        assert_eq!(status[0]["Raft State"], expected);
     }
 }
 
