@@ -23,8 +23,7 @@
 //!
 //! A learner whose node raises a disk alarm is withdrawn, because its copy would block all
 //! publishers. One that replaces a member on its own node is kept: it takes the space that its
-//! predecessor frees. Change recovery cannot tell those from other additions, so it withdraws only
-//! the learner of a relocation.
+//! predecessor frees.
 //!
 //! [`change_recovery`]: crate::change_recovery
 
@@ -345,18 +344,14 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         for replaced in previous.iter().copied().chain(lost.map(|_| node)) {
             self.check_removal(&view, replaced, false).await?;
         }
-        let replaces = !previous.is_empty() || lost.is_some();
         if let Some(lost) = lost {
             // Record the loss first so that the next leader knows a replacement is needed.
             let command = Command::MemberLost(MemberRef::new(id, &lost));
             self.backend.submit(command).await.map_err(unavailable_error)?;
         }
         let (member, is_new) = self.ensure_record(&view, node, outgoing).await?;
-        // The replacement of a lost member is never rolled back.
-        let is_addition = is_new && !replaces;
-        let needs_space = is_addition || member.replaces.is_some();
         let result = match self.delete_members(id, &previous).await {
-            Ok(()) => self.promote(id, &member, needs_space).await,
+            Ok(()) => self.promote(id, &member).await,
             Err(error) => Err(error),
         };
         match result {
@@ -372,7 +367,8 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             // The change may still commit, so leave it to change recovery.
             Err(MemberError::TimedOut) => Err(MemberError::TimedOut),
             Err(error) => {
-                if is_addition || needs_space && self.backend.has_disk_alarm(node) {
+                // Change recovery retries an addition that it has resumed, unless it does not fit.
+                if member.is_addition && (is_new || self.backend.has_disk_alarm(node)) {
                     self.roll_back_add(id, &member).await;
                 }
                 Err(error)
@@ -482,13 +478,8 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
     }
 
     /// Adds a recorded member as a learner, waits for it to catch up, records it as started and
-    /// promotes it. With `needs_space`, fails if its node has a disk alarm during the copy.
-    async fn promote(
-        &self,
-        id: QueueId,
-        member: &Member,
-        needs_space: bool,
-    ) -> Result<(), MemberError> {
+    /// promotes it. An addition fails if its node has a disk alarm during the copy.
+    async fn promote(&self, id: QueueId, member: &Member) -> Result<(), MemberError> {
         let node = member.node;
         self.wait_for_replica(id, member, 0).await?;
         if self.leader_status(id)?.members.iter().all(|peer| peer.node != node) {
@@ -496,7 +487,7 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
         }
         // Includes the entry that added the learner, so that an empty replica never qualifies.
         let target_index = self.leader_status(id)?.last;
-        self.wait_for_catch_up(id, node, target_index, needs_space).await?;
+        self.wait_for_catch_up(id, node, target_index, member.is_addition).await?;
         // The match index does not show which replica acknowledged the entries: the node may have
         // restarted with outdated metadata, or another leader may have added the learner.
         self.wait_for_replica(id, member, target_index.unwrap_or(0)).await?;

@@ -368,6 +368,7 @@ mod tests {
             stage: *stage,
             group: 0,
             replaces: None,
+            is_addition: false,
         };
         Queue {
             id: QueueId(9),

@@ -7,8 +7,8 @@
 //! replica. The leader replicates the log, records the member as started and promotes it, so `Ok`
 //! means that the member is a voter. A failed add is rolled back, with three exceptions. After
 //! `TimedOut` the change may still complete. After `NotLeader`, `NoLeader` or `Unavailable` the
-//! record may remain. The replacement of a lost member always remains recorded. [`change_recovery`]
-//! completes the add for every recorded member that is not yet a voter.
+//! record may remain. The replacement of a lost member remains recorded, unless it continues a
+//! relocation. [`change_recovery`] completes the add for every recorded member that is not yet a voter.
 //!
 //! [`MembershipService::delete`] removes the member from the Raft group and then removes its
 //! record. The member's node deletes the replica immediately or when it returns. A leader transfers

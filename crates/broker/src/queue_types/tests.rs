@@ -392,6 +392,7 @@ fn started_members(members: &[(u64, u64)]) -> Vec<Member> {
         stage: MemberStage::Started,
         group: 0,
         replaces: None,
+        is_addition: false,
     };
     members.iter().map(member).collect()
 }
@@ -504,6 +505,7 @@ async fn force_shrunk_queue_ignores_former_members() {
         stage,
         group: 700,
         replaces: None,
+        is_addition: false,
     };
     cluster.set_members(QUEUE, &[sole_member(MemberStage::SoleSurvivor)]);
     cluster.nodes()[index].wait_for_leadership(QUEUE, &[sole]).await;

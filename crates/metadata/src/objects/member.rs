@@ -32,6 +32,10 @@ pub struct Member {
     /// The node whose member is to be removed once this one votes. Cleared with that member.
     #[serde(default, with = "ids::optional_node", skip_serializing_if = "Option::is_none")]
     pub replaces: Option<NodeId>,
+    /// Whether the queue keeps its previous size if this member is withdrawn before it votes. Not
+    /// set for a declared member, or one that takes the place of a lost member on the same node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_addition: bool,
 }
 
 /// The lifecycle stage of a member.
@@ -57,12 +61,13 @@ pub enum MemberStage {
 impl Member {
     /// Creates a member that is a voter from the start.
     pub fn initial(queue: QueueId, node: NodeId) -> Self {
-        Self { node, stream: queue.into(), stage: MemberStage::Initial, group: 0, replaces: None }
+        Self { stage: MemberStage::Initial, ..Self::unstarted(queue.into(), node) }
     }
 
     /// Creates a member that is added later, or is one of the [late members](crate::placement::late_members).
     pub fn unstarted(stream: StreamId, node: NodeId) -> Self {
-        Self { node, stream, stage: MemberStage::Unstarted, group: 0, replaces: None }
+        let stage = MemberStage::Unstarted;
+        Self { node, stream, stage, group: 0, replaces: None, is_addition: false }
     }
 }
 
@@ -90,7 +95,7 @@ mod tests {
         let text = serde_json::to_string(&started).unwrap();
         assert_eq!(text, r#"{"node":8,"stream":21,"stage":"started"}"#);
         assert_eq!(serde_json::from_str::<Member>(&text).unwrap(), started);
-        let shrunk = Member { group: 30, replaces: Some(NodeId(4)), ..started };
+        let shrunk = Member { group: 30, replaces: Some(NodeId(4)), is_addition: true, ..started };
         let text = serde_json::to_string(&shrunk).unwrap();
         assert_eq!(serde_json::from_str::<Member>(&text).unwrap(), shrunk);
     }

@@ -52,6 +52,8 @@ impl State {
             |member: &&Member| self.node(member.node).is_some_and(|old| old.name == host.name);
         let replaces = replaces
             .or_else(|| queue.members.iter().filter(is_predecessor).find_map(|old| old.replaces));
+        let is_addition =
+            replaces.is_some() || !queue.members.iter().any(|member| is_predecessor(&member));
         // Queue and stream IDs share a counter, because the initial members use the queue ID as
         // their stream ID.
         self.last_queue_id += 1;
@@ -61,7 +63,7 @@ impl State {
         // All members have the same group address.
         let group = queue.members.first().map_or(0, |member| member.group);
         let member = Member::unstarted(StreamId(self.last_queue_id), node);
-        changed.members.push(Member { group, replaces, ..member });
+        changed.members.push(Member { group, replaces, is_addition, ..member });
         out.created = true;
         out.queue = Some(self.change_members(changed, out));
         Ok(())

@@ -680,14 +680,16 @@ async fn failed_relocation_keeps_the_old_member() {
 #[tokio::test(start_paused = true)]
 async fn learner_that_fills_its_disk_is_withdrawn() {
     let (from, to) = (NodeId(3), NodeId(4));
-    for case in ["addition", "relocation", "resumed relocation"] {
+    for case in ["addition", "resumed addition", "relocation", "resumed relocation"] {
         let executor = executor_for(Fixture { small_disk: Some(to), ..with_stopped_node() });
         let before = executor.backend.fixture.lock().queue().clone();
-        if case == "resumed relocation" {
-            let queue = SerdeQueueId(before.id);
-            let relocate = Command::RelocateMember { queue, from: from.0, to: to.0 };
-            executor.backend.submit(relocate).await.expect("record the relocation");
-        }
+        let queue = SerdeQueueId(before.id);
+        let recorded = match case {
+            "resumed addition" => Command::AddMember { queue, node: to.0 },
+            "resumed relocation" => Command::RelocateMember { queue, from: from.0, to: to.0 },
+            _ => Command::barrier(),
+        };
+        executor.backend.submit(recorded).await.expect("record the change");
         let result = if case == "relocation" {
             executor.relocate(before.id, from, to).await
         } else {
@@ -702,11 +704,12 @@ async fn learner_that_fills_its_disk_is_withdrawn() {
 
 #[tokio::test(start_paused = true)]
 async fn member_is_replaced_on_its_own_node_during_a_disk_alarm() {
-    let node = NodeId(3);
-    let executor = executor_for(Fixture { small_disk: Some(node), ..with_lost_replica() });
-    let queue = executor.backend.fixture.lock().queue;
-    let result = executor.execute(queue, node, MemberChange::Add).await;
-    assert_eq!(result, Ok(MemberChangeOutcome { changed: true, size: 3 }));
+    for (node, fixture) in [(NodeId(3), with_lost_replica()), (NodeId(33), with_wiped_node())] {
+        let executor = executor_for(Fixture { small_disk: Some(node), ..fixture });
+        let queue = executor.backend.fixture.lock().queue;
+        let result = executor.execute(queue, node, MemberChange::Add).await;
+        assert_eq!(result, Ok(MemberChangeOutcome { changed: true, size: 3 }));
+    }
 }
 
 #[tokio::test(start_paused = true)]
