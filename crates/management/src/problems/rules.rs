@@ -130,10 +130,28 @@ fn check_alarms(facts: &Facts, findings: &mut Findings) {
         };
         let kind = if is_memory { ProblemKind::MemoryAlarm } else { ProblemKind::DiskAlarm };
         let cause = format!("Publishers on all nodes are blocked: {node} is low on {resource}.");
-        let saved = if is_memory { String::new() } else { describe_saved(&facts.copies, node) };
-        findings.add(kind, format!("{cause}{usage}{saved}"), ProblemExample::named(node));
+        let held = if is_memory {
+            String::new()
+        } else {
+            describe_saved(&facts.copies, node) + &describe_without_majority(facts, node)
+        };
+        findings.add(kind, format!("{cause}{usage}{held}"), ProblemExample::named(node));
         let cause = "A resource alarm is in effect.";
         findings.add(ProblemKind::PublishersBlocked, cause, ProblemExample::default());
+    }
+}
+
+/// Returns a sentence about the queues on `node` that have no majority, or nothing if it has none.
+fn describe_without_majority(facts: &Facts, node: &str) -> String {
+    let queues = facts.queues.iter().filter(|(queue, _)| {
+        let info = facts.stats.queues.get(&queue.id);
+        queue.members.iter().any(|member| facts.names.name_of(member.node) == node)
+            && info.is_some_and(|info| info.stats.state != QueueState::Running)
+            && explain_missing_leader(facts, queue).0 == ProblemKind::QueueNoMajority
+    });
+    match queues.count() {
+        0 => String::new(),
+        count => format!(" Queues on this node that have no majority: {count}."),
     }
 }
 

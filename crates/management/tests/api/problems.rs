@@ -212,6 +212,39 @@ async fn members_that_do_not_vote_are_no_majority() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn disk_alarm_points_to_the_queues_that_cannot_be_consumed() {
+    let api = setup_cluster();
+    declare(&api, "served", &[LOCAL_ID], RaftRole::Leader);
+    api.node.add_node("leveret@b", peer_report(B, &[]));
+    api.node.add_unreachable(C, "leveret@c");
+    api.node.set_alarm(true);
+    let alarm = async || {
+        let list = problems(&api).await;
+        assert_eq!(list[1]["kind"], "disk_alarm");
+        ["cause", "remedy"].map(|key| list[1][key].as_str().unwrap().to_owned())
+    };
+    assert!(!alarm().await[0].contains("majority"));
+    declare(&api, "stuck", &[LOCAL_ID, C], RaftRole::Follower);
+    let [cause, remedy] = alarm().await;
+    assert!(cause.ends_with("that have no majority: 1."), "{cause}");
+    assert!(remedy.ends_with("start its missing nodes, or delete it."), "{remedy}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn hanging_disk_is_the_only_problem_of_its_node() {
+    let api = setup_cluster();
+    let queue = declare(&api, "q", &ALL, RaftRole::Leader);
+    api.node.add_node("leveret@b", peer_report(B, &[queue]));
+    api.node.add_node("leveret@c", peer_report(C, &[queue]));
+    api.node.stall_disk(C);
+    api.node.mark_lagging(C);
+    let list = problems(&api).await;
+    assert_eq!(kinds(&list), ["disk_stalled"]);
+    assert_eq!(list[0]["summary"], "Stalled disk on node 'leveret@c'");
+    assert_eq!(list[0]["remedy"], "Check the node's storage and its kernel log.");
+}
+
+#[tokio::test(start_paused = true)]
 async fn delay_queue_may_have_a_backlog_without_consumers() {
     let api = setup_cluster();
     let queue = declare(&api, "q", &ALL, RaftRole::Follower);

@@ -11,7 +11,7 @@ use crate::client::amqp::Client;
 use crate::client::http;
 use crate::entropy::{one_in, pick};
 use crate::host::State;
-use crate::operator::{Operator, QueueKind, health_check, retry};
+use crate::operator::{Operator, QueueKind, health_check, node_name, retry};
 use crate::world::{self, host, network};
 
 /// How long a failure may interrupt the service. It covers detection, a lease and an election.
@@ -121,6 +121,15 @@ pub(super) async fn hang_disk(operator: &Operator) -> bool {
         use_if_ready(node, &late).await
     })
     .await;
+    if matches!(failure, Failure::HungDisk) {
+        let summary = format!("Stalled disk on node '{}'", node_name(node));
+        retry("report the hanging disk", FAILOVER_TIMEOUT, FAILOVER_TIMEOUT, async || {
+            let problems = http::get(pick(&others), "problems?fresh=true").await?.to_string();
+            ensure!(problems.contains(&summary), "{problems}");
+            Ok(())
+        })
+        .await;
+    }
     failure.end(operator, node);
     remove(operator, &queues).await;
     remove(operator, &late).await;
