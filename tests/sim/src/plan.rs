@@ -59,6 +59,9 @@ impl Plan {
             |fault: &Fault| matches!(fault, Fault::ReplicaOperation | Fault::InterruptedPromotion);
         let interval = if faults.iter().any(removes_member) { "5s" } else { "1h" };
         let group_size = pick(&[3, 3, 5]);
+        // Short enough that ordinary outages start relocations, and end in the middle of some.
+        let has_spare = nodes > group_size;
+        let replace_after = if has_spare { pick(&["none", "1s", "1s", "3s"]) } else { "none" };
         let reconciliation = "quorum_queue.continuous_membership_reconciliation";
         let settings = vec![
             format!("node.shards={}", pick(&[1, 2])),
@@ -72,6 +75,7 @@ impl Plan {
             format!("{reconciliation}.enabled=true"),
             format!("{reconciliation}.interval={interval}"),
             format!("{reconciliation}.auto_remove=true"),
+            format!("{reconciliation}.replace_after={replace_after}"),
             format!("{reconciliation}.trigger_interval=500ms"),
             format!("{reconciliation}.target_group_size={group_size}"),
         ];
