@@ -145,6 +145,27 @@ async fn log_state_survives_restart() {
     assert_eq!(ids(&mut store).await.last(), Some(&(3, 7)));
 }
 
+/// A node that ran the replica of a new member must not restart with metadata that predates it.
+#[tokio::test]
+async fn commit_index_of_the_metadata_is_durable_before_a_later_vote_of_another_group() {
+    let (log, stream) = (MemoryJournal::new(), GroupId(1).stream());
+    let budget = Arc::new(EntryCacheBudget::new(1 << 20));
+    let (watermark, limits) = (log.watermark(), LIMITS);
+    let storage = SharedStorage { log: Arc::clone(&log) as _, watermark, budget, limits };
+    let ballot = Ballot::new(GroupId(1), Arc::default());
+    let machine = Arc::new(StateMachineHandle::new(NodeId(1), Recorder::new(), 0, ballot));
+    let metadata =
+        GroupLog::new(stream, PutClass::Reserved, storage, machine, RecoveredLog::default());
+    let mut metadata = LogStore(Arc::new(metadata));
+    append(&mut metadata, 1, 0..6).await;
+    // A queue would defer the second, because it has later entries.
+    for index in [2, 3] {
+        metadata.save_committed(Some(log_id(1, index))).await.unwrap();
+    }
+    open(&log, 1 << 20).save_vote(&vote(1, 9, true)).await.unwrap();
+    assert_eq!(log.crash().recovered(stream).committed.map(|(id, _)| id.index), Some(3));
+}
+
 fn meta_at(index: u64) -> SnapshotMeta {
     SnapshotMeta { last_log_id: Some(log_id(1, index)), ..SnapshotMeta::default() }
 }

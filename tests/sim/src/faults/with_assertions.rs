@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -203,32 +203,24 @@ pub(super) async fn interrupt_promotion(operator: &Operator) -> bool {
     true
 }
 
-/// A member that was removed and added again must restart with its new log, although its metadata
-/// store has missed both changes and no peer can tell it about them.
+/// A node whose member was removed and added again must restart with the record of the new member,
+/// although its metadata store has missed both changes and no peer can tell it about them.
 async fn restart_readded_member(operator: &Operator, node: usize) {
     let (path, name) = ("queues/quorum/%2F/flow0.0.0", node_name(node));
-    let status = async || {
-        let members = http::get(node, &format!("{path}/status")).await?;
-        members.as_array().cloned().context("no members")
-    };
-    let before = eventually("read the status", &status).await;
-    let committed = before.iter().filter_map(|member| member["Commit Index"].as_u64()).max();
+    // The API does not show a member's stream, so this exchange tells the two records apart.
+    let marker = format!("exchanges/%2F/removed{}", world::now());
     host(node).is_store_hung.set(true);
-    for (method, action) in [("DELETE", "delete"), ("POST", "add")] {
-        operator.apply(method, &format!("{path}/replicas/{action}"), json!({"node": name})).await;
-    }
+    operator.apply("DELETE", &format!("{path}/replicas/delete"), json!({"node": name})).await;
+    operator.apply("PUT", &marker, json!({"type": "fanout", "durable": true})).await;
+    operator.apply("POST", &format!("{path}/replicas/add"), json!({"node": name})).await;
     host(node).cut_power().await;
     host(node).is_store_hung.set(false);
     let restart = async {
         operator.start(node);
-        eventually("restart with the new log", async || {
-            let members = status().await?;
-            let has_log = |member: &Value| {
-                member["Node Name"] == name
-                    && member["Raft State"] == "follower"
-                    && member["Last Log Index"].as_u64() > committed
-            };
-            ensure!(members.iter().any(has_log), "{members:?}");
+        eventually("restart with the new member", async || {
+            http::get(node, &marker).await?;
+            let members = http::get(node, &format!("{path}/status")).await?.to_string();
+            ensure!(members.contains(&name), "{members}");
             Ok(())
         })
         .await;
