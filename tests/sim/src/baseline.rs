@@ -13,7 +13,7 @@ use crate::world::host;
 
 /// The most that a journal without messages may occupy, for any number of queues.
 const MAX_SEGMENTS: u64 = 10;
-/// What the request for the metrics holds itself.
+/// The memory reservation of the metrics request itself.
 const SCRAPE_RESERVATION: &str = r#"{pool="handshakes"} 98304"#;
 
 pub(crate) async fn check(operator: &Operator) {

@@ -15,6 +15,12 @@ pub(crate) async fn get(node: usize, path: &str) -> Result<Value> {
     request(node, "GET", path, &Value::Null).await
 }
 
+pub(crate) async fn wait_until_listening(node: usize) {
+    while TcpStream::connect(&address(node, super::HTTP_PORT).to_string()).await.is_err() {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+    }
+}
+
 /// Returns the Prometheus metrics.
 pub(crate) async fn metrics(node: usize) -> Result<String> {
     send(node, super::METRICS_PORT, "GET", "metrics", &Value::Null).await

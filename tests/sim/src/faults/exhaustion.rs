@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
+use std::path::Path;
 use std::time::Duration;
 
 use amq_protocol::protocol::BasicProperties;
@@ -10,11 +11,13 @@ use anyhow::{Result, ensure};
 use bytes::Buf;
 use futures_util::future::{join_all, select_all, try_join_all};
 use rand::seq::SliceRandom;
+use runtime::disk::Disk;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
 use super::with_assertions::wait_until_unblocked;
 use crate::client::amqp::Client;
+use crate::client::http;
 use crate::entropy::{one_in, pick};
 use crate::operator::{Operator, QueueKind, eventually, health_check};
 use crate::world::{self, host};
@@ -30,7 +33,7 @@ const DELAY: u64 = 7000;
 /// Each keeps almost half a segment in its log unless the node limits their sum.
 const EMPTIED_QUEUES: usize = 32;
 
-/// What takes the last free space.
+/// The cause of the full disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Cause {
     Publishers,
@@ -133,8 +136,11 @@ impl<'a> Round<'a> {
     async fn run(self) {
         let operator = self.operator;
         self.fill().await;
-        if one_in(2) {
-            restart_some_nodes(operator).await;
+        let capacities: Vec<_> = operator.nodes().into_iter().map(capacity).collect();
+        // A pair writes its state files after every restart. A fan-out would need the space.
+        let is_refilled = self.kind == QueueKind::Paired && !self.cause.is_fan_out();
+        if is_refilled || one_in(2) {
+            restart_some_nodes(operator, is_refilled).await;
             // A node deletes its ballast file in order to start.
             self.publish_until_blocked().await;
         }
@@ -151,6 +157,9 @@ impl<'a> Round<'a> {
         };
         tracing::info!(used = ?used_bytes(operator), "{remedy:?} after filling {}", self.name);
         self.free(remedy).await;
+        for (node, bytes) in capacities.into_iter().enumerate() {
+            host(node).disk.borrow().set_capacity(bytes);
+        }
         eventually(&format!("end the alarm of {} by {remedy:?}", self.name), async || {
             health_check(operator.intact_node(), "alarms").await
         })
@@ -175,18 +184,17 @@ impl<'a> Round<'a> {
         let operator = self.operator;
         let (limit, initial) = (operator.plan.disk_free_limit, used_bytes(operator));
         tracing::info!(?initial, "filling {}", self.name);
-        let set_capacity = |node: usize, bytes| host(node).disk.borrow().set_capacity(bytes);
         if self.cause == Cause::OtherProgram {
             self.publish(HEADROOM).await;
             // A node without a copy of the backlog would have nothing to free.
             for (node, used) in used_bytes(operator).into_iter().enumerate() {
                 if used >= initial[node] + HEADROOM * 3 / 4 {
-                    set_capacity(node, used);
+                    take_free_space(node);
                 }
             }
         } else {
             for (node, used) in initial.into_iter().enumerate() {
-                set_capacity(node, used + HEADROOM + limit);
+                host(node).disk.borrow().set_capacity(used + HEADROOM + limit);
             }
         }
         if self.cause.is_fan_out() {
@@ -354,6 +362,17 @@ fn used_bytes(operator: &Operator) -> Vec<u64> {
     operator.nodes().into_iter().map(|node| host(node).disk.borrow().used_bytes()).collect()
 }
 
+fn capacity(node: usize) -> u64 {
+    let disk = host(node).disk.borrow();
+    disk.used_bytes() + disk.free_bytes(Path::new("/")).expect("the disk has no faults")
+}
+
+/// Takes all free space, as another program could.
+fn take_free_space(node: usize) {
+    let disk = host(node).disk.borrow();
+    disk.set_capacity(disk.used_bytes());
+}
+
 async fn declare_bound(operator: &Operator, exchange: &str, queue: &str, kind: QueueKind) {
     operator.declare_queue(queue, kind, operator.full_size(kind)).await;
     operator.apply("POST", &format!("bindings/%2F/e/{exchange}/q/{queue}"), json!({})).await;
@@ -375,8 +394,8 @@ async fn consume(
         }
         let mut client = Client::connect(pick(&operator.nodes()), "guest").await?;
         client.consume_with(queue, 30, "", arguments).await?;
-        let patience = || Duration::from_secs(if missing.borrow().is_empty() { 1 } else { 5 });
-        while let Ok(delivery) = timeout(patience(), client.next_delivery()).await {
+        let idle_timeout = || Duration::from_secs(if missing.borrow().is_empty() { 1 } else { 5 });
+        while let Ok(delivery) = timeout(idle_timeout(), client.next_delivery()).await {
             let delivery = delivery?;
             let number = delivery.body.as_slice().get_u64();
             assert!(
@@ -393,7 +412,12 @@ async fn consume(
     .await;
 }
 
-async fn restart_some_nodes(operator: &Operator) {
+/// With `is_refilled`, another program takes all free space before the restart, and again as soon as
+/// a node has opened its files.
+async fn restart_some_nodes(operator: &Operator, is_refilled: bool) {
+    if is_refilled {
+        operator.nodes().into_iter().for_each(take_free_space);
+    }
     let mut nodes = operator.nodes();
     nodes.shuffle(&mut rand::rng());
     nodes.truncate(pick(&[1, nodes.len()]));
@@ -404,6 +428,11 @@ async fn restart_some_nodes(operator: &Operator) {
             _ => host(node).cut_power().await,
         }
         operator.start(node);
+        if is_refilled {
+            let listening = timeout(Duration::from_mins(1), http::wait_until_listening(node));
+            listening.await.expect("the node starts on a full disk");
+            take_free_space(node);
+        }
     }))
     .await;
     eventually("start on a full disk", async || {
