@@ -14,8 +14,9 @@
 //!      48      4  CRC-32 of the preceding bytes
 //! ```
 //!
-//! Integers are big-endian. The file is replaced atomically, never modified in place. A file that
-//! fails to decode is never treated as that of a new copy.
+//! Integers are big-endian. The file is replaced atomically. It has a fixed length of less than a
+//! sector, so that this needs no disk space. A file that fails to decode is never treated as that of
+//! a new copy.
 
 use std::fmt;
 

@@ -5,7 +5,10 @@
 //!  open:     remove NAME.new ─► read NAME ─► sync file and directory ─► return
 //! ```
 //!
-//! If a process dies between the rename and the directory sync, the next process sees the new
+//! A full disk has no space for `NAME.new`. A file of at most one sector whose length stays the
+//! same is then overwritten in place, which is atomic because disks write whole sectors.
+//!
+//! If a process dies before the last sync, the next process sees the new
 //! content, but a power loss can still revert it. That process may already have acted on the
 //! content or reported it to peers, so [`open`] makes the content durable before returning it.
 //!
@@ -14,13 +17,18 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use crate::disk::{Access, Disk, File};
 use crate::recovery::LOCK_FILE;
+use crate::segment_worker::is_disk_full;
 
 /// Maximum file size. State files take tens of bytes, and the declarations of ten thousand queues
 /// take a few MiB.
 pub const MAX_BYTES: u64 = 64 << 20;
+
+/// The unit of atomic writes. A file of at most this size can be replaced on a full disk.
+const SECTOR_BYTES: u64 = 512;
 
 /// Reads the file at startup, makes its content durable and cleans up after an interrupted
 /// [`replace`]. Blocks on disk I/O.
@@ -57,7 +65,7 @@ pub fn peek(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<Option<Vec<u8
 }
 
 /// Durably replaces or creates the file. Blocks on disk I/O. Calls for the same file must not
-/// overlap.
+/// overlap. Needs no disk space if the file keeps its length of at most 512 bytes.
 ///
 /// # Errors
 /// Returns any I/O error. The file may then have either the old or the new content, so the process
@@ -68,11 +76,16 @@ pub fn peek(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<Option<Vec<u8
 pub fn replace(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
     let length = bytes.len() as u64;
     assert!(length <= MAX_BYTES, "atomic file of {length} bytes exceeds the size limit");
-    let temp_path = temp_path(dir, name);
-    let file = disk.create(&temp_path)?;
-    file.write_at(bytes, 0)?;
-    file.sync()?;
-    disk.rename(&temp_path, &dir.join(name))?;
+    let (path, temp_path) = (dir.join(name), temp_path(dir, name));
+    let write = |file: Arc<dyn File>| file.write_at(bytes, 0).and_then(|()| file.sync());
+    match disk.create(&temp_path).and_then(write).and_then(|()| disk.rename(&temp_path, &path)) {
+        Err(error) if is_disk_full(&error) && length <= SECTOR_BYTES => {
+            let has_same_length = |file: &Arc<dyn File>| file.length().ok() == Some(length);
+            write(disk.open(&path, Access::Write).ok().filter(has_same_length).ok_or(error)?)?;
+        }
+        renamed => renamed?,
+    }
+    // An overwritten file needs this too, if an earlier call failed after its rename.
     disk.sync_dir(dir)
 }
 
@@ -211,6 +224,39 @@ mod tests {
             }
         }
         assert!(unsynced_reads > 0, "no run opened an unsynced replacement");
+    }
+
+    #[test]
+    fn one_sector_is_replaced_atomically_and_durably_on_a_full_disk() {
+        let (old, new) = ([b'o'; 512], [b'n'; 512]);
+        // The last step is past the end of the call, which must then succeed.
+        for step in 0..6 {
+            for seed in 0..SEEDS {
+                let disk = new_disk(seed, false);
+                replace(&disk, test_dir(), NAME, &old).unwrap();
+                disk.set_capacity(disk.used_bytes());
+                disk.fail_at(disk.steps() + step, Fault::Offline);
+                let result = replace(&disk, test_dir(), NAME, &new);
+                assert!(result.is_ok() || disk.is_offline(), "step {step}: {result:?}");
+                disk.crash();
+                let found = reopen(&disk).unwrap();
+                assert!(
+                    found == new || (found == old && result.is_err()),
+                    "step {step}, seed {seed}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn content_that_could_be_torn_is_not_overwritten_on_a_full_disk() {
+        for (old_length, new_length) in [(513, 513), (20, 19), (20, 21)] {
+            let (disk, old) = (new_disk(1, false), vec![b'o'; old_length]);
+            replace(&disk, test_dir(), NAME, &old).unwrap();
+            disk.set_capacity(disk.used_bytes());
+            let error = replace(&disk, test_dir(), NAME, &NEW[..new_length]).unwrap_err();
+            assert_eq!((error.kind(), reopen(&disk)), (io::ErrorKind::StorageFull, Some(old)));
+        }
     }
 
     #[test]
