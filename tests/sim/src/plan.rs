@@ -92,7 +92,7 @@ impl Plan {
                 nodes >= 3
                     && (matches!(
                         first_fault,
-                        Fault::SplitPair | Fault::HungDisk | Fault::SlowStart
+                        Fault::SplitPair | Fault::HungDisk | Fault::SlowStart | Fault::FullJournal
                     ) || !one_in(3))
             }),
             first_fault,

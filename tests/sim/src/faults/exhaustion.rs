@@ -144,6 +144,11 @@ impl<'a> Round<'a> {
             // A node deletes its ballast file in order to start.
             self.publish_until_blocked().await;
         }
+        if is_refilled {
+            // Deleting the queue would succeed without an active node.
+            let body = json!({"count": 1, "ackmode": "ack_requeue_true", "encoding": "auto"});
+            operator.apply("POST", &format!("queues/%2F/{}/get", self.targets[0]), body).await;
+        }
         let remedy = if self.kind == QueueKind::Stream {
             pick(&[Remedy::Delete, Remedy::LowerLimit])
         } else {
