@@ -375,6 +375,8 @@ fn capacity(node: usize) -> u64 {
 /// Takes all free space, as another program could.
 fn take_free_space(node: usize) {
     let disk = host(node).disk.borrow();
+    // Otherwise a power failure could bring back deleted files, which would exceed the capacity.
+    disk.sync_dir(Path::new("/")).expect("the disk has no faults");
     disk.set_capacity(disk.used_bytes());
 }
 
