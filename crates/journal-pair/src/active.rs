@@ -8,13 +8,15 @@ use std::time::Duration;
 use cluster::metadata_store::MetadataStore;
 use cluster::resource_alarms::ResourceAlarms;
 use journal::error::OpenError;
+use journal::handle::JournalHandle as _;
 use journal::journal::Journal;
 use journal::op::Op;
 use journal::recovery::Recovery;
 use journal_activation::file::JournalUid;
 use journal_replication::sender::Limits;
 use metadata::objects::Name;
-use model::id::{Seq, StreamId};
+use metadata::state::State;
+use model::id::{QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_classic::ClassicQueue;
@@ -122,6 +124,8 @@ pub(crate) struct ActiveJournal {
     inbox: Arc<Inbox>,
     /// The recovered queues, until they move into the shard.
     queues: Vec<ClassicQueue>,
+    /// The recovered streams that belong to none of the journal's queues.
+    orphaned: BTreeSet<StreamId>,
     task: Option<JoinHandle<()>>,
     listener: Arc<JournalListener>,
     repair_task: Option<JoinHandle<Option<()>>>,
@@ -171,12 +175,6 @@ impl ActiveJournal {
                 }
             })
             .map_err(OpenFailure::other)?;
-        if !orphaned.is_empty() {
-            tracing::warn!(
-                journal = %name, streams = orphaned.len(),
-                "journal contains messages of unknown queues; keeping them"
-            );
-        }
         if !spilled.is_empty() {
             journal.submit(spilled);
         }
@@ -193,7 +191,16 @@ impl ActiveJournal {
         );
         let replicated = Arc::new(replicated);
         listener.attach(Arc::downgrade(&replicated));
-        Ok(Self { uid, replicated, inbox, queues, task: None, listener, repair_task: None })
+        Ok(Self {
+            uid,
+            replicated,
+            inbox,
+            queues,
+            orphaned,
+            task: None,
+            listener,
+            repair_task: None,
+        })
     }
 
     /// Starts replication to an accepted backup.
@@ -225,6 +232,7 @@ impl ActiveJournal {
 
     /// Starts the shard that serves the queues, in the term assigned by the metadata group.
     pub(crate) fn serve(&mut self, cx: &PairContext, deadline: &Arc<LeaseDeadline>, term: u64) {
+        self.drop_orphaned_streams(&cx.metadata.state(), term);
         let cluster = Arc::new(PairClusterHandle {
             inner: Arc::clone(&cx.cluster),
             shards: Arc::clone(&cx.shards),
@@ -254,6 +262,30 @@ impl ActiveJournal {
         let shard =
             cluster.run_under_lease(Arc::clone(&self.inbox), Shard::new(shard_cx, queues).run());
         self.task = Some(critical_task::spawn_critical("journal shard", &cx.failed, shard));
+    }
+
+    /// Drops the messages of queues that were deleted while no node served the journal. `state` must
+    /// include the command that started `term`.
+    fn drop_orphaned_streams(&mut self, state: &State, term: u64) {
+        let mut orphaned = std::mem::take(&mut self.orphaned);
+        // An interrupted move leaves records of a queue that still exists in the node's journal.
+        orphaned.retain(|stream| state.queue_by_id(QueueId(stream.0)).is_none());
+        let (uid, streams) = (self.uid, orphaned.len());
+        if streams == 0 {
+            return;
+        }
+        if term == 1 {
+            // After an adoption, these queues were missing from the declarations file.
+            tracing::warn!(
+                %uid, streams,
+                "journal contains messages of unknown queues, which its next activation deletes; \
+                 to keep them, copy its directory"
+            );
+        } else {
+            tracing::info!(%uid, streams, "dropping orphaned journal streams of deleted queues");
+            self.replicated
+                .submit(orphaned.into_iter().map(|stream| Op::Drop { stream }).collect());
+        }
     }
 
     /// Stops the shard, waits for the remaining short-lived references to the journal, and closes
@@ -303,6 +335,48 @@ pub(crate) async fn close_journal(name: &str, journal: Box<dyn JournalStore>) {
                 journal = name, %error,
                 "task closing the journal panicked or was cancelled"
             );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use journal::op::{Payload, PutClass, RecordMeta};
+    use journal_activation::gate::ConfirmGate;
+    use model::id::NodeId;
+
+    use super::*;
+    use crate::dir::FsJournalDir;
+    use crate::fixture::{NullTransport, isolated_pair_context};
+
+    #[tokio::test]
+    async fn messages_of_a_deleted_queue_are_dropped_after_the_first_term() {
+        let local = NodeBoot { node: NodeId(1), boot: 1 };
+        let cx = isolated_pair_context(local, Arc::new(NullTransport));
+        let (tmp, uid, name) = (tempfile::tempdir().unwrap(), JournalUid(7), Name::from("j"));
+        let (dir, io) =
+            (FsJournalDir::open(tmp.path(), &name, uid).unwrap(), IoProgress::default());
+        let (journal, ..) = open_journal(&cx, &name, dir.data_path(), &io).unwrap();
+        journal.submit(vec![Op::Put {
+            stream: StreamId(1500),
+            seq: Seq(1),
+            class: PutClass::Bulk,
+            meta: RecordMeta::default(),
+            payload: Payload::Bytes(Bytes::from_static(b"x")),
+        }]);
+        journal.close().unwrap();
+        for (term, is_dropped) in [(1, false), (2, true)] {
+            let (deadline, driver) =
+                (Arc::<LeaseDeadline>::default(), tokio::sync::mpsc::unbounded_channel().0);
+            deadline.set_unlimited();
+            let mut active =
+                ActiveJournal::open(&cx, uid, &name, &dir, &io, Arc::clone(&deadline), driver)
+                    .unwrap();
+            active.replicated.set_gate(ConfirmGate::LocalOnly);
+            active.serve(&cx, &deadline, term);
+            active.close(&name, &cx.pairs).await;
+            assert_eq!(dir.inspect().unwrap().vacant, is_dropped, "term {term}");
         }
     }
 }

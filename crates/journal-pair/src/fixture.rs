@@ -87,6 +87,20 @@ pub(super) fn isolated_pair_context(
     }
 }
 
+/// A transport that discards all frames and has no connected node.
+#[derive(Debug)]
+pub(super) struct NullTransport;
+
+impl PairTransport for NullTransport {
+    fn send(&self, _: NodeId, _: Bytes) -> bool {
+        true
+    }
+
+    fn is_up(&self, _: NodeId) -> bool {
+        false
+    }
+}
+
 struct NoopObserver;
 
 impl MetadataObserver for NoopObserver {

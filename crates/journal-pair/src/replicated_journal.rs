@@ -536,6 +536,7 @@ mod tests {
     use queue_shard::command::QueueOp;
 
     use super::*;
+    use crate::fixture::NullTransport;
 
     /// A journal whose LSN never advances.
     #[derive(Debug)]
@@ -763,19 +764,6 @@ mod tests {
         replicated.on_closed();
         replicated.detach();
         assert!(submit().1);
-    }
-
-    #[derive(Debug)]
-    struct NullTransport;
-
-    impl PairTransport for NullTransport {
-        fn send(&self, _: NodeId, _: Bytes) -> bool {
-            true
-        }
-
-        fn is_up(&self, _: NodeId) -> bool {
-            false
-        }
     }
 
     /// A batch that writes nothing triggers no sync, so no callback reports it as durable.

@@ -204,26 +204,13 @@ mod tests {
     use model::sequencing::NodeBoot;
 
     use super::*;
-    use crate::fixture::isolated_pair_context;
-
-    #[derive(Debug)]
-    struct Stub;
-
-    impl PairTransport for Stub {
-        fn send(&self, _: NodeId, _: Bytes) -> bool {
-            false
-        }
-
-        fn is_up(&self, _: NodeId) -> bool {
-            false
-        }
-    }
+    use crate::fixture::{NullTransport, isolated_pair_context};
 
     /// A driver that hangs while closing its journal does not block other drivers.
     #[tokio::test]
     async fn drivers_stop_independently() {
         let local = NodeBoot { node: NodeId(1), boot: 1 };
-        let cx = isolated_pair_context(local, Arc::new(Stub));
+        let cx = isolated_pair_context(local, Arc::new(NullTransport));
         let (mut running, mut stopping) = (BTreeMap::new(), StoppingDrivers::new());
         let mut receivers = Vec::new();
         for uid in 1..=2 {
