@@ -345,6 +345,10 @@ fn apply_step(shared: &SharedState, step: StepOutput, jobs: &mpsc::Sender<Job>) 
             break;
         }
     }
+    // Producers must learn of a full disk before a confirm lets them send more.
+    if let Some(full) = step.full {
+        shared.listener.on_full(full);
+    }
     if let Some(lsn) = step.reserved_durable {
         shared.reserved_durable.store(lsn.0, Ordering::Release);
     }
@@ -359,9 +363,6 @@ fn apply_step(shared: &SharedState, step: StepOutput, jobs: &mpsc::Sender<Job>) 
     }
     if let Some(lsn) = step.reserved_durable {
         shared.listener.on_reserved_durable(lsn);
-    }
-    if let Some(full) = step.full {
-        shared.listener.on_full(full);
     }
     if step.has_lost_file {
         shared.listener.on_damage(&[]);

@@ -271,7 +271,7 @@ pub(crate) fn open(
     let worker = SegmentWorker {
         failed: false,
         scrubber: Scrubber::new(&options),
-        disk,
+        disk: Arc::clone(&disk),
         dir: options.dir.clone(),
         uid,
         manifest: manifest.clone(),
@@ -280,6 +280,7 @@ pub(crate) fn open(
     };
     let params = WriterParams {
         options,
+        disk,
         uid,
         manifest,
         instance,

@@ -32,6 +32,7 @@ use parking_lot::Mutex;
 
 use crate::blocked_puts::{BlockedPut, BlockedPuts};
 use crate::blocked_reserved::BlockedReserved;
+use crate::disk::Disk;
 use crate::format::{
     Encoder, PREFIX_LEN, PUT_PREFIX_LEN, RECORDS_OFFSET, REF_PREFIX_LEN, SYNC_MARK_LEN,
     SegmentHeader, TRAILER_SPACE, checksum_seed, padded,
@@ -121,6 +122,7 @@ impl From<PutClass> for WriteClass {
 #[derive(Debug)]
 pub(crate) struct Writer {
     options: Options,
+    disk: Arc<dyn Disk>,
     uid: u64,
     manifest: Manifest,
     /// Random ID, generated each time the journal is opened.
@@ -170,6 +172,7 @@ pub(crate) struct Writer {
 #[derive(Debug)]
 pub(crate) struct WriterParams {
     pub(crate) options: Options,
+    pub(crate) disk: Arc<dyn Disk>,
     pub(crate) uid: u64,
     pub(crate) manifest: Manifest,
     pub(crate) instance: u64,
@@ -200,6 +203,7 @@ impl Writer {
         Self {
             scrub_at: Some(Scrubber::first_run(&params.options)),
             options: params.options,
+            disk: params.disk,
             uid: params.uid,
             manifest: params.manifest,
             instance: params.instance,
@@ -760,6 +764,8 @@ impl Writer {
             index: Some(Vec::new()),
             entry_count: 0,
         });
+        drop(index);
+        self.check_next_segment_fits(step)?;
         Ok(true)
     }
 

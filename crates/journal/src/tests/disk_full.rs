@@ -60,6 +60,19 @@ fn single_releases_proceed_while_puts_are_blocked() {
     assert!(!journal.is_full());
 }
 
+#[test]
+fn full_disk_is_reported_with_the_first_record_in_the_last_segment() {
+    let sim = SimDisk::new(1);
+    let mut journal =
+        InlineJournal::open(options(Path::new(DIR)), Arc::new(sim.clone())).unwrap().0;
+    let now = journal.run_until_idle(Duration::ZERO, 100).unwrap();
+    sim.set_capacity(sim.used_bytes());
+    assert!(!journal.is_full());
+    let lsn = journal.submit(vec![put(1, 1, &PAYLOAD)]);
+    journal.step(now, true).unwrap();
+    assert_eq!((journal.durable(), journal.is_full()), (lsn, true));
+}
+
 /// Entries that were on their way when the disk filled must not hold up the ones that free it.
 #[test]
 fn log_puts_use_their_reserve_while_bulk_puts_are_blocked() {

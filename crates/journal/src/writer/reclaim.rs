@@ -183,6 +183,21 @@ impl Writer {
         Ok(())
     }
 
+    /// Reports a full disk as soon as the last spare segment is taken. The segment worker would
+    /// notice only later, after the records in that segment have been confirmed and replaced by
+    /// further publishes.
+    pub(super) fn check_next_segment_fits(&mut self, step: &mut StepOutput) -> io::Result<()> {
+        let needed = self.options.disk_free_min.saturating_add(self.options.segment_bytes);
+        if self.free_segments <= self.options.total_reserve()
+            && !self.reclaim.preparing
+            && self.disk.free_bytes(&self.options.dir)? < needed
+        {
+            self.reclaim.prepare_failed = true;
+            self.report_full(step);
+        }
+        Ok(())
+    }
+
     fn report_full(&mut self, step: &mut StepOutput) {
         let full = self.reclaim.prepare_failed || self.reclaim.low_space;
         if full != self.reclaim.reported_full {
