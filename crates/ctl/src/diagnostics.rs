@@ -194,6 +194,11 @@ fn quorum_status(cx: &mut CommandContext<'_>, queue: &str) -> Result<()> {
         "Term",
         "Machine Version",
     ];
+    // The indexes alone do not say which log is the most recent if the terms differ.
+    let mut terms = elements(&members).iter().filter_map(|member| member["Last Log Term"].as_u64());
+    if terms.next().is_some_and(|first| terms.any(|term| term != first)) {
+        columns.push("Last Log Term");
+    }
     if elements(&members).iter().any(|member| member["Impairment"].is_string()) {
         columns.push("Impairment");
     }

@@ -312,7 +312,7 @@ fn log_step(queue: &Queue, step: RepairStep, is_damaged: bool) {
              their nodes, or run `leveretctl add_member` if the queue has fewer than three members. \
              If every member is damaged, each copies its damaged messages from the others. \
              If the queue is unavailable although all nodes run, `leveretctl force_shrink` it to \
-             the member with the longest log"
+             the member with the latest log"
         }
         RepairStep::NoMajority => return log_no_majority(queue),
     };
@@ -327,7 +327,7 @@ fn log_no_majority(queue: &Queue) {
     tracing::error!(
         %vhost, queue = %name,
         "quorum queue has no majority of intact members; start any stopped nodes. If that does not \
-         help, find the intact member with the longest log with `leveretctl quorum_status --vhost \
+         help, find the intact member with the latest log with `leveretctl quorum_status --vhost \
          '{vhost}' '{name}'` and run `leveretctl force_shrink --vhost '{vhost}' '{name}' NODE \
          --force`. If no member is intact, that command salvages the readable messages of a lost \
          member; restart the node of a failed member first. If every member has logged \

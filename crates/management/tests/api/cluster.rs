@@ -251,7 +251,7 @@ async fn members_of_a_quorum_queue_are_reported() {
             "Node Name": LOCAL_NAME, "Raft State": "follower", "Membership": "voter",
             "Last Log Index": 40, "Last Written": 40, "Last Applied": 38, "Commit Index": 39,
             "Snapshot Index": 30, "Term": 7, "Machine Version": 1,
-            "Hibernated": true,
+            "Hibernated": true, "Last Log Term": 7,
         })
     );
     assert_eq!(members[1]["Raft State"], "nodedown");
