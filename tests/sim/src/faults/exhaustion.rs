@@ -26,8 +26,8 @@ use crate::{baseline, trace};
 /// The bytes that fit on each disk before publishers are blocked.
 const HEADROOM: u64 = 4 << 20;
 const MESSAGE_BYTES: u64 = 8 << 10;
-/// The unconfirmed messages of one publisher.
-const BURST: u64 = 8;
+/// The total size of the unconfirmed messages of one publisher.
+const BURST_BYTES: u64 = 64 << 10;
 /// Delayed messages are due this many milliseconds after the first, when the disks are usually full.
 const DELAY: u64 = 7000;
 /// Each keeps almost half a segment in its log unless the node limits their sum.
@@ -291,8 +291,9 @@ impl<'a> Round<'a> {
         client: &mut Client,
         tags: &mut impl Iterator<Item = u64>,
     ) -> Result<()> {
-        let first = self.published.replace(self.published.get() + BURST);
-        let mut pending: Vec<_> = (first..first + BURST).zip(tags).collect();
+        let count = BURST_BYTES.div_ceil(self.message_bytes);
+        let first = self.published.replace(self.published.get() + count);
+        let mut pending: Vec<_> = (first..first + count).zip(tags).collect();
         let exchange = if self.cause == Cause::DeadLetters { "" } else { &self.name };
         for (number, _) in &pending {
             let delay = self.due_at.saturating_sub(world::now()).max(1).cast_signed();
