@@ -268,16 +268,15 @@ impl Cluster {
     fn fail(&self, reason: &str) {
         let group = &self.metadata_group;
         // Keep the first failure reason.
-        let is_first = group.replica.failed.send_if_modified(|failed| {
+        group.replica.failed.send_if_modified(|failed| {
             let is_first = failed.is_none();
             if is_first {
+                // The process may exit as soon as the reason is set.
+                tracing::error!(%reason, "cluster admission failed; stopping the node");
                 *failed = Some(reason.to_owned());
             }
             is_first
         });
-        if is_first {
-            tracing::error!(%reason, "cluster admission failed; stopping the node");
-        }
     }
 }
 
