@@ -232,7 +232,12 @@ impl ActiveJournal {
 
     /// Starts the shard that serves the queues, in the term assigned by the metadata group.
     pub(crate) fn serve(&mut self, cx: &PairContext, deadline: &Arc<LeaseDeadline>, term: u64) {
-        self.drop_orphaned_streams(&cx.metadata.state(), term);
+        let state = cx.metadata.state();
+        let journal = state.journal_by_uid(&self.uid.to_string());
+        self.drop_orphaned_streams(
+            &state,
+            journal.map_or(Some(u64::MAX), |journal| journal.adopted_at),
+        );
         let cluster = Arc::new(PairClusterHandle {
             inner: Arc::clone(&cx.cluster),
             shards: Arc::clone(&cx.shards),
@@ -265,26 +270,23 @@ impl ActiveJournal {
     }
 
     /// Drops the messages of queues that were deleted while no node served the journal. `state` must
-    /// include the command that started `term`.
-    fn drop_orphaned_streams(&mut self, state: &State, term: u64) {
-        let mut orphaned = std::mem::take(&mut self.orphaned);
+    /// include the command that started the term.
+    fn drop_orphaned_streams(&mut self, state: &State, adopted_at: Option<u64>) {
         // An interrupted move leaves records of a queue that still exists in the node's journal.
-        orphaned.retain(|stream| state.queue_by_id(QueueId(stream.0)).is_none());
-        let (uid, streams) = (self.uid, orphaned.len());
-        if streams == 0 {
-            return;
-        }
-        if term == 1 {
-            // After an adoption, these queues were missing from the declarations file.
+        let (unknown, deleted): (Vec<_>, Vec<_>) = std::mem::take(&mut self.orphaned)
+            .into_iter()
+            .filter(|stream| state.queue_by_id(QueueId(stream.0)).is_none())
+            .partition(|stream| Some(stream.0) <= adopted_at);
+        let uid = self.uid;
+        if !unknown.is_empty() {
             tracing::warn!(
-                %uid, streams,
-                "journal contains messages of unknown queues, which its next activation deletes; \
-                 to keep them, copy its directory"
+                %uid, streams = unknown.len(),
+                "journal contains messages of unknown queues; keeping them"
             );
-        } else {
-            tracing::info!(%uid, streams, "dropping orphaned journal streams of deleted queues");
-            self.replicated
-                .submit(orphaned.into_iter().map(|stream| Op::Drop { stream }).collect());
+        }
+        if !deleted.is_empty() {
+            tracing::info!(%uid, streams = deleted.len(), "dropping the messages of deleted queues");
+            self.replicated.submit(deleted.into_iter().map(|stream| Op::Drop { stream }).collect());
         }
     }
 
@@ -351,7 +353,7 @@ mod tests {
     use crate::fixture::{NullTransport, isolated_pair_context};
 
     #[tokio::test]
-    async fn messages_of_a_deleted_queue_are_dropped_after_the_first_term() {
+    async fn messages_of_a_deleted_queue_are_dropped_unless_it_predates_an_adoption() {
         let local = NodeBoot { node: NodeId(1), boot: 1 };
         let cx = isolated_pair_context(local, Arc::new(NullTransport));
         let (tmp, uid, name) = (tempfile::tempdir().unwrap(), JournalUid(7), Name::from("j"));
@@ -366,7 +368,7 @@ mod tests {
             payload: Payload::Bytes(Bytes::from_static(b"x")),
         }]);
         journal.close().unwrap();
-        for (term, is_dropped) in [(1, false), (2, true)] {
+        for (adopted_at, is_dropped) in [(1500, false), (1499, true)] {
             let (deadline, driver) =
                 (Arc::<LeaseDeadline>::default(), tokio::sync::mpsc::unbounded_channel().0);
             deadline.set_unlimited();
@@ -374,9 +376,9 @@ mod tests {
                 ActiveJournal::open(&cx, uid, &name, &dir, &io, Arc::clone(&deadline), driver)
                     .unwrap();
             active.replicated.set_gate(ConfirmGate::LocalOnly);
-            active.serve(&cx, &deadline, term);
+            active.drop_orphaned_streams(&cx.metadata.state(), Some(adopted_at));
             active.close(&name, &cx.pairs).await;
-            assert_eq!(dir.inspect().unwrap().vacant, is_dropped, "term {term}");
+            assert_eq!(dir.inspect().unwrap().vacant, is_dropped, "{adopted_at}");
         }
     }
 }

@@ -220,6 +220,7 @@ impl Fixture {
                 paired: true,
                 active: None,
                 term: 0,
+                adopted_at: None,
             }),
             uid,
             local_state,

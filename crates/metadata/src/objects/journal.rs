@@ -28,6 +28,10 @@ pub struct Journal {
     pub active: Option<ActiveBoot>,
     /// Incremented each time a node starts serving the journal.
     pub term: u64,
+    /// The last queue ID that was in use when the journal was adopted. The journal may hold queues
+    /// up to this ID that the metadata has never known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub adopted_at: Option<u64>,
 }
 
 /// The boot of the node that serves a journal.

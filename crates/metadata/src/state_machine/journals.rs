@@ -89,7 +89,8 @@ impl State {
             self.put_new_register(&uid, node.0, incarnation, out);
         }
         out.created = true;
-        let journal = Journal { name, uid, node, backup, paired, active: None, term: 0 };
+        let journal =
+            Journal { name, uid, node, backup, paired, active: None, term: 0, adopted_at: None };
         self.put_journal(journal, out);
         Ok(())
     }
@@ -161,7 +162,11 @@ impl State {
         out.created = true;
         out.routes_changed = true;
         let (backup, paired) = (NodeId(0), false);
-        self.put_journal(Journal { name, uid, node, backup, paired, active: None, term: 0 }, out);
+        let adopted_at = Some(self.last_queue_id);
+        self.put_journal(
+            Journal { name, uid, node, backup, paired, active: None, term: 0, adopted_at },
+            out,
+        );
         Ok(())
     }
 
