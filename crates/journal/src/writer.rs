@@ -757,7 +757,8 @@ impl Writer {
             file: segment.file.clone().expect("a free segment has a file"),
             header,
             header_written: false,
-            from_reserve: self.segments_to_keep(write_class, needed) < self.options.total_reserve(),
+            from_reserve: needed <= self.options.segment_bytes
+                && self.segments_to_keep(write_class, needed) < self.options.total_reserve(),
             seed: segment.seed,
             end: RECORDS_OFFSET,
             synced: RECORDS_OFFSET,

@@ -79,9 +79,7 @@ pub(crate) async fn run(shared: Weak<HostShared>) {
             if host.storage.watermark.is_full() { FULL_SCAN_INTERVAL } else { SCAN_INTERVAL };
         let logs = measure(&host, &mut last_applied);
         let is_short = host.is_space_short.load(Ordering::Relaxed);
-        // With a whole segment of live data, an idle journal could keep more than nine segments.
-        let budget = host.options.segment_bytes / 8 * 7;
-        let groups = select(logs, (!is_short).then_some(budget));
+        let groups = select(logs, (!is_short).then_some(host.options.segment_bytes));
         drop(host);
         let compact = |group: Arc<Group>| async move {
             // The next scan retries, and a group that has failed is reported elsewhere.

@@ -20,6 +20,14 @@ use crate::sim::SimDisk;
 const DIR: &str = "/journal";
 const PAYLOAD: [u8; 1500] = [7; 1500];
 
+fn put_log(stream: u64, seq: u64, bytes: u64) -> Op {
+    let mut op = put(stream, seq, &vec![7; bytes as usize]);
+    if let Op::Put { class, .. } = &mut op {
+        *class = PutClass::Log;
+    }
+    op
+}
+
 /// Limits the disk to seven segments and submits twice as many puts as fit. Returns the journal and
 /// the highest durable sequence number.
 fn fill_disk(sim: &SimDisk, now: &mut Duration) -> (InlineJournal, u64) {
@@ -89,13 +97,7 @@ fn log_puts_use_their_reserve_while_bulk_puts_are_blocked() {
         assert_eq!((journal.durable(), journal.reserved_durable()), (durable, lsn));
         journal.log_durable() == lsn
     };
-    let half_segment = |seq| {
-        let mut op = put(2, seq, &vec![7; SEGMENT_BYTES as usize / 2]);
-        if let Op::Put { class, .. } = &mut op {
-            *class = PutClass::Log;
-        }
-        op
-    };
+    let half_segment = |seq| put_log(2, seq, SEGMENT_BYTES / 2);
     assert!(submit(half_segment(1)));
     assert!(submit(put_reserved(3, 1, b"does not take a segment of its own")));
     assert!(submit(half_segment(2)));
@@ -103,6 +105,22 @@ fn log_puts_use_their_reserve_while_bulk_puts_are_blocked() {
     assert!(!submit(put_reserved(3, 2, b"overtakes")));
     let lsn = journal.submit(vec![release(1, 1, 600)]);
     journal.run_until_idle(now, 300).unwrap();
+    assert_eq!((journal.durable(), journal.is_full()), (lsn, false));
+}
+
+#[test]
+fn oversized_log_put_proceeds_once_there_is_space_although_the_reserve_is_in_use() {
+    let sim = SimDisk::new(1);
+    let options = Options { log_reserve_segments: 1, ..options(Path::new(DIR)) };
+    let mut journal = InlineJournal::open(options, Arc::new(sim.clone())).unwrap().0;
+    let mut now = journal.run_until_idle(Duration::ZERO, 100).unwrap();
+    sim.set_capacity(sim.used_bytes());
+    journal.submit((1..=90).map(|seq| put_reserved(1, seq, &PAYLOAD)).collect());
+    let lsn = journal.submit(vec![put_log(2, 1, 2 * SEGMENT_BYTES)]);
+    now = journal.run_until_idle(now, 20).unwrap();
+    assert_eq!((journal.stats().segments_free, journal.reserved_durable()), (1, lsn));
+    sim.set_capacity(sim.used_bytes() + 8 * SEGMENT_BYTES);
+    journal.run_until_idle(now, 100).unwrap();
     assert_eq!((journal.durable(), journal.is_full()), (lsn, false));
 }
 

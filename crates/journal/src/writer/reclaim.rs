@@ -256,8 +256,10 @@ impl Writer {
 
     /// Whether disk usage is high enough to delete free segments.
     fn exceeds_disk_target(&self, index: &Index) -> bool {
-        index.is_space_short
-            || disk_bytes(index) > 2 * index.live_bytes() + self.working_set_bytes()
+        // The log reserve counts towards the allowance for dead data.
+        let log_reserve = u64::from(self.options.log_reserve_segments) * self.options.segment_bytes;
+        let (live, dead) = (index.live_bytes(), index.live_bytes().saturating_sub(log_reserve));
+        index.is_space_short || disk_bytes(index) > live + dead + self.working_set_bytes()
     }
 
     pub(super) fn submit_job(&mut self, job: Job, step: &mut StepOutput) {

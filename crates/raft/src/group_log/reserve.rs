@@ -81,7 +81,12 @@ impl GroupLog {
         payload: Bytes,
     ) -> io::Result<Option<Seq>> {
         let watermark = &self.storage.watermark;
-        let is_small = payload.len() as u64 <= self.storage.limits.reserve_bytes / 2;
+        let (bytes, share) = (payload.len() as u64, self.storage.limits.reserve_bytes);
+        // The share is a fifth of a segment. A record that cannot fit would only delay other logs.
+        if bytes / 5 >= share && watermark.is_full() {
+            return Ok(None);
+        }
+        let is_small = bytes <= share / 2;
         let class = if is_small { PutClass::Reserved } else { PutClass::Log };
         let (position, lsn) = {
             let mut state = self.state.lock();
