@@ -19,6 +19,7 @@ use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::capacity::ConsumerCapacity;
 use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
+use queue_shard::forwarder::Admission;
 use queue_shard::spec::{Placement, QueueSpec};
 use queue_shard::view::{ConsumerView, QueueView};
 use raft::api::{BodyRecord, CommittedEntry, Role, UnreadableRecord};
@@ -89,6 +90,8 @@ const PROPOSE_RETRY_DELAY: Millis = Millis(5);
 const FULL_DISK_RETRY_DELAY: Millis = Millis(100);
 /// A queue may always have this fraction of the node's send budget in flight.
 const MIN_WINDOW_DIVISOR: u64 = 128;
+/// On a full journal, forwarded messages may use this fraction of the send budget.
+const FULL_JOURNAL_WINDOW_DIVISOR: u64 = 8;
 
 /// Connects the client and the optional local replica of a queue to their shard.
 #[derive(Debug)]
@@ -97,6 +100,8 @@ pub struct QuorumQueue {
     host: Arc<dyn ReplicaHost>,
     /// This queue's part of [`ReplicaHost::send_budget`].
     in_flight: Reservation,
+    /// Paces forwarded messages while a member has a full journal.
+    admission: Option<Box<Admission>>,
     replica: Option<Replica>,
     records: Option<GroupRecords>,
     voters: Vec<NodeId>,
@@ -448,8 +453,9 @@ impl QuorumQueue {
             if cx.cluster.has_alarm() {
                 self.proxy.client.on_disk_full(cx.now);
             }
-            0
+            self.window_on_full_journal(cx)
         } else {
+            self.admission = None;
             // Taking half of what the others leave gives busy queues equal shares.
             let budget = self.host.send_budget();
             let others = budget.used().saturating_sub(self.in_flight.bytes());
@@ -457,6 +463,20 @@ impl QuorumQueue {
             share.max(budget.capacity() / MIN_WINDOW_DIVISOR)
         };
         self.proxy.client.set_send_window(usize::try_from(window).unwrap_or(usize::MAX));
+    }
+
+    /// Holds all publishes, unless the queue's consumers are waiting for forwarded messages. Only
+    /// by receiving those can they free the space that the source queue takes.
+    fn window_on_full_journal(&mut self, cx: &ShardContext) -> u64 {
+        if !self.proxy.client.has_unsent_forwarded_message() {
+            return 0;
+        }
+        let budget = self.host.send_budget();
+        let window = budget.capacity() / FULL_JOURNAL_WINDOW_DIVISOR;
+        let admission = self.admission.get_or_insert_default();
+        let admitted =
+            admission.admit(cx, &[self.proxy.spec.id], u64::MAX, budget.used() >= window);
+        if admitted.is_ok() { window } else { 0 }
     }
 
     /// When [`Self::tick`] must be called next.
@@ -515,6 +535,7 @@ impl RpcQueue for QuorumQueue {
         let mut queue = Self {
             proxy: QueueProxy::new(spec, host.local_boot(), AckMode::Node, cx.now),
             in_flight: host.send_budget().charge(0),
+            admission: None,
             host,
             replica: None,
             records: None,

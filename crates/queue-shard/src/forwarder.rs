@@ -29,7 +29,7 @@ use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;
 use tokio::sync::oneshot;
 
-use self::admission::Admission;
+pub use self::admission::Admission;
 use self::lane::Lane;
 use self::route::{RoutedLetter, RoutingVersion};
 use crate::body_cache::BodyCache;

@@ -72,6 +72,14 @@ impl QueueClient {
         self.window.limit == Some(0) && self.has_unsent_commands()
     }
 
+    /// Whether a dead letter or a delayed message has never been sent.
+    pub fn has_unsent_forwarded_message(&self) -> bool {
+        self.resend_buffer.unsent().any(|(number, pending)| {
+            number >= self.first_unsent
+                && matches!(&pending.command, QueueCommand::Publish(publish) if publish.is_forwarded)
+        })
+    }
+
     /// The number of commands that the next batch may contain.
     pub(super) fn sendable_commands(&self) -> usize {
         let Some(limit) = self.window.limit else { return MAX_BATCH_COMMANDS };

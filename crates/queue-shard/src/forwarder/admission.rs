@@ -18,9 +18,9 @@ const POLL_INTERVAL: Millis = Millis(20);
 /// The time between checks doubles up to this limit while a target is not draining.
 const MAX_BACKOFF_MS: u64 = 3_000;
 
-/// The state of one source queue's fan-out.
+/// Paces the messages of one source by the consumers of their targets.
 #[derive(Debug, Default)]
-pub(super) struct Admission {
+pub struct Admission {
     targets: Vec<QueueId>,
     allowance: u64,
     checks: Vec<oneshot::Receiver<Option<QueueCounts>>>,
@@ -31,7 +31,7 @@ pub(super) struct Admission {
 impl Admission {
     /// Admits a message of `bytes` for `targets`, or returns when to ask again. `is_sending` says
     /// whether one of them has yet to confirm an earlier message.
-    pub(super) fn admit(
+    pub fn admit(
         &mut self,
         cx: &ShardContext,
         targets: &[QueueId],

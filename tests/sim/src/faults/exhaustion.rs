@@ -207,7 +207,8 @@ impl<'a> Round<'a> {
                 self.publish_until_blocked().await;
                 self.fan_out_during_alarm().await;
             } else {
-                self.publish(HEADROOM / 2).await;
+                // If the source fills the journal, its targets have nothing to free at first.
+                self.publish(if limit == 0 && one_in(2) { u64::MAX } else { HEADROOM / 2 }).await;
                 self.fan_out().await;
             }
         }
