@@ -208,7 +208,11 @@ impl<'a> Round<'a> {
                 self.fan_out_during_alarm().await;
             } else {
                 // If the source fills the journal, its targets have nothing to free at first.
-                self.publish(if limit == 0 && one_in(2) { u64::MAX } else { HEADROOM / 2 }).await;
+                // A classic source would also have to store its own blocked publishes.
+                let is_replicated = self.cause == Cause::DelayedMessages
+                    || matches!(self.kind, QueueKind::Quorum | QueueKind::Stream);
+                let fills_journal = limit == 0 && is_replicated && one_in(2);
+                self.publish(if fills_journal { u64::MAX } else { HEADROOM / 2 }).await;
                 self.fan_out().await;
             }
         }
@@ -334,7 +338,17 @@ impl<'a> Round<'a> {
             (_, Cause::Publishers | Cause::OtherProgram) => {}
         }
         if remedy == Remedy::Purge {
-            join_all(self.targets.iter().map(|queue| purge(format!("queues/%2F/{queue}")))).await;
+            eventually("purge the targets", async || {
+                join_all(self.targets.iter().map(|queue| purge(format!("queues/%2F/{queue}"))))
+                    .await;
+                if self.cause.is_fan_out() {
+                    // The copies that were waiting for space can fill the disk again.
+                    sleep(Duration::from_secs(2)).await;
+                    health_check(operator.intact_node(), "alarms").await?;
+                }
+                Ok(())
+            })
+            .await;
         } else {
             self.set_policy("targets", r"\.", json!({"max-length-bytes": MESSAGE_BYTES * 2})).await;
         }

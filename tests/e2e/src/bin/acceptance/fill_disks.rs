@@ -34,7 +34,9 @@ const ROUTES: [Route; 4] =
     [Route::Publishing, Route::DeadLetters, Route::DelayedFanOut, Route::OtherProgram];
 const RESTARTS: [Restart; 4] =
     [Restart::None, Restart::StopOne, Restart::KillAll, Restart::KillOne];
+/// The limits for the unconfirmed messages of each publisher.
 const MAX_UNCONFIRMED: usize = 64;
+const MAX_UNCONFIRMED_BYTES: usize = 4 << 20;
 const TIMEOUT: Duration = Duration::from_mins(2);
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(0);
@@ -86,6 +88,12 @@ pub(crate) fn measure(rounds: usize, seed: u64) -> Measurement {
         let name = format!("round {round} ({route:?}, {restart:?}, {size} bytes, purge: {purges})");
         eprintln!("{name}");
         let mut ids = fill(&cluster, &disks, route, size, 1 + rng.below(3));
+        if ids.is_empty() {
+            return Measurement {
+                summary: format!("{name}: nothing was confirmed"),
+                passed: false,
+            };
+        }
         let node = rng.below(3);
         match restart {
             Restart::None => {}
@@ -203,7 +211,7 @@ fn publish_until_blocked(address: SocketAddr, route: Route, size: usize) -> Vec<
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         body[..8].copy_from_slice(&id.to_le_bytes());
         ids.push(id);
-        let count = ids.len().saturating_sub(MAX_UNCONFIRMED);
+        let count = ids.len().saturating_sub(MAX_UNCONFIRMED.min(MAX_UNCONFIRMED_BYTES / size));
         if client.publish(1, exchange, "source", &properties, &body).is_err()
             || client.await_confirms(1, &mut confirms, count).is_err()
         {
