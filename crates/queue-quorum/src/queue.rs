@@ -166,7 +166,8 @@ impl QuorumQueue {
             body_index: Arc::clone(&body_index),
         };
         self.host.start_replica(id, Arc::new(adapter), spec);
-        self.replica = Some(Replica::new(stream, body_index).with_ack_delay(cx.ack_delay));
+        let replica = Replica::new(stream, body_index).with_ack_delay(cx.ack_delay);
+        self.replica = Some(replica.with_entry_limit(self.host.send_budget().capacity()));
     }
 
     fn on_event(&mut self, cx: &mut ShardContext, event: QuorumEvent) {

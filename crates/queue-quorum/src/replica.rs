@@ -158,6 +158,8 @@ pub(crate) struct Replica {
     leader: Option<LeaderState>,
     /// How long acknowledgements may wait for another command.
     ack_delay: Millis,
+    /// Upper bound for [`command::target_entry_bytes`].
+    entry_limit: usize,
     /// The last term in which this replica was leader since the node booted.
     last_leader_term: Option<u64>,
     outputs: Vec<Output>,
@@ -192,6 +194,7 @@ impl Replica {
             bodies: BodyCache::default(),
             leader: None,
             ack_delay: Millis(0),
+            entry_limit: usize::MAX,
             last_leader_term: None,
             outputs: Vec::new(),
             removed_consumers: BTreeMap::new(),
@@ -211,6 +214,12 @@ impl Replica {
     /// Lets acknowledgements wait up to `ack_delay` to share an entry. By default they do not wait.
     pub(crate) fn with_ack_delay(self, ack_delay: Millis) -> Self {
         Self { ack_delay, ..self }
+    }
+
+    /// Completes an entry at `bytes` at the latest. An entry that exceeds a small journal segment
+    /// could not use the log reserve.
+    pub(crate) fn with_entry_limit(self, bytes: u64) -> Self {
+        Self { entry_limit: usize::try_from(bytes).unwrap_or(usize::MAX), ..self }
     }
 
     pub(crate) fn stream(&self) -> StreamId {
@@ -257,7 +266,7 @@ impl Replica {
         self.step_down();
         // Earlier entries are counted in the totals of the node that was leader then.
         self.reported = self.counters();
-        let target_entry_bytes = command::target_entry_bytes(&spec.settings);
+        let target_entry_bytes = command::target_entry_bytes(&spec.settings).min(self.entry_limit);
         let mut leader = LeaderState { term, target_entry_bytes, ..LeaderState::default() };
         let configure = QueueCommand::Configure(spec.settings.encode().into());
         if self.machine.is_new() && spec.settings.expires.is_none() {

@@ -343,7 +343,7 @@ impl<'a> Round<'a> {
                     .await;
                 if self.cause.is_fan_out() {
                     // The copies that were waiting for space can fill the disk again.
-                    sleep(Duration::from_secs(2)).await;
+                    sleep(Duration::from_secs(5)).await;
                     health_check(operator.intact_node(), "alarms").await?;
                 }
                 Ok(())
