@@ -24,6 +24,7 @@ use std::{fmt, io};
 
 use cluster::alarms::Alarms;
 use cluster::clock::ClusterClock;
+use cluster::declaration_allowance::DeclarationAllowance;
 use cluster::feature_levels::FeatureLevels;
 use cluster::identity::{self, IdentityError, NodeIdentity};
 use cluster::metadata_store::{LocalNode, MetadataStore, MetadataStoreDeps};
@@ -385,6 +386,10 @@ impl OpenedStorage {
                 default_queue_type: self.config.default_queue_type,
                 consumer_timeout: self.config.consumer_timeout.map(Millis::from),
                 capacity: self.resource_limits.metadata_capacity(),
+                allowance: Arc::new(DeclarationAllowance::new(
+                    Arc::clone(&self.resource_alarms),
+                    self.config.journal.segment_size,
+                )),
                 proposer: Arc::new(Proposer::new(self.local)),
                 feature_levels: Arc::new(FeatureLevels::new(self.local.node, version::LATEST)),
             },

@@ -31,6 +31,7 @@ mod broken_links;
 pub mod channel;
 pub mod clock;
 pub mod controller;
+pub mod declaration_allowance;
 pub mod discovered_peers;
 mod downtime;
 pub mod feature_levels;

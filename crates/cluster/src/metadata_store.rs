@@ -39,6 +39,7 @@ use raft::offline::LogEnd;
 use runtime::lease_clock;
 use tokio::sync::{Notify, watch};
 
+use crate::declaration_allowance::DeclarationAllowance;
 use crate::feature_levels::FeatureLevels;
 use crate::observer::MetadataObserver;
 use crate::proposal::Proposal;
@@ -81,6 +82,7 @@ pub struct LocalNode {
     pub consumer_timeout: Option<Millis>,
     /// Memory limit for declared objects, in bytes; see [`State::check_capacity`].
     pub capacity: usize,
+    pub allowance: Arc<DeclarationAllowance>,
     pub proposer: Arc<Proposer>,
     pub feature_levels: Arc<FeatureLevels>,
 }
@@ -262,6 +264,7 @@ impl MetadataStore {
         command: Command,
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
         let (command, encoded) = self.prepare(&self.state(), command)?;
+        self.local_node.allowance.charge(&self.state(), &command, encoded.len() as u64)?;
         let was_durable = needs_sync(&self.state(), &command);
         let outcome = self.local_node.proposer.submit(encoded, must_apply(&command)).await?;
         // Another connection may have declared the affected object in the meantime.

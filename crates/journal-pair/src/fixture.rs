@@ -44,6 +44,10 @@ pub(super) fn isolated_pair_context(
         default_queue_type: metadata::objects::queue::QueueKind::Classic,
         consumer_timeout: None,
         capacity: usize::MAX,
+        allowance: Arc::new(cluster::declaration_allowance::DeclarationAllowance::new(
+            Arc::default(),
+            1 << 20,
+        )),
         proposer: Arc::new(Proposer::new(local)),
         feature_levels: Arc::new(cluster::feature_levels::FeatureLevels::new(local.node, 1)),
     };
