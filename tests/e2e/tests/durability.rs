@@ -181,8 +181,8 @@ fn old_unacked_message_does_not_block_reclaim() {
     client.get(1, "q", false).unwrap().expect("the queue has a message");
     let total = scaled_count(30_000, 2_000_000);
     let peak = run_traffic(&mut broker, "q", total);
-    // Allow three times the live data (the in-flight window) plus six segments of 4 MiB.
-    let bound = 3 * (2 << 20) + 6 * (4 << 20);
+    // Allow three times the live data (the in-flight window) plus eight segments of 4 MiB.
+    let bound = 3 * (2 << 20) + 8 * (4 << 20);
     assert!(peak < bound, "{peak} bytes of journal at peak, {bound} allowed");
     eprintln!("peak journal size for {total} messages of 1 KiB: {peak} bytes");
 }

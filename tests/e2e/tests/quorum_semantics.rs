@@ -396,8 +396,8 @@ fn old_unacked_message_does_not_block_reclaim_across_restarts() {
     client.get(1, "q", false).unwrap().expect("the queue has a message");
     let total = scaled_count(30_000, 1_000_000);
     // Allow three times the live data (the in-flight window and the log tail retained for lagging
-    // members) plus six segments.
-    let bound = 3 * ((2 << 20) + (8 << 20)) + 6 * SEGMENT_BYTES;
+    // members) plus eight segments.
+    let bound = 3 * ((2 << 20) + (8 << 20)) + 8 * SEGMENT_BYTES;
     let peak = run_traffic(&cluster, "q", total);
     eprintln!("peak journal size for {total} messages of 1 KiB: {peak} bytes");
     assert!(peak < bound, "{peak} bytes of journal at peak, {bound} allowed");
@@ -455,7 +455,7 @@ fn disk_space_of_expired_messages_is_reclaimed() {
         }
     });
     consumer.round_trip(1).unwrap();
-    let bound = 6 * SEGMENT_BYTES + (9 << 20);
+    let bound = 8 * SEGMENT_BYTES + (9 << 20);
     until("the disk space is reclaimed", || {
         journal_sizes(&cluster).iter().all(|disk| *disk <= bound)
     });

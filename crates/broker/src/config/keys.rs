@@ -540,7 +540,7 @@ pub const KEYS: &[Key] = &[
     key(
         "journal.segment_size",
         size(MIB, GIB),
-        "\"32MiB\"",
+        "\"33MiB\"",
         "Size of a journal segment file. Segments are preallocated and reused. Disk usage stays\n\
          below three times the live data plus eight segments. Changing this value does not resize\n\
          existing segments. A Raft group takes a snapshot after half a segment of log, and keeps\n\
@@ -559,8 +559,8 @@ pub const KEYS: &[Key] = &[
         "2",
         "Number of further empty segments for quorum queues and streams. When the disk becomes\n\
          full, they take the publishes that are already being replicated, which must be stored\n\
-         before the queue can be consumed or purged. Two suffice for a message of half a segment\n\
-         from each of three nodes.",
+         before the queue can be consumed or purged. They should hold a message of the maximum size\n\
+         from each node.",
     ),
     key(
         "journal.sync_delay",

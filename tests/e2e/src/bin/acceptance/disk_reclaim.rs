@@ -73,7 +73,7 @@ pub(crate) fn measure(gib: usize) -> Measurement {
     // Live data: the unacknowledged message and the messages in flight.
     let live_bytes = (2 * WINDOW as u64 + 2000) * 1100;
     // The limit documented for `journal.segment_size`.
-    let bound = 3 * live_bytes + 6 * segment_size;
+    let bound = 3 * live_bytes + 8 * segment_size;
     let remaining = holder.inspect_queue(1, "q").expect("inspect queue").messages;
     Measurement {
         summary: format!(

@@ -27,7 +27,7 @@ use crate::full_disk::Tmpfs;
 const DISK_BYTES: u64 = 192 << 20;
 /// Another program takes the free space once each node has this much data.
 const FILL_AT_BYTES: u64 = 100 << 20;
-/// The largest is half a segment, like `limits.message_size` with the default settings.
+/// The largest is almost half a segment, like `limits.message_size` with the default settings.
 const SIZES: [usize; 5] = [1 << 10, 8 << 10, 100 << 10, 512 << 10, 2 << 20];
 const TARGETS: [&str; 4] = ["quorum-1", "quorum-2", "classic", "paired"];
 const ROUTES: [Route; 4] =
@@ -73,8 +73,9 @@ pub(crate) fn measure(rounds: usize, seed: u64) -> Measurement {
             passed: false,
         };
     };
-    let mut builder =
-        ClusterBuilder::new().set("journal.segment_size", "4MiB").set("disk.free_limit", "16MiB");
+    let mut builder = ClusterBuilder::new()
+        .set("journal.segment_size", "4224KiB")
+        .set("disk.free_limit", "16MiB");
     for (node, disk) in disks.iter().enumerate() {
         builder = builder.set_on(node, "data_dir", disk.0.join("data").to_string_lossy());
     }

@@ -89,7 +89,7 @@ pub(crate) fn measure(gib: usize) -> Measurement {
     // Live data: the unacknowledged message, the messages in flight, and the log tail retained for
     // lagging members.
     let live_bytes = MAX_BACKLOG as u64 * 1100 + (8 << 20);
-    let bound = 3 * live_bytes + 6 * segment_size;
+    let bound = 3 * live_bytes + 8 * segment_size;
     let peak = peaks.iter().copied().max().unwrap_or_default();
     let formatted: Vec<String> = peaks.iter().map(|peak| format_mib(*peak)).collect();
     Measurement {
