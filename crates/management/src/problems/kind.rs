@@ -131,7 +131,8 @@ impl ProblemKind {
                 "Free space on the file system of the data directory, consume or purge queues, \
                  or lower the retention of streams. If dead letters or delayed messages wait for \
                  several targets, consume from all of those, or purge the source. A queue without a \
-                 majority can be neither consumed nor purged: start its missing nodes, or delete it.",
+                 majority can be neither consumed nor purged: start its missing nodes, or delete it. \
+                 If a purge times out although all nodes run, free other space or delete the queue.",
                 "",
             ),
             Self::DiskStalled => (

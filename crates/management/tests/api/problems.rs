@@ -227,7 +227,7 @@ async fn disk_alarm_points_to_the_queues_that_cannot_be_consumed() {
     declare(&api, "stuck", &[LOCAL_ID, C], RaftRole::Follower);
     let [cause, remedy] = alarm().await;
     assert!(cause.ends_with("that have no majority: 1."), "{cause}");
-    assert!(remedy.ends_with("start its missing nodes, or delete it."), "{remedy}");
+    assert!(remedy.contains("start its missing nodes, or delete it."), "{remedy}");
 }
 
 #[tokio::test(start_paused = true)]
