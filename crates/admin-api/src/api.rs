@@ -87,7 +87,7 @@ pub trait AdminApi: Send + Sync + 'static {
         peer: Option<ClientAddress>,
     ) -> impl Future<Output = Result<Principal, LoginRefusal>> + Send;
 
-    /// Waits until this node may authenticate a user who wants to use queues or messages.
+    /// Waits until this node may authenticate a user who wants more than diagnostics.
     ///
     /// # Errors
     /// Fails if the node may have missed a change of users or permissions.

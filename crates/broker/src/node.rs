@@ -94,7 +94,7 @@ impl Node {
         cluster_name(&self.router.state(), &self.config)
     }
 
-    /// Refuses messaging until the node has caught up with the metadata and has its node number.
+    /// Refuses clients until the node has caught up with the metadata and has its node number.
     pub(crate) fn check_joined(&self) -> Result<(), Refusal> {
         let text =
             "this node has not caught up with its cluster yet; use another node or try again";

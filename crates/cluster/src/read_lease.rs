@@ -141,8 +141,8 @@ impl Cluster {
         &self.metadata_group.replica.metadata.read_lease
     }
 
-    /// Waits until this node may check the login of a messaging client. The check must use a state
-    /// that is loaded *after* this call.
+    /// Waits until this node may check the login of a client. The check must use a state that is
+    /// loaded *after* this call.
     ///
     /// # Errors
     /// Returns 541 if the node may have missed a change of users or permissions, and obtains no

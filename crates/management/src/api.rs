@@ -15,6 +15,7 @@ pub(crate) mod router;
 
 mod access;
 mod activation;
+mod admission;
 mod authentication;
 mod backup;
 mod bindings;

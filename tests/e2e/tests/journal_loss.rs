@@ -168,7 +168,9 @@ fn force_shrink_names_the_recovery_when_most_nodes_wait_for_a_resync() {
             cluster.nodes[index].log().contains("does not vote")
         });
     }
-    let output = leveretctl(&cluster.api(0), &["force_shrink", "q", "leveret@n0", "--force"]);
+    let socket = cluster.node(0).directory.join("control.sock");
+    let args = ["--socket", socket.to_str().unwrap(), "force_shrink", "q", "leveret@n0", "--force"];
+    let output = leveretctl(&cluster.api(0), &args);
     assert!(output.error.contains("recover-metadata"), "{}", output.error);
 }
 

@@ -6,6 +6,7 @@ use e2e::client::connect::ConnectOptions;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, quorum_arguments};
 use e2e::content::Properties;
+use e2e::ctl::leveretctl;
 use e2e::table;
 use e2e::wait::until;
 use e2e::workload::WorkloadSpec;
@@ -231,7 +232,15 @@ fn node_that_missed_the_deletion_of_a_user_refuses_logins() {
     let is_explained = |(code, text): (u16, &str)| code == 541 && text.contains("use another node");
     assert!(refusal.reply().is_some_and(is_explained), "{refusal:?}");
     assert_eq!(cluster.api(2).login("u", "u").get("queues/%2F/q/messages").status, 503);
-    assert_eq!(cluster.api(2).get("problems").status, 200);
+    assert_eq!(cluster.api(2).get("users").status, 503);
+    assert_eq!(cluster.api(2).post("nodes/leveret@n2/shutdown", &json!({})).status, 503);
+    for command in ["status", "cluster_status", "list_queues"] {
+        let output = leveretctl(&cluster.api(2), &[command]);
+        assert_eq!(output.code, 0, "{output:?}");
+    }
+    let socket = cluster.node(2).directory.join("control.sock");
+    let users = leveretctl(&cluster.api(2), &["--socket", socket.to_str().unwrap(), "list_users"]);
+    assert_eq!(users.code, 0, "{users:?}");
 }
 
 #[test]

@@ -31,15 +31,11 @@ const MAX_RESTORED_OFFSETS_BYTES: usize = 1 << 20;
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
         Route::new(Access::Administrator, routes!(read_definitions)),
-        Route::new(Access::Administrator, routes!(read_messages)).messaging(),
-        Route::new(Access::Administrator, routes!(read_offsets)).messaging(),
+        Route::new(Access::Administrator, routes!(read_messages)),
+        Route::new(Access::Administrator, routes!(read_offsets)),
         Route::new(Access::Administrator, routes!(restore_definitions)).body(BodyKind::Backup),
-        Route::new(Access::Administrator, routes!(restore_messages))
-            .messaging()
-            .body(BodyKind::Backup),
-        Route::new(Access::Administrator, routes!(restore_offsets))
-            .messaging()
-            .body(BodyKind::Backup),
+        Route::new(Access::Administrator, routes!(restore_messages)).body(BodyKind::Backup),
+        Route::new(Access::Administrator, routes!(restore_offsets)).body(BodyKind::Backup),
     ]
 }
 

@@ -20,11 +20,10 @@ use tokio::runtime::Handle;
 
 use super::access::Access;
 use super::router::{BodyKind, RouteOptions};
-use super::{authentication, health};
+use super::{admission, authentication, health};
 use crate::clock::now_ms;
 use crate::config::ManagementConfig;
 use crate::http::body::JsonBody;
-use crate::http::client::ControlSocket;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::upload::{MAX_BODY_BYTES, MAX_STRUCTURE_BYTES, Upload, discard};
 use crate::http::uri::{Query, Segment, split_path};
@@ -170,12 +169,9 @@ pub(super) async fn guard<N: AdminApi>(
     if options.access == Access::Public {
         return Ok(next.run(request).await);
     }
-    // The control socket has no user who could have been deleted.
-    if options.is_messaging && request.extensions().get::<ControlSocket>().is_none() {
-        api.node.admit_client().await?;
-    }
-    let state = api.node.state();
     let (mut parts, body) = request.into_parts();
+    admission::admit(&*api.node, &template, &parts).await?;
+    let state = api.node.state();
     let user = authentication::authenticate(&api, &parts).await?;
     if let Some(permit) = parts.extensions.get::<Permit>() {
         permit.mark_authenticated();
@@ -199,7 +195,9 @@ pub(super) async fn guard<N: AdminApi>(
     };
     cx.external_vhosts = cx.find_external_vhosts().await;
     let _memory = cx.read_body(options, &parts.method, body).await?;
-    // The body can take minutes to arrive; the user may have lost rights meanwhile.
+    // The body can take minutes to arrive; the user may have lost rights meanwhile, and the node
+    // its lease.
+    admission::admit(&*cx.node, &template, &parts).await?;
     cx.state = cx.node.state();
     let user = cx.user.refreshed(&cx.state).filter(|user| {
         user.is_management() && user.expires_at_ms().is_none_or(|at_ms| now_ms() < at_ms)

@@ -41,7 +41,6 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
         Route::new(Access::VhostPermission, routes!(publish)).body(BodyKind::Message),
         Route::new(Access::VhostPermission, routes!(get)),
         Route::new(Access::Administrator, routes!(peek))
-            .messaging()
             .alias("/queues/{vhost}/{name}/peek/{position}"),
     ]
 }

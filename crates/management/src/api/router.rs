@@ -39,7 +39,6 @@ pub(super) struct RouteOptions {
     pub(super) access: Access,
     pub(super) body: BodyKind,
     pub(super) is_probe: bool,
-    pub(super) is_messaging: bool,
 }
 
 /// Selects the size limits and the accepted formats of a request body.
@@ -55,9 +54,7 @@ pub(super) enum BodyKind {
 impl<N> Route<N> {
     /// Creates a route from `routes!` with a single handler.
     pub(super) fn new(access: Access, handler: UtoipaMethodRouter<Api<N>>) -> Self {
-        let is_messaging = access == Access::VhostPermission;
-        let options =
-            RouteOptions { access, body: BodyKind::Object, is_probe: false, is_messaging };
+        let options = RouteOptions { access, body: BodyKind::Object, is_probe: false };
         Self { handler, aliases: Vec::new(), options, is_documented: true }
     }
 
@@ -74,12 +71,6 @@ impl<N> Route<N> {
     /// Fails with 503, before authentication, while the runtime that serves clients is stalled.
     pub(super) fn probe(self) -> Self {
         Self { options: RouteOptions { is_probe: true, ..self.options }, ..self }
-    }
-
-    /// Fails with 503, before authentication, while the node admits no messaging clients. The
-    /// control socket is exempt. [`Access::VhostPermission`] implies this.
-    pub(super) fn messaging(self) -> Self {
-        Self { options: RouteOptions { is_messaging: true, ..self.options }, ..self }
     }
 
     /// Omits a route that always fails from the API description.

@@ -136,19 +136,3 @@ async fn get_response_size_is_bounded() {
     let response = api.post("queues/%2F/q/get", get_body(5, "ack_requeue_true")).await;
     assert_eq!(response.json.as_array().unwrap().len(), 2);
 }
-
-#[tokio::test]
-async fn node_that_admits_no_clients_serves_diagnostics_but_no_messages() {
-    let api = with_messages(&["one"]).await;
-    api.node.lose_majority();
-    let statuses = [
-        api.post("exchanges/%2F/amq.default/publish", publish_body("two")).await.status,
-        api.post("queues/%2F/q/get", get_body(1, "ack_requeue_true")).await.status,
-        api.post("moves/%2F", json!({"source": "q", "replay": true})).await.status,
-        api.get("queues/%2F/q/messages").await.status,
-        api.get("queues/%2F/q/peek/1").await.status,
-        api.get("backup/queues/1").await.status,
-    ];
-    assert_eq!(statuses, [503; 6]);
-    assert_eq!(api.get("queues/%2F/q").await.status, 200);
-}

@@ -1,6 +1,7 @@
 //! The methods and access of every route, and the API description.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use axum::body::Body;
 use serde_json::{Value, json};
@@ -57,6 +58,63 @@ async fn every_route_enforces_its_access() {
             assert_eq!(statuses, expected, "{method} {path}");
         }
     }
+}
+
+#[tokio::test]
+async fn node_that_admits_no_clients_serves_only_diagnostics() {
+    let (api, mut served) = (test_api(), Vec::new());
+    api.node.lose_majority();
+    for (method, path, _) in expected_routes() {
+        // Without credentials, only the admission can cause a 503, as no handler runs.
+        let response = api.anonymous().send(method, &example_path(path), &[], String::new()).await;
+        let is_refused = response.status == 503;
+        if is_refused {
+            let response = api.send(method, &example_path(path), &[], String::new()).await;
+            assert_eq!(response.refusal(), (503, "no majority of the cluster is reachable"));
+        }
+        if path.starts_with("/health/checks/") {
+            assert!(method == "GET" && !is_refused, "{method} {path}");
+        } else if !is_refused {
+            served.push(format!("{method} {path}"));
+        }
+    }
+    let expected = [
+        "GET /activation",
+        "GET /activation/{journal}",
+        "GET /auth",
+        "GET /healthchecks/node",
+        "GET /healthchecks/node/{node}",
+        "GET /journals",
+        "GET /journals/{name}",
+        "POST /login",
+        "DELETE /login",
+        "GET /nodes",
+        "GET /nodes/{node}",
+        "GET /nodes/{node}/stop-check",
+        "GET /overview",
+        "GET /problems",
+        "GET /queues",
+        "GET /queues/quorum/{vhost}/{name}/plan",
+        "GET /queues/quorum/{vhost}/{name}/status",
+        "GET /queues/{vhost}",
+        "GET /queues/{vhost}/{name}",
+        "GET /reconciliation",
+        "GET /replicas",
+        "GET /version",
+        "GET /whoami",
+    ];
+    assert_eq!(served, expected);
+}
+
+#[tokio::test]
+async fn request_is_refused_if_the_node_is_cut_off_while_its_body_arrives() {
+    let api = test_api();
+    let node = Arc::clone(&api.node);
+    let body = Body::from_stream(futures_util::stream::once(async move {
+        node.lose_majority();
+        std::io::Result::Ok("{}")
+    }));
+    assert_eq!(api.send_body("DELETE", "connections/username/guest", &[], body).await.status, 503);
 }
 
 #[tokio::test]

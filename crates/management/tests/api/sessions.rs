@@ -35,6 +35,15 @@ async fn session_user(api: &TestApi, cookie: &str) -> Option<String> {
 }
 
 #[tokio::test]
+async fn session_on_a_node_that_admits_no_clients_gives_only_diagnostics() {
+    let api = test_api().anonymous();
+    api.node.lose_majority();
+    let cookie = log_in(&api, "guest", "guest").await;
+    assert_eq!(session_user(&api, &cookie).await.as_deref(), Some("guest"));
+    assert_eq!(api.fetch("GET", "/api/users", &[("cookie", &cookie), SCRIPTED]).await.status, 503);
+}
+
+#[tokio::test]
 async fn login_sets_a_cookie_and_logout_clears_it() {
     let api = test_api().anonymous();
     let form = || "username=guest&password=guest".to_owned();

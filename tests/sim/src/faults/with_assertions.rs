@@ -207,18 +207,18 @@ pub(super) async fn interrupt_promotion(operator: &Operator) -> bool {
 /// although its metadata store has missed both changes and no peer can tell it about them.
 async fn restart_readded_member(operator: &Operator, node: usize) {
     let (path, name) = ("queues/quorum/%2F/flow0.0.0", node_name(node));
-    // The API does not show a member's stream, so this exchange tells the two records apart.
-    let marker = format!("exchanges/%2F/removed{}", world::now());
+    // The API does not show a member's stream, so the cluster name tells the two records apart.
+    let marker = format!("removed{}", world::now());
     host(node).is_store_hung.set(true);
     operator.apply("DELETE", &format!("{path}/replicas/delete"), json!({"node": name})).await;
-    operator.apply("PUT", &marker, json!({"type": "fanout", "durable": true})).await;
+    operator.apply("PUT", "cluster-name", json!({"name": marker})).await;
     operator.apply("POST", &format!("{path}/replicas/add"), json!({"node": name})).await;
     host(node).cut_power().await;
     host(node).is_store_hung.set(false);
     let restart = async {
         operator.start(node);
         eventually("restart with the new member", async || {
-            http::get(node, &marker).await?;
+            ensure!(http::get(node, "overview").await?["cluster_name"] == marker.as_str());
             let members = http::get(node, &format!("{path}/status")).await?.to_string();
             ensure!(members.contains(&name), "{members}");
             Ok(())
