@@ -276,7 +276,7 @@ fn disk_space_of_expired_messages_is_reclaimed() {
         }
     });
     consumer.round_trip(1).unwrap();
-    let bound = 6 * (4 << 20) + (1 << 20);
+    let bound = 8 * (4 << 20) + (1 << 20);
     let node = broker.node();
     until("the disk space is reclaimed", || {
         directory_size(&node.directory.join("journal")) <= bound

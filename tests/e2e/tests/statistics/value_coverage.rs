@@ -364,7 +364,11 @@ fn exercise_outages(cluster: &mut Cluster, audit: &mut Audit) {
     client.round_trip(1).unwrap();
     audit.await_change(
         cluster,
-        &["check.journals-are-served", "check.quorum-queues-without-elected-leaders"],
+        &[
+            "check.journals-are-served",
+            "check.quorum-queues-without-elected-leaders",
+            "journal.here.reason",
+        ],
     );
 
     cluster.node(2).set("memory.limit", "0");
