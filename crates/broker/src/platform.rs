@@ -30,7 +30,8 @@ pub enum ServiceState {
 /// Provides the key-value store, resource measurements and the service manager. The simulation has
 /// its own.
 pub trait Platform: Sync {
-    /// Opens or creates the key-value store in `directory`. Blocks.
+    /// Opens or creates the key-value store in `directory`. Succeeds on a full disk, where only
+    /// writes fail. Blocks.
     fn open_store(&self, directory: &Path) -> Result<Arc<dyn KvStore>, StoreError>;
 
     fn resource_limits(&self, config: &Config) -> ResourceLimits;

@@ -1,21 +1,96 @@
 //! The RocksDB implementation of [`KvStore`]. Holds the applied metadata and the
 //! sequence number up to which each queue had delivered at a clean shutdown.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use metadata::store::{KvStore, ScanVisitor, StoreError, WriteOp};
+use parking_lot::Mutex;
+
+/// Opening for writing flushes the write-ahead log and preallocates a new one. With less free space
+/// than this, it would fail halfway or take what the other files need.
+const MIN_FREE_BYTES: u64 = 4 << 20;
 
 /// A RocksDB store. Its unsynced write-ahead log makes batches atomic and survives a process crash.
 /// Writes lost to a power failure are replayed from the journal.
+///
+/// It can be opened and read on a full disk, and accepts writes again once there is space.
 #[derive(Debug)]
 pub struct RocksDbStore {
-    db: rocksdb::DB,
+    directory: PathBuf,
+    min_free_bytes: u64,
+    /// The writable handle. `None` after an error and while there is no space to open one.
+    db: Mutex<Option<rocksdb::DB>>,
 }
 
 impl RocksDbStore {
-    /// Opens or creates the store in a dedicated directory and locks the directory against other
-    /// processes. This call blocks.
+    /// Opens or creates the store in a dedicated directory, which is locked against other processes
+    /// while the store is writable. This call blocks.
     pub fn open(directory: &Path) -> Result<Self, StoreError> {
+        let (directory, db) = (directory.to_owned(), Mutex::default());
+        let store = Self { directory, min_free_bytes: MIN_FREE_BYTES, db };
+        *store.db.lock() = store.open_writable()?;
+        Ok(store)
+    }
+
+    /// Returns `None` if the disk lacks the space.
+    fn open_writable(&self) -> Result<Option<rocksdb::DB>, StoreError> {
+        let parent = self.directory.parent().unwrap_or(&self.directory);
+        let free_bytes = runtime::disk::current().free_bytes(parent);
+        if free_bytes.is_ok_and(|free| free < self.min_free_bytes) {
+            return Ok(None);
+        }
+        match rocksdb::DB::open(&Self::options(), &self.directory) {
+            Ok(db) => Ok(Some(db)),
+            Err(error) if is_disk_full(&error) => Ok(None),
+            Err(error) => Err(self.error("open", error)),
+        }
+    }
+
+    /// Runs `operation` on the writable handle, which is opened if necessary. Returns `None` if the
+    /// disk lacks the space for that.
+    fn with_writable<T>(
+        &self,
+        action: &str,
+        operation: impl FnOnce(&rocksdb::DB) -> Result<T, rocksdb::Error>,
+    ) -> Result<Option<T>, StoreError> {
+        let mut db = self.db.lock();
+        if db.is_none() {
+            *db = self.open_writable()?;
+        }
+        db.as_ref().map(operation).transpose().map_err(|error| {
+            // RocksDB aborts the process if it uses a file again after a failed write. Closing the
+            // handle also cancels the automatic recovery, which would resume with that file.
+            *db = None;
+            self.error(action, error)
+        })
+    }
+
+    fn modify(
+        &self,
+        action: &str,
+        operation: impl FnOnce(&rocksdb::DB) -> Result<(), rocksdb::Error>,
+    ) -> Result<(), StoreError> {
+        self.with_writable(action, operation)?.ok_or_else(|| self.error(action, "the disk is full"))
+    }
+
+    fn read<T>(
+        &self,
+        mut operation: impl FnMut(&rocksdb::DB) -> Result<T, rocksdb::Error>,
+    ) -> Result<T, StoreError> {
+        if let Some(value) = self.with_writable("read", &mut operation)? {
+            return Ok(value);
+        }
+        rocksdb::DB::open_for_read_only(&Self::options(), &self.directory, false)
+            .and_then(|db| operation(&db))
+            .map_err(|error| self.error("read", error))
+    }
+
+    fn error(&self, action: &str, cause: impl std::fmt::Display) -> StoreError {
+        let directory = self.directory.display();
+        StoreError { reason: format!("failed to {action} the metadata store {directory}: {cause}") }
+    }
+
+    fn options() -> rocksdb::Options {
         let mut options = rocksdb::Options::default();
         options.create_if_missing(true);
         options.set_compression_type(rocksdb::DBCompressionType::None);
@@ -38,15 +113,13 @@ impl RocksDbStore {
         options.set_keep_log_file_num(2);
         options.set_recycle_log_file_num(0);
         options.set_wal_recovery_mode(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords);
-        let context = format!("failed to open the metadata store {}", directory.display());
-        let db = rocksdb::DB::open(&options, directory).map_err(with_context(&context))?;
-        Ok(Self { db })
+        options
     }
 }
 
 impl KvStore for RocksDbStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        self.db.get(key).map_err(with_context("failed to read the metadata store"))
+        self.read(|db| db.get(key))
     }
 
     fn write(&self, batch: Vec<WriteOp>) -> Result<(), StoreError> {
@@ -59,30 +132,31 @@ impl KvStore for RocksDbStore {
         }
         let mut options = rocksdb::WriteOptions::default();
         options.set_sync(false);
-        self.db
-            .write_opt(writes, &options)
-            .map_err(with_context("failed to write to the metadata store"))
+        self.modify("write to", |db| db.write_opt(writes, &options))
     }
 
     fn scan(&self, prefix: &[u8], visit: &mut ScanVisitor<'_>) -> Result<(), StoreError> {
-        let mode = rocksdb::IteratorMode::From(prefix, rocksdb::Direction::Forward);
-        for entry in self.db.iterator(mode) {
-            let (key, value) = entry.map_err(with_context("failed to read the metadata store"))?;
-            if !key.starts_with(prefix) || !visit(&key, &value) {
-                break;
+        self.read(|db| {
+            let mode = rocksdb::IteratorMode::From(prefix, rocksdb::Direction::Forward);
+            for entry in db.iterator(mode) {
+                let (key, value) = entry?;
+                if !key.starts_with(prefix) || !visit(&key, &value) {
+                    break;
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     fn flush(&self) -> Result<(), StoreError> {
-        self.db.flush_wal(true).map_err(with_context("failed to flush the metadata store"))?;
-        self.db.flush().map_err(with_context("failed to flush the metadata store"))
+        self.modify("flush", |db| db.flush_wal(true).and_then(|()| db.flush()))
     }
 }
 
-fn with_context(context: &str) -> impl FnOnce(rocksdb::Error) -> StoreError {
-    move |error| StoreError { reason: format!("{context}: {error}") }
+/// RocksDB reports `ENOSPC` and `EDQUOT` only as text.
+fn is_disk_full(error: &rocksdb::Error) -> bool {
+    let message = error.to_string().to_lowercase();
+    message.contains("no space left on device") || message.contains("quota exceeded")
 }
 
 #[cfg(test)]

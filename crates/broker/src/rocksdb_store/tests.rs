@@ -90,6 +90,41 @@ fn rocksdb_persists_writes_and_locks_directory() {
 }
 
 #[test]
+fn rocksdb_is_reopened_after_a_failed_write() {
+    let directory = tempfile::tempdir().unwrap();
+    let kv = RocksDbStore::open(directory.path()).unwrap();
+    kv.put(b"before", b"1").unwrap();
+    // The flush starts a new write-ahead log under one of these names.
+    let logs = (1..20).map(|number| directory.path().join(format!("{number:06}.log")));
+    let obstacles: Vec<_> = logs.filter(|log| std::fs::create_dir(log).is_ok()).collect();
+    kv.flush().unwrap_err();
+    assert!(kv.db.lock().is_none(), "the failed handle is closed");
+    for obstacle in obstacles.iter().filter(|obstacle| obstacle.is_dir()) {
+        std::fs::remove_dir(obstacle).unwrap();
+    }
+    kv.put(b"after", b"3").unwrap();
+    let keys: Vec<_> = scan_entries(&kv, b"").into_iter().map(|(key, _)| key).collect();
+    assert_eq!(keys, [&b"after"[..], b"before"]);
+}
+
+#[test]
+fn rocksdb_is_read_only_until_there_is_space() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut kv = RocksDbStore::open(directory.path()).unwrap();
+    kv.put(b"k", b"old").unwrap();
+    (*kv.db.get_mut(), kv.min_free_bytes) = (None, u64::MAX);
+    let count_files = || std::fs::read_dir(directory.path()).unwrap().count();
+    let files = count_files();
+    let StoreError { reason } = kv.put(b"k", b"new").unwrap_err();
+    assert!(reason.ends_with("the disk is full"), "{reason}");
+    assert_eq!(scan_entries(&kv, b""), [(b"k".to_vec(), b"old".to_vec())]);
+    assert_eq!(count_files(), files);
+    kv.min_free_bytes = 0;
+    kv.put(b"k", b"new").unwrap();
+    assert_eq!(kv.get(b"k").unwrap().as_deref(), Some(&b"new"[..]));
+}
+
+#[test]
 fn state_round_trips_through_store() {
     let encode = |state: &State| {
         let mut bytes = bytes::BytesMut::new();

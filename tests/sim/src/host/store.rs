@@ -4,6 +4,7 @@
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use broker::config::Config;
 use broker::limits::ResourceLimits;
@@ -33,8 +34,8 @@ impl Platform for SimPlatform {
             entries: MemoryStore::new(),
             disk: disk::current(),
             directory: directory.into(),
+            is_writable: AtomicBool::new(false),
         };
-        store.disk.create_dir(directory).map_err(store_error)?;
         let read = |name| atomic_file::peek(&*store.disk, directory, name).map_err(store_error);
         match (read(TABLE)?, read(LOG)?.unwrap_or_default()) {
             (None, log) if log.is_empty() => {}
@@ -47,7 +48,12 @@ impl Platform for SimPlatform {
                 }
             }
         }
-        store.flush()?;
+        match store.open_writable() {
+            Err(error) if error.kind() != io::ErrorKind::StorageFull => {
+                return Err(store_error(error));
+            }
+            _ => {}
+        }
         Ok(Arc::new(store))
     }
 
@@ -70,11 +76,33 @@ struct Store {
     entries: MemoryStore,
     disk: Arc<dyn Disk>,
     directory: Box<Path>,
+    /// Whether the log exists and has no damaged end.
+    is_writable: AtomicBool,
 }
 
 impl Store {
     fn log(&self) -> io::Result<Arc<dyn disk::File>> {
         self.disk.open(&self.directory.join(LOG), disk::Access::Write)
+    }
+
+    fn open_writable(&self) -> io::Result<()> {
+        if self.is_writable.load(Ordering::Relaxed) { Ok(()) } else { self.write_table() }
+    }
+
+    fn write_table(&self) -> io::Result<()> {
+        let mut entries = Vec::new();
+        let scanned = self.scan(&[], &mut |key, value| {
+            entries.push(WriteOp::Put(key.into(), value.into()));
+            true
+        });
+        scanned.map_err(io::Error::other)?;
+        self.disk.create_dir(&self.directory)?;
+        // Replaying the whole log onto the new table is harmless, but replaying a part is not.
+        self.log().map_or(Ok(()), |log| log.sync())?;
+        atomic_file::replace(&*self.disk, &self.directory, TABLE, &encode(&entries))?;
+        atomic_file::replace(&*self.disk, &self.directory, LOG, &[])?;
+        self.is_writable.store(true, Ordering::Relaxed);
+        Ok(())
     }
 }
 
@@ -85,7 +113,8 @@ impl KvStore for Store {
 
     fn write(&self, batch: Vec<WriteOp>) -> Result<(), StoreError> {
         world::current().store_writer.set(world::current().blocking_caller.get());
-        self.log()
+        self.open_writable()
+            .and_then(|()| self.log())
             .and_then(|log| log.write_at(&encode(&batch), log.length()?))
             .map_err(store_error)?;
         self.entries.write(batch)
@@ -96,16 +125,7 @@ impl KvStore for Store {
     }
 
     fn flush(&self) -> Result<(), StoreError> {
-        let mut entries = Vec::new();
-        self.scan(&[], &mut |key, value| {
-            entries.push(WriteOp::Put(key.into(), value.into()));
-            true
-        })?;
-        // Replaying the whole log onto the new table is harmless, but replaying a part is not.
-        self.log().map_or(Ok(()), |log| log.sync()).map_err(store_error)?;
-        let replace = |name, bytes| atomic_file::replace(&*self.disk, &self.directory, name, bytes);
-        let table = encode(&entries);
-        replace(TABLE, &table).and_then(|()| replace(LOG, &[])).map_err(store_error)
+        self.write_table().map_err(store_error)
     }
 }
 
