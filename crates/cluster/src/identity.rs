@@ -15,14 +15,16 @@
 //!  resync                the journal has lost data, and its Raft logs must not be used
 //!  metadata-damaged      the metadata log must not be used
 //!  sole                  this node is the only member of the metadata group
+//!                        spaces up to the fixed length of the file
 //!  checksum 9a33…
 //! ```
 //!
-//! The file is replaced atomically and synced, so a boot number is never reused and peers can tell
+//! Every change is synced, so a boot number is never reused and peers can tell
 //! messages from different boots apart.
 //!
 //! Every change is written to `identity` and then to `identity.copy`, and the node acts on it only
 //! after both writes. Either file alone therefore has every boot and flag that was ever in effect.
+//! On a full disk, that allows them to be overwritten in place, one after the other.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -40,6 +42,9 @@ use tokio::sync::Mutex;
 /// Length of the boot history. A peer that was offline for all of these boots cannot distinguish
 /// this directory from a copy.
 const MAX_BOOT_NONCES: usize = 512;
+/// The length of the text before the checksum line. It has room for all nonces and flags, so that
+/// no change needs disk space.
+const BODY_BYTES: usize = MAX_BOOT_NONCES * "nonce 0123456789abcdef\n".len() + 256;
 
 /// A failure to read or write the identity file.
 #[derive(Debug, thiserror::Error)]
@@ -173,7 +178,9 @@ fn write(directory: &Path, identity: &NodeIdentity) -> Result<(), IdentityError>
 }
 
 fn write_file(directory: &Path, name: &str, identity: &NodeIdentity) -> Result<(), IdentityError> {
-    atomic_file::replace(&*disk::current(), directory, name, serialize(identity).as_bytes())
+    let mirror = if name == IDENTITY_FILE { IDENTITY_COPY_FILE } else { IDENTITY_FILE };
+    let text = serialize(identity);
+    atomic_file::replace_mirrored(&*disk::current(), directory, name, mirror, text.as_bytes())
         .map_err(|error| IdentityError::Io(directory.join(name), error))
 }
 
@@ -285,14 +292,14 @@ fn serialize(identity: &NodeIdentity) -> String {
         identity.sole_member.then(|| "sole".to_owned()),
     ];
     lines.extend(optional_lines.into_iter().flatten());
-    let body = lines.join("\n") + "\n";
+    let body = format!("{:width$}\n", lines.join("\n") + "\n", width = BODY_BYTES - 1);
     let checksum = crc32fast::hash(body.as_bytes());
     format!("{body}checksum {checksum:08x}\n")
 }
 
 fn parse(text: &str) -> Option<NodeIdentity> {
     parse_version(text)?;
-    let mut lines = verify_checksum(text)?.lines().skip(1).peekable();
+    let mut lines = verify_checksum(text)?.trim_end().lines().skip(1).peekable();
     let node = u64::from_str_radix(lines.next()?.strip_prefix("node ")?, 16).ok()?;
     let boot = lines.next()?.strip_prefix("boot ")?.parse().ok()?;
     let mut boot_nonces = Vec::new();
@@ -394,6 +401,25 @@ mod tests {
         assert_eq!(other.local, NodeBoot { node: renewed, boot: 1 });
         let other = tempfile::tempdir().expect("create temp dir");
         assert_ne!(begin_boot(other.path()).expect("first boot").local.node, first.node);
+    }
+
+    #[test]
+    fn file_has_a_fixed_length() {
+        let largest = NodeIdentity {
+            local: NodeBoot { node: NodeId(u64::MAX), boot: u64::MAX },
+            boot_nonces: vec![u64::MAX; MAX_BOOT_NONCES],
+            registered_index: 1,
+            superseded: true,
+            formed: true,
+            cluster_id: u64::MAX,
+            recovering: true,
+            journal: Some(u64::MAX),
+            resync: true,
+            metadata_damaged: true,
+            sole_member: true,
+        };
+        assert_eq!(serialize(&largest).len(), serialize(&NodeIdentity::generate()).len());
+        assert_eq!(parse(&serialize(&largest)), Some(largest));
     }
 
     #[test]

@@ -89,6 +89,31 @@ pub fn replace(disk: &dyn Disk, dir: &Path, name: &str, bytes: &[u8]) -> io::Res
     disk.sync_dir(dir)
 }
 
+/// Like [`replace`], but needs no disk space for a file of any size that keeps its length.
+///
+/// A power loss can then tear the file. The caller must detect that with a checksum, and fall back
+/// to `mirror`, a second copy in the same directory.
+pub fn replace_mirrored(
+    disk: &dyn Disk,
+    dir: &Path,
+    name: &str,
+    mirror: &str,
+    bytes: &[u8],
+) -> io::Result<()> {
+    let error = match replace(disk, dir, name, bytes) {
+        Err(error) if is_disk_full(&error) => error,
+        result => return result,
+    };
+    let open = |name: &str| disk.open(&dir.join(name), Access::Write).ok();
+    let file = open(name).filter(|file| file.length().ok() == Some(bytes.len() as u64));
+    let (file, mirror) = file.zip(open(mirror)).ok_or(error)?;
+    // An earlier process may have died before it synced the mirror.
+    mirror.sync()?;
+    disk.sync_dir(dir)?;
+    file.write_at(bytes, 0)?;
+    file.sync()
+}
+
 /// The lock file of a journal's directory, held by the process that uses it.
 pub fn lock_file(directory: &Path) -> PathBuf {
     directory.join(LOCK_FILE)
@@ -257,6 +282,37 @@ mod tests {
             let error = replace(&disk, test_dir(), NAME, &NEW[..new_length]).unwrap_err();
             assert_eq!((error.kind(), reopen(&disk)), (io::ErrorKind::StorageFull, Some(old)));
         }
+    }
+
+    #[test]
+    fn one_of_two_mirrored_files_survives_a_power_loss_on_a_full_disk() {
+        const MIRROR: &str = "mirror";
+        let (old, next) = ([b'o'; NEW.len()], [b'x'; NEW.len()]);
+        let (mut torn, mut completed) = (0, 0);
+        for step in 0..10 {
+            for seed in 0..SEEDS {
+                let disk = new_disk(seed, false);
+                replace(&disk, test_dir(), NAME, &NEW).unwrap();
+                replace(&disk, test_dir(), MIRROR, &old).unwrap();
+                disk.set_capacity(disk.used_bytes());
+                // The previous process died before it synced the mirror.
+                let mirror = disk.open(&test_dir().join(MIRROR), Access::Write).unwrap();
+                mirror.write_at(&NEW, 0).unwrap();
+                disk.fail_at(disk.steps() + step, Fault::Offline);
+                let result = replace_mirrored(&disk, test_dir(), NAME, MIRROR, &next);
+                assert!(result.is_ok() || disk.is_offline(), "step {step}: {result:?}");
+                disk.crash();
+                disk.clear_faults();
+                let found = reopen(&disk).unwrap();
+                assert!(found == next || result.is_err(), "step {step}, seed {seed}");
+                completed += u32::from(result.is_ok());
+                if found != next && found != NEW {
+                    torn += 1;
+                    assert_eq!(peek(&disk, test_dir(), MIRROR).unwrap().unwrap(), NEW);
+                }
+            }
+        }
+        assert!(torn > 0 && completed > 0, "{torn} torn, {completed} completed");
     }
 
     #[test]
