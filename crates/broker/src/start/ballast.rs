@@ -1,7 +1,6 @@
-//! A file that holds disk space for the next start, which writes the identity and opens RocksDB.
+//! A file that holds disk space for a start that cannot do with overwriting files in place.
 //!
-//! Without it, a node on a full disk could not start, and so could not deliver the messages that
-//! fill the disk.
+//! Such a start records a data loss, recreates a file or runs on a copy-on-write file system.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,7 +9,6 @@ use std::time::Duration;
 use journal::disk::{self, Access, Disk};
 
 const FILE: &str = "ballast";
-/// Twice the write buffer of the metadata store, which RocksDB may flush when it opens.
 const BYTES: u64 = 2 << 20;
 /// The file grows in steps of this size, and leaves at least as much for other small files.
 const BLOCK_BYTES: u64 = 128 << 10;
@@ -54,7 +52,9 @@ fn restore(disk: &dyn Disk, directory: &Path) {
             (existing.map_or_else(|| disk.create(&path), Ok)?, vec![0_u8; 128 << 10]);
         rand::fill(&mut block[..]);
         let end = BYTES.min(length.saturating_add(blocks * BLOCK_BYTES));
-        (length..end).step_by(block.len()).try_for_each(|offset| file.write_at(&block, offset))
+        (length..end).step_by(block.len()).try_for_each(|offset| file.write_at(&block, offset))?;
+        file.sync()?;
+        disk.sync_dir(directory)
     };
     if let Err(error) = write() {
         tracing::warn!(
@@ -75,6 +75,7 @@ mod tests {
         let (disk, directory) = (SimDisk::new(0), Path::new("/data"));
         disk.create_dir(directory).unwrap();
         restore(&disk, directory);
+        disk.crash();
         release_if_needed(&disk, directory);
         assert_eq!(disk.used_bytes(), BYTES, "a start with enough space keeps the file");
 
