@@ -206,6 +206,7 @@ fn node_that_missed_a_binding_is_not_ready_and_confirms_nothing_for_it() {
     cluster.kill(2);
     cluster.spawn(2);
     until("the node waits", || cluster.node(2).log().contains("accepting no clients"));
+    until("the node responds", || cluster.api(2).request("GET", "/api/version", None).is_ok());
     assert!(!cluster.node(2).accepts_amqp());
     assert_eq!(publish_over_http(&cluster), 503);
     cluster.rejoin(2);

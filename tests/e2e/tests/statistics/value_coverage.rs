@@ -131,11 +131,14 @@ impl Audit {
         }
     }
 
-    /// Observes until each of `names` has had two values.
+    /// Observes until each of `names` has had two values, or is a text that has appeared.
     fn await_change(&mut self, cluster: &Cluster, names: &[&str]) {
         until(&format!("{names:?} change"), || {
             self.observe(cluster);
-            names.iter().all(|name| self.values.get(*name).is_some_and(|values| values.len() > 1))
+            names.iter().all(|name| {
+                self.populated.contains(*name)
+                    || self.values.get(*name).is_some_and(|values| values.len() > 1)
+            })
         });
     }
 
