@@ -195,9 +195,6 @@ impl Operator {
             }
         }
         let node = pick(&self.nodes());
-        for check in ["journals-are-served", "journals-are-in-sync"] {
-            health_check(node, check).await?;
-        }
         // The reconciler does not use the last node to reach an even size.
         let target = self.plan.group_size.min((self.size.get() - 1) | 1);
         for queue in self.quorum_queues(node).await? {
@@ -213,6 +210,10 @@ impl Operator {
             );
         }
         tracing::info!("the cluster is healthy at {} ms", world::now());
+        // Last, because a failback leaves the pair with one current copy for a moment.
+        for check in ["journals-are-served", "journals-are-in-sync"] {
+            health_check(node, check).await?;
+        }
         Ok(())
     }
 
