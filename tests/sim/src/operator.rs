@@ -209,11 +209,11 @@ impl Operator {
                 "{queue} is degraded: {status}"
             );
         }
-        tracing::info!("the cluster is healthy at {} ms", world::now());
         // Last, because a failback leaves the pair with one current copy for a moment.
         for check in ["journals-are-served", "journals-are-in-sync"] {
             health_check(node, check).await?;
         }
+        tracing::info!("the cluster is healthy at {} ms", world::now());
         Ok(())
     }
 

@@ -162,6 +162,15 @@ impl<'a> Round<'a> {
         };
         tracing::info!(used = ?used_bytes(operator), "{remedy:?} after filling {}", self.name);
         self.free(remedy).await;
+        if remedy == Remedy::Consume && self.cause.is_fan_out() {
+            // Copies whose confirm was lost are forwarded again after the consumers have left.
+            eventually("consume the repeated copies", async || {
+                sleep(Duration::from_secs(5)).await;
+                self.free(remedy).await;
+                health_check(operator.intact_node(), "alarms").await
+            })
+            .await;
+        }
         for (node, bytes) in capacities.into_iter().enumerate() {
             host(node).disk.borrow().set_capacity(bytes);
         }
