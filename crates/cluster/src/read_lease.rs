@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use metadata::command::Command;
 use metadata::refusal::Refusal;
 use model::id::NodeId;
 use model::time::Millis;
@@ -27,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 pub use self::table::Change;
 use self::table::{Grant, LEASE, Renewal, Table};
+use crate::proposal::Proposal;
 use crate::{Cluster, METADATA_GROUP, channel};
 
 const RENEWAL_INTERVAL: Duration = Duration::from_millis(500);
@@ -149,9 +151,7 @@ impl Cluster {
     /// lease within five seconds or has lost the majority.
     pub async fn admit_client(&self) -> Result<(), Refusal> {
         let deadline = Instant::now() + LOGIN_TIMEOUT;
-        while !self.read_lease().is_valid()
-            && !is_in_every_majority(self.local.node, &self.host.voters(METADATA_GROUP))
-        {
+        while !self.read_lease().is_valid() && !self.has_all_access_changes().await {
             if Instant::now() >= deadline || self.metadata_group.proposer.has_lost_majority() {
                 return Err(Refusal::unavailable(format!(
                     "node '{}' cannot confirm its users and permissions with a majority of the \
@@ -162,6 +162,20 @@ impl Cluster {
             sleep(RETRY_INTERVAL).await;
         }
         Ok(())
+    }
+
+    /// Returns whether the local log proves that every completed change of users and permissions
+    /// has been applied here.
+    async fn has_all_access_changes(&self) -> bool {
+        let local = self.local.node;
+        let applied = self.read_lease().table.borrow().applied;
+        if !is_in_every_majority(local, &self.host.voters(METADATA_GROUP)) {
+            return false;
+        }
+        let unapplied = self.host.proposals_after(METADATA_GROUP, applied).await;
+        unapplied.is_ok_and(|proposals| {
+            !proposals.into_iter().any(|proposal| may_have_changed_access(local, proposal))
+        })
     }
 
     /// Keeps this node's lease valid until the node stops.
@@ -242,4 +256,24 @@ impl Cluster {
 /// Returns whether `voters` can commit nothing without `node`.
 fn is_in_every_majority(node: NodeId, voters: &[NodeId]) -> bool {
     voters.len() <= 2 && voters.contains(&node)
+}
+
+/// Returns whether a proposal that `local` has stored but not applied may be a completed change of
+/// users or permissions. A node applies its own proposals before they complete.
+fn may_have_changed_access(local: NodeId, proposal: Bytes) -> bool {
+    let Ok(Proposal { sender, commands, .. }) = Proposal::decode(proposal) else { return true };
+    let changes_access = |command| {
+        matches!(
+            command,
+            Command::PutUser(_)
+                | Command::DeleteUser { .. }
+                | Command::PutPermission(_)
+                | Command::DeletePermission { .. }
+                | Command::PutTopicPermission(_)
+                | Command::DeleteTopicPermission { .. }
+                | Command::DeleteVhost { .. }
+        )
+    };
+    sender.node != local
+        && commands.iter().any(|command| Command::decode(command).is_ok_and(changes_access))
 }

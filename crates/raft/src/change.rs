@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use model::id::NodeId;
 use openraft::errors::{ClientWriteError, RaftError};
 use openraft::raft::linearizable_read::LinearizerOption;
@@ -14,7 +15,7 @@ use openraft::{ChangeMembers, ReadPolicy};
 use crate::api::Role;
 use crate::group::GroupId;
 use crate::host::{Group, GroupError, Host, HostShared};
-use crate::types::{Types, is_joint};
+use crate::types::{Payload, Types, is_joint};
 
 /// Time allowed for a new leader to emerge after a transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -147,6 +148,23 @@ impl Host {
         let timed_out = "timed out waiting for a majority to confirm leadership";
         let read = read.map_err(|_| GroupError::refused(timed_out))?;
         Ok(read.map_err(GroupError::refused)?.log_id().index)
+    }
+
+    /// Returns the proposals in the local log after `index`, whether or not they are committed.
+    ///
+    /// # Errors
+    /// Fails if they cannot be read, or if a snapshot has replaced any of them.
+    pub async fn proposals_after(&self, id: GroupId, index: u64) -> Result<Vec<Bytes>, GroupError> {
+        let log = &self.group(id)?.log;
+        let entries = log.read(index + 1..u64::MAX, u64::MAX).await.map_err(GroupError::refused)?;
+        if log.purged().is_some_and(|purged| purged.index > index) {
+            return Err(GroupError::refused("a snapshot has replaced the entries"));
+        }
+        let proposals = entries.into_iter().filter_map(|entry| match entry.payload {
+            Payload::Normal(data) => Some(data.bytes().clone()),
+            Payload::Blank | Payload::Membership(_) => None,
+        });
+        Ok(proposals.collect())
     }
 
     /// Takes a snapshot and purges the log entries that are no longer needed.

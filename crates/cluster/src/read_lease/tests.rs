@@ -182,3 +182,19 @@ fn messages_match_golden() {
         Grant::decode(&bytes).unwrap()
     });
 }
+
+#[test]
+fn only_access_changes_from_other_nodes_cast_doubt_on_a_login() {
+    let [local, other, _] = NODES;
+    let revocation = Command::DeleteUser { name: "u".into() };
+    for (node, command, expected) in [
+        (other, &revocation, true),
+        (local, &revocation, false),
+        (other, &Command::barrier(), false),
+    ] {
+        let sender = model::sequencing::NodeBoot { node, boot: 1 };
+        let commands = vec![Bytes::new(), command.encode()];
+        let proposal = Proposal { sender, first_seq: 1, commands }.encode();
+        assert_eq!(may_have_changed_access(local, proposal), expected, "{node:?}: {command:?}");
+    }
+}

@@ -251,6 +251,9 @@ async fn read_index_requires_leader_with_majority() {
     (0..10).for_each(|number| cluster.propose(leader, payload(number)));
     let index = cluster.host(leader).read_index(GROUP).await.unwrap();
     assert!(cluster.recorded(leader).last >= Some(index));
+    let last = cluster.host(leader).status(GROUP).unwrap().last.unwrap();
+    let proposals = cluster.host(leader).proposals_after(GROUP, last - 2).await.unwrap();
+    assert_eq!(proposals, [payload(8), payload(9)]);
     assert!(cluster.host(node(2)).read_index(GROUP).await.is_err());
     cluster.net.disconnect(leader, node(2));
     cluster.net.disconnect(leader, node(3));
