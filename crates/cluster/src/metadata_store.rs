@@ -264,7 +264,7 @@ impl MetadataStore {
         command: Command,
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
         let (command, encoded) = self.prepare(&self.state(), command)?;
-        self.local_node.allowance.charge(&self.state(), &command, encoded.len() as u64)?;
+        self.local_node.allowance.charge(&self.state(), &command)?;
         let was_durable = needs_sync(&self.state(), &command);
         let outcome = self.local_node.proposer.submit(encoded, must_apply(&command)).await?;
         // Another connection may have declared the affected object in the meantime.

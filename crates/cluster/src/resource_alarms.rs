@@ -31,6 +31,8 @@ struct AlarmSources {
     remote: BTreeMap<NodeId, Alarms>,
     /// The peers whose journal was full in their last report, even if they are now disconnected.
     full_peers: BTreeSet<NodeId>,
+    /// The number of times that the last disk alarm in the cluster has cleared.
+    disk_recoveries: u64,
 }
 
 impl ResourceAlarms {
@@ -55,6 +57,12 @@ impl ResourceAlarms {
     /// Returns the alarms that are raised on any node.
     pub(crate) fn combined(&self) -> Alarms {
         self.sources.lock().combined()
+    }
+
+    /// If a journal is full, returns a number that stays the same until all disk alarms clear.
+    pub(crate) fn full_disk_episode(&self) -> Option<u64> {
+        let sources = self.sources.lock();
+        sources.combined().journal_full.then_some(sources.disk_recoveries)
     }
 
     /// Returns the nodes whose journal is full, or was when they disconnected.
@@ -104,7 +112,9 @@ impl ResourceAlarms {
 
     fn update(&self, update: impl FnOnce(&mut AlarmSources)) {
         let mut sources = self.sources.lock();
+        let had_disk_alarm = sources.combined().disk;
         update(&mut sources);
+        sources.disk_recoveries += u64::from(had_disk_alarm && !sources.combined().disk);
         let (local, reason) = (sources.local(), sources.combined().reason());
         self.blocked.store(reason.is_some(), Ordering::Release);
         self.reason.send_if_modified(|old| std::mem::replace(old, reason) != reason);
