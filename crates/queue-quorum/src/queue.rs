@@ -451,9 +451,7 @@ impl QuorumQueue {
     /// Limits the publishes in flight, so that they still fit if a journal becomes full.
     fn update_send_window(&mut self, cx: &ShardContext) {
         let window = if self.lacks_space() {
-            if cx.cluster.has_alarm() {
-                self.proxy.client.on_disk_full(cx.now);
-            }
+            self.restart_publish_timeout(cx);
             self.window_on_full_journal(cx)
         } else {
             self.admission = None;
@@ -464,6 +462,13 @@ impl QuorumQueue {
             share.max(budget.capacity() / MIN_WINDOW_DIVISOR)
         };
         self.proxy.client.set_send_window(usize::try_from(window).unwrap_or(usize::MAX));
+    }
+
+    /// Publishes wait for disk space as long as their publishers are blocked.
+    fn restart_publish_timeout(&mut self, cx: &ShardContext) {
+        if cx.cluster.has_alarm() && self.lacks_space() {
+            self.proxy.client.on_disk_full(cx.now);
+        }
     }
 
     /// Holds all publishes, unless the queue's consumers are waiting for forwarded messages. Only
@@ -510,6 +515,7 @@ impl QuorumQueue {
             self.reconnect_deadlines.remove(&node);
             self.on_node_lost(node);
         }
+        self.restart_publish_timeout(cx);
         self.proxy.tick(cx);
     }
 

@@ -290,16 +290,22 @@ async fn corrupt_bodies_are_fetched_from_another_replica() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishes_time_out_without_majority() {
-    let cluster = TestCluster::new(3);
-    cluster.declare(QUEUE).await;
-    publish(&cluster.nodes()[0], 0..5).await;
-    cluster.kill(cluster.nodes()[1].local.node).await;
-    cluster.kill(cluster.nodes()[2].local.node).await;
-    let client = cluster.nodes()[0].client();
-    client.publish(QUEUE, 5, b"5");
-    let events = client.events(1).await;
+async fn publishes_time_out_without_majority_unless_they_wait_for_space() {
+    let (full, other) = (TestCluster::new(3), TestCluster::new(3));
+    let mut clients = Vec::new();
+    for cluster in [&full, &other] {
+        cluster.declare(QUEUE).await;
+        publish(&cluster.nodes()[0], 0..5).await;
+        cluster.kill(cluster.nodes()[1].local.node).await;
+        cluster.kill(cluster.nodes()[2].local.node).await;
+        let client = cluster.nodes()[0].client();
+        client.publish(QUEUE, 5, b"5");
+        clients.push(client);
+    }
+    full.report_full_journal(full.nodes()[0].local.node);
+    let events = clients[1].events(1).await;
     assert!(matches!(events[..], [Event::Confirmed { number: 5, accepted: false, .. }]));
+    assert!(clients[0].drain_events().await.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -79,6 +79,8 @@ struct Network {
     links: Mutex<BTreeMap<(NodeId, NodeId), mpsc::UnboundedSender<Packet>>>,
     /// Bytes of Raft traffic and fetched bodies sent to each node.
     received_bytes: Mutex<BTreeMap<NodeId, usize>>,
+    /// The nodes that report a full journal.
+    full_journals: Mutex<BTreeSet<NodeId>>,
 }
 
 impl Network {
@@ -171,7 +173,7 @@ impl std::fmt::Debug for TestClusterHandle {
 
 impl ClusterStatus for TestClusterHandle {
     fn has_alarm(&self) -> bool {
-        false
+        !self.full_journals().is_empty()
     }
 
     fn has_current_metadata(&self) -> bool {
@@ -220,7 +222,7 @@ impl ReplicaHost for TestClusterHandle {
     }
 
     fn full_journals(&self) -> BTreeSet<NodeId> {
-        BTreeSet::new()
+        self.network.full_journals.lock().clone()
     }
 
     fn send_budget(&self) -> &memory_budget::Pool {
@@ -396,6 +398,10 @@ impl TestCluster {
             }
         }
         cluster
+    }
+
+    pub(super) fn report_full_journal(&self, node: NodeId) {
+        self.network.full_journals.lock().insert(node);
     }
 
     pub(super) fn nodes(&self) -> &[TestNode] {
