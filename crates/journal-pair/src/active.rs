@@ -236,7 +236,7 @@ impl ActiveJournal {
         let journal = state.journal_by_uid(&self.uid.to_string());
         self.drop_orphaned_streams(
             &state,
-            journal.map_or(Some(u64::MAX), |journal| journal.adopted_at),
+            journal.map_or(Some(u64::MAX), |journal| journal.last_adopted_queue),
         );
         let cluster = Arc::new(PairClusterHandle {
             inner: Arc::clone(&cx.cluster),
@@ -271,12 +271,12 @@ impl ActiveJournal {
 
     /// Drops the messages of queues that were deleted while no node served the journal. `state` must
     /// include the command that started the term.
-    fn drop_orphaned_streams(&mut self, state: &State, adopted_at: Option<u64>) {
+    fn drop_orphaned_streams(&mut self, state: &State, last_adopted_queue: Option<u64>) {
         // An interrupted move leaves records of a queue that still exists in the node's journal.
         let (unknown, deleted): (Vec<_>, Vec<_>) = std::mem::take(&mut self.orphaned)
             .into_iter()
             .filter(|stream| state.queue_by_id(QueueId(stream.0)).is_none())
-            .partition(|stream| Some(stream.0) <= adopted_at);
+            .partition(|stream| Some(stream.0) <= last_adopted_queue);
         let uid = self.uid;
         if !unknown.is_empty() {
             tracing::warn!(
@@ -368,7 +368,7 @@ mod tests {
             payload: Payload::Bytes(Bytes::from_static(b"x")),
         }]);
         journal.close().unwrap();
-        for (adopted_at, is_dropped) in [(1500, false), (1499, true)] {
+        for (last_adopted_queue, is_dropped) in [(1500, false), (1499, true)] {
             let (deadline, driver) =
                 (Arc::<LeaseDeadline>::default(), tokio::sync::mpsc::unbounded_channel().0);
             deadline.set_unlimited();
@@ -376,9 +376,9 @@ mod tests {
                 ActiveJournal::open(&cx, uid, &name, &dir, &io, Arc::clone(&deadline), driver)
                     .unwrap();
             active.replicated.set_gate(ConfirmGate::LocalOnly);
-            active.drop_orphaned_streams(&cx.metadata.state(), Some(adopted_at));
+            active.drop_orphaned_streams(&cx.metadata.state(), Some(last_adopted_queue));
             active.close(&name, &cx.pairs).await;
-            assert_eq!(dir.inspect().unwrap().vacant, is_dropped, "{adopted_at}");
+            assert_eq!(dir.inspect().unwrap().vacant, is_dropped, "{last_adopted_queue}");
         }
     }
 }

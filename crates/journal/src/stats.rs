@@ -22,7 +22,7 @@ pub struct Stats {
     /// Operations submitted but not yet durable.
     pub pending_ops: u64,
     /// Bulk and log puts waiting for disk space.
-    pub blocked_bulk_puts: u64,
+    pub blocked_puts: u64,
     /// Reserved puts waiting for disk space, plus later operations on their streams.
     pub blocked_reserved_ops: u64,
     /// fdatasync calls of the writer.

@@ -910,7 +910,7 @@ impl Writer {
 
     fn publish_stats(&mut self) {
         let mut stats = self.stats.lock();
-        stats.blocked_bulk_puts = self.blocked_puts.iter().map(|puts| puts.len() as u64).sum();
+        stats.blocked_puts = self.blocked_puts.iter().map(|puts| puts.len() as u64).sum();
         stats.blocked_reserved_ops = self.blocked_reserved.len() as u64;
         stats.full = self.reclaim.is_full();
         stats.failed |= self.failed;

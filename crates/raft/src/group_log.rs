@@ -53,6 +53,10 @@ pub(crate) struct SharedStorage {
     pub(crate) limits: LogLimits,
 }
 
+/// [`LogLimits::reserve_bytes`] is this fraction of a segment. The reserve takes no record above a
+/// quarter of a segment.
+pub(crate) const RESERVE_DIVISOR: u64 = 5;
+
 /// Snapshot thresholds and log retention; see [`Options`](crate::host::Options).
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct LogLimits {

@@ -22,7 +22,7 @@ use crate::api::{Role, StateMachine, Transport};
 use crate::bootstrap;
 use crate::cache_budget::EntryCacheBudget;
 use crate::group::{GroupAddress, GroupId};
-use crate::group_log::{GroupLog, LogLimits, SharedStorage};
+use crate::group_log::{GroupLog, LogLimits, RESERVE_DIVISOR, SharedStorage};
 use crate::hibernation::policy::HibernationPolicy;
 use crate::hibernation::{self, HibernationState};
 use crate::inbox::{Inbox, SessionOrigin};
@@ -236,8 +236,7 @@ impl Host {
             snapshot_bytes: options.snapshot_bytes,
             retain_entries: options.retain_entries,
             retain_bytes: options.retain_bytes,
-            // The reserve takes no record above a quarter of a segment.
-            reserve_bytes: options.segment_bytes / 5,
+            reserve_bytes: options.segment_bytes / RESERVE_DIVISOR,
         };
         let budget = Arc::new(EntryCacheBudget::new(options.entry_cache_bytes));
         let storage = SharedStorage { log, watermark, budget, limits };

@@ -220,7 +220,7 @@ impl Fixture {
                 paired: true,
                 active: None,
                 term: 0,
-                adopted_at: None,
+                last_adopted_queue: None,
             }),
             uid,
             local_state,

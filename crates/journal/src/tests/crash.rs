@@ -418,7 +418,7 @@ fn run(seed: u64, segments: Option<u64>, boots: u64) -> Coverage {
         coverage.relocated += stats.relocated_records;
         coverage.tombstone_rewrites += stats.tombstone_rewrites;
         coverage.recycled += stats.recycled_segments;
-        coverage.blocked_bulk += stats.blocked_bulk_puts;
+        coverage.blocked_bulk += stats.blocked_puts;
         coverage.blocked_reserved += std::mem::take(&mut sim.blocked_reserved);
         coverage.reserved_ahead += u64::from(std::mem::take(&mut sim.reserved_ahead));
         if let Err(before) = outcome {

@@ -165,13 +165,13 @@ fn full_disk_blocks_puts_but_not_releases() {
     assert!(journal.is_full() && stats.full, "{stats:?}");
     let durable_lsn = journal.durable().0;
     assert!(durable_lsn > 100 && durable_lsn < 300, "{durable_lsn}");
-    assert_eq!(stats.blocked_bulk_puts, 600 - durable_lsn);
+    assert_eq!(stats.blocked_puts, 600 - durable_lsn);
     assert!(stats.segments_free >= 2, "the reserve should be intact: {stats:?}");
     // Cancel blocked puts, release a written record and update the metadata of a blocked put.
     journal.submit(vec![release(1, 400, 499), release(1, 1, 1), update_meta(1, 600, b"noted")]);
     now = journal.run_until_idle(now, 5).unwrap();
     assert!(matches!(read(&journal, 1, 1), Err(ReadError::Missing)));
-    assert_eq!(journal.stats().blocked_bulk_puts, 500 - durable_lsn);
+    assert_eq!(journal.stats().blocked_puts, 500 - durable_lsn);
     assert_eq!(journal.durable().0, durable_lsn, "the watermark must not pass blocked puts");
     // Releases free enough space without any added capacity.
     let mut released = 1;

@@ -31,7 +31,7 @@ pub struct Journal {
     /// The last queue ID that was in use when the journal was adopted. The journal may hold queues
     /// up to this ID that the metadata has never known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub adopted_at: Option<u64>,
+    pub last_adopted_queue: Option<u64>,
 }
 
 /// The boot of the node that serves a journal.

@@ -89,8 +89,16 @@ impl State {
             self.put_new_register(&uid, node.0, incarnation, out);
         }
         out.created = true;
-        let journal =
-            Journal { name, uid, node, backup, paired, active: None, term: 0, adopted_at: None };
+        let journal = Journal {
+            name,
+            uid,
+            node,
+            backup,
+            paired,
+            active: None,
+            term: 0,
+            last_adopted_queue: None,
+        };
         self.put_journal(journal, out);
         Ok(())
     }
@@ -162,9 +170,9 @@ impl State {
         out.created = true;
         out.routes_changed = true;
         let (backup, paired) = (NodeId(0), false);
-        let adopted_at = Some(self.last_queue_id);
+        let last_adopted_queue = Some(self.last_queue_id);
         self.put_journal(
-            Journal { name, uid, node, backup, paired, active: None, term: 0, adopted_at },
+            Journal { name, uid, node, backup, paired, active: None, term: 0, last_adopted_queue },
             out,
         );
         Ok(())

@@ -13,7 +13,7 @@ use journal::op::PutClass;
 use model::id::Seq;
 use openraft::type_config::TypeConfigExt;
 
-use super::{GroupLog, RECORD_OVERHEAD_BYTES, State, encode_payload};
+use super::{GroupLog, RECORD_OVERHEAD_BYTES, RESERVE_DIVISOR, State, encode_payload};
 use crate::record::RecordHeader;
 use crate::types::{Entry, LogId, Payload, Types};
 use crate::watermark::Durability;
@@ -82,8 +82,8 @@ impl GroupLog {
     ) -> io::Result<Option<Seq>> {
         let watermark = &self.storage.watermark;
         let (bytes, share) = (payload.len() as u64, self.storage.limits.reserve_bytes);
-        // The share is a fifth of a segment. A record that cannot fit would only delay other logs.
-        if bytes / 5 >= share && watermark.is_full() {
+        // A record that cannot fit into a segment would only delay other logs.
+        if bytes / RESERVE_DIVISOR >= share && watermark.is_full() {
             return Ok(None);
         }
         let is_small = bytes <= share / 2;
