@@ -15,9 +15,9 @@ use crate::resource_alarms::ResourceAlarms;
 
 /// Each node may declare this fraction of a segment.
 const SEGMENT_DIVISOR: u64 = 16;
-/// Policies can lower a limit, so each virtual host may add this fraction of the allowance in
-/// policies, whatever the others do.
-const POLICY_DIVISOR: u64 = 16;
+/// Policies can lower a limit, so each virtual host may add this many bytes of them, whatever the
+/// others do.
+const POLICY_BYTES: u64 = 12 << 10;
 /// An estimate of the further records that an object causes, such as the log of a quorum queue.
 const OVERHEAD_BYTES: u64 = 1024;
 
@@ -73,7 +73,7 @@ impl DeclarationAllowance {
         }
         let (used, limit) = match command {
             Command::PutPolicy(new) => {
-                (usage.policies.entry(new.vhost.clone()).or_default(), self.limit / POLICY_DIVISOR)
+                (usage.policies.entry(new.vhost.clone()).or_default(), POLICY_BYTES)
             }
             _ => (&mut usage.shared, self.limit),
         };
@@ -105,7 +105,7 @@ mod tests {
     use crate::alarms::Alarms;
 
     fn accepted(allowance: &DeclarationAllowance, state: &State, command: &Command) -> usize {
-        (0..10).filter(|_| allowance.charge(state, command).is_ok()).count()
+        (0..20).filter(|_| allowance.charge(state, command).is_ok()).count()
     }
 
     #[test]
@@ -121,20 +121,20 @@ mod tests {
             arguments: amq_protocol_types::FieldTable::default(),
         };
         let (bind, unbind) = (Command::Bind(binding.clone()), Command::Unbind(binding));
-        assert_eq!(accepted(&allowance, &state, &bind), 10);
+        assert_eq!(accepted(&allowance, &state, &bind), 20);
         for (was_low_on_disk, expected) in [(false, 2), (true, 0), (false, 2)] {
             alarms.set_sampled(Alarms { disk: was_low_on_disk, ..Alarms::default() });
             alarms.set_journal_full(false);
             alarms.set_journal_full(true);
             assert_eq!(accepted(&allowance, &state, &bind), expected);
-            assert_eq!(accepted(&allowance, &state, &unbind), 10);
+            assert_eq!(accepted(&allowance, &state, &unbind), 20);
         }
     }
 
     #[test]
     fn each_vhost_can_add_a_few_policies_and_lower_any_limit() {
         let alarms = Arc::new(ResourceAlarms::new());
-        let allowance = DeclarationAllowance::new(Arc::clone(&alarms), 768 << 10);
+        let allowance = DeclarationAllowance::new(Arc::clone(&alarms), 0);
         let policy = |vhost: &str, name: &str, limit: u64| {
             Command::PutPolicy(Policy {
                 vhost: vhost.into(),
@@ -149,8 +149,8 @@ mod tests {
         state.apply(Command::PutVhost(metadata::objects::vhost::Vhost::named("a"))).unwrap();
         state.apply(policy("a", "old", 1000)).unwrap();
         alarms.set_journal_full(true);
-        assert_eq!(accepted(&allowance, &state, &policy("a", "new", 10)), 2);
-        assert_eq!(accepted(&allowance, &state, &policy("b", "new", 10)), 2);
-        assert_eq!(accepted(&allowance, &state, &policy("a", "old", 10)), 10);
+        assert_eq!(accepted(&allowance, &state, &policy("a", "new", 10)), 10);
+        assert_eq!(accepted(&allowance, &state, &policy("b", "new", 10)), 10);
+        assert_eq!(accepted(&allowance, &state, &policy("a", "old", 10)), 20);
     }
 }
