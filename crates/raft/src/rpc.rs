@@ -176,8 +176,8 @@ pub(crate) enum Request {
     PreVote { group: GroupId, request: VoteRequest },
     /// Announces a leadership transfer.
     Transfer { group: GroupId, request: TransferRequest },
-    /// Queries the leader of each group, and reports the sender's last applied entry.
-    LeaderProbe { groups: Vec<(GroupId, Option<LogId>)> },
+    /// Queries the leader of each group, and reports the sender's term and last applied entry.
+    LeaderProbe { groups: Vec<(GroupId, u64, Option<LogId>)> },
     /// Chunk number `seq` of a snapshot transfer.
     SnapshotChunk { group: GroupId, session: u64, seq: u64, chunk: Chunk },
 }
@@ -206,8 +206,9 @@ impl Request {
             Self::LeaderProbe { groups } => {
                 bytes.put_u8(LEADER_PROBE);
                 bytes.put_count(groups.len());
-                for (group, applied) in groups {
+                for (group, term, applied) in groups {
                     bytes.put_u64_le(group.0);
+                    bytes.put_u64_le(*term);
                     bytes.put_optional_log_id(applied.as_ref());
                 }
             }
@@ -239,8 +240,9 @@ impl Request {
                 Self::Transfer { group, request }
             }
             LEADER_PROBE => {
-                let count = reader.count(9)?;
-                let mut read_probe = || Ok((group(&mut reader)?, reader.optional_log_id()?));
+                let count = reader.count(17)?;
+                let mut read_probe =
+                    || Ok((group(&mut reader)?, reader.u64()?, reader.optional_log_id()?));
                 let groups =
                     (0..count).map(|_| read_probe()).collect::<Result<_, DecodeError>>()?;
                 Self::LeaderProbe { groups }

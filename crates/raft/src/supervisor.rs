@@ -215,7 +215,7 @@ async fn step_down(group: Arc<Group>) {
     tracing::info!(
         group = group.state_machine.display_name.as_str(),
         term,
-        "stepping down as leader: a majority of voters is unreachable"
+        "stepping down as leader: a majority of voters is unreachable, or one has a later term"
     );
     group.state_machine.stop_proposing();
     // An error means that the group has stopped, which is reported to its state machine.
@@ -266,7 +266,9 @@ async fn probe_voters(
     }
     let send_probe = |(node, probed): (NodeId, Vec<usize>)| {
         let probed_groups = probed.iter().map(|index| &groups[*index]);
-        let groups = probed_groups.map(|group| (group.address.get(), group.applied())).collect();
+        let groups = probed_groups
+            .map(|group| (group.address.get(), group.log.term(), group.applied()))
+            .collect();
         let request = Request::LeaderProbe { groups }.encode();
         let response = shared.transport.request(node, request, PROBE_TIMEOUT);
         async move {
@@ -427,15 +429,22 @@ impl HostShared {
     pub(crate) fn handle_probe(
         &self,
         from: NodeId,
-        groups: &[(GroupId, Option<LogId>)],
+        groups: &[(GroupId, u64, Option<LogId>)],
     ) -> Vec<LeaderProbeReply> {
         let mut lagging = Vec::new();
-        let mut reply_for = |(id, applied): &(GroupId, Option<LogId>)| {
+        let mut reply_for = |(id, term, applied): &(GroupId, u64, Option<LogId>)| {
             let Some(group) = self.group_by_address(*id) else { return LeaderProbeReply::Unknown };
             // A leader does not send probes, so stop treating the sender as the leader. An open
             // append session is better evidence: it can overtake a probe sent before the election,
             // and its end is reported separately.
             group.contact.lock().take_if(|contact| contact.leader == from && contact.session == 0);
+            // A hibernating leader sends nothing, so only this tells it of a later term.
+            let elected_term = group.state_machine.elected_term();
+            if elected_term.is_some_and(|elected| elected < *term) && group.voters().contains(&from)
+            {
+                group.election.lock().quorum_lost_term = elected_term;
+                self.wakeup.check_group(group.id);
+            }
             let reply = self.probe_reply(&group);
             if matches!(reply, LeaderProbeReply::Leader { .. })
                 && group.needs_catch_up(from, *applied)

@@ -178,7 +178,7 @@ async fn stale_probe_does_not_depose_its_sender() {
     cluster.propose(node(2), "one");
     cluster.wait_for_entries(&cluster.ids(), 1).await;
     for follower in [node(1), node(3)] {
-        let replies = cluster.host(follower).shared.handle_probe(node(2), &[(GROUP, None)]);
+        let replies = cluster.host(follower).shared.handle_probe(node(2), &[(GROUP, 1, None)]);
         assert_eq!(replies, [LeaderProbeReply::Following { leader: node(2), term }]);
     }
 }

@@ -136,7 +136,9 @@ fn requests_match_golden() {
         Request::Vote { group: GroupId(1), request: vote_request.clone() },
         Request::PreVote { group: GroupId(2), request: vote_request },
         Request::Transfer { group: GroupId(3), request: transfer },
-        Request::LeaderProbe { groups: vec![(GroupId(4), None), (GroupId(5), Some(log_id(6, 7)))] },
+        Request::LeaderProbe {
+            groups: vec![(GroupId(4), 1, None), (GroupId(5), 8, Some(log_id(6, 7)))],
+        },
     ];
     for chunk in chunks {
         requests.push(Request::SnapshotChunk { group: GroupId(1), session: 2, seq: 3, chunk });

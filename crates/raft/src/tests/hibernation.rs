@@ -420,3 +420,26 @@ async fn leader_that_fails_to_wake_is_replaced() {
     assert!(!matches!(failed.role, Role::Leader { .. }), "{failed:?}");
     assert!(!cluster.host(successor).status(GROUP).unwrap().has_failed);
 }
+
+/// A node that was paused can miss an election without ever seeing its majority lost.
+#[tokio::test(start_paused = true)]
+async fn hibernating_leader_learns_of_a_later_term_from_a_probe() {
+    let (mut cluster, leader) = hibernating_cluster().await;
+    let follower = cluster.host(node(2));
+    follower.group(GROUP).unwrap().advance_term(5).await.unwrap();
+    cluster.kill(node(3)).await;
+    cluster.net.disconnect(node(2), node(3));
+    let has_new_leader = || {
+        let role = |id| cluster.host(id).role(GROUP);
+        [leader, node(2)]
+            .map(role)
+            .iter()
+            .any(|role| matches!(role, Some(Role::Leader { term: 6.. })))
+    };
+    let elected = async {
+        while !has_new_leader() {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(5), elected).await.expect("no leader was elected");
+}
