@@ -53,6 +53,8 @@ pub struct SourceSpec {
     pub origin: Origin,
     /// Maximum unacknowledged messages: 1,000 by default, and never 0.
     pub prefetch: u16,
+    /// The delivery limit that a remote queue is assumed to have: 20 by default, or `None`.
+    pub delivery_limit: Option<u64>,
     /// Empty if the broker is to generate a tag.
     pub consumer_tag: String,
     pub consumer_arguments: FieldTable,
@@ -148,10 +150,27 @@ pub struct ShovelProgress {
     pub forwarded: u64,
     /// Messages to forward until the shovel deletes itself.
     pub remaining: Option<u64>,
-    /// The offset at which a stream source would resume; all earlier messages are confirmed.
+    /// The offset at which a stream source would resume; all earlier messages are confirmed or
+    /// unforwardable.
     /// `None` until the shovel has received a message. Unlike the counters, it survives a restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_offset: Option<u64>,
+    /// An upper bound on the messages that were forwarded twice because a connection failed.
+    pub possible_duplicates: u64,
+    /// The shovel has terminated, and reconnects only when it is restarted.
+    pub is_halted: bool,
+    /// Messages that stay in the source because they can never be forwarded.
+    pub unforwardable_count: u64,
+    /// The first 100 of them.
+    pub unforwardable: Vec<UnforwardableMessage>,
+}
+
+/// A message that a shovel has left in its source.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnforwardableMessage {
+    /// Describes the message by its route, ID, stream offset and size.
+    pub message: String,
+    pub reason: String,
 }
 
 /// The states that RabbitMQ reports.

@@ -135,13 +135,21 @@ fn read_deliver(arguments: &[u8]) -> Result<(Deliver<'_>, &[u8]), ReadError> {
     let consumer_tag = reader.short_string()?;
     let delivery_tag = reader.u64()?;
     let redelivered = reader.u8()? & 1 != 0;
-    let route = arguments.get(arguments.len() - reader.remaining()..).ok_or(ReadError)?;
-    reader.short_string()?;
-    reader.short_string()?;
-    if !reader.is_empty() {
-        return Err(ReadError);
-    }
-    Ok((Deliver { consumer_tag, delivery_tag, redelivered }, route))
+    Ok((Deliver { consumer_tag, delivery_tag, redelivered }, read_route(reader)?))
+}
+
+/// Returns the route in a `basic.return` payload, or `None` if that is malformed.
+pub fn parse_return(payload: &[u8]) -> Option<&[u8]> {
+    let mut reader = Reader::new(payload.get(6..)?);
+    reader.short_bytes().and_then(|_| read_route(reader)).ok()
+}
+
+/// Reads a route that ends the payload. RabbitMQ accepts routing keys that are not UTF-8.
+fn read_route(mut reader: Reader<'_>) -> Result<&[u8], ReadError> {
+    let route = reader.clone().take(reader.remaining())?;
+    reader.short_bytes()?;
+    reader.short_bytes()?;
+    if reader.is_empty() { Ok(route) } else { Err(ReadError) }
 }
 
 #[cfg(test)]

@@ -153,14 +153,17 @@ fn erlang_binary(bytes: &[u8]) -> String {
 
 /// The first seven bytes of a frame.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FrameHeader {
-    pub(crate) kind: u8,
-    pub(crate) channel: u16,
-    pub(crate) size: u32,
+pub struct FrameHeader {
+    /// See [`FrameKind::from_byte`].
+    pub kind: u8,
+    pub channel: u16,
+    /// Length of the payload.
+    pub size: u32,
 }
 
+/// Reads the header of the first frame without validating it. Returns `None` if it is incomplete.
 #[inline]
-pub(crate) fn parse_header(bytes: &[u8]) -> Option<FrameHeader> {
+pub fn parse_header(bytes: &[u8]) -> Option<FrameHeader> {
     let &[kind, c0, c1, s0, s1, s2, s3] = bytes.first_chunk::<HEADER_LEN>()?;
     Some(FrameHeader {
         kind,

@@ -92,10 +92,15 @@ impl<'a> Properties<'a> {
             [0x10, 0, mode] => return Ok(Self { delivery_mode: Some(mode), ..Self::default() }),
             _ => {}
         }
-        Self::parse_fields(bytes)
+        let properties = Self::parse_unchecked(bytes)?;
+        if let Some(headers) = properties.headers {
+            table::validate(headers).map_err(PropertiesError::Headers)?;
+        }
+        Ok(properties)
     }
 
-    fn parse_fields(bytes: &'a [u8]) -> Result<Self, PropertiesError> {
+    /// Parses the properties without validating the header table.
+    pub fn parse_unchecked(bytes: &'a [u8]) -> Result<Self, PropertiesError> {
         let mut reader = Reader::new(bytes);
         let flags = reader.u16()?;
         if flags & 1 != 0 {
@@ -114,9 +119,6 @@ impl<'a> Properties<'a> {
         fields!(read);
         if !reader.is_empty() {
             return Err(PropertiesError::TrailingBytes);
-        }
-        if let Some(headers) = properties.headers {
-            table::validate(headers).map_err(PropertiesError::Headers)?;
         }
         Ok(properties)
     }

@@ -16,6 +16,7 @@ use crate::content;
 use crate::deliver::put_short_string;
 use crate::frame::{self, FrameKind};
 use crate::method::{self, ArgumentsError, MethodError};
+use crate::output::OutputBuffer;
 use crate::reader::{ReadError, Reader};
 
 /// Class and method number.
@@ -181,6 +182,16 @@ pub fn write(
     for chunk in body.chunks(content::max_payload_len(frame_max)) {
         frame::write(out, FrameKind::Body, channel, chunk);
     }
+}
+
+/// Writes a mandatory publish of `message`, whose body is shared if it is large.
+pub fn write_mandatory(out: &mut OutputBuffer, channel: u16, message: &Message, frame_max: u32) {
+    method::write_frame(out.tail(), channel, IDS, |out| {
+        out.put_u16(0);
+        out.put_slice(message.route());
+        out.put_u8(1);
+    });
+    content::write(out, channel, message, frame_max);
 }
 
 #[cfg(test)]

@@ -144,15 +144,10 @@ pub(crate) fn set_level(level: &str) {
 }
 
 fn build_filter(level: &str) -> EnvFilter {
-    // These libraries log routine events, such as broken links and missing queues, as warnings or
-    // errors, and lapin can quote frames. Real failures are returned as errors and logged by the
-    // caller, so silence each library unless the filter names it.
-    let mut filter = level.to_owned();
-    for library in ["openraft", "lapin"] {
-        if !level.contains(library) {
-            filter.extend([",", library, "=off"]);
-        }
-    }
+    // openraft logs routine events, such as broken links, as warnings or errors. Real failures are
+    // returned as errors and logged by the caller, so silence it unless the filter names it.
+    let silenced = if level.contains("openraft") { "" } else { ",openraft=off" };
+    let filter = format!("{level}{silenced}");
     EnvFilter::try_new(filter).expect("log.level was checked")
 }
 

@@ -16,6 +16,7 @@ use metadata::state::State;
 use model::address::qualified_node_name;
 use model::id::QueueId;
 use mover::Mover;
+use mover::shovel::budget::NodeBudget;
 use mover::shovel::supervisor::Supervisor;
 use queue_shard::command::{Batch, Command};
 use queue_shard::router::Router;
@@ -107,8 +108,10 @@ impl Node {
         if is_joined {
             let (gateway, name) =
                 (Arc::clone(&self.gateway), qualified_node_name(&self.config.node.name));
+            let (memory, sockets) = (self.memory.shovels.clone(), self.sockets.clone());
+            let budget = NodeBudget::new(memory, sockets, self.config.limits.message_size);
             self.shovels
-                .run(gateway, name, |state: &State| cluster_name(state, &self.config))
+                .run(gateway, budget, name, |state: &State| cluster_name(state, &self.config))
                 .await;
         }
     }

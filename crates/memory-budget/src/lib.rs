@@ -9,6 +9,8 @@ pub use pool::{Pool, Reservation, Reserve};
 
 /// Pools are sized for at least this limit: `memory.limit = 0` must stop publishers only.
 const MIN_LIMIT_BYTES: u64 = 64 << 20;
+/// Leaves room for other shovels beside those that hold a message of the default maximum size.
+const MIN_SHOVEL_BYTES: u64 = 40 << 20;
 
 /// The pools of one node. Clones share the pools.
 #[derive(Debug, Clone)]
@@ -31,7 +33,8 @@ pub struct MemoryBudget {
     pub dead_letters: Pool,
     /// Messages that are being moved to another queue: 1/16.
     pub moves: Pool,
-    /// Messages that shovels have received and that are not yet confirmed: 1/16.
+    /// Messages that shovels have received and that are not yet confirmed: 1/16, but at least
+    /// 40 MiB or 1/4, whichever is less.
     pub shovels: Pool,
 }
 
@@ -49,7 +52,7 @@ impl MemoryBudget {
             reads: share(16),
             dead_letters: share(16),
             moves: share(16),
-            shovels: share(16),
+            shovels: Pool::new(MIN_SHOVEL_BYTES.clamp(share(16).capacity(), share(4).capacity())),
         }
     }
 

@@ -51,6 +51,11 @@ impl Pool {
         self.capacity().saturating_sub(self.used())
     }
 
+    /// Whether any [`Self::reserve`] is waiting.
+    pub fn has_waiters(&self) -> bool {
+        !self.waiters().queue.is_empty()
+    }
+
     /// Reserves `bytes`, or returns `None` if the pool is full.
     pub fn try_reserve(&self, bytes: u64) -> Option<Reservation> {
         self.try_add(bytes).then(|| Reservation { pool: self.clone(), bytes })

@@ -55,7 +55,7 @@ impl Message {
     /// Creates a message from three ranges of `buffer` without copying.
     ///
     /// # Errors
-    /// Returns an error if a range is out of bounds or `route` is not two UTF-8 short strings.
+    /// Returns an error if a range is out of bounds or `route` is not two short strings.
     pub fn from_spans(
         buffer: Bytes,
         route: Range<usize>,
@@ -83,11 +83,24 @@ impl Message {
     /// Panics if `exchange` or `routing_key` is longer than 255 bytes, or the total size exceeds 4
     /// GiB.
     pub fn from_parts(exchange: &str, routing_key: &str, properties: &[u8], body: &[u8]) -> Self {
+        Self::from_raw_parts(exchange.as_bytes(), routing_key.as_bytes(), properties, body)
+    }
+
+    /// Like [`Self::from_parts`], for a route that need not be UTF-8; see [`Self::has_utf8_route`].
+    ///
+    /// # Panics
+    /// Panics like [`Self::from_parts`].
+    pub fn from_raw_parts(
+        exchange: &[u8],
+        routing_key: &[u8],
+        properties: &[u8],
+        body: &[u8],
+    ) -> Self {
         let length = 2 + exchange.len() + routing_key.len() + properties.len() + body.len();
         let mut buffer = BytesMut::with_capacity(length);
         for text in [exchange, routing_key] {
             buffer.put_u8(u8::try_from(text.len()).expect("a short string has at most 255 bytes"));
-            buffer.put_slice(text.as_bytes());
+            buffer.put_slice(text);
         }
         let route_end = buffer.len();
         buffer.put_slice(properties);
@@ -100,13 +113,26 @@ impl Message {
 
     /// The exchange that the message was published to; empty for the default exchange.
     pub fn exchange(&self) -> &str {
-        let route = self.route();
-        std::str::from_utf8(&route[1..=(route[0] as usize)]).unwrap_or_default()
+        std::str::from_utf8(self.raw_route().0).unwrap_or_default()
     }
 
     pub fn routing_key(&self) -> &str {
+        std::str::from_utf8(self.raw_route().1).unwrap_or_default()
+    }
+
+    /// The bytes of the exchange and of the routing key.
+    #[inline]
+    pub fn raw_route(&self) -> (&[u8], &[u8]) {
         let route = self.route();
-        std::str::from_utf8(&route[2 + route[0] as usize..]).unwrap_or_default()
+        (&route[1..=route[0] as usize], &route[2 + route[0] as usize..])
+    }
+
+    /// Queues hold only such messages. A shovel can carry others between brokers that accept them.
+    pub fn has_utf8_route(&self) -> bool {
+        let (exchange, routing_key) = self.raw_route();
+        // Routes are almost always ASCII, which avoids two UTF-8 checks.
+        self.route().is_ascii()
+            || (std::str::from_utf8(exchange).is_ok() && std::str::from_utf8(routing_key).is_ok())
     }
 
     /// Exchange and routing key as two AMQP short strings.
@@ -131,9 +157,10 @@ impl Message {
     /// Copies the message into a new buffer, replacing its properties.
     #[must_use]
     pub fn with_properties(&self, properties: &[u8]) -> Self {
+        let (exchange, routing_key) = self.raw_route();
         Self {
             dead_lettered: self.dead_lettered,
-            ..Self::from_parts(self.exchange(), self.routing_key(), properties, self.body())
+            ..Self::from_raw_parts(exchange, routing_key, properties, self.body())
         }
     }
 
@@ -180,7 +207,11 @@ impl Message {
         let body = properties_end..bytes.len().max(properties_end);
         let message =
             Self::from_spans(bytes, Self::OVERHEAD..route_end, route_end..properties_end, body)?;
-        Ok(Self { dead_lettered, ..message })
+        if message.has_utf8_route() {
+            Ok(Self { dead_lettered, ..message })
+        } else {
+            Err(MALFORMED)
+        }
     }
 
     /// Length of the buffer that this message keeps alive. The buffer may be shared.
@@ -200,10 +231,6 @@ fn is_two_short_strings(route: &[u8]) -> bool {
     let Some(&exchange) = route.first() else { return false };
     let Some(&key) = route.get(1 + exchange as usize) else { return false };
     route.len() == 2 + exchange as usize + key as usize
-        // Fast path: routes are almost always ASCII, which avoids two UTF-8 checks.
-        && (route.is_ascii()
-            || std::str::from_utf8(&route[1..=exchange as usize]).is_ok()
-                && std::str::from_utf8(&route[2 + exchange as usize..]).is_ok())
 }
 
 #[cfg(test)]
@@ -243,8 +270,9 @@ mod tests {
     }
 
     #[test]
-    fn names_must_be_utf8() {
-        let bytes = Bytes::from_static(&[1, 0xff, 0]);
-        assert!(Message::from_spans(bytes, 0..3, 3..3, 3..3).is_err());
+    fn stored_names_must_be_utf8() {
+        let mut stored = BytesMut::new();
+        Message::from_raw_parts(b"", b"\xff", &[0, 0], b"").encode_into(&mut stored);
+        assert!(Message::decode(stored.freeze()).is_err());
     }
 }

@@ -13,7 +13,9 @@
 //! unacknowledged in the source. A stream does not redeliver, so `stream` tracks where to subscribe
 //! again, and `checkpoint` saves that position in the metadata.
 
+pub mod budget;
 mod checkpoint;
+mod delivery_limit;
 mod endpoint;
 mod link;
 mod local;

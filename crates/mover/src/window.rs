@@ -19,13 +19,23 @@ pub(crate) struct SendWindow<T> {
     size: usize,
     /// The last number that was sent before the current messages in flight.
     round_start: u64,
+    /// The number of messages to send one at a time.
+    suspects: usize,
 }
 
 impl<T> SendWindow<T> {
     /// Creates a window that is unlimited until the first failure.
     pub(crate) fn new(backlog: VecDeque<T>) -> Self {
         let (in_flight, failed) = (BTreeMap::new(), BTreeMap::new());
-        Self { backlog, in_flight, failed, last_number: 0, size: usize::MAX, round_start: 0 }
+        Self {
+            backlog,
+            in_flight,
+            failed,
+            last_number: 0,
+            size: usize::MAX,
+            round_start: 0,
+            suspects: 0,
+        }
     }
 
     /// The number of messages that are not confirmed.
@@ -49,7 +59,8 @@ impl<T> SendWindow<T> {
 
     /// Returns the next message to send, with the number under which to report its result.
     pub(crate) fn send(&mut self) -> Option<(u64, &T)> {
-        if !self.failed.is_empty() || self.in_flight.len() >= self.size {
+        let size = if self.suspects > 0 { 1 } else { self.size };
+        if !self.failed.is_empty() || self.in_flight.len() >= size {
             return None;
         }
         let message = self.backlog.pop_front()?;
@@ -60,7 +71,7 @@ impl<T> SendWindow<T> {
     /// Removes a message that needs no further attempt. Returns `None` if it is not in flight.
     pub(crate) fn on_confirmed(&mut self, number: u64) -> Option<T> {
         let message = self.in_flight.remove(&number)?;
-        self.size = self.size.saturating_add(1);
+        (self.size, self.suspects) = (self.size.saturating_add(1), self.suspects.saturating_sub(1));
         self.end_round();
         Some(message)
     }
@@ -73,10 +84,17 @@ impl<T> SendWindow<T> {
         true
     }
 
-    /// Fails every message in flight.
-    pub(crate) fn fail_all(&mut self) {
+    /// Like [`Self::on_failed`], but sends the message alone, so that an error can be attributed.
+    pub(crate) fn on_suspected(&mut self, number: u64) {
+        self.suspects += usize::from(self.on_failed(number));
+    }
+
+    /// Fails every message in flight, and returns their number.
+    pub(crate) fn fail_all(&mut self) -> u64 {
+        let count = self.in_flight.len() as u64;
         self.failed.append(&mut self.in_flight);
         self.end_round();
+        count
     }
 
     fn end_round(&mut self) {

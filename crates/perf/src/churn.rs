@@ -8,7 +8,7 @@ use amq_protocol::protocol::basic::{AMQPMethod as Basic, Cancel, Consume};
 use amq_protocol::protocol::queue::{AMQPMethod as Queue, Bind, Declare, Delete};
 use anyhow::Result;
 
-use crate::client::{CHANNEL, Client};
+use crate::client;
 use crate::consumer::ConsumerStats;
 use crate::state::RunState;
 
@@ -17,7 +17,7 @@ use crate::state::RunState;
 pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
     let options = &state.options;
     let name = format!("leveret-perf churn {}", index + 1);
-    let mut client = Client::connect(&options.uri, &name, options).await?;
+    let mut client = client::connect(&options.uri, &name, options).await?;
     let mut stats = ConsumerStats::default();
     state.ready.fetch_add(1, Ordering::AcqRel);
     while !state.stop_consuming.load(Ordering::Acquire) {
@@ -28,14 +28,14 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
         let queue = format!("{}-{}-{index}-{}", options.queue, state.run_id, stats.count);
         let start = Instant::now();
         for method in life_cycle(&queue) {
-            client.call(CHANNEL, method).await?;
+            client.call(method).await?;
         }
         stats.latency.saturating_record(start.elapsed().as_nanos().try_into()?);
         stats.count += 1;
         stats.last_delivery_at = Some(Instant::now());
         state.consumed.fetch_add(1, Ordering::Relaxed);
     }
-    client.close().await?;
+    client::close(client).await?;
     Ok(stats)
 }
 

@@ -7,14 +7,12 @@ use std::time::Instant;
 
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::basic::{AMQPMethod as Basic, Consume, Qos};
+use amqp_client::{CHANNEL, Client, Event, Start};
 use amqp_codec::ack::{self, Settlement};
-use amqp_codec::content::ContentHeader;
-use amqp_codec::deliver::{self, Deliver};
-use amqp_codec::frame::{self, FrameKind, FrameRef};
 use anyhow::{Result, bail};
 use hdrhistogram::Histogram;
 
-use crate::client::{BrokerEvent, CHANNEL, Client};
+use crate::client;
 use crate::stamp::{self, MessageId};
 use crate::state::{RunState, latency_histogram};
 use crate::tracker::{DeliveryTracker, OrderCursor};
@@ -44,7 +42,7 @@ impl Default for ConsumerStats {
 pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
     let options = &state.options;
     let name = format!("leveret-perf consumer {}", index + 1);
-    let mut client = Client::connect(&options.uri, &name, options).await?;
+    let mut client = client::connect(&options.uri, &name, options).await?;
     let queues = state.queues_for(index, options.consumers);
     if options.exclusive {
         crate::run::declare(&mut client, state, queues[0]).await?;
@@ -53,8 +51,9 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
         && prefetch > 0
     {
         let qos = Qos { prefetch_count: prefetch, global: false };
-        client.call(CHANNEL, AMQPClass::Basic(Basic::Qos(qos))).await?;
+        client.call(AMQPClass::Basic(Basic::Qos(qos))).await?;
     }
+    let pending_subscriptions = queues.len();
     for (number, queue) in queues.into_iter().enumerate() {
         let consume = Consume {
             queue: queue.into(),
@@ -63,13 +62,13 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
             arguments: options.consumer_arguments().map_err(anyhow::Error::msg)?,
             ..Consume::default()
         };
-        client.call(CHANNEL, AMQPClass::Basic(Basic::Consume(consume))).await?;
+        client.send(&AMQPClass::Basic(Basic::Consume(consume)));
     }
-    state.ready.fetch_add(1, Ordering::AcqRel);
     let mut consumer = Consumer {
         state,
         trackers: state.trackers_for(index),
-        pending: None,
+        pending_subscriptions,
+        current: PartialDelivery::default(),
         batch: Vec::new(),
         cursors: BTreeMap::new(),
         last_tag: 0,
@@ -77,16 +76,15 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
         stats: ConsumerStats::default(),
     };
     while !state.stop_consuming.load(Ordering::Acquire) {
-        // Deliveries may have arrived together with `consume-ok`.
-        consumer.process_input(&mut client)?;
         client.drive_io().await?;
+        consumer.process_input(&mut client)?;
     }
     if options.ack_every.is_some() && consumer.last_tag > consumer.last_acked_tag {
         let ack_all = Settlement::Ack { delivery_tag: consumer.last_tag, multiple: true };
-        ack::write(&mut client.output, CHANNEL, ack_all);
+        ack::write(client.output.tail(), CHANNEL, ack_all);
     }
     if state.failure().is_none() {
-        client.close().await?;
+        client::close(client).await?;
     }
     Ok(consumer.stats)
 }
@@ -94,18 +92,19 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
 /// A delivery whose content frames are still arriving.
 #[derive(Debug, Clone, Copy, Default)]
 struct PartialDelivery {
+    tag: u64,
     redelivered: bool,
-    sent_at: Option<u64>,
-    id: Option<u64>,
-    /// `None` until the content header arrives.
-    remaining_bytes: Option<u64>,
+    /// The start of the body, which holds the stamp, and how much of it has arrived.
+    prefix: [u8; 16],
+    prefix_len: usize,
 }
 
 struct Consumer<'a> {
     state: &'a RunState,
     /// Indexed by publisher.
     trackers: &'a [Mutex<DeliveryTracker>],
-    pending: Option<PartialDelivery>,
+    pending_subscriptions: usize,
+    current: PartialDelivery,
     /// The packed ID and redelivered flag of each message awaiting verification.
     batch: Vec<(u64, bool)>,
     cursors: BTreeMap<u16, OrderCursor>,
@@ -119,94 +118,60 @@ impl Consumer<'_> {
         let before = self.stats.count;
         let now = stamp::now();
         let ack_every = self.state.options.ack_every.map(u64::from);
-        let mut offset = 0;
-        let mut other = None;
-        let (input, output) = client.buffers();
-        while let Some(frame) = frame::peek(&input[offset..], 0)? {
-            offset += frame.len();
-            if !self.on_frame(frame, now)? {
-                other = Some(frame.payload.to_vec());
-                break;
-            }
-            if let Some(ack_every) = ack_every
-                && self.pending.is_none()
-                && self.last_tag - self.last_acked_tag >= ack_every
-            {
-                let settlement = Settlement::Ack { delivery_tag: self.last_tag, multiple: true };
-                ack::write(output, CHANNEL, settlement);
-                self.last_acked_tag = self.last_tag;
+        while let Some(event) = client.input.next_event()? {
+            match event {
+                Event::Start(Start { delivery: Some(delivery), .. }) => {
+                    let (tag, redelivered) = (delivery.tag, delivery.redelivered);
+                    self.current =
+                        PartialDelivery { tag, redelivered, ..PartialDelivery::default() };
+                }
+                Event::Body(chunk) => {
+                    let free = &mut self.current.prefix[self.current.prefix_len..];
+                    let count = free.len().min(chunk.len());
+                    free[..count].copy_from_slice(&chunk[..count]);
+                    self.current.prefix_len += count;
+                }
+                Event::End => {
+                    self.finish_delivery(now);
+                    if ack_every.is_some_and(|count| self.last_tag - self.last_acked_tag >= count) {
+                        let ack = Settlement::Ack { delivery_tag: self.last_tag, multiple: true };
+                        ack::write(client.output.tail(), CHANNEL, ack);
+                        self.last_acked_tag = self.last_tag;
+                    }
+                }
+                Event::Method(AMQPClass::Basic(Basic::ConsumeOk(_)))
+                    if self.pending_subscriptions > 0 =>
+                {
+                    self.pending_subscriptions -= 1;
+                    self.state
+                        .ready
+                        .fetch_add((self.pending_subscriptions == 0).into(), Ordering::AcqRel);
+                }
+                Event::Properties(_) | Event::Blocked => {}
+                other => bail!("the broker sent {other:?} to a consumer"),
             }
         }
-        client.advance(offset);
         if self.stats.count > before {
             self.verify();
             self.stats.last_delivery_at = Some(Instant::now());
             self.state.consumed.fetch_add(self.stats.count - before, Ordering::Relaxed);
         }
-        if let Some(payload) = other {
-            match client.on_method(&payload)? {
-                BrokerEvent::Other(other) => bail!("the broker sent {other:?} to a consumer"),
-                BrokerEvent::Blocked | BrokerEvent::Returned => self.process_input(client)?,
-            }
-        }
         Ok(())
-    }
-
-    /// Handles a frame. Returns `false` for a method other than `basic.deliver`.
-    #[inline]
-    fn on_frame(&mut self, frame: FrameRef<'_>, now: u64) -> Result<bool> {
-        match (frame.kind, &mut self.pending) {
-            (FrameKind::Method, None) => {
-                let Some((deliver, _)) = deliver::parse_deliver(frame.payload) else {
-                    return Ok(false);
-                };
-                let Deliver { delivery_tag, redelivered, .. } = deliver;
-                if delivery_tag != self.last_tag + 1 {
-                    bail!("non-consecutive delivery tag {delivery_tag} after {}", self.last_tag);
-                }
-                self.last_tag = delivery_tag;
-                self.pending = Some(PartialDelivery { redelivered, ..PartialDelivery::default() });
-            }
-            (FrameKind::Header, Some(pending @ PartialDelivery { remaining_bytes: None, .. })) => {
-                let Ok(header) = ContentHeader::parse(frame.payload) else {
-                    bail!("malformed content header of {} bytes", frame.payload.len());
-                };
-                pending.remaining_bytes = Some(header.body_size);
-                if header.body_size == 0 {
-                    self.finish_delivery(now);
-                }
-            }
-            (FrameKind::Body, Some(pending @ PartialDelivery { remaining_bytes: Some(_), .. })) => {
-                let remaining_bytes = pending.remaining_bytes.unwrap_or_default();
-                let length = frame.payload.len() as u64;
-                let Some(remaining_bytes) = remaining_bytes.checked_sub(length) else {
-                    bail!("body frame of {length} bytes exceeds the remaining {remaining_bytes}");
-                };
-                if pending.id.is_none() {
-                    (pending.sent_at, pending.id) = stamp::read(frame.payload);
-                }
-                pending.remaining_bytes = Some(remaining_bytes);
-                if remaining_bytes == 0 {
-                    self.finish_delivery(now);
-                }
-            }
-            (FrameKind::Heartbeat, _) => {}
-            (kind, pending) => bail!("unexpected {kind:?} frame in state {pending:?}"),
-        }
-        Ok(true)
     }
 
     #[inline]
     fn finish_delivery(&mut self, now: u64) {
-        let Some(pending) = self.pending.take() else { return };
+        let PartialDelivery { tag, redelivered, prefix, prefix_len } = self.current;
+        let (sent_at, id) = stamp::read(&prefix[..prefix_len]);
+        self.last_tag = tag;
         self.stats.count += 1;
-        self.stats.redelivered += u64::from(pending.redelivered);
-        if let Some(sent_at) = pending.sent_at {
+        self.stats.redelivered += u64::from(redelivered);
+        if let Some(sent_at) = sent_at {
             self.stats.latency.saturating_record(now.saturating_sub(sent_at));
         }
         if self.state.options.verify {
-            match pending.id {
-                Some(id) => self.batch.push((id, pending.redelivered)),
+            match id {
+                Some(id) => self.batch.push((id, redelivered)),
                 None => self.stats.foreign += 1,
             }
         }

@@ -30,4 +30,3 @@ pub mod run;
 pub mod stamp;
 pub mod state;
 pub mod tracker;
-pub mod transport;

@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::confirm::{AMQPMethod as Confirm, Select};
-use amqp_codec::frame::{self, FrameKind};
-use amqp_codec::{ack, publish};
+use amqp_client::{CHANNEL, Client, Event};
+use amqp_codec::{frame, publish};
 use anyhow::{Result, anyhow, bail};
 use bytes::BytesMut;
 use hdrhistogram::Histogram;
 
-use crate::client::{BrokerEvent, CHANNEL, Client};
+use crate::client;
 use crate::confirms::ConfirmTracker;
 use crate::options::Options;
 use crate::pacing::{Schedule, Timer};
@@ -48,10 +48,10 @@ pub struct PublisherStats {
 pub async fn run(state: &RunState, index: u16) -> Result<PublisherStats> {
     let options = &state.options;
     let name = format!("leveret-perf publisher {}", index + 1);
-    let mut client = Client::connect(&options.uri, &name, options).await?;
+    let mut client = client::connect(&options.uri, &name, options).await?;
     if options.confirms.is_some() {
         let select = AMQPClass::Confirm(Confirm::Select(Select { nowait: false }));
-        client.call(CHANNEL, select).await?;
+        client.call(select).await?;
     }
     let mut publisher = Publisher::new(state, index, client)?;
     state.ready.fetch_add(1, Ordering::AcqRel);
@@ -171,12 +171,12 @@ impl<'a> Publisher<'a> {
         self.state.published.fetch_sub(unsent, Ordering::Relaxed);
         self.blocked += self.blocked_since.map_or(Duration::ZERO, |since| since.elapsed());
         let Self { client, confirms, sent, returned, blocked, confirm_latency, .. } = self;
-        let server_version = client.server_version.clone();
+        let server_version = client::server_version(&client);
         let unconfirmed =
             confirms.outstanding_tags().map(|tag| tag - 1).take_while(|seq| *seq < sent).collect();
         let (acked, nacked) = (confirms.acked, confirms.nacked);
         if unsent == 0 {
-            client.close().await?;
+            client::close(client).await?;
         }
         Ok(PublisherStats {
             sent,
@@ -194,7 +194,7 @@ impl<'a> Publisher<'a> {
     /// Appends as many messages as the limits allow. If rate-limited, returns when the next message
     /// is due.
     fn fill_output(&mut self, schedule: Option<Schedule>) -> Option<u64> {
-        if self.client.blocked.is_some() {
+        if self.client.input.blocked().is_some() {
             return None;
         }
         let mut quota = self.limit - self.sent;
@@ -210,7 +210,7 @@ impl<'a> Publisher<'a> {
                 due = Some(schedule.due_at(self.sent + overdue));
             }
         }
-        let output = &mut self.client.output;
+        let output = self.client.output.tail();
         if let Some(batch) = self.state.options.batch {
             quota = if output.is_empty() { quota.min(batch) } else { 0 };
         }
@@ -247,24 +247,21 @@ impl<'a> Publisher<'a> {
     fn process_input(&mut self) -> Result<()> {
         let before = (self.confirms.acked, self.confirms.nacked + self.returned);
         let mut now = 0;
-        loop {
-            let (input, _) = self.client.buffers();
-            let Some(frame) = frame::peek(input, 0)? else { break };
-            let length = frame.len();
-            if frame.kind == FrameKind::Method {
-                if let Some(settlement) = ack::parse(frame.payload) {
+        while let Some(event) = self.client.input.next_event()? {
+            match event {
+                Event::Confirm(settlement) => {
                     if now == 0 {
                         now = stamp::now();
                     }
                     let latency = &mut self.confirm_latency;
                     let record = |sent_at| latency.saturating_record(now.saturating_sub(sent_at));
                     self.confirms.settle(settlement, record).map_err(anyhow::Error::msg)?;
-                } else {
-                    let payload = frame.payload.to_vec();
-                    self.on_method(&payload)?;
                 }
+                Event::Blocked => self.on_blocked(),
+                Event::Start(_) => self.returned += 1,
+                Event::Properties(_) | Event::Body(_) | Event::End => {}
+                Event::Method(other) => bail!("the broker sent {other:?} to a publisher"),
             }
-            self.client.advance(length);
         }
         self.state.confirmed.fetch_add(self.confirms.acked - before.0, Ordering::Relaxed);
         let refused = self.confirms.nacked + self.returned - before.1;
@@ -272,21 +269,14 @@ impl<'a> Publisher<'a> {
         Ok(())
     }
 
-    fn on_method(&mut self, payload: &[u8]) -> Result<()> {
-        match self.client.on_method(payload)? {
-            BrokerEvent::Blocked => {
-                if let Some(reason) = &self.client.blocked {
-                    self.state.print_progress(&format!("blocked by the broker: {reason}"));
-                    self.blocked_since = Some(Instant::now());
-                } else {
-                    let since = self.blocked_since.take();
-                    self.blocked += since.map_or(Duration::ZERO, |since| since.elapsed());
-                    self.state.print_progress("no longer blocked");
-                }
-            }
-            BrokerEvent::Returned => self.returned += 1,
-            BrokerEvent::Other(other) => bail!("the broker sent {other:?} to a publisher"),
+    fn on_blocked(&mut self) {
+        if let Some(reason) = self.client.input.blocked() {
+            self.state.print_progress(&format!("blocked by the broker: {reason}"));
+            self.blocked_since = Some(Instant::now());
+        } else {
+            let since = self.blocked_since.take();
+            self.blocked += since.map_or(Duration::ZERO, |since| since.elapsed());
+            self.state.print_progress("no longer blocked");
         }
-        Ok(())
     }
 }

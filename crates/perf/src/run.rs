@@ -8,9 +8,10 @@ use std::time::{Duration, Instant};
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::queue::{AMQPMethod as Queue, Bind, Declare, Delete, Purge};
 use amq_protocol::types::FieldTable;
+use amqp_client::Client;
 use anyhow::{Context as _, Result, anyhow};
 
-use crate::client::{CHANNEL, Client};
+use crate::client;
 use crate::consumer::{self, ConsumerStats};
 use crate::options::Options;
 use crate::process::{ResourceUsage, UsageMeter, device_bytes_written};
@@ -263,7 +264,7 @@ pub(crate) async fn declare(client: &mut Client, state: &RunState, queue: &str) 
         nowait: false,
         arguments: state.arguments.clone(),
     };
-    client.call(CHANNEL, AMQPClass::Queue(Queue::Declare(declare))).await?;
+    client.call(AMQPClass::Queue(Queue::Declare(declare))).await?;
     if !options.exchange.is_empty() {
         let bind = Bind {
             queue: queue.into(),
@@ -272,11 +273,11 @@ pub(crate) async fn declare(client: &mut Client, state: &RunState, queue: &str) 
             nowait: false,
             arguments: FieldTable::default(),
         };
-        client.call(CHANNEL, AMQPClass::Queue(Queue::Bind(bind))).await?;
+        client.call(AMQPClass::Queue(Queue::Bind(bind))).await?;
     }
     if options.publishers > 0 && options.consumers > 0 && !options.stream {
         let purge = Purge { queue: queue.into(), nowait: false };
-        client.call(CHANNEL, AMQPClass::Queue(Queue::Purge(purge))).await?;
+        client.call(AMQPClass::Queue(Queue::Purge(purge))).await?;
     }
     Ok(())
 }
@@ -298,7 +299,8 @@ fn tear_down(state: &RunState) -> Result<()> {
     }
     for_each_queue(state, async |client, queue| {
         let delete = Delete { queue: queue.into(), ..Delete::default() };
-        client.call(CHANNEL, AMQPClass::Queue(Queue::Delete(delete))).await.map(drop)
+        client.call(AMQPClass::Queue(Queue::Delete(delete))).await?;
+        Ok(())
     })
 }
 
@@ -311,11 +313,11 @@ fn for_each_queue(
     let uri = options.declare_uri.as_ref().unwrap_or(&options.uri);
     let apply = |queues: &[String]| {
         block_on(async {
-            let mut client = Client::connect(uri, "leveret-perf control", options).await?;
+            let mut client = client::connect(uri, "leveret-perf control", options).await?;
             for queue in queues {
                 operation(&mut client, queue).await?;
             }
-            client.close().await
+            client::close(client).await
         })
     };
     std::thread::scope(|scope| {

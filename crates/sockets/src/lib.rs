@@ -37,7 +37,7 @@ const OPERATOR_RESERVE: usize = 64;
 /// Maximum concurrent handshakes on the peer listener.
 const MAX_PEER_HANDSHAKES: usize = 64;
 
-/// The kind of a listener.
+/// The use of a socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
     /// AMQP, with or without TLS.
@@ -48,13 +48,15 @@ pub enum Protocol {
     Metrics,
     /// Other nodes.
     Peer,
+    /// Outgoing AMQP connections. They also count against the limit of [`Self::Amqp`].
+    Shovel,
 }
 
 impl Protocol {
     /// Estimated memory of an unauthenticated connection with full buffers, in bytes.
     fn handshake_bytes(self) -> u64 {
         match self {
-            Self::Amqp => 40 << 10,
+            Self::Amqp | Self::Shovel => 40 << 10,
             Self::Http | Self::Metrics | Self::Peer => 96 << 10,
         }
     }
@@ -73,7 +75,7 @@ type Source = (Protocol, IpAddr);
 #[derive(Debug, Default)]
 struct State {
     /// Open sockets by protocol.
-    open: [usize; 4],
+    open: [usize; 5],
     /// Unauthenticated connections by source, oldest first. No inner map is empty.
     pending: BTreeMap<Source, BTreeMap<u64, Pending>>,
     last_id: u64,
@@ -119,7 +121,23 @@ impl SocketBudget {
             Protocol::Amqp => self.capacity - OPERATOR_RESERVE.min(self.capacity / 4),
             Protocol::Http | Protocol::Metrics => MAX_HTTP_CONNECTIONS.min(self.capacity / 4),
             Protocol::Peer => self.capacity,
+            Protocol::Shovel => self.limit(Protocol::Amqp) / 2,
         }
+    }
+
+    fn is_at_limit(&self, state: &State, protocol: Protocol) -> bool {
+        let open = |protocol| state.open[protocol as usize];
+        let is_amqp = matches!(protocol, Protocol::Amqp | Protocol::Shovel);
+        open(protocol) >= self.limit(protocol)
+            || (is_amqp
+                && open(Protocol::Amqp) + open(Protocol::Shovel) >= self.limit(Protocol::Amqp))
+    }
+
+    /// Reserves a descriptor for a connection that a shovel opens, if the budget has room.
+    pub async fn admit_shovel(&self) -> Option<Permit> {
+        let permit = self.admit(Protocol::Shovel, std::net::Ipv4Addr::UNSPECIFIED.into()).await?;
+        permit.mark_authenticated();
+        Some(permit)
     }
 
     /// Accepts the next connection that fits the budget. New connections are closed while
@@ -149,7 +167,7 @@ impl SocketBudget {
         loop {
             let (source, id, evictable_at, mut settled) = {
                 let mut state = self.state.lock();
-                let at_limit = state.open[protocol as usize] >= self.limit(protocol);
+                let at_limit = self.is_at_limit(&state, protocol);
                 if !at_limit
                     && state.open.iter().sum::<usize>() < self.capacity
                     && let Some(memory) = self.handshakes.try_reserve(protocol.handshake_bytes())

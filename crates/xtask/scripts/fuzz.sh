@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the cargo-fuzz targets in tests/fuzz. Installs cargo-fuzz if it is missing.
 #
-#   TARGET         config, frames, recovery, session or tables (default: all)
+#   TARGET         client, config, frames, recovery, session or tables (default: all)
 #   SECONDS_EACH   run time per target (default: 600)
 #
 # The corpus accumulates in tests/fuzz/corpus, and failing inputs are saved in tests/fuzz/artifacts.
@@ -28,7 +28,7 @@ for target in $targets; do
       cp config/three-node/a.toml "$corpus/clustered"
       options=(-timeout=1 -max_len=16384)
       ;;
-    frames | tables)
+    client | frames | tables)
       cp "$dir/seeds/$target"/* "$corpus"
       options=(-timeout=1 -max_len=100000)
       ;;

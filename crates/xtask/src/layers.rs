@@ -9,7 +9,7 @@ const LAYERS: &[&[&str]] = &[
     &["model", "memory-budget", "console", "xtask"],
     &["amqp-codec", "journal-activation", "metadata", "runtime"],
     &["auth"],
-    &["admin-api", "client-api", "sockets"],
+    &["admin-api", "amqp-client", "client-api", "sockets"],
     &["journal", "journal-replication", "peer", "queue-core", "reconciler-planner"],
     &["raft", "stream-core"],
     &["cluster", "queue-shard"],

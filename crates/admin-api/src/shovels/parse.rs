@@ -14,6 +14,10 @@ use super::{
 use crate::from_json;
 
 const DEFAULT_PREFETCH: u16 = 1000;
+/// A higher count gains no speed, and a source must remember every unacknowledged delivery.
+const MAX_PREFETCH: u16 = 8192;
+/// The default of RabbitMQ's quorum queues.
+const DEFAULT_DELIVERY_LIMIT: i64 = 20;
 const DEFAULT_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// Shorter delays are raised to this, so that a failing shovel does not spin.
 const MIN_RECONNECT_DELAY: Duration = Duration::from_millis(100);
@@ -147,6 +151,7 @@ impl Fields<'_> {
         arguments.retain(|key, value| key != STREAM_OFFSET || value.as_str() != Some(""));
         let consumer_tag = self.take("src-consumer-name", from_json::short_string)?;
         let limit = self.take_aliased("src", "delete-after", delete_after)?;
+        let delivery_limit = self.take("src-delivery-limit", from_json::integer)?;
         check_stream_source(&origin, &arguments, limit)?;
         Ok(SourceSpec {
             uris: self.uris("src-uri")?,
@@ -154,6 +159,7 @@ impl Fields<'_> {
             prefetch: self
                 .take_aliased("src", "prefetch-count", prefetch)?
                 .unwrap_or(DEFAULT_PREFETCH),
+            delivery_limit: delivery_limit.unwrap_or(DEFAULT_DELIVERY_LIMIT).try_into().ok(),
             consumer_tag: consumer_tag.unwrap_or_default(),
             consumer_arguments: from_json::table(&arguments)
                 .map_err(|error| format!("src-consumer-args: {error}"))?,
@@ -300,7 +306,10 @@ fn count(key: &str, value: &Value) -> Result<u64, String> {
 
 /// In AMQP, 0 means no limit. Here it selects the highest one.
 fn prefetch(key: &str, value: &Value) -> Result<u16, String> {
-    Ok(u16::try_from(count(key, value)?).ok().filter(|limit| *limit > 0).unwrap_or(u16::MAX))
+    Ok(u16::try_from(count(key, value)?)
+        .ok()
+        .filter(|limit| (1..MAX_PREFETCH).contains(limit))
+        .unwrap_or(MAX_PREFETCH))
 }
 
 fn delete_after(key: &str, value: &Value) -> Result<DeleteAfter, String> {

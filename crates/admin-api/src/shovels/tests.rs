@@ -32,6 +32,7 @@ fn defaults() -> ShovelSpec {
             uris: vec![local.clone()],
             origin: Origin::Queue(queue("a")),
             prefetch: 1000,
+            delivery_limit: Some(20),
             consumer_tag: String::new(),
             consumer_arguments: FieldTable::default(),
             delete_after: DeleteAfter::Never,
@@ -61,8 +62,8 @@ fn keys_and_aliases_change_the_defaults() {
         (json!({"src-uri": ["amqp:///%2F"]}), |_| {}),
         (json!({"prefetch-count": 5}), |spec| spec.source.prefetch = 5),
         (json!({"prefetch-count": 5, "src-prefetch-count": 6}), |spec| spec.source.prefetch = 6),
-        (json!({"src-prefetch-count": 0}), |spec| spec.source.prefetch = u16::MAX),
-        (json!({"src-prefetch-count": 70_000}), |spec| spec.source.prefetch = u16::MAX),
+        (json!({"src-prefetch-count": 0}), |spec| spec.source.prefetch = 8192),
+        (json!({"src-prefetch-count": 70_000}), |spec| spec.source.prefetch = 8192),
         (json!({"delete-after": 0}), |spec| spec.source.delete_after = DeleteAfter::Count(0)),
         (json!({"delete-after": "7"}), |spec| spec.source.delete_after = DeleteAfter::Count(7)),
         (json!({"src-delete-after": "queue-length"}), |spec| {

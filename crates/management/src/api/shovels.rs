@@ -64,6 +64,15 @@ struct Shovel {
     /// The offset at which a stream source would resume. Omitted until a message was received.
     #[serde(skip_serializing_if = "Option::is_none")]
     src_offset: Option<u64>,
+    /// An upper bound on the messages that were forwarded twice because a connection failed.
+    possible_duplicates: u64,
+    /// The shovel has terminated, and reconnects only when it is restarted.
+    is_halted: bool,
+    /// Messages that stay in the source because they can never be forwarded.
+    unforwardable_count: u64,
+    /// The first 100 of them, each with a `message` that describes it and a `reason`.
+    #[schema(value_type = Vec<Object>)]
+    unforwardable: Vec<admin_api::shovels::UnforwardableMessage>,
     #[serde(flatten)]
     endpoints: ShovelEndpoints,
 }
@@ -118,6 +127,10 @@ impl Shovel {
             remaining_unacked: remaining.clone(),
             remaining,
             src_offset: progress.source_offset,
+            possible_duplicates: progress.possible_duplicates,
+            is_halted: progress.is_halted,
+            unforwardable_count: progress.unforwardable_count,
+            unforwardable: progress.unforwardable,
             endpoints: spec.map(|spec| ShovelEndpoints::new(spec, definition)).unwrap_or_default(),
         }
     }

@@ -334,9 +334,9 @@ impl ProblemKind {
             Self::ShovelStalled => (
                 Warning,
                 Shovel,
-                "No messages are forwarded by",
-                "Fix the reported reason. The shovel then resumes by itself, unless its \
-                 reconnect-delay is 0 or its destination queue was deleted; restart it in that case.",
+                "Messages are not forwarded by",
+                "Fix the reported reason. The shovel then resumes by itself, unless the reason \
+                 asks for a restart or its reconnect-delay is 0.",
                 "shovel_status --vhost={vhost}",
             ),
             Self::CertificateExpired => {

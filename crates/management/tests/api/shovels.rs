@@ -25,7 +25,7 @@ fn owner(api: &TestApi, name: &str) -> Option<String> {
 
 fn progress(state: ShovelState, reason: Option<&str>) -> ShovelProgress {
     let reason = reason.map(str::to_owned);
-    ShovelProgress { state, reason, pending: 2, forwarded: 7, remaining: None, source_offset: None }
+    ShovelProgress { state, reason, pending: 2, forwarded: 7, ..ShovelProgress::default() }
 }
 
 #[tokio::test]

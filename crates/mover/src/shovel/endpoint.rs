@@ -9,16 +9,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use memory_budget::{Pool, Reservation};
+use admin_api::shovels::Target;
+use client_api::error::code;
 use model::message::Message;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::mpsc;
 
+use super::budget::{Charge, HeldMessage};
 use super::stream::Position;
 
-/// Bytes of unconfirmed messages at which one shovel stops receiving.
-const MAX_SHOVEL_BYTES: u64 = 16 << 20;
-/// Bytes charged per message in addition to its encoded size.
-const MESSAGE_OVERHEAD: u64 = 256;
+pub(super) const DEFAULT_CONSUMER_TAG: &str = "shovel";
+pub(super) const MAX_COMMANDS_PER_BATCH: usize = 1024;
 
 /// How often a source without a consumer redeclares its queue, so that `x-expires` does not delete
 /// the messages that wait for the destination.
@@ -27,7 +27,7 @@ pub(super) const TOUCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The error text is shown in the status and logged, so it must contain no credentials.
 pub(super) type EndpointResult = Result<(), String>;
 
-/// An endpoint's ends of its channels. The prefetch count and the [`DeliveryBudget`] bound both.
+/// An endpoint's ends of its channels. The prefetch count and the memory budget bound both.
 #[derive(Debug)]
 pub(super) struct Channels<Command, Event> {
     pub(super) commands: mpsc::UnboundedReceiver<Command>,
@@ -47,8 +47,8 @@ pub(super) type DestinationChannels = Channels<Publish, DestinationEvent>;
 /// A request to a source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum SourceCommand {
-    /// Starts consuming; in a stream, at this position.
-    Subscribe(Position),
+    /// Starts consuming with this prefetch count; in a stream, at this position.
+    Subscribe(Position, u16),
     /// Acknowledges the delivery with this tag, also after `Pause`.
     Ack(u64),
     /// Cancels the consumer and requeues its deliveries in order, including those in transit but
@@ -63,6 +63,12 @@ pub(super) enum SourceEvent<M> {
     Opened { ready: u64 },
     /// Tags ascend for as long as the endpoint runs.
     Delivery { tag: u64, message: M },
+    /// Takes the place of a delivery that is too large. `message` lacks the parts that are.
+    Unforwardable { tag: u64, message: M, body_len: u64, reason: String },
+    /// The delivery that is arriving from another broker has failed `count` times.
+    Redelivery { tag: u64, count: u64 },
+    /// The next delivery has been waiting for memory for a while.
+    Starved,
     /// No delivery follows until the next `Subscribe`.
     Paused,
 }
@@ -73,6 +79,7 @@ pub(super) enum SourceEvent<M> {
 pub(super) struct Publish {
     pub(super) number: u64,
     pub(super) message: Message,
+    pub(super) charge: Arc<Charge>,
 }
 
 /// A notification from a destination.
@@ -93,67 +100,32 @@ pub(super) enum DestinationEvent {
 }
 
 /// Why a destination has not taken a message.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum PublishRefusal {
     Unroutable,
     Nacked,
+    /// Another attempt would fail for the same reason.
+    Invalid(String),
+    /// One of the messages in flight was invalid. The destination fails next.
+    Suspected,
 }
 
-/// Limits the memory of one shovel's unconfirmed messages. Clones share the budget.
-#[derive(Debug, Clone)]
-pub(super) struct DeliveryBudget {
-    shovel: Pool,
-    node: Pool,
-    released: Arc<Notify>,
-}
-
-impl DeliveryBudget {
-    pub(super) fn new(node: Pool) -> Self {
-        Self { shovel: Pool::new(MAX_SHOVEL_BYTES), node, released: Arc::default() }
-    }
-
-    /// Whether the source may take another message. One message always fits, so that no shovel
-    /// depends on the progress of another.
-    pub(super) fn has_room(&self) -> bool {
-        self.shovel.used() == 0 || (self.shovel.available() > 0 && self.node.available() > 0)
-    }
-
-    /// Waits until [`Self::has_room`]. Cancel safe.
-    pub(super) async fn wait_for_room(&self) {
-        loop {
-            let released = self.released.notified();
-            if self.has_room() {
-                return;
+impl PublishRefusal {
+    /// Returns [`Self::Invalid`] if an AMQP error concerns one message, and not all that are
+    /// published to `target`.
+    pub(super) fn for_error(target: &Target, code: u16, text: &str) -> Option<Self> {
+        let has_own_exchange = matches!(target, Target::Exchange { name: None, .. });
+        let has_own_key = matches!(target, Target::Exchange { routing_key: None, .. });
+        let is_invalid = match code {
+            code::PRECONDITION_FAILED | code::FRAME_ERROR | code::SYNTAX_ERROR => true,
+            code::NOT_FOUND => has_own_exchange,
+            code::ACCESS_REFUSED => {
+                has_own_exchange || (has_own_key && text.contains("to topic '"))
             }
-            released.await;
-        }
-    }
-
-    /// Charges a message to the budget, even if that has no room.
-    pub(super) fn hold(&self, message: Message) -> HeldMessage {
-        let bytes = message.encoded_len() as u64 + MESSAGE_OVERHEAD;
-        let reservations = Some([self.shovel.charge(bytes), self.node.charge(bytes)]);
-        HeldMessage { message, reservations, released: Arc::clone(&self.released) }
-    }
-}
-
-/// A message that counts against a [`DeliveryBudget`] until it is dropped.
-#[derive(Debug)]
-pub(super) struct HeldMessage {
-    pub(super) message: Message,
-    reservations: Option<[Reservation; 2]>,
-    released: Arc<Notify>,
-}
-
-impl AsRef<Message> for HeldMessage {
-    fn as_ref(&self) -> &Message {
-        &self.message
-    }
-}
-
-impl Drop for HeldMessage {
-    fn drop(&mut self) {
-        drop(self.reservations.take());
-        self.released.notify_waiters();
+            _ => false,
+        };
+        // The text of an access error ends with the name of the user, which the status must hide.
+        let text = text.split(" refused for user").next().unwrap_or(text);
+        is_invalid.then(|| Self::Invalid(format!("the destination refused it: {code} {text}")))
     }
 }

@@ -8,16 +8,22 @@
 //! ```
 //!
 //! A source is never reconnected because of its destination: every lost connection counts as a
-//! failed delivery, and a quorum queue drops a message after too many of those.
+//! failed delivery, and a quorum queue drops a message after too many of those. For the same
+//! reason, a message that can never be forwarded is *set aside*: it stays unacknowledged while the
+//! others continue.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use admin_api::shovels::{DeleteAfter, ShovelProgress, ShovelState};
+use admin_api::shovels::{
+    DeleteAfter, ShovelProgress, ShovelSpec, ShovelState, Target, UnforwardableMessage,
+};
+use amqp_codec::properties::Properties;
 use model::message::Message;
 
+use super::delivery_limit::DeliveryCounts;
 use super::endpoint::{DestinationEvent, PublishRefusal, SourceCommand, SourceEvent};
-use super::stream::{Position, StreamCursor};
+use super::stream::{self, Position, StreamCursor};
 use crate::window::{RetryDelay, SendWindow};
 
 /// After this long without a confirm, the messages that wait are returned to the source. That frees
@@ -26,10 +32,17 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout doubles up to this while the same messages are returned again and again, because
 /// RabbitMQ before 4.3 counts each time against their delivery limit.
 const MAX_STALL_TIMEOUT: Duration = Duration::from_mins(20);
+/// How long a shovel consumes with a lowered prefetch count, or leaves its memory to others.
+const RESTRAINT: Duration = Duration::from_mins(1);
+/// Unroutable messages of this total size may wait while others pass them.
+const MAX_UNROUTABLE_BYTES: usize = 1 << 20;
+/// A queue with more unforwardable messages than this blocks the shovel.
+const MAX_SET_ASIDE: usize = 1000;
+const MAX_LISTED: usize = 100;
 
 /// An instruction to the driver.
 #[derive(Debug)]
-pub(super) enum Action {
+pub(super) enum Action<M> {
     /// Starts the source, in place of any earlier one.
     OpenSource,
     /// Starts the destination, in place of any earlier one.
@@ -39,8 +52,10 @@ pub(super) enum Action {
     Source(SourceCommand),
     Publish {
         number: u64,
-        message: Message,
+        message: M,
     },
+    /// Logs a message that stays in the source.
+    SetAside(UnforwardableMessage),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,7 +72,7 @@ enum Subscription {
     Active,
     /// Deliveries that still arrive have been requeued.
     Pausing,
-    /// Subscribes again after the next confirm.
+    /// Subscribes again unless the shovel is stalled.
     Paused,
 }
 
@@ -93,9 +108,15 @@ impl End {
 
 /// Moves messages of type `M` from a source to a destination. Times count from the shovel's start.
 #[derive(Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the conditions are independent")]
 pub(super) struct Link<M> {
     reconnect_delay: Option<Duration>,
     delete_after: DeleteAfter,
+    max_prefetch: u16,
+    /// The number of failed deliveries at which the shovel stops reconnecting.
+    halts_at: Option<u64>,
+    /// Whether messages with different routes may overtake each other.
+    routes_vary: bool,
     source: End,
     destination: End,
     subscription: Subscription,
@@ -116,18 +137,40 @@ pub(super) struct Link<M> {
     recovered_at: u64,
     is_stopping: bool,
     forwarded: u64,
-    actions: Vec<Action>,
+    possible_duplicates: u64,
+    /// The value of `forwarded` when the source connected.
+    forwarded_before: u64,
+    counts: DeliveryCounts,
+    prefetch: u16,
+    /// When to subscribe anew: with the full prefetch count, or after giving up memory.
+    resubscribe_at: Option<Duration>,
+    /// The tags of the messages of a queue that are set aside.
+    set_aside: Vec<u64>,
+    /// How many of those belong to the current consumer, and count against its prefetch.
+    blocked_slots: u16,
+    unforwardable: Vec<UnforwardableMessage>,
+    unforwardable_count: u64,
+    /// The destination is about to fail because of a message, so it can reconnect at once.
+    is_message_at_fault: bool,
+    is_starved: bool,
+    actions: Vec<Action<M>>,
 }
 
-impl<M: AsRef<Message>> Link<M> {
-    pub(super) fn new(
-        reconnect_delay: Option<Duration>,
-        delete_after: DeleteAfter,
-        cursor: Option<StreamCursor>,
-    ) -> Self {
+impl<M: AsRef<Message> + Clone> Link<M> {
+    pub(super) fn new(spec: &ShovelSpec, cursor: Option<StreamCursor>) -> Self {
+        let is_remote = spec.source.uris.iter().any(|uri| uri.remote.is_some());
+        let limit = spec.source.delivery_limit.filter(|_| is_remote);
+        let routes_vary = matches!(
+            spec.destination.target,
+            Target::Exchange { name: None, .. } | Target::Exchange { routing_key: None, .. }
+        );
         Self {
-            reconnect_delay,
-            delete_after,
+            reconnect_delay: spec.reconnect_delay,
+            delete_after: spec.source.delete_after,
+            max_prefetch: spec.source.prefetch,
+            // The margin lets the operator try again.
+            halts_at: limit.map(|limit| limit - limit / 4),
+            routes_vary,
             source: End::new(),
             destination: End::new(),
             subscription: Subscription::Inactive,
@@ -143,6 +186,17 @@ impl<M: AsRef<Message>> Link<M> {
             recovered_at: 0,
             is_stopping: false,
             forwarded: 0,
+            possible_duplicates: 0,
+            forwarded_before: 0,
+            counts: DeliveryCounts::default(),
+            prefetch: spec.source.prefetch,
+            resubscribe_at: None,
+            set_aside: Vec::new(),
+            blocked_slots: 0,
+            unforwardable: Vec::new(),
+            unforwardable_count: 0,
+            is_message_at_fault: false,
+            is_starved: false,
             actions: Vec::new(),
         }
     }
@@ -154,23 +208,62 @@ impl<M: AsRef<Message>> Link<M> {
                 if self.delete_after == DeleteAfter::QueueLength {
                     self.delete_after = DeleteAfter::Count(ready);
                 }
+                self.forwarded_before = self.forwarded;
+                self.counts.on_opened(ready);
+                if self.cursor.is_none() {
+                    // The queue delivers them again.
+                    (self.unforwardable, self.unforwardable_count) = (Vec::new(), 0);
+                }
             }
             SourceEvent::Delivery { tag, message } => {
-                let held = self.window.len() as u64;
-                // A message beyond the limit stays unacknowledged until the source requeues it.
-                if self.subscription == Subscription::Active
-                    && self.remaining().is_none_or(|remaining| held < remaining)
-                {
-                    if held == 0 {
-                        self.progress_at = now;
-                    }
-                    if let Some(cursor) = &mut self.cursor {
-                        cursor.on_delivery(message.as_ref());
-                    }
+                if self.accept(now, tag, message.as_ref()) {
                     self.window.backlog_mut().push_back((tag, message));
                 }
             }
-            SourceEvent::Paused => self.subscription = Subscription::Paused,
+            SourceEvent::Unforwardable { tag, message, body_len, reason } => {
+                if self.accept(now, tag, message.as_ref()) {
+                    self.set_aside(tag, message.as_ref(), body_len, reason);
+                }
+            }
+            SourceEvent::Redelivery { tag, count } => self.counts.on_count(tag, count),
+            SourceEvent::Starved => self.is_starved = true,
+            SourceEvent::Paused => {
+                self.subscription = Subscription::Paused;
+                self.counts.retain(&self.held_tags());
+            }
+        }
+    }
+
+    /// Returns `false` if the delivery is left for the source to requeue.
+    fn accept(&mut self, now: Duration, tag: u64, message: &Message) -> bool {
+        self.counts.on_arrived(tag);
+        self.is_starved = false;
+        let held = self.window.len() as u64;
+        let is_wanted = self.subscription == Subscription::Active
+            && self.remaining().is_none_or(|remaining| held + self.unforwardable_count < remaining);
+        if is_wanted && held == 0 {
+            self.progress_at = now;
+        }
+        if is_wanted && let Some(cursor) = &mut self.cursor {
+            cursor.on_delivery(message);
+        }
+        is_wanted
+    }
+
+    fn set_aside(&mut self, tag: u64, message: &Message, body_len: u64, reason: String) {
+        if let Some(cursor) = &mut self.cursor {
+            // A stream keeps the message, and needs the acknowledgement to send more.
+            cursor.on_set_aside(message);
+            self.actions.push(Action::Source(SourceCommand::Ack(tag)));
+        } else {
+            self.set_aside.push(tag);
+            self.blocked_slots = self.blocked_slots.saturating_add(1);
+        }
+        self.unforwardable_count += 1;
+        if self.unforwardable.len() < MAX_LISTED {
+            let entry = UnforwardableMessage { message: describe(message, body_len), reason };
+            self.unforwardable.push(entry.clone());
+            self.actions.push(Action::SetAside(entry));
         }
     }
 
@@ -185,7 +278,9 @@ impl<M: AsRef<Message>> Link<M> {
                     cursor.on_confirmed(message.as_ref());
                 }
                 self.actions.push(Action::Source(SourceCommand::Ack(tag)));
+                self.counts.on_settled(tag);
                 self.forwarded += 1;
+                self.is_message_at_fault = false;
                 if self.forwarded >= self.recovered_at {
                     self.stall_timeout = STALL_TIMEOUT;
                 }
@@ -193,6 +288,16 @@ impl<M: AsRef<Message>> Link<M> {
                 if self.retry_at.is_none() {
                     (self.refusal, self.retry_delay) = (None, RetryDelay::new());
                 }
+            }
+            DestinationEvent::Refused { number, refusal: PublishRefusal::Invalid(reason) } => {
+                let Some((tag, held)) = self.window.on_confirmed(number) else { return };
+                self.set_aside(tag, held.as_ref(), held.as_ref().body().len() as u64, reason);
+                (self.progress_at, self.is_stalled, self.is_message_at_fault) = (now, false, true);
+            }
+            DestinationEvent::Refused { number, refusal: PublishRefusal::Suspected } => {
+                self.window.on_suspected(number);
+                self.possible_duplicates += 1;
+                self.is_message_at_fault = true;
             }
             DestinationEvent::Refused { number, refusal } => {
                 if self.window.on_failed(number) {
@@ -208,7 +313,11 @@ impl<M: AsRef<Message>> Link<M> {
     /// because it may buffer copies that no longer count against the memory budget.
     pub(super) fn on_source_failed(&mut self, now: Duration, error: &str) {
         self.source = self.failed_end(now, format!("source: {error}"));
+        if self.subscription != Subscription::Inactive {
+            self.on_deliveries_failed(error);
+        }
         if self.window.has_in_flight() {
+            self.possible_duplicates += self.window.fail_all();
             self.destination.connection = self.source.connection.clone();
             self.actions.push(Action::CloseDestination);
         }
@@ -217,12 +326,37 @@ impl<M: AsRef<Message>> Link<M> {
             cursor.reset();
         }
         (self.subscription, self.is_stalled) = (Subscription::Inactive, false);
-        (self.refusal, self.retry_at) = (None, None);
+        (self.refusal, self.retry_at, self.resubscribe_at) = (None, None, None);
+        (self.set_aside, self.is_starved) = (Vec::new(), false);
+    }
+
+    /// Protects the messages of a lost connection from the delivery limit of their queue.
+    fn on_deliveries_failed(&mut self, error: &str) {
+        let forwarded = self.forwarded - self.forwarded_before;
+        // Their acknowledgements may not have arrived.
+        self.possible_duplicates += forwarded.min(self.max_prefetch.into());
+        let count = self.counts.on_connection_lost();
+        let Some(halts_at) = self.halts_at.filter(|_| self.cursor.is_none()) else { return };
+        if count >= halts_at {
+            let error = format!(
+                "source: {error}. The shovel does not reconnect, because a message may have failed \
+                 {count} deliveries and its queue could drop it. Fix the cause, or raise the \
+                 queue's delivery limit and src-delivery-limit, and restart the shovel"
+            );
+            self.source = End { connection: Connection::Closed(None), error: Some(error) };
+        }
+        // Take only messages that the next connection is likely to finish.
+        let lowered = u16::try_from(forwarded / 4).unwrap_or(u16::MAX).clamp(1, self.max_prefetch);
+        self.prefetch = if count > halts_at / 8 { lowered } else { self.max_prefetch };
     }
 
     pub(super) fn on_destination_failed(&mut self, now: Duration, error: &str) {
         self.destination = self.failed_end(now, format!("destination: {error}"));
-        self.window.fail_all();
+        if std::mem::take(&mut self.is_message_at_fault) {
+            let connection = Connection::Closed(Some(now + self.retry_delay.take()));
+            self.destination = End { connection, error: None };
+        }
+        self.possible_duplicates += self.window.fail_all();
         self.alarm = None;
     }
 
@@ -251,7 +385,12 @@ impl<M: AsRef<Message>> Link<M> {
     }
 
     /// Returns what the driver must do now. Call after inputs and at [`Self::deadline`].
-    pub(super) fn poll(&mut self, now: Duration) -> Vec<Action> {
+    /// `is_contended` returns whether another shovel waits for the memory of this one.
+    pub(super) fn poll(
+        &mut self,
+        now: Duration,
+        is_contended: impl Fn() -> bool,
+    ) -> Vec<Action<M>> {
         if !self.is_stopping && !self.is_finished() {
             if self.source.begin_opening(now) {
                 self.actions.push(Action::OpenSource);
@@ -260,26 +399,69 @@ impl<M: AsRef<Message>> Link<M> {
                 self.alarm = None;
                 self.actions.push(Action::OpenDestination);
             }
-            self.retry_at.take_if(|at| *at <= now);
-            self.update_subscription(now);
+            if self.retry_at.take_if(|at| *at <= now).is_some() && self.may_pass_refused() {
+                let backlog = self.window.backlog_mut().make_contiguous();
+                let refused = backlog.first().map(|(_, first)| first.as_ref().route().to_vec());
+                backlog.sort_by_key(|(_, held)| Some(held.as_ref().route()) == refused.as_deref());
+            }
+            self.update_subscription(now, is_contended);
             while self.destination.is_open()
                 && self.retry_at.is_none()
                 && let Some((number, (_, message))) = self.window.send()
             {
-                self.actions.push(Action::Publish { number, message: message.as_ref().clone() });
+                self.actions.push(Action::Publish { number, message: message.clone() });
             }
         }
         std::mem::take(&mut self.actions)
     }
 
-    fn update_subscription(&mut self, now: Duration) {
+    /// Whether the first message of the backlog is unroutable, and those with other routes may not be.
+    fn may_pass_refused(&self) -> bool {
+        self.routes_vary
+            && self.cursor.is_none()
+            && self.refusal == Some(PublishRefusal::Unroutable)
+    }
+
+    fn update_subscription(&mut self, now: Duration, is_contended: impl Fn() -> bool) {
         if self.stall_deadline().is_some_and(|deadline| deadline <= now) {
-            self.recovered_at = self.forwarded + self.window.len() as u64;
-            self.stall_timeout = MAX_STALL_TIMEOUT.min(self.stall_timeout * 2);
-            self.drop_backlog();
-            let keep = self.window.iter().map(|(tag, _)| *tag).collect();
-            self.actions.push(Action::Source(SourceCommand::Pause { keep }));
-            (self.subscription, self.is_stalled) = (Subscription::Pausing, true);
+            let bytes: usize =
+                self.window.iter().map(|(_, held)| held.as_ref().encoded_len()).sum();
+            let has_room =
+                self.window.len() + usize::from(self.blocked_slots) < self.prefetch.into();
+            if self.may_pass_refused()
+                && has_room
+                && bytes <= MAX_UNROUTABLE_BYTES
+                && !is_contended()
+            {
+                self.progress_at = now;
+            } else {
+                self.recovered_at = self.forwarded + self.window.len() as u64;
+                self.stall_timeout = MAX_STALL_TIMEOUT.min(self.stall_timeout * 2);
+                // One message is kept, to find out when the destination accepts it.
+                self.drop_backlog(usize::from(!self.window.has_in_flight()));
+                self.pause();
+                (self.is_stalled, self.resubscribe_at) = (true, None);
+            }
+        }
+        if self.should_yield_memory() && is_contended() {
+            if self.window.has_in_flight() {
+                self.possible_duplicates += self.window.fail_all();
+                self.destination.connection = Connection::Closed(Some(now));
+                self.actions.push(Action::CloseDestination);
+            }
+            self.drop_backlog(0);
+            self.pause();
+            self.resubscribe_at = Some(now + RESTRAINT);
+        }
+        let is_due = self.resubscribe_at.take_if(|at| *at <= now).is_some();
+        if is_due {
+            (self.prefetch, self.is_stalled) = (self.max_prefetch, false);
+        }
+        // Messages that are set aside count against the prefetch of their consumer only.
+        let is_clogged =
+            self.blocked_slots >= self.prefetch && self.set_aside.len() < MAX_SET_ASIDE;
+        if self.subscription == Subscription::Active && (is_due || is_clogged) {
+            self.pause();
         }
         if matches!(self.subscription, Subscription::Inactive | Subscription::Paused)
             && self.source.is_open()
@@ -287,15 +469,34 @@ impl<M: AsRef<Message>> Link<M> {
             && !self.is_stalled
         {
             let start = self.cursor.as_mut().map(StreamCursor::subscribe).unwrap_or_default();
-            self.actions.push(Action::Source(SourceCommand::Subscribe(start)));
-            self.subscription = Subscription::Active;
+            self.actions.push(Action::Source(SourceCommand::Subscribe(start, self.prefetch)));
+            (self.subscription, self.blocked_slots, self.progress_at) =
+                (Subscription::Active, 0, now);
+            self.resubscribe_at = (self.prefetch < self.max_prefetch).then(|| now + RESTRAINT);
         }
     }
 
-    /// Drops the waiting messages that the source can deliver again.
-    fn drop_backlog(&mut self) {
-        // At least one message is kept, to find out when the destination accepts it.
-        let mut kept = usize::from(!self.window.has_in_flight());
+    /// Whether a stalled shovel can return even the messages with which it probes its destination.
+    /// It keeps those that may still be crossing a slow link, or are near their delivery limit.
+    fn should_yield_memory(&self) -> bool {
+        self.is_stalled
+            && self.subscription == Subscription::Paused
+            && self.resubscribe_at.is_none()
+            && (!self.window.has_in_flight() || self.alarm.is_some())
+            && self.halts_at.is_none_or(|halts_at| self.counts.highest() < halts_at)
+    }
+
+    fn held_tags(&self) -> Vec<u64> {
+        self.window.iter().map(|(tag, _)| tag).chain(&self.set_aside).copied().collect()
+    }
+
+    fn pause(&mut self) {
+        self.actions.push(Action::Source(SourceCommand::Pause { keep: self.held_tags() }));
+        (self.subscription, self.is_starved) = (Subscription::Pausing, false);
+    }
+
+    /// Drops the waiting messages that the source can deliver again, except for the first `kept`.
+    fn drop_backlog(&mut self, mut kept: usize) {
         let backlog = self.window.backlog_mut();
         if let Some(cursor) = &mut self.cursor {
             kept =
@@ -309,7 +510,7 @@ impl<M: AsRef<Message>> Link<M> {
 
     /// Where a stream source must resume after a restart.
     pub(super) fn resume_position(&self) -> Position {
-        self.cursor.as_ref().map(StreamCursor::resume_position).unwrap_or_default()
+        self.cursor.as_ref().map(StreamCursor::restart_position).unwrap_or_default()
     }
 
     fn stall_deadline(&self) -> Option<Duration> {
@@ -320,7 +521,8 @@ impl<M: AsRef<Message>> Link<M> {
     /// When [`Self::poll`] must be called next at the latest.
     pub(super) fn deadline(&self) -> Option<Duration> {
         let (source, destination) = (self.source.open_at(), self.destination.open_at());
-        let deadlines = [source, destination, self.retry_at, self.stall_deadline()];
+        let deadlines =
+            [source, destination, self.retry_at, self.stall_deadline(), self.resubscribe_at];
         deadlines.into_iter().flatten().min().filter(|_| !self.is_stopping)
     }
 
@@ -337,7 +539,16 @@ impl<M: AsRef<Message>> Link<M> {
             pending: self.window.len() as u64,
             forwarded: self.forwarded,
             remaining: self.remaining(),
-            source_offset: self.resume_position().offset(),
+            source_offset: self
+                .cursor
+                .as_ref()
+                .and_then(|cursor| cursor.resume_position().offset()),
+            possible_duplicates: self.possible_duplicates,
+            is_halted: [&self.source, &self.destination]
+                .iter()
+                .any(|end| end.connection == Connection::Closed(None)),
+            unforwardable_count: self.unforwardable_count,
+            unforwardable: self.unforwardable.clone(),
         }
     }
 
@@ -349,14 +560,32 @@ impl<M: AsRef<Message>> Link<M> {
             Some(PublishRefusal::Unroutable) => {
                 "the destination returned a message as unroutable; declare or bind its queue"
             }
-            Some(PublishRefusal::Nacked) => {
-                "the destination refused a message; its queue is full or unavailable"
-            }
+            Some(_) => "the destination refused a message; its queue is full or unavailable",
             None if self.is_stalled => "the destination does not confirm messages",
-            None => return None,
+            None if self.is_starved => "the memory for shovels is in use; raise memory.limit",
+            None => {
+                let UnforwardableMessage { message, reason } = self.unforwardable.first()?;
+                return Some(format!(
+                    "the source keeps {} unforwardable message(s) until the shovel is restarted, \
+                     such as the one with {message}: {reason}",
+                    self.unforwardable_count
+                ));
+            }
         };
         Some(reason.to_owned())
     }
+}
+
+/// Identifies a message for an operator, without revealing its content.
+fn describe(message: &Message, body_len: u64) -> String {
+    let (exchange, key) = message.raw_route();
+    let id = Properties::parse_unchecked(message.properties()).ok().and_then(|all| all.message_id);
+    let names = [("exchange", Some(exchange)), ("routing key", Some(key)), ("ID", id)];
+    let names = names.into_iter().filter_map(|(label, name)| {
+        name.map(|name| format!("{label} '{}', ", name[..name.len().min(80)].escape_ascii()))
+    });
+    let offset = stream::offset_of(message).map(|offset| format!("offset {offset}, "));
+    names.chain(offset).chain([format!("{body_len} bytes")]).collect()
 }
 
 #[cfg(test)]

@@ -27,7 +27,6 @@ const CHANNEL: ChannelId = 1;
 const CLIENT_NAME: &str = "shovel";
 /// How often an idle endpoint checks its permissions. A busy one does so for each batch.
 const ACCESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-const MAX_COMMANDS_PER_BATCH: usize = 1024;
 
 /// The context shared by the local endpoints of one shovel.
 #[derive(Debug, Clone)]

@@ -1,23 +1,31 @@
-//! Endpoints on another broker, which are reached with the AMQP client lapin.
-//!
-//! ```text
-//!  broker ◄─ TCP or TLS ─► relay ◄─ pipe ─► lapin ◄─ requests ─► source or destination
-//!                            └──────── deliveries and returns ────────┘
-//! ```
-//!
-//! The endpoint's future owns the socket. Dropping it closes the pipe, which ends lapin's thread.
+//! Endpoints on another broker, which is not trusted.
 
-mod connection;
 mod destination;
-mod reactor;
-mod relay;
 mod source;
 
-use admin_api::shovels::{EndpointUri, RemoteUri, SourceSpec, Target};
-use tokio::sync::watch;
+use std::sync::Arc;
+use std::time::Duration;
 
-use self::relay::Throttle;
-use super::endpoint::{DeliveryBudget, DestinationChannels, EndpointResult, SourceChannels};
+use admin_api::shovels::{EndpointUri, QueueTarget, RemoteUri};
+use amq_protocol::protocol::AMQPClass;
+use amq_protocol::protocol::queue::{AMQPMethod as Queue, Declare, DeclareOk};
+use amqp_client::{Client, Error, Options};
+use client_api::error::code;
+use runtime::net::{Socket, TcpStream};
+use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::rustls::pki_types::ServerName;
+
+pub(super) use self::destination::serve as serve_destination;
+pub(super) use self::source::serve as serve_source;
+use super::budget::ShovelBudget;
+use super::endpoint::{EndpointResult, TOUCH_INTERVAL};
+
+/// The default limit for the TCP, TLS and AMQP handshakes together.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The default heartbeat timeout in seconds.
+const HEARTBEAT_SECS: u16 = 10;
+const READ_BUFFER_BYTES: usize = 32 << 10;
 
 /// How a shovel connects, apart from its URI.
 #[derive(Debug)]
@@ -26,31 +34,103 @@ pub(super) struct ClientOptions {
     pub(super) connection_name: String,
     /// A loopback connection can log in as `guest`, so only administrators may make one.
     pub(super) allows_loopback: bool,
+    pub(super) budget: ShovelBudget,
 }
 
-/// Runs a source.
-pub(super) async fn run_source(
-    client: &ClientOptions,
+/// Connects, and runs `serve` until it returns.
+pub(super) async fn run<F: Future<Output = Result<(), Error>>>(
+    options: &ClientOptions,
     uri: &EndpointUri,
     remote: &RemoteUri,
-    spec: &SourceSpec,
-    budget: DeliveryBudget,
-    channels: SourceChannels,
+    serve: impl FnOnce(Client) -> F,
 ) -> EndpointResult {
-    let (is_subscribed, receiver) = watch::channel(false);
-    let throttle = Some(Throttle { budget, is_subscribed: receiver });
-    let serve = move |session| source::serve(session, spec, is_subscribed, channels);
-    Box::pin(connection::run(client, uri, remote, throttle, serve)).await
+    let _socket = options.budget.reserve_socket().await?;
+    let credentials = uri.credentials.as_ref();
+    let (user, password) = credentials.map_or(("guest", "guest"), |uri| (&uri.user, &uri.password));
+    let login = Options {
+        name: &options.connection_name,
+        vhost: &uri.vhost,
+        credentials: (!remote.is_external_auth).then_some((user, password)),
+        heartbeat: Some(remote.heartbeat.unwrap_or(HEARTBEAT_SECS)),
+        read_buffer_bytes: READ_BUFFER_BYTES,
+        tick: TOUCH_INTERVAL / 2,
+    };
+    let limit = remote.connection_timeout_ms.filter(|limit| *limit > 0);
+    let limit = limit.map_or(CONNECTION_TIMEOUT, Duration::from_millis);
+    let connect = async {
+        let socket = open_socket(remote, options.allows_loopback).await?;
+        Client::open(socket, login).await.map_err(|error| error.to_string())
+    };
+    let connected = timeout(limit, Box::pin(connect)).await;
+    let error = match connected.unwrap_or_else(|_| Err(format!("no response within {limit:?}"))) {
+        Ok(client) => match serve(client).await {
+            Ok(()) => return Ok(()),
+            Err(error) => format!("the connection to {uri} failed: {error}"),
+        },
+        Err(error) => format!("failed to connect to {uri}: {error}"),
+    };
+    // The text may come from the broker, which names the user when it refuses access. Replacing a
+    // very short password would garble it.
+    let error = error.replace(&format!("user '{user}'"), "the user");
+    Err(if password.len() > 5 { error.replace(password, "***") } else { error })
 }
 
-/// Runs a destination.
-pub(super) async fn run_destination(
-    client: &ClientOptions,
-    uri: &EndpointUri,
-    remote: &RemoteUri,
-    target: &Target,
-    channels: DestinationChannels,
-) -> EndpointResult {
-    let serve = move |session| destination::serve(session, target, channels);
-    Box::pin(connection::run(client, uri, remote, None, serve)).await
+async fn open_socket(remote: &RemoteUri, allows_loopback: bool) -> Result<Box<dyn Socket>, String> {
+    let RemoteUri { host, port, .. } = remote;
+    let mut addresses = vec![if host.contains(':') {
+        format!("[{host}]:{port}")
+    } else {
+        format!("{host}:{port}")
+    }];
+    if !allows_loopback {
+        // Checked before connecting, because the result would reveal which ports are open.
+        let resolved = tokio::net::lookup_host((host.as_str(), *port)).await;
+        let external = resolved.map_err(|error| error.to_string())?.filter(|address| {
+            let ip = address.ip().to_canonical();
+            !ip.is_loopback() && !ip.is_unspecified()
+        });
+        addresses = external.map(|address| address.to_string()).collect();
+    }
+    let mut stream = Err("only an administrator's shovel may connect to a loopback address".into());
+    for address in &addresses {
+        stream = TcpStream::connect(address).await.map_err(|error| error.to_string());
+        if stream.is_ok() {
+            break;
+        }
+    }
+    let stream = stream?;
+    let Some(tls) = remote.tls.clone() else { return Ok(Box::new(stream)) };
+    let name = tls.server_name.clone().unwrap_or_else(|| host.clone());
+    let name = ServerName::try_from(name).map_err(|_| "invalid TLS server name")?;
+    let config = runtime::task::spawn_blocking(move || {
+        sockets::tls::client_config(tls.ca.as_deref(), tls.identity.as_ref(), tls.verifies_peer)
+    });
+    let config = config.await.map_err(|error| error.to_string())?;
+    let config = config.map_err(|error| format!("failed to load {error}"))?;
+    let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
+    Ok(Box::new(stream.map_err(|error| format!("the TLS handshake failed: {error}"))?))
+}
+
+fn look_up(queue: &str) -> Declare {
+    Declare { queue: queue.into(), passive: true, ..Declare::default() }
+}
+
+async fn declare(client: &mut Client, declare: Declare) -> Result<DeclareOk, Error> {
+    match client.call(AMQPClass::Queue(Queue::Declare(declare))).await? {
+        AMQPClass::Queue(Queue::DeclareOk(declared)) => Ok(declared),
+        _ => Err(Error::UNSOLICITED),
+    }
+}
+
+/// Declares the queue if it is missing and not predeclared.
+async fn ensure_queue(client: &mut Client, queue: &QueueTarget) -> Result<DeclareOk, Error> {
+    match (declare(client, look_up(&queue.name)).await, queue.arguments.clone()) {
+        (Err(Error::Closed { code: code::NOT_FOUND, .. }), Some(arguments)) => {
+            client.reopen_channel().await?;
+            let durable =
+                Declare { passive: false, durable: true, arguments, ..look_up(&queue.name) };
+            declare(client, durable).await
+        }
+        (found, _) => found,
+    }
 }

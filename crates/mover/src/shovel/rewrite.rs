@@ -50,9 +50,10 @@ impl Rewriter {
     /// Returns the message to publish, in a buffer of its own. `now_secs` is Unix time.
     pub(super) fn apply(&self, message: &Message, now_secs: u64) -> Message {
         let properties = self.rewrite_properties(message.properties(), now_secs);
-        Message::from_parts(
-            self.exchange.as_deref().unwrap_or(message.exchange()),
-            self.routing_key.as_deref().unwrap_or(message.routing_key()),
+        let (exchange, routing_key) = message.raw_route();
+        Message::from_raw_parts(
+            self.exchange.as_deref().map_or(exchange, str::as_bytes),
+            self.routing_key.as_deref().map_or(routing_key, str::as_bytes),
             properties.as_deref().unwrap_or(message.properties()),
             message.body(),
         )
@@ -64,7 +65,7 @@ impl Rewriter {
         if !adds_headers && self.replacements.is_none() {
             return None;
         }
-        let old = Properties::parse(encoded).ok()?;
+        let old = Properties::parse_unchecked(encoded).ok()?;
         let new = self.replacements.as_deref().and_then(|bytes| Properties::parse(bytes).ok());
         let new = new.unwrap_or_default();
         let headers =

@@ -63,17 +63,40 @@ pub(super) struct StreamCursor {
     unconfirmed: BTreeSet<u64>,
     last_confirmed: Option<u64>,
     started_at_secs: u64,
+    /// A position at or before the first message that was set aside.
+    first_set_aside: Option<Position>,
 }
 
 impl StreamCursor {
     /// `started_at_secs` is the Unix time at which the shovel started.
     pub(super) fn new(next: Position, started_at_secs: u64) -> Self {
-        Self { next, unconfirmed: BTreeSet::new(), last_confirmed: None, started_at_secs }
+        Self {
+            next,
+            unconfirmed: BTreeSet::new(),
+            last_confirmed: None,
+            started_at_secs,
+            first_set_aside: None,
+        }
     }
 
     /// Where to resume if the unconfirmed messages are lost.
     pub(super) fn resume_position(&self) -> Position {
         self.unconfirmed.first().map_or(self.next, |offset| Position::Offset(*offset))
+    }
+
+    /// Where a restarted shovel resumes. It tries the messages that were set aside again.
+    pub(super) fn restart_position(&self) -> Position {
+        match (self.first_set_aside, self.resume_position()) {
+            (Some(Position::Offset(first)), Position::Offset(next)) => {
+                Position::Offset(first.min(next))
+            }
+            (first, next) => first.unwrap_or(next),
+        }
+    }
+
+    pub(super) fn on_set_aside(&mut self, message: &Message) {
+        self.first_set_aside = Some(self.restart_position());
+        self.on_confirmed(message);
     }
 
     /// Returns the start of a new subscription.
@@ -114,7 +137,8 @@ impl StreamCursor {
 
     /// Makes the next subscription start at the first unconfirmed message.
     pub(super) fn reset(&mut self) {
-        *self = Self::new(self.resume_position(), self.started_at_secs);
+        (self.next, self.last_confirmed) = (self.resume_position(), None);
+        self.unconfirmed.clear();
     }
 }
 

@@ -26,6 +26,7 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
+use super::budget::{NodeBudget, ShovelBudget};
 use super::checkpoint::Checkpoint;
 use super::local::LocalContext;
 use super::ownership::{Action, Ownership, is_same_definition, lock_id};
@@ -70,6 +71,7 @@ impl Supervisor {
     pub async fn run(
         &self,
         gateway: Arc<GatewayContext>,
+        budget: NodeBudget,
         node_name: String,
         cluster_name: impl Fn(&State) -> String + Send,
     ) {
@@ -78,6 +80,7 @@ impl Supervisor {
         let mut driver = Driver {
             supervisor: self,
             gateway,
+            budget,
             node_name,
             ownership: Ownership::new(store.local_node.local),
             pending: FuturesUnordered::new(),
@@ -169,6 +172,7 @@ enum Event {
 struct Driver<'a> {
     supervisor: &'a Supervisor,
     gateway: Arc<GatewayContext>,
+    budget: NodeBudget,
     node_name: String,
     ownership: Ownership,
     pending: FuturesUnordered<BoxFuture<'static, Event>>,
@@ -204,7 +208,9 @@ impl Driver<'_> {
                     ..ShovelStatus::default()
                 });
                 let (stop, stop_rx) = watch::channel(false);
-                let shovel = run_shovel(gateway, parameter, cluster_name(), status_tx, stop_rx);
+                let budget = self.budget.for_shovel(&parameter.vhost);
+                let shovel =
+                    run_shovel(gateway, budget, parameter, cluster_name(), status_tx, stop_rx);
                 let task = runtime::task::spawn(Box::pin(shovel));
                 let handle = TaskHandle { status, stop, task: task.abort_handle() };
                 self.supervisor.tasks.lock().insert(Name::clone(&id), handle);
@@ -281,6 +287,7 @@ async fn delete_finished(
 /// Runs one shovel. If its definition is invalid or it panics, its status says so.
 async fn run_shovel(
     gateway: Arc<GatewayContext>,
+    budget: ShovelBudget,
     parameter: Arc<Parameter>,
     cluster_name: String,
     status: watch::Sender<ShovelStatus>,
@@ -296,8 +303,14 @@ async fn run_shovel(
     };
     let checkpoint = Checkpoint::new(&gateway.metadata_store.state(), &parameter);
     let (position_tx, position) = watch::channel(checkpoint.load(&gateway.metadata_store.state()));
-    match task_context(Arc::clone(&gateway), &parameter, &cluster_name, status.clone(), position_tx)
-    {
+    match task_context(
+        Arc::clone(&gateway),
+        budget,
+        &parameter,
+        &cluster_name,
+        status.clone(),
+        position_tx,
+    ) {
         Ok(context) => {
             let running = AssertUnwindSafe(task::run(context, stop_requested(stop.clone())));
             let running = Box::pin(running.catch_unwind());
@@ -321,6 +334,7 @@ async fn stop_requested(mut stop: watch::Receiver<bool>) {
 
 fn task_context(
     gateway: Arc<GatewayContext>,
+    budget: ShovelBudget,
     parameter: &Parameter,
     cluster_name: &str,
     status: watch::Sender<ShovelStatus>,
@@ -334,7 +348,7 @@ fn task_context(
     Ok(TaskContext {
         rewriter: Rewriter::new(&spec, cluster_name, &parameter.vhost, &parameter.name),
         spec: Arc::new(spec),
-        memory: gateway.memory.shovels.clone(),
+        budget,
         local: LocalContext { gateway, owner: stored.owner, trusts_user_id },
         status,
         position,

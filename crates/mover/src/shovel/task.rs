@@ -4,15 +4,16 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::shovels::{EndpointUri, ShovelProgress, ShovelSpec, ShovelStatus};
-use memory_budget::Pool;
+use admin_api::shovels::{
+    EndpointUri, ShovelProgress, ShovelSpec, ShovelStatus, UnforwardableMessage,
+};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::budget::{HeldMessage, ShovelBudget};
 use super::endpoint::{
-    Channels, DeliveryBudget, DestinationEvent, EndpointResult, HeldMessage, Publish,
-    SourceCommand, SourceEvent,
+    Channels, DestinationEvent, EndpointResult, Publish, SourceCommand, SourceEvent,
 };
 use super::link::{Action, Link};
 use super::local::{self, LocalContext};
@@ -33,8 +34,7 @@ pub(super) struct TaskContext {
     pub(super) spec: Arc<ShovelSpec>,
     pub(super) local: LocalContext,
     pub(super) rewriter: Rewriter,
-    /// The node's pool for the messages of all shovels.
-    pub(super) memory: Pool,
+    pub(super) budget: ShovelBudget,
     pub(super) status: watch::Sender<ShovelStatus>,
     /// Where a stream source resumes. Starts with the saved position.
     pub(super) position: watch::Sender<Position>,
@@ -114,10 +114,9 @@ pub(super) async fn run(cx: TaskContext, stop: impl Future<Output = ()> + Send) 
     let cursor =
         spec.source.is_stream().then(|| StreamCursor::new(*cx.position.borrow(), now_secs));
     let mut driver = Driver {
-        link: Link::new(spec.reconnect_delay, spec.source.delete_after, cursor),
+        link: Link::new(&spec, cursor),
         checks_for_stream: !spec.source.is_stream()
             && spec.source.uris.iter().any(|uri| uri.remote.is_some()),
-        budget: DeliveryBudget::new(cx.memory.clone()),
         cx,
         started_at,
         source: None,
@@ -166,7 +165,6 @@ struct Driver {
     /// Whether the source could be a stream although it is not defined as one, and no warning has
     /// been logged. Only the type of a local queue is known.
     checks_for_stream: bool,
-    budget: DeliveryBudget,
     started_at: Instant,
     source: Option<Endpoint<SourceCommand, SourceEvent<HeldMessage>>>,
     destination: Option<Endpoint<Publish, DestinationEvent>>,
@@ -205,13 +203,17 @@ impl Driver {
     /// Performs the link's actions and publishes its progress.
     fn poll(&mut self) {
         let now_secs = runtime::clock::system_time_ms() / 1000;
-        for action in self.link.poll(self.started_at.elapsed()) {
+        for action in self.link.poll(self.started_at.elapsed(), || self.cx.budget.is_contended()) {
             match (action, &self.source, &self.destination) {
                 (Action::OpenSource, ..) => self.open_source(),
                 (Action::OpenDestination, ..) => self.open_destination(),
                 (Action::CloseDestination, ..) => self.destination = None,
                 (Action::Source(command), Some(source), _) => source.send(command),
-                (Action::Publish { number, message }, _, Some(destination)) => {
+                (
+                    Action::Publish { number, message: HeldMessage { message, charge } },
+                    _,
+                    Some(destination),
+                ) => {
                     if self.checks_for_stream && stream::offset_of(&message).is_some() {
                         self.checks_for_stream = false;
                         let status = self.cx.status.borrow();
@@ -222,7 +224,14 @@ impl Driver {
                         );
                     }
                     let message = self.cx.rewriter.apply(&message, now_secs);
-                    destination.send(Publish { number, message });
+                    destination.send(Publish { number, message, charge });
+                }
+                (Action::SetAside(UnforwardableMessage { message, reason }), ..) => {
+                    let status = self.cx.status.borrow();
+                    tracing::warn!(
+                        vhost = %status.vhost, shovel = %status.name, description = message, reason,
+                        "shovel cannot forward a message; it stays in the source"
+                    );
                 }
                 (Action::Source(_) | Action::Publish { .. }, ..) => {}
             }
@@ -234,16 +243,15 @@ impl Driver {
 
     fn open_source(&mut self) {
         let uri = next_uri(&self.cx.spec.source.uris, &mut self.source_attempts);
-        let (spec, cx, budget) =
-            (Arc::clone(&self.cx.spec), self.cx.local.clone(), self.budget.clone());
-        let client = self.client_options();
+        let (spec, cx, options) =
+            (Arc::clone(&self.cx.spec), self.cx.local.clone(), self.client_options());
         self.source = Some(Endpoint::spawn(|channels| async move {
-            let spec = &spec.source;
+            let (spec, budget) = (&spec.source, &options.budget);
             match &uri.remote {
                 None => Box::pin(local::run_source(&cx, &uri, spec, budget, channels)).await,
                 Some(address) => {
-                    Box::pin(remote::run_source(&client, &uri, address, spec, budget, channels))
-                        .await
+                    let serve = |client| remote::serve_source(client, spec, budget, channels);
+                    Box::pin(remote::run(&options, &uri, address, serve)).await
                 }
             }
         }));
@@ -251,15 +259,15 @@ impl Driver {
 
     fn open_destination(&mut self) {
         let uri = next_uri(&self.cx.spec.destination.uris, &mut self.destination_attempts);
-        let (spec, cx, client) =
+        let (spec, cx, options) =
             (Arc::clone(&self.cx.spec), self.cx.local.clone(), self.client_options());
         self.destination = Some(Endpoint::spawn(|channels| async move {
-            let target = &spec.destination.target;
+            let (target, budget) = (&spec.destination.target, &options.budget);
             match &uri.remote {
-                None => Box::pin(local::run_destination(&cx, &uri, target, channels)).await,
+                None => Box::pin(local::run_destination(&cx, &uri, target, budget, channels)).await,
                 Some(address) => {
-                    Box::pin(remote::run_destination(&client, &uri, address, target, channels))
-                        .await
+                    let serve = |client| remote::serve_destination(client, target, channels);
+                    Box::pin(remote::run(&options, &uri, address, serve)).await
                 }
             }
         }));
@@ -269,6 +277,7 @@ impl Driver {
         ClientOptions {
             connection_name: format!("Shovel {}", self.cx.status.borrow().name),
             allows_loopback: self.cx.local.owner.is_none(),
+            budget: self.cx.budget.clone(),
         }
     }
 

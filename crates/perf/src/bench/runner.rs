@@ -14,7 +14,7 @@ use regex::Regex;
 
 use super::results::{RATE, Results, Rounds, Row};
 use super::workloads::{self, Endpoint, Group, Workload};
-use crate::client::Client;
+use crate::client;
 use crate::options::Options;
 use crate::report::Report;
 use crate::{process, run, stamp};
@@ -80,9 +80,9 @@ impl Broker {
     fn version(&self) -> Option<String> {
         let uri = self.uris.first().or(self.cluster_uris.first())?;
         let version = run::block_on(async {
-            let client = Client::connect(uri, "leveret-perf control", &Options::default()).await?;
-            let version = client.server_version.clone();
-            client.close().await.map(|()| version)
+            let client = client::connect(uri, "leveret-perf control", &Options::default()).await?;
+            let version = client::server_version(&client);
+            client::close(client).await.map(|()| version)
         });
         version.ok()
     }

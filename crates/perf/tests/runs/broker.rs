@@ -245,6 +245,9 @@ impl Session {
             AMQPClass::Connection(Connection::Open(_)) => {
                 AMQPClass::Connection(Connection::OpenOk(connection::OpenOk {}))
             }
+            AMQPClass::Channel(Channel::Close(_)) => {
+                AMQPClass::Channel(Channel::CloseOk(channel::CloseOk {}))
+            }
             AMQPClass::Connection(Connection::Close(_)) => {
                 AMQPClass::Connection(Connection::CloseOk(connection::CloseOk {}))
             }

@@ -1,10 +1,11 @@
 //! Tests of the shovel state machine. The routing key of a message is its delivery tag, and its
 //! stream offset is ten times that.
 
-use amqp_codec::properties::Properties;
+use serde_json::{Value, json};
 
 use super::*;
 
+#[derive(Debug, Clone)]
 struct Body(Message);
 
 impl AsRef<Message> for Body {
@@ -16,6 +17,7 @@ impl AsRef<Message> for Body {
 struct Fixture {
     link: Link<Body>,
     now: Duration,
+    is_contended: bool,
 }
 
 impl Fixture {
@@ -25,25 +27,46 @@ impl Fixture {
     }
 
     fn with_cursor(delete_after: DeleteAfter, cursor: Option<StreamCursor>) -> Self {
-        let link = Link::new(Some(Duration::from_secs(5)), delete_after, cursor);
-        let mut fixture = Self { link, now: Duration::ZERO };
+        let mut fixture = Self::with_keys(json!({"dest-queue": "b"}), cursor);
+        fixture.link.delete_after = delete_after;
+        fixture
+    }
+
+    fn with_keys(mut keys: Value, cursor: Option<StreamCursor>) -> Self {
+        for (key, value) in [("src-uri", "amqp://far"), ("src-queue", "a"), ("dest-uri", "amqp://")]
+        {
+            keys[key] = json!(value);
+        }
+        let link = Link::new(&ShovelSpec::parse("s", &keys).unwrap(), cursor);
+        let mut fixture = Self { link, now: Duration::ZERO, is_contended: false };
         assert_eq!(fixture.poll(), "OpenSource OpenDestination");
         fixture.source(SourceEvent::Opened { ready: 3 });
         assert_eq!(fixture.poll(), "", "nothing is consumed without a destination");
         fixture.destination(DestinationEvent::Opened);
-        assert_eq!(fixture.poll(), "Subscribe");
+        assert!(fixture.poll().starts_with("Subscribe"));
         fixture
     }
 
     /// Describes the actions; a publish as `number:tag`.
     fn poll(&mut self) -> String {
-        let describe = |action| match action {
-            Action::Publish { number, message } => format!("{number}:{}", message.routing_key()),
-            Action::Source(SourceCommand::Subscribe(Position::Initial)) => "Subscribe".to_owned(),
+        let describe = |action: Action<Body>| match action {
+            Action::Publish { number, message } => format!("{number}:{}", message.0.routing_key()),
+            Action::Source(SourceCommand::Subscribe(Position::Initial, 1000)) => {
+                "Subscribe".to_owned()
+            }
+            Action::Source(SourceCommand::Subscribe(start, 1000)) => {
+                format!("Subscribe({start:?})")
+            }
+            Action::SetAside(_) => "SetAside".to_owned(),
             Action::Source(command) => format!("{command:?}"),
             action => format!("{action:?}"),
         };
-        self.link.poll(self.now).into_iter().map(describe).collect::<Vec<_>>().join(" ")
+        self.link
+            .poll(self.now, || self.is_contended)
+            .into_iter()
+            .map(describe)
+            .collect::<Vec<_>>()
+            .join(" ")
     }
 
     fn poll_at_deadline(&mut self) -> String {
@@ -71,6 +94,11 @@ impl Fixture {
 
     fn confirm(&mut self, number: u64) {
         self.destination(DestinationEvent::Confirmed { number });
+    }
+
+    fn reject(&mut self, number: u64) {
+        let refusal = PublishRefusal::Invalid("too odd".to_owned());
+        self.destination(DestinationEvent::Refused { number, refusal });
     }
 
     fn refuse(&mut self, number: u64) {
@@ -140,7 +168,7 @@ fn tags_of_a_failed_source_are_never_acknowledged() {
 
 #[test]
 fn queue_length_is_the_length_at_the_start() {
-    let mut fixture = Fixture::new(DeleteAfter::QueueLength);
+    let mut fixture = Fixture::with_keys(json!({"src-delete-after": "queue-length"}), None);
     fixture.deliver(1..=5);
     assert_eq!(fixture.poll(), "1:1 2:2 3:3");
     (1..=3).for_each(|number| fixture.confirm(number));
@@ -199,4 +227,132 @@ fn messages_beyond_the_limit_do_not_advance_a_stream() {
     fixture.confirm(1);
     assert!(fixture.link.is_finished());
     assert_eq!(fixture.link.resume_position(), Position::Offset(11));
+}
+
+#[test]
+fn invalid_message_is_singled_out_and_stays_in_the_source() {
+    let mut fixture = Fixture::with_keys(json!({"dest-queue": "b", "src-prefetch-count": 3}), None);
+    let reconnect_destination = |fixture: &mut Fixture| {
+        fixture.link.on_destination_failed(fixture.now, "406");
+        assert!(fixture.poll_at_deadline().ends_with("OpenDestination"));
+        fixture.destination(DestinationEvent::Opened);
+        fixture.poll()
+    };
+    fixture.deliver(1..=3);
+    fixture.poll();
+    for number in 1..=3 {
+        fixture
+            .destination(DestinationEvent::Refused { number, refusal: PublishRefusal::Suspected });
+    }
+    assert_eq!(reconnect_destination(&mut fixture), "4:1");
+    fixture.confirm(4);
+    assert_eq!(fixture.poll(), "Ack(1) 5:2");
+    fixture.reject(5);
+    assert_eq!(reconnect_destination(&mut fixture), "6:3");
+    assert!(fixture.now < Duration::from_secs(1));
+    fixture.confirm(6);
+    let reason = fixture.link.progress().reason.unwrap();
+    assert!(reason.contains("routing key '2'") && reason.ends_with("too odd"), "{reason}");
+
+    // Once such messages take all its prefetch, a new consumer replaces the old one.
+    fixture.deliver(4..=5);
+    assert_eq!(fixture.poll(), "Ack(3) 7:4 8:5");
+    (7..=8).for_each(|number| fixture.reject(number));
+    assert_eq!(fixture.poll(), "SetAside SetAside Pause { keep: [2, 4, 5] }");
+    fixture.source(SourceEvent::Paused);
+    assert_eq!((fixture.poll().as_str(), fixture.link.deadline()), ("Subscribe(Initial, 3)", None));
+}
+
+#[test]
+fn stream_passes_an_invalid_message_until_the_shovel_restarts() {
+    let mut fixture = stream_fixture(DeleteAfter::Never);
+    fixture.deliver(1..=2);
+    fixture.poll();
+    fixture.reject(1);
+    fixture.confirm(2);
+    assert_eq!(reconnect(&mut fixture), "Subscribe(Offset(21))");
+    assert_eq!(fixture.link.progress().unforwardable_count, 1);
+    assert_eq!(fixture.link.resume_position(), Position::Offset(10));
+}
+
+#[test]
+fn unroutable_message_does_not_hold_up_other_routes() {
+    let mut fixture = Fixture::with_keys(json!({"dest-exchange": "e"}), None);
+    fixture.deliver([1]);
+    let mut number = 0;
+    let mut actions = fixture.poll();
+    while fixture.now < 3 * STALL_TIMEOUT {
+        assert!(!actions.contains("Pause"));
+        number += u64::from(!actions.is_empty());
+        fixture.refuse(number);
+        actions = fixture.poll_at_deadline();
+    }
+    number += u64::from(!actions.is_empty());
+    fixture.refuse(number);
+    fixture.deliver([2]);
+    assert_eq!(fixture.poll_at_deadline(), format!("{}:2", number + 1));
+}
+
+#[test]
+fn stalled_shovel_leaves_its_memory_to_one_that_waits() {
+    let mut fixture = Fixture::new(DeleteAfter::Never);
+    fixture.deliver([1]);
+    fixture.poll();
+    fixture.destination(DestinationEvent::Blocked(Some("low on memory".to_owned())));
+    assert_eq!(fixture.poll_at_deadline(), "Pause { keep: [1] }");
+    fixture.source(SourceEvent::Paused);
+    assert_eq!(fixture.poll(), "");
+    fixture.is_contended = true;
+    assert_eq!(fixture.poll(), "CloseDestination Pause { keep: [] }");
+    fixture.source(SourceEvent::Paused);
+    assert_eq!(fixture.poll_at_deadline(), "OpenDestination");
+    fixture.destination(DestinationEvent::Opened);
+    assert_eq!(
+        (fixture.poll_at_deadline().as_str(), fixture.link.progress().pending),
+        ("Subscribe", 0)
+    );
+}
+
+/// Runs a shovel from a quorum queue of 3,000 messages, over connections that each carry
+/// `per_connection` messages. Returns the highest delivery count and the messages that are left.
+fn drain_over_failing_link(per_connection: usize, is_first_invalid: bool) -> (u64, usize) {
+    let mut fixture = Fixture::new(DeleteAfter::Never);
+    let (mut queue, mut highest, mut number) = (vec![0_u64; 3000], 0, 0);
+    while queue.len() > usize::from(is_first_invalid) && !fixture.link.progress().is_halted {
+        let (mut index, prefetch) = (0, usize::from(fixture.link.prefetch));
+        for tag in (1..).take(per_connection.min(queue.len())) {
+            fixture.source(SourceEvent::Redelivery { tag, count: queue[index] });
+            fixture.deliver([tag]);
+            fixture.poll();
+            number += 1;
+            if is_first_invalid && tag == 1 {
+                fixture.reject(number);
+                index = 1;
+            } else {
+                fixture.confirm(number);
+                queue.remove(index);
+            }
+        }
+        queue.iter_mut().take(prefetch).for_each(|count| *count += 1);
+        highest = queue.iter().copied().fold(highest, u64::max);
+        fixture.link.on_source_failed(fixture.now, "connection reset");
+        if !fixture.link.progress().is_halted {
+            fixture.poll_at_deadline();
+            fixture.source(SourceEvent::Opened { ready: queue.len() as u64 });
+            fixture.poll();
+        }
+        // The numbers start again with the connection.
+        number = 0;
+    }
+    (highest, queue.len())
+}
+
+#[test]
+fn lost_connections_never_use_up_the_delivery_limit() {
+    for per_connection in [1, 7, 60, 900] {
+        let (highest, left) = drain_over_failing_link(per_connection, false);
+        assert!(highest < 10 && left == 0, "{per_connection}: count {highest}, {left} left");
+    }
+    assert_eq!(drain_over_failing_link(0, false), (15, 3000));
+    assert_eq!(drain_over_failing_link(20, true).0, 15);
 }

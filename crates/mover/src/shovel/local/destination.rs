@@ -2,15 +2,18 @@
 
 use std::collections::VecDeque;
 
-use admin_api::shovels::{EndpointUri, Target};
+use admin_api::shovels::{EndpointUri, QueueTarget, Target};
 use amq_protocol_types::FieldTable;
 use client_api::request::{self, Event, ExchangeDeclare, Request};
 use client_api::session::ClientSession;
 use metadata::access::{Resource, Right};
+use model::message::Message;
 
-use super::{CHANNEL, Connection, LocalContext, MAX_COMMANDS_PER_BATCH, failure};
+use super::{CHANNEL, Connection, LocalContext, failure};
+use crate::shovel::budget::ShovelBudget;
 use crate::shovel::endpoint::{
-    DestinationChannels, DestinationEvent, EndpointResult, Publish, PublishRefusal,
+    DestinationChannels, DestinationEvent, EndpointResult, MAX_COMMANDS_PER_BATCH, Publish,
+    PublishRefusal,
 };
 
 /// Runs a destination in this cluster; see [`crate::shovel::endpoint`].
@@ -21,6 +24,7 @@ pub(in crate::shovel) async fn run_destination(
     cx: &LocalContext,
     uri: &EndpointUri,
     target: &Target,
+    budget: &ShovelBudget,
     mut channels: DestinationChannels,
 ) -> EndpointResult {
     let mut connection = Connection::open(cx, uri).await?;
@@ -46,8 +50,11 @@ pub(in crate::shovel) async fn run_destination(
             && connection.gateway.has_capacity()
             && let Some(command) = backlog.pop_front()
         {
-            publish(&mut connection, target, command).await?;
-            confirms.count += 1;
+            let Publish { number, message, .. } = command;
+            match publish(&mut connection, target, budget, number, &message).await? {
+                Some(refusal) => channels.emit(DestinationEvent::Refused { number, refusal }),
+                None => confirms.count += 1,
+            }
         }
         connection.gateway.end_of_batch();
         let has_publishes = alarm.is_none() && !backlog.is_empty();
@@ -111,19 +118,38 @@ async fn ensure_target(connection: &mut Connection, target: &Target) -> Endpoint
     Ok(())
 }
 
-async fn publish(connection: &mut Connection, target: &Target, command: Publish) -> EndpointResult {
+/// Returns a refusal if the message itself is at fault, and an error if the destination is.
+async fn publish(
+    connection: &mut Connection,
+    target: &Target,
+    budget: &ShovelBudget,
+    number: u64,
+    message: &Message,
+) -> Result<Option<PublishRefusal>, String> {
+    if let Err(reason) = budget.check_size(message.body().len() as u64) {
+        return Ok(Some(PublishRefusal::Invalid(reason)));
+    }
+    if !message.has_utf8_route() {
+        return Ok(Some(PublishRefusal::Invalid("its routing key is not UTF-8".to_owned())));
+    }
     let publish = request::Publish {
         channel: CHANNEL,
-        confirm: Some(command.number),
+        confirm: Some(number),
         mandatory: true,
-        message: command.message.clone(),
+        message: message.clone(),
     };
-    if let Target::Queue { queue, .. } = target {
-        let result = connection.gateway.publish_to_queue(&queue.name, publish).await;
-        return result.map_err(|error| failure("publish to queue", &queue.name, &error));
-    }
-    let result = connection.gateway.authorize_and_publish(publish).await;
-    result.map_err(|error| failure("publish to exchange", command.message.exchange(), &error))
+    let (gateway, exchange) = (&mut connection.gateway, message.exchange());
+    let (action, name, result) = match target {
+        Target::Queue { queue: QueueTarget { name, .. }, .. } => {
+            ("publish to queue", name.as_str(), gateway.publish_to_queue(name, publish).await)
+        }
+        Target::Exchange { .. } => {
+            ("publish to exchange", exchange, gateway.authorize_and_publish(publish).await)
+        }
+    };
+    let Err(error) = result else { return Ok(None) };
+    let refusal = PublishRefusal::for_error(target, error.code, &error.text);
+    refusal.map(Some).ok_or_else(|| failure(action, name, &error))
 }
 
 /// Turns the events of the gateway into one result per publish.
@@ -162,8 +188,6 @@ impl PendingConfirms {
 
 #[cfg(test)]
 mod tests {
-    use model::message::Message;
-
     use super::*;
 
     #[test]

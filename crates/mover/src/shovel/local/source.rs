@@ -1,9 +1,10 @@
 //! The local source.
 //!
-//! A delivery is passed on, and reported to its queue as written, only while the budget has room.
+//! A delivery is passed on, and reported to its queue as written, only once its memory is reserved.
 //! Until then it occupies the consumer's window and credit, so the queue soon stops sending.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use admin_api::shovels::{EndpointUri, Origin, SourceSpec};
 use amq_protocol_types::{AMQPValue, FieldTable};
@@ -13,16 +14,19 @@ use client_api::request::{
 };
 use client_api::session::ClientSession;
 use metadata::access::{Resource, Right};
-use model::id::{ConsumerId, QueueId};
-use tokio::time::Instant;
+use model::id::{ConsumerId, QueueId, Seq};
+use tokio::time::{Instant, sleep_until};
 
-use super::{CHANNEL, Connection, LocalContext, MAX_COMMANDS_PER_BATCH, durable_queue, failure};
+use super::{CHANNEL, Connection, LocalContext, durable_queue, failure};
+use crate::shovel::budget::{Charge, HeldMessage, MemoryRequest, ShovelBudget};
 use crate::shovel::endpoint::{
-    DeliveryBudget, EndpointResult, SourceChannels, SourceCommand, SourceEvent, TOUCH_INTERVAL,
+    DEFAULT_CONSUMER_TAG, EndpointResult, MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand,
+    SourceEvent, TOUCH_INTERVAL,
 };
 use crate::shovel::stream::Position;
 
-const DEFAULT_CONSUMER_TAG: &str = "amq.ctag-shovel";
+/// Credit is given up if its deliveries do not arrive, for example because the queue has failed.
+const CREDIT_TIMEOUT: Duration = Duration::from_secs(10);
 const CONSUMER_TIMEOUT_ARGUMENT: &str = "x-consumer-timeout";
 /// A shovel holds messages for as long as its destination refuses them.
 const CONSUMER_TIMEOUT_MS: i64 = 365 * 24 * 60 * 60 * 1000;
@@ -32,7 +36,7 @@ pub(in crate::shovel) async fn run_source(
     cx: &LocalContext,
     uri: &EndpointUri,
     spec: &SourceSpec,
-    budget: DeliveryBudget,
+    budget: &ShovelBudget,
     channels: SourceChannels,
 ) -> EndpointResult {
     let mut connection = Connection::open(cx, uri).await?;
@@ -49,11 +53,13 @@ pub(in crate::shovel) async fn run_source(
         queue_name,
         connection,
         budget,
+        memory: MemoryRequest::default(),
         channels,
         active: None,
         suspended: None,
         buffered: VecDeque::new(),
         credit_request: None,
+        granted: None,
         unsettled: BTreeMap::new(),
         acks: Vec::new(),
         last_tag: 0,
@@ -95,7 +101,8 @@ struct Source<'a> {
     spec: &'a SourceSpec,
     queue_name: String,
     connection: Connection,
-    budget: DeliveryBudget,
+    budget: &'a ShovelBudget,
+    memory: MemoryRequest,
     channels: SourceChannels,
     active: Option<Subscription>,
     /// A consumer that takes no messages, and keeps an auto-delete queue alive during a pause.
@@ -104,6 +111,8 @@ struct Source<'a> {
     buffered: VecDeque<Delivery>,
     /// The unanswered request of the active consumer.
     credit_request: Option<CreditRequest>,
+    /// The memory for the deliveries up to this one, until they arrive or the time has come.
+    granted: Option<(Seq, Instant, Charge)>,
     /// The deliveries that have been passed on, by tag.
     unsettled: BTreeMap<u64, Unsettled>,
     /// Acknowledgements that are submitted together at the end of the batch.
@@ -123,7 +132,6 @@ impl Source<'_> {
                 declared.map_err(|error| failure("look up queue", &self.queue_name, &error))?;
                 touch_at = Instant::now() + TOUCH_INTERVAL;
             }
-            let needs_room = !self.buffered.is_empty() || self.credit_request.is_some();
             tokio::select! {
                 biased;
                 count = self.channels.commands.recv_many(&mut commands, MAX_COMMANDS_PER_BATCH) => {
@@ -132,11 +140,17 @@ impl Source<'_> {
                     }
                 }
                 events = self.connection.wait(false) => self.on_events(events)?,
-                () = self.budget.wait_for_room(), if needs_room => {}
+                is_granted = self.memory.wait() => if !is_granted {
+                    self.channels.emit(SourceEvent::Starved);
+                },
+                () = sleep_until(self.granted.as_ref().map_or(touch_at, |granted| granted.1)),
+                    if self.granted.is_some() => self.granted = None,
             }
             for command in commands.drain(..) {
                 match command {
-                    SourceCommand::Subscribe(start) => self.subscribe(start).await?,
+                    SourceCommand::Subscribe(start, prefetch) => {
+                        self.subscribe(start, prefetch).await?;
+                    }
                     SourceCommand::Ack(tag) => self.acks.extend(self.unsettled.remove(&tag)),
                     SourceCommand::Pause { keep } => self.pause(keep).await?,
                 }
@@ -180,7 +194,7 @@ impl Source<'_> {
         }
     }
 
-    async fn subscribe(&mut self, start: Position) -> EndpointResult {
+    async fn subscribe(&mut self, start: Position, prefetch: u16) -> EndpointResult {
         if self.active.is_some() {
             return Ok(());
         }
@@ -197,7 +211,7 @@ impl Source<'_> {
             no_ack: false,
             exclusive: false,
             arguments,
-            flow: Flow::Prefetch(self.spec.prefetch),
+            flow: Flow::Prefetch(prefetch),
         };
         let reply = self.connection.call(Request::Consume(consume)).await;
         let reply =
@@ -237,6 +251,7 @@ impl Source<'_> {
         });
         requeued.extend(self.buffered.drain(..).map(|delivery| unsettled(&delivery)));
         self.settle(requeued, Outcome::Return);
+        (self.memory, self.granted) = (MemoryRequest::default(), None);
         if let Some(request) = self.credit_request.take() {
             self.connection.gateway.grant_credit(request);
         }
@@ -290,25 +305,34 @@ impl Source<'_> {
         let Some((consumer, queue)) = self.active else { return };
         let gateway = &mut self.connection.gateway;
         let mut written = WrittenDeliveries { consumer, queue, count: 0, bytes: 0 };
-        while self.budget.has_room()
+        while let Some(next) = self.buffered.front()
+            && let bytes = next.message.encoded_len() as u64
+            && let Some(charge) = match self.granted {
+                Some(_) => Some(self.budget.charge(bytes)),
+                None => self.memory.try_reserve(self.budget, bytes),
+            }
             && let Some(delivery) = self.buffered.pop_front()
         {
+            self.granted.take_if(|(last, ..)| *last == delivery.seq);
             gateway.before_delivery(&delivery);
             gateway.on_delivery_sent(&delivery, false);
             written.count += 1;
             written.bytes += delivery.message.body().len() as u64;
             self.last_tag += 1;
             self.unsettled.insert(self.last_tag, unsettled(&delivery));
-            let message = self.budget.hold(delivery.message);
+            let message = HeldMessage { message: delivery.message, charge: charge.into() };
             self.channels.emit(SourceEvent::Delivery { tag: self.last_tag, message });
         }
         if written.count > 0 {
             gateway.on_written(written);
         }
         if self.buffered.is_empty()
-            && self.budget.has_room()
-            && let Some(request) = self.credit_request.take()
+            && let Some(request) = self.credit_request
         {
+            self.granted = None;
+            let Some(charge) = self.memory.try_reserve(self.budget, request.bytes) else { return };
+            self.granted = Some((request.last, Instant::now() + CREDIT_TIMEOUT, charge));
+            self.credit_request = None;
             gateway.grant_credit(request);
         }
     }

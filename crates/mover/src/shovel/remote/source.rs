@@ -1,220 +1,284 @@
 //! Consumes from another broker.
 
 use std::collections::BTreeSet;
-use std::future::pending;
 use std::mem::take;
-use std::pin::pin;
+use std::sync::Arc;
 
 use admin_api::shovels::{Origin, SourceSpec};
-use futures_util::{FutureExt as _, StreamExt as _};
-use lapin::options::{
-    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicNackOptions, BasicQosOptions,
-    QueueBindOptions, QueueDeclareOptions,
-};
-use lapin::types::{FieldTable, ShortString};
-use lapin::{Channel, Connection, Consumer};
-use tokio::sync::{mpsc, watch};
+use amq_protocol::protocol::AMQPClass;
+use amq_protocol::protocol::basic::{AMQPMethod as Basic, Cancel, Consume, Qos};
+use amq_protocol::protocol::queue::{AMQPMethod as Queue, Bind, Declare};
+use amqp_client::{CHANNEL, Client, Delivery, Error, Event, Start};
+use amqp_codec::ack::{self, Settlement};
+use amqp_codec::properties::Properties;
+use amqp_codec::table;
+use model::message::Message;
+use tokio::time::Instant;
 
-use super::connection::{
-    Session, close, failed, open_channel, open_queue, short_string, wait_for_failure,
-};
-use super::relay::Incoming;
+use super::{declare, ensure_queue, look_up};
+use crate::shovel::budget::{Charge, HeldMessage, MemoryRequest, ShovelBudget};
 use crate::shovel::endpoint::{
-    EndpointResult, SourceChannels, SourceCommand, SourceEvent, TOUCH_INTERVAL,
+    DEFAULT_CONSUMER_TAG, MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand, SourceEvent,
+    TOUCH_INTERVAL,
 };
-use crate::shovel::stream::Position;
 
-pub(super) async fn serve(
-    session: Session,
+/// Dead-lettering can make the properties larger than a frame, but not by this much.
+const MAX_PROPERTIES_BYTES: usize = 1 << 20;
+/// Twice the highest prefetch count.
+const MAX_UNSETTLED: usize = 16 << 10;
+/// The headers in which a quorum queue counts failed deliveries, and all deliveries.
+const COUNT_HEADERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
+
+/// Runs a source; see [`crate::shovel::endpoint`].
+pub(in crate::shovel) async fn serve(
+    mut client: Client,
     spec: &SourceSpec,
-    is_subscribed: watch::Sender<bool>,
-    mut channels: SourceChannels,
-) -> EndpointResult {
-    let Session { connection, mut events, incoming } = session;
-    let (channel, queue, ready) = open_origin(&connection, &spec.origin).await?;
-    let qos = channel.basic_qos(spec.prefetch, BasicQosOptions::default()).await;
-    qos.map_err(|error| failed("set the prefetch count", &error))?;
-    channels.emit(SourceEvent::Opened { ready: ready.into() });
-
-    let unsettled = BTreeSet::new();
-    let mut source = Source { channel, queue, consumer: None, is_subscribed, incoming, unsettled };
-    let mut commands = Vec::new();
-    loop {
-        tokio::select! {
-            biased;
-            reason = wait_for_failure(&mut events, &source.channel) => {
-                return Err(format!("failed to consume from queue '{}': {reason}", source.queue));
-            }
-            error = wait_for_cancel(source.consumer.as_mut(), &source.queue) => return Err(error),
-            count = channels.commands.recv_many(&mut commands, usize::from(u16::MAX)) => {
-                if count == 0 {
-                    break;
-                }
-                source.execute(take(&mut commands), spec, &channels).await?;
-            }
-            () = tokio::time::sleep(TOUCH_INTERVAL), if source.consumer.is_none() => {
-                source.touch().await?;
-            }
-            Some(incoming) = source.incoming.recv() => {
-                let Incoming::Delivery { tag, message } = incoming else { continue };
-                source.unsettled.insert(tag);
-                if source.consumer.is_some() {
-                    channels.emit(SourceEvent::Delivery { tag, message });
-                } else {
-                    source.requeue(BTreeSet::from([tag]))?;
-                }
-            }
+    budget: &ShovelBudget,
+    channels: SourceChannels,
+) -> Result<(), Error> {
+    let declared = match &spec.origin {
+        Origin::Queue(queue) => ensure_queue(&mut client, queue).await?,
+        Origin::Exchange { name, binding_key } => {
+            let declared =
+                declare(&mut client, Declare { exclusive: true, ..Declare::default() }).await?;
+            let (exchange, routing_key) = (name.as_str().into(), binding_key.as_str().into());
+            let bind =
+                Bind { queue: declared.queue.clone(), exchange, routing_key, ..Bind::default() };
+            client.call(AMQPClass::Queue(Queue::Bind(bind))).await?;
+            declared
         }
-    }
-    source.pause(&[]).await?;
-    close(&connection, &source.channel).await;
-    Ok(())
-}
-
-/// Returns a channel, the queue to consume from and its number of ready messages.
-async fn open_origin(
-    connection: &Connection,
-    origin: &Origin,
-) -> Result<(Channel, ShortString, u32), String> {
-    let (exchange, key) = match origin {
-        Origin::Queue(queue) => {
-            let (channel, ready) = open_queue(connection, queue).await?;
-            return Ok((channel, short_string(&queue.name)?, ready));
-        }
-        Origin::Exchange { name, binding_key } => (short_string(name)?, short_string(binding_key)?),
     };
-    let channel = open_channel(connection).await?;
-    let exclusive = QueueDeclareOptions { exclusive: true, ..QueueDeclareOptions::default() };
-    let queue = channel.queue_declare(ShortString::default(), exclusive, FieldTable::default());
-    let queue = queue.await.map_err(|error| failed("declare an exclusive queue", &error))?;
-    let action = format!("bind to exchange '{exchange}'");
-    let (name, options) = (queue.name().clone(), QueueBindOptions::default());
-    let bound = channel.queue_bind(name.clone(), exchange, key, options, FieldTable::default());
-    bound.await.map_err(|error| failed(&action, &error))?;
-    Ok((channel, name, 0))
+    channels.emit(SourceEvent::Opened { ready: declared.message_count.into() });
+    let source = Source {
+        client,
+        spec,
+        budget,
+        channels,
+        queue: declared.queue.to_string(),
+        consumer: Consumer::None,
+        memory: MemoryRequest::default(),
+        incoming: None,
+        unsettled: BTreeSet::new(),
+    };
+    source.run().await
 }
 
-/// Waits until the consumer ends, and returns the reason. The relay takes all its deliveries.
-async fn wait_for_cancel(consumer: Option<&mut Consumer>, queue: &ShortString) -> String {
-    let Some(consumer) = consumer else { return pending().await };
-    match consumer.next().await {
-        Some(Err(error)) => failed(&format!("consume from queue '{queue}'"), &error),
-        _ => format!("the broker cancelled the consumer of queue '{queue}'"),
-    }
+enum Consumer {
+    None,
+    Active,
+    /// Deliveries are skipped. After `basic.cancel-ok`, all but these are requeued.
+    Cancelling {
+        keep: BTreeSet<u64>,
+    },
 }
 
-struct Source {
-    channel: Channel,
-    queue: ShortString,
-    consumer: Option<Consumer>,
-    is_subscribed: watch::Sender<bool>,
-    incoming: mpsc::UnboundedReceiver<Incoming>,
+/// A message whose frames are arriving.
+struct Incoming {
+    delivery: Delivery,
+    /// The route, followed by the properties and the body unless they are skipped.
+    bytes: Vec<u8>,
+    route_end: usize,
+    properties_end: usize,
+    end: usize,
+    body_len: u64,
+    /// Why the message cannot be forwarded.
+    refusal: Option<String>,
+    /// Nothing more is read until this is set.
+    charge: Option<Charge>,
+}
+
+struct Source<'a> {
+    client: Client,
+    spec: &'a SourceSpec,
+    budget: &'a ShovelBudget,
+    channels: SourceChannels,
+    queue: String,
+    consumer: Consumer,
+    memory: MemoryRequest,
+    incoming: Option<Incoming>,
     /// The tags of the deliveries that are neither acknowledged nor requeued.
     unsettled: BTreeSet<u64>,
 }
 
-impl Source {
-    async fn execute(
-        &mut self,
-        commands: Vec<SourceCommand>,
-        spec: &SourceSpec,
-        channels: &SourceChannels,
-    ) -> EndpointResult {
+impl Source<'_> {
+    async fn run(mut self) -> Result<(), Error> {
+        let (mut commands, mut is_open) = (Vec::new(), true);
+        let mut touch_at = Instant::now() + TOUCH_INTERVAL;
+        while is_open || !matches!(self.consumer, Consumer::None) {
+            // A broker that does not read must not make the output grow.
+            let takes_commands = is_open && self.client.output.is_empty();
+            tokio::select! {
+                biased;
+                count = self.channels.commands.recv_many(&mut commands, MAX_COMMANDS_PER_BATCH),
+                    if takes_commands =>
+                {
+                    is_open = count > 0;
+                    commands.extend((!is_open).then_some(SourceCommand::Pause { keep: Vec::new() }));
+                    self.execute(take(&mut commands));
+                }
+                is_granted = self.memory.wait() => if !is_granted {
+                    self.channels.emit(SourceEvent::Starved);
+                },
+                result = self.client.drive_io() => result?,
+            }
+            while self.has_memory() && self.read_event()? {}
+            if matches!(self.consumer, Consumer::None)
+                && takes_commands
+                && touch_at <= Instant::now()
+            {
+                self.client.send(&AMQPClass::Queue(Queue::Declare(look_up(&self.queue))));
+                touch_at = Instant::now() + TOUCH_INTERVAL;
+            }
+        }
+        self.client.close().await
+    }
+
+    fn execute(&mut self, commands: Vec<SourceCommand>) {
+        let tag = self.spec.consumer_tag.as_str();
+        let consumer_tag = || if tag.is_empty() { DEFAULT_CONSUMER_TAG } else { tag }.into();
         let mut acks = BTreeSet::new();
         for command in commands {
             match command {
-                SourceCommand::Ack(tag) => {
-                    acks.insert(tag);
-                }
-                SourceCommand::Subscribe(start) => {
-                    self.ack(take(&mut acks))?;
-                    self.subscribe(spec, start).await?;
+                SourceCommand::Ack(tag) => drop(acks.insert(tag)),
+                SourceCommand::Subscribe(start, prefetch_count) => {
+                    let qos = Qos { prefetch_count, global: false };
+                    self.client.send(&AMQPClass::Basic(Basic::Qos(qos)));
+                    // `x-consumer-timeout` is not added: RabbitMQ refuses a consumer argument that
+                    // only another queue type supports, and the type of the queue is unknown.
+                    let arguments = start.consumer_arguments(&self.spec.consumer_arguments);
+                    let (queue, consumer_tag) = (self.queue.as_str().into(), consumer_tag());
+                    let consume = Consume { queue, consumer_tag, arguments, ..Consume::default() };
+                    self.client.send(&AMQPClass::Basic(Basic::Consume(consume)));
+                    self.consumer = Consumer::Active;
                 }
                 SourceCommand::Pause { keep } => {
-                    self.ack(take(&mut acks))?;
-                    self.pause(&keep).await?;
-                    channels.emit(SourceEvent::Paused);
+                    // A broker also confirms the cancellation of an unknown consumer.
+                    if !matches!(self.consumer, Consumer::Cancelling { .. }) {
+                        let cancel = Cancel { consumer_tag: consumer_tag(), nowait: false };
+                        self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
+                    }
+                    self.consumer = Consumer::Cancelling { keep: keep.into_iter().collect() };
+                    (self.incoming, self.memory) = (None, MemoryRequest::default());
                 }
             }
         }
-        self.ack(acks)
+        self.settle(acks, |delivery_tag, multiple| Settlement::Ack { delivery_tag, multiple });
     }
 
-    async fn subscribe(&mut self, spec: &SourceSpec, start: Position) -> EndpointResult {
-        if self.consumer.is_some() {
-            return Ok(());
+    fn settle(&mut self, tags: BTreeSet<u64>, settlement: impl Fn(u64, bool) -> Settlement) {
+        for (tag, multiple) in settle(&mut self.unsettled, tags) {
+            ack::write(self.client.output.tail(), CHANNEL, settlement(tag, multiple));
         }
-        let (tag, options) = (short_string(&spec.consumer_tag)?, BasicConsumeOptions::default());
-        // `x-consumer-timeout` is not added: RabbitMQ refuses a consumer argument that only another
-        // queue type supports, and the type of the queue is unknown.
-        let arguments = start.consumer_arguments(&spec.consumer_arguments);
-        self.is_subscribed.send_replace(true);
-        let consumer =
-            self.channel.basic_consume(self.queue.clone(), tag, options, arguments).await;
-        let action = format!("consume from queue '{}'", self.queue);
-        self.consumer = Some(consumer.map_err(|error| failed(&action, &error))?);
-        Ok(())
     }
 
-    /// Cancels the consumer, and requeues every unsettled delivery that is not in `keep`.
-    async fn pause(&mut self, keep: &[u64]) -> EndpointResult {
-        self.is_subscribed.send_replace(false);
-        if let Some(consumer) = self.consumer.take() {
-            let channel = self.channel.clone();
-            let mut cancel =
-                pin!(channel.basic_cancel(consumer.tag(), BasicCancelOptions::default()));
-            let result = loop {
-                tokio::select! {
-                    biased;
-                    Some(incoming) = self.incoming.recv() => self.discard(&incoming),
-                    result = &mut cancel => break result,
+    fn has_memory(&mut self) -> bool {
+        let Some(incoming @ Incoming { charge: None, .. }) = &mut self.incoming else {
+            return true;
+        };
+        incoming.charge = self.memory.try_reserve(self.budget, incoming.end as u64);
+        if incoming.charge.is_some() {
+            incoming.bytes.reserve_exact(incoming.end - incoming.route_end);
+        }
+        incoming.charge.is_some()
+    }
+
+    /// Handles one event. Returns `false` if there is none.
+    fn read_event(&mut self) -> Result<bool, Error> {
+        let Some(event) = self.client.input.next_event()? else { return Ok(false) };
+        match (event, &mut self.consumer) {
+            (Event::Start(_), Consumer::None) | (Event::Start(Start { delivery: None, .. }), _) => {
+                return Err(Error::UNSOLICITED);
+            }
+            (Event::Start(start @ Start { delivery: Some(delivery), .. }), consumer) => {
+                self.unsettled.insert(delivery.tag);
+                if self.unsettled.len() > MAX_UNSETTLED {
+                    return Err(Error::Protocol("more messages than the prefetch count allows"));
                 }
-            };
-            let action = format!("cancel the consumer of queue '{}'", self.queue);
-            result.map_err(|error| failed(&action, &error))?;
+                self.incoming = matches!(consumer, Consumer::Active)
+                    .then(|| Incoming::new(delivery, start, self.budget));
+            }
+            (Event::Properties(chunk) | Event::Body(chunk), _) => {
+                let Some(incoming) = &mut self.incoming else { return Ok(true) };
+                if let Some(count) = incoming.push(chunk) {
+                    self.channels
+                        .emit(SourceEvent::Redelivery { tag: incoming.delivery.tag, count });
+                }
+            }
+            (Event::End, _) => {
+                if let Some(incoming) = self.incoming.take() {
+                    self.channels.emit(incoming.finish()?);
+                }
+            }
+            (
+                Event::Method(AMQPClass::Basic(Basic::CancelOk(_))),
+                Consumer::Cancelling { keep },
+            ) => {
+                let tags = &self.unsettled - &*keep;
+                let requeue = |delivery_tag, multiple| Settlement::Nack {
+                    delivery_tag,
+                    multiple,
+                    requeue: true,
+                };
+                self.settle(tags, requeue);
+                self.consumer = Consumer::None;
+                self.channels.emit(SourceEvent::Paused);
+            }
+            (Event::Method(_) | Event::Confirm(_) | Event::Blocked, _) => {}
         }
-        while let Ok(incoming) = self.incoming.try_recv() {
-            self.discard(&incoming);
+        Ok(true)
+    }
+}
+
+impl Incoming {
+    fn new(delivery: Delivery, start: Start<'_>, budget: &ShovelBudget) -> Self {
+        let Start { route, mut properties_len, body_len, .. } = start;
+        let mut refusal = budget.check_size(body_len).err();
+        if properties_len > MAX_PROPERTIES_BYTES {
+            (properties_len, refusal) = (0, Some("its properties exceed 1 MiB".to_owned()));
         }
-        let keep: BTreeSet<u64> = keep.iter().copied().collect();
-        self.requeue(&self.unsettled - &keep)
+        let (route_end, properties_end) = (route.len(), route.len() + properties_len);
+        let stored_len = usize::try_from(body_len).ok().filter(|_| refusal.is_none());
+        let (bytes, end) = (route.to_vec(), properties_end + stored_len.unwrap_or(0));
+        Self { delivery, bytes, route_end, properties_end, end, body_len, refusal, charge: None }
     }
 
-    async fn touch(&self) -> EndpointResult {
-        let passive = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        let declared =
-            self.channel.queue_declare(self.queue.clone(), passive, FieldTable::default()).await;
-        declared
-            .map(drop)
-            .map_err(|error| failed(&format!("look up queue '{}'", self.queue), &error))
+    /// Stores a chunk unless it is skipped. If it completes the properties of a redelivered message,
+    /// returns the number of failed deliveries, which matters most if the body never arrives.
+    fn push(&mut self, chunk: &[u8]) -> Option<u64> {
+        (self.bytes.len() < self.end).then(|| self.bytes.extend_from_slice(chunk))?;
+        (self.delivery.redelivered && self.bytes.len() == self.properties_end).then_some(())?;
+        let headers = Properties::find_headers(&self.bytes[self.route_end..])?;
+        table::get(headers, COUNT_HEADERS[0])?.as_integer()?.try_into().ok()
     }
 
-    fn discard(&mut self, incoming: &Incoming) {
-        if let Incoming::Delivery { tag, .. } = incoming {
-            self.unsettled.insert(*tag);
+    fn finish(self) -> Result<SourceEvent<HeldMessage>, Error> {
+        let Self {
+            delivery: Delivery { tag, redelivered }, route_end, properties_end, end, ..
+        } = self;
+        let (route, properties) = (0..route_end, route_end..properties_end);
+        let mut message =
+            Message::from_spans(self.bytes.into(), route, properties, properties_end..end)
+                .map_err(|_| Error::Protocol("a malformed message"))?;
+        if redelivered && let Some(properties) = without_counts(message.properties()) {
+            message = message.with_properties(&properties);
         }
+        let message = HeldMessage { message, charge: Arc::new(self.charge.unwrap_or_default()) };
+        Ok(match self.refusal {
+            Some(reason) => {
+                SourceEvent::Unforwardable { tag, message, body_len: self.body_len, reason }
+            }
+            None => SourceEvent::Delivery { tag, message },
+        })
     }
+}
 
-    fn ack(&mut self, tags: BTreeSet<u64>) -> EndpointResult {
-        for (tag, multiple) in settle(&mut self.unsettled, tags) {
-            self.send(self.channel.basic_ack(tag, BasicAckOptions { multiple }))?;
-        }
-        Ok(())
-    }
-
-    fn requeue(&mut self, tags: BTreeSet<u64>) -> EndpointResult {
-        for (tag, multiple) in settle(&mut self.unsettled, tags) {
-            self.send(self.channel.basic_nack(tag, BasicNackOptions { multiple, requeue: true }))?;
-        }
-        Ok(())
-    }
-
-    /// lapin queues a frame on the first poll, and then only waits until it is written.
-    fn send(&self, request: impl Future<Output = lapin::Result<()>>) -> EndpointResult {
-        let result = request.now_or_never().unwrap_or(Ok(()));
-        result
-            .map_err(|error| failed(&format!("settle a message of queue '{}'", self.queue), &error))
-    }
+/// Removes the headers that the source has added to a redelivery, if there are any.
+fn without_counts(properties: &[u8]) -> Option<Vec<u8>> {
+    let parsed = Properties::parse_unchecked(properties).ok()?;
+    let old = parsed.headers?;
+    let new = table::without_key(&table::without_key(old, COUNT_HEADERS[0]), COUNT_HEADERS[1]);
+    let headers = Some(new.as_slice()).filter(|headers| !headers.is_empty());
+    (new.len() < old.len()).then(|| Properties { headers, ..parsed }.encode())
 }
 
 /// Removes `tags` from `unsettled`. Returns the tag and `multiple` flag of each frame to send.

@@ -1,0 +1,187 @@
+//! Bounds the memory and sockets of shovels.
+//!
+//! A message is reserved before it is read: from the shovel's small allowance if it fits, and
+//! otherwise from the shovel's, the virtual host's and the node's pool in turn. One tenant therefore
+//! cannot take the pool of the node, and small messages pass while that is full.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
+use memory_budget::{Pool, Reservation};
+use metadata::objects::Name;
+use model::message::Message;
+use sockets::{Permit, Protocol, SocketBudget};
+use tokio::time::{Instant, timeout_at};
+
+/// Bytes of small messages that a shovel may hold outside the pools.
+const ALLOWANCE_BYTES: u64 = 16 << 10;
+/// Bytes of unconfirmed messages at which one shovel stops receiving, if the pools are large.
+const MAX_SHOVEL_BYTES: u64 = 16 << 20;
+/// Bytes reserved per message in addition to its size.
+const MESSAGE_OVERHEAD: u64 = 256;
+/// A shovel that has waited for memory this long says so in its status.
+const STARVATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The limits that all shovels of a node share.
+#[derive(Debug)]
+pub struct NodeBudget {
+    memory: Pool,
+    sockets: SocketBudget,
+    max_message_size: u64,
+    /// The memory and the sockets of each virtual host.
+    vhosts: BTreeMap<Name, [Pool; 2]>,
+}
+
+impl NodeBudget {
+    /// `max_message_size` limits the body of a message, in bytes.
+    pub fn new(memory: Pool, sockets: SocketBudget, max_message_size: u64) -> Self {
+        Self { memory, sockets, max_message_size, vhosts: BTreeMap::new() }
+    }
+
+    /// Returns the budget of a new shovel. Its virtual host gets a quarter of the memory and half of
+    /// the sockets.
+    pub(super) fn for_shovel(&mut self, vhost: &Name) -> ShovelBudget {
+        let shares = [self.memory.capacity() / 4, self.sockets.limit(Protocol::Shovel) as u64 / 2];
+        let pools = self.vhosts.entry(vhost.clone()).or_insert_with(|| shares.map(Pool::new));
+        let [vhost_memory, vhost_sockets] = pools.clone();
+        let own = Pool::new(MAX_SHOVEL_BYTES.min(vhost_memory.capacity() / 2));
+        ShovelBudget {
+            allowance: Pool::new(ALLOWANCE_BYTES),
+            pools: [own, vhost_memory, self.memory.clone()],
+            vhost_sockets,
+            sockets: self.sockets.clone(),
+            max_message_size: self.max_message_size,
+        }
+    }
+}
+
+/// The limits of one shovel. Clones share them.
+#[derive(Debug, Clone)]
+pub(super) struct ShovelBudget {
+    allowance: Pool,
+    /// Of the shovel, its virtual host and the node.
+    pools: [Pool; 3],
+    vhost_sockets: Pool,
+    sockets: SocketBudget,
+    max_message_size: u64,
+}
+
+impl ShovelBudget {
+    /// Reserves a socket for as long as the result is kept.
+    pub(super) async fn reserve_socket(&self) -> Result<(Reservation, Permit), String> {
+        let exhausted = |owner: &str| {
+            format!("the shovels of {owner} use all their sockets; raise the limit of open files")
+        };
+        let share = self.vhost_sockets.try_reserve(1).ok_or_else(|| exhausted("this vhost"))?;
+        Ok((share, self.sockets.admit_shovel().await.ok_or_else(|| exhausted("this node"))?))
+    }
+
+    pub(super) fn check_size(&self, body_len: u64) -> Result<(), String> {
+        let max = self.max_message_size;
+        if body_len > max {
+            Err(format!("it is larger than limits.message_size ({max} bytes)"))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Whether this shovel holds memory for which a shovel is waiting.
+    pub(super) fn is_contended(&self) -> bool {
+        self.pools[0].used() > 0 && self.pools[1..].iter().any(Pool::has_waiters)
+    }
+
+    /// Accounts for a message of `bytes` that is in memory already.
+    pub(super) fn charge(&self, bytes: u64) -> Charge {
+        self.pools.iter().map(|pool| pool.charge(bytes + MESSAGE_OVERHEAD)).collect()
+    }
+
+    async fn reserve(self, bytes: u64) -> Charge {
+        let from_pools = async {
+            let mut charge = Vec::with_capacity(self.pools.len());
+            for pool in &self.pools {
+                charge.push(pool.reserve(bytes).await);
+            }
+            charge
+        };
+        tokio::select! {
+            biased;
+            charge = self.allowance.reserve(bytes), if bytes <= ALLOWANCE_BYTES => vec![charge],
+            charge = from_pools => charge,
+        }
+    }
+}
+
+/// Memory that is reserved until this is dropped.
+pub(super) type Charge = Vec<Reservation>;
+
+/// A message with the memory that it takes.
+#[derive(Debug, Clone)]
+pub(super) struct HeldMessage {
+    pub(super) message: Message,
+    pub(super) charge: std::sync::Arc<Charge>,
+}
+
+impl AsRef<Message> for HeldMessage {
+    fn as_ref(&self) -> &Message {
+        &self.message
+    }
+}
+
+/// A source's place in the queue for memory, if it has one.
+#[derive(Default)]
+pub(super) struct MemoryRequest(Option<(u64, Instant, MaybeDone<BoxFuture<'static, Charge>>)>);
+
+impl MemoryRequest {
+    /// Reserves memory for a message of `bytes`. After `None`, call [`Self::wait`] and try again.
+    pub(super) fn try_reserve(&mut self, budget: &ShovelBudget, bytes: u64) -> Option<Charge> {
+        let pending = self.0.take().filter(|(requested, ..)| *requested == bytes);
+        let (_, starves_at, mut future) = pending.unwrap_or_else(|| {
+            let future = budget.clone().reserve(bytes + MESSAGE_OVERHEAD).boxed();
+            (bytes, Instant::now() + STARVATION_TIMEOUT, maybe_done(future))
+        });
+        (&mut future).now_or_never();
+        let charge = std::pin::Pin::new(&mut future).take_output();
+        self.0 = charge.is_none().then_some((bytes, starves_at, future));
+        charge
+    }
+
+    /// Waits until the memory is available. Returns `false` every ten seconds. Cancel safe.
+    pub(super) async fn wait(&mut self) -> bool {
+        let Some((_, starves_at, future)) = &mut self.0 else {
+            return std::future::pending().await;
+        };
+        let is_granted = timeout_at(*starves_at, future).await.is_ok();
+        *starves_at = Instant::now() + STARVATION_TIMEOUT;
+        is_granted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn one_vhost_cannot_take_the_memory_or_the_sockets_of_another() {
+        const LARGE: u64 = 16 << 20;
+        let pool = Pool::new(40 << 20);
+        let mut node = NodeBudget::new(pool.clone(), SocketBudget::default(), LARGE);
+        let [first, second, other] = ["a", "a", "b"].map(|vhost| node.for_shovel(&vhost.into()));
+        let reserve = |budget, bytes| MemoryRequest::default().try_reserve(budget, bytes);
+        let held = reserve(&first, LARGE).unwrap();
+        let mut request = MemoryRequest::default();
+        assert!(request.try_reserve(&second, LARGE).is_none() && !request.wait().await);
+        assert!(first.is_contended() && pool.used() < LARGE + 1024);
+        assert!(reserve(&second, 100).and(reserve(&other, LARGE)).is_some());
+        drop(held);
+        assert!(request.wait().await && request.try_reserve(&second, LARGE).is_some());
+
+        let mut sockets = Vec::new();
+        while let Ok(socket) = first.reserve_socket().await {
+            sockets.push(socket);
+        }
+        assert_eq!(sockets.len(), 176, "of 1,024 descriptors");
+        assert!(second.reserve_socket().await.is_err() && other.reserve_socket().await.is_ok());
+    }
+}
