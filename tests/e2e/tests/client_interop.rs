@@ -1,6 +1,8 @@
 //! Interoperability of the protocol extensions with third-party clients: lapin, and pika through a
 //! script.
 
+mod example;
+
 use std::process::Command;
 use std::time::Duration;
 
@@ -82,6 +84,17 @@ fn persistent() -> BasicProperties {
 
 fn body(delivery: &Delivery) -> &str {
     std::str::from_utf8(&delivery.data).expect("text")
+}
+
+#[test]
+fn lapin_example_of_the_manual() {
+    let example = include_str!("client_interop/example.rs");
+    assert!(include_str!("../../../docs/getting-started.md").contains(example));
+    let broker = Broker::start();
+    let uri = format!("amqp://guest:guest@{}/{}", broker.amqp, broker.vhost_segment());
+    run_with_timeout(async {
+        assert_eq!(example::send_and_receive(&uri).await.unwrap(), b"invoice 1");
+    });
 }
 
 #[test]

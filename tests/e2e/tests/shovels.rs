@@ -1,6 +1,7 @@
 //! Dynamic shovels, within a cluster and between brokers.
 
 mod streams;
+mod unforwardable;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;

@@ -1,0 +1,67 @@
+//! Messages that a shovel cannot forward, and connections that keep failing.
+
+use e2e::proxy::Proxy;
+
+use super::*;
+
+#[test]
+fn unforwardable_messages_stay_in_the_source_and_the_others_pass() {
+    let (small, small_api, mut small_client) =
+        start_node(NodeBuilder::new().set("limits.message_size", "1KiB"));
+    let (large, large_api, mut large_client) = start_node(NodeBuilder::new());
+    let named = Properties { message_id: Some("odd".into()), ..Properties::persistent() };
+    for (api, overrides, cause) in [
+        (&small_api, json!({ "src-uri": remote_uri(large.amqp) }), "limits.message_size"),
+        (&large_api, json!({ "dest-uri": remote_uri(small.amqp) }), "406"),
+        // Each one takes the whole prefetch.
+        (&large_api, json!({ "dest-uri": remote_uri(small.amqp), "src-prefetch-count": 1 }), "406"),
+    ] {
+        for range in [0..10, 10..20] {
+            large_client.publish(1, "", "source", &named, vec![0; 2000]).unwrap();
+            large_client.round_trip(1).unwrap();
+            fill_source(large.amqp, range);
+        }
+        put_shovel(api, &overrides);
+        assert_first_arrivals(&mut small_client, 20);
+        let status = await_status(api, |status| {
+            status["pending"] == 0 && status["unforwardable_count"] == 2
+        });
+        assert!(reason(&status).contains("ID 'odd', 2000 bytes"), "{status}");
+        assert!(reason(&status).contains(cause), "{status}");
+        until("doctor names the message", || {
+            api.get("problems?fresh=true").text().contains("'odd'")
+        });
+        delete_shovel(api, &mut large_client);
+        until_equal("the source keeps them", &2, || ready(&mut large_client, "source"));
+        large_client.purge(1, "source").unwrap();
+        small_client.purge(1, "destination").unwrap();
+    }
+}
+
+#[test]
+fn shovel_halts_before_lost_connections_use_up_the_delivery_limit() {
+    let (node, api, mut client) = start_node(NodeBuilder::new());
+    let arguments = table! { "x-queue-type" => "quorum", "x-delivery-limit" => 4 };
+    client.declare_queue(1, "limited", DURABLE, &arguments).unwrap();
+    publish(node.amqp, ("", "limited"), &Properties::persistent(), 0..5);
+    let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
+    let proxy = Proxy::start(address.port(), node.amqp);
+    let overrides = json!({
+        "src-uri": remote_uri(address), "src-queue": "limited", "src-delivery-limit": 4,
+        "dest-queue": null, "dest-exchange": "amq.fanout", "reconnect-delay": 0.1,
+    });
+    put_shovel(&api, &overrides);
+    await_status(&api, |status| {
+        if is_blocked(status) {
+            proxy.reset();
+        }
+        status["is_halted"] == true
+    });
+    until_equal("the queue keeps its messages", &5, || ready(&mut client, "limited"));
+
+    client.bind(1, "destination", "amq.fanout", "", &table! {}).unwrap();
+    assert_success(&api.delete("shovels/vhost/%2F/s/restart"));
+    for message in take_exactly(&mut client, "destination", 0..5) {
+        assert_eq!(message.properties, Properties::persistent());
+    }
+}
