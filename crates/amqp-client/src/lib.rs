@@ -1,8 +1,8 @@
 //! A small AMQP 0.9.1 client with one channel, for shovels and the load generator.
 //!
 //! It has no task of its own. The caller repeatedly fills [`Client::output`], awaits
-//! [`Client::drive_io`] and takes events from [`Client::input`]. The broker is not trusted: it cannot
-//! make the client allocate more than its fixed read buffer, or wait without a timeout.
+//! [`Client::drive_io`] and takes events from [`Client::input`]. The broker is not trusted: whatever
+//! it sends passes through a read buffer of fixed size.
 
 mod decoder;
 

@@ -19,7 +19,6 @@ use tokio::time::{Instant, timeout_at};
 const ALLOWANCE_BYTES: u64 = 16 << 10;
 /// Bytes of unconfirmed messages at which one shovel stops receiving, if the pools are large.
 const MAX_SHOVEL_BYTES: u64 = 16 << 20;
-/// Bytes reserved per message in addition to its size.
 const MESSAGE_OVERHEAD: u64 = 256;
 /// A shovel that has waited for memory this long says so in its status.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,6 +49,7 @@ impl NodeBudget {
         ShovelBudget {
             allowance: Pool::new(ALLOWANCE_BYTES),
             pools: [own, vhost_memory, self.memory.clone()],
+            message_overhead: MESSAGE_OVERHEAD,
             vhost_sockets,
             sockets: self.sockets.clone(),
             max_message_size: self.max_message_size,
@@ -63,6 +63,8 @@ pub(super) struct ShovelBudget {
     allowance: Pool,
     /// Of the shovel, its virtual host and the node.
     pools: [Pool; 3],
+    /// Bytes reserved per message in addition to its size, including what the shovel adds to it.
+    pub(super) message_overhead: u64,
     vhost_sockets: Pool,
     sockets: SocketBudget,
     max_message_size: u64,
@@ -94,7 +96,7 @@ impl ShovelBudget {
 
     /// Accounts for a message of `bytes` that is in memory already.
     pub(super) fn charge(&self, bytes: u64) -> Charge {
-        self.pools.iter().map(|pool| pool.charge(bytes + MESSAGE_OVERHEAD)).collect()
+        self.pools.iter().map(|pool| pool.charge(bytes + self.message_overhead)).collect()
     }
 
     async fn reserve(self, bytes: u64) -> Charge {
@@ -138,7 +140,7 @@ impl MemoryRequest {
     pub(super) fn try_reserve(&mut self, budget: &ShovelBudget, bytes: u64) -> Option<Charge> {
         let pending = self.0.take().filter(|(requested, ..)| *requested == bytes);
         let (_, starves_at, mut future) = pending.unwrap_or_else(|| {
-            let future = budget.clone().reserve(bytes + MESSAGE_OVERHEAD).boxed();
+            let future = budget.clone().reserve(bytes + budget.message_overhead).boxed();
             (bytes, Instant::now() + STARVATION_TIMEOUT, maybe_done(future))
         });
         (&mut future).now_or_never();

@@ -67,6 +67,8 @@ pub(super) enum SourceEvent<M> {
     Unforwardable { tag: u64, message: M, body_len: u64, reason: String },
     /// The delivery that is arriving from another broker has failed `count` times.
     Redelivery { tag: u64, count: u64 },
+    /// The source is about to fail, because its broker has refused the first subscription.
+    ConsumerRefused,
     /// The next delivery has been waiting for memory for a while.
     Starved,
     /// No delivery follows until the next `Subscribe`.
@@ -124,8 +126,9 @@ impl PublishRefusal {
             }
             _ => false,
         };
-        // The text of an access error ends with the name of the user, which the status must hide.
-        let text = text.split(" refused for user").next().unwrap_or(text);
+        // Some texts end with the name of the user, which the status must hide.
+        let ends = [" refused for user", " but authenticated user"].map(|end| text.find(end));
+        let text = &text[..ends.into_iter().flatten().min().unwrap_or(text.len())];
         is_invalid.then(|| Self::Invalid(format!("the destination refused it: {code} {text}")))
     }
 }

@@ -34,6 +34,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_STALL_TIMEOUT: Duration = Duration::from_mins(20);
 /// How long a shovel consumes with a lowered prefetch count, or leaves its memory to others.
 const RESTRAINT: Duration = Duration::from_mins(1);
+/// How long one message may take from the source to its confirm while others wait for its memory.
+const TRANSFER_TIMEOUT: Duration = Duration::from_mins(5);
+/// Messages that are set aside are requeued and tried again before RabbitMQ's consumer timeout.
+const SET_ASIDE_INTERVAL: Duration = Duration::from_mins(20);
 /// Unroutable messages of this total size may wait while others pass them.
 const MAX_UNROUTABLE_BYTES: usize = 1 << 20;
 /// A queue with more unforwardable messages than this blocks the shovel.
@@ -142,8 +146,10 @@ pub(super) struct Link<M> {
     forwarded_before: u64,
     counts: DeliveryCounts,
     prefetch: u16,
-    /// When to subscribe anew: with the full prefetch count, or after giving up memory.
-    resubscribe_at: Option<Duration>,
+    /// When to subscribe anew, with the full prefetch count and without messages set aside.
+    renew_at: Option<Duration>,
+    /// Since when a shovel has waited for the memory of this one, which has had no confirm.
+    contended_since: Option<Duration>,
     /// The tags of the messages of a queue that are set aside.
     set_aside: Vec<u64>,
     /// How many of those belong to the current consumer, and count against its prefetch.
@@ -190,7 +196,8 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             forwarded_before: 0,
             counts: DeliveryCounts::default(),
             prefetch: spec.source.prefetch,
-            resubscribe_at: None,
+            renew_at: None,
+            contended_since: None,
             set_aside: Vec::new(),
             blocked_slots: 0,
             unforwardable: Vec::new(),
@@ -227,6 +234,9 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             }
             SourceEvent::Redelivery { tag, count } => self.counts.on_count(tag, count),
             SourceEvent::Starved => self.is_starved = true,
+            SourceEvent::ConsumerRefused => self.counts = DeliveryCounts::default(),
+            // The answer to a second pause.
+            SourceEvent::Paused if self.subscription != Subscription::Pausing => {}
             SourceEvent::Paused => {
                 self.subscription = Subscription::Paused;
                 self.counts.retain(&self.held_tags());
@@ -240,7 +250,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         self.is_starved = false;
         let held = self.window.len() as u64;
         let is_wanted = self.subscription == Subscription::Active
-            && self.remaining().is_none_or(|remaining| held + self.unforwardable_count < remaining);
+            && self.remaining().is_none_or(|remaining| held < remaining);
         if is_wanted && held == 0 {
             self.progress_at = now;
         }
@@ -254,6 +264,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         if let Some(cursor) = &mut self.cursor {
             // A stream keeps the message, and needs the acknowledgement to send more.
             cursor.on_set_aside(message);
+            self.counts.on_settled(tag);
             self.actions.push(Action::Source(SourceCommand::Ack(tag)));
         } else {
             self.set_aside.push(tag);
@@ -280,7 +291,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
                 self.actions.push(Action::Source(SourceCommand::Ack(tag)));
                 self.counts.on_settled(tag);
                 self.forwarded += 1;
-                self.is_message_at_fault = false;
+                (self.is_message_at_fault, self.contended_since) = (false, None);
                 if self.forwarded >= self.recovered_at {
                     self.stall_timeout = STALL_TIMEOUT;
                 }
@@ -326,7 +337,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             cursor.reset();
         }
         (self.subscription, self.is_stalled) = (Subscription::Inactive, false);
-        (self.refusal, self.retry_at, self.resubscribe_at) = (None, None, None);
+        (self.refusal, self.retry_at, self.renew_at) = (None, None, None);
         (self.set_aside, self.is_starved) = (Vec::new(), false);
     }
 
@@ -385,12 +396,8 @@ impl<M: AsRef<Message> + Clone> Link<M> {
     }
 
     /// Returns what the driver must do now. Call after inputs and at [`Self::deadline`].
-    /// `is_contended` returns whether another shovel waits for the memory of this one.
-    pub(super) fn poll(
-        &mut self,
-        now: Duration,
-        is_contended: impl Fn() -> bool,
-    ) -> Vec<Action<M>> {
+    /// `is_contended` says whether a shovel waits for memory that this one holds.
+    pub(super) fn poll(&mut self, now: Duration, is_contended: bool) -> Vec<Action<M>> {
         if !self.is_stopping && !self.is_finished() {
             if self.source.begin_opening(now) {
                 self.actions.push(Action::OpenSource);
@@ -422,45 +429,35 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             && self.refusal == Some(PublishRefusal::Unroutable)
     }
 
-    fn update_subscription(&mut self, now: Duration, is_contended: impl Fn() -> bool) {
+    fn update_subscription(&mut self, now: Duration, is_contended: bool) {
         if self.stall_deadline().is_some_and(|deadline| deadline <= now) {
-            let bytes: usize =
-                self.window.iter().map(|(_, held)| held.as_ref().encoded_len()).sum();
-            let has_room =
-                self.window.len() + usize::from(self.blocked_slots) < self.prefetch.into();
-            if self.may_pass_refused()
-                && has_room
-                && bytes <= MAX_UNROUTABLE_BYTES
-                && !is_contended()
-            {
-                self.progress_at = now;
-            } else {
-                self.recovered_at = self.forwarded + self.window.len() as u64;
-                self.stall_timeout = MAX_STALL_TIMEOUT.min(self.stall_timeout * 2);
-                // One message is kept, to find out when the destination accepts it.
-                self.drop_backlog(usize::from(!self.window.has_in_flight()));
+            self.on_stall(now, is_contended);
+        }
+        // Some brokers count a requeue as a failed delivery.
+        let may_requeue = || self.halts_at.is_none_or(|halts_at| self.counts.highest() < halts_at);
+        self.contended_since = is_contended.then(|| self.contended_since.unwrap_or(now));
+        let is_idle = self.is_stalled && (!self.window.has_in_flight() || self.alarm.is_some());
+        if self.contended_since.is_some_and(|since| is_idle || since + TRANSFER_TIMEOUT <= now)
+            && self.subscription != Subscription::Inactive
+            && (self.window.len() > 0 || !self.is_stalled)
+            && may_requeue()
+        {
+            self.yield_memory(now);
+        } else if self.renew_at.take_if(|at| *at <= now).is_some() {
+            let retries = !self.set_aside.is_empty() && may_requeue();
+            if retries {
+                (self.set_aside, self.unforwardable) = (Vec::new(), Vec::new());
+                self.unforwardable_count = 0;
+            }
+            // Renewing discards the message in transit, which may be the first to get through.
+            if retries || self.is_stalled || self.forwarded > self.forwarded_before {
+                (self.prefetch, self.is_stalled) = (self.max_prefetch, false);
                 self.pause();
-                (self.is_stalled, self.resubscribe_at) = (true, None);
             }
-        }
-        if self.should_yield_memory() && is_contended() {
-            if self.window.has_in_flight() {
-                self.possible_duplicates += self.window.fail_all();
-                self.destination.connection = Connection::Closed(Some(now));
-                self.actions.push(Action::CloseDestination);
-            }
-            self.drop_backlog(0);
-            self.pause();
-            self.resubscribe_at = Some(now + RESTRAINT);
-        }
-        let is_due = self.resubscribe_at.take_if(|at| *at <= now).is_some();
-        if is_due {
-            (self.prefetch, self.is_stalled) = (self.max_prefetch, false);
-        }
-        // Messages that are set aside count against the prefetch of their consumer only.
-        let is_clogged =
-            self.blocked_slots >= self.prefetch && self.set_aside.len() < MAX_SET_ASIDE;
-        if self.subscription == Subscription::Active && (is_due || is_clogged) {
+        } else if self.subscription == Subscription::Active
+            && self.blocked_slots >= self.prefetch
+            && self.set_aside.len() < MAX_SET_ASIDE
+        {
             self.pause();
         }
         if matches!(self.subscription, Subscription::Inactive | Subscription::Paused)
@@ -469,21 +466,44 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             && !self.is_stalled
         {
             let start = self.cursor.as_mut().map(StreamCursor::subscribe).unwrap_or_default();
-            self.actions.push(Action::Source(SourceCommand::Subscribe(start, self.prefetch)));
+            // RabbitMQ's quorum queues charge the messages of the earlier consumer to this one.
+            let prefetch = self.prefetch + u16::try_from(self.set_aside.len()).unwrap_or(0);
+            self.actions.push(Action::Source(SourceCommand::Subscribe(start, prefetch)));
             (self.subscription, self.blocked_slots, self.progress_at) =
                 (Subscription::Active, 0, now);
-            self.resubscribe_at = (self.prefetch < self.max_prefetch).then(|| now + RESTRAINT);
+        }
+        if self.subscription == Subscription::Active && self.renew_at.is_none() {
+            let lowered = (self.prefetch < self.max_prefetch).then_some(RESTRAINT);
+            let delay = lowered.or((!self.set_aside.is_empty()).then_some(SET_ASIDE_INTERVAL));
+            self.renew_at = delay.map(|delay| now + delay);
         }
     }
 
-    /// Whether a stalled shovel can return even the messages with which it probes its destination.
-    /// It keeps those that may still be crossing a slow link, or are near their delivery limit.
-    fn should_yield_memory(&self) -> bool {
-        self.is_stalled
-            && self.subscription == Subscription::Paused
-            && self.resubscribe_at.is_none()
-            && (!self.window.has_in_flight() || self.alarm.is_some())
-            && self.halts_at.is_none_or(|halts_at| self.counts.highest() < halts_at)
+    fn on_stall(&mut self, now: Duration, is_contended: bool) {
+        let bytes: usize = self.window.iter().map(|(_, held)| held.as_ref().encoded_len()).sum();
+        let has_room = self.window.len() + usize::from(self.blocked_slots) < self.prefetch.into();
+        if self.may_pass_refused() && has_room && bytes <= MAX_UNROUTABLE_BYTES && !is_contended {
+            self.progress_at = now;
+            return;
+        }
+        self.recovered_at = self.forwarded + self.window.len() as u64;
+        self.stall_timeout = MAX_STALL_TIMEOUT.min(self.stall_timeout * 2);
+        // One message is kept, to find out when the destination accepts it.
+        self.drop_backlog(usize::from(!self.window.has_in_flight()));
+        self.pause();
+        (self.is_stalled, self.renew_at) = (true, None);
+    }
+
+    /// Returns all messages to the source, and rests.
+    fn yield_memory(&mut self, now: Duration) {
+        if self.window.has_in_flight() {
+            self.possible_duplicates += self.window.fail_all();
+            self.destination.connection = Connection::Closed(Some(now));
+            self.actions.push(Action::CloseDestination);
+        }
+        self.drop_backlog(0);
+        self.pause();
+        (self.is_stalled, self.renew_at) = (true, Some(now + RESTRAINT));
     }
 
     fn held_tags(&self) -> Vec<u64> {
@@ -521,8 +541,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
     /// When [`Self::poll`] must be called next at the latest.
     pub(super) fn deadline(&self) -> Option<Duration> {
         let (source, destination) = (self.source.open_at(), self.destination.open_at());
-        let deadlines =
-            [source, destination, self.retry_at, self.stall_deadline(), self.resubscribe_at];
+        let deadlines = [source, destination, self.retry_at, self.stall_deadline(), self.renew_at];
         deadlines.into_iter().flatten().min().filter(|_| !self.is_stopping)
     }
 
@@ -566,8 +585,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             None => {
                 let UnforwardableMessage { message, reason } = self.unforwardable.first()?;
                 return Some(format!(
-                    "the source keeps {} unforwardable message(s) until the shovel is restarted, \
-                     such as the one with {message}: {reason}",
+                    "the source keeps {} unforwardable message(s), such as the one with {message}: {reason}",
                     self.unforwardable_count
                 ));
             }

@@ -7,6 +7,7 @@ use std::time::Duration;
 use admin_api::shovels::{
     EndpointUri, ShovelProgress, ShovelSpec, ShovelStatus, UnforwardableMessage,
 };
+use model::message::Message;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -25,6 +26,8 @@ use super::stream::{self, Position, StreamCursor};
 const STOP_TIMEOUT: Duration = Duration::from_millis(1400);
 /// Minimum time between two warnings about a shovel.
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
+/// How often an idle shovel checks whether another one waits for its memory.
+const CONTENTION_INTERVAL: Duration = Duration::from_secs(2);
 /// Maximum events of one endpoint between two polls of the link.
 const MAX_EVENTS: usize = 1024;
 
@@ -108,7 +111,9 @@ async fn close<Command, Event>(endpoint: Option<Endpoint<Command, Event>>) {
 }
 
 /// Runs a shovel until it has finished or `stop` resolves.
-pub(super) async fn run(cx: TaskContext, stop: impl Future<Output = ()> + Send) -> Exit {
+pub(super) async fn run(mut cx: TaskContext, stop: impl Future<Output = ()> + Send) -> Exit {
+    let empty = Message::from_parts("", "", &[0, 0], b"");
+    cx.budget.message_overhead += cx.rewriter.apply(&empty, 0).encoded_len() as u64;
     let (started_at, spec) = (Instant::now(), Arc::clone(&cx.spec));
     let now_secs = runtime::clock::system_time_ms() / 1000;
     let cursor =
@@ -178,6 +183,7 @@ impl Driver {
     async fn wait_for_input(&mut self) {
         let Self { link, source, destination, started_at, .. } = self;
         let deadline = link.deadline().and_then(|deadline| started_at.checked_add(deadline));
+        let deadline = deadline.into_iter().chain([Instant::now() + CONTENTION_INTERVAL]).min();
         tokio::select! {
             biased;
             result = next_events(destination) => match (result, started_at.elapsed()) {
@@ -203,7 +209,7 @@ impl Driver {
     /// Performs the link's actions and publishes its progress.
     fn poll(&mut self) {
         let now_secs = runtime::clock::system_time_ms() / 1000;
-        for action in self.link.poll(self.started_at.elapsed(), || self.cx.budget.is_contended()) {
+        for action in self.link.poll(self.started_at.elapsed(), self.cx.budget.is_contended()) {
             match (action, &self.source, &self.destination) {
                 (Action::OpenSource, ..) => self.open_source(),
                 (Action::OpenDestination, ..) => self.open_destination(),

@@ -62,7 +62,7 @@ impl Fixture {
             action => format!("{action:?}"),
         };
         self.link
-            .poll(self.now, || self.is_contended)
+            .poll(self.now, self.is_contended)
             .into_iter()
             .map(describe)
             .collect::<Vec<_>>()
@@ -260,7 +260,9 @@ fn invalid_message_is_singled_out_and_stays_in_the_source() {
     (7..=8).for_each(|number| fixture.reject(number));
     assert_eq!(fixture.poll(), "SetAside SetAside Pause { keep: [2, 4, 5] }");
     fixture.source(SourceEvent::Paused);
-    assert_eq!((fixture.poll().as_str(), fixture.link.deadline()), ("Subscribe(Initial, 3)", None));
+    assert_eq!(fixture.poll(), "Subscribe(Initial, 6)");
+    assert_eq!(fixture.poll_at_deadline(), "Pause { keep: [] }");
+    assert!(fixture.now > SET_ASIDE_INTERVAL);
 }
 
 #[test]
@@ -307,10 +309,17 @@ fn stalled_shovel_leaves_its_memory_to_one_that_waits() {
     fixture.source(SourceEvent::Paused);
     assert_eq!(fixture.poll_at_deadline(), "OpenDestination");
     fixture.destination(DestinationEvent::Opened);
-    assert_eq!(
-        (fixture.poll_at_deadline().as_str(), fixture.link.progress().pending),
-        ("Subscribe", 0)
-    );
+    fixture.is_contended = false;
+    assert_eq!(fixture.poll_at_deadline(), "Pause { keep: [] }");
+    fixture.source(SourceEvent::Paused);
+    assert_eq!(fixture.poll(), "Subscribe");
+
+    // The source announces a message and never finishes it.
+    fixture.is_contended = true;
+    assert_eq!(fixture.poll(), "");
+    fixture.now += TRANSFER_TIMEOUT;
+    assert_eq!(fixture.poll(), "Pause { keep: [] }");
+    assert_eq!(fixture.poll(), "");
 }
 
 /// Runs a shovel from a quorum queue of 3,000 messages, over connections that each carry

@@ -98,6 +98,8 @@ struct Unconfirmed {
     /// By sequence number.
     publishes: BTreeMap<u64, Sent>,
     last_sequence: u64,
+    /// Each return takes a scan, so there may be no more of them than publishes.
+    returns: u64,
     /// The checksum of the message that is being returned.
     returned: Hasher,
 }
@@ -129,7 +131,8 @@ impl Unconfirmed {
                 self.returned.update(bytes);
             }
             Event::Properties(_) => {}
-            Event::End => {
+            Event::End if self.returns < self.last_sequence => {
+                self.returns += 1;
                 let checksum = std::mem::take(&mut self.returned).finalize();
                 let is_known = self.publishes.values().any(|sent| sent.checksum == checksum);
                 for sent in self.publishes.values_mut() {

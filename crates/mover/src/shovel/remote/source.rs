@@ -24,8 +24,10 @@ use crate::shovel::endpoint::{
 
 /// Dead-lettering can make the properties larger than a frame, but not by this much.
 const MAX_PROPERTIES_BYTES: usize = 1 << 20;
-/// Twice the highest prefetch count.
-const MAX_UNSETTLED: usize = 16 << 10;
+/// Covers the highest prefetch count of two consumers, and the messages that are set aside.
+const MAX_UNSETTLED: usize = 20_000;
+/// The size of the frame that settles a delivery.
+const SETTLEMENT_BYTES: usize = 21;
 /// The headers in which a quorum queue counts failed deliveries, and all deliveries.
 const COUNT_HEADERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
 
@@ -56,6 +58,7 @@ pub(in crate::shovel) async fn serve(
         channels,
         queue: declared.queue.to_string(),
         consumer: Consumer::None,
+        has_consumed: false,
         memory: MemoryRequest::default(),
         incoming: None,
         unsettled: BTreeSet::new(),
@@ -94,6 +97,7 @@ struct Source<'a> {
     channels: SourceChannels,
     queue: String,
     consumer: Consumer,
+    has_consumed: bool,
     memory: MemoryRequest,
     incoming: Option<Incoming>,
     /// The tags of the deliveries that are neither acknowledged nor requeued.
@@ -105,12 +109,10 @@ impl Source<'_> {
         let (mut commands, mut is_open) = (Vec::new(), true);
         let mut touch_at = Instant::now() + TOUCH_INTERVAL;
         while is_open || !matches!(self.consumer, Consumer::None) {
-            // A broker that does not read must not make the output grow.
-            let takes_commands = is_open && self.client.output.is_empty();
             tokio::select! {
                 biased;
                 count = self.channels.commands.recv_many(&mut commands, MAX_COMMANDS_PER_BATCH),
-                    if takes_commands =>
+                    if is_open =>
                 {
                     is_open = count > 0;
                     commands.extend((!is_open).then_some(SourceCommand::Pause { keep: Vec::new() }));
@@ -123,7 +125,7 @@ impl Source<'_> {
             }
             while self.has_memory() && self.read_event()? {}
             if matches!(self.consumer, Consumer::None)
-                && takes_commands
+                && self.client.output.is_empty()
                 && touch_at <= Instant::now()
             {
                 self.client.send(&AMQPClass::Queue(Queue::Declare(look_up(&self.queue))));
@@ -184,19 +186,34 @@ impl Source<'_> {
 
     /// Handles one event. Returns `false` if there is none.
     fn read_event(&mut self) -> Result<bool, Error> {
-        let Some(event) = self.client.input.next_event()? else { return Ok(false) };
-        match (event, &mut self.consumer) {
-            (Event::Start(_), Consumer::None) | (Event::Start(Start { delivery: None, .. }), _) => {
-                return Err(Error::UNSOLICITED);
+        let event = self.client.input.next_event().inspect_err(|error| {
+            if matches!(error, Error::Closed { .. }) && !self.has_consumed {
+                self.channels.emit(SourceEvent::ConsumerRefused);
             }
-            (Event::Start(start @ Start { delivery: Some(delivery), .. }), consumer) => {
-                self.unsettled.insert(delivery.tag);
-                if self.unsettled.len() > MAX_UNSETTLED {
+        });
+        let Some(event) = event? else { return Ok(false) };
+        match (event, &mut self.consumer) {
+            (
+                Event::Method(AMQPClass::Basic(Basic::ConsumeOk(_))),
+                Consumer::Active | Consumer::Cancelling { .. },
+            ) => self.has_consumed = true,
+            (Event::Start(start @ Start { delivery: Some(delivery), .. }), consumer)
+                if self.has_consumed =>
+            {
+                if matches!(consumer, Consumer::None) {
+                    ack::write(self.client.output.tail(), CHANNEL, requeue(delivery.tag, false));
+                } else {
+                    self.unsettled.insert(delivery.tag);
+                }
+                if self.unsettled.len() + self.client.output.len() / SETTLEMENT_BYTES
+                    > MAX_UNSETTLED
+                {
                     return Err(Error::Protocol("more messages than the prefetch count allows"));
                 }
                 self.incoming = matches!(consumer, Consumer::Active)
                     .then(|| Incoming::new(delivery, start, self.budget));
             }
+            (Event::Start(_), _) => return Err(Error::UNSOLICITED),
             (Event::Properties(chunk) | Event::Body(chunk), _) => {
                 let Some(incoming) = &mut self.incoming else { return Ok(true) };
                 if let Some(count) = incoming.push(chunk) {
@@ -214,11 +231,6 @@ impl Source<'_> {
                 Consumer::Cancelling { keep },
             ) => {
                 let tags = &self.unsettled - &*keep;
-                let requeue = |delivery_tag, multiple| Settlement::Nack {
-                    delivery_tag,
-                    multiple,
-                    requeue: true,
-                };
                 self.settle(tags, requeue);
                 self.consumer = Consumer::None;
                 self.channels.emit(SourceEvent::Paused);
@@ -270,6 +282,10 @@ impl Incoming {
             None => SourceEvent::Delivery { tag, message },
         })
     }
+}
+
+fn requeue(delivery_tag: u64, multiple: bool) -> Settlement {
+    Settlement::Nack { delivery_tag, multiple, requeue: true }
 }
 
 /// Removes the headers that the source has added to a redelivery, if there are any.
