@@ -15,7 +15,6 @@
     reason = "reported statistics need only a few significant digits"
 )]
 
-pub mod arguments;
 pub mod bench;
 pub mod churn;
 pub mod client;

@@ -5,7 +5,6 @@ use std::path::PathBuf;
 use amq_protocol::types::{AMQPValue, FieldTable};
 use clap::{Args, Parser, Subcommand};
 
-use crate::arguments;
 use crate::bench::CompareOptions;
 
 /// A load generator for any AMQP 0.9.1 broker.
@@ -178,8 +177,7 @@ impl Options {
 
     /// The arguments of `queue.declare`.
     pub fn queue_arguments(&self) -> Result<FieldTable, String> {
-        let mut table =
-            arguments::parse("--queue-args", self.queue_args.as_deref().unwrap_or("{}"))?;
+        let mut table = parse_table("--queue-args", self.queue_args.as_deref().unwrap_or("{}"))?;
         if self.stream {
             table.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
         }
@@ -188,7 +186,7 @@ impl Options {
 
     /// The arguments of `basic.consume`.
     pub fn consumer_arguments(&self) -> Result<FieldTable, String> {
-        arguments::parse("--consumer-args", self.consumer_args.as_deref().unwrap_or("{}"))
+        parse_table("--consumer-args", self.consumer_args.as_deref().unwrap_or("{}"))
     }
 
     /// The number of consumer groups. Each group receives every message once. The consumers of a
@@ -256,6 +254,13 @@ impl Options {
         self.queue_arguments()?;
         self.consumer_arguments().map(drop)
     }
+}
+
+/// Converts the JSON object that is the value of `option`.
+fn parse_table(option: &str, text: &str) -> Result<FieldTable, String> {
+    let object = serde_json::from_str(text)
+        .map_err(|error| format!("{option} is not a JSON object: {error}"))?;
+    admin_api::from_json::table(&object).map_err(|error| format!("{option}: {error}"))
 }
 
 #[cfg(test)]
