@@ -259,7 +259,7 @@ impl Options {
 /// Converts the JSON object that is the value of `option`.
 fn parse_table(option: &str, text: &str) -> Result<FieldTable, String> {
     let object = serde_json::from_str(text)
-        .map_err(|error| format!("{option} is not a JSON object: {error}"))?;
+        .map_err(|_| format!("{option} must be a JSON object, not {text}"))?;
     admin_api::from_json::table(&object).map_err(|error| format!("{option}: {error}"))
 }
 

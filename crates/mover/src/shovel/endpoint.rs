@@ -127,8 +127,9 @@ impl PublishRefusal {
             _ => false,
         };
         // Some texts end with the name of the user, which the status must hide.
-        let ends = [" refused for user", " but authenticated user"].map(|end| text.find(end));
-        let text = &text[..ends.into_iter().flatten().min().unwrap_or(text.len())];
+        let text = [" refused for user", " but authenticated user"]
+            .iter()
+            .fold(text, |text, end| text.split_once(end).map_or(text, |(start, _)| start));
         is_invalid.then(|| Self::Invalid(format!("the destination refused it: {code} {text}")))
     }
 }
