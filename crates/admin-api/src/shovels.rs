@@ -132,6 +132,8 @@ pub struct ShovelStatus {
     pub name: String,
     /// The qualified name of the node.
     pub node: String,
+    /// When this run of the shovel began, in milliseconds since the Unix epoch.
+    pub started_ms: u64,
     /// When `progress.state` last changed, in milliseconds since the Unix epoch.
     pub since_ms: u64,
     pub progress: ShovelProgress,
@@ -157,7 +159,7 @@ pub struct ShovelProgress {
     pub source_offset: Option<u64>,
     /// An upper bound on the messages that were forwarded twice because a connection failed.
     pub possible_duplicates: u64,
-    /// The shovel has terminated, and reconnects only when it is restarted.
+    /// The shovel forwards nothing more until it is restarted.
     pub is_halted: bool,
     /// Messages that stay in the source because they can never be forwarded.
     pub unforwardable_count: u64,

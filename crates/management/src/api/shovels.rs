@@ -43,6 +43,8 @@ struct Shovel {
     kind: &'static str,
     /// The node that runs the shovel; empty if no node reports it.
     node: String,
+    /// When the counters started, in milliseconds since the Unix epoch; 0 if `node` is empty.
+    started_at: u64,
     /// `starting`, `running` or `terminated`.
     #[schema(value_type = String)]
     state: ShovelState,
@@ -66,7 +68,7 @@ struct Shovel {
     src_offset: Option<u64>,
     /// An upper bound on the messages that were forwarded twice because a connection failed.
     possible_duplicates: u64,
-    /// The shovel has terminated, and reconnects only when it is restarted.
+    /// The shovel forwards nothing more until it is restarted.
     is_halted: bool,
     /// Messages that stay in the source because they can never be forwarded.
     unforwardable_count: u64,
@@ -108,7 +110,7 @@ struct ShovelEndpoints {
 
 impl Shovel {
     fn new(status: ShovelStatus, definition: &Value) -> Self {
-        let ShovelStatus { vhost, name, node, since_ms, progress } = status;
+        let ShovelStatus { vhost, name, node, started_ms, since_ms, progress } = status;
         let since = i64::try_from(since_ms).ok().and_then(DateTime::from_timestamp_millis);
         let is_blocked = progress.state == ShovelState::Running && progress.reason.is_some();
         let remaining = progress.remaining.map_or_else(|| json!("unlimited"), Value::from);
@@ -118,6 +120,7 @@ impl Shovel {
             name,
             kind: "dynamic",
             node,
+            started_at: started_ms,
             state: progress.state,
             timestamp: since.unwrap_or_default().format("%Y-%m-%d %-H:%M:%S").to_string(),
             blocked_status: if is_blocked { "blocked" } else { "running" },

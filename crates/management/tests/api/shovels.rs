@@ -99,6 +99,7 @@ async fn status_has_the_fields_of_rabbitmq_in_every_state() {
         assert_eq!(shovel["node"], "leveret@b");
         assert_eq!(shovel["timestamp"], "1970-01-01 0:07:50");
         assert_eq!(shovel["forwarded"], 7);
+        assert_eq!(shovel["started_at"], 460_000);
     }
 }
 

@@ -565,7 +565,8 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             possible_duplicates: self.possible_duplicates,
             is_halted: [&self.source, &self.destination]
                 .iter()
-                .any(|end| end.connection == Connection::Closed(None)),
+                .any(|end| end.connection == Connection::Closed(None))
+                || (self.blocked_slots >= self.prefetch && self.set_aside.len() >= MAX_SET_ASIDE),
             unforwardable_count: self.unforwardable_count,
             unforwardable: self.unforwardable.clone(),
         }

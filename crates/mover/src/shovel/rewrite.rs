@@ -26,11 +26,21 @@ pub(super) struct Rewriter {
     /// This shovel's item of `x-shovelled`, as an encoded field value.
     hop: Option<Vec<u8>>,
     adds_timestamp: bool,
+    /// Whether dead letters stay dead letters, whose `x-death` chooses the queue of a replay.
+    keeps_dead_letters: bool,
+    /// Another broker does not say whether it wrote that header.
+    has_remote_source: bool,
 }
 
 impl Rewriter {
-    /// `vhost` and `name` identify the shovel.
-    pub(super) fn new(spec: &ShovelSpec, cluster_name: &str, vhost: &str, name: &str) -> Self {
+    /// `vhost` and `name` identify the shovel, and `is_administrator` describes its creator.
+    pub(super) fn new(
+        spec: &ShovelSpec,
+        cluster_name: &str,
+        vhost: &str,
+        name: &str,
+        is_administrator: bool,
+    ) -> Self {
         let destination = &spec.destination;
         let (exchange, routing_key) = match &destination.target {
             Target::Queue { keeps_route: true, .. } => (None, None),
@@ -44,19 +54,37 @@ impl Rewriter {
         let hop =
             destination.add_forward_headers.then(|| encode_hop(spec, cluster_name, vhost, name));
         let adds_timestamp = destination.add_timestamp_header;
-        Self { exchange, routing_key, replacements, hop, adds_timestamp }
+        let keeps_dead_letters = is_administrator
+            && matches!(destination.target, Target::Queue { keeps_route: true, .. });
+        let has_remote_source = spec.source.uris.iter().any(|uri| uri.remote.is_some());
+        Self {
+            exchange,
+            routing_key,
+            replacements,
+            hop,
+            adds_timestamp,
+            keeps_dead_letters,
+            has_remote_source,
+        }
     }
 
     /// Returns the message to publish, in a buffer of its own. `now_secs` is Unix time.
     pub(super) fn apply(&self, message: &Message, now_secs: u64) -> Message {
         let properties = self.rewrite_properties(message.properties(), now_secs);
         let (exchange, routing_key) = message.raw_route();
-        Message::from_raw_parts(
+        let copy = Message::from_raw_parts(
             self.exchange.as_deref().map_or(exchange, str::as_bytes),
             self.routing_key.as_deref().map_or(routing_key, str::as_bytes),
             properties.as_deref().unwrap_or(message.properties()),
             message.body(),
-        )
+        );
+        let has_deaths = || {
+            let headers = Properties::find_headers(message.properties()).unwrap_or_default();
+            self.has_remote_source && table::get(headers, "x-death").is_some()
+        };
+        let is_dead_letter =
+            self.keeps_dead_letters && (message.is_dead_lettered() || has_deaths());
+        if is_dead_letter { copy.mark_dead_lettered() } else { copy }
     }
 
     /// Returns `None` if the properties stay as they are.
@@ -166,7 +194,7 @@ mod tests {
         definition["src-uri"] = json!("amqp://user:secret@remote/v");
         definition["src-queue"] = json!("a");
         definition["dest-uri"] = json!("amqp://");
-        Rewriter::new(&ShovelSpec::parse(name, &definition).unwrap(), "cluster", "/", name)
+        Rewriter::new(&ShovelSpec::parse(name, &definition).unwrap(), "cluster", "/", name, true)
     }
 
     fn message(properties: Properties<'_>) -> Message {
@@ -189,6 +217,27 @@ mod tests {
             assert_eq!((result.exchange(), result.routing_key()), route);
             assert_eq!(result.properties(), original.properties());
             assert_eq!(result.body(), original.body());
+        }
+    }
+
+    #[test]
+    fn only_an_administrator_who_keeps_the_route_keeps_dead_letters() {
+        let headers = Some(b"\x07x-deathA\0\0\0\0".as_slice());
+        let unmarked = message(Properties { headers, ..Properties::default() });
+        let (marked, plain) =
+            (unmarked.clone().mark_dead_lettered(), message(Properties::default()));
+        for (uri, keeps_route, is_administrator, expected) in [
+            ("amqp://remote", true, true, [true, true, false]),
+            ("amqp://", true, true, [true, false, false]),
+            ("amqp://remote", true, false, [false; 3]),
+            ("amqp://remote", false, true, [false; 3]),
+        ] {
+            let definition = json!({"src-uri": uri, "src-queue": "a", "dest-uri": "amqp://",
+                                    "dest-queue": "b", "dest-keep-route": keeps_route});
+            let spec = ShovelSpec::parse("n", &definition).unwrap();
+            let shovel = Rewriter::new(&spec, "cluster", "/", "n", is_administrator);
+            let results = [&marked, &unmarked, &plain].map(|message| shovel.apply(message, 0));
+            assert_eq!(results.map(|result| result.is_dead_lettered()), expected, "{definition}");
         }
     }
 

@@ -204,6 +204,7 @@ impl Driver<'_> {
                     vhost: parameter.vhost.to_string(),
                     name: parameter.name.to_string(),
                     node: self.node_name.clone(),
+                    started_ms: clock::system_time_ms(),
                     since_ms: clock::system_time_ms(),
                     ..ShovelStatus::default()
                 });
@@ -346,7 +347,13 @@ fn task_context(
     let trusts_user_id = spec.source.uris.iter().all(|uri| uri.remote.is_none())
         && !spec.destination.publish_properties.contains_key("user_id");
     Ok(TaskContext {
-        rewriter: Rewriter::new(&spec, cluster_name, &parameter.vhost, &parameter.name),
+        rewriter: Rewriter::new(
+            &spec,
+            cluster_name,
+            &parameter.vhost,
+            &parameter.name,
+            stored.owner.is_none(),
+        ),
         spec: Arc::new(spec),
         budget,
         local: LocalContext { gateway, owner: stored.owner, trusts_user_id },

@@ -13,6 +13,7 @@ impl FakeNode {
             vhost: "/".to_owned(),
             name: name.to_owned(),
             node: node.to_owned(),
+            started_ms: 460_000,
             since_ms: 470_000,
             progress,
         });
