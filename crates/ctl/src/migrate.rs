@@ -11,6 +11,7 @@ mod plan;
 mod queues;
 mod source;
 mod state;
+mod stream_end;
 mod streams;
 #[cfg(test)]
 mod tests;
@@ -62,8 +63,8 @@ fn migrate(cx: &mut CommandContext<'_>, options: &MigrateOptions) -> Result<()> 
     let saved = State::parse(&parameters)?;
     let is_resumed = header.resumes(saved.as_ref().map(|state| &state.header))?;
     let mut state = saved.filter(|_| is_resumed).unwrap_or_else(|| State::new(header));
-    let amqp_findings = source.probe_amqp()?;
     let source_queues = source.queues()?;
+    let amqp_findings = source.probe_amqp(&source_queues)?;
 
     let needs_import = state.header.phase == Phase::Importing;
     if needs_import || options.dry_run {
@@ -125,6 +126,8 @@ fn run_check(
     let report = http::send(importer, Method::POST, "dry-run/definitions", Some(&definitions))?;
     findings.extend(check::check(inventory, &options.source_user, elements(&report["objects"])));
     findings.extend(amqp_findings);
+    let config_path = format!("nodes/{}/config", encode_segment(&cx.node_name()?));
+    findings.push(check::message_limits(&http::get(&cx.client, &config_path)?));
     findings.sort_by_key(|finding| finding.level);
     if options.dry_run || cx.arguments.formatter.is_table() {
         let rows = findings.iter().map(Finding::to_row).collect();
@@ -200,12 +203,17 @@ fn print_comparison(cx: &mut CommandContext<'_>, state: &State, snapshot: &Snaps
     let shown: Vec<Value> = shown.map(|row| json!(row)).collect();
     cx.print_columns(&shown, &compare::COLUMNS)?;
     cx.print_result(&compare::totals(&rows))?;
-    cx.print_info(compare::ACCURACY)?;
+    for (key, record) in &state.records {
+        for message in &record.unforwardable_messages {
+            let detail = format!("not forwarded: {message}");
+            print_warnings(&[Finding::about(Level::Warning, "queue", key, &detail)]);
+        }
+    }
     let count = |outcome| rows.iter().filter(|row| row.outcome == outcome).count();
     match (count(Outcome::Missing), count(Outcome::LeftBehind)) {
         (0, 0) => Ok(()),
         (missing, left) => Err(CommandError::data(format!(
-            "messages are missing from {missing} queues, and {left} queues were left behind with \
+            "messages are unaccounted for in {missing} queues, and {left} queues were left behind with \
              messages. Keep RabbitMQ until these queues are dealt with"
         ))),
     }

@@ -1,5 +1,6 @@
 //! Dynamic shovels, within a cluster and between brokers.
 
+mod migration;
 mod streams;
 mod unforwardable;
 

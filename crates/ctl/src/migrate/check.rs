@@ -6,13 +6,10 @@ use std::fmt;
 use serde_json::Value;
 
 use super::definitions::skipped_queues;
-use super::queues::{self, Key, Queue, Queues};
+use super::queues::{self, DEFAULT_DELIVERY_LIMIT, Key, Queue, Queues};
 use super::text;
 use crate::client::elements;
 use crate::output::format_cell;
-
-/// RabbitMQ's default for quorum queues.
-const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 
 /// RabbitMQ's definitions and listings. The listings cover only the selected virtual hosts.
 #[derive(Default)]
@@ -134,23 +131,28 @@ fn check_import(objects: &[Value]) -> Vec<Finding> {
 
 fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
     if queue.is_stream() {
-        return vec![
+        let mut warnings = vec![
             "streams are copied from their first message and stay on RabbitMQ; offsets change, and \
              the offsets of consumers are not migrated",
             "arrival times restart on Leveret, which affects max-age and consuming from a time",
         ];
+        warnings.extend(queue.has_retention().then_some(
+            "Leveret drops the oldest messages at its retention limits, which RabbitMQ exceeds by \
+             up to a segment file; to keep all, raise the limits by policy on RabbitMQ first",
+        ));
+        return warnings;
     }
     let is_single_active = queue.0["arguments"]["x-single-active-consumer"] == true;
     let is_exclusive = !text(&queue.0, "exclusive_consumer_tag").is_empty();
     let has_consumers = queue.consumers() > 0;
     let keeps_waiting = is_exclusive || (is_single_active && has_consumers);
-    let has_low_delivery_limit = queue.0["type"] == "quorum"
-        && queue.setting("delivery-limit").is_some_and(|limit| limit < DEFAULT_DELIVERY_LIMIT);
+    let has_low_delivery_limit =
+        queue.delivery_limit().is_some_and(|limit| limit < DEFAULT_DELIVERY_LIMIT);
     let warnings = [
         (
             has_low_delivery_limit,
-            "has a low delivery limit, so RabbitMQ drops prefetched messages if the shovel \
-             disconnects repeatedly; raise the limit or set a dead letter exchange by policy",
+            "has a low delivery limit, and each lost connection counts against it; the shovel then \
+             stops and leaves the messages on RabbitMQ. Raise the limit by policy",
         ),
         (
             queue.expires().is_some(),
@@ -159,7 +161,10 @@ fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
         (queue.messages().is_none(), "has no statistics; the migration waits for them"),
         (keeps_waiting, "the shovel waits until its exclusive or single active consumer stops"),
         (has_consumers && !keeps_waiting, "its consumers compete with the shovel"),
-        (queue.setting("message-ttl").is_some(), "the TTL of its messages restarts on Leveret"),
+        (
+            queue.setting("message-ttl").is_some(),
+            "its messages can expire on RabbitMQ while they wait, and their TTL restarts on Leveret",
+        ),
         (
             queue.has_length_limit(),
             "its length limit applies on Leveret too, and drops messages or blocks the shovel",
@@ -170,6 +175,18 @@ fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
         ),
     ];
     warnings.into_iter().filter_map(|(applies, detail)| applies.then_some(detail)).collect()
+}
+
+/// `config` lists the settings of a Leveret node. RabbitMQ's API does not describe single messages,
+/// so only the shovels can tell whether any is affected.
+pub(super) fn message_limits(config: &Value) -> Finding {
+    let setting = elements(config).iter().find(|entry| entry["key"] == "limits.message_size");
+    let size = setting.map_or("", |entry| text(entry, "value"));
+    let detail = format!(
+        "stay on RabbitMQ and fail the migration if their body exceeds limits.message_size \
+         ({size}), their routing key is not UTF-8, or their headers are nested too deeply"
+    );
+    Finding::new(Level::Info, "", "messages", &detail)
 }
 
 fn check_access(definitions: &Value, user: &str, vhost: &str) -> Option<Finding> {

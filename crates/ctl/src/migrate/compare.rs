@@ -1,12 +1,17 @@
-//! Compares the message counts of both brokers after the drain.
+//! Accounts for the messages of each queue after the drain.
+//!
+//! A shovel acknowledges a message only once Leveret has confirmed it. So a message is accounted
+//! for if it was acknowledged on RabbitMQ, and has not left its queue on Leveret without a
+//! delivery. Arrivals prove nothing, because a duplicate would hide a loss.
 
 use serde::Serialize;
 
 use super::plan::Snapshot;
-use super::queues::{Key, Queue};
+use super::queues::Queue;
 use super::state::{Record, Records};
+use super::streams;
 
-pub(super) const COLUMNS: [&str; 13] = [
+pub(super) const COLUMNS: [&str; 15] = [
     "vhost",
     "queue",
     "outcome",
@@ -16,27 +21,20 @@ pub(super) const COLUMNS: [&str; 13] = [
     "arrived",
     "in_queue",
     "surplus",
+    "possible_duplicates",
     "taken_by_others",
     "unaccounted",
+    "dropped",
     "left",
     "note",
 ];
-
-pub(super) const ACCURACY: &str = "RabbitMQ's figures are exact only if its clients were idle at \
-    the start. `forwarded` and `arrived` are too low if a shovel or node restarted. `arrived` and \
-    `surplus` include messages that clients published to Leveret.";
-
-/// The most messages that clients are assumed to publish or consume while the statistics lag.
-const MAX_BASELINE_ERROR: u64 = 200_000;
-/// With active clients, a shortfall up to this size never counts as a loss.
-const MIN_TOLERANCE: u64 = 1000;
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Outcome {
     #[default]
     Equal,
-    /// The counts differ for a reason that does not prove a loss.
+    /// Every message is accounted for, but there may be duplicates, or other clients were active.
     Differs,
     Missing,
     LeftBehind,
@@ -57,14 +55,19 @@ pub(super) struct Row {
     pub(super) arrived: u64,
     /// Messages on Leveret now.
     in_queue: Option<u64>,
-    /// Arrivals beyond those expected: possible duplicates.
+    /// Arrivals beyond those expected.
     pub(super) surplus: u64,
+    /// Messages that were sent or delivered again.
+    pub(super) possible_duplicates: u64,
     /// Messages that were consumed on RabbitMQ and not seen on Leveret.
     pub(super) taken_by_others: u64,
+    /// Messages that left RabbitMQ without an acknowledgement.
     pub(super) unaccounted: u64,
-    /// Messages on RabbitMQ now; `None` if unknown, and 0 for a stream that is copied.
-    left: Option<u64>,
-    note: &'static str,
+    /// Messages that left the queue on Leveret without a delivery.
+    pub(super) dropped: u64,
+    /// Messages that are only on RabbitMQ; `None` if unknown.
+    pub(super) left: Option<u64>,
+    pub(super) note: String,
 }
 
 /// Returns a row for each queue that was drained or that has messages left.
@@ -72,16 +75,20 @@ pub(super) fn compare(records: &Records, snapshot: &Snapshot) -> Vec<Row> {
     let mut rows = Vec::new();
     let deleted = records.keys().filter(|key| !snapshot.source.contains_key(*key));
     for key in snapshot.source.keys().chain(deleted) {
+        let (source, target) = (snapshot.source.get(key), snapshot.target.get(key));
         let record = records.get(key).filter(|record| !record.is_skipped);
-        let mut row = record.map_or_else(Row::default, |record| count(key, record, snapshot));
+        let left = source.map_or(Some(0), Queue::messages);
+        let mut row = Row { left, ..Row::default() };
         (row.vhost, row.queue) = key.clone();
-        row.left = snapshot.source.get(key).map_or(Some(0), Queue::messages);
-        if record.is_some_and(|record| record.copy.is_complete) {
-            row.left = Some(0);
+        if let Some(record) = record {
+            row.count(record, source, target);
+            let (outcome, note) = row.judge(record, target);
+            (row.outcome, row.note) = (outcome, note.to_owned());
         }
         if row.left != Some(0) && row.outcome != Outcome::Missing {
+            let reason = snapshot.skip_reason(key, records).or(record.and_then(Record::failure));
             row.outcome = Outcome::LeftBehind;
-            row.note = snapshot.skip_reason(key, records).unwrap_or_default();
+            reason.unwrap_or("some messages cannot be forwarded").clone_into(&mut row.note);
         }
         if record.is_some() || row.outcome != Outcome::Equal {
             rows.push(row);
@@ -90,108 +97,91 @@ pub(super) fn compare(records: &Records, snapshot: &Snapshot) -> Vec<Row> {
     rows
 }
 
-fn count(key: &Key, record: &Record, snapshot: &Snapshot) -> Row {
-    let (source, target) = (snapshot.source.get(key), snapshot.target.get(key));
-    let (published, forwarded) = (record.published.total, record.forwarded.total);
-    let in_queue = target.and_then(Queue::messages);
-    let growth = in_queue.unwrap_or(0).saturating_sub(record.target_initial);
-    // Each of these is a lower bound.
-    let arrived = record.arrived.total.max(forwarded).max(growth);
-    if let Some(stream) = source.filter(|queue| queue.is_stream()) {
-        let (outcome, note) = judge_stream(stream, arrived, in_queue);
-        let initial = record.initial;
-        return Row {
-            outcome,
-            initial,
-            published,
-            forwarded,
-            arrived,
-            in_queue,
-            note,
-            ..Row::default()
-        };
+impl Row {
+    /// `left` must be the count of the source queue.
+    fn count(&mut self, record: &Record, source: Option<&Queue>, target: Option<&Queue>) {
+        (self.initial, self.published) = (record.initial, record.published.total);
+        (self.forwarded, self.in_queue) =
+            (record.forwarded.total, target.and_then(Queue::messages));
+        self.possible_duplicates = record.possible_duplicates.total;
+        let in_queue = self.in_queue.unwrap_or(0);
+        // Each of these is a lower bound.
+        let growth = in_queue.saturating_sub(record.target_initial);
+        self.arrived = record.arrived.total.max(self.forwarded).max(growth);
+        let is_stream = source.or(target).is_some_and(Queue::is_stream);
+        if is_stream {
+            self.left = streams::is_copied(record).then_some(record.unforwardable.total);
+        }
+        let left = self.left.unwrap_or(0);
+        let expected = (self.initial + self.published).saturating_sub(left);
+        self.surplus = self.arrived.saturating_sub(expected);
+        if is_stream {
+            self.dropped = (record.target_initial + self.arrived).saturating_sub(in_queue);
+            // Otherwise the shovel has read every message, and the rest of RabbitMQ's count is
+            // entries that are not messages.
+            if self.left.is_some() && record.was_truncated {
+                let distinct = self.arrived.saturating_sub(self.possible_duplicates);
+                self.unaccounted = expected.saturating_sub(distinct);
+            }
+            return;
+        }
+        let consumed = record.consumed.total;
+        let redelivered = record.delivered.total.saturating_sub(consumed + left);
+        // The shovel's own count is the proof if RabbitMQ's counters have restarted.
+        let distinct = self.forwarded.saturating_sub(self.possible_duplicates);
+        let acknowledged = consumed.max(if record.has_shovel_restarted { 0 } else { distinct });
+        self.possible_duplicates = self.possible_duplicates.max(redelivered);
+        self.taken_by_others = consumed.saturating_sub(self.arrived);
+        self.unaccounted = expected.saturating_sub(acknowledged);
+        // RabbitMQ samples the count and the publishes at different times, so `initial` and
+        // `published` can overlap. Its totals since the queue was declared do not.
+        if self.unaccounted <= self.published
+            && record.published.last == record.consumed.last + left
+            && !source.is_some_and(Queue::may_discard)
+        {
+            self.unaccounted = 0;
+        }
+        // Leveret's counter includes the publishes that a length limit has rejected.
+        let has_limit = target.is_some_and(Queue::has_length_limit);
+        let entered = record.target_initial + if has_limit { self.forwarded } else { self.arrived };
+        self.dropped = entered.saturating_sub(in_queue + record.taken.total);
+        // The count of deliveries is too low while it lags or after a restart.
+        let has_restarted = record.has_shovel_restarted || record.taken.has_restarted;
+        if target
+            .is_some_and(|queue| !queue.may_discard() && (has_restarted || queue.consumers() > 0))
+        {
+            self.dropped = 0;
+        }
     }
-    let left = source.and_then(Queue::messages).unwrap_or(0);
-    let expected = (record.initial + published).saturating_sub(left);
-    let taken_by_others = record.consumed.total.saturating_sub(arrived);
-    let unaccounted = expected.saturating_sub(arrived + taken_by_others);
-    let surplus = arrived.saturating_sub(expected);
 
-    // With active clients, the baselines were not read at one instant.
-    let is_exact = published == 0 && !record.had_other_consumers;
-    // Other consumers may have rejected what was delivered to them.
-    let undelivered = unaccounted.min(expected.saturating_sub(record.delivered.total));
-    let is_lost = if is_exact { unaccounted > 0 } else { undelivered > tolerance(record, source) };
-    let removed = in_queue.map_or(0, |count| arrived.saturating_sub(count));
-    let deliveries = target.and_then(|queue| queue.counter("deliver_get")).unwrap_or(0);
-    // After a restart, the counters no longer show whether messages were consumed.
-    let should_retain_all_messages = target.is_some_and(|queue| {
-        // The counter may include publishes that a length limit rejected.
-        !queue.may_discard()
-            && !queue.has_length_limit()
-            && queue.counter("publish").is_some_and(|count| count >= arrived)
-    });
-    let (outcome, note) = if target.is_none() && arrived + taken_by_others > 0 {
-        (Outcome::Missing, "the queue has expired or was deleted on Leveret")
-    } else if removed > 0 && deliveries == 0 && should_retain_all_messages {
-        (Outcome::Missing, "messages have expired or were removed on Leveret, but not consumed")
-    } else if is_lost && !source.is_some_and(Queue::may_discard) {
-        (Outcome::Missing, "expired, purged, deleted or dropped at the delivery limit on RabbitMQ")
-    } else if unaccounted > 0 {
-        (Outcome::Differs, "expired, dropped or rejected on RabbitMQ, or its statistics lagged")
-    } else if removed > deliveries {
-        (
-            Outcome::Differs,
-            "expired, dropped or purged on Leveret, or its counters restarted or lagged",
-        )
-    } else if taken_by_others > 0 {
-        (Outcome::Differs, "other consumers took messages on RabbitMQ, or a counter restarted")
-    } else if surplus > 0 {
-        (Outcome::Differs, "duplicates, dead letters or publishes to Leveret")
-    } else {
-        (Outcome::Equal, "")
-    };
-    Row {
-        outcome,
-        initial: record.initial,
-        published,
-        forwarded,
-        arrived,
-        in_queue,
-        surplus,
-        taken_by_others,
-        unaccounted,
-        note,
-        ..Row::default()
+    fn judge(&self, record: &Record, target: Option<&Queue>) -> (Outcome, &'static str) {
+        let is_stream = target.is_some_and(Queue::is_stream);
+        if target.is_none() && self.arrived + self.taken_by_others > 0 {
+            (Outcome::Missing, "the queue has expired or was deleted on Leveret")
+        } else if self.unaccounted > 0 && is_stream {
+            let note = "retention acted on RabbitMQ during the copy, so messages may have been \
+                        skipped; its count also includes entries that are not messages";
+            (Outcome::Missing, note)
+        } else if self.unaccounted > 0 {
+            let note = "expired, dropped, rejected or purged on RabbitMQ, unless its counters \
+                        restarted or its clients were active at the start";
+            (Outcome::Missing, note)
+        } else if self.dropped > 0 && is_stream {
+            (Outcome::Missing, "removed by retention on Leveret")
+        } else if self.dropped > 0 {
+            (Outcome::Missing, "expired, dropped or purged on Leveret")
+        } else if record.has_shovel_restarted {
+            (Outcome::Differs, "possible duplicates: the shovel or its node restarted")
+        } else if self.possible_duplicates > 0 {
+            (Outcome::Differs, "possible duplicates: messages were sent or delivered again")
+        } else if self.taken_by_others > 0 {
+            (Outcome::Differs, "other consumers took messages on RabbitMQ, or a counter restarted")
+        } else if self.surplus > 0 {
+            (Outcome::Differs, "duplicates, dead letters or publishes to Leveret")
+        } else {
+            (Outcome::Equal, "")
+        }
     }
-}
-
-/// RabbitMQ's count of a stream is inexact, so a difference does not prove a loss.
-fn judge_stream(stream: &Queue, arrived: u64, in_queue: Option<u64>) -> (Outcome, &'static str) {
-    if in_queue.is_none() && arrived > 0 {
-        (Outcome::Missing, "the stream was deleted or is unavailable on Leveret")
-    } else if in_queue == stream.messages() {
-        (Outcome::Equal, "")
-    } else {
-        (
-            Outcome::Differs,
-            "inexact count on RabbitMQ, retention, duplicates or publishes to Leveret",
-        )
-    }
-}
-
-/// The shortfall that the statistics of a queue with active clients can explain.
-fn tolerance(record: &Record, source: Option<&Queue>) -> u64 {
-    let Record { published, consumed, delivered, .. } = record;
-    if consumed.has_restarted || delivered.has_restarted {
-        return u64::MAX;
-    }
-    // `initial` may include messages that were already delivered, or that `published` counts too.
-    let delivered_before =
-        if record.had_other_consumers { delivered.last.saturating_sub(delivered.total) } else { 0 };
-    let baseline_error = (published.total + delivered_before).min(MAX_BASELINE_ERROR);
-    let rejected = if source.is_some_and(Queue::has_length_limit) { published.total } else { 0 };
-    MIN_TOLERANCE + baseline_error + rejected
 }
 
 pub(super) fn totals(rows: &[Row]) -> String {
@@ -200,7 +190,7 @@ pub(super) fn totals(rows: &[Row]) -> String {
         "{} queues, of which {} differ\n\
          RabbitMQ: {} messages at the start, {} published since, {} taken by other consumers, \
          {} unaccounted for, {} left\n\
-         Leveret: {} forwarded, {} arrived, {} in the queues now, {} surplus (possible duplicates)",
+         Leveret: {} forwarded, {} arrived, {} in the queues now, {} dropped, {} possible duplicates",
         rows.len(),
         sum(|row| u64::from(row.outcome != Outcome::Equal)),
         sum(|row| row.initial),
@@ -211,6 +201,7 @@ pub(super) fn totals(rows: &[Row]) -> String {
         sum(|row| row.forwarded),
         sum(|row| row.arrived),
         sum(|row| row.in_queue.unwrap_or(0)),
-        sum(|row| row.surplus),
+        sum(|row| row.dropped),
+        sum(|row| row.possible_duplicates.max(row.surplus)),
     )
 }

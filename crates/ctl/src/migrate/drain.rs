@@ -1,6 +1,7 @@
 //! The loop that polls both brokers and applies each [`Plan`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
 
@@ -10,7 +11,7 @@ use super::plan::{self, Completion, Plan, Snapshot, Step};
 use super::queues::{self, Key, Queues};
 use super::source::Source;
 use super::state::{Records, State};
-use super::{http, is_selected, print_line, streams};
+use super::{http, is_selected, print_line, stream_end};
 use crate::cli::MigrateOptions;
 use crate::client::{Client, encode_segment};
 use crate::exit::Result;
@@ -21,6 +22,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval of progress reports and of saving the counters.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The ends of some streams, or why they cannot be found.
+type Ends = Vec<(Key, Result<u64, String>)>;
 
 pub(super) struct Drain<'a> {
     source: &'a Source<'a>,
@@ -34,6 +38,8 @@ pub(super) struct Drain<'a> {
     unprotected: BTreeSet<Key>,
     /// The shovels that this run has defined.
     defined: BTreeSet<Key>,
+    /// Runs beside the loop, because the last message of a stream can take long to arrive.
+    search: Option<JoinHandle<Ends>>,
 }
 
 impl<'a> Drain<'a> {
@@ -52,6 +58,7 @@ impl<'a> Drain<'a> {
             redeclared_at: BTreeMap::new(),
             unprotected: BTreeSet::new(),
             defined: BTreeSet::new(),
+            search: None,
         }
     }
 
@@ -79,14 +86,18 @@ impl<'a> Drain<'a> {
             plan::record_deleted(state, &first_listing, &self.snapshot);
             let published = plan::observe(state, &self.snapshot);
             let now = self.started_at.elapsed();
-            streams::observe(&mut state.records, &self.snapshot, now);
+            self.search_ends(&mut state.records);
             let mut plan = Plan::new(&state.records, &self.snapshot, self.options.parallel.get());
             let is_quiet = plan.is_drained() && published.is_empty();
             recently_published.extend(published);
             let shovels = &self.snapshot.shovels;
             match self.completion.advance(now, period, is_quiet, !shovels.is_empty()) {
                 Step::Continue => {}
-                Step::DeleteShovels => plan.delete = shovels.keys().cloned().collect(),
+                Step::DeleteShovels => {
+                    plan.delete = shovels.keys().cloned().collect();
+                    // With retention, a stream can grow without a change in its statistics.
+                    state.records.values_mut().for_each(|record| record.copy.search_again());
+                }
                 Step::Finish => return Ok(self.snapshot),
             }
             let is_report_due = reported_at.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL);
@@ -153,6 +164,35 @@ impl<'a> Drain<'a> {
         Ok(())
     }
 
+    /// Collects the results of the last search for the ends of streams, and starts the next.
+    fn search_ends(&mut self, records: &mut Records) {
+        if self.search.as_ref().is_some_and(|search| !search.is_finished()) {
+            return;
+        }
+        if let Some(search) = self.search.take() {
+            for (key, end) in search.join().expect("the search does not panic") {
+                records.entry(key).and_modify(|record| record.copy.finish_search(end));
+            }
+        }
+        let mut due = Vec::new();
+        for (key, stream) in self.snapshot.source.iter().filter(|(_, queue)| queue.is_stream()) {
+            if let Some((record, count)) = records.get_mut(key).zip(stream.messages())
+                && !record.is_skipped
+                && record.copy.begin_search(record.offset)
+            {
+                due.push((key.clone(), count));
+            }
+        }
+        let address = self.source.amqp.clone();
+        let find = move |(key, count): (Key, u64)| {
+            let end = http::retry(|| stream_end::find(&address, &key, count));
+            // The rest of the text is advice for a command that has stopped.
+            (key, end.map_err(|error| error.reason.lines().take(1).collect()))
+        };
+        self.search =
+            (!due.is_empty()).then(|| thread::spawn(|| due.into_iter().map(find).collect()));
+    }
+
     fn apply(&mut self, client: &Client, plan: &Plan, records: &Records) -> Result<()> {
         for key in &plan.delete {
             http::delete(client, &plan::shovel_path(key))?;
@@ -165,9 +205,10 @@ impl<'a> Drain<'a> {
         });
         let keys: Vec<&Key> = plan.start.iter().chain(outdated.map(|(key, _)| key)).collect();
         for key in keys {
-            let stream = self.snapshot.source.get(key).filter(|queue| queue.is_stream());
-            let start = stream.map(|_| streams::start(records.get(key)));
-            let parameter = plan::shovel_parameter(key, &self.source.amqp.uri(&key.0), start);
+            let Some(source) = self.snapshot.source.get(key) else { continue };
+            let offset = records.get(key).and_then(|record| record.offset);
+            let parameter =
+                plan::shovel_parameter(key, source, &self.source.amqp.uri(&key.0), offset);
             http::send(client, Method::PUT, &plan::shovel_path(key), Some(&parameter))?;
             self.defined.insert(key.clone());
         }

@@ -52,22 +52,25 @@ pub(super) fn shovel_path((vhost, queue): &Key) -> String {
     format!("parameters/shovel/{}/{}", encode_segment(vhost), encode_segment(&shovel_name(queue)))
 }
 
-/// The body of the request that creates a shovel. A stream needs a `stream_start`.
+/// The body of the request that creates a shovel. A stream is read from `offset`, if given.
 pub(super) fn shovel_parameter(
     (vhost, queue): &Key,
+    source: &Queue,
     source_uri: &str,
-    stream_start: Option<Value>,
+    offset: Option<u64>,
 ) -> Value {
     let mut parameter = json!({"value": {
         "src-uri": source_uri,
         "src-queue": queue,
         "src-predeclared": true,
+        "src-delivery-limit": source.delivery_limit().map_or(json!(-1), Value::from),
         "dest-uri": format!("amqp:///{}", encode_segment(vhost)),
         "dest-queue": queue,
         "dest-predeclared": true,
         "dest-keep-route": true,
     }});
-    if let Some(start) = stream_start {
+    if source.is_stream() {
+        let start = offset.map_or(json!("first"), Value::from);
         parameter["value"]["src-consumer-args"]["x-stream-offset"] = start;
     }
     parameter
@@ -112,16 +115,15 @@ pub(super) fn observe(state: &mut State, snapshot: &Snapshot) -> Vec<Key> {
             }
             record.consumed.observe(source.consumed());
             record.delivered.observe(source.counter("deliver_get"));
-            // The statistics may still count the consumer of a deleted shovel.
-            record.had_other_consumers |= source.consumers() > 1;
         }
-        record.arrived.observe(snapshot.target.get(key).and_then(|queue| queue.counter("publish")));
-        record.forwarded.observe(match snapshot.shovels.get(key) {
-            // No node reports the shovel, so its counter is unknown.
-            Some(shovel) if text(shovel, "node").is_empty() => None,
-            Some(shovel) => shovel["forwarded"].as_u64(),
-            None => Some(0),
-        });
+        if let Some(target) = snapshot.target.get(key) {
+            record.arrived.observe(target.arrivals());
+            record.taken.observe(target.counter("deliver_get"));
+        }
+        record.observe_shovel(snapshot.shovels.get(key));
+        if let Some(stream) = snapshot.source.get(key).filter(|queue| queue.is_stream()) {
+            streams::observe(record, stream);
+        }
     }
     published
 }
@@ -134,7 +136,7 @@ pub(super) struct Plan {
     /// Queues that have messages to forward.
     backlog: Vec<Key>,
     messages: u64,
-    /// Queues for which either broker has no statistics.
+    /// Queues for which either broker has no statistics, and streams whose end is unknown.
     unknown: Vec<Key>,
     /// Queues that could be drained if they existed on Leveret.
     without_target: Vec<Key>,
@@ -152,12 +154,9 @@ impl Plan {
                 continue;
             }
             let shovel = snapshot.shovels.get(key);
-            let pending = shovel.and_then(|shovel| shovel["pending"].as_u64()).unwrap_or(0);
             let is_target_up = snapshot.target.get(key).and_then(Queue::messages).is_some();
-            let remaining = source.messages().filter(|_| is_target_up).map(|count| {
-                if source.is_stream() { streams::remaining(records.get(key), count) } else { count }
-            });
-            match remaining.map(|count| count.max(pending)) {
+            let record = records.get(key).filter(|_| is_target_up);
+            match record.and_then(|record| remaining(record, source, shovel)) {
                 None => plan.unknown.push(key.clone()),
                 Some(0) => idle.extend(shovel.map(|_| key)),
                 Some(count) => {
@@ -212,7 +211,8 @@ impl Plan {
             lines.push(format!("  not drained, because they do not exist on Leveret: {names}"));
         }
         if !self.unknown.is_empty() {
-            lines.push(format!("  waiting for statistics: {}", describe_some(&self.unknown)));
+            let names = describe_some(&self.unknown);
+            lines.push(format!("  waiting for statistics or for the end of a stream: {names}"));
         }
         if !published.is_empty() {
             lines.push(format!(
@@ -224,6 +224,20 @@ impl Plan {
         }
         lines
     }
+}
+
+/// The messages that a shovel can still forward, if that is known.
+fn remaining(record: &Record, source: &Queue, shovel: Option<&Value>) -> Option<u64> {
+    if record.failure().is_some() {
+        return Some(0);
+    }
+    let count = source.messages()?;
+    let count = if source.is_stream() {
+        streams::remaining(record, count)?
+    } else {
+        count.saturating_sub(record.shovel["unforwardable_count"].as_u64().unwrap_or(0))
+    };
+    Some(count.max(shovel.and_then(|shovel| shovel["pending"].as_u64()).unwrap_or(0)))
 }
 
 fn describe_some(keys: &[Key]) -> String {

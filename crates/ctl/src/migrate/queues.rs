@@ -10,8 +10,11 @@ use crate::client::elements;
 
 pub(super) const PATH: &str = "queues?columns=vhost,name,type,durable,auto_delete,exclusive,\
     arguments,effective_policy_definition,state,messages,consumers,exclusive_consumer_tag,\
-    message_stats.publish,message_stats.ack,message_stats.deliver_get,\
-    message_stats.deliver_no_ack,message_stats.get_no_ack";
+    delivery_limit,first_timestamp,next_offset,message_stats.publish,message_stats.ack,\
+    message_stats.deliver_get,message_stats.deliver_no_ack,message_stats.get_no_ack";
+
+/// RabbitMQ's default for quorum queues.
+pub(super) const DEFAULT_DELIVERY_LIMIT: u64 = 20;
 
 /// The virtual host and name of a queue.
 pub(super) type Key = (String, String);
@@ -58,6 +61,28 @@ impl Queue {
     pub(super) fn consumed(&self) -> Option<u64> {
         let names = ["ack", "deliver_no_ack", "get_no_ack"];
         names.into_iter().filter_map(|name| self.counter(name)).reduce(u64::saturating_add)
+    }
+
+    /// The number of messages that have entered a queue on Leveret. Only that of a stream survives
+    /// a restart.
+    pub(super) fn arrivals(&self) -> Option<u64> {
+        if self.is_stream() { self.0["next_offset"].as_u64() } else { self.counter("publish") }
+    }
+
+    /// The failed deliveries after which the queue drops a message; `None` if there is no limit.
+    pub(super) fn delivery_limit(&self) -> Option<u64> {
+        match &self.0["delivery_limit"] {
+            _ if self.0["type"] != "quorum" => None,
+            // Older versions do not report the effective limit.
+            Value::Null => self.setting("delivery-limit").or(Some(DEFAULT_DELIVERY_LIMIT)),
+            limit => limit.as_u64(),
+        }
+    }
+
+    pub(super) fn has_retention(&self) -> bool {
+        let ages =
+            [&self.0["arguments"]["x-max-age"], &self.0["effective_policy_definition"]["max-age"]];
+        self.has_length_limit() || ages.iter().any(|age| age.is_string())
     }
 
     /// The lower of an argument and the policy key of the same name, such as `message-ttl`.

@@ -7,7 +7,7 @@ use serde_json::Value;
 use ureq::http::Uri;
 
 use super::check::{Finding, Inventory, Level};
-use super::queues::{self, Queues};
+use super::queues::{self, Queue, Queues};
 use super::state::{Header, Phase};
 use super::{http, is_selected, text};
 use crate::cli::{ConnectionOptions, MigrateOptions};
@@ -27,10 +27,11 @@ pub(super) struct Source<'a> {
 }
 
 /// The parts of an AMQP URI before and after the virtual host. Contains the password.
+#[derive(Clone)]
 pub(super) struct AmqpAddress {
     base: String,
     query: String,
-    remote: RemoteUri,
+    pub(super) remote: RemoteUri,
 }
 
 impl AmqpAddress {
@@ -52,15 +53,20 @@ impl AmqpAddress {
         })
     }
 
-    /// Connects to the address and returns warnings. Fails if the address is Leveret's although
+    /// Connects to the address and returns findings. Fails if the address is Leveret's although
     /// the source is not, because each shovel would then feed its own queue forever.
-    pub(super) fn probe(&self, is_source_leveret: bool, is_https: bool) -> Result<Vec<Finding>> {
+    pub(super) fn probe(
+        &self,
+        is_source_leveret: bool,
+        is_https: bool,
+        has_streams: bool,
+    ) -> Result<Vec<Finding>> {
         let (host, port) = (self.remote.host.as_str(), self.remote.port);
         let object = format!("AMQP address {host}:{port}");
         let warning = |detail: &str| Finding::new(Level::Warning, "", &object, detail);
         let mut findings = Vec::new();
         let is_leveret = if self.remote.tls.is_some() {
-            // The certificate files of the URI are on the nodes, so there is no handshake.
+            // The certificate files of the URI may be only on the nodes, so there is no handshake.
             connectivity::connect(host, port, PROBE_TIMEOUT).map(|_| false)
         } else {
             // Leveret's `product` property is "RabbitMQ".
@@ -74,6 +80,13 @@ impl AmqpAddress {
                 )));
             }
             Ok(_) => {}
+            Err(error) if has_streams => {
+                let detail = format!(
+                    "failed to connect: {error}. The command must read the last messages of \
+                     streams; give --source-amqp-uri, or run it on a node"
+                );
+                findings.push(Finding::new(Level::Error, "", &object, &detail));
+            }
             Err(error) => findings.push(warning(&format!(
                 "failed to connect: {error}. If the nodes cannot reach it either, give \
                  --source-amqp-uri"
@@ -133,8 +146,8 @@ impl<'a> Source<'a> {
         text(&self.overview, "node").starts_with("leveret@")
     }
 
-    pub(super) fn probe_amqp(&self) -> Result<Vec<Finding>> {
-        self.amqp.probe(self.is_leveret(), self.is_https)
+    pub(super) fn probe_amqp(&self, queues: &Queues) -> Result<Vec<Finding>> {
+        self.amqp.probe(self.is_leveret(), self.is_https, queues.values().any(Queue::is_stream))
     }
 
     /// The header of a new migration. Fails if the source is the target, whose global parameters

@@ -2,7 +2,8 @@
 //!
 //! [`PARAMETER`] holds the header, and `PARAMETER.N` holds page N of the per-queue records.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -15,8 +16,8 @@ use crate::client::{Client, elements, encode_segment};
 use crate::exit::{CommandError, Result};
 
 pub(super) const PARAMETER: &str = "leveret_migration";
-/// A parameter may take 256 KiB of memory when parsed, and a record takes about 8 KiB.
-const RECORDS_PER_PAGE: usize = 16;
+/// A parameter may take 256 KiB of memory when parsed, and a record takes about 12 KiB.
+const RECORDS_PER_PAGE: usize = 12;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -67,7 +68,6 @@ pub(super) struct Counter {
     pub(super) last: u64,
     /// A lower bound, because increments between the last reading and a restart are not seen.
     pub(super) total: u64,
-    #[serde(default)]
     pub(super) has_restarted: bool,
 }
 
@@ -105,16 +105,34 @@ pub(super) struct Record {
     pub(super) consumed: Counter,
     /// Deliveries on RabbitMQ, including those that were rejected.
     pub(super) delivered: Counter,
-    pub(super) forwarded: Counter,
     /// Publishes on Leveret, including the shovel's.
     pub(super) arrived: Counter,
-    pub(super) had_other_consumers: bool,
+    /// Deliveries on Leveret.
+    pub(super) taken: Counter,
+    pub(super) forwarded: Counter,
+    pub(super) possible_duplicates: Counter,
+    /// Its total counts the messages of a stream that were not copied.
+    pub(super) unforwardable: Counter,
+    /// The `started_at` of the queue's shovel, while there is one.
+    pub(super) shovel_started_at: Option<u64>,
+    /// A shovel has restarted, so its counters are incomplete.
+    pub(super) has_shovel_restarted: bool,
     /// The offset on RabbitMQ up to which a stream has been copied, exclusive.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) offset: Option<u64>,
+    /// The time of a stream's oldest message on RabbitMQ, which changes when retention acts.
+    pub(super) first_timestamp: Option<u64>,
+    /// Retention acted on RabbitMQ while a stream was not known to be copied.
+    pub(super) was_truncated: bool,
     /// Not saved, so that every run looks for new messages in a stream.
     #[serde(skip)]
     pub(super) copy: CopyProgress,
+    /// The last status of the queue's shovel, even if that has been deleted. Not saved, so that
+    /// every run tries the messages again that were left on RabbitMQ.
+    #[serde(skip)]
+    pub(super) shovel: Value,
+    /// The descriptions of such messages, with the reason. Too large to be saved.
+    #[serde(skip)]
+    pub(super) unforwardable_messages: BTreeSet<String>,
 }
 
 impl Record {
@@ -126,10 +144,49 @@ impl Record {
             published: Counter::starting_at(source.counter("publish")),
             consumed: Counter::starting_at(source.consumed()),
             delivered: Counter::starting_at(source.counter("deliver_get")),
-            arrived: Counter::starting_at(target.counter("publish")),
-            had_other_consumers: source.consumers() > 0,
+            arrived: Counter::starting_at(target.arrivals()),
+            taken: Counter::starting_at(target.counter("deliver_get")),
+            first_timestamp: source.0["first_timestamp"].as_u64(),
             ..Self::default()
         })
+    }
+
+    /// Updates the counters from the status of the queue's shovel, if it has one.
+    pub(super) fn observe_shovel(&mut self, shovel: Option<&Value>) {
+        // No node reports the shovel, so its counters are unknown.
+        if shovel.is_some_and(|shovel| text(shovel, "node").is_empty()) {
+            return;
+        }
+        let started_at = shovel.and_then(|shovel| shovel["started_at"].as_u64());
+        let previous = mem::replace(&mut self.shovel_started_at, started_at);
+        let has_restarted = previous.zip(started_at).is_some_and(|(old, new)| old != new);
+        if has_restarted {
+            self.has_shovel_restarted = true;
+            // The shovel tries these messages again.
+            self.unforwardable.total -= self.unforwardable.last;
+        }
+        for (counter, field) in [
+            (&mut self.forwarded, "forwarded"),
+            (&mut self.possible_duplicates, "possible_duplicates"),
+            (&mut self.unforwardable, "unforwardable_count"),
+        ] {
+            if has_restarted || shovel.is_none() {
+                counter.last = 0;
+            }
+            counter.observe(shovel.and_then(|shovel| shovel[field].as_u64()));
+        }
+        let Some(shovel) = shovel else { return };
+        self.shovel = shovel.clone();
+        for entry in elements(&shovel["unforwardable"]) {
+            let line = format!("{}: {}", text(entry, "message"), text(entry, "reason"));
+            self.unforwardable_messages.insert(line);
+        }
+    }
+
+    /// Why this run has given up on the queue.
+    pub(super) fn failure(&self) -> Option<&str> {
+        let is_halted = self.shovel["is_halted"] == true;
+        self.copy.error.as_deref().or(is_halted.then(|| text(&self.shovel, "reason")))
     }
 }
 

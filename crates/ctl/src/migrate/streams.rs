@@ -1,73 +1,88 @@
 //! Decides when a stream has been copied.
 //!
-//! A stream never empties, and RabbitMQ does not report the offset of its last message. Its count
-//! includes entries that are not messages. A stream therefore counts as copied once its shovel has
-//! been connected and idle for a while.
+//! A stream never empties, and RabbitMQ's HTTP API reports no offsets, only a count that includes
+//! entries that are not messages. The end of a stream is therefore found by reading its last
+//! messages, and the stream is copied once its shovel has reached that offset.
 
-use std::time::Duration;
-
-use serde_json::Value;
-
-use super::plan::Snapshot;
 use super::queues::Queue;
-use super::state::{Record, Records};
+use super::state::Record;
 
-const IDLE_PERIOD: Duration = Duration::from_secs(5);
-/// Applies while the shovel's offset is below the stream's count. Either the last entries are not
-/// messages, or the connection has stalled, which its heartbeats take longer to reveal.
-const IDLE_PERIOD_BELOW_COUNT: Duration = Duration::from_mins(2);
+/// The state of the search for the end of a stream.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Search {
+    /// The stream may have grown since the last search began.
+    #[default]
+    Due,
+    Running,
+    Done,
+}
 
 /// The progress of a stream in this run of the command.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CopyProgress {
     /// The stream's count and publish counter at the last reading.
     source_counts: (Option<u64>, Option<u64>),
-    idle_since: Option<Duration>,
-    pub(super) is_complete: bool,
+    search: Search,
+    /// The shovel's offset when the last search began.
+    searched_at: u64,
+    /// The offset after the last message, or 0 if the stream is empty.
+    end: u64,
+    /// Why the end cannot be found.
+    pub(super) error: Option<String>,
 }
 
-/// Updates the records of streams. `now` is the time since the command started.
-pub(super) fn observe(records: &mut Records, snapshot: &Snapshot, now: Duration) {
-    for (key, stream) in snapshot.source.iter().filter(|(_, queue)| queue.is_stream()) {
-        if let Some(record) = records.get_mut(key) {
-            observe_stream(record, stream, snapshot.shovels.get(key), now);
+impl CopyProgress {
+    pub(super) fn search_again(&mut self) {
+        self.search = Search::Due;
+    }
+
+    /// Returns whether to search for the end now. Call only while no search is running.
+    pub(super) fn begin_search(&mut self, offset: Option<u64>) -> bool {
+        let is_due = self.search == Search::Due && self.error.is_none();
+        if is_due {
+            (self.search, self.searched_at) = (Search::Running, offset.unwrap_or(0));
+        }
+        is_due
+    }
+
+    pub(super) fn finish_search(&mut self, end: Result<u64, String>) {
+        if self.search == Search::Running {
+            self.search = Search::Done;
+        }
+        match end {
+            Ok(end) if end == 0 || end >= self.searched_at => self.end = end,
+            Ok(_) => self.error = Some("the stream was deleted and declared again".to_owned()),
+            Err(error) => self.error = Some(format!("failed to find the stream's end: {error}")),
         }
     }
 }
 
-fn observe_stream(record: &mut Record, stream: &Queue, shovel: Option<&Value>, now: Duration) {
-    let source_counts = (stream.messages(), stream.counter("publish"));
-    let offset = shovel.and_then(|shovel| shovel["src_offset"].as_u64()).or(record.offset);
-    let is_idle = |shovel: &Value| {
-        shovel["state"] == "running" && shovel["pending"] == 0 && shovel["reason"].is_null()
-    };
-    // Only growth matters: retention lowers the count, and a restart resets the counter.
-    let (count, published) = record.copy.source_counts;
-    let has_grown = source_counts.0 > count || source_counts.1 > published;
-    if has_grown || offset != record.offset || shovel.is_some_and(|shovel| !is_idle(shovel)) {
-        record.copy = CopyProgress::default();
+/// Updates the record of a stream, which must have the latest status of its shovel.
+pub(super) fn observe(record: &mut Record, stream: &Queue) {
+    let counts = (stream.messages(), stream.counter("publish"));
+    let offset = record.shovel["src_offset"].as_u64().or(record.offset);
+    let has_passed_end = offset != record.offset && offset > Some(record.copy.end);
+    if counts != record.copy.source_counts || has_passed_end {
+        record.copy.search_again();
     }
-    (record.offset, record.copy.source_counts) = (offset, source_counts);
-    if shovel.is_some_and(is_idle) {
-        let is_below_count = offset.unwrap_or(0) < stream.messages().unwrap_or(0);
-        let period = if is_below_count { IDLE_PERIOD_BELOW_COUNT } else { IDLE_PERIOD };
-        record.copy.is_complete = now >= *record.copy.idle_since.get_or_insert(now) + period;
-    } else {
-        record.copy.idle_since = None;
+    let first_timestamp = stream.0["first_timestamp"].as_u64().or(record.first_timestamp);
+    record.was_truncated |=
+        stream.has_retention() && first_timestamp != record.first_timestamp && !is_copied(record);
+    (record.offset, record.first_timestamp) = (offset, first_timestamp);
+    record.copy.source_counts = counts;
+}
+
+/// Estimates the messages to copy of a stream that reports `count`. Returns zero only if it is
+/// copied, and `None` if that depends on a search.
+pub(super) fn remaining(record: &Record, count: u64) -> Option<u64> {
+    match record.copy.end.saturating_sub(record.offset.unwrap_or(0)) {
+        0 => (record.copy.search == Search::Done && record.copy.error.is_none()).then_some(0),
+        offsets => Some(offsets.min(count.max(1))),
     }
 }
 
-/// Estimates the messages to copy of a stream that reports `count`. Zero only if it is copied.
-pub(super) fn remaining(record: Option<&Record>, count: u64) -> u64 {
-    match record {
-        Some(record) if record.copy.is_complete => 0,
-        _ => count.saturating_sub(record.map_or(0, |record| record.forwarded.total)).max(1),
-    }
-}
-
-/// The `x-stream-offset` of a new shovel, which continues where the previous one stopped.
-pub(super) fn start(record: Option<&Record>) -> Value {
-    record.and_then(|record| record.offset).map_or_else(|| "first".into(), Value::from)
+pub(super) fn is_copied(record: &Record) -> bool {
+    remaining(record, 0) == Some(0)
 }
 
 #[cfg(test)]
@@ -76,41 +91,49 @@ mod tests {
 
     use super::*;
 
-    /// Returns the remaining messages after a reading at `secs`, with an idle shovel at `offset`.
-    fn read(record: &mut Record, secs: u64, count: u64, offset: Option<u64>) -> u64 {
-        let shovel = offset.map(|at| json!({"state": "running", "pending": 0, "src_offset": at}));
-        let stream = Queue(json!({"type": "stream", "messages": count}));
-        observe_stream(record, &stream, shovel.as_ref(), Duration::from_secs(secs));
-        remaining(Some(&*record), count)
+    /// Returns the remaining messages after a reading with the shovel at `offset`.
+    fn read(record: &mut Record, count: u64, offset: Option<u64>) -> Option<u64> {
+        record.shovel = json!({"src_offset": offset});
+        observe(record, &Queue(json!({"type": "stream", "messages": count})));
+        remaining(record, count)
+    }
+
+    fn search(record: &mut Record, end: u64) {
+        assert!(record.copy.begin_search(record.offset));
+        record.copy.finish_search(Ok(end));
     }
 
     #[test]
-    fn stream_is_copied_once_its_shovel_is_idle_and_until_it_grows() {
+    fn stream_is_copied_only_at_its_end() {
         let mut record = Record::default();
-        assert_eq!(read(&mut record, 0, 0, None), 1, "a count of zero may be wrong");
-        assert_eq!(start(Some(&record)), "first");
-        assert_eq!(read(&mut record, 10, 10, Some(20)), 10);
-        assert_eq!(read(&mut record, 15, 10, Some(30)), 10);
-        assert_eq!(read(&mut record, 20, 10, Some(30)), 0);
-        assert_eq!(read(&mut record, 21, 9, None), 0);
-        assert_eq!(read(&mut record, 22, 11, None), 11);
-        assert_eq!(start(Some(&record)), 30);
+        assert_eq!(read(&mut record, 0, None), None, "a count of zero may be wrong");
+        search(&mut record, 1000);
+        assert_eq!(read(&mut record, 0, None), Some(1));
+        assert_eq!(read(&mut record, 100, Some(910)), Some(90), "the offset exceeds the count");
+        assert_eq!(read(&mut record, 100, Some(1000)), None, "the count has changed");
+        search(&mut record, 1000);
+        assert_eq!(read(&mut record, 100, None), Some(0));
+        assert_eq!(read(&mut record, 100, Some(1001)), None, "retention can hide growth");
     }
 
     #[test]
-    fn count_that_is_never_reached_only_delays_completion() {
+    fn growth_during_a_search_needs_another() {
         let mut record = Record::default();
-        let remaining = [0, 119, 120].map(|secs| read(&mut record, secs, 111, Some(100)));
-        assert_eq!(remaining, [111, 111, 0]);
+        read(&mut record, 5, Some(5));
+        assert!(record.copy.begin_search(record.offset));
+        read(&mut record, 6, Some(5));
+        record.copy.finish_search(Ok(5));
+        assert!(!is_copied(&record));
+        search(&mut record, 6);
+        assert_eq!(read(&mut record, 6, Some(5)), Some(1));
     }
 
     #[test]
-    fn failed_shovel_is_not_idle() {
-        let (mut record, stream) = (Record::default(), Queue(json!({"messages": 0})));
-        let shovel = json!({"state": "terminated", "pending": 0});
-        for now in [Duration::ZERO, IDLE_PERIOD_BELOW_COUNT] {
-            observe_stream(&mut record, &stream, Some(&shovel), now);
+    fn end_below_the_offset_is_a_failure_unless_the_stream_is_empty() {
+        for (end, is_failure) in [(0, false), (4, true)] {
+            let mut record = Record { offset: Some(5), ..Record::default() };
+            search(&mut record, end);
+            assert_eq!((record.failure().is_some(), is_copied(&record)), (is_failure, !is_failure));
         }
-        assert!(!record.copy.is_complete);
     }
 }

@@ -97,9 +97,10 @@ fn check_reports_what_needs_attention() {
                       "effective_policy_definition": {"message-ttl": 1, "delivery-limit": 3,
                                                       "expires": 9},
                       "arguments": {"x-single-active-consumer": true, "x-max-length": 5}});
+    let stream = json!({"type": "stream", "effective_policy_definition": {"max-age": "1D"}});
     let inventory = Inventory {
         definitions: json!({"users": [{"name": "u"}]}),
-        queues: listing(&[("busy", busy), ("s", json!({"type": "stream"})), ("old", depth(7))]),
+        queues: listing(&[("busy", busy), ("s", stream), ("old", depth(7))]),
         exchanges: vec![json!({"vhost": "/", "name": "x", "messages_delayed": 4})],
         connections: vec![json!({"protocol": "MQTT 5-0"}), json!({"protocol": "AMQP 0-9-1"})],
     };
@@ -111,6 +112,7 @@ fn check_reports_what_needs_attention() {
         "TTL",
         "length limit",
         "offsets change",
+        "retention limits",
         "(messages: 7)",
         "4 delayed",
         "MQTT",
@@ -242,8 +244,13 @@ fn comparison_separates_losses_from_other_differences() {
     let purged = json!({"messages": 0, "message_stats": {"publish": 10}});
     assert_eq!(compare_final(acked(10), Some(purged)).outcome, Outcome::Missing);
     let expiring = json!({"messages": 0, "arguments": {"x-message-ttl": 1}});
-    assert_eq!(compare_final(expiring, Some(depth(7))).outcome, Outcome::Differs);
+    assert_eq!(compare_final(expiring, Some(depth(7))).outcome, Outcome::Missing);
     assert_eq!(compare_final(acked(10), None).outcome, Outcome::Missing);
+    let row = compare_final(acked(9), Some(depth(12)));
+    assert_eq!((row.outcome, row.unaccounted), (Outcome::Missing, 1), "duplicates hide no loss");
+    let redelivered = json!({"messages": 0, "message_stats": {"ack": 10, "deliver_get": 13}});
+    let row = compare_final(redelivered, Some(depth(10)));
+    assert_eq!((row.outcome, row.possible_duplicates), (Outcome::Differs, 3));
 }
 
 #[test]
@@ -275,39 +282,105 @@ fn another_source_is_refused_until_the_migration_has_finished() {
 }
 
 #[test]
-fn reject_publish_does_not_explain_a_loss() {
-    for (overflow, outcome) in
-        [("reject-publish", Outcome::Missing), ("drop-head", Outcome::Differs)]
+fn only_consumers_explain_removals_on_leveret() {
+    let source = json!({"messages": 0, "message_stats": {"ack": 10}});
+    for (consumers, arguments, dropped) in
+        [(0, json!({}), 5), (1, json!({}), 0), (1, json!({"x-message-ttl": 1}), 5)]
     {
-        let source =
-            json!({"messages": 0, "arguments": {"x-max-length": 10, "x-overflow": overflow}});
-        assert_eq!(compare_final(source, Some(depth(9))).outcome, outcome);
+        let target = json!({"messages": 4, "consumers": consumers, "arguments": arguments,
+                            "message_stats": {"publish": 10, "deliver_get": 1}});
+        let row = compare_final(source.clone(), Some(target));
+        assert_eq!((row.dropped, row.outcome == Outcome::Missing), (dropped, dropped > 0));
     }
 }
 
 #[test]
-fn one_delivery_does_not_explain_other_removals_on_leveret() {
-    let target = json!({"messages": 4, "message_stats": {"publish": 10, "deliver_get": 1}});
-    assert_eq!(compare_final(depth(0), Some(target)).outcome, Outcome::Differs);
+fn shortfall_with_publishers_is_missing_unless_the_totals_balance() {
+    let outcome = |acks: u64| {
+        // The count already includes 20 publishes that the counter does not show yet.
+        let first = json!({"messages": 120, "message_stats": {"publish": 100}});
+        let last = json!({"messages": 0, "message_stats": {"publish": 150, "ack": acks}});
+        drain(&first, &[(last, status(1, acks), depth(acks))]).1.outcome
+    };
+    assert_eq!([outcome(150), outcome(149)], [Outcome::Equal, Outcome::Missing]);
+}
+
+fn status(started_at: u64, forwarded: u64) -> Value {
+    json!({"node": "a", "started_at": started_at, "forwarded": forwarded})
+}
+
+/// Follows one queue through readings of its source, its shovel and its target, and a last reading
+/// without the shovel. A stream ends at offset 100.
+fn drain(first: &Value, readings: &[(Value, Value, Value)]) -> (Plan, Row) {
+    let mut state = new_state();
+    let mut snapshot = snapshot(&[("q", first.clone())], &[]);
+    plan::observe(&mut state, &snapshot);
+    for (source, shovel, target) in readings {
+        snapshot.source.insert(key("q"), Queue(source.clone()));
+        snapshot.shovels.insert(key("q"), shovel.clone());
+        snapshot.target.insert(key("q"), Queue(target.clone()));
+        plan::observe(&mut state, &snapshot);
+        let record = state.records.get_mut(&key("q")).unwrap();
+        if snapshot.source[&key("q")].is_stream() && record.copy.begin_search(record.offset) {
+            record.copy.finish_search(Ok(100));
+        }
+    }
+    snapshot.shovels.clear();
+    plan::observe(&mut state, &snapshot);
+    (Plan::new(&state.records, &snapshot, 1), compare(&state.records, &snapshot).remove(0))
 }
 
 #[test]
-fn large_shortfall_with_clients_is_missing_unless_counters_explain_it() {
-    let outcome = |initial: u64, deliveries: &[u64]| {
-        let mut state = new_state();
-        let mut reading = snapshot(&[("q", depth(initial))], &[]);
-        plan::observe(&mut state, &reading);
-        for count in deliveries {
-            let row = json!({"messages": 0, "message_stats": {"publish": 1, "deliver_get": count}});
-            reading = snapshot(&[("q", row)], &[]);
-            plan::observe(&mut state, &reading);
-        }
-        compare(&state.records, &reading).remove(0).outcome
+fn restart_between_two_readings_reports_possible_duplicates() {
+    let acked = json!({"messages": 0, "message_stats": {"ack": 10}});
+    let restarted = |source: &Value| {
+        let before = (depth(10), status(1, 0), depth(0));
+        drain(&depth(10), &[before, (source.clone(), status(2, 10), depth(10))]).1
     };
-    assert_eq!(outcome(1_000_000, &[5]), Outcome::Missing);
-    assert_eq!(outcome(500, &[5]), Outcome::Differs);
-    assert_eq!(outcome(1_000_000, &[1_000_000]), Outcome::Differs);
-    assert_eq!(outcome(1_000_000, &[5, 2]), Outcome::Differs);
+    let row = restarted(&acked);
+    assert_eq!(row.outcome, Outcome::Differs);
+    assert!(row.note.contains("possible duplicates"), "{row:?}");
+    assert_eq!(restarted(&depth(0)).outcome, Outcome::Missing, "no counter is complete");
+}
+
+#[test]
+fn shovel_proves_the_result_without_the_counters_of_rabbitmq() {
+    let outcome = |forwarded: u64, possible_duplicates: u64| {
+        let mut shovel = status(1, forwarded);
+        shovel["possible_duplicates"] = json!(possible_duplicates);
+        drain(&depth(10), &[(depth(0), shovel, depth(forwarded))]).1.outcome
+    };
+    let outcomes = [outcome(10, 0), outcome(12, 2), outcome(11, 2)];
+    assert_eq!(outcomes, [Outcome::Equal, Outcome::Differs, Outcome::Missing]);
+}
+
+#[test]
+fn messages_that_a_shovel_cannot_forward_are_left_behind_without_waiting() {
+    for (field, value, is_drained) in [
+        ("unforwardable_count", json!(2), true),
+        ("unforwardable_count", json!(1), false),
+        ("is_halted", json!(true), true),
+    ] {
+        let mut shovel = status(1, 8);
+        shovel[field] = value;
+        let (plan, row) = drain(&depth(10), &[(depth(2), shovel, depth(8))]);
+        assert_eq!((plan.is_drained(), plan.start.is_empty()), (is_drained, is_drained));
+        assert_eq!((row.outcome, row.left), (Outcome::LeftBehind, Some(2)));
+    }
+}
+
+#[test]
+fn shovel_gets_the_effective_delivery_limit() {
+    for (row, limit) in [
+        (json!({"type": "quorum", "delivery_limit": 7, "arguments": {"x-delivery-limit": 9}}), 7),
+        (json!({"type": "quorum", "delivery_limit": "unlimited"}), -1),
+        (json!({"type": "quorum", "effective_policy_definition": {"delivery-limit": 3}}), 3),
+        (json!({"type": "quorum"}), 20),
+        (json!({"type": "classic"}), -1),
+    ] {
+        let parameter = plan::shovel_parameter(&key("q"), &Queue(row), "amqp://r", None);
+        assert_eq!(parameter["value"]["src-delivery-limit"], limit);
+    }
 }
 
 #[test]
@@ -336,7 +409,7 @@ fn https_source_prefers_the_tls_listener() {
 
 #[test]
 fn probe_refuses_leveret_and_warns_about_other_problems() {
-    let probe = |response: &'static [u8], is_https: bool| {
+    let probe = |response: &'static [u8], is_https: bool, has_streams: bool| {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let uri = format!("amqp://{}", listener.local_addr().unwrap());
         let server = thread::spawn(move || {
@@ -344,29 +417,39 @@ fn probe_refuses_leveret_and_warns_about_other_problems() {
             stream.read_exact(&mut [0; 8]).unwrap();
             stream.write_all(response).unwrap();
         });
-        let result = AmqpAddress::new(&uri, "u", "p").ok().unwrap().probe(false, is_https);
+        let result =
+            AmqpAddress::new(&uri, "u", "p").ok().unwrap().probe(false, is_https, has_streams);
         server.join().unwrap();
-        result.map(|findings| lines(&findings, Level::Warning))
+        let level = if has_streams { Level::Error } else { Level::Warning };
+        result.map(|findings| lines(&findings, level))
     };
-    assert!(probe(b"\x01\0\0\0\0\0\x0fleveret_version", false).is_err());
-    assert_eq!(probe(b"\x01\0\0\0\0\0\x06Erlang", false).unwrap(), "");
-    assert!(probe(b"\x01\0\0\0\0\0\x06Erlang", true).unwrap().contains("unencrypted"));
-    assert!(probe(b"", false).unwrap().contains("failed to connect"));
+    assert!(probe(b"\x01\0\0\0\0\0\x0fleveret_version", false, false).is_err());
+    assert_eq!(probe(b"\x01\0\0\0\0\0\x06Erlang", false, true).unwrap(), "");
+    assert!(probe(b"\x01\0\0\0\0\0\x06Erlang", true, false).unwrap().contains("unencrypted"));
+    assert!(probe(b"", false, false).unwrap().contains("failed to connect"));
+    assert!(probe(b"", false, true).unwrap().contains("last messages of streams"));
 }
 
 #[test]
-fn copied_stream_is_neither_a_backlog_nor_left_behind() {
-    let mut snapshot = snapshot(&[("s", json!({"type": "stream", "messages": 11}))], &[]);
-    let mut state = new_state();
-    plan::observe(&mut state, &snapshot);
-    assert_eq!(Plan::new(&state.records, &snapshot, 1).start, [key("s")]);
-    let parameter = plan::shovel_parameter(&key("s"), "amqp://r", Some(json!(7)));
-    assert_eq!(parameter["value"]["src-consumer-args"], json!({"x-stream-offset": 7}));
-
-    state.records.get_mut(&key("s")).unwrap().copy.is_complete = true;
-    for (count, outcome) in [(10, Outcome::Differs), (11, Outcome::Equal)] {
-        snapshot.target.insert(key("s"), Queue(depth(count)));
-        assert!(Plan::new(&state.records, &snapshot, 1).is_drained());
-        assert_eq!(compare(&state.records, &snapshot)[0].outcome, outcome);
+fn stream_is_accounted_for_at_its_end_unless_retention_interferes() {
+    // The count of 11 includes an entry that is not a message.
+    let stream = |first_timestamp: u64| {
+        json!({"type": "stream", "messages": 11, "first_timestamp": first_timestamp,
+               "arguments": {"x-max-length-bytes": 9}})
+    };
+    for (first_timestamp, offset, unforwardable, retained, outcome) in [
+        (1, 100, 0, 10, Outcome::Equal),
+        (1, 99, 0, 10, Outcome::LeftBehind),
+        (1, 100, 1, 10, Outcome::LeftBehind),
+        (1, 100, 0, 9, Outcome::Missing),
+        (2, 100, 0, 10, Outcome::Missing),
+    ] {
+        let shovel =
+            json!({"node": "a", "src_offset": offset, "unforwardable_count": unforwardable});
+        let target = json!({"type": "stream", "messages": retained, "next_offset": 10});
+        let (plan, row) = drain(&stream(1), &[(stream(first_timestamp), shovel, target)]);
+        assert_eq!((plan.is_drained(), row.outcome), (offset == 100, outcome), "{row:?}");
     }
+    let parameter = plan::shovel_parameter(&key("s"), &Queue(stream(1)), "amqp://r", Some(7));
+    assert_eq!(parameter["value"]["src-consumer-args"], json!({"x-stream-offset": 7}));
 }

@@ -21,11 +21,14 @@ const SAVED: CannedResponse = (
     r#"[{"name":"leveret_migration",
          "value":{"source_id":"id","source_url":"http://r","source_user":"guest",
                   "vhosts":[],"phase":"draining"}},
-        {"name":"leveret_migration.0","value":[[["/","q"],{"initial":5}]]}]"#,
+        {"name":"leveret_migration.0","value":[[["/","q"],
+            {"initial":5,"consumed":{"last":3,"total":3,"has_restarted":false}}]]}]"#,
 );
 const EXTERNAL_USER: CannedResponse = (200, r#"{"is_internal_user":false}"#);
 /// The response to the check for an abort that precedes each save.
 const FOUND: CannedResponse = (200, "{}");
+const NODE: CannedResponse = (200, r#"{"node":"a"}"#);
+const CONFIG: CannedResponse = (200, r#"[{"key":"limits.message_size","value":"1MiB"}]"#);
 const NONE: CannedResponse = (200, "[]");
 const DONE: CannedResponse = (204, "");
 
@@ -52,9 +55,10 @@ fn dry_run_changes_nothing_and_fails_if_the_import_would() {
     let refused = r#"{"objects":[{"result":"refused","object":"policy 'p'","reason":"bad"}]}"#;
     for (report, expected) in [("{}", Exit::Success), (refused, Exit::Data)] {
         let (exit, output, changes) =
-            migrate(&["--dry-run"], &source, &[NONE, EXTERNAL_USER, (200, report)]);
+            migrate(&["--dry-run"], &source, &[NONE, EXTERNAL_USER, (200, report), NODE, CONFIG]);
         assert_eq!(exit, expected, "{output}");
         assert!(output.contains("1 to drain, with about 3 messages"), "{output}");
+        assert!(output.contains("limits.message_size (1MiB)"), "{output}");
         assert!(changes.len() == 1 && changes[0].starts_with("POST /api/dry-run/"), "{changes:?}");
     }
 }
@@ -62,7 +66,7 @@ fn dry_run_changes_nothing_and_fails_if_the_import_would() {
 #[test]
 fn migration_imports_drains_and_compares() {
     let source = [OVERVIEW, IDENTITY, FULL, DEFINITIONS, NONE, NONE, FULL, EMPTY, EMPTY, NONE];
-    let check = [NONE, EXTERNAL_USER, (200, "{}")];
+    let check = [NONE, EXTERNAL_USER, (200, "{}"), NODE, CONFIG];
     let import = [NONE, DONE, NONE, DONE, NONE, FOUND, DONE];
     let start = [EMPTY, NONE, FOUND, DONE, DONE];
     let delete = [FULL, SHOVEL, FOUND, DONE, DONE];
@@ -115,9 +119,10 @@ fn running_migration_stops_after_an_abort() {
 #[test]
 fn pending_delayed_messages_fail_the_migration() {
     let delayed = (200, r#"[{"vhost":"/","name":"x","messages_delayed":4}]"#);
-    let source = [OVERVIEW, IDENTITY, EMPTY, EMPTY, delayed];
+    let acked = (200, r#"[{"vhost":"/","name":"q","messages":0,"message_stats":{"ack":5}}]"#);
+    let source = [OVERVIEW, IDENTITY, acked, acked, delayed];
     let arrived = (200, r#"[{"vhost":"/","name":"q","messages":5}]"#);
-    let target = [SAVED, FOUND, DONE, arrived, NONE, FOUND, DONE];
+    let target = [SAVED, FOUND, DONE, arrived, NONE, FOUND, DONE, DONE];
     let (exit, output, _) = migrate(&[], &source, &target);
     assert_eq!(exit, Exit::Data, "{output}");
     assert!(output.contains("delayed messages are pending"), "{output}");

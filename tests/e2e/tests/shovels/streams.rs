@@ -1,10 +1,9 @@
-//! Shovels, moves and migrations that read from or write to a stream.
+//! Shovels and moves that read from or write to a stream.
 
 use e2e::client::Client;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::channel;
 use e2e::content::Properties;
-use e2e::ctl::leveretctl;
 use e2e::http::Api;
 use e2e::node::{Node, NodeBuilder};
 use e2e::table;
@@ -13,11 +12,11 @@ use serde_json::{Value, json};
 
 use super::{
     LOCAL, PARAMETER, assert_success, await_status, declare, fill_source, is_idle, is_running,
-    is_terminated, number, publish, put_shovel, ready, reason, remote_uri, take_exactly,
+    is_terminated, publish, put_shovel, ready, reason, remote_uri, take_exactly,
 };
 
 /// Starts a node with the queue `destination`, and the stream `source` with `count` messages.
-fn start_with_stream(count: usize) -> (Node, Api, Client) {
+pub(super) fn start_with_stream(count: usize) -> (Node, Api, Client) {
     let node = NodeBuilder::new().start();
     let (api, mut client) = (Api::new(node.http), channel(node.amqp).unwrap());
     client.declare_queue(1, "source", DURABLE, &table! { "x-queue-type" => "stream" }).unwrap();
@@ -112,26 +111,4 @@ fn messages_can_be_moved_into_a_stream_but_not_out_of_it() {
     until_equal("the messages have moved", &(4, 0), || {
         (ready(&mut client, "source"), ready(&mut client, "destination"))
     });
-}
-
-#[test]
-fn repeated_migration_copies_each_message_of_a_stream_once() {
-    let (old, ..) = start_with_stream(20);
-    let node = NodeBuilder::new().start();
-    let (url, uri) = (format!("http://{}", old.http), format!("amqp://{}", old.amqp));
-    let migrate = || {
-        let args = ["migrate", &url, "--source-amqp-uri", &uri, "--quiet-period", "0"];
-        let output = leveretctl(&Api::new(node.http), &args);
-        assert_eq!(output.code, 0, "{output:?}");
-    };
-    migrate();
-    fill_source(old.amqp, 20..30);
-    migrate();
-
-    let mut client = channel(node.amqp).unwrap();
-    assert_eq!(ready(&mut client, "source"), 30);
-    client.qos(1, 100, false).unwrap();
-    client.consume_with(1, "source", "", 0, &table! { "x-stream-offset" => "first" }).unwrap();
-    let messages = client.await_deliveries(1, 30).unwrap();
-    assert!(messages.iter().map(number).eq(0..30));
 }

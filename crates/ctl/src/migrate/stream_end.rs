@@ -1,0 +1,115 @@
+//! Finds the end of a stream by reading its last messages over AMQP.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use admin_api::shovels::{EndpointUri, RemoteUri, STREAM_OFFSET};
+use amq_protocol::protocol::{AMQPClass, basic};
+use amq_protocol_types::AMQPValue;
+use amqp_client::{Client, Event, Options};
+use amqp_codec::properties::Properties;
+use amqp_codec::table;
+use runtime::net::{Socket, TcpStream};
+use rustls::pki_types::ServerName;
+use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
+
+use super::queues::Key;
+use super::source::AmqpAddress;
+use crate::exit::{CommandError, Result};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const HEARTBEAT_SECS: u16 = 10;
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How long a stream with a count of zero has to start a delivery, in case the count lags.
+const EMPTY_TIMEOUT: Duration = Duration::from_millis(200);
+/// How long any other stream has to start a delivery.
+const DELIVERY_TIMEOUT: Duration = Duration::from_mins(1);
+
+/// Returns the offset after the last message, or 0 for an empty stream. `count` is the number of
+/// messages that the HTTP API reports.
+pub(super) fn find(address: &AmqpAddress, (vhost, name): &Key, count: u64) -> Result<u64> {
+    let uri: EndpointUri = address.uri(vhost).parse().map_err(CommandError::data)?;
+    let patience = if count == 0 { EMPTY_TIMEOUT } else { DELIVERY_TIMEOUT };
+    let executor = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let last = executor.block_on(async {
+        let client = timeout(CONNECT_TIMEOUT, connect(&uri, &address.remote)).await??;
+        Ok::<_, Box<dyn Error>>(read_last(client, name, patience).await?)
+    });
+    match last.map_err(|error| CommandError::unavailable(format!("{uri}: {error}")))? {
+        Some(offset) => Ok(offset + 1),
+        None if count == 0 => Ok(0),
+        None => Err(CommandError::data(format!("it reports {count} messages but delivers none"))),
+    }
+}
+
+async fn connect(uri: &EndpointUri, remote: &RemoteUri) -> Result<Client, Box<dyn Error>> {
+    let RemoteUri { host, port, .. } = remote;
+    let host_part = if host.contains(':') { format!("[{host}]") } else { host.clone() };
+    let stream = TcpStream::connect(&format!("{host_part}:{port}")).await?;
+    let socket: Box<dyn Socket> = if let Some(tls) = &remote.tls {
+        let name = ServerName::try_from(tls.server_name.as_ref().unwrap_or(host).clone())?;
+        let config = sockets::tls::client_config(
+            tls.ca.as_deref(),
+            tls.identity.as_ref(),
+            tls.verifies_peer,
+        )?;
+        Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?)
+    } else {
+        Box::new(stream)
+    };
+    let login = uri.credentials.as_ref().filter(|_| !remote.is_external_auth);
+    let options = Options {
+        name: "leveretctl migrate",
+        vhost: &uri.vhost,
+        credentials: login.map(|login| (login.user.as_str(), login.password.as_str())),
+        heartbeat: Some(HEARTBEAT_SECS),
+        read_buffer_bytes: 64 << 10,
+        tick: Duration::from_secs(1),
+    };
+    Ok(Client::open(socket, options).await?)
+}
+
+/// Returns the offset of the last message, unless no delivery starts within `patience`.
+///
+/// RabbitMQ's `last` is a chunk of messages, whose end is not marked. Its channel sends them all
+/// before it handles another request, so any reply that follows a delivery marks the end.
+async fn read_last(
+    mut client: Client,
+    stream: &str,
+    patience: Duration,
+) -> Result<Option<u64>, amqp_client::Error> {
+    let qos = basic::Qos { prefetch_count: u16::MAX, global: false };
+    let qos = AMQPClass::Basic(basic::AMQPMethod::Qos(qos));
+    client.call(qos.clone()).await?;
+    let mut consume = basic::Consume { queue: stream.into(), ..basic::Consume::default() };
+    consume.arguments.insert(STREAM_OFFSET.into(), AMQPValue::LongString("last".into()));
+    client.call(AMQPClass::Basic(basic::AMQPMethod::Consume(consume))).await?;
+    let (started_at, mut properties, mut last) = (Instant::now(), Vec::new(), None);
+    client.send(&qos);
+    loop {
+        match client.input.next_event()? {
+            None => client.drive_io().await?,
+            Some(Event::Properties(chunk)) => properties.extend_from_slice(chunk),
+            Some(Event::End) => {
+                last = last.max(offset(&properties));
+                properties.clear();
+            }
+            Some(Event::Method(_)) if last.is_some() || started_at.elapsed() > patience => break,
+            Some(Event::Method(_)) => {
+                sleep(POLL_INTERVAL).await;
+                client.send(&qos);
+            }
+            Some(_) => {}
+        }
+    }
+    // The result does not depend on an orderly close.
+    drop(client.close().await);
+    Ok(last)
+}
+
+fn offset(properties: &[u8]) -> Option<u64> {
+    let header = table::get(Properties::find_headers(properties)?, STREAM_OFFSET)?;
+    u64::try_from(header.as_integer()?).ok()
+}
