@@ -1,6 +1,7 @@
 //! Interoperability of the protocol extensions with third-party clients: lapin, and pika through a
 //! script.
 
+#[expect(unreachable_pub, reason = "the manual shows this file")]
 mod example;
 
 use std::process::Command;

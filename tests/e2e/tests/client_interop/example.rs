@@ -6,7 +6,7 @@ use lapin::options::{
 use lapin::types::FieldTable;
 use lapin::{BasicProperties, Connection, ConnectionProperties};
 
-pub(crate) async fn send_and_receive(uri: &str) -> lapin::Result<Vec<u8>> {
+pub async fn send_and_receive(uri: &str) -> lapin::Result<Vec<u8>> {
     let connection = Connection::connect(uri, ConnectionProperties::default()).await?;
     let channel = connection.create_channel().await?;
     let durable = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
