@@ -176,7 +176,7 @@ pub struct PublishedMessage {
     /// A dead letter or a moved message. A classic queue that dead-letters it instead of enqueueing
     /// it does not report a refusal.
     pub is_forwarded: bool,
-    /// An operator moved the message here from another queue. It is never dropped as a duplicate.
+    /// Forwarded or shovelled from another queue. It is never dropped as a duplicate.
     pub is_moved: bool,
     pub message: Message,
 }

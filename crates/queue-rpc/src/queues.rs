@@ -106,7 +106,9 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             queue.on_dead_letter_deferred(cx.now);
             return Enqueued::Deferred { bytes };
         }
-        let (is_forwarded, is_moved) = (enqueue.is_dead_letter(), enqueue.is_moved());
+        let is_forwarded = enqueue.is_dead_letter();
+        let is_moved =
+            is_forwarded || publisher.connection.is_some_and(|client| client.nacks_if_deleted);
         let Enqueue {
             content, persistent, priority, ttl, restored, confirm_target: confirm, ..
         } = enqueue;

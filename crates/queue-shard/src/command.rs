@@ -179,11 +179,6 @@ impl Enqueue {
         matches!(self.confirm_target, ConfirmTarget::DeadLetter(_))
     }
 
-    /// Whether an operator is moving the message from another queue.
-    pub fn is_moved(&self) -> bool {
-        matches!(&self.confirm_target, ConfirmTarget::DeadLetter(receipt) if receipt.is_for_move())
-    }
-
     /// Bytes charged to the connection's in-flight limit.
     pub fn in_flight_bytes(&self) -> usize {
         self.content.message().encoded_len() + Self::OVERHEAD

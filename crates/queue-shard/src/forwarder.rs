@@ -102,10 +102,6 @@ impl ForwardReceipt {
         (Self { recipient: Recipient::Task(Some(sender)), result }, receiver)
     }
 
-    pub(crate) fn is_for_move(&self) -> bool {
-        matches!(self.recipient, Recipient::Task(_))
-    }
-
     /// Reports the decision of the target. Without this call the target counts as unavailable.
     pub fn complete(mut self, accepted: bool) {
         self.result.accepted = Some(accepted);

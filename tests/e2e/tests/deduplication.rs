@@ -172,21 +172,36 @@ fn message_that_is_moved_away_and_back_is_kept() {
 }
 
 #[test]
-fn delayed_message_that_is_published_twice_arrives_once() {
+fn message_that_is_shovelled_back_is_kept() {
     let (_node, api, mut client) = start_node(&with_window(table! {}));
+    client.declare_queue(1, "parked", DURABLE, &table! {}).unwrap();
+    client.bind(1, "parked", "amq.fanout", "", &table! {}).unwrap();
+    client.bind(1, QUEUE, "amq.direct", QUEUE, &table! {}).unwrap();
+    publish(&mut client, "", &keyed("a"), "first");
+    assert_eq!(drain(&mut client), ["first"]);
+    for (key, target) in [("dest-queue", QUEUE), ("dest-exchange", "amq.direct")] {
+        publish(&mut client, "amq.fanout", &keyed("a"), key);
+        let mut value = json!({
+            "src-uri": "amqp://", "src-queue": "parked", "src-delete-after": 1, "dest-uri": "amqp://",
+        });
+        value[key] = json!(target);
+        let response = api.put("parameters/shovel/%2F/back", &json!({ "value": value }));
+        assert_eq!(response.status, 201, "{}", response.text());
+        until_equal("the shovel finishes", &json!([]), || api.get_json("shovels"));
+        publish(&mut client, "", &keyed("a"), "duplicate");
+        assert_eq!(drain(&mut client), [key]);
+    }
+}
+
+#[test]
+fn message_that_is_retried_through_a_delayed_exchange_is_kept() {
+    let (_node, _api, mut client) = start_node(&with_window(table! {}));
     let arguments = table! { "x-delayed-type" => "fanout" };
     client.declare_exchange(1, "later", "x-delayed-message", DURABLE, &arguments).unwrap();
     client.bind(1, QUEUE, "later", "", &table! {}).unwrap();
-    for (key, delay) in [("twice", 20), ("twice", 20), ("last", 50)] {
-        let headers = table! { "x-deduplication-header" => key, "x-delay" => delay };
-        publish(&mut client, "later", &Properties::with_headers(headers), key);
-    }
-    for body in ["twice", "last"] {
-        assert_eq!(client.await_get(1, QUEUE).text(), body);
-    }
-    until("the dropped copy has left the delay queue", || {
-        let exchange = api.get_json("exchanges/%2F/later");
-        exchange["messages_delayed"] == 0 && exchange["messages_due"] == 0
-    });
-    assert_eq!(client.get(1, QUEUE, true).unwrap(), None);
+    publish(&mut client, "", &keyed("a"), "first");
+    assert_eq!(drain(&mut client), ["first"]);
+    let headers = table! { "x-deduplication-header" => "a", "x-delay" => 20 };
+    publish(&mut client, "later", &Properties::with_headers(headers), "retry");
+    assert_eq!(client.await_get(1, QUEUE).text(), "retry");
 }

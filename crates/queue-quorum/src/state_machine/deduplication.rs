@@ -25,8 +25,8 @@ const TRIM_DELAY: Millis = Millis(1000);
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PublishKey {
     key: MessageKey,
-    /// The message is dead-lettered, moved or restored. It may be returning to this queue, so its
-    /// key does not make it a duplicate.
+    /// The message comes from another queue or a backup. It may be the only copy, returning to this
+    /// queue, so its key does not make it a duplicate.
     is_exempt: bool,
 }
 
@@ -35,10 +35,10 @@ impl PublishKey {
     pub(super) fn new(settings: &Deduplication, publish: &PublishedMessage) -> Option<Self> {
         let headers = Properties::find_headers(publish.message.properties())?;
         let key = table::get(headers, &settings.header)?.as_key().filter(|key| !key.is_empty())?;
-        // `x-death` also covers dead letters that a client or a shovel publishes back.
+        // The headers identify such messages if a client or another broker publishes them.
         let is_exempt = publish.is_moved
             || publish.restored.is_some()
-            || table::get(headers, "x-death").is_some();
+            || ["x-death", "x-shovelled"].iter().any(|name| table::get(headers, name).is_some());
         Some(Self { key: MessageKey::new(&key), is_exempt })
     }
 }
