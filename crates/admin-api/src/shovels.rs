@@ -4,6 +4,7 @@
 //! [`StoredShovel`], and every node derives the same [`ShovelSpec`] from that.
 
 mod parse;
+mod position;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -11,10 +12,11 @@ mod uri;
 
 use std::time::Duration;
 
-use amq_protocol_types::FieldTable;
+use amq_protocol_types::{AMQPValue, FieldTable};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+pub use self::position::{Fingerprint, LOCK_PREFIX, Position, StreamPosition, lock_id};
 pub use self::uri::{Credentials, EndpointUri, RemoteUri, TlsOptions};
 
 /// The parameter component of shovels.
@@ -30,10 +32,13 @@ pub struct StoredShovel {
     /// The internal user whose current permissions apply to local URIs without credentials. `None`
     /// if an administrator created the shovel, which is then not restricted.
     pub owner: Option<String>,
-    /// Set for a stream source. A saved offset is valid only for the revision that saved it, so
-    /// that it does not survive a change of the definition, or a deletion.
+    /// Changes with the source, and when the shovel is created again. A saved position is valid only
+    /// for the revision that saved it.
+    #[serde(default)]
+    pub revision: u64,
+    /// The position from a backup. Applies until the shovel has saved one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub revision: Option<u64>,
+    pub restored_position: Option<StreamPosition>,
 }
 
 /// A validated definition.
@@ -64,10 +69,33 @@ pub struct SourceSpec {
 }
 
 impl SourceSpec {
-    /// Whether the source is a stream. AMQP 0.9.1 cannot query the type of a queue, so the
-    /// definition must say so with the consumer argument [`STREAM_OFFSET`].
+    /// Whether the source is defined as a stream, with the consumer argument [`STREAM_OFFSET`].
+    /// AMQP 0.9.1 cannot query the type of a queue.
     pub fn is_stream(&self) -> bool {
-        self.consumer_arguments.inner().contains_key(STREAM_OFFSET)
+        self.start().is_some()
+    }
+
+    fn start(&self) -> Option<&AMQPValue> {
+        self.consumer_arguments.inner().get(STREAM_OFFSET)
+    }
+
+    /// Whether both read the same queue from the same start. Alternative URIs lead to one cluster,
+    /// so a single common address is enough.
+    fn is_same_source(&self, other: &Self) -> bool {
+        let (Origin::Queue(queue), Origin::Queue(other_queue)) = (&self.origin, &other.origin)
+        else {
+            return false;
+        };
+        let address = |uri: &EndpointUri| {
+            (
+                uri.remote.as_ref().map(|remote| (remote.host.clone(), remote.port)),
+                uri.vhost.clone(),
+            )
+        };
+        let addresses: Vec<_> = self.uris.iter().map(address).collect();
+        queue.name == other_queue.name
+            && self.start() == other.start()
+            && other.uris.iter().any(|uri| addresses.contains(&address(uri)))
     }
 }
 
@@ -157,6 +185,8 @@ pub struct ShovelProgress {
     /// `None` until the shovel has received a message. Unlike the counters, it survives a restart.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source_offset: Option<u64>,
+    /// Offsets that a stream source removed before the shovel had read them.
+    pub skipped: u64,
     /// An upper bound on the messages that were forwarded twice because a connection failed.
     pub possible_duplicates: u64,
     /// The shovel forwards nothing more until it is restarted.

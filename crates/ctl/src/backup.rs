@@ -5,6 +5,7 @@ mod file;
 mod offsets;
 mod plan;
 mod restore;
+mod shovels;
 #[cfg(test)]
 mod tests;
 

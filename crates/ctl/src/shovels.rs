@@ -10,8 +10,8 @@ use crate::list::fetch_in_vhost;
 use crate::output::Table;
 use crate::run::CommandContext;
 
-const COLUMNS: [&str; 8] =
-    ["name", "state", "node", "source", "destination", "pending", "forwarded", "reason"];
+const COLUMNS: [&str; 9] =
+    ["name", "state", "node", "source", "destination", "pending", "forwarded", "skipped", "reason"];
 
 /// Executes the command. Returns `false` if it belongs to another module.
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {

@@ -165,7 +165,9 @@ impl Gateway {
         // Stream consumers do not hold or compete for messages, so timeouts and exclusivity do not
         // apply to them.
         let holds_messages = capabilities.destructive_reads;
-        if !holds_messages {
+        if holds_messages {
+            stream::refuse_offset(&queue, &consume)?;
+        } else {
             stream::check_consume(&queue, &consume)?;
             stream::convert_start_time(&mut consume.arguments);
         }

@@ -19,6 +19,16 @@ pub(crate) fn check_removal(queue: &Queue, method: &str) -> Result<(), Error> {
     Err(Error::not_implemented(format!("{method} not supported by stream queues {object}")))
 }
 
+/// Refuses a stream offset for another type of queue with 406, as RabbitMQ does. A shovel tells a
+/// remote queue from a stream by this error.
+pub(crate) fn refuse_offset(queue: &Queue, consume: &Consume) -> Result<(), Error> {
+    if !consume.arguments.contains_key(OFFSET) {
+        return Ok(());
+    }
+    let text = format!("invalid arg '{OFFSET}' for {}: it is not a stream", describe(queue));
+    Err(Error::precondition_failed(text))
+}
+
 /// Validates `basic.consume` on a stream: 540 without acknowledgements, and 406 for an invalid
 /// argument or without a prefetch count.
 pub(crate) fn check_consume(queue: &Queue, consume: &Consume) -> Result<(), Error> {

@@ -88,6 +88,8 @@ pub enum CoordinationCommand {
     /// Changes the cluster ID after the cluster was recovered from a single node. Releases all
     /// locks. Existing registers read as absent until they are forced.
     SetClusterId { cluster_id: u64 },
+    /// Replaces the value of a lock at the holder's request.
+    Store { id: Name, token: u64, value: String },
 }
 
 impl CoordinationCommand {

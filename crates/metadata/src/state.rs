@@ -353,12 +353,6 @@ impl State {
         self.locks.values()
     }
 
-    /// Returns all registers, including those of a previous cluster ID, which otherwise read as
-    /// absent.
-    pub fn registers(&self) -> impl Iterator<Item = &Arc<Register>> {
-        self.registers.values()
-    }
-
     pub fn global_parameter(&self, name: &str) -> Option<&Arc<GlobalParameter>> {
         self.global_parameters.get(name)
     }

@@ -27,7 +27,7 @@ use crate::options::{ConsumerOptions, Start};
 pub const MAX_TRACKED_OFFSETS: usize = 10_000;
 
 /// More offsets than lost log entries can have assigned.
-const LOST_OFFSETS: u64 = 1 << 30;
+pub const LOST_OFFSETS: u64 = 1 << 30;
 /// Leaves room for appends within the signed integer that carries an offset in AMQP.
 const MAX_SKIP_OFFSET: u64 = 1 << 62;
 /// A segment of several messages is at most this size, and `1 / MIN_SEGMENTS` of the size limit.

@@ -13,7 +13,7 @@ use model::time::{Millis, Timestamp};
 pub const OFFSET: &str = "x-stream-offset";
 /// The argument that makes the broker store the consumer's position under its tag.
 pub const TRACKING: &str = "x-stream-automatic-offset-tracking";
-const FILTER: &str = "x-stream-filter";
+pub const FILTER: &str = "x-stream-filter";
 const MATCH_UNFILTERED: &str = "x-stream-match-unfiltered";
 const FILTER_VALUE_HEADER: &str = "x-stream-filter-value";
 

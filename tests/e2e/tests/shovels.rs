@@ -300,10 +300,24 @@ fn tls_shovel_verifies_the_server() {
 }
 
 #[test]
-fn deleted_destination_blocks_the_shovel_and_loses_nothing() {
+fn deleted_destination_is_declared_again() {
     let (node, api, mut client) = start_node(NodeBuilder::new());
     for uri in [LOCAL.to_owned(), remote_uri(node.amqp)] {
-        put_shovel(&api, &json!({ "dest-uri": uri }));
+        put_shovel(&api, &json!({ "dest-uri": uri, "reconnect-delay": 0.1 }));
+        await_status(&api, is_running);
+        client.delete_queue(1, "destination").unwrap();
+        fill_source(node.amqp, 0..1);
+        await_status(&api, |status| is_idle(status) && status["forwarded"] == 1);
+        take_exactly(&mut client, "destination", 0..1);
+        delete_shovel(&api, &mut client);
+    }
+}
+
+#[test]
+fn deleted_predeclared_destination_blocks_the_shovel_and_loses_nothing() {
+    let (node, api, mut client) = start_node(NodeBuilder::new());
+    for uri in [LOCAL.to_owned(), remote_uri(node.amqp)] {
+        put_shovel(&api, &json!({ "dest-uri": uri, "dest-predeclared": true }));
         await_status(&api, is_running);
         client.delete_queue(1, "destination").unwrap();
         // With one message in flight, none can overtake another when the queue reappears.

@@ -4,34 +4,28 @@ use metadata::objects::parameter::Parameter;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{COMPONENT, EndpointUri, STREAM_OFFSET, StoredShovel};
+use super::{COMPONENT, EndpointUri, ShovelSpec, StoredShovel};
 
 impl StoredShovel {
-    /// Creates the shovel that replaces `previous`, at `now_ms` since the Unix epoch. An unchanged
-    /// definition keeps its revision, so that a repeated import does not copy a stream again.
+    /// Creates the shovel that replaces `previous`, at `now_ms` since the Unix epoch. It keeps its
+    /// revision, and thus its position, unless the source changes.
     pub fn new(
         definition: Value,
         owner: Option<String>,
         previous: Option<&Self>,
         now_ms: u64,
     ) -> Self {
-        let has_offset = !definition["src-consumer-args"][STREAM_OFFSET].is_null();
-        let revision = has_offset.then(|| match previous {
-            Some(Self { definition: old, revision: Some(revision), .. }) => {
-                if *old == definition {
-                    *revision
-                } else {
-                    now_ms.max(revision.saturating_add(1))
-                }
-            }
-            _ => now_ms,
-        });
-        Self { definition, owner, revision }
-    }
-
-    /// Reads [`Self::revision`] without copying the definition.
-    pub fn revision_of(parameter: &Parameter) -> Option<u64> {
-        parameter.value["revision"].as_u64()
+        let source = |value: &Value| Some(ShovelSpec::parse(COMPONENT, value).ok()?.source);
+        let has_same_source = |old: &Value| {
+            let sources = source(old).zip(source(&definition));
+            *old == definition || sources.is_some_and(|(old, new)| old.is_same_source(&new))
+        };
+        let (revision, restored_position) = match previous {
+            Some(old) if has_same_source(&old.definition) => (old.revision, old.restored_position),
+            Some(old) => (now_ms.max(old.revision.saturating_add(1)), None),
+            None => (now_ms, None),
+        };
+        Self { definition, owner, revision, restored_position }
     }
 
     /// Returns `None` for a parameter of another component, or with a malformed value.
@@ -43,11 +37,7 @@ impl StoredShovel {
     }
 
     pub fn into_parameter(self, vhost: &str, name: &str) -> Parameter {
-        let mut value = json!({"owner": self.owner});
-        value["definition"] = self.definition;
-        if let Some(revision) = self.revision {
-            value["revision"] = revision.into();
-        }
+        let value = json!(self);
         Parameter { component: COMPONENT.into(), vhost: vhost.into(), name: name.into(), value }
     }
 

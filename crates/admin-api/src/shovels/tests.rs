@@ -223,7 +223,7 @@ fn query_parameters_set_connection_options() {
 #[test]
 fn stored_shovel_round_trips_and_is_redacted() {
     let definition = json!({"src-uri": "amqp://u:p@h/v", "dest-uri": ["amqp://u:p@", "u:p@h"], "src-queue": "a"});
-    let stored = StoredShovel { definition, owner: Some("o".into()), revision: Some(7) };
+    let stored = StoredShovel::new(definition, Some("o".into()), None, 7);
     assert_eq!(
         stored.redacted_definition(),
         json!({"src-uri": "amqp://h:5672/v", "dest-uri": ["amqp://", "(invalid)"], "src-queue": "a"})
@@ -235,15 +235,56 @@ fn stored_shovel_round_trips_and_is_redacted() {
 }
 
 #[test]
-fn revision_changes_with_the_definition_of_a_stream_shovel() {
-    let at = |offset: u64| json!({"src-consumer-args": {"x-stream-offset": offset}});
-    let first = StoredShovel::new(at(0), None, None, 10);
-    let revision = |definition: Value, previous: Option<&StoredShovel>, now_ms: u64| {
-        let stored = StoredShovel::new(definition, None, previous, now_ms);
-        StoredShovel::revision_of(&stored.into_parameter("/", "n"))
-    };
-    assert_eq!(revision(at(0), Some(&first), 20), Some(10));
-    assert_eq!(revision(at(1), Some(&first), 10), Some(11));
-    assert_eq!(revision(at(0), None, 20), Some(20));
-    assert_eq!(revision(json!({}), Some(&first), 20), None);
+fn position_survives_only_changes_that_keep_the_source() {
+    let original = json!({
+        "src-uri": "amqp://u:p@h/v", "src-queue": "a", "src-consumer-args": {"x-stream-offset": 0},
+        "dest-uri": "amqp://", "dest-queue": "b",
+    });
+    let mut first = StoredShovel::new(original.clone(), None, None, 10);
+    first.restored_position = Some(StreamPosition::first(None));
+    let cases = [
+        ("src-uri", json!("amqp://other:password@h:5672/v?heartbeat=5"), true),
+        ("src-uri", json!(["amqp://h2/v", "amqp://h/v"]), true),
+        ("src-prefetch-count", json!(5), true),
+        ("src-queue-args", json!({"x-queue-type": "stream"}), true),
+        ("dest-queue", json!("c"), true),
+        ("src-uri", json!("amqp://u:p@h2/v"), false),
+        ("src-uri", json!("amqp://u:p@h:5673/v"), false),
+        ("src-uri", json!("amqp://u:p@h/w"), false),
+        ("src-uri", json!("amqp:///v"), false),
+        ("src-queue", json!("c"), false),
+        ("src-consumer-args", json!({"x-stream-offset": 1}), false),
+    ];
+    for (key, value, is_kept) in cases {
+        let mut definition = original.clone();
+        definition[key] = value;
+        let new = StoredShovel::new(definition, None, Some(&first), 10);
+        let kept = (new.revision == first.revision, new.restored_position.is_some());
+        assert_eq!(kept, (is_kept, is_kept), "{}", new.definition);
+    }
+    assert_ne!(StoredShovel::new(original, None, None, 20).revision, first.revision);
+}
+
+#[test]
+fn only_a_relative_start_is_replaced_by_a_time() {
+    let text = |text: &str| Some(AMQPValue::LongString(text.into()));
+    let offset = |offset: i64| Some(AMQPValue::LongLongInt(offset));
+    let cases = [
+        (Position::Initial, None, None),
+        (Position::Initial, text("next"), text("next")),
+        (Position::Time(100), None, Some(AMQPValue::Timestamp(100))),
+        (Position::Time(100), text("next"), Some(AMQPValue::Timestamp(100))),
+        (Position::Time(100), text("1m"), Some(AMQPValue::Timestamp(40))),
+        (Position::Time(100), text("first"), text("first")),
+        (Position::Time(100), offset(3), offset(3)),
+        (Position::Offset(7), text("first"), offset(7)),
+    ];
+    for (position, start, expected) in cases {
+        let mut defined = FieldTable::default();
+        if let Some(start) = start {
+            defined.insert(STREAM_OFFSET.into(), start);
+        }
+        let arguments = position.consumer_arguments(&defined);
+        assert_eq!(arguments.inner().get(STREAM_OFFSET), expected.as_ref());
+    }
 }

@@ -16,7 +16,7 @@ use metadata::state::State;
 use model::id::NodeId;
 use serde_json::{Map, json};
 
-use super::describe;
+use super::{describe, shovels};
 use crate::exit::{CommandError, Result};
 
 /// The commands of a restore, in order.
@@ -73,8 +73,9 @@ impl Plan {
             .extend(parameters.map(|parameter| Command::PutGlobalParameter((**parameter).clone())));
         plan.add_users(source, target, operator);
         // A shovel starts at once, so it needs the messages and the users to be in place.
-        let shovels = source.vhosts().flat_map(|vhost| source.parameters(&vhost.name));
-        plan.finish.extend(shovels.map(|shovel| Command::PutParameter((**shovel).clone())));
+        for shovel in source.vhosts().flat_map(|vhost| source.parameters(&vhost.name)) {
+            plan.finish.push(shovels::restore(source, shovel, &mut plan.warnings));
+        }
 
         let mut trial = target.clone();
         for command in plan.objects.iter().chain(&plan.access).chain(&plan.finish) {

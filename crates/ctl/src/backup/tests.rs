@@ -1,3 +1,4 @@
+use admin_api::shovels::{Position, StoredShovel, StreamPosition};
 use amq_protocol_types::{AMQPValue, FieldTable};
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
@@ -130,5 +131,26 @@ fn shovels_exist_only_at_the_end_of_a_restore() {
             plan.finish.as_slice(),
             [Command::PutUser(_), Command::PutParameter(_), Command::DeleteGlobalParameter { .. }]
         ));
+    }
+}
+
+#[test]
+fn shovel_keeps_its_position_unless_its_stream_was_replaced() {
+    let mut source = empty_state();
+    apply(&mut source, [declare_queue("source", None)]);
+    let id = source.queue("/", "source").unwrap().id.0;
+    for (queue_id, offset) in [(None, 7), (Some(id), 7), (Some(id + 1), 0)] {
+        let mut shovel = StoredShovel::new(serde_json::json!({}), None, None, 1);
+        let start = Position::Offset(7);
+        shovel.restored_position = Some(StreamPosition { start, queue_id, fingerprint: None });
+        apply(&mut source, [Command::PutParameter(shovel.into_parameter("/", "s"))]);
+        let mut target = empty_state();
+        let plan = Plan::new(&source, &target, "guest").unwrap();
+        apply(
+            &mut target,
+            plan.finish.into_iter().filter(|c| matches!(c, Command::PutParameter(_))),
+        );
+        let restored = StreamPosition::load(&target, target.parameter("shovel", "/", "s").unwrap());
+        assert_eq!((restored.start, restored.queue_id), (Position::Offset(offset), None));
     }
 }

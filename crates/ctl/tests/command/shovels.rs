@@ -8,13 +8,13 @@ use crate::run_ctl;
 fn shovel_status_shows_endpoints_and_reason() {
     let shovels = r#"[{"name":"s","state":"running","node":"leveret@a","src_uri":"amqp://old",
         "src_queue":"q","dest_uri":"amqp://","dest_exchange":"x","pending":2,"forwarded":7,
-        "reason":"unroutable"}]"#;
+        "skipped":1,"reason":"unroutable"}]"#;
     let (exit, out, _, requests) =
         run_ctl(&["-s", "shovel_status", "-p", "shop"], &[(200, shovels)]);
     assert_eq!(exit, Exit::Success);
     assert_eq!(requests, ["GET /api/shovels/shop"]);
     let endpoints = "queue 'q' at amqp://old\texchange 'x' at amqp://";
-    assert_eq!(out, format!("s\trunning\tleveret@a\t{endpoints}\t2\t7\tunroutable\n"));
+    assert_eq!(out, format!("s\trunning\tleveret@a\t{endpoints}\t2\t7\t1\tunroutable\n"));
 }
 
 #[test]

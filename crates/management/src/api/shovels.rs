@@ -66,6 +66,8 @@ struct Shovel {
     /// The offset at which a stream source would resume. Omitted until a message was received.
     #[serde(skip_serializing_if = "Option::is_none")]
     src_offset: Option<u64>,
+    /// Messages that a stream source removed before the shovel had read them.
+    skipped: u64,
     /// An upper bound on the messages that were forwarded twice because a connection failed.
     possible_duplicates: u64,
     /// The shovel forwards nothing more until it is restarted.
@@ -130,6 +132,7 @@ impl Shovel {
             remaining_unacked: remaining.clone(),
             remaining,
             src_offset: progress.source_offset,
+            skipped: progress.skipped,
             possible_duplicates: progress.possible_duplicates,
             is_halted: progress.is_halted,
             unforwardable_count: progress.unforwardable_count,

@@ -71,6 +71,7 @@ pub(super) enum ProblemKind {
     ConsumerStuck,
     DelayedMessagesOverdue,
     ShovelStalled,
+    ShovelSkippedMessages,
     CertificateExpired,
     CertificateExpiring,
     StopNotAssessed,
@@ -337,6 +338,14 @@ impl ProblemKind {
                 "Messages are not forwarded by",
                 "Fix the reported reason. The shovel then resumes by itself, unless the reason \
                  asks for a restart or its reconnect-delay is 0.",
+                "shovel_status --vhost={vhost}",
+            ),
+            Self::ShovelSkippedMessages => (
+                Warning,
+                Shovel,
+                "Stream messages were missed by",
+                "Raise the retention limits of the source stream, or speed up the destination. \
+                 Restart the shovel to reset the count.",
                 "shovel_status --vhost={vhost}",
             ),
             Self::CertificateExpired => {

@@ -318,17 +318,22 @@ fn check_journals(facts: &Facts, findings: &mut Findings) {
 
 fn check_shovels(facts: &Facts, findings: &mut Findings) {
     for ShovelStatus { vhost, name, progress, .. } in &facts.shovels {
-        let Some(reason) = &progress.reason else { continue };
         if facts.state.parameter(COMPONENT, vhost, name).is_none() {
             continue;
         }
+        let object = ProblemExample { vhost: Some(vhost.clone()), ..ProblemExample::named(name) };
+        if progress.skipped > 0 {
+            let cause = "The source stream removed messages before the shovel had read them.";
+            let example = object.clone().with_detail(format!("{} skipped", progress.skipped));
+            findings.add(ProblemKind::ShovelSkippedMessages, cause, example);
+        }
+        let Some(reason) = &progress.reason else { continue };
         let cause = match progress.state {
             ShovelState::Running => "The shovel is connected, but cannot forward its messages.",
             ShovelState::Starting | ShovelState::Terminated => {
                 "The source or the destination of the shovel has failed."
             }
         };
-        let object = ProblemExample { vhost: Some(vhost.clone()), ..ProblemExample::named(name) };
         findings.add(ProblemKind::ShovelStalled, cause, object.with_detail(reason.clone()));
     }
 }

@@ -99,6 +99,23 @@ fn lock_has_one_holder_at_a_time() {
     });
 }
 
+#[test]
+fn only_the_holder_stores_a_value_and_the_next_holder_finds_it() {
+    let store = |token, value: &str| CoordinationCommand::Store {
+        id: "j".into(),
+        token,
+        value: value.to_owned(),
+    };
+    run_with_round_trips(|state| {
+        let former = expect_token(&acquire(state, "j", 1, 1));
+        assert_eq!(apply(state, store(former, "kept")), CoordinationResult::Done);
+        release(state, "j", former);
+        expect_token(&acquire(state, "j", 2, 1));
+        assert_eq!(apply(state, store(former, "late")), CoordinationResult::NotHeld);
+        assert_eq!(state.lock("j").unwrap().value.as_deref(), Some("kept"));
+    });
+}
+
 /// A retry after a lost response gets the same token. A different attempt by the holder fails.
 #[test]
 fn acquire_is_idempotent_per_attempt() {
@@ -314,7 +331,7 @@ fn new_cluster_id_hides_registers() {
         apply(state, CoordinationCommand::SetClusterId { cluster_id: 77 });
         assert_eq!((value(state, "j"), lock_token(state, "j")), (None, None));
         assert_eq!(state.coordination_view("j").cluster_id, 77);
-        assert_eq!(state.registers().count(), 1, "the register stays visible to operators");
+        assert_eq!(state.registers.len(), 1, "the register is hidden, not deleted");
         let result = compare_and_set(state, "j", 0, -1, token);
         assert_eq!(
             result,

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::objects::Name;
 
-/// A lock with a lease. The record and its last fencing token remain after the lock is released.
+/// A lock with a lease. Its last fencing token and its value remain after the lock is released.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
     /// The guarded resource, such as a journal UID.
@@ -13,6 +13,9 @@ pub struct Lock {
     pub token: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<LockHolder>,
+    /// What a holder has stored for the next one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub value: Option<String>,
 }
 
 /// The current holder of a lock.

@@ -39,6 +39,9 @@ impl State {
             }
             CoordinationCommand::Renew { id, token } => self.renew_lock(&id, token, out),
             CoordinationCommand::Release { id, token } => self.release_lock(&id, token, out),
+            CoordinationCommand::Store { id, token, value } => {
+                self.store_in_lock(&id, token, value, out)
+            }
             CoordinationCommand::Expire { id, token, renewals } => {
                 self.expire_lock(&id, token, renewals, out)
             }
@@ -118,7 +121,8 @@ impl State {
         self.last_token += 1;
         out.put_record(Record::LastToken(self.last_token));
         let token = self.last_token;
-        self.put_lock(Lock { id: Arc::clone(id), token, holder: Some(requester) }, out);
+        let value = self.lock(id).and_then(|lock| lock.value.clone());
+        self.put_lock(Lock { id: Arc::clone(id), token, holder: Some(requester), value }, out);
         CoordinationResult::Granted { token }
     }
 
@@ -134,6 +138,18 @@ impl State {
     fn release_lock(&mut self, id: &Name, token: u64, out: &mut Outcome) -> CoordinationResult {
         let Some((lock, _)) = self.held_lock(id, token) else { return CoordinationResult::NotHeld };
         self.put_lock(Lock { holder: None, ..lock }, out);
+        CoordinationResult::Done
+    }
+
+    fn store_in_lock(
+        &mut self,
+        id: &Name,
+        token: u64,
+        value: String,
+        out: &mut Outcome,
+    ) -> CoordinationResult {
+        let Some((lock, _)) = self.held_lock(id, token) else { return CoordinationResult::NotHeld };
+        self.put_lock(Lock { value: Some(value), ..lock }, out);
         CoordinationResult::Done
     }
 

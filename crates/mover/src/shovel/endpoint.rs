@@ -59,6 +59,8 @@ pub(super) enum SourceCommand {
 /// A notification from a source.
 #[derive(Debug)]
 pub(super) enum SourceEvent<M> {
+    /// Precedes `Opened` if the queue is a stream of this cluster.
+    LocalStream { queue_id: u64 },
     /// The queue exists and has this many ready messages.
     Opened { ready: u64 },
     /// Tags ascend for as long as the endpoint runs.

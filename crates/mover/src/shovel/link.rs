@@ -16,14 +16,14 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use admin_api::shovels::{
-    DeleteAfter, ShovelProgress, ShovelSpec, ShovelState, Target, UnforwardableMessage,
+    DeleteAfter, ShovelProgress, ShovelSpec, ShovelState, StreamPosition, Target, UnforwardableMessage,
 };
 use amqp_codec::properties::Properties;
 use model::message::Message;
 
 use super::delivery_limit::DeliveryCounts;
 use super::endpoint::{DestinationEvent, PublishRefusal, SourceCommand, SourceEvent};
-use super::stream::{self, Position, StreamCursor};
+use super::stream::{Position, StreamCursor, Verdict};
 use crate::window::{RetryDelay, SendWindow};
 
 /// After this long without a confirm, the messages that wait are returned to the source. That frees
@@ -54,12 +54,12 @@ pub(super) enum Action<M> {
     /// Closes the destination. Its remaining events must be dropped.
     CloseDestination,
     Source(SourceCommand),
+    /// Logs a warning.
+    Warn(String),
     Publish {
         number: u64,
         message: M,
     },
-    /// Logs a message that stays in the source.
-    SetAside(UnforwardableMessage),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -126,7 +126,7 @@ pub(super) struct Link<M> {
     subscription: Subscription,
     /// Unacknowledged messages with their delivery tags.
     window: SendWindow<(u64, M)>,
-    /// Set if the source is a stream.
+    /// Set if the source may be a stream.
     cursor: Option<StreamCursor>,
     retry_delay: RetryDelay,
     /// Set after a refusal, until the next attempt.
@@ -210,6 +210,11 @@ impl<M: AsRef<Message> + Clone> Link<M> {
 
     pub(super) fn on_source_event(&mut self, now: Duration, event: SourceEvent<M>) {
         match event {
+            SourceEvent::LocalStream { queue_id } => {
+                if let Some(cursor) = &mut self.cursor {
+                    cursor.on_local_stream(queue_id);
+                }
+            }
             SourceEvent::Opened { ready } => {
                 self.source = End { connection: Connection::Open, error: None };
                 if self.delete_after == DeleteAfter::QueueLength {
@@ -217,7 +222,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
                 }
                 self.forwarded_before = self.forwarded;
                 self.counts.on_opened(ready);
-                if self.cursor.is_none() {
+                if !self.is_stream() {
                     // The queue delivers them again.
                     (self.unforwardable, self.unforwardable_count) = (Vec::new(), 0);
                 }
@@ -244,7 +249,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         }
     }
 
-    /// Returns `false` if the delivery is left for the source to requeue.
+    /// Returns whether the delivery is to be forwarded.
     fn accept(&mut self, now: Duration, tag: u64, message: &Message) -> bool {
         self.counts.on_arrived(tag);
         self.is_starved = false;
@@ -254,14 +259,24 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         if is_wanted && held == 0 {
             self.progress_at = now;
         }
-        if is_wanted && let Some(cursor) = &mut self.cursor {
-            cursor.on_delivery(message);
+        let cursor = self.cursor.as_mut().filter(|_| is_wanted);
+        match cursor.map(|cursor| cursor.on_delivery(message)) {
+            None | Some(Verdict::Forward) => return is_wanted,
+            Some(Verdict::Discard) => {
+                self.counts.on_settled(tag);
+                self.actions.push(Action::Source(SourceCommand::Ack(tag)));
+            }
+            Some(Verdict::Resubscribe) => self.pause(),
         }
-        is_wanted
+        false
+    }
+
+    fn is_stream(&self) -> bool {
+        self.cursor.as_ref().is_some_and(StreamCursor::is_stream)
     }
 
     fn set_aside(&mut self, tag: u64, message: &Message, body_len: u64, reason: String) {
-        if let Some(cursor) = &mut self.cursor {
+        if let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.is_stream()) {
             // A stream keeps the message, and needs the acknowledgement to send more.
             cursor.on_set_aside(message);
             self.counts.on_settled(tag);
@@ -272,9 +287,11 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         }
         self.unforwardable_count += 1;
         if self.unforwardable.len() < MAX_LISTED {
-            let entry = UnforwardableMessage { message: describe(message, body_len), reason };
-            self.unforwardable.push(entry.clone());
-            self.actions.push(Action::SetAside(entry));
+            let message = describe(message, body_len);
+            self.actions.push(Action::Warn(format!(
+                "the source keeps the unforwardable message with {message}: {reason}"
+            )));
+            self.unforwardable.push(UnforwardableMessage { message, reason });
         }
     }
 
@@ -334,7 +351,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         }
         self.window = SendWindow::new(VecDeque::new());
         if let Some(cursor) = &mut self.cursor {
-            cursor.reset();
+            cursor.on_source_failed(error);
         }
         (self.subscription, self.is_stalled) = (Subscription::Inactive, false);
         (self.refusal, self.retry_at, self.renew_at) = (None, None, None);
@@ -347,7 +364,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         // Their acknowledgements may not have arrived.
         self.possible_duplicates += forwarded.min(self.max_prefetch.into());
         let count = self.counts.on_connection_lost();
-        let Some(halts_at) = self.halts_at.filter(|_| self.cursor.is_none()) else { return };
+        let Some(halts_at) = self.halts_at.filter(|_| !self.is_stream()) else { return };
         if count >= halts_at {
             let error = format!(
                 "source: {error}. The shovel does not reconnect, because a message may have failed \
@@ -398,6 +415,8 @@ impl<M: AsRef<Message> + Clone> Link<M> {
     /// Returns what the driver must do now. Call after inputs and at [`Self::deadline`].
     /// `is_contended` says whether a shovel waits for memory that this one holds.
     pub(super) fn poll(&mut self, now: Duration, is_contended: bool) -> Vec<Action<M>> {
+        let warning = self.cursor.as_mut().and_then(|cursor| cursor.poll(now));
+        self.actions.extend(warning.map(Action::Warn));
         if !self.is_stopping && !self.is_finished() {
             if self.source.begin_opening(now) {
                 self.actions.push(Action::OpenSource);
@@ -425,7 +444,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
     /// Whether the first message of the backlog is unroutable, and those with other routes may not be.
     fn may_pass_refused(&self) -> bool {
         self.routes_vary
-            && self.cursor.is_none()
+            && !self.is_stream()
             && self.refusal == Some(PublishRefusal::Unroutable)
     }
 
@@ -464,8 +483,9 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             && self.source.is_open()
             && self.destination.is_open()
             && !self.is_stalled
+            && let Some(start) =
+                self.cursor.as_mut().map_or(Some(Position::Initial), |cursor| cursor.subscribe(now))
         {
-            let start = self.cursor.as_mut().map(StreamCursor::subscribe).unwrap_or_default();
             // RabbitMQ's quorum queues charge the messages of the earlier consumer to this one.
             let prefetch = self.prefetch + u16::try_from(self.set_aside.len()).unwrap_or(0);
             self.actions.push(Action::Source(SourceCommand::Subscribe(start, prefetch)));
@@ -529,7 +549,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
     }
 
     /// Where a stream source must resume after a restart.
-    pub(super) fn resume_position(&self) -> Position {
+    pub(super) fn resume_position(&self) -> StreamPosition {
         self.cursor.as_ref().map(StreamCursor::restart_position).unwrap_or_default()
     }
 
@@ -541,7 +561,9 @@ impl<M: AsRef<Message> + Clone> Link<M> {
     /// When [`Self::poll`] must be called next at the latest.
     pub(super) fn deadline(&self) -> Option<Duration> {
         let (source, destination) = (self.source.open_at(), self.destination.open_at());
-        let deadlines = [source, destination, self.retry_at, self.stall_deadline(), self.renew_at];
+        let cursor = self.cursor.as_ref().and_then(StreamCursor::deadline);
+        let deadlines =
+            [source, destination, cursor, self.retry_at, self.stall_deadline(), self.renew_at];
         deadlines.into_iter().flatten().min().filter(|_| !self.is_stopping)
     }
 
@@ -558,10 +580,8 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             pending: self.window.len() as u64,
             forwarded: self.forwarded,
             remaining: self.remaining(),
-            source_offset: self
-                .cursor
-                .as_ref()
-                .and_then(|cursor| cursor.resume_position().offset()),
+            source_offset: self.cursor.as_ref().and_then(|it| it.resume_position().start.offset()),
+            skipped: self.cursor.as_ref().map_or(0, StreamCursor::skipped),
             possible_duplicates: self.possible_duplicates,
             is_halted: [&self.source, &self.destination]
                 .iter()
@@ -583,6 +603,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             Some(_) => "the destination refused a message; its queue is full or unavailable",
             None if self.is_stalled => "the destination does not confirm messages",
             None if self.is_starved => "the memory for shovels is in use; raise memory.limit",
+            None if self.unforwardable.is_empty() => self.cursor.as_ref()?.hold_up_reason()?,
             None => {
                 let UnforwardableMessage { message, reason } = self.unforwardable.first()?;
                 return Some(format!(

@@ -15,7 +15,7 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use admin_api::shovels::{COMPONENT, StoredShovel};
+use admin_api::shovels::{COMPONENT, LOCK_PREFIX, lock_id};
 use metadata::coordination::{CoordinationCommand, CoordinationResult};
 use metadata::objects::Name;
 use metadata::objects::lock::{Lock, LockHolder};
@@ -27,7 +27,6 @@ use model::time::Millis;
 use sha2::{Digest, Sha256};
 
 const LEASE_PREFIX: &str = "shovel-lease/";
-const LOCK_PREFIX: &str = "shovel/";
 
 const LEASE_MS: u64 = 10_000;
 const LEASE_RENEWAL_MS: u64 = 3_000;
@@ -108,8 +107,7 @@ impl Ownership {
         // The lock of a deleted shovel is taken like any other, because only its holder can
         // remove it safely.
         let locks = state.locks().map(|lock| &lock.id).filter(|id| id.starts_with(LOCK_PREFIX));
-        let obsolete = obsolete_checkpoints(state, &defined);
-        let ids: BTreeSet<&Name> = defined.keys().chain(locks).chain(&obsolete).collect();
+        let ids: BTreeSet<&Name> = defined.keys().chain(locks).collect();
         // Until this boot is registered, the state may be arbitrarily old.
         let node = state.node(self.local.node).filter(|node| node.boot == self.local.boot);
         let is_eligible = !is_stopping && node.is_some_and(|node| node.accepts_new_queues());
@@ -128,15 +126,13 @@ impl Ownership {
                 }
             } else if lease.is_none() || holder(state, id).map(|(_, held)| held.attempt) != lease {
                 actions.push(Action::Abort(Name::clone(id)));
-            } else if !is_eligible || !is_current(id, shovel) || obsolete.contains(id) {
+            } else if !is_eligible || !is_current(id, shovel) {
                 actions.push(Action::Stop(Name::clone(id)));
             }
         }
         if let Some(lease) = lease.filter(|_| is_eligible) {
             for id in ids {
-                // An obsolete checkpoint is removed with its lock, which is then acquired again.
-                let definition = defined.get(id).filter(|_| !obsolete.contains(id));
-                self.plan_lock(state, now, lease, id, definition, &mut actions);
+                self.plan_lock(state, now, lease, id, defined.get(id), &mut actions);
             }
         }
         if is_eligible {
@@ -269,13 +265,6 @@ impl Ownership {
     }
 }
 
-/// The ID of a shovel's lock. Names may be too long for an ID, and the hash is cryptographic so
-/// that a user cannot block a shovel in another virtual host.
-pub(super) fn lock_id(vhost: &str, name: &str) -> Name {
-    let hash = Sha256::digest(format!("{}:{vhost}{name}", vhost.len()));
-    format!("{LOCK_PREFIX}{hash:x}").into()
-}
-
 /// Compares by value too, because installing a metadata snapshot replaces every object.
 pub(super) fn is_same_definition(a: &Arc<Parameter>, b: &Arc<Parameter>) -> bool {
     Arc::ptr_eq(a, b) || a == b
@@ -292,18 +281,6 @@ fn definitions(state: &State) -> BTreeMap<Name, Arc<Parameter>> {
         .filter(|parameter| &*parameter.component == COMPONENT)
         .map(|parameter| (lock_id(&parameter.vhost, &parameter.name), Arc::clone(parameter)))
         .collect()
-}
-
-/// The IDs of the registers whose shovel was deleted or redefined, or that are read-only because
-/// the cluster ID has changed.
-fn obsolete_checkpoints(state: &State, defined: &BTreeMap<Name, Arc<Parameter>>) -> BTreeSet<Name> {
-    let is_obsolete = |id: &Name| {
-        let revision = defined.get(id).and_then(|shovel| StoredShovel::revision_of(shovel));
-        let register = state.coordination_view(id).register;
-        register.is_none_or(|register| Some(register.incarnation) != revision)
-    };
-    let ids = state.registers().map(|register| &register.id);
-    ids.filter(|id| id.starts_with(LOCK_PREFIX) && is_obsolete(id)).cloned().collect()
 }
 
 /// The token and holder of a lock that is held.

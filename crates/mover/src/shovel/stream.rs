@@ -1,53 +1,27 @@
 //! The position of a shovel in a stream.
 //!
 //! A stream ignores requeues, so each subscription names the first message that the shovel needs.
-//! Offsets come from the header of each delivery, and may have gaps.
+//! That offset means nothing in a stream that was declared again. A local stream is recognised by
+//! its ID. In any other, the shovel reads a known message again, and starts with the oldest one if
+//! it gets something else. If retention has removed the known message, that repeats nothing.
 
-use std::collections::BTreeSet;
+#[cfg(test)]
+pub(super) mod tests;
 
-use admin_api::shovels::STREAM_OFFSET;
-use amq_protocol_types::{AMQPValue, FieldTable};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub(super) use admin_api::shovels::Position;
+use admin_api::shovels::{Fingerprint, Origin, STREAM_OFFSET, SourceSpec, StreamPosition};
 use amqp_codec::properties::Properties;
 use amqp_codec::table;
 use model::message::Message;
+use stream_core::log::LOST_OFFSETS;
 
-/// Where a subscription starts.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) enum Position {
-    /// As the definition says. Always the position of a source that is not a stream.
-    #[default]
-    Initial,
-    /// The shovel has subscribed at about this Unix time in seconds, and has received nothing.
-    Time(u64),
-    Offset(u64),
-}
-
-impl Position {
-    pub(super) fn offset(self) -> Option<u64> {
-        if let Self::Offset(offset) = self { Some(offset) } else { None }
-    }
-
-    /// Returns the `defined` consumer arguments, adjusted to start at this position.
-    pub(super) fn consumer_arguments(self, defined: &FieldTable) -> FieldTable {
-        let start = match (self, defined.inner().get(STREAM_OFFSET)) {
-            (Self::Offset(offset), _) => i64::try_from(offset).ok().map(AMQPValue::LongLongInt),
-            // Evaluating a relative start again would skip the messages that arrived meanwhile.
-            (Self::Time(secs), Some(AMQPValue::LongString(text))) => {
-                let age_secs = match &*String::from_utf8_lossy(text.as_bytes()) {
-                    "next" | "last" => Some(0),
-                    text => metadata::interval::parse(text).map(|age| age.0 / 1000),
-                };
-                age_secs.map(|age_secs| AMQPValue::Timestamp(secs.saturating_sub(age_secs)))
-            }
-            _ => None,
-        };
-        let mut arguments = defined.clone();
-        if let Some(start) = start {
-            arguments.insert(STREAM_OFFSET.into(), start);
-        }
-        arguments
-    }
-}
+/// How long the known message may take to arrive before the status reports it.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+const REPLACED: &str = "the source stream was declared again; starting with its first message";
 
 /// The offset in the header of a delivery.
 pub(super) fn offset_of(message: &Message) -> Option<u64> {
@@ -55,43 +29,87 @@ pub(super) fn offset_of(message: &Message) -> Option<u64> {
     u64::try_from(table::get(headers, STREAM_OFFSET)?.as_integer()?).ok()
 }
 
+/// What to do with a delivery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Forward,
+    /// Acknowledge it; the shovel has it already.
+    Discard,
+    /// Drop it and all later ones, and subscribe again.
+    Resubscribe,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Reading,
+    /// Expects the known message until this time, or with `None`, has waited too long.
+    Verifying(Option<Duration>),
+    /// The known message is gone, so the next delivery must be the oldest message.
+    Restarting,
+    /// Has subscribed again without an offset. If the source is a stream, that skipped messages.
+    Undecided,
+    /// The source is not a stream, although messages may have an offset from an earlier hop.
+    Queue,
+}
+
 /// Tracks the messages of a stream that a shovel has received.
 #[derive(Debug)]
 pub(super) struct StreamCursor {
-    /// The position after the messages that are confirmed or held.
-    next: Position,
-    unconfirmed: BTreeSet<u64>,
-    last_confirmed: Option<u64>,
+    /// Whether the definition has an offset. Otherwise the source may be any remote queue.
+    is_defined: bool,
+    is_filtered: bool,
     started_at_secs: u64,
+    phase: Phase,
+    /// The ID of the connected stream, if it is local.
+    queue_id: Option<u64>,
+    /// The position after the messages that are confirmed or held.
+    next: StreamPosition,
+    /// The position of each held message, by offset.
+    unconfirmed: BTreeMap<u64, StreamPosition>,
+    last_confirmed: Option<u64>,
     /// A position at or before the first message that was set aside.
-    first_set_aside: Option<Position>,
+    first_set_aside: Option<StreamPosition>,
+    /// RabbitMQ also gives offsets to entries that are not messages. Gaps up to this are normal.
+    normal_gap: u64,
+    skipped: u64,
+    warning: Option<String>,
+    warn_at: Duration,
 }
 
 impl StreamCursor {
-    /// `started_at_secs` is the Unix time at which the shovel started.
-    pub(super) fn new(next: Position, started_at_secs: u64) -> Self {
-        Self {
-            next,
-            unconfirmed: BTreeSet::new(),
-            last_confirmed: None,
+    /// Returns `None` if the source cannot be a stream. `started_at_secs` is Unix time.
+    pub(super) fn new(
+        spec: &SourceSpec,
+        next: StreamPosition,
+        started_at_secs: u64,
+    ) -> Option<Self> {
+        let is_remote_queue = matches!(spec.origin, Origin::Queue(_))
+            && spec.uris.iter().any(|uri| uri.remote.is_some());
+        (spec.is_stream() || is_remote_queue).then(|| Self {
+            is_defined: spec.is_stream(),
+            is_filtered: spec.consumer_arguments.contains_key(stream_core::options::FILTER),
             started_at_secs,
+            phase: Phase::Reading,
+            queue_id: None,
+            next,
+            unconfirmed: BTreeMap::new(),
+            last_confirmed: None,
             first_set_aside: None,
-        }
+            normal_gap: 0,
+            skipped: 0,
+            warning: None,
+            warn_at: Duration::ZERO,
+        })
     }
 
     /// Where to resume if the unconfirmed messages are lost.
-    pub(super) fn resume_position(&self) -> Position {
-        self.unconfirmed.first().map_or(self.next, |offset| Position::Offset(*offset))
+    pub(super) fn resume_position(&self) -> StreamPosition {
+        *self.unconfirmed.values().next().unwrap_or(&self.next)
     }
 
     /// Where a restarted shovel resumes. It tries the messages that were set aside again.
-    pub(super) fn restart_position(&self) -> Position {
-        match (self.first_set_aside, self.resume_position()) {
-            (Some(Position::Offset(first)), Position::Offset(next)) => {
-                Position::Offset(first.min(next))
-            }
-            (first, next) => first.unwrap_or(next),
-        }
+    pub(super) fn restart_position(&self) -> StreamPosition {
+        self.first_set_aside.unwrap_or_else(|| self.resume_position())
     }
 
     pub(super) fn on_set_aside(&mut self, message: &Message) {
@@ -99,69 +117,151 @@ impl StreamCursor {
         self.on_confirmed(message);
     }
 
-    /// Returns the start of a new subscription.
-    pub(super) fn subscribe(&mut self) -> Position {
-        let start = self.next;
-        if start == Position::Initial {
-            self.next = Position::Time(self.started_at_secs);
-        }
-        start
+    /// Whether the source is certain to keep a message that is acknowledged.
+    pub(super) fn is_stream(&self) -> bool {
+        self.is_defined
     }
 
-    pub(super) fn on_delivery(&mut self, message: &Message) {
-        if let Some(offset) = offset_of(message) {
-            self.unconfirmed.insert(offset);
-            self.next = Position::Offset(offset + 1);
+    /// The number of offsets that the stream removed before the shovel had read them.
+    pub(super) fn skipped(&self) -> u64 {
+        self.skipped
+    }
+
+    pub(super) fn on_local_stream(&mut self, queue_id: u64) {
+        self.queue_id = Some(queue_id);
+        if self.next.queue_id.is_some_and(|saved| saved != queue_id) {
+            (self.next, self.warning) = (StreamPosition::first(None), Some(REPLACED.to_owned()));
+        }
+        if self.next.fingerprint.is_none() {
+            self.next.queue_id = self.queue_id;
+        }
+    }
+
+    /// Returns the start of a new subscription, or `None` if that must wait for confirms.
+    pub(super) fn subscribe(&mut self, now: Duration) -> Option<Position> {
+        let is_identified = self.queue_id.is_some() && self.queue_id == self.next.queue_id;
+        match (self.phase, self.next.start, self.next.fingerprint) {
+            (Phase::Queue, ..) => {}
+            // The offsets of two streams must not be held together.
+            (Phase::Restarting, ..) => {
+                return self.unconfirmed.is_empty().then_some(Position::Offset(0));
+            }
+            (_, Position::Initial, _) => self.next.start = Position::Time(self.started_at_secs),
+            (Phase::Reading, Position::Time(_), _) if !self.is_defined => {
+                self.phase = Phase::Undecided;
+            }
+            (_, _, Some(known)) if !is_identified => {
+                self.phase = Phase::Verifying(Some(now + VERIFY_TIMEOUT));
+                return Some(Position::Offset(known.offset));
+            }
+            (_, start, _) => {
+                self.phase = Phase::Reading;
+                return Some(start);
+            }
+        }
+        Some(Position::Initial)
+    }
+
+    pub(super) fn on_delivery(&mut self, message: &Message) -> Verdict {
+        let Some(offset) = offset_of(message).filter(|_| self.phase != Phase::Queue) else {
+            self.on_ordinary_queue();
+            return Verdict::Forward;
+        };
+        let mut hasher = crc32fast::Hasher::new();
+        hasher.update(message.properties());
+        hasher.update(message.body());
+        let fingerprint = Some(Fingerprint { offset, checksum: hasher.finalize() });
+        let expected = self.next.start.offset().unwrap_or(offset);
+        // A restore or a salvage skips offsets that no message ever had.
+        let gap = if self.is_filtered { 0 } else { offset.saturating_sub(expected) % LOST_OFFSETS };
+        let may_be_normal = self.phase == Phase::Reading && self.queue_id.is_none();
+        match self.phase {
+            Phase::Undecided => return Verdict::Resubscribe,
+            Phase::Verifying(_) if fingerprint != self.next.fingerprint => {
+                (self.phase, self.normal_gap) = (Phase::Restarting, 0);
+                return Verdict::Resubscribe;
+            }
+            Phase::Verifying(_) if offset < expected => {
+                (self.phase, self.next.queue_id) = (Phase::Reading, self.queue_id);
+                return Verdict::Discard;
+            }
+            Phase::Restarting if self.next.fingerprint.is_some_and(|old| offset <= old.offset) => {
+                (self.last_confirmed, self.warning) = (None, Some(REPLACED.to_owned()));
+            }
+            // Retention removes the oldest messages, so a gap is normal if the previous one remains.
+            _ if may_be_normal && self.is_defined && gap > self.normal_gap => {
+                self.normal_gap = 2 * gap;
+                return Verdict::Resubscribe;
+            }
+            _ if !may_be_normal && gap > 0 => {
+                self.skipped += gap;
+                self.warning = Some(format!(
+                    "the source stream removed messages before the shovel read them, {} so far; \
+                     raise its retention limits",
+                    self.skipped
+                ));
+            }
+            _ => {}
+        }
+        let at = |start| StreamPosition { start, queue_id: self.queue_id, fingerprint };
+        self.unconfirmed.insert(offset, at(Position::Offset(offset)));
+        (self.next, self.phase) = (at(Position::Offset(offset + 1)), Phase::Reading);
+        Verdict::Forward
+    }
+
+    fn on_ordinary_queue(&mut self) {
+        if !self.is_defined {
+            (self.phase, self.next) = (Phase::Queue, StreamPosition::default());
+            self.unconfirmed.clear();
         }
     }
 
     pub(super) fn on_confirmed(&mut self, message: &Message) {
-        if let Some(offset) = offset_of(message) {
-            self.unconfirmed.remove(&offset);
-            self.last_confirmed = self.last_confirmed.max(Some(offset));
-        }
+        let offset = offset_of(message).filter(|offset| self.unconfirmed.remove(offset).is_some());
+        self.last_confirmed = self.last_confirmed.max(offset);
     }
 
     /// Whether a later message is confirmed, which reading `message` again would duplicate.
     pub(super) fn is_overtaken(&self, message: &Message) -> bool {
-        offset_of(message) < self.last_confirmed
+        self.phase != Phase::Queue && offset_of(message) < self.last_confirmed
     }
 
     /// Makes the next subscription start at `message`. The shovel drops it and all later ones.
     pub(super) fn rewind_to(&mut self, message: &Message) {
-        if let Some(offset) = offset_of(message) {
-            self.unconfirmed.retain(|held| *held < offset);
-            self.next = Position::Offset(offset);
-        }
+        let dropped = offset_of(message).map(|offset| self.unconfirmed.split_off(&offset));
+        self.next = dropped.and_then(|held| held.into_values().next()).unwrap_or(self.next);
     }
 
     /// Makes the next subscription start at the first unconfirmed message.
-    pub(super) fn reset(&mut self) {
-        (self.next, self.last_confirmed) = (self.resume_position(), None);
-        self.unconfirmed.clear();
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_relative_start_is_replaced_by_a_time() {
-        let text = |text: &str| AMQPValue::LongString(text.into());
-        let cases = [
-            (Position::Initial, text("next"), text("next")),
-            (Position::Time(100), text("next"), AMQPValue::Timestamp(100)),
-            (Position::Time(100), text("1m"), AMQPValue::Timestamp(40)),
-            (Position::Time(100), text("first"), text("first")),
-            (Position::Time(100), AMQPValue::LongLongInt(3), AMQPValue::LongLongInt(3)),
-            (Position::Offset(7), text("first"), AMQPValue::LongLongInt(7)),
-        ];
-        for (position, start, expected) in cases {
-            let mut defined = FieldTable::default();
-            defined.insert(STREAM_OFFSET.into(), start);
-            let arguments = position.consumer_arguments(&defined);
-            assert_eq!(arguments.inner().get(STREAM_OFFSET), Some(&expected));
+    pub(super) fn on_source_failed(&mut self, error: &str) {
+        (self.next, self.phase) = (self.resume_position(), Phase::Reading);
+        (self.unconfirmed, self.last_confirmed, self.queue_id) = (BTreeMap::new(), None, None);
+        // Only a stream accepts an offset. RabbitMQ and Leveret refuse it with this text.
+        if error.contains("invalid arg 'x-stream-offset'") {
+            self.on_ordinary_queue();
         }
+    }
+
+    /// Returns a warning to log. Call after inputs and at [`Self::deadline`].
+    pub(super) fn poll(&mut self, now: Duration) -> Option<String> {
+        if let Phase::Verifying(deadline) = &mut self.phase {
+            deadline.take_if(|at| *at <= now);
+        }
+        let warning = self.warning.take_if(|_| self.warn_at <= now)?;
+        self.warn_at = now + WARNING_INTERVAL;
+        Some(warning)
+    }
+
+    pub(super) fn deadline(&self) -> Option<Duration> {
+        let verify_at = if let Phase::Verifying(deadline) = self.phase { deadline } else { None };
+        verify_at.into_iter().chain(self.warning.as_ref().map(|_| self.warn_at)).min()
+    }
+
+    /// A stream that is shorter than the position delivers nothing, and AMQP cannot query its end.
+    pub(super) fn hold_up_reason(&self) -> Option<&'static str> {
+        (self.phase == Phase::Verifying(None)).then_some(
+            "the source stream has delivered nothing at the saved offset; if it was declared \
+             again, delete the shovel and create it again",
+        )
     }
 }

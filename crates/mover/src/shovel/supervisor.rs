@@ -8,7 +8,9 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::shovels::{ShovelSpec, ShovelState, ShovelStatus, StoredShovel};
+use admin_api::shovels::{
+    ShovelSpec, ShovelState, ShovelStatus, StoredShovel, StreamPosition, lock_id,
+};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -29,9 +31,8 @@ use tokio::time::{sleep, timeout};
 use super::budget::{NodeBudget, ShovelBudget};
 use super::checkpoint::Checkpoint;
 use super::local::LocalContext;
-use super::ownership::{Action, Ownership, is_same_definition, lock_id};
+use super::ownership::{Action, Ownership, is_same_definition};
 use super::rewrite::Rewriter;
-use super::stream::Position;
 use super::task::{self, Exit, TaskContext};
 
 /// The pause after a metadata command has failed.
@@ -339,7 +340,7 @@ fn task_context(
     parameter: &Parameter,
     cluster_name: &str,
     status: watch::Sender<ShovelStatus>,
-    position: watch::Sender<Position>,
+    position: watch::Sender<StreamPosition>,
 ) -> Result<TaskContext, String> {
     let stored = StoredShovel::from_parameter(parameter).ok_or("unknown format; set it again")?;
     let spec = ShovelSpec::parse(&parameter.name, &stored.definition)?;

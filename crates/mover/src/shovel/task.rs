@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::shovels::{
-    EndpointUri, ShovelProgress, ShovelSpec, ShovelStatus, UnforwardableMessage,
+    EndpointUri, ShovelProgress, ShovelSpec, ShovelStatus, StreamPosition,
 };
 use model::message::Message;
 use tokio::sync::{mpsc, watch};
@@ -20,7 +20,7 @@ use super::link::{Action, Link};
 use super::local::{self, LocalContext};
 use super::remote::{self, ClientOptions};
 use super::rewrite::Rewriter;
-use super::stream::{self, Position, StreamCursor};
+use super::stream::StreamCursor;
 
 /// How long a stopping shovel waits for confirms, and then for its endpoints to close.
 const STOP_TIMEOUT: Duration = Duration::from_millis(1400);
@@ -40,7 +40,7 @@ pub(super) struct TaskContext {
     pub(super) budget: ShovelBudget,
     pub(super) status: watch::Sender<ShovelStatus>,
     /// Where a stream source resumes. Starts with the saved position.
-    pub(super) position: watch::Sender<Position>,
+    pub(super) position: watch::Sender<StreamPosition>,
 }
 
 /// Why a shovel has ended.
@@ -116,12 +116,9 @@ pub(super) async fn run(mut cx: TaskContext, stop: impl Future<Output = ()> + Se
     cx.budget.message_overhead += cx.rewriter.apply(&empty, 0).encoded_len() as u64;
     let (started_at, spec) = (Instant::now(), Arc::clone(&cx.spec));
     let now_secs = runtime::clock::system_time_ms() / 1000;
-    let cursor =
-        spec.source.is_stream().then(|| StreamCursor::new(*cx.position.borrow(), now_secs));
+    let cursor = StreamCursor::new(&spec.source, *cx.position.borrow(), now_secs);
     let mut driver = Driver {
         link: Link::new(&spec, cursor),
-        checks_for_stream: !spec.source.is_stream()
-            && spec.source.uris.iter().any(|uri| uri.remote.is_some()),
         cx,
         started_at,
         source: None,
@@ -167,9 +164,6 @@ async fn wait_until(deadline: Option<Instant>) {
 struct Driver {
     cx: TaskContext,
     link: Link<HeldMessage>,
-    /// Whether the source could be a stream although it is not defined as one, and no warning has
-    /// been logged. Only the type of a local queue is known.
-    checks_for_stream: bool,
     started_at: Instant,
     source: Option<Endpoint<SourceCommand, SourceEvent<HeldMessage>>>,
     destination: Option<Endpoint<Publish, DestinationEvent>>,
@@ -181,15 +175,20 @@ struct Driver {
 impl Driver {
     /// Passes the next events to the link, or returns at its deadline. Cancel safe.
     async fn wait_for_input(&mut self) {
-        let Self { link, source, destination, started_at, .. } = self;
+        let Self { cx, link, source, destination, started_at, .. } = self;
         let deadline = link.deadline().and_then(|deadline| started_at.checked_add(deadline));
         let deadline = deadline.into_iter().chain([Instant::now() + CONTENTION_INTERVAL]).min();
         tokio::select! {
             biased;
             result = next_events(destination) => match (result, started_at.elapsed()) {
                 (Ok(events), now) => {
+                    let is_deleted = is_queue_deleted(&cx.spec.destination.target, &events);
                     for event in events {
                         link.on_destination_event(now, event);
+                    }
+                    if is_deleted {
+                        *destination = None;
+                        link.on_destination_failed(now, "the queue was deleted");
                     }
                 }
                 (Err(error), now) => link.on_destination_failed(now, &error),
@@ -214,30 +213,15 @@ impl Driver {
                 (Action::OpenSource, ..) => self.open_source(),
                 (Action::OpenDestination, ..) => self.open_destination(),
                 (Action::CloseDestination, ..) => self.destination = None,
+                (Action::Warn(warning), ..) => {
+                    let status = self.cx.status.borrow();
+                    tracing::warn!(vhost = %status.vhost, shovel = %status.name, "{warning}");
+                }
                 (Action::Source(command), Some(source), _) => source.send(command),
-                (
-                    Action::Publish { number, message: HeldMessage { message, charge } },
-                    _,
-                    Some(destination),
-                ) => {
-                    if self.checks_for_stream && stream::offset_of(&message).is_some() {
-                        self.checks_for_stream = false;
-                        let status = self.cx.status.borrow();
-                        tracing::warn!(
-                            vhost = %status.vhost, shovel = %status.name,
-                            "shovel received a message with a stream offset; if its source is a \
-                             stream, set x-stream-offset in src-consumer-args to avoid gaps"
-                        );
-                    }
+                (Action::Publish { number, message }, _, Some(destination)) => {
+                    let HeldMessage { message, charge } = message;
                     let message = self.cx.rewriter.apply(&message, now_secs);
                     destination.send(Publish { number, message, charge });
-                }
-                (Action::SetAside(UnforwardableMessage { message, reason }), ..) => {
-                    let status = self.cx.status.borrow();
-                    tracing::warn!(
-                        vhost = %status.vhost, shovel = %status.name, description = message, reason,
-                        "shovel cannot forward a message; it stays in the source"
-                    );
                 }
                 (Action::Source(_) | Action::Publish { .. }, ..) => {}
             }
@@ -313,6 +297,14 @@ impl Driver {
             status.progress = progress;
         });
     }
+}
+
+/// Whether `events` show that a queue is missing which the destination declares when it reconnects.
+fn is_queue_deleted(target: &Target, events: &[DestinationEvent]) -> bool {
+    matches!(target, Target::Queue { queue, .. } if queue.arguments.is_some())
+        && events.iter().any(|event| {
+            matches!(event, DestinationEvent::Refused { refusal: PublishRefusal::Unroutable, .. })
+        })
 }
 
 /// Takes the alternatives in turn.

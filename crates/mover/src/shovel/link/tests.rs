@@ -1,9 +1,10 @@
 //! Tests of the shovel state machine. The routing key of a message is its delivery tag, and its
-//! stream offset is ten times that.
+//! stream offset.
 
 use serde_json::{Value, json};
 
 use super::*;
+use crate::shovel::stream::tests::new_cursor;
 
 #[derive(Debug, Clone)]
 struct Body(Message);
@@ -84,7 +85,7 @@ impl Fixture {
 
     fn deliver(&mut self, tags: impl IntoIterator<Item = u64>) {
         for tag in tags {
-            let headers = [b"\x0fx-stream-offsetl".as_slice(), &(10 * tag).to_be_bytes()].concat();
+            let headers = [b"\x0fx-stream-offsetl".as_slice(), &tag.to_be_bytes()].concat();
             let properties =
                 Properties { headers: Some(&headers), ..Properties::default() }.encode();
             let message = Body(Message::from_parts("", &tag.to_string(), &properties, b""));
@@ -177,13 +178,17 @@ fn queue_length_is_the_length_at_the_start() {
 }
 
 fn stream_fixture(delete_after: DeleteAfter) -> Fixture {
-    Fixture::with_cursor(delete_after, Some(StreamCursor::new(Position::Initial, 77)))
+    let arguments = serde_json::json!({"x-stream-offset": "next"});
+    let mut cursor = new_cursor("amqp://", &arguments, StreamPosition::default());
+    cursor.on_local_stream(1);
+    Fixture::with_cursor(delete_after, Some(cursor))
 }
 
 /// Fails the source, reconnects both ends and returns the subscription.
 fn reconnect(fixture: &mut Fixture) -> String {
     fixture.link.on_source_failed(fixture.now, "connection reset");
     fixture.poll_at_deadline();
+    fixture.source(SourceEvent::LocalStream { queue_id: 1 });
     fixture.source(SourceEvent::Opened { ready: 0 });
     fixture.destination(DestinationEvent::Opened);
     fixture.poll()
@@ -197,8 +202,8 @@ fn stream_resumes_at_the_first_unconfirmed_message() {
     fixture.poll();
     fixture.confirm(1);
     fixture.confirm(3);
-    assert_eq!(fixture.link.progress().source_offset, Some(20));
-    assert_eq!(reconnect(&mut fixture), "Subscribe(Offset(20))");
+    assert_eq!(fixture.link.progress().source_offset, Some(2));
+    assert_eq!(reconnect(&mut fixture), "Subscribe(Offset(2))");
 }
 
 #[test]
@@ -215,8 +220,8 @@ fn paused_stream_neither_skips_nor_repeats_messages() {
     fixture.deliver([6]);
     fixture.source(SourceEvent::Paused);
     fixture.confirm(6);
-    assert_eq!(fixture.poll(), "Ack(1) Subscribe(Offset(40)) 7:2");
-    assert_eq!(fixture.link.resume_position(), Position::Offset(20));
+    assert_eq!(fixture.poll(), "Ack(1) Subscribe(Offset(4)) 7:2");
+    assert_eq!(fixture.link.resume_position().start, Position::Offset(2));
 }
 
 #[test]
@@ -226,7 +231,23 @@ fn messages_beyond_the_limit_do_not_advance_a_stream() {
     assert_eq!(fixture.poll(), "1:1");
     fixture.confirm(1);
     assert!(fixture.link.is_finished());
-    assert_eq!(fixture.link.resume_position(), Position::Offset(11));
+    assert_eq!(fixture.link.resume_position().start, Position::Offset(2));
+}
+
+#[test]
+fn gap_in_a_remote_stream_is_checked_without_repeating_a_message() {
+    let arguments = serde_json::json!({"x-stream-offset": "first"});
+    let cursor = new_cursor("amqp://remote", &arguments, StreamPosition::default());
+    let mut fixture = Fixture::with_cursor(DeleteAfter::Never, Some(cursor));
+    fixture.deliver([1, 3, 4]);
+    assert_eq!(fixture.poll(), "Pause { keep: [1] } 1:1");
+    fixture.source(SourceEvent::Paused);
+    assert_eq!(fixture.poll(), "Subscribe(Offset(1))");
+    assert_eq!(fixture.poll_at_deadline(), "");
+    assert!(fixture.link.progress().reason.is_some_and(|reason| reason.contains("saved offset")));
+    fixture.deliver([1, 3, 4]);
+    assert_eq!(fixture.poll(), "Ack(1) 2:3 3:4");
+    assert_eq!((fixture.link.progress().reason, fixture.link.progress().skipped), (None, 0));
 }
 
 #[test]

@@ -55,6 +55,7 @@ pub(in crate::shovel) async fn run_source(
         budget,
         memory: MemoryRequest::default(),
         channels,
+        stream: None,
         active: None,
         suspended: None,
         buffered: VecDeque::new(),
@@ -65,7 +66,7 @@ pub(in crate::shovel) async fn run_source(
         last_tag: 0,
     };
     source.check_access()?;
-    source.check_queue_type(&uri.vhost)?;
+    source.identify_stream(&uri.vhost)?;
     source.channels.emit(SourceEvent::Opened { ready });
     source.serve().await?;
     source.release();
@@ -104,6 +105,8 @@ struct Source<'a> {
     budget: &'a ShovelBudget,
     memory: MemoryRequest,
     channels: SourceChannels,
+    /// The ID that the queue had when the source opened, if it is a stream.
+    stream: Option<QueueId>,
     active: Option<Subscription>,
     /// A consumer that takes no messages, and keeps an auto-delete queue alive during a pause.
     suspended: Option<Subscription>,
@@ -178,20 +181,22 @@ impl Source<'_> {
         }
     }
 
-    /// Refuses to read a stream as a queue, which would skip messages instead of requeuing them.
-    fn check_queue_type(&self, vhost: &str) -> EndpointResult {
+    /// Reports the ID of a stream, and refuses one whose start is not defined.
+    fn identify_stream(&mut self, vhost: &str) -> EndpointResult {
         let (state, name) = (self.cx.gateway.router.state(), &self.queue_name);
         let Some(queue) = state.queue(vhost, name) else { return Ok(()) };
-        match (queue.kind.capabilities().destructive_reads, self.spec.is_stream()) {
-            (false, false) => Err(format!(
+        if queue.kind.capabilities().destructive_reads {
+            return Ok(());
+        }
+        if !self.spec.is_stream() {
+            return Err(format!(
                 "queue '{name}' is a stream; set x-stream-offset in src-consumer-args, for example \
                  to \"first\" or \"next\""
-            )),
-            (true, true) => Err(format!(
-                "queue '{name}' is not a stream; remove x-stream-offset from src-consumer-args"
-            )),
-            _ => Ok(()),
+            ));
         }
+        self.stream = Some(queue.id);
+        self.channels.emit(SourceEvent::LocalStream { queue_id: queue.id.0 });
+        Ok(())
     }
 
     async fn subscribe(&mut self, start: Position, prefetch: u16) -> EndpointResult {
@@ -220,6 +225,9 @@ impl Source<'_> {
             return Err(format!("unexpected reply to basic.consume on '{}'", self.queue_name));
         };
         self.active = Some((consumer, queue));
+        if self.stream.is_some_and(|stream| stream != queue) {
+            return Err(format!("stream '{}' was declared again", self.queue_name));
+        }
         if let Some(suspended) = self.suspended {
             self.cancel(suspended).await?;
             self.suspended = None;

@@ -1,12 +1,12 @@
 //! Tests of shovel ownership against the metadata state machine.
 
+use admin_api::shovels::{Position, StoredShovel, StreamPosition};
 use metadata::command::{Command, PutNode};
 use metadata::objects::node::NodeRole;
 use metadata::objects::vhost::Vhost;
 
 use super::*;
 use crate::shovel::checkpoint::Checkpoint;
-use crate::shovel::stream::Position;
 
 struct TestNode {
     ownership: Ownership,
@@ -288,51 +288,45 @@ fn shovel_lock_is_renewed_once_within_its_lease() {
 
 /// Defines the stream shovel `s`, and returns its checkpoint once it runs.
 fn define_stream_shovel(cluster: &mut TestCluster, revision: u64) -> Checkpoint {
-    let definition = serde_json::Value::Null;
-    let stored = StoredShovel { definition, owner: None, revision: Some(revision) };
-    let parameter = stored.into_parameter("/", "s");
-    cluster.apply(Command::PutParameter(parameter.clone()));
+    let stored = StoredShovel::new(serde_json::Value::Null, None, None, revision);
+    let parameter = Arc::new(stored.into_parameter("/", "s"));
+    cluster.apply(Command::PutParameter(Parameter::clone(&parameter)));
     cluster.settle();
     cluster.end_stopping_tasks();
     assert_eq!(cluster.task_counts().iter().sum::<usize>(), 1);
     Checkpoint::new(&cluster.state, &parameter)
 }
 
-/// Tries to save `position`, and returns the saved one.
-fn save(cluster: &mut TestCluster, checkpoint: &Checkpoint, position: Position) -> Position {
-    for _ in 0..2 {
-        if let Some(command) = checkpoint.next_command(&cluster.state, position) {
-            cluster.apply(Command::Coordinate(command));
-        }
-    }
-    checkpoint.load(&cluster.state)
+/// Tries to save `offset`, and returns the saved one.
+fn save(cluster: &mut TestCluster, checkpoint: &Checkpoint, offset: u64) -> Option<u64> {
+    let position = StreamPosition { start: Position::Offset(offset), ..StreamPosition::default() };
+    cluster.apply(Command::Coordinate(checkpoint.command(&cluster.state, position).unwrap()));
+    checkpoint.load(&cluster.state).start.offset()
 }
 
 #[test]
 fn checkpoint_survives_a_takeover_and_fences_the_former_owner() {
     let mut cluster = TestCluster::new(1, 0);
     let former = define_stream_shovel(&mut cluster, 1);
-    for position in [Position::Time(9), Position::Offset(0), Position::Offset(5)] {
-        assert_eq!(save(&mut cluster, &former, position), position);
-    }
+    assert_eq!(save(&mut cluster, &former, 5), Some(5));
     cluster.add_node(NodeRole::Full);
     cluster.nodes[0].is_stopping = true;
     let current = define_stream_shovel(&mut cluster, 1);
     assert_eq!(cluster.task_counts(), [0, 1]);
-    assert_eq!(save(&mut cluster, &former, Position::Offset(6)), Position::Offset(5));
-    assert_eq!(save(&mut cluster, &current, Position::Offset(7)), Position::Offset(7));
+    assert_eq!(save(&mut cluster, &former, 6), Some(5));
+    assert_eq!(save(&mut cluster, &current, 7), Some(7));
 }
 
 #[test]
-fn checkpoint_is_removed_when_the_shovel_is_redefined_or_deleted() {
+fn checkpoint_belongs_to_one_revision_and_is_deleted_with_the_shovel() {
     let mut cluster = TestCluster::new(1, 0);
     for revision in [1, 2] {
         let checkpoint = define_stream_shovel(&mut cluster, revision);
-        assert_eq!(checkpoint.load(&cluster.state), Position::Initial);
-        assert_eq!(save(&mut cluster, &checkpoint, Position::Offset(5)), Position::Offset(5));
+        assert_eq!(checkpoint.command(&cluster.state, StreamPosition::default()), None);
+        assert_eq!(save(&mut cluster, &checkpoint, 5), Some(5));
     }
     cluster.apply(Command::DeleteVhost { name: "/".into() });
     cluster.settle();
     cluster.end_stopping_tasks();
-    assert_eq!(cluster.state.registers().count(), 0);
+    assert!(cluster.state.lock(&lock_id("/", "s")).is_none());
 }
