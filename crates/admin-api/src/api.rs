@@ -70,7 +70,15 @@ pub trait AdminApi: Send + Sync + 'static {
         user: &str,
     ) -> impl Future<Output = Result<bool, Refusal>> + Send;
 
-    /// Like [`AdminApi::submit`], with the same checks, but applies the command only to `state`.
+    /// Like [`AdminApi::submit`], for an import or restore, which may use twice the memory that
+    /// declared objects are otherwise limited to.
+    fn submit_imported(
+        &self,
+        command: Command,
+        user: &str,
+    ) -> impl Future<Output = Result<bool, Refusal>> + Send;
+
+    /// Like [`AdminApi::submit_imported`], but applies the command only to `state`.
     fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal>;
 
     /// Verifies credentials as for an AMQP login from `peer` (`None` if unknown). Failures are

@@ -9,6 +9,7 @@
 //!
 //! Integers are little-endian.
 
+use amqp_codec::properties::Properties;
 use bytes::{Buf as _, BufMut as _, Bytes};
 use model::DecodeError;
 use model::id::{QueueId, Seq};
@@ -186,6 +187,17 @@ impl Page {
                 body_bytes,
                 message: Message::decode(bytes.split_to(length))?,
             });
+        }
+        Ok(page)
+    }
+
+    /// Like [`Page::decode`], for a page of a backup. Also fails if a message has malformed
+    /// properties.
+    pub fn decode_checked(bytes: Bytes) -> Result<Self, String> {
+        let page = Self::decode(bytes).map_err(|error| error.to_string())?;
+        for entry in &page.messages {
+            Properties::parse(entry.message.properties())
+                .map_err(|error| format!("message {}: {error}", entry.seq.0))?;
         }
         Ok(page)
     }

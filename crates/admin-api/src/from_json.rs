@@ -2,10 +2,8 @@
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable, LongString, ShortString};
 use amqp_codec::properties::Properties;
+use amqp_codec::table::MAX_DEPTH;
 use serde_json::{Map, Value};
-
-/// Maximum nesting depth of a table from a client.
-const MAX_DEPTH: usize = 32;
 
 /// Converts the field `key` to a string. Numbers and booleans are accepted.
 pub fn string(key: &str, value: &Value) -> Result<String, String> {
@@ -55,7 +53,7 @@ fn table_from_json(object: &Map<String, Value>, depth: usize) -> Result<FieldTab
 }
 
 fn value_from_json(json: &Value, depth: usize) -> Result<AMQPValue, String> {
-    if depth > MAX_DEPTH {
+    if depth >= MAX_DEPTH && (json.is_array() || json.is_object()) {
         return Err("arguments are nested too deeply".to_owned());
     }
     Ok(match json {

@@ -20,7 +20,7 @@ pub struct StreamStats {
     pub max_lag: u64,
 }
 
-/// An operation on the tracked offsets of a stream. Repeating it is harmless.
+/// An operation on the offsets of a stream. Repeating it is harmless.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OffsetCommand {
     List,
@@ -32,6 +32,12 @@ pub enum OffsetCommand {
     Delete {
         name: String,
     },
+    /// Reads the offset that the next message will get.
+    NextOffset,
+    /// Continues a restored stream about a billion offsets after `next_offset`.
+    SkipLost {
+        next_offset: u64,
+    },
 }
 
 /// The result of an [`OffsetCommand`].
@@ -39,12 +45,13 @@ pub enum OffsetCommand {
 pub enum OffsetReply {
     /// Sorted by name.
     Listed(Vec<TrackedOffset>),
-    /// The name was set or deleted.
+    /// The name was set or deleted, or the offsets were skipped.
     Changed,
     /// The name to delete is not tracked.
     NotFound,
     /// The stream already tracks the maximum number of names.
     LimitReached,
+    NextOffset(u64),
 }
 
 /// The position of a named consumer.

@@ -171,6 +171,13 @@ impl admin_api::AdminApi for AdminBackend {
         created
     }
 
+    async fn submit_imported(&self, command: Command, by: &str) -> Result<bool, Refusal> {
+        let entry = audit::Entry::begin(&self.state(), &command, by);
+        let result = self.node.metadata_store.submit_imported(command).await;
+        entry.finish(result.as_ref().err());
+        result.map(|outcome| outcome.created)
+    }
+
     fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal> {
         self.node.metadata_store.dry_run(state, command).map(|outcome| outcome.created)
     }

@@ -54,7 +54,7 @@ impl DefinitionFiles {
             let fields: serde_json::Map<String, Value> =
                 serde_json::from_slice(json).map_err(|error| describe(&path, error))?;
             let body = JsonBody::from(fields);
-            let plan = plan_import(&State::new(), &body, None, INTERNAL_USER);
+            let plan = plan_import(&State::new(), &body, None, INTERNAL_USER, false);
             plan.map_err(|error| describe(&path, error.reason))?;
             files.push((path, body));
         }
@@ -104,7 +104,9 @@ impl DefinitionFiles {
 async fn import_file(node: &Node, backend: &AdminBackend, body: &JsonBody) -> ApiResult<Skipped> {
     // A restarted node may be behind, and the plan copies omitted fields from the state.
     node.metadata_store.submit(Command::barrier()).await?;
-    plan_import(&backend.state(), body, None, INTERNAL_USER)?.apply(backend, INTERNAL_USER).await
+    plan_import(&backend.state(), body, None, INTERNAL_USER, false)?
+        .apply(backend, INTERNAL_USER)
+        .await
 }
 
 async fn wait_for_peers(node: &Node) {

@@ -245,7 +245,22 @@ impl MetadataStore {
     /// Returns the state machine's refusal, in which case nothing has changed. Also fails if no
     /// majority is reachable; a command that was already sent may then still be applied.
     pub async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
-        let (outcome, lsn) = self.submit_unsynced(command).await?;
+        self.submit_within(command, self.local_node.capacity).await
+    }
+
+    /// Like [`MetadataStore::submit`], for a command of an import or restore.
+    pub async fn submit_imported(&self, command: Command) -> Result<Outcome, Refusal> {
+        self.submit_within(command, self.import_capacity()).await
+    }
+
+    /// Accepted objects can exceed the capacity, by the last of them and by the share that each
+    /// vhost is guaranteed. They must fit again in any order.
+    fn import_capacity(&self) -> usize {
+        self.local_node.capacity.saturating_mul(2)
+    }
+
+    async fn submit_within(&self, command: Command, capacity: usize) -> Result<Outcome, Refusal> {
+        let (outcome, lsn) = self.propose(command, capacity).await?;
         if let Some(lsn) = lsn {
             self.wait_durable(lsn).await;
         }
@@ -263,7 +278,15 @@ impl MetadataStore {
         &self,
         command: Command,
     ) -> Result<(Outcome, Option<Lsn>), Refusal> {
-        let (command, encoded) = self.prepare(&self.state(), command)?;
+        self.propose(command, self.local_node.capacity).await
+    }
+
+    async fn propose(
+        &self,
+        command: Command,
+        capacity: usize,
+    ) -> Result<(Outcome, Option<Lsn>), Refusal> {
+        let (command, encoded) = self.prepare(&self.state(), command, capacity)?;
         self.local_node.allowance.charge(&self.state(), &command)?;
         let was_durable = needs_sync(&self.state(), &command);
         let outcome = self.local_node.proposer.submit(encoded, must_apply(&command)).await?;
@@ -279,14 +302,20 @@ impl MetadataStore {
         Ok((outcome, (is_durable && lsn > *self.durable.borrow()).then_some(lsn)))
     }
 
-    /// Applies a command to a copy of the state, with the checks of [`MetadataStore::submit`].
+    /// Applies a command to a copy of the state, with the checks of
+    /// [`MetadataStore::submit_imported`].
     pub fn dry_run(&self, state: &mut State, command: Command) -> Result<Outcome, Refusal> {
-        let (command, _) = self.prepare(state, command)?;
+        let (command, _) = self.prepare(state, command, self.import_capacity())?;
         state.apply(command)
     }
 
     /// Completes, checks and encodes a command before it is proposed.
-    fn prepare(&self, state: &State, mut command: Command) -> Result<(Command, Bytes), Refusal> {
+    fn prepare(
+        &self,
+        state: &State,
+        mut command: Command,
+        capacity: usize,
+    ) -> Result<(Command, Bytes), Refusal> {
         if let Command::PutVhost(vhost) = &mut command
             && state.vhost(&vhost.name).is_none()
         {
@@ -298,7 +327,7 @@ impl MetadataStore {
         }
         self.assign_placement(state, &mut command);
         let encoded = command.encode_checked()?;
-        state.check_capacity(&command, self.local_node.capacity)?;
+        state.check_capacity(&command, capacity)?;
         Ok((command, encoded))
     }
 

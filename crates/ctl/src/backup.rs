@@ -7,13 +7,17 @@ mod plan;
 mod restore;
 mod shovels;
 #[cfg(test)]
+#[path = "../../../tests/strategies/definitions.rs"]
+mod strategies;
+#[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::fs::File;
-use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use admin_api::browse::{BrowsedMessage, Page, RESTORE_PARAMETER, SeqRange};
+use metadata::object_name::ObjectName;
 use metadata::objects::queue::Queue;
 use metadata::state::State;
 use metadata::store::dump;
@@ -21,9 +25,9 @@ use serde_json::json;
 use ureq::http::Method;
 
 use self::file::{Kind, Writer};
-use crate::cli::{BackupCommand, Command};
+use crate::cli::{BackupCommand, BackupOptions, Command};
 use crate::client::{Response, error_for_status};
-use crate::exit::{CommandError, Result};
+use crate::exit::{CommandError, Exit, Result};
 use crate::run::CommandContext;
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
@@ -32,21 +36,15 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Runs the command and returns `true` if it belongs to this module.
 pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
     match &cx.arguments.command {
-        Command::Backup(BackupCommand::Backup { path }) => back_up(cx, path)?,
-        Command::Backup(BackupCommand::Restore {
-            path,
-            verify_only,
-            restart,
-            accept_message_loss,
-        }) => {
-            restore::run(cx, path, *verify_only, *restart, *accept_message_loss)?;
-        }
+        Command::Backup(BackupCommand::Backup(options)) => back_up(cx, options)?,
+        Command::Backup(BackupCommand::Restore(options)) => restore::run(cx, options)?,
         _ => return Ok(false),
     }
     Ok(true)
 }
 
-fn back_up(cx: &mut CommandContext<'_>, path: &Path) -> Result<()> {
+fn back_up(cx: &mut CommandContext<'_>, options: &BackupOptions) -> Result<()> {
+    let path = &options.path;
     if path.exists() {
         return Err(CommandError::data(format!("{} exists; choose another path", path.display())));
     }
@@ -68,29 +66,43 @@ fn back_up(cx: &mut CommandContext<'_>, path: &Path) -> Result<()> {
     // A message that is dead-lettered during the backup is found if its target is read later.
     let queues = dead_letter::sort_queues(&state);
     let mut progress = Progress::new("Backing up", queues.len());
+    let mut unmatched: BTreeSet<&String> = options.skip.iter().collect();
+    let mut unavailable_placements = BTreeSet::new();
     for queue in queues {
         progress.begin_queue();
         writer.write(Kind::Queue, &queue.id.0.to_le_bytes()).map_err(io_error)?;
-        let read_error = |error: CommandError| {
-            let (queue, reason) = (describe(queue), error.reason);
-            let reason = format!("failed to read {queue}: {reason}. No backup was written");
-            CommandError::new(error.exit, reason)
-        };
-        // Read before the messages, so that no offset is ahead of the last message in the backup.
-        let offsets = fetch_offsets(cx, queue).map_err(read_error)?;
-        let mut next = Some(SeqRange::ALL);
-        while let Some(range) = next {
-            let mut page = fetch_page(cx, queue, range).map_err(read_error)?;
-            next = page.next.take();
-            page.messages.retain(|entry| entry.durable);
-            if !page.messages.is_empty() {
-                writer.write(Kind::Page, &page.encode()).map_err(io_error)?;
+        let names = [describe(queue), ObjectName::new("vhost", &queue.vhost, None).to_string()];
+        let reason = if names.iter().any(|name| options.skip.contains(name)) {
+            unmatched.retain(|name| !names.contains(*name));
+            String::new()
+        } else {
+            // Waiting again for each queue of a node that is down could take hours.
+            let home = queue.kind.capabilities().home_node.then_some(queue.home);
+            let nodes: BTreeSet<u64> = queue.nodes().chain(home).map(|node| node.0).collect();
+            let placement = (queue.journal.clone(), nodes);
+            let may_wait = !unavailable_placements.contains(&placement);
+            let mut write = |kind, payload: &[u8]| writer.write(kind, payload).map_err(io_error);
+            let Err(error) = copy_queue(cx, queue, may_wait, &mut progress, &mut write) else {
+                continue;
+            };
+            let is_unavailable = matches!(error.exit, Exit::Unavailable | Exit::Timeout);
+            // If the node that answers has failed, every remaining queue would be skipped.
+            if !(options.skip_unavailable && is_unavailable && cx.client.get("whoami").is_ok()) {
+                let (queue, reason) = (&names[0], error.reason);
+                let reason = format!(
+                    "failed to back up {queue}: {reason}. No backup was written; to leave the \
+                     queue out, use --skip or --skip-unavailable"
+                );
+                return Err(CommandError::new(error.exit, reason));
             }
-            progress.add(cx, queue, &page)?;
-        }
-        if let Some(offsets) = offsets {
-            writer.write(Kind::Offsets, &offsets).map_err(io_error)?;
-        }
+            unavailable_placements.insert(placement);
+            error.reason
+        };
+        writer.write(Kind::Skipped, reason.as_bytes()).map_err(io_error)?;
+        progress.skip(queue, &reason);
+    }
+    for name in unmatched {
+        eprintln!("Warning: --skip \"{name}\" matches no durable queue");
     }
     let checksum = writer.finish().map_err(io_error)?;
     partial.as_file().sync_all().map_err(io_error)?;
@@ -99,32 +111,62 @@ fn back_up(cx: &mut CommandContext<'_>, path: &Path) -> Result<()> {
     progress.print_summary(cx, checksum)
 }
 
+/// Passes the frames with the content of a queue to `write`.
+fn copy_queue(
+    cx: &mut CommandContext<'_>,
+    queue: &Queue,
+    may_wait: bool,
+    progress: &mut Progress,
+    write: &mut dyn FnMut(Kind, &[u8]) -> Result<()>,
+) -> Result<()> {
+    let fetch = |cx: &CommandContext<'_>, suffix: &str| {
+        let path = format!("backup/queues/{}{suffix}", queue.id.0);
+        request(cx, &Method::GET, &path, &[], &|| Ok(may_wait))
+    };
+    if !queue.kind.capabilities().destructive_reads {
+        // Read before the messages, so that no offset is ahead of the last message in the backup.
+        if let Some(offsets) = fetch(cx, "/offsets")? {
+            write(Kind::Offsets, &offsets)?;
+        }
+        if let Some(next_offset) = fetch(cx, "/next-offset")? {
+            write(Kind::Time, now_ms().to_string().as_bytes())?;
+            write(Kind::NextOffset, &next_offset)?;
+        }
+    }
+    let mut next = Some(SeqRange::ALL);
+    while let Some(SeqRange { first, last }) = next {
+        let Some(bytes) = fetch(cx, &format!("?first={first}&last={last}"))? else {
+            eprintln!("Warning: {} was deleted during the backup", describe(queue));
+            break;
+        };
+        let mut page = decode_page(bytes)?;
+        next = page.next.take();
+        page.messages.retain(|entry| entry.durable);
+        if !page.messages.is_empty() {
+            if queue.delayed_exchange.is_some() {
+                write(Kind::Time, now_ms().to_string().as_bytes())?;
+            }
+            write(Kind::Page, &page.encode())?;
+        }
+        progress.add(cx, queue, &page)?;
+    }
+    Ok(())
+}
+
+fn now_ms() -> u64 {
+    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
+}
+
 /// Returns the current metadata, both encoded and decoded.
 fn fetch_definitions(cx: &CommandContext<'_>) -> Result<(Vec<u8>, State)> {
     let snapshot =
-        request(cx, &Method::GET, "backup/definitions", &[], &|| Ok(()))?.unwrap_or_default();
+        request(cx, &Method::GET, "backup/definitions", &[], &|| Ok(true))?.unwrap_or_default();
     let state = dump::read(&snapshot).map_err(|error| CommandError::data(error.reason))?;
     if !state.is_bootstrapped() {
         return Err(CommandError::data("the node returned no definitions"));
     }
     Ok((snapshot, state))
-}
-
-fn fetch_page(cx: &CommandContext<'_>, queue: &Queue, range: SeqRange) -> Result<Page> {
-    let path = format!("backup/queues/{}?first={}&last={}", queue.id.0, range.first, range.last);
-    let Some(bytes) = request(cx, &Method::GET, &path, &[], &|| Ok(()))? else {
-        eprintln!("Warning: {} was deleted during the backup", describe(queue));
-        return Ok(Page::default());
-    };
-    decode_page(bytes)
-}
-
-/// Returns the encoded offsets, or `None` if the queue is not a stream or was deleted.
-fn fetch_offsets(cx: &CommandContext<'_>, queue: &Queue) -> Result<Option<Vec<u8>>> {
-    if queue.kind.capabilities().destructive_reads {
-        return Ok(None);
-    }
-    request(cx, &Method::GET, &format!("backup/queues/{}/offsets", queue.id.0), &[], &|| Ok(()))
 }
 
 fn decode_page(bytes: Vec<u8>) -> Result<Page> {
@@ -133,12 +175,13 @@ fn decode_page(bytes: Vec<u8>) -> Result<Page> {
 
 /// Returns the response body, or `None` if the queue does not exist. For up to `--timeout` seconds,
 /// repeats requests that had no effect: failed reads, and those that the node refused with 503.
+/// `before_retry` returns whether to repeat the request.
 fn request(
     cx: &CommandContext<'_>,
     method: &Method,
     path: &str,
     body: &[u8],
-    before_retry: &dyn Fn() -> Result<()>,
+    before_retry: &dyn Fn() -> Result<bool>,
 ) -> Result<Option<Vec<u8>>> {
     let started_at = Instant::now();
     loop {
@@ -151,16 +194,16 @@ fn request(
             Ok(response) => response.body["error"] == "service_unavailable",
             Err(_) => method.is_safe(),
         };
-        if !may_retry || started_at.elapsed() >= cx.arguments.request_timeout() {
+        if !may_retry || started_at.elapsed() >= cx.arguments.request_timeout() || !before_retry()?
+        {
             response.and_then(error_for_status)?;
         }
         std::thread::sleep(RETRY_DELAY);
-        before_retry()?;
     }
 }
 
 fn describe(queue: &Queue) -> String {
-    format!("queue '{}' in vhost '{}'", queue.name, queue.vhost)
+    ObjectName::new("queue", &queue.name, Some(&queue.vhost)).to_string()
 }
 
 /// A number of messages and their total body size.
@@ -185,17 +228,36 @@ struct Progress {
     queue_count: usize,
     current_queue: usize,
     totals: Totals,
+    /// The queues whose messages the backup has left out, and how many of them were unavailable.
+    skipped: usize,
+    unavailable: usize,
     report_at: Instant,
 }
 
 impl Progress {
     fn new(action: &'static str, queue_count: usize) -> Self {
         let (totals, report_at) = (Totals::default(), Instant::now());
-        Self { action, queue_count, current_queue: 0, totals, report_at }
+        Self {
+            action,
+            queue_count,
+            current_queue: 0,
+            totals,
+            skipped: 0,
+            unavailable: 0,
+            report_at,
+        }
     }
 
     fn begin_queue(&mut self) {
         self.current_queue += 1;
+    }
+
+    /// Reports a [`Kind::Skipped`] frame.
+    fn skip(&mut self, queue: &Queue, error: &str) {
+        self.skipped += 1;
+        self.unavailable += usize::from(!error.is_empty());
+        let reason = if error.is_empty() { "it was named in --skip" } else { error };
+        eprintln!("Warning: the backup lacks messages of {}: {reason}", describe(queue));
     }
 
     fn add(&mut self, cx: &mut CommandContext<'_>, queue: &Queue, page: &Page) -> Result<()> {
@@ -213,12 +275,23 @@ impl Progress {
         ))
     }
 
+    /// Fails with [`Exit::Incomplete`] afterwards if a queue was unavailable.
     fn print_summary(&self, cx: &mut CommandContext<'_>, checksum: u32) -> Result<()> {
         cx.print_pairs(&[
             ("queues", json!(self.queue_count)),
+            ("skipped_queues", json!(self.skipped)),
             ("messages", json!(self.totals.messages)),
             ("message_bytes", json!(self.totals.bytes)),
             ("checksum", json!(format!("{checksum:08x}"))),
-        ])
+        ])?;
+        if self.unavailable == 0 {
+            return Ok(());
+        }
+        let reason = format!(
+            "the command has finished, but the backup lacks messages of the queues named above, \
+             {} of which were unavailable",
+            self.unavailable
+        );
+        Err(CommandError::new(Exit::Incomplete, reason))
     }
 }

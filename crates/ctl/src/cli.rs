@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use clap::{Arg, Args, Parser, Subcommand, ValueEnum};
 
-pub use self::backup::BackupCommand;
+pub use self::backup::{BackupCommand, BackupOptions, RestoreOptions};
 pub use self::checks::CheckCommand;
 pub use self::config::ConfigCommand;
 pub use self::connections::ConnectionCommand;

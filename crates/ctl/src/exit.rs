@@ -10,6 +10,8 @@ pub type Result<T, E = CommandError> = std::result::Result<T, E>;
 pub enum Exit {
     /// 0: the command succeeded.
     Success,
+    /// 3: the command finished, but the backup lacks messages of queues that were unavailable.
+    Incomplete,
     /// 64: invalid command line.
     Usage,
     /// 65: the node refused the request, or stored data is corrupt.
@@ -30,6 +32,7 @@ impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
         Self::from(match exit {
             Exit::Success => 0,
+            Exit::Incomplete => 3,
             Exit::Usage => 64,
             Exit::Data => 65,
             Exit::NoUser => 67,

@@ -194,7 +194,7 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
                 std::fs::write(file, format!("{definitions:#}\n"))?;
             }
         }
-        Command::Backup(BackupCommand::ImportDefinitions { file, dry_run }) => {
+        Command::Backup(BackupCommand::ImportDefinitions { file, dry_run, skip_invalid }) => {
             let mut text = String::new();
             if is_stdio(file) {
                 std::io::stdin().read_to_string(&mut text)?;
@@ -202,14 +202,16 @@ pub(crate) fn execute(cx: &mut CommandContext<'_>) -> Result<bool> {
                 text = std::fs::read_to_string(file)?;
             }
             let body = Value::Object(parse_object(&text)?);
+            let path = if *skip_invalid { "definitions?skip_invalid=true" } else { "definitions" };
             if *dry_run {
-                return print_import_dry_run(cx, &body).map(|()| true);
+                return print_import_dry_run(cx, path, &body).map(|()| true);
             }
-            let response = cx.client.send(Method::POST, "definitions", Some(&body), &[])?;
+            let response = cx.client.send(Method::POST, path, Some(&body), &[])?;
             for skipped in elements(&error_for_status(response)?.body["skipped"]) {
                 let text = |key: &str| format_cell(&skipped[key]);
                 let (object, vhost, reason) = (text("object"), text("vhost"), text("reason"));
-                writeln!(cx.out, "skipped {object} in vhost '{vhost}': {reason}")?;
+                let place = if vhost.is_empty() { vhost } else { format!(" in vhost '{vhost}'") };
+                writeln!(cx.out, "skipped {object}{place}: {reason}")?;
             }
         }
         _ => return Ok(false),
@@ -237,8 +239,13 @@ fn update_vhost(client: &Client, name: &str, body: &Value) -> Result<()> {
     client.put(&path, body)
 }
 
-fn print_import_dry_run(cx: &mut CommandContext<'_>, definitions: &Value) -> Result<()> {
-    let response = cx.client.send(Method::POST, "dry-run/definitions", Some(definitions), &[])?;
+fn print_import_dry_run(
+    cx: &mut CommandContext<'_>,
+    path: &str,
+    definitions: &Value,
+) -> Result<()> {
+    let response =
+        cx.client.send(Method::POST, &format!("dry-run/{path}"), Some(definitions), &[])?;
     let report = error_for_status(response)?.body;
     let columns = ["result", "vhost", "object", "changed_fields", "reason"];
     cx.print_columns(elements(&report["objects"]), &columns)?;

@@ -17,6 +17,7 @@ pub mod objects;
 
 pub mod command;
 pub mod coordination;
+pub mod object_name;
 pub mod outcome;
 pub mod refusal;
 

@@ -9,12 +9,13 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use bytes::Bytes;
 use serde_json::Value;
 
+use crate::arguments;
 use crate::checks::policy;
 use crate::command::{Command, JournalChange};
 use crate::objects::binding::Binding;
 use crate::objects::exchange::Exchange;
 use crate::objects::parameter::Parameter;
-use crate::objects::queue::Queue;
+use crate::objects::queue::{Queue, QueueKind};
 use crate::refusal::{Refusal, Result};
 use crate::state::{CompiledPolicy, State};
 use crate::state_machine::users;
@@ -78,9 +79,16 @@ impl Command {
     /// Checks the size and depth of names and values.
     pub(crate) fn check_limits(&self) -> Result {
         match self {
-            Self::DeclareExchange(declare) => check_arguments(&declare.arguments),
-            Self::DeclareQueue(declare) => check_arguments(&declare.arguments),
-            Self::Bind(binding) | Self::Unbind(binding) => check_arguments(&binding.arguments),
+            Self::DeclareExchange(declare) => check_arguments(&declare.arguments, 0),
+            Self::DeclareQueue(declare) => {
+                // The type is added to accepted arguments, which an import or restore declares again.
+                let key = "x-queue-type";
+                let kind = arguments::string(&declare.arguments, key)
+                    .filter(|name| QueueKind::parse(name).is_some());
+                let added = kind.map_or(0, |name| 2 * VALUE_BYTES + key.len() + name.len());
+                check_arguments(&declare.arguments, added)
+            }
+            Self::Bind(binding) | Self::Unbind(binding) => check_arguments(&binding.arguments, 0),
             Self::PutVhost(vhost) => check_name(&vhost.name),
             Self::PutUser(user) => check_name(&user.name),
             Self::PutTopicPermission(put) => check_name(&put.exchange),
@@ -193,9 +201,9 @@ pub fn check_session_table(label: &str, table: &FieldTable) -> Result {
     table_size(table).check(label, MAX_SESSION_TABLE_BYTES).map_err(Refusal::precondition)
 }
 
-fn check_arguments(arguments: &FieldTable) -> Result {
+fn check_arguments(arguments: &FieldTable, exempt_bytes: usize) -> Result {
     table_size(arguments)
-        .check("the argument table", MAX_VALUE_BYTES)
+        .check("the argument table", MAX_VALUE_BYTES + exempt_bytes)
         .map_err(Refusal::precondition)
 }
 
@@ -262,7 +270,7 @@ pub(crate) fn field_size(value: &AMQPValue) -> ValueSize {
         AMQPValue::FieldArray(items) => {
             ValueSize::from_items(items.as_slice().iter().map(field_size))
         }
-        _ => ValueSize::text(crate::arguments::as_bytes(value).map_or(0, <[u8]>::len)),
+        _ => ValueSize::text(arguments::as_bytes(value).map_or(0, <[u8]>::len)),
     }
 }
 

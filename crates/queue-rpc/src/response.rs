@@ -526,6 +526,7 @@ mod tests {
             (reply(Reply::Offsets(OffsetReply::Changed)), 27, &[1]),
             (reply(Reply::Offsets(OffsetReply::NotFound)), 27, &[2]),
             (reply(Reply::Offsets(OffsetReply::LimitReached)), 27, &[3]),
+            (reply(Reply::Offsets(OffsetReply::NextOffset(9))), 27, &[4, 9, 0, 0, 0, 0, 0, 0, 0]),
         ] {
             let bytes = golden::capture(|out| event.encode(out));
             assert_eq!(bytes, [&[kind][..], &three, fields].concat());

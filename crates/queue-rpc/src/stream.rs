@@ -56,6 +56,11 @@ pub(crate) fn put_offset_command(out: &mut BytesMut, command: &OffsetCommand) {
             out.put_u8(2);
             put_bytes(out, name.as_bytes());
         }
+        OffsetCommand::NextOffset => out.put_u8(3),
+        OffsetCommand::SkipLost { next_offset } => {
+            out.put_u8(4);
+            out.put_u64_le(*next_offset);
+        }
     }
 }
 
@@ -64,6 +69,8 @@ pub(crate) fn take_offset_command(bytes: &mut Bytes) -> Result<OffsetCommand, De
         0 => Ok(OffsetCommand::List),
         1 => Ok(OffsetCommand::Set { name: take_string(bytes)?, offset: bytes.try_get_u64_le()? }),
         2 => Ok(OffsetCommand::Delete { name: take_string(bytes)? }),
+        3 => Ok(OffsetCommand::NextOffset),
+        4 => Ok(OffsetCommand::SkipLost { next_offset: bytes.try_get_u64_le()? }),
         _ => Err(DecodeError("unknown offset command")),
     }
 }
@@ -80,6 +87,10 @@ pub(crate) fn put_offset_reply(out: &mut BytesMut, reply: &OffsetReply) {
         OffsetReply::Changed => out.put_u8(1),
         OffsetReply::NotFound => out.put_u8(2),
         OffsetReply::LimitReached => out.put_u8(3),
+        OffsetReply::NextOffset(offset) => {
+            out.put_u8(4);
+            out.put_u64_le(*offset);
+        }
     }
 }
 
@@ -96,6 +107,7 @@ pub(crate) fn take_offset_reply(bytes: &mut Bytes) -> Result<OffsetReply, Decode
         1 => Ok(OffsetReply::Changed),
         2 => Ok(OffsetReply::NotFound),
         3 => Ok(OffsetReply::LimitReached),
+        4 => Ok(OffsetReply::NextOffset(bytes.try_get_u64_le()?)),
         _ => Err(DecodeError("unknown offset reply")),
     }
 }

@@ -9,6 +9,7 @@ use std::{fs, thread};
 use e2e::client::Client;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::{Cluster, ClusterBuilder, channel, quorum_arguments};
+use e2e::codec::Value;
 use e2e::content::{Delivery, Properties};
 use e2e::ctl::leveretctl;
 use e2e::http::Api;
@@ -154,7 +155,7 @@ fn cluster_under_load_is_restored_into_one_node() {
 }
 
 #[test]
-fn cursor_survives_failover_and_unavailable_queue_fails_backup() {
+fn cursor_survives_failover_and_unavailable_queue_fails_backup_unless_skipped() {
     let mut cluster = start_source();
     let api = cluster.api(2);
     let definitions = api.get("backup/definitions").text();
@@ -176,9 +177,26 @@ fn cursor_survives_failover_and_unavailable_queue_fails_backup() {
         assert!(bodies.filter_map(parse_number).eq(0..BACKLOG), "{queue}");
     }
     let directory = tempfile::tempdir().unwrap();
-    let reason = "failed to read queue 'classic' in vhost '/'";
+    let reason = "failed to back up queue 'classic' in vhost '/'";
     assert_fails(&api, &["-t", "3", "backup"], &directory.path().join("backup"), reason);
     assert_eq!(fs::read_dir(&directory).unwrap().count(), 0);
+
+    let (named, partial) = (directory.path().join("named"), directory.path().join("partial"));
+    let queue = "queue 'classic' in vhost '/'";
+    let output = leveretctl(&api, &["backup", "--skip", queue, named.to_str().unwrap()]);
+    assert!(output.code == 0 && output.stdout.contains("skipped_queues\t1"), "{output:?}");
+    let target = NodeBuilder::new().start();
+    for (api, arguments) in [
+        (&api, ["-t", "3", "backup", "--skip-unavailable"].as_slice()),
+        (&api, &["restore", "--verify-only"]),
+        (&Api::new(target.http), &["restore"]),
+    ] {
+        let output = leveretctl(api, &[arguments, &[partial.to_str().unwrap()]].concat());
+        assert!(output.code == 3 && output.error.contains(queue), "{output:?}");
+    }
+    let mut client = channel(target.amqp).unwrap();
+    let counts = QUEUES.map(|queue| client.inspect_queue(1, queue).unwrap().messages as usize);
+    assert_eq!(counts, [0, BACKLOG, BACKLOG]);
 }
 
 #[test]
@@ -210,10 +228,16 @@ fn restore_keeps_message_states_and_refuses_unsafe_input() {
         client.inspect_queue(1, queue).unwrap();
     }
     let (path, other) = (source.temp_dir().join("backup"), source.temp_dir().join("other"));
-    let output = run_runbook("Take a backup", &api, &path);
-    assert!(output.contains("queue 'dropping' in vhost '/' exceeds its length limit"), "{output}");
+    assert_eq!(leveretctl(&api, &["backup", path.to_str().unwrap()]).code, 0);
+    let reason = "queue 'dropping' in vhost '/' exceeds its length limit";
+    assert_fails(&api, &["restore", "--verify-only"], &path, reason);
     assert_fails(&api, &["backup"], &path, "exists");
-    assert_fails(&api, &["restore", "--restart"], &path, "the target is not empty");
+    assert_fails(
+        &api,
+        &["restore", "--restart", "--accept-message-loss"],
+        &path,
+        "the target is not empty",
+    );
 
     let target = ClusterBuilder::new().start();
     let (api, mut bytes) = (target.api(1), fs::read(&path).unwrap());
@@ -236,7 +260,7 @@ fn restore_keeps_message_states_and_refuses_unsafe_input() {
     let marked = api.put("global-parameters/restore_in_progress", &json!({"value": run_id}));
     assert_eq!(marked.status, 201, "the password from the backup applies");
     assert!(api.post("restore/queues/%2F/work?run=old", &json!({})).reason().contains("replaced"));
-    assert_fails(&api, &["restore"], &path, "Use --restart");
+    assert_fails(&api, &["restore", "--accept-message-loss"], &path, "Use --restart");
     assert_fails(&api, &["restore", "--restart"], &path, "Use --accept-message-loss");
     run_runbook("Accept the loss of messages", &api, &path);
 
@@ -276,7 +300,72 @@ fn unreadable_message_fails_backup() {
                 file.write_all_at(b"!", offset as u64).unwrap();
             }
         }
-        let reason = "failed to read queue 'q' in vhost '/'";
+        let reason = "failed to back up queue 'q' in vhost '/'";
         assert_fails(&api, &["-t", "3", "backup"], &node.temp_dir().join("damaged"), reason);
     }
+}
+
+#[test]
+fn unusual_names_and_messages_are_restored_in_every_queue_type() {
+    let nested = (0..63).fold(Value::Void, |inner, _| Value::Array(vec![inner]));
+    let headers = table! {
+        "$serde_json::private::RawValue" => Value::Bytes(vec![0xff]),
+        "infinite" => Value::F64(f64::INFINITY),
+        "decimal" => Value::Decimal(255, 1),
+        "time" => Value::Time(u64::MAX),
+        "nested" => nested,
+    };
+    let properties = Properties { headers: Some(headers.clone()), ..Properties::persistent() };
+    let long_name = "ü".repeat(127);
+    let queues = [("..", "classic"), ("/%2F?#'\0", "quorum"), (&long_name, "stream")];
+    let bodies = [String::new(), "x".repeat(3 << 20)];
+    let source = NodeBuilder::new().start();
+    let mut client = channel(source.amqp).unwrap();
+    client.confirm_select(1).unwrap();
+    for (queue, kind) in queues {
+        let mut arguments = headers.clone();
+        arguments.insert("x-queue-type", kind);
+        client.declare_queue(1, queue, DURABLE, &arguments).unwrap();
+        for body in &bodies {
+            client.publish(1, "", queue, &properties, body).unwrap();
+        }
+    }
+    assert_eq!(client.collect_confirms(1, 6).unwrap().acked().len(), 6);
+    let path = source.temp_dir().join("backup");
+    run_runbook("Take a backup", &Api::new(source.http), &path);
+
+    let target = NodeBuilder::new().start();
+    run_runbook("Restore a backup", &Api::new(target.http), &path);
+    for (queue, kind) in queues {
+        let mut client = channel(target.amqp).unwrap();
+        client.qos(1, 10, false).unwrap();
+        let start = if kind == "stream" {
+            table! { "x-stream-offset" => "first" }
+        } else {
+            table! {}
+        };
+        client.consume_with(1, queue, "reader", 0, &start).unwrap();
+        for body in &bodies {
+            let delivery = client.await_delivery(1).unwrap();
+            assert!(delivery.routing_key == queue && delivery.body == body.as_bytes(), "{kind}");
+            for (name, value) in &headers.0 {
+                assert_eq!(delivery.properties.header(name), Some(value), "{kind}");
+            }
+        }
+    }
+}
+
+#[test]
+fn definitions_that_fill_the_capacity_fit_a_slightly_smaller_node() {
+    let start = |limit| NodeBuilder::new().set("memory.limit", limit).start();
+    let (source, target) = (start("32MiB"), start("24MiB"));
+    let exchange = json!({"type": "direct", "arguments": {"note": "x".repeat(200_000)}});
+    let declare = |api: &Api, number| api.put(&format!("exchanges/%2F/{number}"), &exchange);
+    let (api, path) = (Api::new(source.http), source.temp_dir().join("backup"));
+    let count = (0..100).find(|number| declare(&api, *number).status != 201).unwrap();
+    run_runbook("Take a backup", &api, &path);
+    let api = Api::new(target.http);
+    run_runbook("Restore a backup", &api, &path);
+    assert_eq!(declare(&api, count - 1).status, 204);
+    assert!(declare(&api, count).reason().contains("is exhausted"));
 }

@@ -366,7 +366,7 @@ fn backup_keeps_pending_messages() {
     await_counts(&api, 1, 0);
     let page = api.get_json(PENDING_PATH);
     let postponed = page["items"][0]["due"].as_i64().unwrap() - original["due"].as_i64().unwrap();
-    assert!((0..120_000).contains(&postponed), "the due time moved by {postponed} ms");
+    assert!((-100..5000).contains(&postponed), "the due time moved by {postponed} ms");
     client.publish(1, "later", "", &persistent(table! { "x-delay-cancel" => "a" }), "").unwrap();
     client.flush().unwrap();
     await_counts(&api, 0, 0);

@@ -1,8 +1,9 @@
 //! The framing of a backup file.
 //!
 //! ```text
-//! file  = "LVBACKUP" · version u8 · definitions · (queue · page* · offsets?)* · end
-//! frame = kind u8 · length u32 · !length u32 · payload · checksum u32
+//! file    = "LVBACKUP" · version u8 · definitions · (queue · content*)* · end
+//! content = time | next offset | offsets | page | skipped
+//! frame   = kind u8 · length u32 · !length u32 · payload · checksum u32
 //! ```
 //!
 //! Integers are little-endian. A checksum is the CRC-32 of the kinds and payloads of all frames so
@@ -12,7 +13,8 @@
 use std::io::{self, Read, Seek, SeekFrom, Write};
 
 const MAGIC: &[u8; 8] = b"LVBACKUP";
-const VERSION: u8 = 1;
+/// Version 1 has no time, next offset and skipped frames.
+const VERSION: u8 = 2;
 
 /// The type of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +29,12 @@ pub(super) enum Kind {
     End = 4,
     /// The tracked consumer offsets of a stream.
     Offsets = 5,
+    /// When the next page or next offset was read, in decimal milliseconds since the Unix epoch.
+    Time = 6,
+    /// The next offset of a stream, in decimal.
+    NextOffset = 7,
+    /// The queue's remaining messages were left out: the error, or empty if by request.
+    Skipped = 8,
 }
 
 fn extend_checksum(checksum: u32, kind: u8, payload: &[u8]) -> u32 {
@@ -86,8 +94,9 @@ impl<R: Read + Seek> Reader<R> {
             return Err(io::Error::other("not a Leveret backup"));
         }
         let [version] = reader.read_array()?;
-        if version != VERSION {
-            let reason = format!("unsupported backup version {version} (expected {VERSION})");
+        if !(1..=VERSION).contains(&version) {
+            let reason =
+                format!("unsupported backup version {version} (expected at most {VERSION})");
             return Err(io::Error::other(reason));
         }
         reader.position.offset = reader.input.stream_position()?;
@@ -105,7 +114,8 @@ impl<R: Read + Seek> Reader<R> {
         self.input.by_ref().take(length.into()).read_to_end(&mut payload)?;
         let checksum = u32::from_le_bytes(self.read_array()?);
         let kinds = [Kind::Definitions, Kind::Queue, Kind::Page, Kind::End, Kind::Offsets];
-        let kind = kinds.into_iter().find(|kind| *kind as u8 == code);
+        let mut kinds = kinds.into_iter().chain([Kind::Time, Kind::NextOffset, Kind::Skipped]);
+        let kind = kinds.find(|kind| *kind as u8 == code);
         let kind = kind.ok_or_else(|| self.damage_error())?;
         if checksum != extend_checksum(self.position.checksum, code, &payload)
             || (kind == Kind::End && self.input.read(&mut [0])? != 0)

@@ -1,4 +1,4 @@
-//! The tracked consumer offsets of a stream in a backup: a JSON object from names to offsets.
+//! The offsets of a restored stream.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,18 @@ use crate::exit::{CommandError, Result};
 
 /// Each offset takes a replicated write, and a request must finish within `--timeout`.
 const OFFSETS_PER_REQUEST: usize = 256;
+/// More than a stream assigns on average.
+const MAX_OFFSETS_PER_MS: u64 = 1000;
 
-/// Converts a frame into the bodies of restore requests.
-///
-/// `next_offset` follows the last message in the backup, or is 0 without messages. The restored
-/// stream continues there, so a higher offset is lowered: its consumer would miss new messages.
+/// Returns an offset that a stream has not reached `age_ms` after it was at `next_offset`, in the
+/// source or in an earlier restore of the same backup.
+pub(super) fn unused_offset(next_offset: u64, age_ms: u64) -> u64 {
+    next_offset.saturating_add(age_ms.saturating_mul(MAX_OFFSETS_PER_MS))
+}
+
+/// Converts tracked offsets, a JSON object from names to offsets, into the bodies of restore
+/// requests. An offset beyond `next_offset`, the end of the stream in the backup, is lowered: its
+/// consumer could miss new messages.
 pub(super) fn to_requests(frame: &[u8], next_offset: u64) -> Result<Vec<String>> {
     let offsets: BTreeMap<String, u64> = serde_json::from_slice(frame)
         .map_err(|error| CommandError::data(format!("invalid stream offsets: {error}")))?;
@@ -27,6 +34,14 @@ pub(super) fn to_requests(frame: &[u8], next_offset: u64) -> Result<Vec<String>>
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn later_restore_of_a_backup_starts_beyond_an_earlier_one() {
+        let (first, second) = (unused_offset(7, 1000), unused_offset(7, 61_000));
+        assert_eq!(second - first, 60_000_000);
+        // JavaScript and many JSON tools round larger integers.
+        assert!(unused_offset(0, 200 * 365 * 86_400_000) < 1 << 53);
+    }
 
     #[test]
     fn offsets_beyond_the_restored_messages_are_lowered() {

@@ -1,17 +1,22 @@
 //! Derives the metadata commands that recreate the definitions of a backup in another deployment.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::browse::RESTORE_PARAMETER;
 use amq_protocol_types::AMQPValue;
 use metadata::boot::INTERNAL_CLUSTER_ID;
-use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers, JournalChange};
+use metadata::command::{
+    Command, DeclareExchange, DeclareQueue, InitialMembers, JournalChange, PutNode,
+};
 use metadata::deduplication;
+use metadata::object_name::ObjectName;
 use metadata::objects::Name;
 use metadata::objects::binding::Destination;
 use metadata::objects::exchange::Exchange;
+use metadata::objects::node::NodeRole;
 use metadata::objects::policy::{ApplyTo, Policy};
 use metadata::objects::queue::Queue;
+use metadata::objects::vhost::Vhost;
 use metadata::state::State;
 use model::id::NodeId;
 use serde_json::{Map, json};
@@ -30,6 +35,8 @@ pub(super) struct Plan {
     /// the credentials in use.
     pub(super) finish: Vec<Command>,
     pub(super) warnings: Vec<String>,
+    /// The definitions after the restore. The IDs of queues are those of neither deployment.
+    pub(super) result: State,
 }
 
 /// Names an object that makes `target` non-empty. Users, vhosts and named journals do not count.
@@ -56,14 +63,42 @@ fn is_predeclared(exchange: &Exchange) -> bool {
 }
 
 impl Plan {
-    /// Plans a restore by `operator`, and checks that a copy of `target` accepts every command.
-    pub(super) fn new(source: &State, target: &State, operator: &str) -> Result<Self> {
+    /// Plans a restore into an empty node, to check what does not depend on the target.
+    pub(super) fn without_target(source: &State, skip: &[String]) -> Result<Self> {
+        let node = Command::PutNode(PutNode {
+            id: 1,
+            name: "target".into(),
+            address: String::new(),
+            role: NodeRole::Full,
+            boot: 1,
+            boot_nonces: Vec::new(),
+            zone: None,
+            feature_level: None,
+        });
+        let mut target = State::new();
+        target.apply(node).expect("an empty state accepts a node");
+        Self::new(source, &target, "", skip)
+    }
+
+    /// Plans a restore by `operator` without the objects named in `skip`, and checks that a copy of
+    /// `target` accepts every command.
+    pub(super) fn new(
+        source: &State,
+        target: &State,
+        operator: &str,
+        skip: &[String],
+    ) -> Result<Self> {
         let mut plan = Self::default();
         plan.add_shovel_deletions(source, target);
+        for vhost in source.vhosts().filter(|vhost| target.vhost(&vhost.name).is_some()) {
+            plan.clear_vhost(source, target, &vhost.name);
+        }
+        // The remains of an interrupted restore are also removed if this one skips them.
+        let deletions = std::mem::take(&mut plan.objects);
         plan.add_journals(source, target)?;
         for vhost in source.vhosts() {
-            plan.objects.push(Command::PutVhost((**vhost).clone()));
-            plan.clear_vhost(source, target, &vhost.name);
+            // The target assigns the incarnation, whose digits would count towards the size limit.
+            plan.objects.push(Command::PutVhost(Vhost { incarnation: 0, ..(**vhost).clone() }));
             plan.add_queues(source, &vhost.name);
             plan.add_routing(source, &vhost.name);
         }
@@ -77,19 +112,37 @@ impl Plan {
             plan.finish.push(shovels::restore(source, shovel, &mut plan.warnings));
         }
 
-        let mut trial = target.clone();
+        plan.remove_skipped(skip)?;
+        plan.objects.splice(..0, deletions);
+
+        plan.result = target.clone();
         for command in plan.objects.iter().chain(&plan.access).chain(&plan.finish) {
-            command.encode_checked().and_then(|_| trial.apply(command.clone())).map_err(
-                |error| {
-                    CommandError::data(format!(
-                        "the definitions cannot be restored: {}",
-                        error.text
-                    ))
-                },
-            )?;
+            let applied = command.encode_checked().and_then(|_| plan.result.apply(command.clone()));
+            applied.map_err(|error| {
+                let (object, reason) = (command.object_name(), error.text);
+                CommandError::data(format!(
+                    "{object} cannot be restored: {reason}. Use --skip to restore the rest"
+                ))
+            })?;
         }
         plan.finish.push(Command::DeleteGlobalParameter { name: RESTORE_PARAMETER.into() });
         Ok(plan)
+    }
+
+    /// Removes the commands that need an object in `skip`. Fails for a name that matches nothing.
+    fn remove_skipped(&mut self, skip: &[String]) -> Result<()> {
+        let mut unmatched: BTreeSet<&String> = skip.iter().collect();
+        for stage in [&mut self.objects, &mut self.access, &mut self.finish] {
+            stage.retain(|command| {
+                let names = required_objects(command);
+                unmatched.retain(|name| !names.contains(*name));
+                !names.iter().any(|name| skip.contains(name))
+            });
+        }
+        let Some(name) = unmatched.first() else { return Ok(()) };
+        Err(CommandError::data(format!(
+            "--skip \"{name}\" matches no object; write it as in \"queue 'NAME' in vhost 'VHOST'\""
+        )))
     }
 
     /// Removes the shovels of an interrupted restore, which would consume the restored messages.
@@ -247,6 +300,37 @@ impl Plan {
                 .extend(source.permissions(&vhost.name).cloned().map(Command::PutPermission));
         }
     }
+}
+
+/// Names the object of a command and the objects without which it cannot exist.
+fn required_objects(command: &Command) -> Vec<String> {
+    let object = command.object_name();
+    let vhost = object.vhost.clone();
+    let mut objects = vec![object];
+    objects.extend(vhost.iter().map(|name| ObjectName::new("vhost", name, None)));
+    let user = |name: &Name| ObjectName::new("user", name, None);
+    // Errors about the messages of a delayed exchange name its queue.
+    let exchange = |name: &Name| {
+        [("exchange", name), ("queue", &Queue::delay_queue_name(name))]
+            .map(|(kind, name)| ObjectName::new(kind, name, vhost.as_ref()))
+    };
+    match command {
+        Command::DeclareExchange(declare) => objects.extend(exchange(&declare.name)),
+        Command::Bind(binding) => {
+            objects.extend(exchange(&binding.source));
+            match &binding.destination {
+                Destination::Exchange(name) => objects.extend(exchange(name)),
+                Destination::Queue(name) => {
+                    objects.push(ObjectName::new("queue", name, vhost.as_ref()));
+                }
+            }
+        }
+        Command::PutPermission(put) => objects.push(user(&put.user)),
+        Command::PutTopicPermission(put) => objects.push(user(&put.user)),
+        Command::PutUserLimit { user: name, .. } => objects.push(user(name)),
+        _ => {}
+    }
+    objects.iter().map(ToString::to_string).collect()
 }
 
 fn declare_queue(queue: &Queue) -> Command {

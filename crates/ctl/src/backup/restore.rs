@@ -1,9 +1,8 @@
 //! Verifies a backup file and restores it.
 
 use std::cell::Cell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs::File;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,13 +13,15 @@ use metadata::objects::queue::Queue;
 use metadata::state::State;
 use metadata::store::dump;
 use model::settings::Overflow;
+use model::time::Millis;
 use serde_json::Value;
 use ureq::http::Method;
 
 use super::dead_letter::find_targets;
 use super::file::{Kind, Position, Reader};
 use super::plan::{self, Plan};
-use super::{Progress, Totals, decode_page, describe, fetch_definitions, offsets, request};
+use super::{Progress, Totals, decode_page, describe, fetch_definitions, now_ms, offsets, request};
+use crate::cli::RestoreOptions;
 use crate::client::{Response, elements, encode_segment, error_for_status};
 use crate::exit::{CommandError, Result};
 use crate::output::to_text;
@@ -30,45 +31,52 @@ use crate::run::CommandContext;
 const COMMANDS_PER_REQUEST: usize = 64;
 
 /// A verified backup file.
-struct Backup {
+pub(super) struct Backup {
     reader: Reader<File>,
-    definitions: State,
-    /// The queues and the positions of their first pages, in file order.
-    queues: Vec<(Arc<Queue>, Position)>,
-    /// The IDs of the queues that have messages or may receive pending dead letters.
-    non_empty: BTreeSet<u64>,
-    /// The request bodies that restore the tracked offsets of each stream, by queue ID.
-    offsets: BTreeMap<u64, Vec<String>>,
-    /// The number of queues that may drop messages when they are restored.
-    lossy_queues: usize,
+    /// The definitions in the file.
+    pub(super) source: State,
+    /// The definitions that a restore creates, which lack the skipped objects.
+    pub(super) definitions: State,
+    /// The queues of `definitions`, in file order.
+    pub(super) queues: Vec<SavedQueue>,
+    /// The messages that each queue gets, including pending dead letters that may reach it, by ID.
+    incoming: BTreeMap<u64, Totals>,
     checksum: u32,
 }
 
-pub(super) fn run(
-    cx: &mut CommandContext<'_>,
-    path: &Path,
-    verify_only: bool,
-    restart: bool,
-    accept_message_loss: bool,
-) -> Result<()> {
-    let (mut backup, verified) = verify(cx, path)
+/// What a backup contains for one queue.
+pub(super) struct SavedQueue {
+    queue: Arc<Queue>,
+    /// The first frame of its content.
+    position: Position,
+    ready: Totals,
+    dead: Totals,
+    /// The request bodies that restore the tracked offsets of a stream.
+    offsets: Vec<String>,
+    /// The end of a stream, and when it was read. If the backup has not recorded them, the time is 0,
+    /// so that the stream skips the offsets of any possible past.
+    next_offset: u64,
+    read_at_ms: u64,
+}
+
+pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Result<()> {
+    let &RestoreOptions { ref path, ref skip, restart, accept_message_loss, .. } = options;
+    let (mut backup, verified) = verify(cx, options)
         .map_err(|error| CommandError::data(format!("{}: {}", path.display(), error.reason)))?;
-    if verify_only {
+    if options.verify_only {
+        cx.print_info(
+            "Not checked: that the target is empty, is running and has enough memory and disk \
+             space, and that no queue expires during the restore",
+        )?;
         return verified.print_summary(cx, backup.checksum);
     }
     let (_, target) = fetch_definitions(cx)?;
     let run_id = check_target(cx, &target, backup.checksum, restart)?;
-    if backup.lossy_queues > 0 && !accept_message_loss {
-        return Err(CommandError::data(
-            "a restore would drop messages from the queues named above; nothing was \
-             changed. Use --accept-message-loss, or fix their settings and take a new backup",
-        ));
-    }
-    let plan = Plan::new(&backup.definitions, &target, cx.client.user()?)?;
+    let plan = Plan::new(&backup.source, &target, cx.client.user()?, skip)?;
     for warning in &plan.warnings {
         eprintln!("Warning: {warning}");
     }
-    let expiring = backup.queues.iter().filter_map(|(queue, _)| {
+    let expiring = backup.queues.iter().filter_map(|SavedQueue { queue, .. }| {
         let expires = backup.definitions.effective_queue(queue).expires?;
         let interval = Duration::from_millis(expires.0 / 4);
         Some(ExpiringQueue {
@@ -78,77 +86,156 @@ pub(super) fn run(
         })
     });
     let mut restore = Restore { run_id, expiring: expiring.collect(), accept_message_loss };
-    let restored = restore.execute(cx, &mut backup, &plan).map_err(|error| {
+    let Progress { totals, .. } = restore.execute(cx, &mut backup, &plan).map_err(|error| {
         let advice = "The restore is unfinished. Fix the cause, then repeat it with --restart";
         CommandError::new(error.exit, format!("{}. {advice}", error.reason))
     })?;
-    restored.print_summary(cx, backup.checksum)
+    Progress { totals, ..verified }.print_summary(cx, backup.checksum)
 }
 
-/// Reads and decodes the whole file.
-fn verify(cx: &mut CommandContext<'_>, path: &Path) -> Result<(Backup, Progress)> {
-    let mut reader = Reader::new(File::open(path)?)?;
+/// Runs all checks that do not depend on the target.
+pub(super) fn verify(
+    cx: &mut CommandContext<'_>,
+    options: &RestoreOptions,
+) -> Result<(Backup, Progress)> {
+    let mut reader = Reader::new(File::open(&options.path)?)?;
     let (Kind::Definitions, snapshot) = reader.read()? else {
         return Err(reader.damage_error().into());
     };
-    let definitions = dump::read(&snapshot).map_err(|error| CommandError::data(error.reason))?;
-    let durable = definitions.all_queues().filter(|queue| queue.durable);
+    let source = dump::read(&snapshot).map_err(|error| CommandError::data(error.reason))?;
+    let definitions = Plan::without_target(&source, &options.skip)?.result;
+    for name in &options.skip {
+        eprintln!("Warning: {name} is not restored, and neither is what depends on it");
+    }
+    let durable = source.all_queues().filter(|queue| queue.durable);
     let mut unseen: BTreeMap<Vec<u8>, Arc<Queue>> =
         durable.map(|queue| (queue.id.0.to_le_bytes().to_vec(), Arc::clone(queue))).collect();
-    let (mut queues, mut progress) = (Vec::new(), Progress::new("Verifying", unseen.len()));
-    let mut incoming: BTreeMap<u64, Totals> = BTreeMap::new();
-    let mut non_empty = BTreeSet::new();
-    let mut offsets = BTreeMap::new();
-    let mut lossy_queues = 0;
-    let (mut kind, mut payload) = reader.read()?;
-    while kind == Kind::Queue
-        && let Some(queue) = unseen.remove(&payload)
+    let mut progress = Progress::new("Verifying", definitions.all_queues().count());
+    let mut queues = Vec::new();
+    let mut frame = reader.read()?;
+    while frame.0 == Kind::Queue
+        && let Some(queue) = unseen.remove(&frame.1)
     {
-        progress.begin_queue();
-        let (position, mut dead) = (reader.position, Totals::default());
-        let mut next_offset = 0;
-        let ready = incoming.entry(queue.id.0).or_default();
-        (kind, payload) = reader.read()?;
-        while kind == Kind::Page {
-            let page = decode_page(payload)?;
-            ready.add(page.messages.iter().filter(|entry| !entry.state.is_dead_letter()));
-            dead.add(page.messages.iter().filter(|entry| entry.state.is_dead_letter()));
-            non_empty.insert(queue.id.0);
-            if let Some(last) = page.messages.last() {
-                next_offset = last.seq.0.saturating_add(1);
-            }
-            progress.add(cx, &queue, &page)?;
-            (kind, payload) = reader.read()?;
+        let name_queue = |error: CommandError| {
+            CommandError::data(format!("{}: {}", describe(&queue), error.reason))
+        };
+        if let Some(restored) = definitions.queue(&queue.vhost, &queue.name) {
+            progress.begin_queue();
+            queues
+                .push(verify_queue(cx, &mut reader, restored, &mut progress).map_err(name_queue)?);
+        } else {
+            while read_content(&mut reader).map_err(name_queue)?.is_some() {}
         }
-        if kind == Kind::Offsets {
-            offsets.insert(queue.id.0, offsets::to_requests(&payload, next_offset)?);
-            (kind, payload) = reader.read()?;
-        }
-        if dead.messages > 0 {
-            if definitions.effective_queue(&queue).dead_letter_exchange.is_none() {
-                eprintln!("Warning: {} has no exchange for its dead letters", describe(&queue));
-                lossy_queues += 1;
-            }
-            for target in find_targets(&definitions, &queue) {
-                let totals = incoming.entry(target.id.0).or_default();
-                totals.messages += dead.messages;
-                totals.bytes += dead.bytes;
-                non_empty.insert(target.id.0);
-            }
-        }
-        queues.push((queue, position));
+        frame = reader.read()?;
     }
-    if kind != Kind::End || !unseen.is_empty() {
+    if frame.0 != Kind::End || !unseen.is_empty() {
         return Err(reader.damage_error().into());
     }
-    for (queue, _) in &queues {
-        lossy_queues += usize::from(warn_if_over_limit(&definitions, queue, incoming[&queue.id.0]));
+    let (incoming, is_lossy) = predict_losses(&definitions, &queues);
+    if is_lossy && !options.accept_message_loss {
+        return Err(CommandError::data(
+            "a restore would drop messages from the queues named above; nothing was \
+             changed. Use --accept-message-loss, or fix their settings and take a new backup",
+        ));
     }
     let checksum = reader.position.checksum;
-    Ok((
-        Backup { reader, definitions, queues, non_empty, offsets, lossy_queues, checksum },
-        progress,
-    ))
+    Ok((Backup { reader, source, definitions, queues, incoming, checksum }, progress))
+}
+
+/// Returns the next frame of the current queue, or `None` at its end.
+fn read_content(reader: &mut Reader<File>) -> Result<Option<(Kind, Vec<u8>)>> {
+    let position = reader.position;
+    let frame = reader.read()?;
+    if matches!(frame.0, Kind::Definitions | Kind::Queue | Kind::End) {
+        reader.position = position;
+        return Ok(None);
+    }
+    Ok(Some(frame))
+}
+
+fn parse_number(payload: &[u8]) -> Result<u64> {
+    serde_json::from_slice(payload).map_err(|error| CommandError::data(error.to_string()))
+}
+
+fn verify_queue(
+    cx: &mut CommandContext<'_>,
+    reader: &mut Reader<File>,
+    queue: &Arc<Queue>,
+    progress: &mut Progress,
+) -> Result<SavedQueue> {
+    let (position, mut ready, mut dead) = (reader.position, Totals::default(), Totals::default());
+    let (mut tracked, mut next_offset, mut read_at_ms) = (b"{}".to_vec(), 0, 0);
+    while let Some((kind, payload)) = read_content(reader)? {
+        match kind {
+            Kind::Page => {
+                let page = Page::decode_checked(payload.into()).map_err(CommandError::data)?;
+                ready.add(page.messages.iter().filter(|entry| !entry.state.is_dead_letter()));
+                dead.add(page.messages.iter().filter(|entry| entry.state.is_dead_letter()));
+                let end = page.messages.last().map_or(0, |last| last.seq.0.saturating_add(1));
+                next_offset = end.max(next_offset);
+                progress.add(cx, queue, &page)?;
+            }
+            Kind::Offsets => tracked = payload,
+            Kind::Time => read_at_ms = parse_number(&payload)?,
+            Kind::NextOffset => next_offset = parse_number(&payload)?,
+            Kind::Skipped => progress.skip(queue, &String::from_utf8_lossy(&payload)),
+            Kind::Definitions | Kind::Queue | Kind::End => {}
+        }
+    }
+    let (queue, offsets) = (Arc::clone(queue), offsets::to_requests(&tracked, next_offset)?);
+    Ok(SavedQueue { queue, position, ready, dead, offsets, next_offset, read_at_ms })
+}
+
+/// Warns about the queues that would drop messages. Returns [`Backup::incoming`], and whether
+/// there are such queues.
+fn predict_losses(definitions: &State, queues: &[SavedQueue]) -> (BTreeMap<u64, Totals>, bool) {
+    let mut incoming: BTreeMap<u64, Totals> =
+        queues.iter().map(|saved| (saved.queue.id.0, saved.ready)).collect();
+    let mut is_lossy = false;
+    for SavedQueue { queue, dead, .. } in queues.iter().filter(|saved| saved.dead.messages > 0) {
+        if definitions.effective_queue(queue).dead_letter_exchange.is_none() {
+            eprintln!("Warning: {} has no exchange for its dead letters", describe(queue));
+            is_lossy = true;
+        }
+        for target in find_targets(definitions, queue) {
+            let totals = incoming.entry(target.id.0).or_default();
+            totals.messages += dead.messages;
+            totals.bytes += dead.bytes;
+        }
+    }
+    for SavedQueue { queue, .. } in queues {
+        is_lossy |= warn_if_over_limit(definitions, queue, incoming[&queue.id.0]);
+    }
+    (incoming, is_lossy)
+}
+
+impl Backup {
+    /// Passes the pages of `self.queues[index]` to `send`, until it returns `false`. The delays of a
+    /// delay queue are shortened by the time since they were read.
+    pub(super) fn read_pages(
+        &mut self,
+        index: usize,
+        mut send: impl FnMut(&Page) -> Result<bool>,
+    ) -> Result<()> {
+        self.reader.position = self.queues[index].position;
+        let is_delay_queue = self.queues[index].queue.delayed_exchange.is_some();
+        let mut read_at_ms = None;
+        while let Some((kind, payload)) = read_content(&mut self.reader)? {
+            if kind == Kind::Time && is_delay_queue {
+                read_at_ms = Some(parse_number(&payload)?);
+            } else if kind == Kind::Page {
+                let mut page = decode_page(payload)?;
+                let age_ms = read_at_ms.map_or(0, |time| now_ms().saturating_sub(time));
+                for entry in &mut page.messages {
+                    entry.ttl = entry.ttl.map(|ttl| Millis(ttl.0.saturating_sub(age_ms)));
+                }
+                if !send(&page)? {
+                    break;
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 /// Returns `true` if the queue would drop some of `ready`.
@@ -258,28 +345,35 @@ impl Restore {
         let mut progress = Progress::new("Restoring", backup.queues.len());
         let mut sent = SentCounts::new();
         // Dead-letter targets are last in the file. Their backlog must precede new dead letters.
-        for (queue, position) in backup.queues.iter().rev() {
+        for index in (0..backup.queues.len()).rev() {
             progress.begin_queue();
-            backup.reader.position = *position;
-            while let (Kind::Page, payload) = backup.reader.read()? {
+            let queue = Arc::clone(&backup.queues[index].queue);
+            let send = |cx: &CommandContext<'_>, suffix: &str, body: &[u8]| {
                 self.touch_expiring(cx)?;
-                if !self.send_to_queue(cx, queue, "", &payload, &|| self.touch_expiring(cx))? {
-                    break;
+                self.send_to_queue(cx, &queue, suffix, body, &|| {
+                    self.touch_expiring(cx).map(|()| true)
+                })
+            };
+            backup.read_pages(index, |page| {
+                if !send(cx, "", &page.encode())? {
+                    return Ok(false);
                 }
-                let page = decode_page(payload)?;
                 // Messages leave a delay queue as they become due, so its count proves nothing.
                 if queue.delayed_exchange.is_none() {
                     let ready = page.messages.iter().filter(|entry| !entry.state.is_dead_letter());
                     *sent.entry((queue.vhost.to_string(), queue.name.to_string())).or_default() +=
                         ready.count() as u64;
                 }
-                progress.add(cx, queue, &page)?;
+                progress.add(cx, &queue, page).map(|()| true)
+            })?;
+            let saved = &backup.queues[index];
+            if !queue.kind.capabilities().destructive_reads {
+                let age_ms = now_ms().saturating_sub(saved.read_at_ms);
+                let offset = offsets::unused_offset(saved.next_offset, age_ms);
+                send(cx, "/next-offset", offset.to_string().as_bytes())?;
             }
-            for body in backup.offsets.get(&queue.id.0).into_iter().flatten() {
-                self.touch_expiring(cx)?;
-                self.send_to_queue(cx, queue, "/offsets", body.as_bytes(), &|| {
-                    self.touch_expiring(cx)
-                })?;
+            for body in &saved.offsets {
+                send(cx, "/offsets", body.as_bytes())?;
             }
         }
         self.check_queues(cx, backup)?;
@@ -306,14 +400,15 @@ impl Restore {
     fn check_queues(&self, cx: &CommandContext<'_>, backup: &Backup) -> Result<Vec<String>> {
         let mut expired = Vec::new();
         let (_, target) = fetch_definitions(cx)?;
-        for (queue, _) in &backup.queues {
+        for SavedQueue { queue, dead, .. } in &backup.queues {
             if target.queue(&queue.vhost, &queue.name).is_some() {
                 continue;
             }
             if backup.definitions.effective_queue(queue).expires.is_none() {
                 return Err(CommandError::data(format!("{} was deleted", describe(queue))));
             }
-            if backup.non_empty.contains(&queue.id.0) && !self.accept_message_loss {
+            let messages = backup.incoming[&queue.id.0].messages + dead.messages;
+            if messages > 0 && !self.accept_message_loss {
                 return Err(CommandError::data(format!(
                     "{} has expired, along with its messages (--accept-message-loss allows this)",
                     describe(queue)
@@ -348,7 +443,7 @@ impl Restore {
         queue: &Queue,
         suffix: &str,
         body: &[u8],
-        before_retry: &dyn Fn() -> Result<()>,
+        before_retry: &dyn Fn() -> Result<bool>,
     ) -> Result<bool> {
         let (vhost, name) = (encode_segment(&queue.vhost), encode_segment(&queue.name));
         let path = format!("restore/queues/{vhost}/{name}{suffix}?run={}", self.run_id);
@@ -363,7 +458,7 @@ impl Restore {
         let now = Instant::now();
         for entry in &self.expiring {
             if now - entry.touched_at.get() >= entry.interval {
-                self.send_to_queue(cx, &entry.queue, "", &Page::default().encode(), &|| Ok(()))?;
+                self.send_to_queue(cx, &entry.queue, "", &Page::default().encode(), &|| Ok(true))?;
                 entry.touched_at.set(now);
             }
         }

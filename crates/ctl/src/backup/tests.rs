@@ -1,15 +1,32 @@
+use admin_api::browse::{BrowsedMessage, MessageState, Page};
 use admin_api::shovels::{Position, StoredShovel, StreamPosition};
 use amq_protocol_types::{AMQPValue, FieldTable};
+use amqp_codec::properties::Properties;
+use bytes::BytesMut;
+use clap::Parser as _;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::parameter::Parameter;
 use metadata::objects::user::HashingAlgorithm;
 use metadata::state::State;
-use model::id::NodeId;
+use metadata::store::dump;
+use model::id::{NodeId, Seq};
+use model::message::Message;
+use model::time::Millis;
+use proptest::collection::vec;
+use proptest::prelude::*;
+use tempfile::NamedTempFile;
 
 use super::dead_letter::{find_targets, sort_queues};
+use super::file::{Kind, Writer};
 use super::plan::{Plan, find_existing_object};
+use super::restore::{self, Backup};
+use super::{now_ms, strategies};
+use crate::cli::{self, Arguments, BackupCommand};
+use crate::client::Client;
+use crate::exit::Exit;
+use crate::run::{CommandContext, run};
 
 const DELAY_QUEUE: &str = "amq.delayed.later";
 
@@ -103,7 +120,7 @@ fn delay_queue_is_read_first_in_a_retry_cycle() {
 fn restore_and_restart_create_a_new_delay_queue_through_its_exchange() {
     let (source, mut target) = (delayed_state(None), empty_state());
     let ids = [(); 2].map(|()| {
-        let plan = Plan::new(&source, &target, "guest").unwrap();
+        let plan = Plan::new(&source, &target, "guest", &[]).unwrap();
         apply(&mut target, plan.objects);
         assert_eq!(target.bindings_from("/", "later").count(), 1);
         target.delay_queue("/", "later").unwrap().id
@@ -124,7 +141,7 @@ fn shovels_exist_only_at_the_end_of_a_restore() {
     assert_eq!(find_existing_object(&source).as_deref(), Some("shovel 's' in vhost '/'"));
     // The second target is left by a restore that was interrupted after it created the shovel.
     for mut target in [empty_state(), source.clone()] {
-        let plan = Plan::new(&source, &target, "guest").unwrap();
+        let plan = Plan::new(&source, &target, "guest", &[]).unwrap();
         apply(&mut target, plan.objects.into_iter().chain(plan.access));
         assert_eq!(target.parameters("/").count(), 0);
         assert!(matches!(
@@ -145,7 +162,7 @@ fn shovel_keeps_its_position_unless_its_stream_was_replaced() {
         shovel.restored_position = Some(StreamPosition { start, queue_id, fingerprint: None });
         apply(&mut source, [Command::PutParameter(shovel.into_parameter("/", "s"))]);
         let mut target = empty_state();
-        let plan = Plan::new(&source, &target, "guest").unwrap();
+        let plan = Plan::new(&source, &target, "guest", &[]).unwrap();
         apply(
             &mut target,
             plan.finish.into_iter().filter(|c| matches!(c, Command::PutParameter(_))),
@@ -153,4 +170,177 @@ fn shovel_keeps_its_position_unless_its_stream_was_replaced() {
         let restored = StreamPosition::load(&target, target.parameter("shovel", "/", "s").unwrap());
         assert_eq!((restored.start, restored.queue_id), (Position::Offset(offset), None));
     }
+}
+
+type Frames = Vec<(Kind, Vec<u8>)>;
+
+/// Writes a backup of `state`. `content` returns the frames of the queue with a given name.
+fn write_backup(state: &State, content: impl Fn(&str) -> Frames) -> NamedTempFile {
+    let (file, mut snapshot) = (NamedTempFile::new().unwrap(), BytesMut::new());
+    dump::write(state, &mut snapshot);
+    let mut writer = Writer::new(file.as_file()).unwrap();
+    writer.write(Kind::Definitions, &snapshot).unwrap();
+    for queue in sort_queues(state) {
+        writer.write(Kind::Queue, &queue.id.0.to_le_bytes()).unwrap();
+        for (kind, payload) in content(&queue.name) {
+            writer.write(kind, &payload).unwrap();
+        }
+    }
+    writer.finish().unwrap();
+    file
+}
+
+fn verify_arguments(file: &NamedTempFile, skip: &[&str]) -> Arguments {
+    let mut words = vec!["leveretctl", "restore", "--verify-only", file.path().to_str().unwrap()];
+    words.extend(skip.iter().flat_map(|name| ["--skip", *name]));
+    Arguments::parse_from(words)
+}
+
+/// Returns the exit status and the output of `restore --verify-only`.
+fn verify_only(file: &NamedTempFile, skip: &[&str]) -> (Exit, String) {
+    let (mut out, mut err) = (Vec::new(), Vec::new());
+    let exit = run(&verify_arguments(file, skip), &mut out, &mut err);
+    (exit, String::from_utf8([out, err].concat()).unwrap())
+}
+
+fn open(file: &NamedTempFile, skip: &[&str]) -> Backup {
+    let arguments = verify_arguments(file, skip);
+    let cli::Command::Backup(BackupCommand::Restore(options)) = &arguments.command else {
+        unreachable!()
+    };
+    let client = Client::new(arguments.connection.clone(), arguments.request_timeout());
+    let mut cx = CommandContext { client, arguments: &arguments, out: &mut Vec::new() };
+    restore::verify(&mut cx, options).unwrap().0
+}
+
+fn read_pages(backup: &mut Backup, index: usize) -> Vec<Page> {
+    let mut pages = Vec::new();
+    let collect = |page: &Page| {
+        pages.push(page.clone());
+        Ok(true)
+    };
+    backup.read_pages(index, collect).unwrap();
+    pages
+}
+
+fn entry(seq: u64, ttl: Option<u64>, message: Message) -> BrowsedMessage {
+    BrowsedMessage {
+        seq: Seq(seq),
+        state: MessageState::Ready,
+        delivered: false,
+        durable: true,
+        delivery_count: 0,
+        ttl: ttl.map(Millis),
+        body_bytes: message.body().len().try_into().unwrap(),
+        message,
+    }
+}
+
+fn page_frame(seq: u64, ttl: Option<u64>, properties: &[u8]) -> (Kind, Vec<u8>) {
+    let messages = vec![entry(seq, ttl, Message::from_parts("", "", properties, b""))];
+    (Kind::Page, Page { messages, next: None }.encode())
+}
+
+fn message() -> impl Strategy<Value = BrowsedMessage> {
+    let bytes = || vec(any::<u8>(), 0..256);
+    (".{0,60}", strategies::table(), bytes(), bytes(), any::<(u32, Option<u64>)>()).prop_map(
+        |(key, headers, id, body, (seq, ttl))| {
+            let headers = amqp_codec::table::encode(&headers);
+            let (headers, message_id) = (Some(&headers[4..]), Some(&id[..]));
+            let properties = Properties { headers, message_id, ..Properties::default() }.encode();
+            entry(seq.into(), ttl, Message::from_parts(&key, &key, &properties, &body))
+        },
+    )
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
+
+    #[test]
+    fn accepted_definitions_and_messages_are_restored(
+        commands in strategies::accepted_commands(),
+        messages in vec(message(), 0..4),
+    ) {
+        let (mut source, mut target) = (empty_state(), empty_state());
+        apply(&mut source, commands.clone());
+        let page = Page { messages, next: None }.encode();
+        let file = write_backup(&source, |_| vec![(Kind::Page, page.clone())]);
+        let mut backup = open(&file, &[]);
+        let durable_count = source.all_queues().filter(|queue| queue.durable).count();
+        prop_assert_eq!(backup.queues.len(), durable_count);
+        for index in 0..durable_count {
+            prop_assert_eq!(&read_pages(&mut backup, index)[0].encode(), &page);
+        }
+        // The second pass is a restart.
+        for _ in 0..2 {
+            let mut plan = Plan::new(&backup.source, &target, "guest", &[]).unwrap();
+            // Only the restore itself creates the parameter that the last command deletes.
+            plan.finish.pop();
+            let stages = plan.objects.iter().chain(&plan.access).chain(&plan.finish);
+            apply(&mut target, stages.map(|command| Command::decode(&command.encode()).unwrap()));
+            strategies::assert_copied(&commands, &source, &target, false);
+        }
+    }
+}
+
+#[test]
+fn verification_names_a_refused_object_which_can_be_skipped() {
+    let (mut state, mut snapshot) = (delayed_state(None), BytesMut::new());
+    dump::write(&state, &mut snapshot);
+    // An auto-delete quorum queue stands for one that another build has accepted.
+    let (old, new) = (
+        br#""classic","durable":true,"auto_delete":false"#,
+        br#""quorum","durable":true,"auto_delete":true  "#,
+    );
+    let start = snapshot.windows(old.len()).position(|window| window == old).unwrap();
+    snapshot[start..][..new.len()].copy_from_slice(new);
+    state = dump::read(&snapshot).unwrap();
+    let (file, queue) = (write_backup(&state, |_| Vec::new()), "queue 'target' in vhost '/'");
+    let (exit, output) = verify_only(&file, &[]);
+    assert!(exit == Exit::Data && output.contains(&format!("{queue} cannot be")), "{output}");
+    let (exit, output) = verify_only(&file, &[queue]);
+    assert!(exit == Exit::Success && output.contains("Not checked"), "{output}");
+    let definitions = open(&file, &[queue]).definitions;
+    assert_eq!((definitions.all_queues().count(), definitions.bindings("/").count()), (1, 0));
+    assert_eq!(open(&file, &["vhost '/'"]).definitions.vhosts().count(), 0);
+    assert_eq!(open(&file, &[queue, "user 'guest'"]).definitions.permissions("/").count(), 0);
+    assert!(verify_only(&file, &[queue, "vhost 'typo'"]).1.contains("matches no object"));
+}
+
+#[test]
+fn verification_names_a_malformed_message_whose_queue_can_be_skipped() {
+    let file = write_backup(&delayed_state(None), |queue| {
+        vec![page_frame(7, None, if queue == DELAY_QUEUE { &[0xff] } else { &[0, 0] })]
+    });
+    let queue = format!("queue '{DELAY_QUEUE}' in vhost '/'");
+    let (exit, output) = verify_only(&file, &[]);
+    assert!(exit == Exit::Data && output.contains(&format!("{queue}: message 7")), "{output}");
+    let mut backup = open(&file, &[&queue]);
+    assert!(backup.definitions.exchange("/", "later").is_none());
+    assert_eq!((backup.queues.len(), read_pages(&mut backup, 0).len()), (1, 1));
+}
+
+#[test]
+fn backup_without_an_unavailable_queue_is_reported_as_incomplete() {
+    for (reason, expected) in [("", Exit::Success), ("node down", Exit::Incomplete)] {
+        let file = write_backup(&delayed_state(None), |_| vec![(Kind::Skipped, reason.into())]);
+        let (exit, output) = verify_only(&file, &[]);
+        assert!(exit == expected && output.contains("skipped_queues\t2"), "{output}");
+        assert_eq!(verify_only(&file, &["vhost '/'"]).0, Exit::Success);
+    }
+}
+
+#[test]
+fn delayed_messages_keep_their_due_time() {
+    const HOUR: u64 = 3_600_000;
+    let an_hour_ago = (Kind::Time, (now_ms() - HOUR).to_string().into_bytes());
+    let pages = [page_frame(1, Some(3 * HOUR), &[0, 0]), page_frame(2, Some(5), &[0, 0])];
+    let content = [&[an_hour_ago][..], &pages].concat();
+    let mut backup = open(&write_backup(&delayed_state(None), |_| content.clone()), &[]);
+    let mut ttls = |index| -> Vec<u64> {
+        read_pages(&mut backup, index).iter().map(|page| page.messages[0].ttl.unwrap().0).collect()
+    };
+    let delays = ttls(0);
+    assert!((HOUR..=2 * HOUR).contains(&delays[0]) && delays[1] == 0, "{delays:?}");
+    assert_eq!(ttls(1), [3 * HOUR, 5], "the TTLs of other queues start at the restore");
 }

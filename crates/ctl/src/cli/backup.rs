@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 
 use super::MigrateOptions;
 use super::help::examples;
@@ -24,28 +24,21 @@ pub enum BackupCommand {
         /// Print what the import would do, without changing anything. Fails if the import would.
         #[arg(long = "dry-run", alias = "dry_run")]
         dry_run: bool,
+        /// Skip and list malformed and refused objects instead of failing.
+        #[arg(long = "skip-invalid")]
+        skip_invalid: bool,
     },
     /// Writes the definitions and durable messages of a running node or cluster to a file.
     ///
     /// Fails if a queue stays unavailable for `--timeout` seconds.
-    Backup {
-        /// File to create. It contains password hashes and gets mode 0600.
-        path: PathBuf,
-    },
+    #[command(after_help = examples(&[
+        "backup --skip-unavailable nightly.backup",
+        "backup --skip \"queue 'logs' in vhost '/'\" nightly.backup",
+    ]))]
+    Backup(BackupOptions),
     /// Verifies a backup and restores it into an empty node or cluster.
-    Restore {
-        /// File written by `backup`.
-        path: PathBuf,
-        /// Only verify the file, without contacting a node.
-        #[arg(long = "verify-only")]
-        verify_only: bool,
-        /// Delete the queues that an interrupted restore of this backup created, and start again.
-        #[arg(long, conflicts_with = "verify_only")]
-        restart: bool,
-        /// Succeed even if a length limit or `x-expires` removes messages of the backup.
-        #[arg(long = "accept-message-loss", conflicts_with = "verify_only")]
-        accept_message_loss: bool,
-    },
+    #[command(after_help = examples(&["restore --skip \"vhost 'test'\" nightly.backup"]))]
+    Restore(RestoreOptions),
     /// Copies the definitions of a RabbitMQ cluster and moves its messages.
     ///
     /// Shovels drain the queues until RabbitMQ is empty and idle, and then the message counts are
@@ -57,4 +50,36 @@ pub enum BackupCommand {
         "migrate --abort",
     ]))]
     Migrate(MigrateOptions),
+}
+
+/// The arguments of `backup`.
+#[derive(Debug, Args)]
+pub struct BackupOptions {
+    /// File to create. It contains password hashes and gets mode 0600.
+    pub path: PathBuf,
+    /// Leave out the messages of "queue 'NAME' in vhost 'VHOST'" or "vhost 'NAME'". Can be repeated.
+    #[arg(long, value_name = "OBJECT")]
+    pub skip: Vec<String>,
+    /// Leave out the messages that cannot be read, and exit with 3 if there are any.
+    #[arg(long = "skip-unavailable")]
+    pub skip_unavailable: bool,
+}
+
+/// The arguments of `restore`.
+#[derive(Debug, Args)]
+pub struct RestoreOptions {
+    /// File written by `backup`.
+    pub path: PathBuf,
+    /// Only run the checks that need no node.
+    #[arg(long = "verify-only")]
+    pub verify_only: bool,
+    /// Delete the queues that an interrupted restore of this backup created, and start again.
+    #[arg(long, conflicts_with = "verify_only")]
+    pub restart: bool,
+    /// Succeed even if a length limit or `x-expires` removes messages of the backup.
+    #[arg(long = "accept-message-loss")]
+    pub accept_message_loss: bool,
+    /// Leave out an object, written as errors name it, and all that depends on it. Can be repeated.
+    #[arg(long, value_name = "OBJECT")]
+    pub skip: Vec<String>,
 }

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 use admin_api::AdminApi;
 use admin_api::browse::{BrowseQuery, Cursor, Page, RESTORE_PARAMETER, SeqRange};
-use admin_api::stream::OffsetCommand;
-use amqp_codec::properties::Properties;
+use admin_api::stream::{OffsetCommand, OffsetReply};
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
 use memory_budget::Reservation;
 use metadata::command::{Command, JournalChange};
+use metadata::refusal::Refusal;
 use metadata::store::dump;
 use model::id::QueueId;
 use utoipa_axum::routes;
@@ -33,9 +33,11 @@ pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
         Route::new(Access::Administrator, routes!(read_definitions)),
         Route::new(Access::Administrator, routes!(read_messages)),
         Route::new(Access::Administrator, routes!(read_offsets)),
+        Route::new(Access::Administrator, routes!(read_next_offset)),
         Route::new(Access::Administrator, routes!(restore_definitions)).body(BodyKind::Backup),
         Route::new(Access::Administrator, routes!(restore_messages)).body(BodyKind::Backup),
         Route::new(Access::Administrator, routes!(restore_offsets)).body(BodyKind::Backup),
+        Route::new(Access::Administrator, routes!(restore_next_offset)).body(BodyKind::Backup),
     ]
 }
 
@@ -100,6 +102,18 @@ async fn read_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(respond(by_name.to_string().into_bytes(), memory))
 }
 
+/// Returns the offset that the next message of a stream will get, in decimal.
+#[utoipa::path(get, path = "/backup/queues/{id}/next-offset")]
+async fn read_next_offset<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let queue = find_by_id(&cx).await?;
+    let reply = cx.node.stream_offsets(queue, OffsetCommand::NextOffset).await;
+    cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
+    let OffsetReply::NextOffset(offset) = reply? else {
+        return Err(ApiError::unavailable("the stream did not report its next offset"));
+    };
+    Ok(ApiResponse::Binary(offset.to_string().into()))
+}
+
 fn parse_number(text: Option<&str>) -> ApiResult<u64> {
     let number = text.and_then(|text| text.parse::<u64>().ok());
     number.ok_or_else(|| ApiError::bad_request("the queue ID, first and last must be numbers"))
@@ -148,7 +162,11 @@ async fn restore_definitions<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
             }
             _ => {}
         }
-        cx.submit(command).await?;
+        let object = command.object_name();
+        cx.node.submit_imported(command, cx.username()).await.map_err(|refusal| Refusal {
+            text: format!("failed to restore {object}: {}", refusal.text),
+            ..refusal
+        })?;
     }
     // A node that lacks a binding or policy would drop the dead letters that are restored next.
     if in_progress {
@@ -190,11 +208,7 @@ fn is_definition(command: &Command) -> bool {
     responses((status = 204)))]
 async fn restore_messages<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queue = find_restored(&cx)?;
-    let page = Page::decode(cx.raw_body.clone())
-        .map_err(|error| ApiError::bad_request(error.to_string()))?;
-    if page.messages.iter().any(|entry| Properties::parse(entry.message.properties()).is_err()) {
-        return Err(ApiError::bad_request("a message has malformed properties"));
-    }
+    let page = Page::decode_checked(cx.raw_body.clone()).map_err(ApiError::bad_request)?;
     let result = cx.node.restore_messages(queue, page.messages).await;
     // Publishes to a deleted queue are confirmed.
     cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
@@ -223,6 +237,17 @@ async fn restore_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     for result in join_all(changes).await {
         result?;
     }
+    Ok(ApiResponse::NoContent)
+}
+
+/// Continues a stream about a billion offsets after the one given in decimal.
+#[utoipa::path(post, path = "/restore/queues/{vhost}/{name}/next-offset",
+    params(("run" = String, Query)), responses((status = 204)))]
+async fn restore_next_offset<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
+    let queue = find_restored(&cx)?;
+    let next_offset = serde_json::from_slice(&cx.raw_body)
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
+    offsets::execute(&*cx.node, queue, OffsetCommand::SkipLost { next_offset }).await?;
     Ok(ApiResponse::NoContent)
 }
 

@@ -5,12 +5,15 @@
 //! missing endpoint. Names with the reserved `amq.` prefix, which other brokers may export, are
 //! skipped. Shovels that are invalid or unsupported are skipped and reported.
 
+mod arguments;
 mod dry_run;
 
 use admin_api::AdminApi;
 use admin_api::shovels::{COMPONENT as SHOVEL, StoredShovel};
 use axum::http::{HeaderMap, StatusCode, header};
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
+use metadata::object_name::ObjectName;
+use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::policy::Policy;
@@ -19,7 +22,7 @@ use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use model::id::NodeId;
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use utoipa_axum::routes;
 
 use super::access::Access;
@@ -33,7 +36,6 @@ use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::{validate_name, validate_short_string};
 use crate::http::response::ApiResponse;
-use crate::http::table;
 use crate::version;
 
 /// Prefixes of the policy keys that an import skips, each with the reason.
@@ -44,6 +46,36 @@ const UNSUPPORTED_POLICY_KEYS: &[(&str, &str)] = &[
     ("shards-per-node", "the sharding plugin is not supported"),
     ("routing-key", "the sharding plugin is not supported"),
 ];
+
+/// The arrays of a definitions file, in the order of an import.
+const SECTIONS: [(&str, Section); 10] = [
+    ("users", Section::Users),
+    ("vhosts", Section::Vhosts),
+    ("permissions", Section::Permissions),
+    ("topic_permissions", Section::TopicPermissions),
+    ("global_parameters", Section::GlobalParameters),
+    ("parameters", Section::Parameters),
+    ("policies", Section::Policies),
+    ("exchanges", Section::Exchanges),
+    ("queues", Section::Queues),
+    ("bindings", Section::Bindings),
+];
+/// The number of leading [`SECTIONS`] that the import of a single virtual host ignores.
+const CLUSTER_SECTIONS: usize = 5;
+
+#[derive(Clone, Copy)]
+enum Section {
+    Users,
+    Vhosts,
+    Permissions,
+    TopicPermissions,
+    GlobalParameters,
+    Parameters,
+    Policies,
+    Exchanges,
+    Queues,
+    Bindings,
+}
 
 pub(super) fn routes<N: AdminApi>() -> Vec<Route<N>> {
     vec![
@@ -132,11 +164,13 @@ fn add_objects<N: AdminApi>(
     // The declaration of a delayed exchange recreates its delay queue.
     let queues =
         queues.filter(|queue| queue.exclusive_owner.is_none() && queue.delayed_exchange.is_none());
-    item["queues"] = queues.map(|queue| strip(queue_to_json(queue))).collect();
+    item["queues"] = queues.map(|queue| strip(queue_to_json(state, queue))).collect();
     let exchanges = vhosts.iter().flat_map(|vhost| state.exchanges(vhost));
     let user_defined = exchanges
         .filter(|exchange| !exchange.name.is_empty() && !exchange.name.starts_with("amq."));
-    item["exchanges"] = user_defined.map(|exchange| strip(definition_to_json(exchange))).collect();
+    item["exchanges"] = user_defined
+        .map(|exchange| strip(arguments::export(definition_to_json(exchange), &exchange.arguments)))
+        .collect();
     let bindings = vhosts.iter().flat_map(|vhost| state.bindings(vhost));
     let exported = bindings.filter(|binding| match &binding.destination {
         Destination::Queue(name) => {
@@ -151,15 +185,22 @@ fn add_objects<N: AdminApi>(
     item["parameters"] = parameters.map(strip).collect();
 }
 
-fn queue_to_json(queue: &Queue) -> Value {
-    json!({
+fn queue_to_json(state: &State, queue: &Queue) -> Value {
+    let mut item = json!({
         "name": &*queue.name,
         "vhost": &*queue.vhost,
         "type": queue.kind.as_str(),
         "durable": queue.durable,
         "auto_delete": queue.auto_delete,
-        "arguments": table::to_json(&queue.arguments),
-    })
+    });
+    // A policy selects a journal only for new queues, and fails them if the journal is missing.
+    if queue.kind.capabilities().home_node
+        && queue.journal.is_none()
+        && state.journal_from_policy(&queue.vhost, &queue.name).is_some()
+    {
+        item["precedes_policies"] = true.into();
+    }
+    arguments::export(item, &queue.arguments)
 }
 
 fn binding_to_json(binding: &Binding) -> Value {
@@ -167,7 +208,7 @@ fn binding_to_json(binding: &Binding) -> Value {
     if let Value::Object(object) = &mut item {
         object.remove("properties_key");
     }
-    item
+    arguments::export(item, &binding.arguments)
 }
 
 /// Extracts the definitions from a JSON body or from the `file` part of a multipart form.
@@ -204,7 +245,8 @@ pub(super) fn extract_json(headers: &HeaderMap, bytes: Vec<u8>) -> ApiResult<Vec
 ///
 /// Requires an administrator even for a single virtual host: an import bypasses permission checks
 /// and may contain operator policies.
-#[utoipa::path(post, path = "/definitions", responses((status = 200), (status = 204)))]
+#[utoipa::path(post, path = "/definitions", params(("skip_invalid" = Option<bool>, Query)),
+    responses((status = 200), (status = 204)))]
 async fn import<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let skipped = plan_request(&cx)?.apply(&*cx.node, cx.username()).await?;
     if skipped.is_empty() {
@@ -214,8 +256,6 @@ async fn import<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(ApiResponse::Json(json!({ "skipped": skipped })))
 }
 
-/// Metadata commands, each with a description of its object for error messages.
-type LabeledCommands = Vec<(String, Command)>;
 /// The objects that are not imported.
 pub type Skipped = Vec<SkippedDefinition>;
 
@@ -229,25 +269,29 @@ pub struct SkippedDefinition {
 }
 
 impl SkippedDefinition {
-    fn new(object: impl Into<String>, vhost: &str, reason: impl Into<String>) -> Self {
-        Self { object: object.into(), vhost: vhost.to_owned(), reason: reason.into() }
+    fn new(object: ObjectName, reason: impl Into<String>) -> Self {
+        let vhost = object.vhost.as_deref().unwrap_or_default().to_owned();
+        Self { object: object.label, vhost, reason: reason.into() }
     }
 }
 
 /// Parsed definitions. Everything is parsed first, so that malformed input changes nothing.
+#[derive(Default)]
 pub struct ImportPlan {
-    commands: LabeledCommands,
+    commands: Vec<Command>,
     /// The plain password of each `PutUser` command, until it is hashed.
     passwords: Vec<Option<String>>,
     skipped: Skipped,
     /// Objects with reserved names, which the response does not report.
     reserved: Skipped,
+    /// Whether malformed and refused objects are skipped instead of failing the import.
+    skips_invalid: bool,
 }
 
 impl ImportPlan {
     async fn hash_passwords(mut self, node: &impl AdminApi) -> ApiResult<Self> {
         let mut passwords = std::mem::take(&mut self.passwords).into_iter();
-        for (_, command) in &mut self.commands {
+        for command in &mut self.commands {
             if let Command::PutUser(user) = command {
                 users::set_password(node, user, passwords.next().flatten().as_deref()).await?;
             }
@@ -260,21 +304,23 @@ impl ImportPlan {
     /// # Errors
     /// Stops at the first refusal that cannot be skipped; earlier changes remain.
     pub async fn apply(self, node: &impl AdminApi, user: &str) -> ApiResult<Skipped> {
-        let Self { commands, mut skipped, reserved, .. } = self.hash_passwords(node).await?;
+        let Self { commands, mut skipped, reserved, skips_invalid, .. } =
+            self.hash_passwords(node).await?;
         for SkippedDefinition { object, vhost, .. } in reserved {
             tracing::info!(object, vhost, "skipping definition with a reserved name");
         }
-        for (label, command) in commands {
-            let skipped_refusals = skipped_refusals(&command);
-            let vhost = vhost_of(&command).unwrap_or_default().to_owned();
-            let Err(refusal) = node.submit(command, user).await else { continue };
+        for command in commands {
+            let (object, skipped_refusals) = (command.object_name(), skipped_refusals(&command));
+            let Err(refusal) = node.submit_imported(command, user).await else { continue };
             let reason = refusal.text;
             match refusal.kind {
-                kind if skipped_refusals.contains(&kind) => {
-                    skipped.push(SkippedDefinition { object: label, vhost, reason });
+                RefusalKind::Unavailable => {
+                    return Err(ApiError::unavailable(format!("{object}: {reason}")));
                 }
-                RefusalKind::Unavailable => return Err(ApiError::unavailable(reason)),
-                _ => return Err(ApiError::bad_request(format!("{label}: {reason}"))),
+                kind if skips_invalid || skipped_refusals.contains(&kind) => {
+                    skipped.push(SkippedDefinition::new(object, reason));
+                }
+                _ => return Err(ApiError::bad_request(format!("{object}: {reason}"))),
             }
         }
         for SkippedDefinition { object, vhost, reason } in &skipped {
@@ -284,7 +330,7 @@ impl ImportPlan {
     }
 }
 
-/// The refusals of `command` after which an import continues.
+/// The refusals of `command` after which every import continues.
 fn skipped_refusals(command: &Command) -> &'static [RefusalKind] {
     match command {
         Command::DeclareQueue(_)
@@ -295,103 +341,145 @@ fn skipped_refusals(command: &Command) -> &'static [RefusalKind] {
     }
 }
 
-fn vhost_of(command: &Command) -> Option<&str> {
-    let vhost = match command {
-        Command::PutVhostLimit { vhost, .. } => vhost,
-        Command::PutPermission(put) => &put.vhost,
-        Command::PutTopicPermission(put) => &put.vhost,
-        Command::PutPolicy(put) | Command::PutOperatorPolicy(put) => &put.vhost,
-        Command::PutParameter(put) => &put.vhost,
-        Command::DeclareExchange(declare) => &declare.vhost,
-        Command::DeclareQueue(declare) => &declare.vhost,
-        Command::Bind(binding) => &binding.vhost,
-        _ => return None,
-    };
-    Some(&**vhost)
-}
-
 fn plan_request<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<ImportPlan> {
     let vhost = cx.param("vhost");
     if let Some(vhost) = vhost {
         cx.require_vhost_exists(vhost)?;
     }
-    plan_import(&cx.state, &cx.body, vhost, cx.username())
+    plan_import(&cx.state, &cx.body, vhost, cx.username(), cx.query.is_true("skip_invalid"))
 }
 
 /// Parses the definitions of a cluster, or of `vhost` if it is given. `user` becomes the creator
 /// of queues and exchanges.
 ///
 /// # Errors
-/// Returns 400 if an entry is malformed.
+/// Returns 400 if an entry is malformed, unless `skips_invalid` is set.
 pub fn plan_import(
     state: &State,
     body: &JsonBody,
     vhost: Option<&str>,
     user: &str,
+    skips_invalid: bool,
 ) -> ApiResult<ImportPlan> {
-    let mut commands = LabeledCommands::new();
-    let (mut passwords, mut skipped, mut reserved) = (Vec::new(), Vec::new(), Vec::new());
-    if vhost.is_none() {
-        for entry in entries(body, "users")? {
-            passwords.push(add_user(&mut commands, &entry)?);
+    let mut plan = ImportPlan { skips_invalid, ..ImportPlan::default() };
+    let is_own_export = body.get("product_name").is_some_and(|name| name == version::PRODUCT_NAME);
+    let first_section = if vhost.is_some() { CLUSTER_SECTIONS } else { 0 };
+    for (key, section) in &SECTIONS[first_section..] {
+        for entry in entries(body, key)? {
+            let text = |key| entry.get(key).and_then(Value::as_str).unwrap_or_default();
+            let (name, object) = (text("name"), name_entry(*section, &entry, vhost));
+            let is_reserved = match section {
+                // Like a backup, an export keeps the durable queues that this broker has named.
+                Section::Queues if is_own_export && name.starts_with("amq.gen-") => {
+                    entry.get("durable").is_some_and(|durable| durable == false)
+                }
+                Section::Queues | Section::Exchanges => name.starts_with("amq."),
+                _ => false,
+            };
+            let command_count = plan.commands.len();
+            if is_reserved {
+                let reason = "names that begin with amq. are reserved";
+                plan.reserved.push(SkippedDefinition::new(object, reason));
+            } else if let Err(error) = add_entry(&mut plan, state, *section, &entry, vhost, user) {
+                if !skips_invalid {
+                    return Err(ApiError::bad_request(format!("{object}: {}", error.reason)));
+                }
+                plan.commands.truncate(command_count);
+                plan.skipped.push(SkippedDefinition::new(object, error.reason));
+            }
         }
-        for entry in entries(body, "vhosts")? {
-            let name = entry.string("name")?;
+    }
+    plan.commands.sort_by_key(|command| match command {
+        // Shovels start at once, and declare the queues that they do not find.
+        Command::PutParameter(_) => 1,
+        // Objects may have been declared before their limit was lowered.
+        Command::PutVhostLimit { vhost, limit, value } => {
+            let current = state.vhost_limit(vhost, *limit).unwrap_or(u64::MAX);
+            if u64::try_from(*value).is_ok_and(|value| value < current) { 2 } else { 0 }
+        }
+        _ => 0,
+    });
+    Ok(plan)
+}
+
+/// Names an entry, which may be malformed.
+fn name_entry(section: Section, entry: &JsonBody, vhost: Option<&str>) -> ObjectName {
+    let text = |key| entry.string(key).unwrap_or_default();
+    let vhost = target_vhost(entry, vhost).ok().map(Name::from);
+    let (kind, name) = match section {
+        Section::Users => ("user", text("name")),
+        Section::Vhosts => ("vhost", text("name")),
+        Section::Permissions => ("permission of", text("user")),
+        Section::TopicPermissions => ("topic permission of", text("user")),
+        Section::GlobalParameters => ("global parameter", text("name")),
+        Section::Parameters => ("parameter", format!("{}/{}", text("component"), text("name"))),
+        Section::Policies => ("policy", text("name")),
+        Section::Exchanges => ("exchange", text("name")),
+        Section::Queues => ("queue", text("name")),
+        Section::Bindings => {
+            return ObjectName::binding(&text("source"), &text("destination"), vhost.as_ref());
+        }
+    };
+    ObjectName::new(kind, &name, vhost.as_ref())
+}
+
+fn add_entry(
+    plan: &mut ImportPlan,
+    state: &State,
+    section: Section,
+    entry: &JsonBody,
+    vhost: Option<&str>,
+    user: &str,
+) -> ApiResult<()> {
+    let ImportPlan { commands, passwords, skipped, .. } = plan;
+    let (vhost, name) = (target_vhost(entry, vhost), entry.string("name"));
+    match section {
+        Section::Users => passwords.push(add_user(commands, entry)?),
+        Section::Vhosts => {
+            let name = name?;
             let old = state.vhost(&name).map(AsRef::as_ref);
-            let parsed = vhosts::parse(&entry, old, &name)?;
-            commands.push((format!("vhost '{name}'"), Command::PutVhost(parsed)));
-            add_limits(&mut commands, &name, &JsonBody::from(entry.object("limits")?))?;
+            commands.push(Command::PutVhost(vhosts::parse(entry, old, &name)?));
+            add_limits(commands, &name, &JsonBody::from(entry.object("limits")?))?;
         }
-        for entry in entries(body, "permissions")? {
-            let (vhost, user) = (entry.string("vhost")?, entry.string("user")?);
-            let permission = permissions::parse(&entry, &vhost, &user)?;
-            let label = format!("permission of '{user}' in '{vhost}'");
-            commands.push((label, Command::PutPermission(permission)));
+        Section::Permissions => {
+            let permission = permissions::parse(entry, &vhost?, &entry.string("user")?)?;
+            commands.push(Command::PutPermission(permission));
         }
-        for entry in entries(body, "topic_permissions")? {
-            let (vhost, user) = (entry.string("vhost")?, entry.string("user")?);
-            let permission = permissions::parse_topic(&entry, &vhost, &user)?;
-            let label = format!("topic permission of '{user}' in '{vhost}'");
-            commands.push((label, Command::PutTopicPermission(permission)));
+        Section::TopicPermissions => {
+            let permission = permissions::parse_topic(entry, &vhost?, &entry.string("user")?)?;
+            commands.push(Command::PutTopicPermission(permission));
         }
-        for entry in entries(body, "global_parameters")? {
-            let name = entry.string("name")?;
+        Section::GlobalParameters => {
             let value = entry.get("value").cloned().unwrap_or_default();
-            let parameter = GlobalParameter { name: name.as_str().into(), value };
-            let label = format!("global parameter '{name}'");
-            commands.push((label, Command::PutGlobalParameter(parameter)));
+            let parameter = GlobalParameter { name: name?.into(), value };
+            commands.push(Command::PutGlobalParameter(parameter));
+        }
+        Section::Parameters => add_parameter(state, commands, entry, &vhost?, skipped)?,
+        Section::Policies => {
+            let policy = policies::parse(entry, &vhost?, &name?)?;
+            commands.extend(retain_supported(policy, "policy", skipped).map(Command::PutPolicy));
+        }
+        Section::Exchanges => {
+            commands.push(Command::DeclareExchange(parse_exchange(entry, &vhost?, user)?));
+        }
+        Section::Queues => {
+            let is_policy = |command: &Command| matches!(command, Command::PutPolicy(_));
+            let index = if entry.bool_or("precedes_policies", false)? {
+                commands.iter().position(is_policy)
+            } else {
+                None
+            };
+            let declare = Command::DeclareQueue(parse_queue(entry, &vhost?, user)?);
+            commands.insert(index.unwrap_or(commands.len()), declare);
+        }
+        Section::Bindings => {
+            let binding = parse_binding(entry, &vhost?)?;
+            if !binding.source.is_empty() {
+                commands.push(Command::Bind(binding));
+            }
         }
     }
-    for entry in entries(body, "parameters")? {
-        add_parameter(state, &mut commands, &entry, &target_vhost(&entry, vhost)?, &mut skipped)?;
-    }
-    for entry in entries(body, "policies")? {
-        let (vhost, name) = (target_vhost(&entry, vhost)?, entry.string("name")?);
-        let label = format!("policy '{name}'");
-        let policy =
-            retain_supported(policies::parse(&entry, &vhost, &name)?, &label, &mut skipped);
-        commands.extend(policy.map(|policy| (label, Command::PutPolicy(policy))));
-    }
-    for entry in unreserved_entries(body, "exchange", vhost, &mut reserved)? {
-        let declaration = parse_exchange(&entry, &target_vhost(&entry, vhost)?, user)?;
-        let label = format!("exchange '{}'", declaration.name);
-        commands.push((label, Command::DeclareExchange(declaration)));
-    }
-    for entry in unreserved_entries(body, "queue", vhost, &mut reserved)? {
-        let declaration = parse_queue(&entry, &target_vhost(&entry, vhost)?, user)?;
-        let label = format!("queue '{}'", declaration.name);
-        commands.push((label, Command::DeclareQueue(declaration)));
-    }
-    for entry in entries(body, "bindings")? {
-        let binding = parse_binding(&entry, &target_vhost(&entry, vhost)?)?;
-        if !binding.source.is_empty() {
-            let label = format!("binding {} -> {}", binding.source, binding.destination.name());
-            commands.push((label, Command::Bind(binding)));
-        }
-    }
-    // Shovels come last, because they start at once and declare the queues that they do not find.
-    commands.sort_by_key(|(_, command)| matches!(command, Command::PutParameter(_)));
-    Ok(ImportPlan { commands, passwords, skipped, reserved })
+    Ok(())
 }
 
 /// Returns the objects in the array `key`. A missing array counts as empty.
@@ -407,27 +495,6 @@ fn entries(body: &JsonBody, key: &str) -> ApiResult<Vec<JsonBody>> {
     }
 }
 
-/// Returns the entries of one `kind`. Names with the `amq.` prefix go to `reserved` instead.
-fn unreserved_entries(
-    body: &JsonBody,
-    kind: &str,
-    vhost: Option<&str>,
-    reserved: &mut Skipped,
-) -> ApiResult<Vec<JsonBody>> {
-    let mut entries = entries(body, &format!("{kind}s"))?;
-    entries.retain(|entry| {
-        let name = entry.get("name").and_then(Value::as_str).unwrap_or_default();
-        let is_unreserved = !name.starts_with("amq.");
-        if !is_unreserved {
-            let vhost = target_vhost(entry, vhost).unwrap_or_default();
-            let reason = "names that begin with amq. are reserved";
-            reserved.push(SkippedDefinition::new(format!("{kind} '{name}'"), &vhost, reason));
-        }
-        is_unreserved
-    });
-    Ok(entries)
-}
-
 /// The virtual host from the request path if given, otherwise the entry's `vhost` field.
 fn target_vhost(entry: &JsonBody, vhost: Option<&str>) -> ApiResult<String> {
     match vhost {
@@ -437,24 +504,21 @@ fn target_vhost(entry: &JsonBody, vhost: Option<&str>) -> ApiResult<String> {
 }
 
 /// Returns the user's plain password, if the entry has one.
-fn add_user(commands: &mut LabeledCommands, entry: &JsonBody) -> ApiResult<Option<String>> {
+fn add_user(commands: &mut Vec<Command>, entry: &JsonBody) -> ApiResult<Option<String>> {
     let name = entry.string("name")?;
     let (user, password) = users::parse(entry, &name)?;
-    commands.push((format!("user '{name}'"), Command::PutUser(user)));
+    commands.push(Command::PutUser(user));
     for (limit, value) in users::parse_limits(entry)? {
-        let user = name.as_str().into();
-        let label = format!("limit '{}' of user '{name}'", limit.as_str());
-        commands.push((label, Command::PutUserLimit { user, limit, value }));
+        commands.push(Command::PutUserLimit { user: name.as_str().into(), limit, value });
     }
     Ok(password)
 }
 
-fn add_limits(commands: &mut LabeledCommands, vhost: &str, limits: &JsonBody) -> ApiResult<()> {
+fn add_limits(commands: &mut Vec<Command>, vhost: &str, limits: &JsonBody) -> ApiResult<()> {
     for name in limits.keys() {
         let value = limits.integer(name)?.unwrap_or(-1);
         let limit = limits::parse_vhost_limit(name)?;
-        let command = Command::PutVhostLimit { vhost: vhost.into(), limit, value };
-        commands.push((format!("limit '{name}' of vhost '{vhost}'"), command));
+        commands.push(Command::PutVhostLimit { vhost: vhost.into(), limit, value });
     }
     Ok(())
 }
@@ -462,13 +526,13 @@ fn add_limits(commands: &mut LabeledCommands, vhost: &str, limits: &JsonBody) ->
 /// Adds a parameter. Definitions also encode limits and operator policies as parameters.
 fn add_parameter(
     state: &State,
-    commands: &mut LabeledCommands,
+    commands: &mut Vec<Command>,
     entry: &JsonBody,
     vhost: &str,
     skipped: &mut Skipped,
 ) -> ApiResult<()> {
     let (component, name) = (entry.string("component")?, entry.string("name")?);
-    let label = format!("parameter '{component}/{name}'");
+    let object = name_entry(Section::Parameters, entry, Some(vhost));
     let value = entry.get("value").cloned().unwrap_or_default();
     match (component.as_str(), &value) {
         ("vhost-limits", Value::Object(values)) => {
@@ -476,8 +540,9 @@ fn add_parameter(
         }
         ("operator_policy", Value::Object(values)) => {
             let values = JsonBody::from(values.clone());
-            let policy = retain_supported(policies::parse(&values, vhost, &name)?, &label, skipped);
-            commands.extend(policy.map(|policy| (label, Command::PutOperatorPolicy(policy))));
+            let policy = policies::parse(&values, vhost, &name)?;
+            let policy = retain_supported(policy, "operator policy", skipped);
+            commands.extend(policy.map(Command::PutOperatorPolicy));
         }
         (SHOVEL, _) => match shovels::validate(&name, &value) {
             Ok(_) => {
@@ -486,14 +551,14 @@ fn add_parameter(
                 let exported = entry.get("owner").and_then(Value::as_str).map(str::to_owned);
                 let owner = exported.or_else(|| old.as_ref()?.owner.clone());
                 let shovel = StoredShovel::new(value.clone(), owner, old.as_ref(), now_ms());
-                commands.push((label, Command::PutParameter(shovel.into_parameter(vhost, &name))));
+                commands.push(Command::PutParameter(shovel.into_parameter(vhost, &name)));
             }
-            Err(reason) => skipped.push(SkippedDefinition::new(label, vhost, reason)),
+            Err(reason) => skipped.push(SkippedDefinition::new(object, reason)),
         },
         // A parameter of an unsupported plugin must not fail the whole import.
         _ => {
             let reason = format!("{component} parameters are not supported");
-            skipped.push(SkippedDefinition::new(label, vhost, reason));
+            skipped.push(SkippedDefinition::new(object, reason));
         }
     }
     Ok(())
@@ -501,19 +566,20 @@ fn add_parameter(
 
 /// Removes and reports the keys of RabbitMQ features that Leveret lacks. Returns `None` if no other
 /// key remains.
-fn retain_supported(mut policy: Policy, label: &str, skipped: &mut Skipped) -> Option<Policy> {
-    let vhost = policy.vhost.to_string();
+fn retain_supported(mut policy: Policy, kind: &str, skipped: &mut Skipped) -> Option<Policy> {
+    let object = ObjectName::new(kind, &policy.name, Some(&policy.vhost));
     let was_empty = policy.definition.is_empty();
     policy.definition.retain(|key, _| {
         let found = UNSUPPORTED_POLICY_KEYS.iter().find(|(prefix, _)| key.starts_with(prefix));
         if let Some((_, reason)) = found {
-            skipped.push(SkippedDefinition::new(format!("{key} of {label}"), &vhost, *reason));
+            let part = ObjectName { label: format!("{key} of {}", object.label), ..object.clone() };
+            skipped.push(SkippedDefinition::new(part, *reason));
         }
         found.is_none()
     });
     if !was_empty && policy.definition.is_empty() {
         let reason = "none of its keys is supported, so the whole policy is skipped";
-        skipped.push(SkippedDefinition::new(label, &vhost, reason));
+        skipped.push(SkippedDefinition::new(object, reason));
         return None;
     }
     Some(policy)
@@ -527,19 +593,19 @@ fn parse_exchange(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<Declar
         durable: entry.bool_or("durable", true)?,
         auto_delete: entry.bool_or("auto_delete", false)?,
         internal: entry.bool_or("internal", false)?,
-        arguments: table::from_json(&entry.object("arguments")?)?,
+        arguments: arguments::import(entry, entry.object("arguments")?)?,
         user: user.into(),
         members: InitialMembers::default(),
     })
 }
 
 fn parse_queue(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<DeclareQueue> {
-    let mut arguments: Map<String, Value> = entry.object("arguments")?;
+    let mut fields = entry.object("arguments")?;
     // An export has the actual type of a queue that was declared with the default type.
     if let Some(kind) = entry.get("type")
-        && arguments.get("x-queue-type").is_none_or(|name| name == "" || name == "undefined")
+        && fields.get("x-queue-type").is_none_or(|name| name == "" || name == "undefined")
     {
-        arguments.insert("x-queue-type".to_owned(), kind.clone());
+        fields.insert("x-queue-type".to_owned(), kind.clone());
     }
     Ok(DeclareQueue {
         vhost: vhost.into(),
@@ -548,7 +614,7 @@ fn parse_queue(entry: &JsonBody, vhost: &str, user: &str) -> ApiResult<DeclareQu
         durable: entry.bool_or("durable", true)?,
         auto_delete: entry.bool_or("auto_delete", false)?,
         exclusive_owner: None,
-        arguments: table::from_json(&arguments)?,
+        arguments: arguments::import(entry, fields)?,
         user: user.into(),
         // Placement is filled in when the command is submitted.
         home: NodeId(0),
@@ -571,6 +637,6 @@ fn parse_binding(entry: &JsonBody, vhost: &str) -> ApiResult<Binding> {
         },
         routing_key: validate_short_string("routing_key", entry.string_or("routing_key", "")?)?
             .into(),
-        arguments: table::from_json(&entry.object("arguments")?)?,
+        arguments: arguments::import(entry, entry.object("arguments")?)?,
     })
 }

@@ -76,7 +76,7 @@ pub(super) async fn execute<N: AdminApi>(
 ) -> ApiResult<Vec<TrackedOffset>> {
     match node.stream_offsets(queue, command).await? {
         OffsetReply::Listed(offsets) => Ok(offsets),
-        OffsetReply::Changed => Ok(Vec::new()),
+        OffsetReply::Changed | OffsetReply::NextOffset(_) => Ok(Vec::new()),
         OffsetReply::NotFound => {
             let reason = "the stream tracks no offset for this consumer";
             Err(ApiError::new(StatusCode::NOT_FOUND, "not_found", reason))

@@ -1,7 +1,10 @@
 //! Export and import of definitions.
 
+use admin_api::AdminApi as _;
+use proptest::prelude::*;
 use serde_json::{Value, json};
 
+use crate::strategies;
 use crate::support::{TestApi, assert_shape, test_api};
 
 async fn populated_api() -> TestApi {
@@ -136,7 +139,7 @@ async fn dry_run_of_an_export_creates_everything_or_nothing() {
         "object": "binding x -> q with key 'a.#'", "vhost": "/", "result": "created",
         "changed_fields": [], "reason": null,
     });
-    assert_eq!(report["objects"].as_array().unwrap().last(), Some(&binding));
+    assert!(report["objects"].as_array().unwrap().contains(&binding), "{report:#}");
     assert_eq!(normalize(target.get("definitions").await.json), before);
 }
 
@@ -162,7 +165,8 @@ async fn dry_run_predicts_changes_and_refusals() {
     assert_eq!(results, expected);
     assert_eq!(report["objects"][1]["changed_fields"], json!(["pattern"]));
     assert_eq!(report["would_succeed"], false);
-    let reason = format!("policy 'bad': {}", report["objects"][2]["reason"].as_str().unwrap());
+    let reason =
+        format!("policy 'bad' in vhost '/': {}", report["objects"][2]["reason"].as_str().unwrap());
     assert_eq!(api.post("definitions/%2F", definitions).await.refusal(), (400, reason.as_str()));
     assert_eq!(api.post("dry-run/definitions", json!({"queues": 5})).await.status, 400);
 }
@@ -225,4 +229,70 @@ async fn import_accepts_multipart_and_rejects_invalid_input_atomically() {
     assert_eq!(api.post("definitions", bad).await.status, 400);
     assert_eq!(api.get("vhosts").await.names(), ["/"]);
     assert_eq!(api.post("definitions", json!({"queues": 5})).await.status, 400);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
+
+    #[test]
+    fn accepted_definitions_are_exported_and_imported(commands in strategies::accepted_commands()) {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let (source, target) = (test_api(), test_api());
+            for command in &commands {
+                source.node.apply(command.clone()).unwrap();
+            }
+            let exported = source.get("definitions").await.text;
+            // The second import changes nothing, as at a restart with `definitions.path`.
+            for _ in 0..2 {
+                let response = target.send("POST", "definitions", &[], exported.clone()).await;
+                assert_eq!(response.status, 204, "{}", response.text);
+                strategies::assert_copied(&commands, &source.node.state(), &target.node.state(), true);
+            }
+        });
+    }
+}
+
+#[tokio::test]
+async fn void_argument_is_exported_as_in_rabbitmq_and_other_arguments_stay_editable() {
+    let api = test_api();
+    // The entry `note` with a void value.
+    let queue =
+        json!({"name": "q", "arguments": {"note": 0, "n": 1}, "encoded_arguments": "BG5vdGVW"});
+    assert_eq!(api.post("definitions/%2F", json!({"queues": [queue]})).await.status, 204);
+    let exported = &api.get("definitions").await.json["queues"][0];
+    assert_eq!(
+        exported["arguments"],
+        json!({"n": 1, "note": "undefined", "x-queue-type": "classic"})
+    );
+    assert_eq!(exported["encoded_arguments"], "BG5vdGVW");
+}
+
+#[tokio::test]
+async fn invalid_objects_are_named_and_can_be_skipped() {
+    let api = test_api();
+    let definitions = json!({
+        "users": [{"name": "bad", "tags": [], "limits": {"unknown": 1}}],
+        "policies": [{"vhost": "/", "name": "p", "pattern": "(", "definition": {"max-length": 1}}],
+        "queues": [{"vhost": "/", "name": "bad", "arguments": {"a": null}}, {"vhost": "/", "name": "q"}],
+    });
+    let response = api.post("definitions/%2F", definitions.clone()).await;
+    assert_eq!(response.refusal(), (400, "queue 'bad' in vhost '/': null_not_allowed"));
+    let report = api.post("dry-run/definitions?skip_invalid=true", definitions.clone()).await;
+    assert_eq!(report.json["would_succeed"], true);
+    let response = api.post("definitions?skip_invalid=true", definitions).await;
+    let skipped = response.json["skipped"].as_array().unwrap().iter();
+    let skipped: Value = skipped.map(|entry| entry["object"].clone()).collect();
+    assert_eq!(skipped, json!(["user 'bad'", "queue 'bad'", "policy 'p'"]));
+    assert_eq!(api.get("queues").await.names(), ["q"]);
+    assert_eq!(api.get("users/bad").await.status, 404);
+}
+
+#[tokio::test]
+async fn import_raises_a_limit_before_it_declares_queues() {
+    let api = test_api();
+    api.put("vhost-limits/%2F/max-queues", json!({"value": 0})).await;
+    let limits = json!({"component": "vhost-limits", "name": "limits", "value": {"max-queues": 1}});
+    let definitions = json!({"parameters": [limits], "queues": [{"name": "q"}]});
+    assert_eq!(api.post("definitions/%2F", definitions).await.status, 204);
 }

@@ -441,6 +441,11 @@ impl AdminApi for FakeNode {
         Ok(self.apply(command)?.created)
     }
 
+    async fn submit_imported(&self, command: Command, user: &str) -> Result<bool, Refusal> {
+        command.encode_checked()?;
+        self.submit(command, user).await
+    }
+
     fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal> {
         Ok(state.apply(command)?.created)
     }

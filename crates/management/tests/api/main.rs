@@ -27,6 +27,8 @@ mod routing;
 mod sessions;
 mod shovels;
 mod sockets;
+#[path = "../../../../tests/strategies/definitions.rs"]
+mod strategies;
 mod streams;
 mod support;
 mod topology;

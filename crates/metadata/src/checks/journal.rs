@@ -69,7 +69,8 @@ impl State {
             .collect()
     }
 
-    fn journal_from_policy(&self, vhost: &Name, queue: &Name) -> Option<Name> {
+    /// The journal that a policy selects for a new durable classic queue. It may not exist.
+    pub fn journal_from_policy(&self, vhost: &Name, queue: &Name) -> Option<Name> {
         let vhost = self.vhosts.get(vhost)?;
         let mut definitions = vhost.policies.values().map(|compiled| &compiled.policy.definition);
         if !definitions.any(|definition| definition.contains_key(JOURNAL_KEY)) {

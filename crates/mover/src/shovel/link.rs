@@ -23,7 +23,7 @@ use model::message::Message;
 
 use super::delivery_limit::DeliveryCounts;
 use super::endpoint::{DestinationEvent, PublishRefusal, SourceCommand, SourceEvent};
-use super::stream::{Position, StreamCursor, Verdict};
+use super::stream::{self, Position, StreamCursor, Verdict};
 use crate::window::{RetryDelay, SendWindow};
 
 /// After this long without a confirm, the messages that wait are returned to the source. That frees

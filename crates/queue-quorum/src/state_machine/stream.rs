@@ -123,6 +123,12 @@ impl QueueStateMachine {
                     OffsetReply::NotFound
                 }
             }
+            OffsetCommand::NextOffset => OffsetReply::NextOffset(stream.next_offset()),
+            OffsetCommand::SkipLost { next_offset } => {
+                stream.skip_to(*next_offset);
+                stream.skip_lost_offsets();
+                OffsetReply::Changed
+            }
         })
     }
 }

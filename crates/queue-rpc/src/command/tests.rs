@@ -275,6 +275,11 @@ fn stream_command_encoding_is_stable() {
     for (command, expected) in [
         (QueueCommand::Progress(Box::new(progress)), [&[28][..], &one, &two, &text, &one].concat()),
         (QueueCommand::Offsets(OffsetCommand::List), vec![29, 0]),
+        (QueueCommand::Offsets(OffsetCommand::NextOffset), vec![29, 3]),
+        (
+            QueueCommand::Offsets(OffsetCommand::SkipLost { next_offset: 2 }),
+            [&[29, 4][..], &two].concat(),
+        ),
         (QueueCommand::Offsets(set), [&[29, 1][..], &text, &two].concat()),
         (
             QueueCommand::Offsets(OffsetCommand::Delete { name: name() }),

@@ -263,5 +263,42 @@ fn restored_messages_keep_their_offsets() {
     target.node(0).kill_and_restart();
     publish(&target, 0, 2000..2001);
     assert_eq!(retained(&target, 0), 2001 - first);
-    assert_replays(&target, 0, first..2001);
+    assert_replays(&target, 0, first..2000);
+    let next = subscribe(&target, 0, 1, &starting_at(2500)).await_delivery(1).unwrap();
+    assert_eq!(next.text(), body(2000));
+}
+
+#[test]
+fn restored_stream_never_reuses_an_offset() {
+    let directory = tempfile::tempdir().unwrap();
+    let run = |cluster: &Cluster, command: &str, file: u64| {
+        let path = directory.path().join(file.to_string());
+        let output = leveretctl(&cluster.api(0), &[command, path.to_str().unwrap()]);
+        assert_eq!(output.code, 0, "{output:?}");
+    };
+    let mut cluster = start(ClusterBuilder::new().size(1), table! {});
+    set_offset(&cluster, 0, "reader", 0);
+    let mut resume_at = 0;
+    // Each round loses a message. The stream is empty in the first two backups, and the last backup
+    // is restored twice.
+    for (round, (file, is_new, kept)) in
+        (0..).zip([(0, true, 0), (1, true, 0), (2, true, 1), (2, false, 1)])
+    {
+        if is_new {
+            publish(&cluster, 0, 0..kept);
+            run(&cluster, "backup", file);
+        }
+        let mut client = subscribe(&cluster, 0, 10, &table! {});
+        publish(&cluster, 0, round..round + 1);
+        let lost = client.await_delivery(1).unwrap().offset();
+        assert!(lost >= resume_at, "round {round} reuses offset {lost}");
+        resume_at = lost + 1;
+        cluster = ClusterBuilder::new().size(1).start();
+        run(&cluster, "restore", file);
+        await_tracked(&cluster, 0, 0, kept);
+    }
+    let start = starting_at(i64::try_from(resume_at).unwrap());
+    let mut client = subscribe(&cluster, 0, 10, &start);
+    publish(&cluster, 0, 9..10);
+    assert_eq!(client.await_delivery(1).unwrap().text(), body(9));
 }

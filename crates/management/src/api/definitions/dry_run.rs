@@ -5,13 +5,14 @@
 
 use admin_api::AdminApi;
 use metadata::command::Command;
+use metadata::object_name::ObjectName;
 use metadata::state::State;
 use serde::Serialize;
 use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use super::{ImportPlan, SkippedDefinition, plan_request, skipped_refusals, vhost_of};
+use super::{ImportPlan, SkippedDefinition, plan_request, skipped_refusals};
 use crate::api::access::Access;
 use crate::api::context::RequestContext;
 use crate::api::router::{BodyKind, Route};
@@ -63,24 +64,24 @@ enum ImportDryRunResult {
 /// Reports what an import of these definitions would do, without changing anything.
 ///
 /// Accepts the same bodies as the import, and fails like the import if they are malformed.
-#[utoipa::path(post, path = "/dry-run/definitions",
+#[utoipa::path(post, path = "/dry-run/definitions", params(("skip_invalid" = Option<bool>, Query)),
     responses((status = 200, body = ImportDryRun)))]
 async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let ImportPlan { commands, skipped, reserved: reserved_names, .. } =
+    let ImportPlan { commands, skipped, reserved: reserved_names, skips_invalid, .. } =
         plan_request(&cx)?.hash_passwords(&*cx.node).await?;
     let mut objects = Vec::new();
     for SkippedDefinition { object, vhost, reason } in skipped.into_iter().chain(reserved_names) {
         objects.push(ImportDryRunObject {
             object,
-            vhost: Some(vhost),
+            vhost: Some(vhost).filter(|vhost| !vhost.is_empty()),
             result: ImportDryRunResult::Skipped,
             changed_fields: Vec::new(),
             reason: Some(reason),
         });
     }
     let mut state = State::clone(&cx.state);
-    for (label, command) in commands {
-        objects.push(apply(&*cx.node, &mut state, label, &command));
+    for command in commands {
+        objects.push(apply(&*cx.node, &mut state, &command, skips_invalid));
         // A large import must not block the other requests on this thread.
         tokio::task::coop::consume_budget().await;
     }
@@ -93,8 +94,8 @@ async fn dry_run<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 fn apply<N: AdminApi>(
     node: &N,
     state: &mut State,
-    label: String,
     command: &Command,
+    skips_invalid: bool,
 ) -> ImportDryRunObject {
     let old = stored_object(state, command);
     let (mut changed_fields, mut reason) = (Vec::new(), None);
@@ -112,16 +113,17 @@ fn apply<N: AdminApi>(
             }
         }
         Err(refusal) => {
-            let is_skipped = skipped_refusals(command).contains(&refusal.kind);
+            let is_skipped = skips_invalid || skipped_refusals(command).contains(&refusal.kind);
             reason = Some(refusal.text);
             if is_skipped { ImportDryRunResult::Skipped } else { ImportDryRunResult::Refused }
         }
     };
+    let ObjectName { label, vhost } = command.object_name();
     let object = match command {
         Command::Bind(binding) => format!("{label} with key '{}'", binding.routing_key),
         _ => label,
     };
-    let vhost = vhost_of(command).map(str::to_owned);
+    let vhost = vhost.as_deref().map(str::to_owned);
     ImportDryRunObject { object, vhost, result, changed_fields, reason }
 }
 

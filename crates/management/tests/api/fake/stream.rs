@@ -43,6 +43,8 @@ impl FakeNode {
             OffsetCommand::Delete { name } => {
                 offsets.remove(&name).map_or(OffsetReply::NotFound, |_| OffsetReply::Changed)
             }
+            OffsetCommand::NextOffset => OffsetReply::NextOffset(next_offset),
+            OffsetCommand::SkipLost { .. } => OffsetReply::Changed,
         })
     }
 }

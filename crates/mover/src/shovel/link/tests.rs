@@ -58,7 +58,6 @@ impl Fixture {
             Action::Source(SourceCommand::Subscribe(start, 1000)) => {
                 format!("Subscribe({start:?})")
             }
-            Action::SetAside(_) => "SetAside".to_owned(),
             Action::Source(command) => format!("{command:?}"),
             action => format!("{action:?}"),
         };
@@ -279,7 +278,7 @@ fn invalid_message_is_singled_out_and_stays_in_the_source() {
     fixture.deliver(4..=5);
     assert_eq!(fixture.poll(), "Ack(3) 7:4 8:5");
     (7..=8).for_each(|number| fixture.reject(number));
-    assert_eq!(fixture.poll(), "SetAside SetAside Pause { keep: [2, 4, 5] }");
+    assert_eq!(fixture.poll(), "Warn Warn Pause { keep: [2, 4, 5] }");
     fixture.source(SourceEvent::Paused);
     assert_eq!(fixture.poll(), "Subscribe(Initial, 6)");
     assert_eq!(fixture.poll_at_deadline(), "Pause { keep: [] }");
