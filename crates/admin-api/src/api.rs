@@ -60,7 +60,7 @@ pub trait AdminApi: Send + Sync + 'static {
     /// On return, the command is durable and applied, and its side effects are complete: starting
     /// new queues, deleting the queues of a deleted virtual host, closing the connections of a
     /// deleted user. Any command except a queue deletion is allowed; a definitions import declares
-    /// queues, exchanges and bindings this way.
+    /// queues, exchanges and bindings this way. A shovel must pass [`crate::shovels::admit`].
     ///
     /// # Errors
     /// Returns the refusal if the state machine rejects the command, in which case nothing changed.

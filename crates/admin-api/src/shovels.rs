@@ -3,6 +3,7 @@
 //! A shovel is a runtime parameter of the component [`COMPONENT`]. The metadata stores it as a
 //! [`StoredShovel`], and every node derives the same [`ShovelSpec`] from that.
 
+mod admission;
 mod parse;
 mod position;
 mod stored;
@@ -16,6 +17,7 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+pub use self::admission::{Owner, admit, refusals, with_exported_owner};
 pub use self::position::{Fingerprint, LOCK_PREFIX, Position, StreamPosition, lock_id};
 pub use self::uri::{Credentials, EndpointUri, RemoteUri, TlsOptions};
 
@@ -29,9 +31,9 @@ pub const STREAM_OFFSET: &str = "x-stream-offset";
 pub struct StoredShovel {
     /// The `value` that the user submitted, with RabbitMQ's keys. May contain credentials.
     pub definition: Value,
-    /// The internal user whose current permissions apply to local URIs without credentials. `None`
-    /// if an administrator created the shovel, which is then not restricted.
-    pub owner: Option<String>,
+    /// The user whose current permissions apply to local URIs without credentials. `None` if an
+    /// administrator created the shovel, which is then not restricted.
+    pub owner: Option<Owner>,
     /// Changes with the source, and when the shovel is created again. A saved position is valid only
     /// for the revision that saved it.
     #[serde(default)]

@@ -166,7 +166,12 @@ impl admin_api::AdminApi for AdminBackend {
 
     async fn submit(&self, command: Command, by: &str) -> Result<bool, Refusal> {
         let entry = audit::Entry::begin(&self.state(), &command, by);
-        let created = self.node.metadata_store.submit(command).await.map(|outcome| outcome.created);
+        let created = match shovels::admit(&self.node, &self.state(), command) {
+            Ok(command) => {
+                self.node.metadata_store.submit(command).await.map(|outcome| outcome.created)
+            }
+            Err(refusal) => Err(refusal),
+        };
         entry.finish(created.as_ref().err());
         created
     }
@@ -179,6 +184,7 @@ impl admin_api::AdminApi for AdminBackend {
     }
 
     fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal> {
+        let command = shovels::admit(&self.node, state, command)?;
         self.node.metadata_store.dry_run(state, command).map(|outcome| outcome.created)
     }
 

@@ -76,6 +76,8 @@ pub struct Config {
     pub default_queue_type: QueueKind,
     pub queue_leader_locator: Locator,
     pub definitions: Definitions,
+    /// `shovels.suspended`
+    pub shovels_suspended: bool,
     /// `auth.*` and `loopback_users`
     pub auth: Auth,
     pub tls: Tls,
@@ -181,6 +183,7 @@ pub struct Limits {
     pub consumers_per_channel: Option<u64>,
     /// Queues across all virtual hosts.
     pub queues: Option<u64>,
+    pub shovels_per_vhost: Option<u64>,
     /// Maximum body size in bytes.
     pub message_size: u64,
     /// Maximum frame size in bytes (`frame_max`); at least 4096.
@@ -195,7 +198,8 @@ pub struct Limits {
 
 impl Limits {
     pub(crate) fn node_limits(&self) -> NodeLimits {
-        NodeLimits { connections: self.connections, channels: self.channels, queues: self.queues }
+        let Self { connections, channels, queues, shovels_per_vhost, .. } = *self;
+        NodeLimits { connections, channels, queues, shovels_per_vhost }
     }
 }
 
@@ -468,6 +472,7 @@ impl EffectiveConfig {
                 .expect("bounded to 65535"),
             consumers_per_channel: self.limit("limits.consumers_per_channel"),
             queues: self.limit("limits.queues"),
+            shovels_per_vhost: self.limit("limits.shovels_per_vhost"),
             message_size: self.size("limits.message_size"),
             frame_size: size_u32("limits.frame_size"),
             initial_frame_size: size_u32("limits.initial_frame_size"),
@@ -579,6 +584,7 @@ impl EffectiveConfig {
                 path: path("definitions.path"),
                 skip_if_unchanged: self.flag("definitions.skip_if_unchanged"),
             },
+            shovels_suspended: self.flag("shovels.suspended"),
             auth: Auth {
                 mechanisms,
                 anonymous_user,

@@ -105,7 +105,10 @@ impl Node {
     /// Runs this node's share of the shovels. Their connection IDs need the node number.
     pub(crate) async fn run_shovels(self: Arc<Self>) {
         let is_joined = self.number.clone().wait_for(Option::is_some).await.is_ok();
-        if is_joined {
+        // Without a supervisor the node takes no lease, so other nodes run its share.
+        if self.config.shovels_suspended {
+            tracing::warn!("this node runs no shovels, because shovels.suspended is set");
+        } else if is_joined {
             let (gateway, name) =
                 (Arc::clone(&self.gateway), qualified_node_name(&self.config.node.name));
             let (memory, sockets) = (self.memory.shovels.clone(), self.sockets.clone());

@@ -6,6 +6,7 @@ mod hanging_disk;
 mod in_process;
 mod replicated_metadata;
 mod revocation;
+mod shovels;
 mod statistics;
 
 use std::sync::Arc;

@@ -220,7 +220,7 @@ pub struct Binding {
 }
 
 /// `basic.consume`. The session has already checked that the tag is not in use.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct Consume {
     pub channel: ChannelId,
     pub queue: String,

@@ -48,7 +48,7 @@ pub struct SessionStatus {
 }
 
 /// A snapshot of a channel.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct ChannelStatus {
     pub number: ChannelId,
     /// The prefetch count for new consumers; 0 means unlimited.

@@ -601,14 +601,18 @@ fn must_apply(command: &Command) -> bool {
     )
 }
 
-/// Returns whether `command` can change which node runs a shovel. Declarations cannot, so their
-/// churn does not wake the supervisor.
+/// Returns whether `command` can change whether and where a shovel runs. Declarations cannot, so
+/// their churn does not wake the supervisor.
 fn affects_assignments(command: &Command) -> bool {
     matches!(
         command,
         Command::PutParameter(_)
             | Command::DeleteParameter { .. }
             | Command::DeleteVhost { .. }
+            | Command::PutUser(_)
+            | Command::DeleteUser { .. }
+            | Command::PutPermission(_)
+            | Command::DeletePermission { .. }
             | Command::Coordinate(_)
             | Command::PutNode(_)
             | Command::ForgetNode { .. }

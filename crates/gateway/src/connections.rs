@@ -92,16 +92,26 @@ struct OpenConnections {
 }
 
 impl Connections {
-    /// Registers a connection, and posts `Blocked` to its mailbox if an alarm is active.
+    /// Registers a connection that is named after its addresses.
     pub fn add(
         &self,
+        peer: ClientEndpoint,
+        make_handle: impl FnOnce(ConnectionId) -> ConnectionHandle,
+    ) -> Arc<ConnectionRecord> {
+        self.add_named(format!("{} -> {}", peer.remote, peer.local), peer, make_handle)
+    }
+
+    /// Registers a connection, and posts `Blocked` to its mailbox if an alarm is active.
+    pub(crate) fn add_named(
+        &self,
+        name: String,
         peer: ClientEndpoint,
         make_handle: impl FnOnce(ConnectionId) -> ConnectionHandle,
     ) -> Arc<ConnectionRecord> {
         let id = self.next_id();
         let record = Arc::new(ConnectionRecord {
             id,
-            name: format!("{} -> {}", peer.remote, peer.local),
+            name,
             peer,
             handle: Arc::new(make_handle(id)),
             connected_at_ms: clock::system_time_ms(),

@@ -36,6 +36,7 @@ pub struct NodeLimits {
     pub connections: Option<u64>,
     pub channels: Option<u64>,
     pub queues: Option<u64>,
+    pub shovels_per_vhost: Option<u64>,
 }
 
 /// Limits and login settings that gateways enforce.
@@ -103,7 +104,7 @@ impl GatewayContext {
         }
     }
 
-    pub(crate) fn node_limits(&self) -> NodeLimits {
+    pub fn node_limits(&self) -> NodeLimits {
         *self.config.limits.lock()
     }
 

@@ -1,110 +1,210 @@
-//! Gateways for long-running clients inside the node, such as shovels.
+//! Connections of clients inside the node, such as shovels.
 //!
-//! These are not registered as connections: they are not listed, count against no limit, and get no
-//! events for alarms or revoked access.
+//! They take the same steps as an AMQP connection, so they are listed, limited, closed and notified
+//! like one. [`LocalConnection`] does what the AMQP server otherwise does for the node: it reports
+//! the status of the connection, from which revocation learns its consumers.
 
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
+use amq_protocol_types::{AMQPValue, FieldTable};
 use auth::Principal;
 use client_api::error::code;
 use client_api::mailbox::Mailbox;
-use client_api::request::Error;
-use metadata::access::{Resource, Right};
-use metadata::command::Command;
-use metadata::objects::exchange::ExchangeKind;
-use metadata::refusal::Refusal;
+use client_api::request::{
+    ChannelId, Consume, Error, Event, Flow, QueueDeclare, Reply, Request, SaslCredentials,
+};
+use client_api::session::ClientSession;
+use client_api::status::{ChannelStatus, ConnectionStatus, ConsumerStatus, SessionStatus};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
-use runtime::clock;
 
 use crate::context::GatewayContext;
-use crate::{Gateway, VhostSession, to_amqp_error};
+use crate::{ClientEndpoint, Gateway, to_amqp_error};
 
-impl Gateway {
-    /// Creates a gateway that acts as `user`, and the mailbox for its events. `name` identifies the
-    /// client in logs and traces.
-    ///
-    /// The client must call [`Self::check_access`] regularly, respect resource alarms, and end its
-    /// consumers. Dropping the gateway deletes its exclusive queues.
+/// The only channel of a [`LocalConnection`].
+pub const CHANNEL: ChannelId = 1;
+
+/// How a client inside the node logs in.
+pub enum LocalLogin<'a> {
+    /// Checked by the authentication backends. `loopback_users` need `is_loopback`.
+    Password { user: &'a str, password: &'a str, is_loopback: bool },
+    /// A user whom the caller has authenticated.
+    Trusted(Principal),
+}
+
+/// A connection without a socket, with one open channel.
+///
+/// The client must handle the events of [`Self::wait`] as an AMQP session does: drop the connection
+/// on `Close` and `CloseChannel`, stop consuming on `ConsumerRevoked`, and stop publishing on
+/// `Blocked`. Messages of consumers that it has not ended count as failed deliveries on drop.
+#[derive(Debug)]
+pub struct LocalConnection {
+    pub gateway: Box<Gateway>,
+    pub mailbox: Mailbox,
+    /// The status of the channel. The client updates its message counts.
+    pub channel: ChannelStatus,
+    mechanism: &'static str,
+}
+
+impl LocalConnection {
+    /// Logs in, and opens `vhost` and [`CHANNEL`]. `name` must be unique in the cluster.
     ///
     /// # Errors
-    /// Returns 530 if the user has no access to the virtual host.
-    pub async fn in_process(
+    /// 403 if the login is refused, and 530 without access to `vhost` or if a limit is reached.
+    pub async fn open(
         cx: Arc<GatewayContext>,
-        name: &str,
-        user: &Principal,
+        name: String,
+        login: LocalLogin<'_>,
         vhost: &str,
-    ) -> Result<(Self, Mailbox), Refusal> {
+    ) -> Result<Self, Error> {
+        let is_loopback = matches!(login, LocalLogin::Password { is_loopback: true, .. });
+        let ip = if is_loopback { Ipv4Addr::LOCALHOST } else { Ipv4Addr::UNSPECIFIED };
+        let address = SocketAddr::from((ip, 0));
+        let peer = ClientEndpoint {
+            local: address,
+            remote: address,
+            is_proxied: false,
+            tls: None,
+            certificate_user: None,
+        };
         let mailbox = Mailbox::new();
-        let mut record = cx.connections.internal();
-        name.clone_into(&mut record.name);
-        record.handle = Arc::new(ConnectionHandle {
-            id: record.id,
+        let record = cx.connections.add_named(name, peer, |id| ConnectionHandle {
+            id,
             sink: EventSink::new(mailbox.clone()),
             totals: Arc::clone(&cx.totals),
             in_flight: InFlightBytes::default(),
             nacks_if_deleted: true,
         });
-        Ok((Self::open_internal(cx, Arc::new(record), user, vhost).await?, mailbox))
+        let mut this = Self {
+            gateway: Box::new(Gateway::new(cx, record)),
+            mailbox,
+            channel: ChannelStatus { number: CHANNEL, ..ChannelStatus::default() },
+            mechanism: "",
+        };
+        this.log_in(login).await?;
+        this.gateway.open_vhost(vhost).await?;
+        this.gateway.channel_open().await?;
+        Ok(this)
+    }
+
+    async fn log_in(&mut self, login: LocalLogin<'_>) -> Result<(), Error> {
+        match login {
+            LocalLogin::Password { user, password, .. } => {
+                self.mechanism = "PLAIN";
+                let (name, user, password) = (self.mechanism, user.into(), password.into());
+                let credentials = SaslCredentials::Password { name, user, password };
+                let properties = self.client_properties();
+                self.gateway.authenticate(credentials, properties).await?;
+            }
+            LocalLogin::Trusted(user) => {
+                self.gateway.cx.cluster.admit_client().await.map_err(to_amqp_error)?;
+                self.gateway.client_name = Some(self.gateway.record.name.clone());
+                self.gateway.set_user(&user);
+            }
+        }
+        Ok(())
+    }
+
+    fn client_properties(&self) -> FieldTable {
+        let mut properties = FieldTable::default();
+        let name = AMQPValue::LongString(self.gateway.record.name.as_str().into());
+        properties.insert("connection_name".into(), name);
+        properties
     }
 
     /// Accepts any `user_id` in published messages. Only for messages whose `user_id` this cluster
     /// has already checked.
     pub fn trust_user_id(&mut self) {
-        self.trusts_user_id = true;
+        self.gateway.trusts_user_id = true;
     }
 
-    /// Checks that the login is still valid and has `right` on all `resources`. A topic stands for
-    /// its exchange too, which may be of any type.
-    ///
-    /// The HTTP backend is not asked: as for connections, it decides on each request instead.
-    ///
-    /// # Errors
-    /// 320 if the user or the virtual host was deleted or the token has expired, and 403 if a
-    /// permission is missing.
-    pub fn check_access(&mut self, right: Right, resources: &[Resource<'_>]) -> Result<(), Error> {
-        self.refresh_metadata();
-        let VhostSession { principal, access, state, routes, vhost, .. } = self.session()?;
-        let closed = |reason: String| Err(Error::new(code::CONNECTION_FORCED, reason));
-        if principal.account().is_some_and(|user| state.current_user(user).is_none()) {
-            return closed(format!("user '{}' is deleted", principal.name));
-        }
-        if access.is_vhost_deleted(state) {
-            return closed(format!("vhost '{vhost}' is deleted"));
-        }
-        if principal.expires_at_ms().is_some_and(|at_ms| at_ms <= clock::system_time_ms()) {
-            return closed("credential expired".to_owned());
-        }
-        access.check_not_revoked().map_err(to_amqp_error)?;
-        if principal.has_remote_permissions() {
-            return Ok(());
-        }
-        let check = |resource: &Resource<'_>| match *resource {
-            Resource::Queue(name) => access.check_queue(right, name),
-            Resource::Exchange(name) => access.check_exchange(right, name),
-            Resource::Topic { exchange, routing_key } => {
-                access.check_exchange(right, exchange)?;
-                match routes.exchange(exchange) {
-                    Some(found) if found.kind == ExchangeKind::Topic => {
-                        access.check_topic(right, exchange, routing_key)
-                    }
-                    _ => Ok(()),
-                }
+    /// Performs a request and waits until its changes are durable.
+    pub async fn call(&mut self, request: Request) -> Result<Reply, Error> {
+        let consume = match &request {
+            Request::Consume(consume) => Some(consume.clone()),
+            Request::Cancel { consumer, .. } => {
+                self.channel.consumers.retain(|status| status.id != *consumer);
+                None
             }
+            _ => None,
         };
-        resources.iter().try_for_each(check).map_err(to_amqp_error)
+        let reply = self.gateway.call(request).await;
+        self.gateway.wait_until_durable().await;
+        if let (Some(consume), &Reply::Consuming { consumer: id, queue, .. }) = (consume, &reply) {
+            let Consume { queue: queue_name, tag, no_ack, exclusive, flow, .. } = consume;
+            let prefetch = if let Flow::Prefetch(count) = flow { count } else { 0 };
+            let status = ConsumerStatus { id, queue, queue_name, tag, no_ack, exclusive, prefetch };
+            self.channel.prefetch = prefetch;
+            self.channel.consumers.push(status);
+        }
+        match reply {
+            Reply::Refused(error) => Err(error),
+            reply => Ok(reply),
+        }
     }
 
-    /// Submits the deletion of exclusive queues that remain, or whose declaration was abandoned and
-    /// may yet be applied. During shutdown they are left for the next boot to delete.
-    pub(super) fn release_exclusive_queues(&self) {
-        if self.may_own_queues
-            && !self.cx.stopping.load(Ordering::Acquire)
-            && (!self.disconnected || self.cleanup_command().is_some())
-        {
-            let command = Command::DeleteExclusiveQueues { owner: self.id() };
-            self.cx.metadata_store.submit_detached(command);
+    /// Returns the name of the queue and its number of ready messages.
+    pub async fn declare(&mut self, declare: QueueDeclare) -> Result<(String, u64), Error> {
+        match self.call(Request::QueueDeclare(declare)).await? {
+            Reply::QueueDeclared { queue, messages, .. } => Ok((queue, messages.into())),
+            _ => Err(Error::new(code::INTERNAL_ERROR, "unexpected reply to queue.declare")),
+        }
+    }
+
+    /// Waits for events, or for room in the publish window if that is full or the caller
+    /// `has_publishes`. Also returns after it has answered status requests. Cancel safe.
+    pub async fn wait(&mut self, has_publishes: bool) -> Vec<Event> {
+        let wants_capacity = has_publishes || !self.gateway.has_capacity();
+        let (mut events, mut requests) = (Vec::new(), Vec::new());
+        let posted =
+            std::future::poll_fn(|task| self.mailbox.poll_take(task, &mut events, &mut requests));
+        tokio::select! {
+            biased;
+            () = posted => {}
+            // This is ready at once if the batch ended only to let other tasks run.
+            () = self.gateway.wait_for_capacity(), if wants_capacity => {
+                tokio::task::yield_now().await;
+            }
+        }
+        for request in requests {
+            drop(request.send(self.status()));
+        }
+        events
+    }
+
+    fn status(&self) -> ConnectionStatus {
+        let Gateway { user, session, .. } = &*self.gateway;
+        let session = SessionStatus {
+            state: "running",
+            user: user.as_deref().unwrap_or_default().to_owned(),
+            vhost: session.as_ref().map(|session| session.vhost.to_string()).unwrap_or_default(),
+            mechanism: self.mechanism,
+            client_properties: self.client_properties(),
+            frame_max: 0,
+            channel_max: CHANNEL,
+            heartbeat: 0,
+            frames_in: 0,
+            frames_out: 0,
+            channels: vec![self.channel.clone()],
+        };
+        let is_throttled = !self.gateway.has_capacity();
+        ConnectionStatus { session, bytes_in: 0, bytes_out: 0, bytes_pending: 0, is_throttled }
+    }
+
+    /// Flushes the buffered requests and deletes the exclusive queues.
+    pub async fn close(&mut self) {
+        self.mailbox.close();
+        self.gateway.on_disconnected().await;
+    }
+}
+
+impl Drop for LocalConnection {
+    fn drop(&mut self) {
+        // Queues may keep the mailbox for a while, which must not keep deliveries in memory.
+        self.mailbox.close();
+        if !self.gateway.channel_permits.is_empty() {
+            self.gateway.on_channel_closed(CHANNEL, Vec::new(), Vec::new());
         }
     }
 }

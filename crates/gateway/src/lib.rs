@@ -24,7 +24,7 @@ pub mod declare;
 pub mod exchange_counts;
 mod firehose;
 pub mod id_generator;
-mod in_process;
+pub mod in_process;
 mod lifecycle;
 pub mod login;
 pub mod message_sizes;
@@ -174,8 +174,7 @@ pub struct Gateway {
     last_publisher: Option<ChannelId>,
     /// Replies are withheld until this LSN is durable.
     unsynced_lsn: Option<Lsn>,
-    /// Whether the gateway serves a management request or an in-process client, which are not
-    /// counted as connections.
+    /// Whether the gateway serves a management request, which is not counted as a connection.
     internal: bool,
     /// Whether messages may carry the `user_id` of any user.
     trusts_user_id: bool,
@@ -253,15 +252,6 @@ impl Gateway {
         vhost: &str,
     ) -> Result<Self, Refusal> {
         let record = Arc::new(cx.connections.internal());
-        Self::open_internal(cx, record, user, vhost).await
-    }
-
-    async fn open_internal(
-        cx: Arc<GatewayContext>,
-        record: Arc<ConnectionRecord>,
-        user: &Principal,
-        vhost: &str,
-    ) -> Result<Self, Refusal> {
         let state = cx.router.state();
         let access = user.access(&state, vhost).await?;
         let mut gateway = Self::new(cx, record);
@@ -501,15 +491,16 @@ impl Gateway {
         }
     }
 
-    /// Cleans up after the connection task panicked or a shard request was abandoned. The gateway
-    /// does not know which messages the connection holds, so the queues search for them.
+    /// Cleans up after the connection task panicked or was aborted, or a shard request was
+    /// abandoned. The gateway does not know which messages the connection holds, so the queues
+    /// search for them.
     fn clean_up_after_abort(&mut self) {
         for &queue in &self.used_queues {
             let command = Command::Queue(queue, QueueOp::ConnectionAborted(self.handle.id));
             self.cx.shards.post(queue, Batch::single(command));
         }
         // During shutdown, exclusive queues are left for the next boot to delete.
-        if !self.internal && !self.cx.stopping.load(Ordering::Acquire) {
+        if self.may_own_queues && !self.cx.stopping.load(Ordering::Acquire) {
             self.schedule_cleanup();
         }
     }
@@ -691,7 +682,6 @@ impl Drop for Gateway {
             self.clean_up_after_abort();
         }
         if self.internal {
-            self.release_exclusive_queues();
             return;
         }
         self.cx.publishers.fetch_sub(self.publishers.len() as u64, Ordering::Relaxed);

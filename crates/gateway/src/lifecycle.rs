@@ -62,7 +62,7 @@ impl Gateway {
         Ok(Reply::Authenticated { user: user.name.to_string() })
     }
 
-    fn set_user(&mut self, user: &Principal) {
+    pub(super) fn set_user(&mut self, user: &Principal) {
         self.user = Some(Arc::clone(&user.name));
         self.record.set_user(user.clone());
         self.expiry_timer =
@@ -175,7 +175,7 @@ impl Gateway {
     }
 
     /// The command that deletes the connection's exclusive queues, if it has any.
-    pub(super) fn cleanup_command(&self) -> Option<Command> {
+    fn cleanup_command(&self) -> Option<Command> {
         let owner = self.id();
         let has_exclusive = self.cx.router.state().exclusive_queues(owner).next().is_some();
         has_exclusive.then_some(Command::DeleteExclusiveQueues { owner })
@@ -195,11 +195,10 @@ impl Gateway {
         }
     }
 
-    /// Submits the deletion of the exclusive queues without waiting for the result.
-    pub(super) fn schedule_cleanup(&mut self) {
-        if let Some(command) = self.cleanup_command() {
-            self.cx.metadata_store.submit_detached(command);
-        }
+    /// Submits the deletion of the exclusive queues without waiting for the result. It also covers
+    /// an abandoned declaration that is yet to be applied.
+    pub(super) fn schedule_cleanup(&self) {
+        self.cx.metadata_store.submit_detached(Command::DeleteExclusiveQueues { owner: self.id() });
     }
 }
 

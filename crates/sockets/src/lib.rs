@@ -115,6 +115,11 @@ impl SocketBudget {
         Self { capacity: MAX_PEER_HANDSHAKES, handshakes, state: Arc::default() }
     }
 
+    /// Number of open sockets of one protocol.
+    pub fn used(&self, protocol: Protocol) -> usize {
+        self.state.lock().open[protocol as usize]
+    }
+
     /// Maximum number of sockets of one protocol.
     pub fn limit(&self, protocol: Protocol) -> usize {
         match protocol {

@@ -561,13 +561,30 @@ fn shovel_stops_while_its_creator_lacks_a_permission() {
     for (write, read) in [(".*", "^$"), ("^$", ".*")] {
         await_status(&api, is_idle);
         grant(write, read);
+        if read == "^$" {
+            await_status(&api, is_terminated);
+        }
         fill_source(node.amqp, 0..5);
-        let status = await_status(&api, is_terminated);
-        assert!(reason(&status).contains("alice"), "{status}");
+        await_status(&api, |status| is_terminated(status) && reason(status).contains("alice"));
         assert_eq!(ready(&mut client, "destination"), 0, "write {write}, read {read}");
         grant(".*", ".*");
         take_exactly(&mut client, "destination", 0..5);
     }
+}
+
+#[test]
+fn suspended_node_leaves_its_shovels_to_other_nodes() {
+    let mut cluster = ClusterBuilder::new().set("shovels.suspended", "true").start();
+    let api = cluster.api(0);
+    put_shovel(&api, &json!({}));
+    await_status(&api, |status| reason(status).contains("suspended on leveret@n0, leveret@n1"));
+    assert!(leveretctl(&api, &["doctor"]).stdout.contains("Shovels are suspended"));
+
+    cluster.node(1).set("shovels.suspended", "false");
+    cluster.node(1).restart();
+    assert_eq!(owner(&await_status(&api, is_running)), 1);
+    assert_success(&api.delete(PARAMETER));
+    until_equal("the connections close", &json!([]), || api.get_json("connections"));
 }
 
 #[test]

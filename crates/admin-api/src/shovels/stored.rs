@@ -4,14 +4,14 @@ use metadata::objects::parameter::Parameter;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::{COMPONENT, EndpointUri, ShovelSpec, StoredShovel};
+use super::{COMPONENT, EndpointUri, Owner, ShovelSpec, StoredShovel};
 
 impl StoredShovel {
     /// Creates the shovel that replaces `previous`, at `now_ms` since the Unix epoch. It keeps its
     /// revision, and thus its position, unless the source changes.
     pub fn new(
         definition: Value,
-        owner: Option<String>,
+        owner: Option<Owner>,
         previous: Option<&Self>,
         now_ms: u64,
     ) -> Self {

@@ -221,9 +221,18 @@ fn query_parameters_set_connection_options() {
 }
 
 #[test]
+fn timeouts_are_clamped() {
+    for heartbeat in [0, 61, 100_000] {
+        let text = format!("amqp://h?heartbeat={heartbeat}&connection_timeout=86400000");
+        let remote = uri(&text).remote.unwrap();
+        assert_eq!((remote.heartbeat, remote.connection_timeout_ms), (Some(60), Some(60_000)));
+    }
+}
+
+#[test]
 fn stored_shovel_round_trips_and_is_redacted() {
     let definition = json!({"src-uri": "amqp://u:p@h/v", "dest-uri": ["amqp://u:p@", "u:p@h"], "src-queue": "a"});
-    let stored = StoredShovel::new(definition, Some("o".into()), None, 7);
+    let stored = StoredShovel::new(definition, Some(Owner::Named("o".into())), None, 7);
     assert_eq!(
         stored.redacted_definition(),
         json!({"src-uri": "amqp://h:5672/v", "dest-uri": ["amqp://", "(invalid)"], "src-queue": "a"})

@@ -8,6 +8,9 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_perc
 use url::{Host, Url};
 
 const DEFAULT_VHOST: &str = "/";
+/// The maximum of `heartbeat` and `connection_timeout`, which bound how long a silent server holds
+/// a socket.
+const MAX_TIMEOUT_SECS: u16 = 60;
 /// Everything but the unreserved characters of RFC 3986.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
@@ -42,9 +45,9 @@ pub struct RemoteUri {
     pub port: u16,
     /// Set for `amqps`.
     pub tls: Option<TlsOptions>,
-    /// `heartbeat`, in seconds.
+    /// `heartbeat`, in seconds: from 1 to 60.
     pub heartbeat: Option<u16>,
-    /// `connection_timeout`, in milliseconds.
+    /// `connection_timeout`, in milliseconds: at most 60,000.
     pub connection_timeout_ms: Option<u64>,
     /// `auth_mechanism=external`: log in with the client certificate.
     pub is_external_auth: bool,
@@ -173,12 +176,18 @@ fn parse_remote(url: &Url, is_tls: bool) -> Result<RemoteUri, String> {
         Some("external") => true,
         Some(_) => return Err("auth_mechanism must be plain, amqplain or external".to_owned()),
     };
+    // An interval of 0 would disable heartbeats.
+    let heartbeat = integer_parameter::<u64>(url, "heartbeat")?.map(|secs| {
+        let secs = u16::try_from(secs).ok().filter(|secs| (1..MAX_TIMEOUT_SECS).contains(secs));
+        secs.unwrap_or(MAX_TIMEOUT_SECS)
+    });
+    let timeout_ms = integer_parameter::<u64>(url, "connection_timeout")?;
     Ok(RemoteUri {
         host,
         port,
         tls: is_tls.then(|| parse_tls(url)).transpose()?,
-        heartbeat: integer_parameter(url, "heartbeat")?,
-        connection_timeout_ms: integer_parameter(url, "connection_timeout")?,
+        heartbeat,
+        connection_timeout_ms: timeout_ms.map(|ms| ms.min(u64::from(MAX_TIMEOUT_SECS) * 1000)),
         is_external_auth,
     })
 }

@@ -35,6 +35,9 @@ pub struct NodeStats {
     pub clock_correction_ms: i64,
     /// Whether the node is in maintenance mode.
     pub draining: bool,
+    /// Whether the node was started with `shovels.suspended`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub shovels_suspended: bool,
     /// Resident memory.
     pub memory_used: u64,
     /// The memory budget, which is also the threshold of the memory alarm.
@@ -51,6 +54,9 @@ pub struct NodeStats {
     pub fd_total: u64,
     /// Client sockets.
     pub sockets_used: u64,
+    /// Client connections, including the local ends of shovels. Not sent to other nodes.
+    #[serde(skip)]
+    pub connections: u64,
     /// `None` means unlimited.
     pub connection_limit: Option<u64>,
     /// The number of AMQP connections that `fd_total` allows; 0 if unknown.

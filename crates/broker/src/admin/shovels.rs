@@ -1,12 +1,18 @@
-//! Finds the shovels of all nodes.
+//! Admits new shovels, and finds those of all nodes.
 
 use admin_api::admin_request::AdminRequest;
 use admin_api::shovels::{COMPONENT, ShovelStatus};
+use metadata::command::Command;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 
 use crate::admin::rpc;
 use crate::node::Node;
+
+/// Applies [`admin_api::shovels::admit`] with the limit of this node.
+pub(super) fn admit(node: &Node, state: &State, command: Command) -> Result<Command, Refusal> {
+    admin_api::shovels::admit(state, command, node.gateway.node_limits().shovels_per_vhost)
+}
 
 /// See [`admin_api::AdminApi::shovels`].
 pub(super) async fn list(node: &Node) -> Vec<ShovelStatus> {

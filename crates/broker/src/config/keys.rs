@@ -43,6 +43,7 @@ pub(super) const RELOADABLE: &[&str] = &[
     "limits.connections",
     "limits.consumers_per_channel",
     "limits.queues",
+    "limits.shovels_per_vhost",
     "log.level",
     "memory.limit",
     "quorum_queue.continuous_membership_reconciliation.",
@@ -474,6 +475,13 @@ pub const KEYS: &[Key] = &[
          declare new queues once the limit is reached.",
     ),
     key(
+        "limits.shovels_per_vhost",
+        Kind::Count { min: 0, max: 1_000_000_000, unlimited: true },
+        "250",
+        "Maximum number of shovels in each virtual host. This node refuses to create further\n\
+         shovels, and does not run those beyond the limit. Use the same value on all nodes.",
+    ),
+    key(
         "limits.message_size",
         size(1, 512 * MIB),
         "\"16MiB\"",
@@ -670,6 +678,13 @@ pub const KEYS: &[Key] = &[
         Kind::Flag,
         "false",
         "Whether to skip the import if the cluster has already imported identical files.",
+    ),
+    key(
+        "shovels.suspended",
+        Kind::Flag,
+        "false",
+        "Whether this node runs no shovels. They can still be listed and deleted, and other\n\
+         nodes run them.",
     ),
     key(
         "loopback_users",

@@ -1,4 +1,4 @@
-//! Gateways of clients inside the node.
+//! Connections of clients inside the node.
 
 use std::sync::Arc;
 
@@ -6,22 +6,19 @@ use admin_api::AdminApi;
 use admin_api::browse::{BrowsedMessage, MessageState};
 use amqp_codec::properties::Properties;
 use auth::Principal;
-use client_api::mailbox::Mailbox;
 use client_api::request::{Event, Publish, QueueDeclare};
 use client_api::session::ClientSession;
-use gateway::Gateway;
-use metadata::access::{Resource, Right};
-use metadata::command::Command;
+use gateway::in_process::{LocalConnection, LocalLogin};
 use model::id::Seq;
 use model::message::Message;
 
 use super::fixture::{Fixture, queue};
 use crate::admin::AdminBackend;
 
-async fn connect_as_guest(fixture: &Fixture) -> (Gateway, Mailbox) {
+async fn connect_as_guest(fixture: &Fixture) -> LocalConnection {
     let cx = Arc::clone(&fixture.running.node.gateway);
     let guest = Principal::internal(cx.router.state().user("guest").unwrap());
-    Gateway::in_process(cx, "test", &guest, "/").await.unwrap()
+    LocalConnection::open(cx, "test".into(), LocalLogin::Trusted(guest), "/").await.unwrap()
 }
 
 fn transient_from_alice(number: u64) -> Publish {
@@ -33,29 +30,29 @@ fn transient_from_alice(number: u64) -> Publish {
 #[tokio::test]
 async fn publish_to_queue_stores_the_message_durably_and_unchanged_or_returns_it() {
     let fixture = Fixture::start().await;
-    let (mut gateway, mailbox) = connect_as_guest(&fixture).await;
-    let refused = gateway.publish_to_queue("q", transient_from_alice(1)).await;
+    let mut connection = connect_as_guest(&fixture).await;
+    let refused = connection.gateway.publish_to_queue("q", transient_from_alice(1)).await;
     assert_eq!(refused.unwrap_err().code, 406);
 
-    gateway.trust_user_id();
-    gateway.publish_to_queue("q", transient_from_alice(2)).await.unwrap();
-    gateway.end_of_batch();
-    let events = mailbox.recv().await;
+    connection.trust_user_id();
+    connection.gateway.publish_to_queue("q", transient_from_alice(2)).await.unwrap();
+    connection.gateway.end_of_batch();
+    let events = connection.wait(false).await;
     assert!(
         matches!(events[..], [Event::Returned { .. }, Event::ConfirmedUnrouted { number: 2, .. }]),
         "{events:?}"
     );
 
     fixture.client().await.declare(QueueDeclare { durable: true, ..queue("q") }).await;
-    gateway.publish_to_queue("q", transient_from_alice(3)).await.unwrap();
-    gateway.end_of_batch();
-    let events = mailbox.recv().await;
+    connection.gateway.publish_to_queue("q", transient_from_alice(3)).await.unwrap();
+    connection.gateway.end_of_batch();
+    let events = connection.wait(false).await;
     assert!(
         matches!(events[..], [Event::Confirmed { number: 3, accepted: true, .. }]),
         "{events:?}"
     );
 
-    drop(gateway);
+    drop(connection);
     let fixture = fixture.restart().await;
     let stored = fixture.client().await.get("q").await.expect("the message is durable").message;
     let sent = transient_from_alice(3).message;
@@ -63,26 +60,15 @@ async fn publish_to_queue_stores_the_message_durably_and_unchanged_or_returns_it
 }
 
 #[tokio::test]
-async fn dropping_an_in_process_gateway_deletes_its_exclusive_queues() {
+async fn dropping_an_in_process_connection_deletes_its_exclusive_queues() {
     let fixture = Fixture::start().await;
-    let (mut gateway, _) = connect_as_guest(&fixture).await;
-    gateway.queue_declare(QueueDeclare { exclusive: true, ..queue("own") }).await.unwrap();
+    let mut connection = connect_as_guest(&fixture).await;
+    connection.declare(QueueDeclare { exclusive: true, ..queue("own") }).await.unwrap();
     assert!(fixture.queue_id("own").is_some());
-    drop(gateway);
+    drop(connection);
     // The commands of a node are applied in order.
     fixture.client().await.declare(queue("later")).await;
     assert_eq!(fixture.queue_id("own"), None);
-}
-
-#[tokio::test]
-async fn check_access_fails_once_the_user_is_deleted() {
-    let fixture = Fixture::start().await;
-    let (mut gateway, _) = connect_as_guest(&fixture).await;
-    assert_eq!(gateway.check_access(Right::Read, &[Resource::Queue("q")]), Ok(()));
-    let delete = Command::DeleteUser { name: "guest".into() };
-    fixture.running.node.metadata_store.submit(delete).await.unwrap();
-    let error = gateway.check_access(Right::Read, &[]).unwrap_err();
-    assert_eq!(error.text, "user 'guest' is deleted");
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 //! The positions are part of the definitions, which a backup reads before any queue. Every message
 //! before a position was therefore in its destination when that was read.
 
-use admin_api::shovels::{Position, StoredShovel, StreamPosition};
+use admin_api::shovels::{Position, StoredShovel, StreamPosition, with_exported_owner};
 use metadata::command::Command;
 use metadata::objects::parameter::Parameter;
 use metadata::state::State;
@@ -15,6 +15,7 @@ pub(super) fn restore(
     parameter: &Parameter,
     warnings: &mut Vec<String>,
 ) -> Command {
+    let parameter = &with_exported_owner(source, parameter);
     let unchanged = Command::PutParameter(parameter.clone());
     let Some(mut shovel) = StoredShovel::from_parameter(parameter) else { return unchanged };
     let (vhost, name) = (&parameter.vhost, &parameter.name);

@@ -17,6 +17,7 @@ use model::time::Millis;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use tempfile::NamedTempFile;
+use serde_json::json;
 
 use super::dead_letter::{find_targets, sort_queues};
 use super::file::{Kind, Writer};
@@ -129,12 +130,35 @@ fn restore_and_restart_create_a_new_delay_queue_through_its_exchange() {
 }
 
 #[test]
+fn restore_names_the_owner_of_a_shovel_unless_it_was_deleted() {
+    let mut source = empty_state();
+    let current = source.user("guest").unwrap().incarnation;
+    for (stored, restored) in [
+        (json!({"name": "guest", "incarnation": current}), json!("guest")),
+        (json!({"name": "guest", "incarnation": current + 1}), json!({"deleted": "guest"})),
+        // Older backups store only the name.
+        (json!("guest"), json!("guest")),
+        (json!("gone"), json!({"deleted": "gone"})),
+    ] {
+        let (component, vhost, name) = ("shovel".into(), "/".into(), "s".into());
+        let value = json!({ "owner": stored });
+        apply(&mut source, [Command::PutParameter(Parameter { component, vhost, name, value })]);
+        let plan = Plan::new(&source, &empty_state(), "guest").unwrap();
+        let owner = plan.finish.iter().find_map(|command| match command {
+            Command::PutParameter(shovel) => Some(&shovel.value["owner"]),
+            _ => None,
+        });
+        assert_eq!(owner, Some(&restored));
+    }
+}
+
+#[test]
 fn shovels_exist_only_at_the_end_of_a_restore() {
     let shovel = Command::PutParameter(Parameter {
         component: "shovel".into(),
         vhost: "/".into(),
         name: "s".into(),
-        value: serde_json::json!({}),
+        value: json!({}),
     });
     let mut source = empty_state();
     apply(&mut source, [shovel]);
@@ -157,7 +181,7 @@ fn shovel_keeps_its_position_unless_its_stream_was_replaced() {
     apply(&mut source, [declare_queue("source", None)]);
     let id = source.queue("/", "source").unwrap().id.0;
     for (queue_id, offset) in [(None, 7), (Some(id), 7), (Some(id + 1), 0)] {
-        let mut shovel = StoredShovel::new(serde_json::json!({}), None, None, 1);
+        let mut shovel = StoredShovel::new(json!({}), None, None, 1);
         let start = Position::Offset(7);
         shovel.restored_position = Some(StreamPosition { start, queue_id, fingerprint: None });
         apply(&mut source, [Command::PutParameter(shovel.into_parameter("/", "s"))]);

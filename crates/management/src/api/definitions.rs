@@ -546,10 +546,8 @@ fn add_parameter(
         }
         (SHOVEL, _) => match shovels::validate(&name, &value) {
             Ok(_) => {
-                // An import must not lift the restrictions of a shovel's creator.
                 let old = shovels::find(state, vhost, &name).filter(|old| old.definition == value);
-                let exported = entry.get("owner").and_then(Value::as_str).map(str::to_owned);
-                let owner = exported.or_else(|| old.as_ref()?.owner.clone());
+                let owner = shovels::imported_owner(entry, old.as_ref())?;
                 let shovel = StoredShovel::new(value.clone(), owner, old.as_ref(), now_ms());
                 commands.push(Command::PutParameter(shovel.into_parameter(vhost, &name)));
             }

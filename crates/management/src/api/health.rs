@@ -560,7 +560,7 @@ async fn check_ready<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     responses((status = 200), (status = 503)))]
 async fn check_connection_limit<N: AdminApi>(State(api): State<Api<N>>) -> ApiResponse {
     let stats = api.node.stats();
-    let count = json!({ "connections": stats.sockets_used });
+    let count = json!({ "connections": stats.connections });
     if is_below_limit(&stats) {
         ok(count)
     } else {
@@ -569,5 +569,5 @@ async fn check_connection_limit<N: AdminApi>(State(api): State<Api<N>>) -> ApiRe
 }
 
 fn is_below_limit(stats: &NodeStats) -> bool {
-    stats.connection_limit.is_none_or(|limit| stats.sockets_used < limit)
+    stats.connection_limit.is_none_or(|limit| stats.connections < limit)
 }

@@ -1,7 +1,7 @@
 //! `/parameters` and `/global-parameters`.
 
 use admin_api::AdminApi;
-use admin_api::shovels::{COMPONENT as SHOVEL, StoredShovel};
+use admin_api::shovels::{COMPONENT as SHOVEL, Owner, StoredShovel};
 use metadata::command::Command;
 use metadata::objects::parameter::GlobalParameter;
 use serde_json::{Value, json};
@@ -52,7 +52,8 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 }
 
 /// The parameters of a virtual host, for listings and exports. Includes limits and operator
-/// policies, which RabbitMQ models as parameters.
+/// policies, which RabbitMQ models as parameters. Only administrators and the owner of a shovel
+/// get the credentials in its URIs.
 pub(super) fn vhost_parameters<N: AdminApi>(cx: &RequestContext<N>, vhost: &str) -> Vec<Value> {
     let mut items = Vec::new();
     let limits = limits::vhost_limits(cx, vhost);
@@ -68,9 +69,11 @@ pub(super) fn vhost_parameters<N: AdminApi>(cx: &RequestContext<N>, vhost: &str)
     }));
     items.extend(cx.state.parameters(vhost).filter_map(|parameter| {
         let shovel = StoredShovel::from_parameter(parameter)?;
-        let mut item = to_json(SHOVEL, vhost, &parameter.name, &shovel.definition);
+        let is_trusted = cx.user.is_administrator() || shovel.owner == Some(Owner::new(&cx.user));
+        let definition = if is_trusted { shovel.definition } else { shovel.redacted_definition() };
+        let mut item = to_json(SHOVEL, vhost, &parameter.name, &definition);
         if let Some(owner) = shovel.owner {
-            item["owner"] = owner.into();
+            item["owner"] = json!(owner.exported(&cx.state));
         }
         Some(item)
     }));

@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 
 use admin_api::AdminApi;
+use admin_api::admin_request::StatsQuery;
 use admin_api::shovels::{
-    COMPONENT, EndpointUri, Origin, ShovelSpec, ShovelState, ShovelStatus, StoredShovel, Target,
+    COMPONENT, EndpointUri, Origin, Owner, ShovelProgress, ShovelSpec, ShovelState, ShovelStatus,
+    StoredShovel, Target,
 };
 use chrono::DateTime;
 use metadata::command::Command;
 use metadata::state::State;
-use serde::Serialize;
+use serde::{Deserialize as _, Serialize};
 use serde_json::{Value, json};
+use tokio::sync::OnceCell;
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
@@ -19,6 +22,7 @@ use super::context::RequestContext;
 use super::parameters;
 use super::router::Route;
 use crate::clock::now_ms;
+use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::list;
 use crate::http::name::validate_name;
@@ -52,7 +56,7 @@ struct Shovel {
     timestamp: String,
     /// `blocked` if the shovel is running but cannot forward messages, otherwise `running`.
     blocked_status: &'static str,
-    /// Why the shovel has terminated or is blocked.
+    /// Why the shovel has terminated, is blocked or does not start.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
     /// Messages that have been received and are not yet confirmed.
@@ -179,20 +183,31 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     for status in cx.node.shovels().await {
         reported.insert((status.vhost.clone(), status.name.clone()), status);
     }
-    let mut items = Vec::new();
+    let (mut items, suspension) = (Vec::new(), OnceCell::new());
     // The metadata decides which shovels exist: a node may still report one that was deleted.
     for parameter in vhosts.iter().flat_map(|vhost| cx.state.parameters(&vhost.name)) {
         let Some(stored) = StoredShovel::from_parameter(parameter) else { continue };
         let key = (parameter.vhost.to_string(), parameter.name.to_string());
-        let status = reported.remove(&key).unwrap_or_else(|| ShovelStatus {
-            vhost: key.0,
-            name: key.1,
-            since_ms: now_ms(),
-            ..ShovelStatus::default()
-        });
+        let status = if let Some(status) = reported.remove(&key) {
+            status
+        } else {
+            let reason = suspension.get_or_init(|| describe_suspension(&*cx.node)).await.clone();
+            let progress = ShovelProgress { reason, ..ShovelProgress::default() };
+            let (vhost, name) = key;
+            ShovelStatus { vhost, name, since_ms: now_ms(), progress, ..ShovelStatus::default() }
+        };
         items.push(json!(Shovel::new(status, &stored.definition)));
     }
     list::respond(items, &cx.query)
+}
+
+/// Names the nodes that are suspended, for a shovel that no node runs. `None` if there are none.
+async fn describe_suspension(node: &impl AdminApi) -> Option<String> {
+    let nodes = node.cluster_stats(StatsQuery::NODES).await.nodes.into_values();
+    let suspended = nodes.filter_map(|info| info.stats).filter(|stats| stats.shovels_suspended);
+    let names = suspended.map(|stats| stats.name).collect::<Vec<_>>().join(", ");
+    (!names.is_empty())
+        .then(|| format!("no node runs the shovel; shovels are suspended on {names}"))
 }
 
 /// Returns the parameter that defines a shovel, without the credentials in its URIs.
@@ -243,7 +258,7 @@ pub(super) async fn put<N: AdminApi>(
 ) -> ApiResult {
     let invalid = |reason: String| parameters::validation_error(&reason);
     let spec = validate(name, &definition).map_err(invalid)?;
-    let owner = (!cx.user.is_administrator()).then(|| cx.username().to_owned());
+    let owner = (!cx.user.is_administrator()).then(|| Owner::new(&cx.user));
     if owner.is_some() {
         spec.uris().try_for_each(|uri| authorize_uri(cx, uri)).map_err(invalid)?;
     }
@@ -251,6 +266,18 @@ pub(super) async fn put<N: AdminApi>(
     let shovel = StoredShovel::new(definition, owner, previous.as_ref(), now_ms());
     let parameter = shovel.into_parameter(vhost, name);
     Ok(ApiResponse::for_put(cx.submit(Command::PutParameter(parameter)).await?))
+}
+
+/// Returns the owner for the import of `entry` over `old`, which has the same definition. An import
+/// must neither lift the restrictions of an owner, nor replace it with a new user of its name.
+pub(super) fn imported_owner(
+    entry: &JsonBody,
+    old: Option<&StoredShovel>,
+) -> ApiResult<Option<Owner>> {
+    let invalid = |_| ApiError::bad_request("the owner of a shovel must be a user name");
+    let exported = entry.get("owner").map(Owner::deserialize).transpose().map_err(invalid)?;
+    let is_kept = |old: &Owner| exported.as_ref().is_none_or(|new| new.name() == old.name());
+    Ok(old.and_then(|old| old.owner.clone()).filter(is_kept).or(exported))
 }
 
 /// Checks that a user who is not an administrator may use `uri`.

@@ -70,6 +70,7 @@ pub(super) enum ProblemKind {
     QueueWithoutConsumers,
     ConsumerStuck,
     DelayedMessagesOverdue,
+    ShovelsSuspended,
     ShovelStalled,
     ShovelSkippedMessages,
     CertificateExpired,
@@ -331,6 +332,13 @@ impl ProblemKind {
                 "Check the queues that the exchange routes to. Make room in those that are full, \
                  and start the nodes of those that are unavailable.",
                 "list_queues --vhost={vhost} name state messages",
+            ),
+            Self::ShovelsSuspended => (
+                Warning,
+                Node,
+                "Shovels are suspended on",
+                "Restart the node without shovels.suspended when it should run shovels again.",
+                "",
             ),
             Self::ShovelStalled => (
                 Warning,

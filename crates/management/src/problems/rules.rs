@@ -218,6 +218,9 @@ pub(super) fn check_node_stats(stats: &NodeStats, now_ms: u64, findings: &mut Fi
     if stats.draining {
         add(ProblemKind::NodeDrained, format!("{name} accepts no clients and gets no new queues."));
     }
+    if stats.shovels_suspended {
+        add(ProblemKind::ShovelsSuspended, format!("{name} runs no shovels."));
+    }
     if let Some(skew) = clock_difference(stats.clock_skew_ms) {
         add(ProblemKind::ClockSkew, format!("The system clock of {name} is {skew} the cluster's."));
     }

@@ -12,7 +12,7 @@ use admin_api::delayed::{DelayedPage, DelayedPosition, DelayedQuery};
 use admin_api::member_health::{ClusterHealth, NodeProgress, ReplicaProgress};
 use admin_api::members::{DrainReport, MemberChangeOutcome, MemberError};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
-use admin_api::shovels::ShovelStatus;
+use admin_api::shovels::{ShovelStatus, admit};
 use admin_api::stream::{OffsetCommand, OffsetReply};
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::config::{ConfigSetting, ReloadReport};
@@ -62,6 +62,7 @@ mod stream;
 
 pub(crate) const LOCAL_NAME: &str = "leveret@test";
 pub(crate) const LOCAL_ID: NodeId = NodeId(100);
+pub(crate) const MAX_SHOVELS: u64 = 10;
 
 /// An implementation of `AdminApi` whose peers, journal copies and failures are set by the test.
 #[derive(Default)]
@@ -438,7 +439,7 @@ impl AdminApi for FakeNode {
             return Err(Refusal::unavailable("no majority of the cluster is reachable"));
         }
         self.inner.lock().fail_after = fail_after.map(|commands| commands - 1);
-        Ok(self.apply(command)?.created)
+        Ok(self.apply(admit(&self.state(), command, Some(MAX_SHOVELS))?)?.created)
     }
 
     async fn submit_imported(&self, command: Command, user: &str) -> Result<bool, Refusal> {
@@ -447,7 +448,7 @@ impl AdminApi for FakeNode {
     }
 
     fn dry_run(&self, state: &mut State, command: Command) -> Result<bool, Refusal> {
-        Ok(state.apply(command)?.created)
+        Ok(state.apply(admit(state, command, Some(MAX_SHOVELS))?)?.created)
     }
 
     async fn authenticate(
@@ -1105,6 +1106,7 @@ impl AdminApi for FakeNode {
             fd_used: 30,
             fd_total: 1024,
             sockets_used: inner.connections.len() as u64,
+            connections: inner.connections.len() as u64,
             connection_limit: Some(2),
             data_dir: "/data".into(),
             listeners: vec![

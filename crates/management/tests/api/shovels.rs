@@ -1,10 +1,13 @@
 //! Shovel parameters, status, definitions, metrics and problems.
 
 use admin_api::AdminApi as _;
-use admin_api::shovels::{COMPONENT, ShovelProgress, ShovelState, StoredShovel};
+use admin_api::shovels::{COMPONENT, ShovelProgress, ShovelState, StoredShovel, refusals};
+use admin_api::view::node::NodeStats;
+use admin_api::view::report::NodeReport;
+use model::id::NodeId;
 use serde_json::{Value, json};
 
-use crate::fake::LOCAL_NAME;
+use crate::fake::{LOCAL_NAME, MAX_SHOVELS};
 use crate::support::{TestApi, TestResponse, assert_shape, test_api};
 
 const REMOTE: &str = "amqp://app:secret@old.example/shop";
@@ -20,7 +23,8 @@ async fn put(api: &TestApi, name: &str, source_uri: &str) -> TestResponse {
 
 fn owner(api: &TestApi, name: &str) -> Option<String> {
     let state = api.node.state();
-    StoredShovel::from_parameter(state.parameter(COMPONENT, "/", name).unwrap()).unwrap().owner
+    let shovel = StoredShovel::from_parameter(state.parameter(COMPONENT, "/", name).unwrap());
+    shovel.unwrap().owner.map(|owner| owner.name().to_owned())
 }
 
 fn progress(state: ShovelState, reason: Option<&str>) -> ShovelProgress {
@@ -73,6 +77,80 @@ async fn policymaker_is_limited_to_own_permissions() {
 
     assert_eq!(put(&api, "s", "amqp:///other").await.status, 204);
     assert_eq!(owner(&api, "s"), None);
+}
+
+#[tokio::test]
+async fn policymaker_reads_only_the_credentials_of_own_shovels() {
+    let api = test_api();
+    let user = api.create_user("u", "policymaker", true).await;
+    put(&api, "admin", REMOTE).await;
+    put(&user, "own", REMOTE).await;
+    for reader in [&api, &user] {
+        assert_eq!(reader.get("parameters/shovel/%2F/own").await.json["value"], definition(REMOTE));
+    }
+    let text = user.get("parameters/shovel/%2F/admin").await.text;
+    assert!(text.contains("old.example") && !text.contains("secret"), "{text}");
+
+    api.delete("users/u").await;
+    let text = api.create_user("u", "policymaker", true).await.get("parameters").await.text;
+    assert!(text.contains("old.example") && !text.contains("secret"), "{text}");
+}
+
+#[tokio::test]
+async fn import_keeps_the_owner_and_does_not_revive_a_deleted_one() {
+    let is_refused = |api: &TestApi| !refusals(&api.node.state(), None).is_empty();
+    let imported = async |definitions: &Value| {
+        let api = test_api();
+        // The imported users get other incarnations than they had.
+        api.put("vhosts/other", json!({})).await;
+        assert_eq!(api.post("definitions", definitions.clone()).await.status, 204);
+        assert_eq!(owner(&api, "s").as_deref(), Some("u"));
+        api
+    };
+    let api = test_api();
+    put(&api.create_user("u", "policymaker", true).await, "s", REMOTE).await;
+    let before = api.get("definitions").await.json;
+    assert_eq!(before["parameters"][0]["owner"], "u");
+    assert!(!is_refused(&imported(&before).await));
+
+    api.delete("users/u").await;
+    api.create_user("u", "policymaker", true).await;
+    assert!(is_refused(&api));
+    assert_eq!(api.post("definitions", before).await.status, 204);
+    assert!(is_refused(&api));
+    let after = api.get("definitions").await.json;
+    assert_eq!(after["parameters"][0]["owner"], json!({"deleted": "u"}));
+    assert!(is_refused(&imported(&after).await));
+}
+
+#[tokio::test]
+async fn shovel_beyond_the_limit_is_refused_or_skipped() {
+    let api = test_api();
+    for number in 0..MAX_SHOVELS {
+        assert_eq!(put(&api, &format!("s{number}"), REMOTE).await.status, 201);
+    }
+    let response = put(&api, "excess", REMOTE).await;
+    assert!(response.status == 400 && response.text.contains("limit"), "{}", response.text);
+    let excess =
+        json!({"component": "shovel", "vhost": "/", "name": "excess", "value": definition(REMOTE)});
+    let response = api.post("definitions", json!({"parameters": [excess]})).await;
+    assert_eq!(response.json["skipped"][0]["object"], "parameter 'shovel/excess'");
+}
+
+#[tokio::test]
+async fn suspension_explains_a_shovel_that_no_node_runs() {
+    let api = test_api();
+    put(&api, "s", REMOTE).await;
+    assert_eq!(api.get("shovels").await.json[0]["reason"], json!(null));
+    let stats =
+        NodeStats { name: "leveret@b".into(), shovels_suspended: true, ..NodeStats::default() };
+    api.node
+        .add_node("leveret@b", NodeReport { node: Some(stats), ..NodeReport::empty(NodeId(2)) });
+    let reason = "no node runs the shovel; shovels are suspended on leveret@b";
+    assert_eq!(api.get("shovels").await.json[0]["reason"], reason);
+    assert!(api.get("problems?fresh=true").await.text.contains("shovels_suspended"));
+    api.node.report_shovel(LOCAL_NAME, "s", progress(ShovelState::Running, None));
+    assert_eq!(api.get("shovels").await.json[0]["reason"], json!(null));
 }
 
 #[tokio::test]

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::shovels::{
-    ShovelSpec, ShovelState, ShovelStatus, StoredShovel, StreamPosition, lock_id,
+    self, ShovelSpec, ShovelState, ShovelStatus, StoredShovel, StreamPosition, lock_id,
 };
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
@@ -85,6 +85,7 @@ impl Supervisor {
             node_name,
             ownership: Ownership::new(store.local_node.local),
             pending: FuturesUnordered::new(),
+            refusals: BTreeMap::new(),
             has_failed: false,
         };
         loop {
@@ -92,6 +93,7 @@ impl Supervisor {
             let now = lease_clock::now();
             {
                 let state = store.state();
+                driver.update_refusals(&state);
                 for action in driver.ownership.plan(&state, now, is_stopping) {
                     driver.perform(action, now, || cluster_name(&state));
                 }
@@ -177,11 +179,24 @@ struct Driver<'a> {
     node_name: String,
     ownership: Ownership,
     pending: FuturesUnordered<BoxFuture<'static, Event>>,
+    /// See [`shovels::refusals`]. The task of such a shovel only reports the reason.
+    refusals: BTreeMap<(Name, Name), String>,
     /// Whether the last metadata command failed.
     has_failed: bool,
 }
 
 impl Driver<'_> {
+    /// Restarts the shovels that may no longer run, or may run again.
+    fn update_refusals(&mut self, state: &State) {
+        let new = shovels::refusals(state, self.gateway.node_limits().shovels_per_vhost);
+        for key @ (vhost, name) in self.refusals.keys().chain(new.keys()) {
+            if self.refusals.get(key) != new.get(key) {
+                self.supervisor.restart(vhost, name);
+            }
+        }
+        self.refusals = new;
+    }
+
     fn perform(&mut self, action: Action, now: Millis, cluster_name: impl FnOnce() -> String) {
         let gateway = Arc::clone(&self.gateway);
         match action {
@@ -211,8 +226,10 @@ impl Driver<'_> {
                 });
                 let (stop, stop_rx) = watch::channel(false);
                 let budget = self.budget.for_shovel(&parameter.vhost);
+                let key = (Name::clone(&parameter.vhost), Name::clone(&parameter.name));
+                let refusal = self.refusals.get(&key).cloned();
                 let shovel =
-                    run_shovel(gateway, budget, parameter, cluster_name(), status_tx, stop_rx);
+                    run_shovel(gateway, budget, parameter, refusal, cluster_name(), status_tx, stop_rx);
                 let task = runtime::task::spawn(Box::pin(shovel));
                 let handle = TaskHandle { status, stop, task: task.abort_handle() };
                 self.supervisor.tasks.lock().insert(Name::clone(&id), handle);
@@ -286,11 +303,12 @@ async fn delete_finished(
     }
 }
 
-/// Runs one shovel. If its definition is invalid or it panics, its status says so.
+/// Runs one shovel. If it is refused, its definition is invalid or it panics, its status says so.
 async fn run_shovel(
     gateway: Arc<GatewayContext>,
     budget: ShovelBudget,
     parameter: Arc<Parameter>,
+    refusal: Option<String>,
     cluster_name: String,
     status: watch::Sender<ShovelStatus>,
     stop: watch::Receiver<bool>,
@@ -303,6 +321,11 @@ async fn run_shovel(
             status.progress.reason = Some(reason);
         });
     };
+    if let Some(reason) = refusal {
+        terminate(reason);
+        stop_requested(stop).await;
+        return Exit::Stopped;
+    }
     let checkpoint = Checkpoint::new(&gateway.metadata_store.state(), &parameter);
     let (position_tx, position) = watch::channel(checkpoint.load(&gateway.metadata_store.state()));
     match task_context(
@@ -347,6 +370,7 @@ fn task_context(
     // This cluster has checked the user IDs of its own messages, unless the shovel replaces them.
     let trusts_user_id = spec.source.uris.iter().all(|uri| uri.remote.is_none())
         && !spec.destination.publish_properties.contains_key("user_id");
+    let name = format!("shovel '{}' in vhost '{}'", parameter.name, parameter.vhost);
     Ok(TaskContext {
         rewriter: Rewriter::new(
             &spec,
@@ -357,7 +381,7 @@ fn task_context(
         ),
         spec: Arc::new(spec),
         budget,
-        local: LocalContext { gateway, owner: stored.owner, trusts_user_id },
+        local: LocalContext { gateway, name, owner: stored.owner, trusts_user_id },
         status,
         position,
     })

@@ -60,6 +60,7 @@ static RULES: Rules = &[
     ("consumer_max_per_channel", Convert("limits.consumers_per_channel", convert::limit)),
     ("connection_max max_connections", Convert("limits.connections", convert::limit)),
     ("cluster_queue_limit", Convert("limits.queues", convert::limit)),
+    ("runtime_parameters.limits.shovel", Convert("limits.shovels_per_vhost", convert::limit)),
     ("consumer_timeout", Convert("consumer_timeout", convert::consumer_timeout)),
     ("consumer_disconnected_timeout", Copy("quorum_queue.consumer_disconnected_timeout")),
     ("vm_memory_high_watermark.* total_memory_available_override_value", Convert("memory.limit", convert::memory_limit)),

@@ -144,6 +144,7 @@ fn thresholds_use_the_units_of_rabbitmq() {
             "50MB",
         ),
         ("connection_max = infinity", "limits.connections", "unlimited"),
+        ("runtime_parameters.limits.shovel = 0", "limits.shovels_per_vhost", "0"),
         ("consumer_timeout = 31622400000", "consumer_timeout", "none"),
         ("log.file.level = debug\nlog.console.level = warning", "log.level", "warn"),
     ] {

@@ -6,10 +6,9 @@ use admin_api::shovels::{EndpointUri, QueueTarget, Target};
 use amq_protocol_types::FieldTable;
 use client_api::request::{self, Event, ExchangeDeclare, Request};
 use client_api::session::ClientSession;
-use metadata::access::{Resource, Right};
 use model::message::Message;
 
-use super::{CHANNEL, Connection, LocalContext, failure};
+use super::{CHANNEL, Connection, LocalContext, ensure_queue, failure};
 use crate::shovel::budget::ShovelBudget;
 use crate::shovel::endpoint::{
     DestinationChannels, DestinationEvent, EndpointResult, MAX_COMMANDS_PER_BATCH, Publish,
@@ -27,26 +26,20 @@ pub(in crate::shovel) async fn run_destination(
     budget: &ShovelBudget,
     mut channels: DestinationChannels,
 ) -> EndpointResult {
-    let mut connection = Connection::open(cx, uri).await?;
+    let mut connection = cx.connect("destination", uri).await?;
     if cx.trusts_user_id {
-        connection.gateway.trust_user_id();
+        connection.trust_user_id();
     }
-    check_access(&mut connection, uri, target)?;
     ensure_target(&mut connection, target).await?;
     channels.emit(DestinationEvent::Opened);
 
-    let mut alarms = cx.gateway.cluster.alarms.subscribe();
-    let (mut alarm, mut is_open) = (None, true);
+    connection.channel.confirm = true;
+    let (mut is_blocked, mut is_open) = (false, true);
     let (mut received, mut backlog) = (Vec::new(), VecDeque::new());
     let mut confirms = PendingConfirms::default();
     loop {
-        check_access(&mut connection, uri, target)?;
-        let current = *alarms.borrow_and_update();
-        if std::mem::replace(&mut alarm, current) != current {
-            channels.emit(DestinationEvent::Blocked(current.map(str::to_owned)));
-        }
         backlog.extend(received.drain(..));
-        while alarm.is_none()
+        while !is_blocked
             && connection.gateway.has_capacity()
             && let Some(command) = backlog.pop_front()
         {
@@ -55,9 +48,11 @@ pub(in crate::shovel) async fn run_destination(
                 Some(refusal) => channels.emit(DestinationEvent::Refused { number, refusal }),
                 None => confirms.count += 1,
             }
+            connection.channel.counts.published += 1;
         }
+        connection.channel.unconfirmed = confirms.count as u64;
         connection.gateway.end_of_batch();
-        let has_publishes = alarm.is_none() && !backlog.is_empty();
+        let has_publishes = !is_blocked && !backlog.is_empty();
         if !is_open && !has_publishes && (confirms.count == 0 || channels.events.is_closed()) {
             connection.close().await;
             return Ok(());
@@ -65,9 +60,16 @@ pub(in crate::shovel) async fn run_destination(
         tokio::select! {
             biased;
             events = connection.wait(has_publishes) => {
-                for result in events.iter().filter_map(|event| confirms.on_event(event)) {
-                    if matches!(result, DestinationEvent::Confirmed { .. }) {
+                for event in &events {
+                    if let Event::Close(error) | Event::CloseChannel { error, .. } = event {
+                        return Err(failure("publish in vhost", &uri.vhost, error));
+                    }
+                    let Some(result) = confirms.on_event(event) else { continue };
+                    if let DestinationEvent::Blocked(alarm) = &result {
+                        is_blocked = alarm.is_some();
+                    } else if matches!(result, DestinationEvent::Confirmed { .. }) {
                         connection.gateway.on_confirm_sent();
+                        connection.channel.counts.confirmed += 1;
                     }
                     channels.emit(result);
                 }
@@ -75,29 +77,15 @@ pub(in crate::shovel) async fn run_destination(
             count = channels.commands.recv_many(&mut received, MAX_COMMANDS_PER_BATCH), if is_open => {
                 is_open = count > 0;
             }
-            Ok(()) = alarms.changed() => {}
         }
     }
-}
-
-fn check_access(connection: &mut Connection, uri: &EndpointUri, target: &Target) -> EndpointResult {
-    let resource = match target {
-        Target::Queue { .. } => Some(Resource::Exchange("")),
-        Target::Exchange { name: Some(exchange), routing_key: Some(routing_key) } => {
-            Some(Resource::Topic { exchange, routing_key })
-        }
-        // What depends on the message is checked when that is published.
-        Target::Exchange { name, .. } => name.as_deref().map(Resource::Exchange),
-    };
-    let result = connection.gateway.check_access(Right::Write, resource.as_slice());
-    result.map_err(|error| failure("publish in vhost", &uri.vhost, &error))
 }
 
 /// Declares a missing queue, and fails for a missing exchange before any message is consumed.
 async fn ensure_target(connection: &mut Connection, target: &Target) -> EndpointResult {
     match target {
         Target::Queue { queue, .. } => {
-            connection.ensure_queue(queue).await?;
+            ensure_queue(connection, queue).await?;
         }
         Target::Exchange { name: Some(name), .. } if !name.is_empty() => {
             let declare = ExchangeDeclare {
@@ -152,7 +140,7 @@ async fn publish(
     refusal.map(Some).ok_or_else(|| failure(action, name, &error))
 }
 
-/// Turns the events of the gateway into one result per publish.
+/// Turns the events of the gateway into one result per publish, and into changes of the alarm.
 #[derive(Debug, Default)]
 struct PendingConfirms {
     /// Publishes without a result.
@@ -176,6 +164,10 @@ impl PendingConfirms {
             Event::Confirmed { number, accepted, .. } => {
                 (number, (!accepted).then_some(PublishRefusal::Nacked))
             }
+            Event::Blocked { ref reason } => {
+                return Some(DestinationEvent::Blocked(Some(reason.clone())));
+            }
+            Event::Unblocked => return Some(DestinationEvent::Blocked(None)),
             _ => return None,
         };
         self.count = self.count.saturating_sub(1);

@@ -13,11 +13,10 @@ use client_api::request::{
     Request, Unsettled, WrittenDeliveries,
 };
 use client_api::session::ClientSession;
-use metadata::access::{Resource, Right};
 use model::id::{ConsumerId, QueueId, Seq};
 use tokio::time::{Instant, sleep_until};
 
-use super::{CHANNEL, Connection, LocalContext, durable_queue, failure};
+use super::{CHANNEL, Connection, LocalContext, durable_queue, ensure_queue, failure};
 use crate::shovel::budget::{Charge, HeldMessage, MemoryRequest, ShovelBudget};
 use crate::shovel::endpoint::{
     DEFAULT_CONSUMER_TAG, EndpointResult, MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand,
@@ -39,9 +38,9 @@ pub(in crate::shovel) async fn run_source(
     budget: &ShovelBudget,
     channels: SourceChannels,
 ) -> EndpointResult {
-    let mut connection = Connection::open(cx, uri).await?;
+    let mut connection = cx.connect("source", uri).await?;
     let (queue_name, ready) = match &spec.origin {
-        Origin::Queue(queue) => (queue.name.clone(), connection.ensure_queue(queue).await?),
+        Origin::Queue(queue) => (queue.name.clone(), ensure_queue(&mut connection, queue).await?),
         Origin::Exchange { name, binding_key } => {
             let queue = bind_exclusive_queue(&mut connection, name, binding_key).await;
             (queue.map_err(|error| failure("bind a queue to exchange", name, &error))?, 0)
@@ -65,7 +64,6 @@ pub(in crate::shovel) async fn run_source(
         acks: Vec::new(),
         last_tag: 0,
     };
-    source.check_access()?;
     source.identify_stream(&uri.vhost)?;
     source.channels.emit(SourceEvent::Opened { ready });
     source.serve().await?;
@@ -148,6 +146,7 @@ impl Source<'_> {
                 },
                 () = sleep_until(self.granted.as_ref().map_or(touch_at, |granted| granted.1)),
                     if self.granted.is_some() => self.granted = None,
+                () = sleep_until(touch_at), if self.active.is_none() => {}
             }
             for command in commands.drain(..) {
                 match command {
@@ -159,25 +158,10 @@ impl Source<'_> {
                 }
             }
             self.submit_acks();
-            self.check_access()?;
             self.forward_deliveries();
+            self.connection.channel.unsettled = self.unsettled.len();
+            self.connection.channel.counts.delivered = self.last_tag;
             self.connection.gateway.end_of_batch();
-        }
-    }
-
-    fn check_access(&mut self) -> EndpointResult {
-        let queue = Resource::Queue(&self.queue_name);
-        let gateway = &mut self.connection.gateway;
-        match &self.spec.origin {
-            Origin::Queue(_) => gateway
-                .check_access(Right::Read, &[queue])
-                .map_err(|error| failure("consume from queue", &self.queue_name, &error)),
-            Origin::Exchange { name, binding_key } => {
-                let topic = Resource::Topic { exchange: name, routing_key: binding_key };
-                gateway
-                    .check_access(Right::Read, &[topic, queue])
-                    .map_err(|error| failure("consume from exchange", name, &error))
-            }
         }
     }
 
@@ -297,6 +281,12 @@ impl Source<'_> {
                         self.queue_name
                     ));
                 }
+                Event::ConsumerRevoked { .. } => {
+                    return Err(format!(
+                        "the consumer of queue '{}' was cancelled: its user may no longer read it",
+                        self.queue_name
+                    ));
+                }
                 Event::ConsumerTimedOut { error, .. }
                 | Event::CloseChannel { error, .. }
                 | Event::Close(error) => {
@@ -347,6 +337,7 @@ impl Source<'_> {
 
     fn submit_acks(&mut self) {
         let acks = std::mem::take(&mut self.acks);
+        self.connection.channel.counts.acked += acks.len() as u64;
         self.settle(acks, Outcome::Accept);
     }
 
