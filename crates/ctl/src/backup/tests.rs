@@ -16,8 +16,8 @@ use model::message::Message;
 use model::time::Millis;
 use proptest::collection::vec;
 use proptest::prelude::*;
-use tempfile::NamedTempFile;
 use serde_json::json;
+use tempfile::NamedTempFile;
 
 use super::dead_letter::{find_targets, sort_queues};
 use super::file::{Kind, Writer};
@@ -143,7 +143,7 @@ fn restore_names_the_owner_of_a_shovel_unless_it_was_deleted() {
         let (component, vhost, name) = ("shovel".into(), "/".into(), "s".into());
         let value = json!({ "owner": stored });
         apply(&mut source, [Command::PutParameter(Parameter { component, vhost, name, value })]);
-        let plan = Plan::new(&source, &empty_state(), "guest").unwrap();
+        let plan = Plan::new(&source, &empty_state(), "guest", &[]).unwrap();
         let owner = plan.finish.iter().find_map(|command| match command {
             Command::PutParameter(shovel) => Some(&shovel.value["owner"]),
             _ => None,

@@ -16,7 +16,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use admin_api::shovels::{
-    DeleteAfter, ShovelProgress, ShovelSpec, ShovelState, StreamPosition, Target, UnforwardableMessage,
+    DeleteAfter, ShovelProgress, ShovelSpec, ShovelState, StreamPosition, Target,
+    UnforwardableMessage,
 };
 use amqp_codec::properties::Properties;
 use model::message::Message;
@@ -443,9 +444,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
 
     /// Whether the first message of the backlog is unroutable, and those with other routes may not be.
     fn may_pass_refused(&self) -> bool {
-        self.routes_vary
-            && !self.is_stream()
-            && self.refusal == Some(PublishRefusal::Unroutable)
+        self.routes_vary && !self.is_stream() && self.refusal == Some(PublishRefusal::Unroutable)
     }
 
     fn update_subscription(&mut self, now: Duration, is_contended: bool) {

@@ -228,8 +228,15 @@ impl Driver<'_> {
                 let budget = self.budget.for_shovel(&parameter.vhost);
                 let key = (Name::clone(&parameter.vhost), Name::clone(&parameter.name));
                 let refusal = self.refusals.get(&key).cloned();
-                let shovel =
-                    run_shovel(gateway, budget, parameter, refusal, cluster_name(), status_tx, stop_rx);
+                let shovel = run_shovel(
+                    gateway,
+                    budget,
+                    parameter,
+                    refusal,
+                    cluster_name(),
+                    status_tx,
+                    stop_rx,
+                );
                 let task = runtime::task::spawn(Box::pin(shovel));
                 let handle = TaskHandle { status, stop, task: task.abort_handle() };
                 self.supervisor.tasks.lock().insert(Name::clone(&id), handle);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::shovels::{
-    EndpointUri, ShovelProgress, ShovelSpec, ShovelStatus, StreamPosition,
+    EndpointUri, ShovelProgress, ShovelSpec, ShovelStatus, StreamPosition, Target,
 };
 use model::message::Message;
 use tokio::sync::{mpsc, watch};
@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::budget::{HeldMessage, ShovelBudget};
 use super::endpoint::{
-    Channels, DestinationEvent, EndpointResult, Publish, SourceCommand, SourceEvent,
+    Channels, DestinationEvent, EndpointResult, Publish, PublishRefusal, SourceCommand, SourceEvent,
 };
 use super::link::{Action, Link};
 use super::local::{self, LocalContext};

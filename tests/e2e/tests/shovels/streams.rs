@@ -4,6 +4,7 @@ use e2e::client::Client;
 use e2e::client::topology::DURABLE;
 use e2e::cluster::channel;
 use e2e::content::Properties;
+use e2e::ctl::leveretctl;
 use e2e::http::Api;
 use e2e::node::{Node, NodeBuilder};
 use e2e::table;
@@ -12,8 +13,7 @@ use serde_json::{Value, json};
 
 use super::{
     LOCAL, PARAMETER, assert_success, await_status, declare, fill_source, is_idle, is_running,
-    is_terminated, number, publish, put_shovel, ready, reason, remote_uri, start_node,
-    take_exactly,
+    is_terminated, publish, put_shovel, ready, reason, remote_uri, start_node, take_exactly,
 };
 
 fn declare_stream(client: &mut Client) {

@@ -294,7 +294,7 @@ fn stream_passes_an_invalid_message_until_the_shovel_restarts() {
     fixture.confirm(2);
     assert_eq!(reconnect(&mut fixture), "Subscribe(Offset(21))");
     assert_eq!(fixture.link.progress().unforwardable_count, 1);
-    assert_eq!(fixture.link.resume_position(), Position::Offset(10));
+    assert_eq!(fixture.link.resume_position().start, Position::Offset(10));
 }
 
 #[test]
