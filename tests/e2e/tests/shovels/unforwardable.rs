@@ -61,7 +61,9 @@ fn shovel_halts_before_lost_connections_use_up_the_delivery_limit() {
 
     client.bind(1, "destination", "amq.fanout", "", &table! {}).unwrap();
     assert_success(&api.delete("shovels/vhost/%2F/s/restart"));
-    for message in take_exactly(&mut client, "destination", 0..5) {
-        assert_eq!(message.properties, Properties::persistent());
-    }
+    until_equal("all messages arrive", &5, || ready(&mut client, "destination"));
+    // A quorum queue redelivers messages in the order in which they were returned.
+    let messages = client.consume_ready(1, "destination").unwrap();
+    assert_eq!(messages.iter().map(number).collect::<BTreeSet<_>>(), (0..5).collect());
+    assert!(messages.iter().all(|message| message.properties == Properties::persistent()));
 }

@@ -144,12 +144,12 @@ fn thresholds_use_the_units_of_rabbitmq() {
             "50MB",
         ),
         ("connection_max = infinity", "limits.connections", "unlimited"),
-        ("runtime_parameters.limits.shovel = 0", "limits.shovels_per_vhost", "0"),
         ("consumer_timeout = 31622400000", "consumer_timeout", "none"),
         ("log.file.level = debug\nlog.console.level = warning", "log.level", "warn"),
     ] {
         assert_sets(text, &[(key, &format!("\"{value}\""))]);
     }
+    assert_sets("runtime_parameters.limits.shovel = 0", &[("limits.shovels_per_vhost", "0")]);
     assert_refused("disk_free_limit.absolute = 1.5GB", "is not a size");
     assert_refused("vm_memory_high_watermark.relative = 60", "memory.limit");
 }
