@@ -62,7 +62,7 @@ pub struct SourceSpec {
     pub prefetch: u16,
     /// The delivery limit that a remote queue is assumed to have: 20 by default, or `None`.
     pub delivery_limit: Option<u64>,
-    /// Empty if the broker is to generate a tag.
+    /// `shovel` by default, and never empty.
     pub consumer_tag: String,
     pub consumer_arguments: FieldTable,
     pub delete_after: DeleteAfter,
@@ -75,6 +75,11 @@ impl SourceSpec {
     /// AMQP 0.9.1 cannot query the type of a queue.
     pub fn is_stream(&self) -> bool {
         self.start().is_some()
+    }
+
+    /// Whether any of the URIs leads to another broker.
+    pub fn is_remote(&self) -> bool {
+        self.uris.iter().any(|uri| uri.remote.is_some())
     }
 
     fn start(&self) -> Option<&AMQPValue> {
@@ -122,8 +127,9 @@ pub struct QueueTarget {
 }
 
 /// When a shovel deletes itself.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum DeleteAfter {
+    #[default]
     Never,
     /// After as many messages as were ready in the source when the shovel started.
     QueueLength,

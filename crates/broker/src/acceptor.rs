@@ -98,7 +98,7 @@ impl ConnectionHandler for AmqpAcceptor {
             sink,
             totals: Arc::clone(&self.node.totals),
             in_flight: InFlightBytes::default(),
-            nacks_if_deleted: false,
+            is_shovel: false.into(),
         });
         Some(Connection {
             broker: Box::new(Gateway::new(Arc::clone(&self.node.gateway), record)),

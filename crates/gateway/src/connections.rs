@@ -145,7 +145,7 @@ impl Connections {
                 sink: EventSink::new(Mailbox::new()),
                 totals: Arc::default(),
                 in_flight: InFlightBytes::default(),
-                nacks_if_deleted: false,
+                is_shovel: false.into(),
             }),
             connected_at_ms: 0,
             force_closed: AtomicBool::new(false),

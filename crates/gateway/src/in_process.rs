@@ -74,7 +74,7 @@ impl LocalConnection {
             sink: EventSink::new(mailbox.clone()),
             totals: Arc::clone(&cx.totals),
             in_flight: InFlightBytes::default(),
-            nacks_if_deleted: true,
+            is_shovel: true.into(),
         });
         let mut this = Self {
             gateway: Box::new(Gateway::new(cx, record)),
@@ -171,6 +171,17 @@ impl LocalConnection {
             drop(request.send(self.status()));
         }
         events
+    }
+
+    /// Waits until the node closes a connection that neither publishes nor consumes. Cancel safe.
+    pub async fn closed(&mut self) -> Error {
+        loop {
+            for event in self.wait(false).await {
+                if let Event::Close(error) = event {
+                    return error;
+                }
+            }
+        }
     }
 
     fn status(&self) -> ConnectionStatus {

@@ -72,6 +72,9 @@ use crate::context::GatewayContext;
 use crate::declare::changes_definitions;
 use crate::pacing::PacedCommands;
 
+/// How the `connection_name` of a shovel starts, also that of RabbitMQ's.
+pub const SHOVEL_NAME_PREFIX: &str = "Shovel ";
+
 /// The addresses and TLS identity of a connection, as reported by its listener.
 #[derive(Debug, Clone)]
 pub struct ClientEndpoint {

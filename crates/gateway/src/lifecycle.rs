@@ -2,6 +2,7 @@
 //! close.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use amq_protocol_types::FieldTable;
 use auth::{Principal, Secret};
@@ -16,7 +17,7 @@ use crate::connection_limits::{Counter, Permit};
 use crate::context::GatewayContext;
 use crate::login::{self, Attempt, Protocol};
 use crate::revocation::{self, ExpiryTimer};
-use crate::{Gateway, VhostSession, to_amqp_error};
+use crate::{Gateway, SHOVEL_NAME_PREFIX, VhostSession, to_amqp_error};
 
 impl Gateway {
     pub(super) async fn authenticate(
@@ -26,6 +27,9 @@ impl Gateway {
     ) -> Result<Reply, Error> {
         let client_name = arguments::string(&client_properties, "connection_name");
         self.client_name = client_name.map(|name| login::truncate_for_log(&name).to_owned());
+        if self.client_name.as_ref().is_some_and(|name| name.starts_with(SHOVEL_NAME_PREFIX)) {
+            self.handle.is_shovel.store(true, Ordering::Relaxed);
+        }
         let within_limits = limits::check_session_table("client_properties", &client_properties);
         // A throttled login must not keep the parsed table while it waits.
         drop(client_properties);

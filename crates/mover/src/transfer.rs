@@ -215,7 +215,7 @@ struct Backoff {
 
 impl Backoff {
     fn new() -> Self {
-        Self { since: Instant::now(), delay: RetryDelay::new() }
+        Self { since: Instant::now(), delay: RetryDelay::default() }
     }
 }
 

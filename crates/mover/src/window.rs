@@ -23,19 +23,17 @@ pub(crate) struct SendWindow<T> {
     suspects: usize,
 }
 
+impl<T> Default for SendWindow<T> {
+    fn default() -> Self {
+        Self::new(VecDeque::new())
+    }
+}
+
 impl<T> SendWindow<T> {
     /// Creates a window that is unlimited until the first failure.
     pub(crate) fn new(backlog: VecDeque<T>) -> Self {
-        let (in_flight, failed) = (BTreeMap::new(), BTreeMap::new());
-        Self {
-            backlog,
-            in_flight,
-            failed,
-            last_number: 0,
-            size: usize::MAX,
-            round_start: 0,
-            suspects: 0,
-        }
+        let (in_flight, failed, size) = (BTreeMap::new(), BTreeMap::new(), usize::MAX);
+        Self { backlog, in_flight, failed, last_number: 0, size, round_start: 0, suspects: 0 }
     }
 
     /// The number of messages that are not confirmed.
@@ -45,6 +43,10 @@ impl<T> SendWindow<T> {
 
     pub(crate) fn has_in_flight(&self) -> bool {
         !self.in_flight.is_empty()
+    }
+
+    pub(crate) fn in_flight_count(&self) -> u64 {
+        self.in_flight.len() as u64
     }
 
     /// The messages that are not confirmed, in no particular order.
@@ -91,7 +93,7 @@ impl<T> SendWindow<T> {
 
     /// Fails every message in flight, and returns their number.
     pub(crate) fn fail_all(&mut self) -> u64 {
-        let count = self.in_flight.len() as u64;
+        let count = self.in_flight_count();
         self.failed.append(&mut self.in_flight);
         self.end_round();
         count
@@ -110,19 +112,15 @@ impl<T> SendWindow<T> {
 }
 
 /// The pause before the next attempt. It doubles from 50 ms to [`RetryDelay::MAX`].
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct RetryDelay(Duration);
 
 impl RetryDelay {
     pub(crate) const MAX: Duration = Duration::from_secs(1);
 
-    pub(crate) fn new() -> Self {
-        Self(Duration::from_millis(50))
-    }
-
     pub(crate) fn take(&mut self) -> Duration {
-        let doubled = (self.0 * 2).min(Self::MAX);
-        std::mem::replace(&mut self.0, doubled)
+        self.0 = (self.0 * 2).clamp(Duration::from_millis(50), Self::MAX);
+        self.0
     }
 }
 

@@ -162,7 +162,7 @@ impl QueueType for ClassicQueues {
             }
             // Dropping the receipt makes the source queue route the message again.
             None if enqueue.is_dead_letter() => return Enqueued::Deferred { bytes: 0 },
-            None if publisher.connection.is_some_and(|connection| connection.nacks_if_deleted) => {
+            None if publisher.connection.is_some_and(|connection| connection.is_shovel()) => {
                 (false, false)
             }
             // The queue was deleted after routing. Confirm as if the publish had come first.

@@ -369,7 +369,7 @@ impl ClassicQueues {
             sink: EventSink::Remote(sink.queue, Arc::new(sink.clone())),
             totals: Arc::clone(&cx.totals),
             in_flight: InFlightBytes::default(),
-            nacks_if_deleted: false,
+            is_shovel: false.into(),
         };
         let consume = ConsumeRequest {
             queue: sink.queue,

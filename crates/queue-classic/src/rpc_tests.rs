@@ -120,7 +120,7 @@ impl Fixture {
             sink: EventSink::new(self.mailbox.clone()),
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
-            nacks_if_deleted: false,
+            is_shovel: false.into(),
         });
         let enqueue = Enqueue {
             queue: QUEUE,

@@ -899,7 +899,7 @@ impl QueueClient {
         for pending in after_deletion.into_iter().chain(self.resend_buffer.take_all()) {
             match pending.waiter {
                 Waiter::Publisher { connection: Some(connection), bytes, confirm }
-                    if connection.nacks_if_deleted =>
+                    if connection.is_shovel() =>
                 {
                     nack_unavailable(Some(&connection), bytes, confirm);
                 }

@@ -108,7 +108,7 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
         }
         let is_forwarded = enqueue.is_dead_letter();
         let is_moved =
-            is_forwarded || publisher.connection.is_some_and(|client| client.nacks_if_deleted);
+            is_forwarded || publisher.connection.is_some_and(|client| client.is_shovel());
         let Enqueue {
             content, persistent, priority, ttl, restored, confirm_target: confirm, ..
         } = enqueue;

@@ -18,9 +18,17 @@ pub struct ConnectionHandle {
     /// The node's counters, for counting discarded publishes.
     pub totals: Arc<Totals>,
     pub in_flight: InFlightBytes,
-    /// Whether a publish to a queue that was deleted after routing is nacked. For AMQP clients it
-    /// is confirmed, as if it had arrived just before the deletion.
-    pub nacks_if_deleted: bool,
+    /// Set at the login; see [`Self::is_shovel`].
+    pub is_shovel: AtomicBool,
+}
+
+impl ConnectionHandle {
+    /// Whether a confirm makes the client delete the only other copy of a message. Its publishes are
+    /// then never dropped as duplicates, and are nacked if their queue was deleted after routing.
+    /// For other clients they are confirmed, as if they had arrived just before the deletion.
+    pub fn is_shovel(&self) -> bool {
+        self.is_shovel.load(Ordering::Relaxed)
+    }
 }
 
 /// Bytes published by a connection that the queues have not yet stored. The connection stops

@@ -173,16 +173,21 @@ fn message_that_is_moved_away_and_back_is_kept() {
 
 #[test]
 fn message_that_is_shovelled_back_is_kept() {
-    let (_node, api, mut client) = start_node(&with_window(table! {}));
+    let (node, api, mut client) = start_node(&with_window(table! {}));
     client.declare_queue(1, "parked", DURABLE, &table! {}).unwrap();
     client.bind(1, "parked", "amq.fanout", "", &table! {}).unwrap();
     client.bind(1, QUEUE, "amq.direct", QUEUE, &table! {}).unwrap();
     publish(&mut client, "", &keyed("a"), "first");
     assert_eq!(drain(&mut client), ["first"]);
-    for (key, target) in [("dest-queue", QUEUE), ("dest-exchange", "amq.direct")] {
+    let remote = format!("amqp://{}", node.amqp);
+    for (uri, key, target) in [
+        ("amqp://", "dest-queue", QUEUE),
+        ("amqp://", "dest-exchange", "amq.direct"),
+        (remote.as_str(), "dest-queue", QUEUE),
+    ] {
         publish(&mut client, "amq.fanout", &keyed("a"), key);
         let mut value = json!({
-            "src-uri": "amqp://", "src-queue": "parked", "src-delete-after": 1, "dest-uri": "amqp://",
+            "src-uri": "amqp://", "src-queue": "parked", "src-delete-after": 1, "dest-uri": uri,
         });
         value[key] = json!(target);
         let response = api.put("parameters/shovel/%2F/back", &json!({ "value": value }));

@@ -271,6 +271,25 @@ fn remote_shovels_push_and_pull() {
 }
 
 #[test]
+fn remote_ends_are_listed_limited_and_closed() {
+    let (_near, api, _client) = start_node(NodeBuilder::new());
+    let (far, _, mut far_client) = start_node(NodeBuilder::new());
+    let uri = remote_uri(far.amqp);
+    put_shovel(&api, &json!({ "src-uri": uri, "dest-uri": uri, "reconnect-delay": 0.1 }));
+    await_status(&api, is_idle);
+    until_equal("both ends are listed", &Some(2), || {
+        api.get_json("connections/username/shovel").as_array().map(Vec::len)
+    });
+    assert_success(&api.put("vhost-limits/%2F/max-connections", &json!({ "value": 0 })));
+    assert_success(&api.delete("connections/username/shovel"));
+    await_status(&api, |status| reason(status).contains("connection limit (0)"));
+    fill_source(far.amqp, 0..5);
+    assert_eq!(ready(&mut far_client, "source"), 5);
+    assert_success(&api.delete("vhost-limits/%2F/max-connections"));
+    take_exactly(&mut far_client, "destination", 0..5);
+}
+
+#[test]
 fn tls_shovel_verifies_the_server() {
     let scratch = tempfile::tempdir().unwrap();
     for name in ["ca", "untrusted"] {

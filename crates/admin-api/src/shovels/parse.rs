@@ -160,10 +160,12 @@ impl Fields<'_> {
                 .take_aliased("src", "prefetch-count", prefetch)?
                 .unwrap_or(DEFAULT_PREFETCH),
             delivery_limit: delivery_limit.unwrap_or(DEFAULT_DELIVERY_LIMIT).try_into().ok(),
-            consumer_tag: consumer_tag.unwrap_or_default(),
+            consumer_tag: consumer_tag
+                .filter(|tag| !tag.is_empty())
+                .unwrap_or_else(|| "shovel".into()),
             consumer_arguments: from_json::table(&arguments)
                 .map_err(|error| format!("src-consumer-args: {error}"))?,
-            delete_after: limit.unwrap_or(DeleteAfter::Never),
+            delete_after: limit.unwrap_or_default(),
             delete_after_duration: self.take_aliased("src", "delete-after-duration", lifetime)?,
         })
     }

@@ -65,7 +65,7 @@ impl Position {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fingerprint {
     pub offset: u64,
-    /// The CRC-32 of the properties and the body.
+    /// The CRC-32 of the properties, the length of the body, and the body unless it was too large.
     pub checksum: u32,
 }
 

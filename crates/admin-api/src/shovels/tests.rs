@@ -33,7 +33,7 @@ fn defaults() -> ShovelSpec {
             origin: Origin::Queue(queue("a")),
             prefetch: 1000,
             delivery_limit: Some(20),
-            consumer_tag: String::new(),
+            consumer_tag: String::from("shovel"),
             consumer_arguments: FieldTable::default(),
             delete_after: DeleteAfter::Never,
             delete_after_duration: None,

@@ -94,7 +94,7 @@ impl Fixture {
             sink: EventSink::new(Mailbox::new()),
             totals: Arc::clone(&node.totals),
             in_flight: InFlightBytes::default(),
-            nacks_if_deleted: false,
+            is_shovel: false.into(),
         });
         let origin = Arc::clone(&record.handle);
         let gateway = Gateway::new(Arc::clone(&node.gateway), record);

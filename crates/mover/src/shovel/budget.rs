@@ -5,7 +5,7 @@
 //! cannot take the pool of the node, and small messages pass while that is full.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
@@ -13,15 +13,12 @@ use memory_budget::{Pool, Reservation};
 use metadata::objects::Name;
 use model::message::Message;
 use sockets::{Permit, Protocol, SocketBudget};
-use tokio::time::{Instant, timeout_at};
 
 /// Bytes of small messages that a shovel may hold outside the pools.
 const ALLOWANCE_BYTES: u64 = 16 << 10;
 /// Bytes of unconfirmed messages at which one shovel stops receiving, if the pools are large.
 const MAX_SHOVEL_BYTES: u64 = 16 << 20;
 const MESSAGE_OVERHEAD: u64 = 256;
-/// A shovel that has waited for memory this long says so in its status.
-const STARVATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The limits that all shovels of a node share.
 #[derive(Debug)]
@@ -89,7 +86,7 @@ impl ShovelBudget {
         }
     }
 
-    /// Whether this shovel holds memory for which a shovel is waiting.
+    /// Whether this shovel waits for shared memory, or holds some for which another one waits.
     pub(super) fn is_contended(&self) -> bool {
         self.pools[0].used() > 0 && self.pools[1..].iter().any(Pool::has_waiters)
     }
@@ -118,45 +115,36 @@ impl ShovelBudget {
 /// Memory that is reserved until this is dropped.
 pub(super) type Charge = Vec<Reservation>;
 
-/// A message with the memory that it takes.
+/// A delivery with the memory that it takes.
 #[derive(Debug, Clone)]
 pub(super) struct HeldMessage {
+    /// Tags ascend for as long as the source runs.
+    pub(super) tag: u64,
     pub(super) message: Message,
-    pub(super) charge: std::sync::Arc<Charge>,
-}
-
-impl AsRef<Message> for HeldMessage {
-    fn as_ref(&self) -> &Message {
-        &self.message
-    }
+    pub(super) charge: Arc<Charge>,
 }
 
 /// A source's place in the queue for memory, if it has one.
 #[derive(Default)]
-pub(super) struct MemoryRequest(Option<(u64, Instant, MaybeDone<BoxFuture<'static, Charge>>)>);
+pub(super) struct MemoryRequest(Option<(u64, MaybeDone<BoxFuture<'static, Charge>>)>);
 
 impl MemoryRequest {
     /// Reserves memory for a message of `bytes`. After `None`, call [`Self::wait`] and try again.
     pub(super) fn try_reserve(&mut self, budget: &ShovelBudget, bytes: u64) -> Option<Charge> {
-        let pending = self.0.take().filter(|(requested, ..)| *requested == bytes);
-        let (_, starves_at, mut future) = pending.unwrap_or_else(|| {
-            let future = budget.clone().reserve(bytes + budget.message_overhead).boxed();
-            (bytes, Instant::now() + STARVATION_TIMEOUT, maybe_done(future))
-        });
+        let mut future = match self.0.take() {
+            Some((requested, future)) if requested == bytes => future,
+            _ => maybe_done(budget.clone().reserve(bytes + budget.message_overhead).boxed()),
+        };
         (&mut future).now_or_never();
         let charge = std::pin::Pin::new(&mut future).take_output();
-        self.0 = charge.is_none().then_some((bytes, starves_at, future));
+        self.0 = charge.is_none().then_some((bytes, future));
         charge
     }
 
-    /// Waits until the memory is available. Returns `false` every ten seconds. Cancel safe.
-    pub(super) async fn wait(&mut self) -> bool {
-        let Some((_, starves_at, future)) = &mut self.0 else {
-            return std::future::pending().await;
-        };
-        let is_granted = timeout_at(*starves_at, future).await.is_ok();
-        *starves_at = Instant::now() + STARVATION_TIMEOUT;
-        is_granted
+    /// Waits until the memory is available. Cancel safe.
+    pub(super) async fn wait(&mut self) {
+        let Some((_, future)) = &mut self.0 else { return std::future::pending().await };
+        future.await;
     }
 }
 
@@ -164,7 +152,7 @@ impl MemoryRequest {
 mod tests {
     use super::*;
 
-    #[tokio::test(start_paused = true)]
+    #[tokio::test]
     async fn one_vhost_cannot_take_the_memory_or_the_sockets_of_another() {
         const LARGE: u64 = 16 << 20;
         let pool = Pool::new(40 << 20);
@@ -173,11 +161,12 @@ mod tests {
         let reserve = |budget, bytes| MemoryRequest::default().try_reserve(budget, bytes);
         let held = reserve(&first, LARGE).unwrap();
         let mut request = MemoryRequest::default();
-        assert!(request.try_reserve(&second, LARGE).is_none() && !request.wait().await);
+        assert!(request.try_reserve(&second, LARGE).is_none() && second.is_contended());
         assert!(first.is_contended() && pool.used() < LARGE + 1024);
         assert!(reserve(&second, 100).and(reserve(&other, LARGE)).is_some());
         drop(held);
-        assert!(request.wait().await && request.try_reserve(&second, LARGE).is_some());
+        request.wait().await;
+        assert!(request.try_reserve(&second, LARGE).is_some());
 
         let mut sockets = Vec::new();
         while let Ok(socket) = first.reserve_socket().await {

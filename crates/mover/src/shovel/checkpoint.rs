@@ -53,24 +53,24 @@ impl Checkpoint {
         })
     }
 
-    /// Runs `shovel`, and saves its `position` periodically and when it has ended.
-    pub(super) async fn save_during<T>(
+    /// Runs `shovel` from the saved position, and saves that periodically and at the end.
+    pub(super) async fn save_during<F: Future>(
         &self,
         gateway: &GatewayContext,
-        mut position: watch::Receiver<StreamPosition>,
-        shovel: impl Future<Output = T>,
-    ) -> T {
+        shovel: impl FnOnce(watch::Sender<StreamPosition>) -> F,
+    ) -> F::Output {
+        let (sender, mut position) = watch::channel(self.load(&gateway.metadata_store.state()));
         let periodic = async {
             while position.changed().await.is_ok() {
                 let current = *position.borrow_and_update();
                 self.save(gateway, current).await;
                 sleep(SAVE_INTERVAL).await;
             }
-            std::future::pending::<T>().await
+            std::future::pending().await
         };
         let exit = tokio::select! {
             biased;
-            exit = shovel => exit,
+            exit = shovel(sender) => exit,
             exit = periodic => exit,
         };
         let last = *position.borrow();
@@ -80,7 +80,7 @@ impl Checkpoint {
 
     /// Retries until it succeeds. If it cannot, the supervisor loses its lease and ends the task.
     async fn save(&self, gateway: &GatewayContext, position: StreamPosition) {
-        let (store, mut delay) = (&gateway.metadata_store, RetryDelay::new());
+        let (store, mut delay) = (&gateway.metadata_store, RetryDelay::default());
         loop {
             let Some(command) = self.command(&store.state(), position) else { return };
             let submitted = Box::pin(store.submit(Command::Coordinate(command))).await;

@@ -1,23 +1,21 @@
 //! The protocol between a shovel and the tasks that run its two endpoints.
 //!
 //! An endpoint is a future that connects, reports `Opened` and then serves commands. When its
-//! command channel closes, it finishes the queued commands and disconnects; a source first requeues
-//! every unacknowledged message without counting a failed delivery. It returns an error as soon as
-//! it cannot continue, and never reconnects by itself. It must also release everything if it is
-//! dropped.
+//! command channel closes, it disconnects; a source first sends the queued acknowledgements, and
+//! requeues the other messages without counting a failed delivery.
+//!
+//! It returns an error as soon as it cannot continue, and never reconnects by itself. It must also
+//! release everything if it is dropped.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::shovels::Target;
 use client_api::error::code;
-use model::message::Message;
 use tokio::sync::mpsc;
 
-use super::budget::{Charge, HeldMessage};
+use super::budget::HeldMessage;
 use super::stream::Position;
 
-pub(super) const DEFAULT_CONSUMER_TAG: &str = "shovel";
 pub(super) const MAX_COMMANDS_PER_BATCH: usize = 1024;
 
 /// How often a source without a consumer redeclares its queue, so that `x-expires` does not delete
@@ -41,7 +39,7 @@ impl<Command, Event> Channels<Command, Event> {
     }
 }
 
-pub(super) type SourceChannels = Channels<SourceCommand, SourceEvent<HeldMessage>>;
+pub(super) type SourceChannels = Channels<SourceCommand, SourceEvent>;
 pub(super) type DestinationChannels = Channels<Publish, DestinationEvent>;
 
 /// A request to a source.
@@ -52,27 +50,22 @@ pub(super) enum SourceCommand {
     /// Acknowledges the delivery with this tag, also after `Pause`.
     Ack(u64),
     /// Cancels the consumer and requeues its deliveries in order, including those in transit but
-    /// except for the tags in `keep`. Answered by [`SourceEvent::Paused`].
+    /// except for the tags in `keep`. Answered by [`SourceEvent::Paused`], which must precede the
+    /// next `Subscribe` or `Pause`.
     Pause { keep: Vec<u64> },
 }
 
 /// A notification from a source.
 #[derive(Debug)]
-pub(super) enum SourceEvent<M> {
-    /// Precedes `Opened` if the queue is a stream of this cluster.
-    LocalStream { queue_id: u64 },
-    /// The queue exists and has this many ready messages.
-    Opened { ready: u64 },
-    /// Tags ascend for as long as the endpoint runs.
-    Delivery { tag: u64, message: M },
-    /// Takes the place of a delivery that is too large. `message` lacks the parts that are.
-    Unforwardable { tag: u64, message: M, body_len: u64, reason: String },
+pub(super) enum SourceEvent {
+    /// The queue exists and has `ready` messages. A stream of this cluster has a `stream_id`.
+    Opened { ready: u64, stream_id: Option<u64> },
+    /// A delivery that is too large has a `refusal`, and lacks the parts that are.
+    Delivery { held: HeldMessage, body_len: u64, refusal: Option<String> },
     /// The delivery that is arriving from another broker has failed `count` times.
     Redelivery { tag: u64, count: u64 },
     /// The source is about to fail, because its broker has refused the first subscription.
     ConsumerRefused,
-    /// The next delivery has been waiting for memory for a while.
-    Starved,
     /// No delivery follows until the next `Subscribe`.
     Paused,
 }
@@ -82,8 +75,7 @@ pub(super) enum SourceEvent<M> {
 #[derive(Debug)]
 pub(super) struct Publish {
     pub(super) number: u64,
-    pub(super) message: Message,
-    pub(super) charge: Arc<Charge>,
+    pub(super) held: HeldMessage,
 }
 
 /// A notification from a destination.

@@ -10,9 +10,9 @@
 //! A source is never reconnected because of its destination: every lost connection counts as a
 //! failed delivery, and a quorum queue drops a message after too many of those. For the same
 //! reason, a message that can never be forwarded is *set aside*: it stays unacknowledged while the
-//! others continue.
+//! others continue. Not even a stream gets an acknowledgement for it, because AMQP cannot prove that
+//! a queue is one.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use admin_api::shovels::{
@@ -22,9 +22,10 @@ use admin_api::shovels::{
 use amqp_codec::properties::Properties;
 use model::message::Message;
 
+use super::budget::HeldMessage;
 use super::delivery_limit::DeliveryCounts;
-use super::endpoint::{DestinationEvent, PublishRefusal, SourceCommand, SourceEvent};
-use super::stream::{self, Position, StreamCursor, Verdict};
+use super::endpoint::{DestinationEvent, Publish, PublishRefusal, SourceCommand, SourceEvent};
+use super::stream::{self, StreamCursor, Verdict};
 use crate::window::{RetryDelay, SendWindow};
 
 /// After this long without a confirm, the messages that wait are returned to the source. That frees
@@ -37,6 +38,8 @@ const MAX_STALL_TIMEOUT: Duration = Duration::from_mins(20);
 const RESTRAINT: Duration = Duration::from_mins(1);
 /// How long one message may take from the source to its confirm while others wait for its memory.
 const TRANSFER_TIMEOUT: Duration = Duration::from_mins(5);
+/// A shovel that has competed for memory this long without a confirm says so in its status.
+const STARVATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// Messages that are set aside are requeued and tried again before RabbitMQ's consumer timeout.
 const SET_ASIDE_INTERVAL: Duration = Duration::from_mins(20);
 /// Unroutable messages of this total size may wait while others pass them.
@@ -47,7 +50,7 @@ const MAX_LISTED: usize = 100;
 
 /// An instruction to the driver.
 #[derive(Debug)]
-pub(super) enum Action<M> {
+pub(super) enum Action {
     /// Starts the source, in place of any earlier one.
     OpenSource,
     /// Starts the destination, in place of any earlier one.
@@ -57,10 +60,7 @@ pub(super) enum Action<M> {
     Source(SourceCommand),
     /// Logs a warning.
     Warn(String),
-    Publish {
-        number: u64,
-        message: M,
-    },
+    Publish(Publish),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,12 +71,16 @@ enum Connection {
     Open,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Subscription {
+    #[default]
     Inactive,
     Active,
-    /// Deliveries that still arrive have been requeued.
-    Pausing,
+    /// Deliveries that still arrive have been requeued. If the messages to keep have changed
+    /// meanwhile, the request `is_outdated`, and is repeated once the source has answered.
+    Pausing {
+        is_outdated: bool,
+    },
     /// Subscribes again unless the shovel is stalled.
     Paused,
 }
@@ -89,11 +93,13 @@ struct End {
     error: Option<String>,
 }
 
-impl End {
-    fn new() -> Self {
+impl Default for End {
+    fn default() -> Self {
         Self { connection: Connection::Closed(Some(Duration::ZERO)), error: None }
     }
+}
 
+impl End {
     fn is_open(&self) -> bool {
         self.connection == Connection::Open
     }
@@ -111,10 +117,10 @@ impl End {
     }
 }
 
-/// Moves messages of type `M` from a source to a destination. Times count from the shovel's start.
-#[derive(Debug)]
+/// Moves messages from a source to a destination. Times count from the shovel's start.
+#[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "the conditions are independent")]
-pub(super) struct Link<M> {
+pub(super) struct Link {
     reconnect_delay: Option<Duration>,
     delete_after: DeleteAfter,
     max_prefetch: u16,
@@ -125,10 +131,8 @@ pub(super) struct Link<M> {
     source: End,
     destination: End,
     subscription: Subscription,
-    /// Unacknowledged messages with their delivery tags.
-    window: SendWindow<(u64, M)>,
-    /// Set if the source may be a stream.
-    cursor: Option<StreamCursor>,
+    window: SendWindow<HeldMessage>,
+    cursor: StreamCursor,
     retry_delay: RetryDelay,
     /// Set after a refusal, until the next attempt.
     retry_at: Option<Duration>,
@@ -149,146 +153,105 @@ pub(super) struct Link<M> {
     prefetch: u16,
     /// When to subscribe anew, with the full prefetch count and without messages set aside.
     renew_at: Option<Duration>,
-    /// Since when a shovel has waited for the memory of this one, which has had no confirm.
+    /// Since when the shovel has competed for memory without a confirm.
     contended_since: Option<Duration>,
-    /// The tags of the messages of a queue that are set aside.
+    /// The tags of the messages that are set aside. A defined stream keeps them without one.
     set_aside: Vec<u64>,
-    /// How many of those belong to the current consumer, and count against its prefetch.
+    /// The messages that are set aside and count against the prefetch of the current consumer.
     blocked_slots: u16,
     unforwardable: Vec<UnforwardableMessage>,
     unforwardable_count: u64,
     /// The destination is about to fail because of a message, so it can reconnect at once.
     is_message_at_fault: bool,
     is_starved: bool,
-    actions: Vec<Action<M>>,
+    actions: Vec<Action>,
 }
 
-impl<M: AsRef<Message> + Clone> Link<M> {
-    pub(super) fn new(spec: &ShovelSpec, cursor: Option<StreamCursor>) -> Self {
-        let is_remote = spec.source.uris.iter().any(|uri| uri.remote.is_some());
-        let limit = spec.source.delivery_limit.filter(|_| is_remote);
+impl Link {
+    pub(super) fn new(spec: &ShovelSpec, cursor: StreamCursor) -> Self {
+        let source = &spec.source;
+        let limit = source.delivery_limit.filter(|_| source.is_remote() && !source.is_stream());
         let routes_vary = matches!(
             spec.destination.target,
             Target::Exchange { name: None, .. } | Target::Exchange { routing_key: None, .. }
         );
         Self {
             reconnect_delay: spec.reconnect_delay,
-            delete_after: spec.source.delete_after,
-            max_prefetch: spec.source.prefetch,
+            delete_after: source.delete_after,
+            max_prefetch: source.prefetch,
             // The margin lets the operator try again.
             halts_at: limit.map(|limit| limit - limit / 4),
             routes_vary,
-            source: End::new(),
-            destination: End::new(),
-            subscription: Subscription::Inactive,
-            window: SendWindow::new(VecDeque::new()),
             cursor,
-            retry_delay: RetryDelay::new(),
-            retry_at: None,
-            progress_at: Duration::ZERO,
-            refusal: None,
-            alarm: None,
-            is_stalled: false,
             stall_timeout: STALL_TIMEOUT,
-            recovered_at: 0,
-            is_stopping: false,
-            forwarded: 0,
-            possible_duplicates: 0,
-            forwarded_before: 0,
-            counts: DeliveryCounts::default(),
-            prefetch: spec.source.prefetch,
-            renew_at: None,
-            contended_since: None,
-            set_aside: Vec::new(),
-            blocked_slots: 0,
-            unforwardable: Vec::new(),
-            unforwardable_count: 0,
-            is_message_at_fault: false,
-            is_starved: false,
-            actions: Vec::new(),
+            prefetch: source.prefetch,
+            ..Self::default()
         }
     }
 
-    pub(super) fn on_source_event(&mut self, now: Duration, event: SourceEvent<M>) {
+    pub(super) fn on_source_event(&mut self, now: Duration, event: SourceEvent) {
         match event {
-            SourceEvent::LocalStream { queue_id } => {
-                if let Some(cursor) = &mut self.cursor {
-                    cursor.on_local_stream(queue_id);
-                }
-            }
-            SourceEvent::Opened { ready } => {
+            SourceEvent::Opened { ready, stream_id } => {
                 self.source = End { connection: Connection::Open, error: None };
+                if let Some(id) = stream_id {
+                    self.cursor.on_local_stream(id);
+                }
                 if self.delete_after == DeleteAfter::QueueLength {
                     self.delete_after = DeleteAfter::Count(ready);
                 }
                 self.forwarded_before = self.forwarded;
                 self.counts.on_opened(ready);
-                if !self.is_stream() {
-                    // The queue delivers them again.
-                    (self.unforwardable, self.unforwardable_count) = (Vec::new(), 0);
-                }
+                self.forget_set_aside();
             }
-            SourceEvent::Delivery { tag, message } => {
-                if self.accept(now, tag, message.as_ref()) {
-                    self.window.backlog_mut().push_back((tag, message));
+            SourceEvent::Delivery { held, body_len, refusal } => {
+                self.counts.on_arrived(held.tag);
+                if self.subscription != Subscription::Active {
+                    return;
                 }
-            }
-            SourceEvent::Unforwardable { tag, message, body_len, reason } => {
-                if self.accept(now, tag, message.as_ref()) {
-                    self.set_aside(tag, message.as_ref(), body_len, reason);
+                if self.window.len() == 0 {
+                    self.progress_at = now;
+                }
+                match (self.cursor.on_delivery(&held.message, body_len), refusal) {
+                    (Verdict::Forward, None) => self.window.backlog_mut().push_back(held),
+                    (Verdict::Forward, Some(reason)) => self.set_aside(&held, body_len, reason),
+                    (Verdict::Discard, _) => self.acknowledge(held.tag),
+                    (Verdict::Resubscribe, _) => self.pause(),
                 }
             }
             SourceEvent::Redelivery { tag, count } => self.counts.on_count(tag, count),
-            SourceEvent::Starved => self.is_starved = true,
             SourceEvent::ConsumerRefused => self.counts = DeliveryCounts::default(),
-            // The answer to a second pause.
-            SourceEvent::Paused if self.subscription != Subscription::Pausing => {}
             SourceEvent::Paused => {
-                self.subscription = Subscription::Paused;
                 self.counts.retain(&self.held_tags());
+                let before = std::mem::replace(&mut self.subscription, Subscription::Paused);
+                if matches!(before, Subscription::Pausing { is_outdated: true }) {
+                    self.pause();
+                }
             }
         }
     }
 
-    /// Returns whether the delivery is to be forwarded.
-    fn accept(&mut self, now: Duration, tag: u64, message: &Message) -> bool {
-        self.counts.on_arrived(tag);
-        self.is_starved = false;
-        let held = self.window.len() as u64;
-        let is_wanted = self.subscription == Subscription::Active
-            && self.remaining().is_none_or(|remaining| held < remaining);
-        if is_wanted && held == 0 {
-            self.progress_at = now;
-        }
-        let cursor = self.cursor.as_mut().filter(|_| is_wanted);
-        match cursor.map(|cursor| cursor.on_delivery(message)) {
-            None | Some(Verdict::Forward) => return is_wanted,
-            Some(Verdict::Discard) => {
-                self.counts.on_settled(tag);
-                self.actions.push(Action::Source(SourceCommand::Ack(tag)));
-            }
-            Some(Verdict::Resubscribe) => self.pause(),
-        }
-        false
+    fn acknowledge(&mut self, tag: u64) {
+        self.counts.on_settled(tag);
+        self.actions.push(Action::Source(SourceCommand::Ack(tag)));
     }
 
-    fn is_stream(&self) -> bool {
-        self.cursor.as_ref().is_some_and(StreamCursor::is_stream)
+    /// Call when the messages return to the source. Only a queue delivers them again.
+    fn forget_set_aside(&mut self) {
+        self.set_aside.clear();
+        if !self.cursor.is_stream() {
+            (self.unforwardable, self.unforwardable_count) = (Vec::new(), 0);
+        }
     }
 
-    fn set_aside(&mut self, tag: u64, message: &Message, body_len: u64, reason: String) {
-        if let Some(cursor) = self.cursor.as_mut().filter(|cursor| cursor.is_stream()) {
-            // A stream keeps the message, and needs the acknowledgement to send more.
-            cursor.on_set_aside(message);
-            self.counts.on_settled(tag);
-            self.actions.push(Action::Source(SourceCommand::Ack(tag)));
-        } else {
-            self.set_aside.push(tag);
-            self.blocked_slots = self.blocked_slots.saturating_add(1);
+    fn set_aside(&mut self, held: &HeldMessage, body_len: u64, reason: String) {
+        if self.cursor.is_stream() {
+            self.cursor.on_set_aside(&held.message);
         }
+        self.set_aside.extend((!self.cursor.is_defined()).then_some(held.tag));
+        self.blocked_slots = self.blocked_slots.saturating_add(1);
         self.unforwardable_count += 1;
         if self.unforwardable.len() < MAX_LISTED {
-            let message = describe(message, body_len);
+            let message = describe(&held.message, body_len);
             self.actions.push(Action::Warn(format!(
                 "the source keeps the unforwardable message with {message}: {reason}"
             )));
@@ -302,12 +265,9 @@ impl<M: AsRef<Message> + Clone> Link<M> {
                 self.destination = End { connection: Connection::Open, error: None };
             }
             DestinationEvent::Confirmed { number } => {
-                let Some((tag, message)) = self.window.on_confirmed(number) else { return };
-                if let Some(cursor) = &mut self.cursor {
-                    cursor.on_confirmed(message.as_ref());
-                }
-                self.actions.push(Action::Source(SourceCommand::Ack(tag)));
-                self.counts.on_settled(tag);
+                let Some(held) = self.window.on_confirmed(number) else { return };
+                self.cursor.on_confirmed(&held.message);
+                self.acknowledge(held.tag);
                 self.forwarded += 1;
                 (self.is_message_at_fault, self.contended_since) = (false, None);
                 if self.forwarded >= self.recovered_at {
@@ -315,12 +275,12 @@ impl<M: AsRef<Message> + Clone> Link<M> {
                 }
                 (self.progress_at, self.is_stalled) = (now, false);
                 if self.retry_at.is_none() {
-                    (self.refusal, self.retry_delay) = (None, RetryDelay::new());
+                    (self.refusal, self.retry_delay) = (None, RetryDelay::default());
                 }
             }
             DestinationEvent::Refused { number, refusal: PublishRefusal::Invalid(reason) } => {
-                let Some((tag, held)) = self.window.on_confirmed(number) else { return };
-                self.set_aside(tag, held.as_ref(), held.as_ref().body().len() as u64, reason);
+                let Some(held) = self.window.on_confirmed(number) else { return };
+                self.set_aside(&held, held.message.body().len() as u64, reason);
                 (self.progress_at, self.is_stalled, self.is_message_at_fault) = (now, false, true);
             }
             DestinationEvent::Refused { number, refusal: PublishRefusal::Suspected } => {
@@ -345,18 +305,20 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         if self.subscription != Subscription::Inactive {
             self.on_deliveries_failed(error);
         }
-        if self.window.has_in_flight() {
-            self.possible_duplicates += self.window.fail_all();
-            self.destination.connection = self.source.connection.clone();
-            self.actions.push(Action::CloseDestination);
-        }
-        self.window = SendWindow::new(VecDeque::new());
-        if let Some(cursor) = &mut self.cursor {
-            cursor.on_source_failed(error);
-        }
+        self.abandon_in_flight(self.source.open_at());
+        self.window = SendWindow::default();
+        self.cursor.on_source_failed(error);
         (self.subscription, self.is_stalled) = (Subscription::Inactive, false);
         (self.refusal, self.retry_at, self.renew_at) = (None, None, None);
-        (self.set_aside, self.is_starved) = (Vec::new(), false);
+    }
+
+    /// Closes the destination until `open_at` if it has messages, which frees their memory.
+    fn abandon_in_flight(&mut self, open_at: Option<Duration>) {
+        if self.window.has_in_flight() {
+            self.possible_duplicates += self.window.fail_all();
+            self.destination.connection = Connection::Closed(open_at);
+            self.actions.push(Action::CloseDestination);
+        }
     }
 
     /// Protects the messages of a lost connection from the delivery limit of their queue.
@@ -365,7 +327,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         // Their acknowledgements may not have arrived.
         self.possible_duplicates += forwarded.min(self.max_prefetch.into());
         let count = self.counts.on_connection_lost();
-        let Some(halts_at) = self.halts_at.filter(|_| !self.is_stream()) else { return };
+        let Some(halts_at) = self.halts_at else { return };
         if count >= halts_at {
             let error = format!(
                 "source: {error}. The shovel does not reconnect, because a message may have failed \
@@ -414,10 +376,9 @@ impl<M: AsRef<Message> + Clone> Link<M> {
     }
 
     /// Returns what the driver must do now. Call after inputs and at [`Self::deadline`].
-    /// `is_contended` says whether a shovel waits for memory that this one holds.
-    pub(super) fn poll(&mut self, now: Duration, is_contended: bool) -> Vec<Action<M>> {
-        let warning = self.cursor.as_mut().and_then(|cursor| cursor.poll(now));
-        self.actions.extend(warning.map(Action::Warn));
+    /// `is_contended` says whether the shovel waits for memory, or holds some that another needs.
+    pub(super) fn poll(&mut self, now: Duration, is_contended: bool) -> Vec<Action> {
+        self.actions.extend(self.cursor.poll(now).map(Action::Warn));
         if !self.is_stopping && !self.is_finished() {
             if self.source.begin_opening(now) {
                 self.actions.push(Action::OpenSource);
@@ -428,15 +389,16 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             }
             if self.retry_at.take_if(|at| *at <= now).is_some() && self.may_pass_refused() {
                 let backlog = self.window.backlog_mut().make_contiguous();
-                let refused = backlog.first().map(|(_, first)| first.as_ref().route().to_vec());
-                backlog.sort_by_key(|(_, held)| Some(held.as_ref().route()) == refused.as_deref());
+                let refused = backlog.first().map(|first| first.message.route().to_vec());
+                backlog.sort_by_key(|held| Some(held.message.route()) == refused.as_deref());
             }
             self.update_subscription(now, is_contended);
             while self.destination.is_open()
                 && self.retry_at.is_none()
-                && let Some((number, (_, message))) = self.window.send()
+                && self.remaining().is_none_or(|left| self.window.in_flight_count() < left)
+                && let Some((number, held)) = self.window.send()
             {
-                self.actions.push(Action::Publish { number, message: message.clone() });
+                self.actions.push(Action::Publish(Publish { number, held: held.clone() }));
             }
         }
         std::mem::take(&mut self.actions)
@@ -444,7 +406,9 @@ impl<M: AsRef<Message> + Clone> Link<M> {
 
     /// Whether the first message of the backlog is unroutable, and those with other routes may not be.
     fn may_pass_refused(&self) -> bool {
-        self.routes_vary && !self.is_stream() && self.refusal == Some(PublishRefusal::Unroutable)
+        self.routes_vary
+            && !self.cursor.is_stream()
+            && self.refusal == Some(PublishRefusal::Unroutable)
     }
 
     fn update_subscription(&mut self, now: Duration, is_contended: bool) {
@@ -454,18 +418,19 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         // Some brokers count a requeue as a failed delivery.
         let may_requeue = || self.halts_at.is_none_or(|halts_at| self.counts.highest() < halts_at);
         self.contended_since = is_contended.then(|| self.contended_since.unwrap_or(now));
+        self.is_starved = self.contended_since.is_some_and(|at| at + STARVATION_TIMEOUT <= now);
         let is_idle = self.is_stalled && (!self.window.has_in_flight() || self.alarm.is_some());
         if self.contended_since.is_some_and(|since| is_idle || since + TRANSFER_TIMEOUT <= now)
             && self.subscription != Subscription::Inactive
             && (self.window.len() > 0 || !self.is_stalled)
             && may_requeue()
         {
-            self.yield_memory(now);
+            self.abandon_in_flight(Some(now));
+            self.stall(0, Some(now + RESTRAINT));
         } else if self.renew_at.take_if(|at| *at <= now).is_some() {
-            let retries = !self.set_aside.is_empty() && may_requeue();
+            let retries = self.has_set_aside() && may_requeue();
             if retries {
-                (self.set_aside, self.unforwardable) = (Vec::new(), Vec::new());
-                self.unforwardable_count = 0;
+                self.forget_set_aside();
             }
             // Renewing discards the message in transit, which may be the first to get through.
             if retries || self.is_stalled || self.forwarded > self.forwarded_before {
@@ -482,8 +447,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             && self.source.is_open()
             && self.destination.is_open()
             && !self.is_stalled
-            && let Some(start) =
-                self.cursor.as_mut().map_or(Some(Position::Initial), |cursor| cursor.subscribe(now))
+            && let Some(start) = self.cursor.subscribe(now)
         {
             // RabbitMQ's quorum queues charge the messages of the earlier consumer to this one.
             let prefetch = self.prefetch + u16::try_from(self.set_aside.len()).unwrap_or(0);
@@ -493,13 +457,17 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         }
         if self.subscription == Subscription::Active && self.renew_at.is_none() {
             let lowered = (self.prefetch < self.max_prefetch).then_some(RESTRAINT);
-            let delay = lowered.or((!self.set_aside.is_empty()).then_some(SET_ASIDE_INTERVAL));
+            let delay = lowered.or(self.has_set_aside().then_some(SET_ASIDE_INTERVAL));
             self.renew_at = delay.map(|delay| now + delay);
         }
     }
 
+    fn has_set_aside(&self) -> bool {
+        self.blocked_slots > 0 || !self.set_aside.is_empty()
+    }
+
     fn on_stall(&mut self, now: Duration, is_contended: bool) {
-        let bytes: usize = self.window.iter().map(|(_, held)| held.as_ref().encoded_len()).sum();
+        let bytes: usize = self.window.iter().map(|held| held.message.encoded_len()).sum();
         let has_room = self.window.len() + usize::from(self.blocked_slots) < self.prefetch.into();
         if self.may_pass_refused() && has_room && bytes <= MAX_UNROUTABLE_BYTES && !is_contended {
             self.progress_at = now;
@@ -508,48 +476,40 @@ impl<M: AsRef<Message> + Clone> Link<M> {
         self.recovered_at = self.forwarded + self.window.len() as u64;
         self.stall_timeout = MAX_STALL_TIMEOUT.min(self.stall_timeout * 2);
         // One message is kept, to find out when the destination accepts it.
-        self.drop_backlog(usize::from(!self.window.has_in_flight()));
-        self.pause();
-        (self.is_stalled, self.renew_at) = (true, None);
+        let probes = usize::from(!self.window.has_in_flight());
+        let is_overtaken = |held: &HeldMessage| self.cursor.overtaken_by(&held.message) > 0;
+        let overtaken = self.window.backlog_mut().partition_point(is_overtaken);
+        self.stall(probes.max(overtaken), None);
     }
 
-    /// Returns all messages to the source, and rests.
-    fn yield_memory(&mut self, now: Duration) {
-        if self.window.has_in_flight() {
-            self.possible_duplicates += self.window.fail_all();
-            self.destination.connection = Connection::Closed(Some(now));
-            self.actions.push(Action::CloseDestination);
+    /// Returns the backlog to the source, except for its first `kept` messages. Subscribes again
+    /// after the next confirm, or at `renew_at`.
+    fn stall(&mut self, kept: usize, renew_at: Option<Duration>) {
+        let backlog = self.window.backlog_mut();
+        if let Some(first_dropped) = backlog.get(kept) {
+            self.possible_duplicates += self.cursor.overtaken_by(&first_dropped.message);
+            self.cursor.rewind_to(&first_dropped.message);
         }
-        self.drop_backlog(0);
+        backlog.truncate(kept);
         self.pause();
-        (self.is_stalled, self.renew_at) = (true, Some(now + RESTRAINT));
+        (self.is_stalled, self.renew_at) = (true, renew_at);
     }
 
     fn held_tags(&self) -> Vec<u64> {
-        self.window.iter().map(|(tag, _)| tag).chain(&self.set_aside).copied().collect()
+        self.window.iter().map(|held| &held.tag).chain(&self.set_aside).copied().collect()
     }
 
     fn pause(&mut self) {
-        self.actions.push(Action::Source(SourceCommand::Pause { keep: self.held_tags() }));
-        (self.subscription, self.is_starved) = (Subscription::Pausing, false);
-    }
-
-    /// Drops the waiting messages that the source can deliver again, except for the first `kept`.
-    fn drop_backlog(&mut self, mut kept: usize) {
-        let backlog = self.window.backlog_mut();
-        if let Some(cursor) = &mut self.cursor {
-            kept =
-                kept.max(backlog.partition_point(|(_, held)| cursor.is_overtaken(held.as_ref())));
-            if let Some((_, first_dropped)) = backlog.get(kept) {
-                cursor.rewind_to(first_dropped.as_ref());
-            }
+        let is_outdated = matches!(self.subscription, Subscription::Pausing { .. });
+        if !is_outdated {
+            self.actions.push(Action::Source(SourceCommand::Pause { keep: self.held_tags() }));
         }
-        backlog.truncate(kept);
+        self.subscription = Subscription::Pausing { is_outdated };
     }
 
     /// Where a stream source must resume after a restart.
     pub(super) fn resume_position(&self) -> StreamPosition {
-        self.cursor.as_ref().map(StreamCursor::restart_position).unwrap_or_default()
+        self.cursor.restart_position()
     }
 
     fn stall_deadline(&self) -> Option<Duration> {
@@ -560,7 +520,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
     /// When [`Self::poll`] must be called next at the latest.
     pub(super) fn deadline(&self) -> Option<Duration> {
         let (source, destination) = (self.source.open_at(), self.destination.open_at());
-        let cursor = self.cursor.as_ref().and_then(StreamCursor::deadline);
+        let cursor = self.cursor.deadline();
         let deadlines =
             [source, destination, cursor, self.retry_at, self.stall_deadline(), self.renew_at];
         deadlines.into_iter().flatten().min().filter(|_| !self.is_stopping)
@@ -579,8 +539,8 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             pending: self.window.len() as u64,
             forwarded: self.forwarded,
             remaining: self.remaining(),
-            source_offset: self.cursor.as_ref().and_then(|it| it.resume_position().start.offset()),
-            skipped: self.cursor.as_ref().map_or(0, StreamCursor::skipped),
+            source_offset: self.cursor.resume_position().start.offset(),
+            skipped: self.cursor.skipped(),
             possible_duplicates: self.possible_duplicates,
             is_halted: [&self.source, &self.destination]
                 .iter()
@@ -602,7 +562,7 @@ impl<M: AsRef<Message> + Clone> Link<M> {
             Some(_) => "the destination refused a message; its queue is full or unavailable",
             None if self.is_stalled => "the destination does not confirm messages",
             None if self.is_starved => "the memory for shovels is in use; raise memory.limit",
-            None if self.unforwardable.is_empty() => self.cursor.as_ref()?.hold_up_reason()?,
+            None if self.unforwardable.is_empty() => self.cursor.hold_up_reason()?,
             None => {
                 let UnforwardableMessage { message, reason } = self.unforwardable.first()?;
                 return Some(format!(

@@ -1,4 +1,4 @@
-//! Endpoints in this cluster. Each is a connection of the node, like that of any client.
+//! Endpoints in this cluster, and the connection of the node that every endpoint has.
 
 mod destination;
 mod source;
@@ -10,48 +10,44 @@ use amq_protocol_types::FieldTable;
 use auth::Principal;
 use client_api::error::{self, code};
 use client_api::request::{Error, QueueDeclare};
-use gateway::context::GatewayContext;
 use gateway::in_process::{CHANNEL, LocalConnection as Connection, LocalLogin};
 
 pub(super) use self::destination::run_destination;
 pub(super) use self::source::run_source;
+use super::task::ShovelContext;
 
 /// The name of the user of an unrestricted shovel.
 const UNRESTRICTED_USER: &str = "shovel";
 
-/// The context shared by the local endpoints of one shovel.
-#[derive(Debug, Clone)]
-pub(super) struct LocalContext {
-    pub(super) gateway: Arc<GatewayContext>,
-    /// Identifies the shovel in the names of its connections.
-    pub(super) name: String,
-    /// The user for URIs without credentials. `None` if an administrator created the shovel.
-    pub(super) owner: Option<Owner>,
-    /// Whether messages come from this cluster, which has checked their `user_id`. If set, the
-    /// destination accepts any `user_id`.
-    pub(super) trusts_user_id: bool,
-}
-
-impl LocalContext {
-    /// Opens the connection of one `end`. Credentials are checked again each time.
-    async fn connect(&self, end: &str, uri: &EndpointUri) -> Result<Connection, String> {
-        let login = match (&uri.credentials, &self.owner) {
-            (Some(credentials), owner) => LocalLogin::Password {
-                user: &credentials.user,
-                password: &credentials.password,
-                // Only administrators may use the accounts that are restricted to loopback.
-                is_loopback: owner.is_none(),
-            },
-            (None, None) => LocalLogin::Trusted(Principal::unrestricted(UNRESTRICTED_USER)),
-            (None, Some(owner)) => {
-                let user = owner.user(&self.gateway.router.state()).map(Principal::internal);
-                LocalLogin::Trusted(user.ok_or("the owner is not a current internal user")?)
-            }
-        };
-        let name = format!("{end} of {}", self.name);
-        let open = Connection::open(Arc::clone(&self.gateway), name, login, &uri.vhost);
-        Box::pin(open).await.map_err(|error| failure("connect to vhost", &uri.vhost, &error))
-    }
+/// Opens the connection of one `end`. Credentials are checked again each time.
+///
+/// An end on another broker belongs to the shovel's virtual host and owner. It makes no requests
+/// through this connection, which exists to be listed, counted and closed.
+pub(super) async fn connect(
+    cx: &ShovelContext,
+    end: &str,
+    uri: &EndpointUri,
+) -> Result<Connection, String> {
+    let (shovel, is_local) = (&cx.parameter, uri.remote.is_none());
+    let unrestricted = || LocalLogin::Trusted(Principal::unrestricted(UNRESTRICTED_USER));
+    let login = match (&uri.credentials, &cx.owner) {
+        (Some(credentials), owner) if is_local => LocalLogin::Password {
+            user: &credentials.user,
+            password: &credentials.password,
+            // Only administrators may use the accounts that are restricted to loopback.
+            is_loopback: owner.is_none(),
+        },
+        (_, None) => unrestricted(),
+        (_, Some(Owner::External { .. })) if !is_local => unrestricted(),
+        (_, Some(owner)) => {
+            let user = owner.user(&cx.gateway.router.state()).map(Principal::internal);
+            LocalLogin::Trusted(user.ok_or("the owner is not a current internal user")?)
+        }
+    };
+    let name = format!("{end} of shovel '{}' in vhost '{}'", shovel.name, shovel.vhost);
+    let vhost = if is_local { uri.vhost.as_str() } else { &*shovel.vhost };
+    let open = Connection::open(Arc::clone(&cx.gateway), name, login, vhost);
+    Box::pin(open).await.map_err(|error| failure("connect to vhost", vhost, &error))
 }
 
 /// Declares a queue if it is missing and not predeclared. Returns its number of ready messages.
@@ -82,6 +78,6 @@ fn durable_queue(name: &str) -> QueueDeclare {
 }
 
 /// Formats `failed to ACTION 'NAME': CODE - text`.
-fn failure(action: &str, name: &str, cause: &Error) -> String {
+pub(super) fn failure(action: &str, name: &str, cause: &Error) -> String {
     format!("failed to {action} '{name}': {} - {}", error::name(cause.code), cause.text)
 }

@@ -11,6 +11,7 @@ use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::queue::{AMQPMethod as Queue, Declare, DeclareOk};
 use amqp_client::{Client, Error, Options};
 use client_api::error::code;
+use gateway::SHOVEL_NAME_PREFIX;
 use runtime::net::{Socket, TcpStream};
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -18,8 +19,9 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 pub(super) use self::destination::serve as serve_destination;
 pub(super) use self::source::serve as serve_source;
-use super::budget::ShovelBudget;
 use super::endpoint::{EndpointResult, TOUCH_INTERVAL};
+use super::local;
+use super::task::ShovelContext;
 
 /// The default limit for the TCP, TLS and AMQP handshakes together.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,28 +29,19 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const HEARTBEAT_SECS: u16 = 10;
 const READ_BUFFER_BYTES: usize = 32 << 10;
 
-/// How a shovel connects, apart from its URI.
-#[derive(Debug)]
-pub(super) struct ClientOptions {
-    /// Shown in the other broker's list of connections.
-    pub(super) connection_name: String,
-    /// A loopback connection can log in as `guest`, so only administrators may make one.
-    pub(super) allows_loopback: bool,
-    pub(super) budget: ShovelBudget,
-}
-
-/// Connects, and runs `serve` until it returns.
+/// Connects one `end`, and runs `serve` until it returns or the node closes the connection.
 pub(super) async fn run<F: Future<Output = Result<(), Error>>>(
-    options: &ClientOptions,
+    cx: &ShovelContext,
+    end: &str,
     uri: &EndpointUri,
     remote: &RemoteUri,
     serve: impl FnOnce(Client) -> F,
 ) -> EndpointResult {
-    let _socket = options.budget.reserve_socket().await?;
+    let _socket = cx.budget.reserve_socket().await?;
     let credentials = uri.credentials.as_ref();
     let (user, password) = credentials.map_or(("guest", "guest"), |uri| (&uri.user, &uri.password));
     let login = Options {
-        name: &options.connection_name,
+        name: &format!("{SHOVEL_NAME_PREFIX}{}", cx.parameter.name),
         vhost: &uri.vhost,
         credentials: (!remote.is_external_auth).then_some((user, password)),
         heartbeat: Some(remote.heartbeat.unwrap_or(HEARTBEAT_SECS)),
@@ -58,15 +51,24 @@ pub(super) async fn run<F: Future<Output = Result<(), Error>>>(
     let limit = remote.connection_timeout_ms.filter(|limit| *limit > 0);
     let limit = limit.map_or(CONNECTION_TIMEOUT, Duration::from_millis);
     let connect = async {
-        let socket = open_socket(remote, options.allows_loopback).await?;
+        // A loopback connection can log in as `guest`, so only administrators may make one.
+        let socket = open_socket(remote, cx.owner.is_none()).await?;
         Client::open(socket, login).await.map_err(|error| error.to_string())
     };
     let connected = timeout(limit, Box::pin(connect)).await;
     let error = match connected.unwrap_or_else(|_| Err(format!("no response within {limit:?}"))) {
-        Ok(client) => match serve(client).await {
-            Ok(()) => return Ok(()),
-            Err(error) => format!("the connection to {uri} failed: {error}"),
-        },
+        Ok(client) => {
+            // Like an incoming connection, it counts against the limits after its handshake.
+            let mut connection = local::connect(cx, end, uri).await?;
+            let result = tokio::select! {
+                biased;
+                error = connection.closed() => Err(local::failure("use", &uri.to_string(), &error)),
+                result = serve(client) => Ok(result),
+            };
+            connection.close().await;
+            let Err(error) = result? else { return Ok(()) };
+            format!("the connection to {uri} failed: {error}")
+        }
         Err(error) => format!("failed to connect to {uri}: {error}"),
     };
     // The text may come from the broker, which names the user when it refuses access. Replacing a

@@ -53,18 +53,16 @@ impl Rewriter {
             .and_then(|fields| from_json::properties(fields, None).ok());
         let hop =
             destination.add_forward_headers.then(|| encode_hop(spec, cluster_name, vhost, name));
-        let adds_timestamp = destination.add_timestamp_header;
         let keeps_dead_letters = is_administrator
             && matches!(destination.target, Target::Queue { keeps_route: true, .. });
-        let has_remote_source = spec.source.uris.iter().any(|uri| uri.remote.is_some());
         Self {
             exchange,
             routing_key,
             replacements,
             hop,
-            adds_timestamp,
+            adds_timestamp: destination.add_timestamp_header,
             keeps_dead_letters,
-            has_remote_source,
+            has_remote_source: spec.source.is_remote(),
         }
     }
 

@@ -6,7 +6,7 @@
 //! it gets something else. If retention has removed the known message, that repeats nothing.
 
 #[cfg(test)]
-pub(super) mod tests;
+mod tests;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,8 +39,9 @@ pub(super) enum Verdict {
     Resubscribe,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Phase {
+    #[default]
     Reading,
     /// Expects the known message until this time, or with `None`, has waited too long.
     Verifying(Option<Duration>),
@@ -53,10 +54,12 @@ enum Phase {
 }
 
 /// Tracks the messages of a stream that a shovel has received.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct StreamCursor {
-    /// Whether the definition has an offset. Otherwise the source may be any remote queue.
+    /// Whether the definition has an offset.
     is_defined: bool,
+    /// The phase of a new connection. Any remote queue may turn out to be a stream.
+    first_phase: Phase,
     is_filtered: bool,
     started_at_secs: u64,
     phase: Phase,
@@ -77,29 +80,19 @@ pub(super) struct StreamCursor {
 }
 
 impl StreamCursor {
-    /// Returns `None` if the source cannot be a stream. `started_at_secs` is Unix time.
-    pub(super) fn new(
-        spec: &SourceSpec,
-        next: StreamPosition,
-        started_at_secs: u64,
-    ) -> Option<Self> {
-        let is_remote_queue = matches!(spec.origin, Origin::Queue(_))
-            && spec.uris.iter().any(|uri| uri.remote.is_some());
-        (spec.is_stream() || is_remote_queue).then(|| Self {
+    /// `started_at_secs` is Unix time.
+    pub(super) fn new(spec: &SourceSpec, next: StreamPosition, started_at_secs: u64) -> Self {
+        let is_remote_queue = matches!(spec.origin, Origin::Queue(_)) && spec.is_remote();
+        let phase = if spec.is_stream() || is_remote_queue { Phase::Reading } else { Phase::Queue };
+        Self {
             is_defined: spec.is_stream(),
+            first_phase: phase,
             is_filtered: spec.consumer_arguments.contains_key(stream_core::options::FILTER),
             started_at_secs,
-            phase: Phase::Reading,
-            queue_id: None,
+            phase,
             next,
-            unconfirmed: BTreeMap::new(),
-            last_confirmed: None,
-            first_set_aside: None,
-            normal_gap: 0,
-            skipped: 0,
-            warning: None,
-            warn_at: Duration::ZERO,
-        })
+            ..Self::default()
+        }
     }
 
     /// Where to resume if the unconfirmed messages are lost.
@@ -117,9 +110,14 @@ impl StreamCursor {
         self.on_confirmed(message);
     }
 
-    /// Whether the source is certain to keep a message that is acknowledged.
-    pub(super) fn is_stream(&self) -> bool {
+    pub(super) fn is_defined(&self) -> bool {
         self.is_defined
+    }
+
+    /// Whether the source must be expected not to redeliver. If its offsets are from an earlier
+    /// hop, the next subscription is refused, which corrects this.
+    pub(super) fn is_stream(&self) -> bool {
+        self.is_defined || self.next.start.offset().is_some()
     }
 
     /// The number of offsets that the stream removed before the shovel had read them.
@@ -162,13 +160,18 @@ impl StreamCursor {
         Some(Position::Initial)
     }
 
-    pub(super) fn on_delivery(&mut self, message: &Message) -> Verdict {
-        let Some(offset) = offset_of(message).filter(|_| self.phase != Phase::Queue) else {
+    /// `body_len` exceeds the length of the body if that was too large to be read.
+    pub(super) fn on_delivery(&mut self, message: &Message, body_len: u64) -> Verdict {
+        let Some(offset) = (self.phase != Phase::Queue).then(|| offset_of(message)).flatten()
+        else {
             self.on_ordinary_queue();
             return Verdict::Forward;
         };
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(message.properties());
+        hasher.update(&body_len.to_be_bytes());
+        // The known message may have been too large until the limit was raised.
+        let without_body = Some(Fingerprint { offset, checksum: hasher.clone().finalize() });
         hasher.update(message.body());
         let fingerprint = Some(Fingerprint { offset, checksum: hasher.finalize() });
         let expected = self.next.start.offset().unwrap_or(offset);
@@ -177,7 +180,9 @@ impl StreamCursor {
         let may_be_normal = self.phase == Phase::Reading && self.queue_id.is_none();
         match self.phase {
             Phase::Undecided => return Verdict::Resubscribe,
-            Phase::Verifying(_) if fingerprint != self.next.fingerprint => {
+            Phase::Verifying(_)
+                if ![fingerprint, without_body].contains(&self.next.fingerprint) =>
+            {
                 (self.phase, self.normal_gap) = (Phase::Restarting, 0);
                 return Verdict::Resubscribe;
             }
@@ -212,18 +217,20 @@ impl StreamCursor {
     fn on_ordinary_queue(&mut self) {
         if !self.is_defined {
             (self.phase, self.next) = (Phase::Queue, StreamPosition::default());
+            (self.last_confirmed, self.first_set_aside) = (None, None);
             self.unconfirmed.clear();
         }
     }
 
     pub(super) fn on_confirmed(&mut self, message: &Message) {
-        let offset = offset_of(message).filter(|offset| self.unconfirmed.remove(offset).is_some());
+        let offset = self.is_stream().then(|| offset_of(message)).flatten();
+        let offset = offset.filter(|offset| self.unconfirmed.remove(offset).is_some());
         self.last_confirmed = self.last_confirmed.max(offset);
     }
 
-    /// Whether a later message is confirmed, which reading `message` again would duplicate.
-    pub(super) fn is_overtaken(&self, message: &Message) -> bool {
-        self.phase != Phase::Queue && offset_of(message) < self.last_confirmed
+    /// How many later messages may be confirmed, which reading `message` again would duplicate.
+    pub(super) fn overtaken_by(&self, message: &Message) -> u64 {
+        self.last_confirmed.zip(offset_of(message)).map_or(0, |(last, at)| last.saturating_sub(at))
     }
 
     /// Makes the next subscription start at `message`. The shovel drops it and all later ones.
@@ -234,7 +241,7 @@ impl StreamCursor {
 
     /// Makes the next subscription start at the first unconfirmed message.
     pub(super) fn on_source_failed(&mut self, error: &str) {
-        (self.next, self.phase) = (self.resume_position(), Phase::Reading);
+        (self.next, self.phase) = (self.resume_position(), self.first_phase);
         (self.unconfirmed, self.last_confirmed, self.queue_id) = (BTreeMap::new(), None, None);
         // Only a stream accepts an offset. RabbitMQ and Leveret refuse it with this text.
         if error.contains("invalid arg 'x-stream-offset'") {

@@ -8,9 +8,7 @@ use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
-use admin_api::shovels::{
-    self, ShovelSpec, ShovelState, ShovelStatus, StoredShovel, StreamPosition, lock_id,
-};
+use admin_api::shovels::{self, ShovelState, ShovelStatus, lock_id};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -28,12 +26,10 @@ use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
-use super::budget::{NodeBudget, ShovelBudget};
+use super::budget::NodeBudget;
 use super::checkpoint::Checkpoint;
-use super::local::LocalContext;
 use super::ownership::{Action, Ownership, is_same_definition};
-use super::rewrite::Rewriter;
-use super::task::{self, Exit, TaskContext};
+use super::task::{self, Exit, ShovelContext};
 
 /// The pause after a metadata command has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
@@ -227,17 +223,11 @@ impl Driver<'_> {
                 let (stop, stop_rx) = watch::channel(false);
                 let budget = self.budget.for_shovel(&parameter.vhost);
                 let key = (Name::clone(&parameter.vhost), Name::clone(&parameter.name));
-                let refusal = self.refusals.get(&key).cloned();
-                let shovel = run_shovel(
-                    gateway,
-                    budget,
-                    parameter,
-                    refusal,
-                    cluster_name(),
-                    status_tx,
-                    stop_rx,
-                );
-                let task = runtime::task::spawn(Box::pin(shovel));
+                let context = match self.refusals.get(&key) {
+                    Some(refusal) => Err(refusal.clone()),
+                    None => ShovelContext::new(gateway, parameter, budget, &cluster_name()),
+                };
+                let task = runtime::task::spawn(Box::pin(run_shovel(context, status_tx, stop_rx)));
                 let handle = TaskHandle { status, stop, task: task.abort_handle() };
                 self.supervisor.tasks.lock().insert(Name::clone(&id), handle);
                 self.pending.push(Box::pin(async move {
@@ -312,84 +302,34 @@ async fn delete_finished(
 
 /// Runs one shovel. If it is refused, its definition is invalid or it panics, its status says so.
 async fn run_shovel(
-    gateway: Arc<GatewayContext>,
-    budget: ShovelBudget,
-    parameter: Arc<Parameter>,
-    refusal: Option<String>,
-    cluster_name: String,
+    context: Result<ShovelContext, String>,
     status: watch::Sender<ShovelStatus>,
     stop: watch::Receiver<bool>,
 ) -> Exit {
-    let terminate = |reason: String| {
-        tracing::error!(vhost = %parameter.vhost, shovel = %parameter.name, %reason, "shovel terminated");
-        status.send_modify(|status| {
-            status.since_ms = clock::system_time_ms();
-            status.progress.state = ShovelState::Terminated;
-            status.progress.reason = Some(reason);
-        });
-    };
-    if let Some(reason) = refusal {
-        terminate(reason);
-        stop_requested(stop).await;
-        return Exit::Stopped;
-    }
-    let checkpoint = Checkpoint::new(&gateway.metadata_store.state(), &parameter);
-    let (position_tx, position) = watch::channel(checkpoint.load(&gateway.metadata_store.state()));
-    match task_context(
-        Arc::clone(&gateway),
-        budget,
-        &parameter,
-        &cluster_name,
-        status.clone(),
-        position_tx,
-    ) {
-        Ok(context) => {
-            let running = AssertUnwindSafe(task::run(context, stop_requested(stop.clone())));
-            let running = Box::pin(running.catch_unwind());
-            if let Ok(exit) = checkpoint.save_during(&gateway, position, running).await {
+    let (reason, delay) = match context.map(Arc::new) {
+        Ok(cx) => {
+            let checkpoint = Checkpoint::new(&cx.gateway.metadata_store.state(), &cx.parameter);
+            let run = |position| {
+                let stop = stop_requested(stop.clone());
+                let shovel = task::run(Arc::clone(&cx), status.clone(), position, stop);
+                Box::pin(AssertUnwindSafe(shovel).catch_unwind())
+            };
+            if let Ok(exit) = checkpoint.save_during(&cx.gateway, run).await {
                 return exit;
             }
-            terminate("internal error; the shovel restarts shortly".to_owned());
-            timeout(PANIC_DELAY, stop_requested(stop)).await.unwrap_or_default();
+            ("internal error; the shovel restarts shortly".to_owned(), PANIC_DELAY)
         }
-        Err(reason) => {
-            terminate(format!("invalid definition: {reason}"));
-            stop_requested(stop).await;
-        }
-    }
+        Err(reason) => (reason, Duration::MAX),
+    };
+    status.send_modify(|status| {
+        tracing::error!(vhost = %status.vhost, shovel = %status.name, %reason, "shovel terminated");
+        status.since_ms = clock::system_time_ms();
+        (status.progress.state, status.progress.reason) = (ShovelState::Terminated, Some(reason));
+    });
+    timeout(delay, stop_requested(stop)).await.unwrap_or_default();
     Exit::Stopped
 }
 
 async fn stop_requested(mut stop: watch::Receiver<bool>) {
     drop(stop.wait_for(|stop| *stop).await);
-}
-
-fn task_context(
-    gateway: Arc<GatewayContext>,
-    budget: ShovelBudget,
-    parameter: &Parameter,
-    cluster_name: &str,
-    status: watch::Sender<ShovelStatus>,
-    position: watch::Sender<StreamPosition>,
-) -> Result<TaskContext, String> {
-    let stored = StoredShovel::from_parameter(parameter).ok_or("unknown format; set it again")?;
-    let spec = ShovelSpec::parse(&parameter.name, &stored.definition)?;
-    // This cluster has checked the user IDs of its own messages, unless the shovel replaces them.
-    let trusts_user_id = spec.source.uris.iter().all(|uri| uri.remote.is_none())
-        && !spec.destination.publish_properties.contains_key("user_id");
-    let name = format!("shovel '{}' in vhost '{}'", parameter.name, parameter.vhost);
-    Ok(TaskContext {
-        rewriter: Rewriter::new(
-            &spec,
-            cluster_name,
-            &parameter.vhost,
-            &parameter.name,
-            stored.owner.is_none(),
-        ),
-        spec: Arc::new(spec),
-        budget,
-        local: LocalContext { gateway, name, owner: stored.owner, trusts_user_id },
-        status,
-        position,
-    })
 }

@@ -35,10 +35,10 @@ impl PublishKey {
     pub(super) fn new(settings: &Deduplication, publish: &PublishedMessage) -> Option<Self> {
         let headers = Properties::find_headers(publish.message.properties())?;
         let key = table::get(headers, &settings.header)?.as_key().filter(|key| !key.is_empty())?;
-        // The headers identify such messages if a client or another broker publishes them.
+        // `x-death` also covers dead letters that a client publishes back.
         let is_exempt = publish.is_moved
             || publish.restored.is_some()
-            || ["x-death", "x-shovelled"].iter().any(|name| table::get(headers, name).is_some());
+            || table::get(headers, "x-death").is_some();
         Some(Self { key: MessageKey::new(&key), is_exempt })
     }
 }

@@ -44,7 +44,7 @@ impl Fixture {
             sink: EventSink::new(mailbox.clone()),
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
-            nacks_if_deleted: false,
+            is_shovel: false.into(),
         });
         let mut client = QueueClient::new(QueueId(9), LOCAL);
         client.set_leader(NOW, Some(LEADER));

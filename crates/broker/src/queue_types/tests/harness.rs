@@ -740,7 +740,7 @@ impl TestNode {
             sink: EventSink::new(mailbox.clone()),
             totals: Arc::default(),
             in_flight: InFlightBytes::default(),
-            nacks_if_deleted: false,
+            is_shovel: false.into(),
         });
         TestClient { shards: Arc::clone(&self.shards), origin, mailbox }
     }

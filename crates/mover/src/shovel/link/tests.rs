@@ -1,47 +1,40 @@
-//! Tests of the shovel state machine. The routing key of a message is its delivery tag, and its
-//! stream offset.
+//! Tests of the shovel state machine. The routing key of a message is its delivery tag, and in a
+//! stream also its offset.
 
 use serde_json::{Value, json};
 
 use super::*;
-use crate::shovel::stream::tests::new_cursor;
-
-#[derive(Debug, Clone)]
-struct Body(Message);
-
-impl AsRef<Message> for Body {
-    fn as_ref(&self) -> &Message {
-        &self.0
-    }
-}
+use crate::shovel::stream::Position;
 
 struct Fixture {
-    link: Link<Body>,
+    link: Link,
     now: Duration,
     is_contended: bool,
+    has_offsets: bool,
+    stream_id: Option<u64>,
 }
 
 impl Fixture {
-    /// A subscribed shovel whose source has three ready messages.
-    fn new(delete_after: DeleteAfter) -> Self {
-        Self::with_cursor(delete_after, None)
+    /// A subscribed shovel whose remote source has three ready messages.
+    fn new() -> Self {
+        Self::with_keys(json!({"dest-queue": "b"}))
     }
 
-    fn with_cursor(delete_after: DeleteAfter, cursor: Option<StreamCursor>) -> Self {
-        let mut fixture = Self::with_keys(json!({"dest-queue": "b"}), cursor);
-        fixture.link.delete_after = delete_after;
-        fixture
-    }
-
-    fn with_keys(mut keys: Value, cursor: Option<StreamCursor>) -> Self {
+    fn with_keys(mut keys: Value) -> Self {
         for (key, value) in [("src-uri", "amqp://far"), ("src-queue", "a"), ("dest-uri", "amqp://")]
         {
-            keys[key] = json!(value);
+            keys.as_object_mut().unwrap().entry(key).or_insert_with(|| json!(value));
         }
-        let link = Link::new(&ShovelSpec::parse("s", &keys).unwrap(), cursor);
-        let mut fixture = Self { link, now: Duration::ZERO, is_contended: false };
+        let spec = ShovelSpec::parse("s", &keys).unwrap();
+        let mut fixture = Self {
+            link: Link::new(&spec, StreamCursor::new(&spec.source, StreamPosition::default(), 77)),
+            now: Duration::ZERO,
+            is_contended: false,
+            has_offsets: spec.source.is_stream(),
+            stream_id: (!spec.source.is_remote()).then_some(1),
+        };
         assert_eq!(fixture.poll(), "OpenSource OpenDestination");
-        fixture.source(SourceEvent::Opened { ready: 3 });
+        fixture.open_source(3);
         assert_eq!(fixture.poll(), "", "nothing is consumed without a destination");
         fixture.destination(DestinationEvent::Opened);
         assert!(fixture.poll().starts_with("Subscribe"));
@@ -50,8 +43,11 @@ impl Fixture {
 
     /// Describes the actions; a publish as `number:tag`.
     fn poll(&mut self) -> String {
-        let describe = |action: Action<Body>| match action {
-            Action::Publish { number, message } => format!("{number}:{}", message.0.routing_key()),
+        let describe = |action: Action| match action {
+            Action::Publish(Publish { number, held }) => {
+                format!("{number}:{}", held.message.routing_key())
+            }
+            Action::Warn(_) => "Warn".to_owned(),
             Action::Source(SourceCommand::Subscribe(Position::Initial, 1000)) => {
                 "Subscribe".to_owned()
             }
@@ -74,8 +70,12 @@ impl Fixture {
         self.poll()
     }
 
-    fn source(&mut self, event: SourceEvent<Body>) {
+    fn source(&mut self, event: SourceEvent) {
         self.link.on_source_event(self.now, event);
+    }
+
+    fn open_source(&mut self, ready: u64) {
+        self.source(SourceEvent::Opened { ready, stream_id: self.stream_id });
     }
 
     fn destination(&mut self, event: DestinationEvent) {
@@ -85,10 +85,11 @@ impl Fixture {
     fn deliver(&mut self, tags: impl IntoIterator<Item = u64>) {
         for tag in tags {
             let headers = [b"\x0fx-stream-offsetl".as_slice(), &tag.to_be_bytes()].concat();
-            let properties =
-                Properties { headers: Some(&headers), ..Properties::default() }.encode();
-            let message = Body(Message::from_parts("", &tag.to_string(), &properties, b""));
-            self.source(SourceEvent::Delivery { tag, message });
+            let headers = self.has_offsets.then_some(headers.as_slice());
+            let properties = Properties { headers, ..Properties::default() }.encode();
+            let message = Message::from_parts("", &tag.to_string(), &properties, b"");
+            let held = HeldMessage { tag, message, charge: Vec::new().into() };
+            self.source(SourceEvent::Delivery { held, body_len: 0, refusal: None });
         }
     }
 
@@ -108,7 +109,7 @@ impl Fixture {
 
 #[test]
 fn refused_messages_are_not_acknowledged_and_are_retried_in_order() {
-    let mut fixture = Fixture::new(DeleteAfter::Never);
+    let mut fixture = Fixture::new();
     fixture.deliver(1..=3);
     assert_eq!(fixture.poll(), "1:1 2:2 3:3");
     fixture.confirm(1);
@@ -123,7 +124,7 @@ fn refused_messages_are_not_acknowledged_and_are_retried_in_order() {
 
 #[test]
 fn stalled_shovel_backs_off_and_returns_all_but_one_message() {
-    let mut fixture = Fixture::new(DeleteAfter::Never);
+    let mut fixture = Fixture::new();
     fixture.deliver([1]);
     let (mut actions, mut attempts) = (fixture.poll(), 0);
     while !actions.contains("Pause") {
@@ -145,7 +146,7 @@ fn stalled_shovel_backs_off_and_returns_all_but_one_message() {
 
 #[test]
 fn failed_destination_is_reconnected_without_the_source() {
-    let mut fixture = Fixture::new(DeleteAfter::Never);
+    let mut fixture = Fixture::new();
     fixture.deliver(1..=2);
     fixture.poll();
     fixture.link.on_destination_failed(fixture.now, "connection refused");
@@ -157,7 +158,7 @@ fn failed_destination_is_reconnected_without_the_source() {
 
 #[test]
 fn tags_of_a_failed_source_are_never_acknowledged() {
-    let mut fixture = Fixture::new(DeleteAfter::Never);
+    let mut fixture = Fixture::new();
     fixture.deliver([1]);
     fixture.poll();
     fixture.link.on_source_failed(fixture.now, "connection reset");
@@ -168,7 +169,7 @@ fn tags_of_a_failed_source_are_never_acknowledged() {
 
 #[test]
 fn queue_length_is_the_length_at_the_start() {
-    let mut fixture = Fixture::with_keys(json!({"src-delete-after": "queue-length"}), None);
+    let mut fixture = Fixture::with_keys(json!({"src-delete-after": "queue-length"}));
     fixture.deliver(1..=5);
     assert_eq!(fixture.poll(), "1:1 2:2 3:3");
     (1..=3).for_each(|number| fixture.confirm(number));
@@ -177,18 +178,18 @@ fn queue_length_is_the_length_at_the_start() {
 }
 
 fn stream_fixture(delete_after: DeleteAfter) -> Fixture {
-    let arguments = serde_json::json!({"x-stream-offset": "next"});
-    let mut cursor = new_cursor("amqp://", &arguments, StreamPosition::default());
-    cursor.on_local_stream(1);
-    Fixture::with_cursor(delete_after, Some(cursor))
+    let mut fixture = Fixture::with_keys(json!({
+        "src-uri": "amqp://", "src-consumer-args": {"x-stream-offset": "next"}, "dest-queue": "b",
+    }));
+    fixture.link.delete_after = delete_after;
+    fixture
 }
 
 /// Fails the source, reconnects both ends and returns the subscription.
 fn reconnect(fixture: &mut Fixture) -> String {
     fixture.link.on_source_failed(fixture.now, "connection reset");
     fixture.poll_at_deadline();
-    fixture.source(SourceEvent::LocalStream { queue_id: 1 });
-    fixture.source(SourceEvent::Opened { ready: 0 });
+    fixture.open_source(0);
     fixture.destination(DestinationEvent::Opened);
     fixture.poll()
 }
@@ -235,9 +236,8 @@ fn messages_beyond_the_limit_do_not_advance_a_stream() {
 
 #[test]
 fn gap_in_a_remote_stream_is_checked_without_repeating_a_message() {
-    let arguments = serde_json::json!({"x-stream-offset": "first"});
-    let cursor = new_cursor("amqp://remote", &arguments, StreamPosition::default());
-    let mut fixture = Fixture::with_cursor(DeleteAfter::Never, Some(cursor));
+    let mut fixture =
+        Fixture::with_keys(json!({"src-consumer-args": {"x-stream-offset": "first"}}));
     fixture.deliver([1, 3, 4]);
     assert_eq!(fixture.poll(), "Pause { keep: [1] } 1:1");
     fixture.source(SourceEvent::Paused);
@@ -251,7 +251,7 @@ fn gap_in_a_remote_stream_is_checked_without_repeating_a_message() {
 
 #[test]
 fn invalid_message_is_singled_out_and_stays_in_the_source() {
-    let mut fixture = Fixture::with_keys(json!({"dest-queue": "b", "src-prefetch-count": 3}), None);
+    let mut fixture = Fixture::with_keys(json!({"dest-queue": "b", "src-prefetch-count": 3}));
     let reconnect_destination = |fixture: &mut Fixture| {
         fixture.link.on_destination_failed(fixture.now, "406");
         assert!(fixture.poll_at_deadline().ends_with("OpenDestination"));
@@ -287,19 +287,66 @@ fn invalid_message_is_singled_out_and_stays_in_the_source() {
 
 #[test]
 fn stream_passes_an_invalid_message_until_the_shovel_restarts() {
+    let mut undefined = Fixture::new();
+    undefined.has_offsets = true;
+    for (mut fixture, start) in [(stream_fixture(DeleteAfter::Never), 3), (undefined, 2)] {
+        fixture.deliver(1..=2);
+        fixture.poll();
+        fixture.reject(1);
+        fixture.confirm(2);
+        assert_eq!(fixture.poll(), "Warn Ack(2)");
+        assert_eq!(fixture.poll_at_deadline(), "Pause { keep: [] }");
+        assert_eq!(reconnect(&mut fixture), format!("Subscribe(Offset({start}))"));
+        assert_eq!(fixture.link.progress().unforwardable_count, 1);
+        assert_eq!(fixture.link.resume_position().start, Position::Offset(1));
+    }
+}
+
+#[test]
+fn invalid_message_is_replaced_by_one_beyond_the_limit() {
+    let queue = Fixture::with_keys(json!({"src-delete-after": 1}));
+    for mut fixture in [queue, stream_fixture(DeleteAfter::Count(1))] {
+        fixture.deliver(1..=3);
+        assert_eq!(fixture.poll(), "1:1");
+        fixture.reject(1);
+        assert_eq!(fixture.poll(), "Warn 2:2");
+    }
+}
+
+#[test]
+fn stream_without_a_defined_offset_is_not_reordered() {
+    let mut fixture = Fixture::with_keys(json!({"dest-exchange": "e"}));
+    fixture.has_offsets = true;
+    fixture.deliver(1..=3);
+    fixture.poll();
+    (1..=3).for_each(|number| fixture.refuse(number));
+    (fixture.now, fixture.is_contended) = (STALL_TIMEOUT, true);
+    fixture.poll();
+    assert_eq!(fixture.link.cursor.subscribe(fixture.now), Some(Position::Offset(1)));
+}
+
+#[test]
+fn stream_gives_up_overtaken_messages_once_for_one_that_waits_for_memory() {
     let mut fixture = stream_fixture(DeleteAfter::Never);
     fixture.deliver(1..=2);
     fixture.poll();
-    fixture.reject(1);
     fixture.confirm(2);
-    assert_eq!(reconnect(&mut fixture), "Subscribe(Offset(21))");
-    assert_eq!(fixture.link.progress().unforwardable_count, 1);
-    assert_eq!(fixture.link.resume_position().start, Position::Offset(10));
+    fixture.refuse(1);
+    (fixture.now, fixture.is_contended) = (STALL_TIMEOUT, true);
+    assert_eq!(fixture.poll(), "Ack(2) Pause { keep: [1] }", "one pause at a time");
+    fixture.source(SourceEvent::Paused);
+    assert_eq!(fixture.poll(), "Pause { keep: [] }");
+    fixture.source(SourceEvent::Paused);
+    assert_eq!((fixture.poll().as_str(), fixture.link.progress().possible_duplicates), ("", 1));
+    fixture.is_contended = false;
+    fixture.poll_at_deadline();
+    fixture.source(SourceEvent::Paused);
+    assert_eq!(fixture.poll(), "Subscribe(Offset(1))");
 }
 
 #[test]
 fn unroutable_message_does_not_hold_up_other_routes() {
-    let mut fixture = Fixture::with_keys(json!({"dest-exchange": "e"}), None);
+    let mut fixture = Fixture::with_keys(json!({"dest-exchange": "e"}));
     fixture.deliver([1]);
     let mut number = 0;
     let mut actions = fixture.poll();
@@ -317,7 +364,7 @@ fn unroutable_message_does_not_hold_up_other_routes() {
 
 #[test]
 fn stalled_shovel_leaves_its_memory_to_one_that_waits() {
-    let mut fixture = Fixture::new(DeleteAfter::Never);
+    let mut fixture = Fixture::new();
     fixture.deliver([1]);
     fixture.poll();
     fixture.destination(DestinationEvent::Blocked(Some("low on memory".to_owned())));
@@ -337,6 +384,9 @@ fn stalled_shovel_leaves_its_memory_to_one_that_waits() {
     // The source announces a message and never finishes it.
     fixture.is_contended = true;
     assert_eq!(fixture.poll(), "");
+    fixture.now += STARVATION_TIMEOUT;
+    assert_eq!(fixture.poll(), "");
+    assert!(fixture.link.progress().reason.is_some_and(|reason| reason.contains("memory")));
     fixture.now += TRANSFER_TIMEOUT;
     assert_eq!(fixture.poll(), "Pause { keep: [] }");
     assert_eq!(fixture.poll(), "");
@@ -345,7 +395,7 @@ fn stalled_shovel_leaves_its_memory_to_one_that_waits() {
 /// Runs a shovel from a quorum queue of 3,000 messages, over connections that each carry
 /// `per_connection` messages. Returns the highest delivery count and the messages that are left.
 fn drain_over_failing_link(per_connection: usize, is_first_invalid: bool) -> (u64, usize) {
-    let mut fixture = Fixture::new(DeleteAfter::Never);
+    let mut fixture = Fixture::new();
     let (mut queue, mut highest, mut number) = (vec![0_u64; 3000], 0, 0);
     while queue.len() > usize::from(is_first_invalid) && !fixture.link.progress().is_halted {
         let (mut index, prefetch) = (0, usize::from(fixture.link.prefetch));
@@ -367,7 +417,7 @@ fn drain_over_failing_link(per_connection: usize, is_first_invalid: bool) -> (u6
         fixture.link.on_source_failed(fixture.now, "connection reset");
         if !fixture.link.progress().is_halted {
             fixture.poll_at_deadline();
-            fixture.source(SourceEvent::Opened { ready: queue.len() as u64 });
+            fixture.open_source(queue.len() as u64);
             fixture.poll();
         }
         // The numbers start again with the connection.

@@ -2,49 +2,43 @@
 
 use std::collections::VecDeque;
 
-use admin_api::shovels::{EndpointUri, QueueTarget, Target};
+use admin_api::shovels::{EndpointUri, QueueTarget, ShovelSpec, Target};
 use amq_protocol_types::FieldTable;
 use client_api::request::{self, Event, ExchangeDeclare, Request};
 use client_api::session::ClientSession;
 use model::message::Message;
 
-use super::{CHANNEL, Connection, LocalContext, ensure_queue, failure};
-use crate::shovel::budget::ShovelBudget;
+use super::{CHANNEL, Connection, ShovelContext, connect, ensure_queue, failure};
 use crate::shovel::endpoint::{
     DestinationChannels, DestinationEvent, EndpointResult, MAX_COMMANDS_PER_BATCH, Publish,
     PublishRefusal,
 };
 
 /// Runs a destination in this cluster; see [`crate::shovel::endpoint`].
-///
-/// Once the command channel has closed, it reports the outstanding results, but does not wait for a
-/// resource alarm to clear.
 pub(in crate::shovel) async fn run_destination(
-    cx: &LocalContext,
+    cx: &ShovelContext,
     uri: &EndpointUri,
-    target: &Target,
-    budget: &ShovelBudget,
     mut channels: DestinationChannels,
 ) -> EndpointResult {
-    let mut connection = cx.connect("destination", uri).await?;
-    if cx.trusts_user_id {
+    let mut connection = connect(cx, "destination", uri).await?;
+    let ShovelSpec { source, destination, .. } = &cx.spec;
+    // This cluster has checked the user IDs of its own messages, unless the shovel replaces them.
+    if !source.is_remote() && !destination.publish_properties.contains_key("user_id") {
         connection.trust_user_id();
     }
-    ensure_target(&mut connection, target).await?;
+    ensure_target(&mut connection, &destination.target).await?;
     channels.emit(DestinationEvent::Opened);
 
     connection.channel.confirm = true;
-    let (mut is_blocked, mut is_open) = (false, true);
-    let (mut received, mut backlog) = (Vec::new(), VecDeque::new());
+    let (mut received, mut backlog, mut is_blocked) = (Vec::new(), VecDeque::new(), false);
     let mut confirms = PendingConfirms::default();
     loop {
         backlog.extend(received.drain(..));
         while !is_blocked
             && connection.gateway.has_capacity()
-            && let Some(command) = backlog.pop_front()
+            && let Some(Publish { number, held }) = backlog.pop_front()
         {
-            let Publish { number, message, .. } = command;
-            match publish(&mut connection, target, budget, number, &message).await? {
+            match publish(cx, &mut connection, number, &held.message).await? {
                 Some(refusal) => channels.emit(DestinationEvent::Refused { number, refusal }),
                 None => confirms.count += 1,
             }
@@ -52,14 +46,9 @@ pub(in crate::shovel) async fn run_destination(
         }
         connection.channel.unconfirmed = confirms.count as u64;
         connection.gateway.end_of_batch();
-        let has_publishes = !is_blocked && !backlog.is_empty();
-        if !is_open && !has_publishes && (confirms.count == 0 || channels.events.is_closed()) {
-            connection.close().await;
-            return Ok(());
-        }
         tokio::select! {
             biased;
-            events = connection.wait(has_publishes) => {
+            events = connection.wait(!is_blocked && !backlog.is_empty()) => {
                 for event in &events {
                     if let Event::Close(error) | Event::CloseChannel { error, .. } = event {
                         return Err(failure("publish in vhost", &uri.vhost, error));
@@ -74,8 +63,11 @@ pub(in crate::shovel) async fn run_destination(
                     channels.emit(result);
                 }
             }
-            count = channels.commands.recv_many(&mut received, MAX_COMMANDS_PER_BATCH), if is_open => {
-                is_open = count > 0;
+            count = channels.commands.recv_many(&mut received, MAX_COMMANDS_PER_BATCH) => {
+                if count == 0 {
+                    connection.close().await;
+                    return Ok(());
+                }
             }
         }
     }
@@ -108,13 +100,12 @@ async fn ensure_target(connection: &mut Connection, target: &Target) -> Endpoint
 
 /// Returns a refusal if the message itself is at fault, and an error if the destination is.
 async fn publish(
+    cx: &ShovelContext,
     connection: &mut Connection,
-    target: &Target,
-    budget: &ShovelBudget,
     number: u64,
     message: &Message,
 ) -> Result<Option<PublishRefusal>, String> {
-    if let Err(reason) = budget.check_size(message.body().len() as u64) {
+    if let Err(reason) = cx.budget.check_size(message.body().len() as u64) {
         return Ok(Some(PublishRefusal::Invalid(reason)));
     }
     if !message.has_utf8_route() {
@@ -126,6 +117,7 @@ async fn publish(
         mandatory: true,
         message: message.clone(),
     };
+    let target = &cx.spec.destination.target;
     let (gateway, exchange) = (&mut connection.gateway, message.exchange());
     let (action, name, result) = match target {
         Target::Queue { queue: QueueTarget { name, .. }, .. } => {

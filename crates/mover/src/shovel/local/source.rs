@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use admin_api::shovels::{EndpointUri, Origin, SourceSpec};
+use admin_api::shovels::{EndpointUri, Origin};
 use amq_protocol_types::{AMQPValue, FieldTable};
 use client_api::request::{
     Binding, Consume, CreditRequest, Delivery, Error, Event, Flow, Outcome, QueueDeclare, Reply,
@@ -16,11 +16,11 @@ use client_api::session::ClientSession;
 use model::id::{ConsumerId, QueueId, Seq};
 use tokio::time::{Instant, sleep_until};
 
-use super::{CHANNEL, Connection, LocalContext, durable_queue, ensure_queue, failure};
-use crate::shovel::budget::{Charge, HeldMessage, MemoryRequest, ShovelBudget};
+use super::{CHANNEL, Connection, ShovelContext, connect, durable_queue, ensure_queue, failure};
+use crate::shovel::budget::{Charge, HeldMessage, MemoryRequest};
 use crate::shovel::endpoint::{
-    DEFAULT_CONSUMER_TAG, EndpointResult, MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand,
-    SourceEvent, TOUCH_INTERVAL,
+    EndpointResult, MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand, SourceEvent,
+    TOUCH_INTERVAL,
 };
 use crate::shovel::stream::Position;
 
@@ -32,29 +32,38 @@ const CONSUMER_TIMEOUT_MS: i64 = 365 * 24 * 60 * 60 * 1000;
 
 /// Runs a source in this cluster; see [`crate::shovel::endpoint`].
 pub(in crate::shovel) async fn run_source(
-    cx: &LocalContext,
+    cx: &ShovelContext,
     uri: &EndpointUri,
-    spec: &SourceSpec,
-    budget: &ShovelBudget,
     channels: SourceChannels,
 ) -> EndpointResult {
-    let mut connection = cx.connect("source", uri).await?;
-    let (queue_name, ready) = match &spec.origin {
+    let mut connection = connect(cx, "source", uri).await?;
+    let (queue_name, ready) = match &cx.spec.source.origin {
         Origin::Queue(queue) => (queue.name.clone(), ensure_queue(&mut connection, queue).await?),
         Origin::Exchange { name, binding_key } => {
             let queue = bind_exclusive_queue(&mut connection, name, binding_key).await;
             (queue.map_err(|error| failure("bind a queue to exchange", name, &error))?, 0)
         }
     };
+    let stream = cx
+        .gateway
+        .router
+        .state()
+        .queue(&uri.vhost, &queue_name)
+        .and_then(|queue| (!queue.kind.capabilities().destructive_reads).then_some(queue.id));
+    if stream.is_some() && !cx.spec.source.is_stream() {
+        return Err(format!(
+            "queue '{queue_name}' is a stream; set x-stream-offset in src-consumer-args, for \
+             example to \"first\" or \"next\""
+        ));
+    }
+    channels.emit(SourceEvent::Opened { ready, stream_id: stream.map(|id| id.0) });
     let mut source = Source {
         cx,
-        spec,
         queue_name,
         connection,
-        budget,
         memory: MemoryRequest::default(),
         channels,
-        stream: None,
+        stream,
         active: None,
         suspended: None,
         buffered: VecDeque::new(),
@@ -64,8 +73,6 @@ pub(in crate::shovel) async fn run_source(
         acks: Vec::new(),
         last_tag: 0,
     };
-    source.identify_stream(&uri.vhost)?;
-    source.channels.emit(SourceEvent::Opened { ready });
     source.serve().await?;
     source.release();
     source.connection.close().await;
@@ -96,11 +103,9 @@ async fn bind_exclusive_queue(
 type Subscription = (ConsumerId, QueueId);
 
 struct Source<'a> {
-    cx: &'a LocalContext,
-    spec: &'a SourceSpec,
+    cx: &'a ShovelContext,
     queue_name: String,
     connection: Connection,
-    budget: &'a ShovelBudget,
     memory: MemoryRequest,
     channels: SourceChannels,
     /// The ID that the queue had when the source opened, if it is a stream.
@@ -141,9 +146,7 @@ impl Source<'_> {
                     }
                 }
                 events = self.connection.wait(false) => self.on_events(events)?,
-                is_granted = self.memory.wait() => if !is_granted {
-                    self.channels.emit(SourceEvent::Starved);
-                },
+                () = self.memory.wait() => {}
                 () = sleep_until(self.granted.as_ref().map_or(touch_at, |granted| granted.1)),
                     if self.granted.is_some() => self.granted = None,
                 () = sleep_until(touch_at), if self.active.is_none() => {}
@@ -165,38 +168,17 @@ impl Source<'_> {
         }
     }
 
-    /// Reports the ID of a stream, and refuses one whose start is not defined.
-    fn identify_stream(&mut self, vhost: &str) -> EndpointResult {
-        let (state, name) = (self.cx.gateway.router.state(), &self.queue_name);
-        let Some(queue) = state.queue(vhost, name) else { return Ok(()) };
-        if queue.kind.capabilities().destructive_reads {
-            return Ok(());
-        }
-        if !self.spec.is_stream() {
-            return Err(format!(
-                "queue '{name}' is a stream; set x-stream-offset in src-consumer-args, for example \
-                 to \"first\" or \"next\""
-            ));
-        }
-        self.stream = Some(queue.id);
-        self.channels.emit(SourceEvent::LocalStream { queue_id: queue.id.0 });
-        Ok(())
-    }
-
     async fn subscribe(&mut self, start: Position, prefetch: u16) -> EndpointResult {
-        if self.active.is_some() {
-            return Ok(());
-        }
-        let mut arguments = start.consumer_arguments(&self.spec.consumer_arguments);
-        if !self.spec.is_stream() && !arguments.inner().contains_key(CONSUMER_TIMEOUT_ARGUMENT) {
+        let spec = &self.cx.spec.source;
+        let mut arguments = start.consumer_arguments(&spec.consumer_arguments);
+        if !spec.is_stream() && !arguments.inner().contains_key(CONSUMER_TIMEOUT_ARGUMENT) {
             let timeout = AMQPValue::LongLongInt(CONSUMER_TIMEOUT_MS);
             arguments.insert(CONSUMER_TIMEOUT_ARGUMENT.into(), timeout);
         }
-        let tag = self.spec.consumer_tag.as_str();
         let consume = Consume {
             channel: CHANNEL,
             queue: self.queue_name.clone(),
-            tag: if tag.is_empty() { DEFAULT_CONSUMER_TAG } else { tag }.to_owned(),
+            tag: spec.consumer_tag.clone(),
             no_ack: false,
             exclusive: false,
             arguments,
@@ -233,14 +215,8 @@ impl Source<'_> {
             self.active = None;
         }
         keep.sort_unstable();
-        let mut requeued = Vec::new();
-        self.unsettled.retain(|tag, message| {
-            let is_kept = keep.binary_search(tag).is_ok();
-            if !is_kept {
-                requeued.push(*message);
-            }
-            is_kept
-        });
+        let dropped = self.unsettled.extract_if(.., |tag, _| keep.binary_search(tag).is_err());
+        let mut requeued: Vec<_> = dropped.map(|(_, message)| message).collect();
         requeued.extend(self.buffered.drain(..).map(|delivery| unsettled(&delivery)));
         self.settle(requeued, Outcome::Return);
         (self.memory, self.granted) = (MemoryRequest::default(), None);
@@ -275,17 +251,10 @@ impl Source<'_> {
                 // A suspended consumer must receive its assigned messages to return them.
                 Event::CreditRequest(request) => self.connection.gateway.grant_credit(request),
                 Event::ConsumerCancelled { consumer, .. } if Some(consumer) == active => {
-                    return Err(format!(
-                        "the consumer of queue '{}' was cancelled: the queue was deleted or is \
-                         unavailable",
-                        self.queue_name
-                    ));
+                    return Err(self.cancellation("the queue was deleted or is unavailable"));
                 }
                 Event::ConsumerRevoked { .. } => {
-                    return Err(format!(
-                        "the consumer of queue '{}' was cancelled: its user may no longer read it",
-                        self.queue_name
-                    ));
+                    return Err(self.cancellation("its user may no longer read it"));
                 }
                 Event::ConsumerTimedOut { error, .. }
                 | Event::CloseChannel { error, .. }
@@ -298,6 +267,10 @@ impl Source<'_> {
         Ok(())
     }
 
+    fn cancellation(&self, reason: &str) -> String {
+        format!("the consumer of queue '{}' was cancelled: {reason}", self.queue_name)
+    }
+
     /// Passes on buffered deliveries and grants credit, as far as the budget has room.
     fn forward_deliveries(&mut self) {
         let Some((consumer, queue)) = self.active else { return };
@@ -306,8 +279,8 @@ impl Source<'_> {
         while let Some(next) = self.buffered.front()
             && let bytes = next.message.encoded_len() as u64
             && let Some(charge) = match self.granted {
-                Some(_) => Some(self.budget.charge(bytes)),
-                None => self.memory.try_reserve(self.budget, bytes),
+                Some(_) => Some(self.cx.budget.charge(bytes)),
+                None => self.memory.try_reserve(&self.cx.budget, bytes),
             }
             && let Some(delivery) = self.buffered.pop_front()
         {
@@ -315,11 +288,13 @@ impl Source<'_> {
             gateway.before_delivery(&delivery);
             gateway.on_delivery_sent(&delivery, false);
             written.count += 1;
-            written.bytes += delivery.message.body().len() as u64;
+            let body_len = delivery.message.body().len() as u64;
+            written.bytes += body_len;
             self.last_tag += 1;
-            self.unsettled.insert(self.last_tag, unsettled(&delivery));
-            let message = HeldMessage { message: delivery.message, charge: charge.into() };
-            self.channels.emit(SourceEvent::Delivery { tag: self.last_tag, message });
+            let tag = self.last_tag;
+            self.unsettled.insert(tag, unsettled(&delivery));
+            let held = HeldMessage { tag, message: delivery.message, charge: charge.into() };
+            self.channels.emit(SourceEvent::Delivery { held, body_len, refusal: None });
         }
         if written.count > 0 {
             gateway.on_written(written);
@@ -328,7 +303,9 @@ impl Source<'_> {
             && let Some(request) = self.credit_request
         {
             self.granted = None;
-            let Some(charge) = self.memory.try_reserve(self.budget, request.bytes) else { return };
+            let Some(charge) = self.memory.try_reserve(&self.cx.budget, request.bytes) else {
+                return;
+            };
             self.granted = Some((request.last, Instant::now() + CREDIT_TIMEOUT, charge));
             self.credit_request = None;
             gateway.grant_credit(request);

@@ -11,6 +11,7 @@ use amqp_codec::{content, publish};
 use crc32fast::Hasher;
 
 use super::ensure_queue;
+use crate::shovel::budget::HeldMessage;
 use crate::shovel::endpoint::{DestinationChannels, DestinationEvent, Publish, PublishRefusal};
 
 /// Enough to make a system call worthwhile.
@@ -27,7 +28,6 @@ pub(in crate::shovel) async fn serve(
     }
     client.call(AMQPClass::Confirm(Confirm::Select(Select { nowait: false }))).await?;
     channels.emit(DestinationEvent::Opened);
-    channels.emit(DestinationEvent::Blocked(client.input.blocked().map(str::to_owned)));
 
     let mut unconfirmed = Unconfirmed::default();
     let result = forward(&mut client, &mut channels, &mut unconfirmed).await;
@@ -52,8 +52,13 @@ async fn forward(
     unconfirmed: &mut Unconfirmed,
 ) -> Result<(), Error> {
     // The output stays reserved even if the broker confirms messages that it has not read.
-    let mut charges = Vec::new();
+    let (mut charges, mut alarm) = (Vec::new(), None);
     loop {
+        // Once per read, so that a flood of these methods cannot fill the channel.
+        if client.input.blocked() != alarm.as_deref() {
+            alarm = client.input.blocked().map(str::to_owned);
+            channels.emit(DestinationEvent::Blocked(alarm.clone()));
+        }
         if client.output.is_empty() {
             charges.clear();
         }
@@ -65,7 +70,7 @@ async fn forward(
             },
             result = client.drive_io() => result.map(|()| None)?,
         };
-        while let Some(Publish { number, message, charge }) = next {
+        while let Some(Publish { number, held: HeldMessage { message, charge, .. } }) = next {
             let limit = content::max_payload_len(client.frame_max) - content::FIXED_LEN;
             if message.properties().len() > limit {
                 let reason = format!("its properties exceed the {limit} bytes of a frame");
@@ -80,11 +85,7 @@ async fn forward(
             next = has_room.then(|| channels.commands.try_recv().ok()).flatten();
         }
         while let Some(event) = client.input.next_event()? {
-            if event == Event::Blocked {
-                channels.emit(DestinationEvent::Blocked(client.input.blocked().map(str::to_owned)));
-            } else {
-                unconfirmed.on_event(&event, |result| channels.emit(result))?;
-            }
+            unconfirmed.on_event(&event, |result| channels.emit(result))?;
         }
     }
 }
@@ -130,7 +131,7 @@ impl Unconfirmed {
             Event::Start(Start { delivery: None, route: bytes, .. }) | Event::Body(bytes) => {
                 self.returned.update(bytes);
             }
-            Event::Properties(_) => {}
+            Event::Properties(_) | Event::Blocked => {}
             Event::End if self.returns < self.last_sequence => {
                 self.returns += 1;
                 let checksum = std::mem::take(&mut self.returned).finalize();

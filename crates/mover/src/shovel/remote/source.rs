@@ -18,8 +18,7 @@ use tokio::time::Instant;
 use super::{declare, ensure_queue, look_up};
 use crate::shovel::budget::{Charge, HeldMessage, MemoryRequest, ShovelBudget};
 use crate::shovel::endpoint::{
-    DEFAULT_CONSUMER_TAG, MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand, SourceEvent,
-    TOUCH_INTERVAL,
+    MAX_COMMANDS_PER_BATCH, SourceChannels, SourceCommand, SourceEvent, TOUCH_INTERVAL,
 };
 
 /// Dead-lettering can make the properties larger than a frame, but not by this much.
@@ -50,7 +49,7 @@ pub(in crate::shovel) async fn serve(
             declared
         }
     };
-    channels.emit(SourceEvent::Opened { ready: declared.message_count.into() });
+    channels.emit(SourceEvent::Opened { ready: declared.message_count.into(), stream_id: None });
     let source = Source {
         client,
         spec,
@@ -118,9 +117,7 @@ impl Source<'_> {
                     commands.extend((!is_open).then_some(SourceCommand::Pause { keep: Vec::new() }));
                     self.execute(take(&mut commands));
                 }
-                is_granted = self.memory.wait() => if !is_granted {
-                    self.channels.emit(SourceEvent::Starved);
-                },
+                () = self.memory.wait() => {}
                 result = self.client.drive_io() => result?,
             }
             while self.has_memory() && self.read_event()? {}
@@ -136,8 +133,7 @@ impl Source<'_> {
     }
 
     fn execute(&mut self, commands: Vec<SourceCommand>) {
-        let tag = self.spec.consumer_tag.as_str();
-        let consumer_tag = || if tag.is_empty() { DEFAULT_CONSUMER_TAG } else { tag }.into();
+        let consumer_tag = || self.spec.consumer_tag.as_str().into();
         let mut acks = BTreeSet::new();
         for command in commands {
             match command {
@@ -155,10 +151,8 @@ impl Source<'_> {
                 }
                 SourceCommand::Pause { keep } => {
                     // A broker also confirms the cancellation of an unknown consumer.
-                    if !matches!(self.consumer, Consumer::Cancelling { .. }) {
-                        let cancel = Cancel { consumer_tag: consumer_tag(), nowait: false };
-                        self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
-                    }
+                    let cancel = Cancel { consumer_tag: consumer_tag(), nowait: false };
+                    self.client.send(&AMQPClass::Basic(Basic::Cancel(cancel)));
                     self.consumer = Consumer::Cancelling { keep: keep.into_iter().collect() };
                     (self.incoming, self.memory) = (None, MemoryRequest::default());
                 }
@@ -263,24 +257,20 @@ impl Incoming {
         table::get(headers, COUNT_HEADERS[0])?.as_integer()?.try_into().ok()
     }
 
-    fn finish(self) -> Result<SourceEvent<HeldMessage>, Error> {
-        let Self {
-            delivery: Delivery { tag, redelivered }, route_end, properties_end, end, ..
-        } = self;
+    fn finish(self) -> Result<SourceEvent, Error> {
+        let Self { delivery, route_end, properties_end, end, body_len, refusal, .. } = self;
         let (route, properties) = (0..route_end, route_end..properties_end);
         let mut message =
             Message::from_spans(self.bytes.into(), route, properties, properties_end..end)
                 .map_err(|_| Error::Protocol("a malformed message"))?;
-        if redelivered && let Some(properties) = without_counts(message.properties()) {
+        if delivery.redelivered
+            && let Some(properties) = without_counts(message.properties())
+        {
             message = message.with_properties(&properties);
         }
-        let message = HeldMessage { message, charge: Arc::new(self.charge.unwrap_or_default()) };
-        Ok(match self.refusal {
-            Some(reason) => {
-                SourceEvent::Unforwardable { tag, message, body_len: self.body_len, reason }
-            }
-            None => SourceEvent::Delivery { tag, message },
-        })
+        let charge = Arc::new(self.charge.unwrap_or_default());
+        let held = HeldMessage { tag: delivery.tag, message, charge };
+        Ok(SourceEvent::Delivery { held, body_len, refusal })
     }
 }
 
@@ -314,7 +304,79 @@ fn settle(unsettled: &mut BTreeSet<u64>, tags: BTreeSet<u64>) -> Vec<(u64, bool)
 
 #[cfg(test)]
 mod tests {
+    use admin_api::shovels::ShovelSpec;
+    use amq_protocol::protocol::channel::AMQPMethod as Channel;
+    use amq_protocol::protocol::connection::AMQPMethod as Connection;
+    use amqp_client::Options;
+    use amqp_codec::deliver::{self, Deliver};
+    use amqp_codec::method::write_method;
+    use amqp_codec::output::OutputBuffer;
+    use memory_budget::Pool;
+    use tokio::io::AsyncWriteExt as _;
+    use tokio::sync::mpsc;
+
     use super::*;
+    use crate::shovel::budget::NodeBudget;
+    use crate::shovel::endpoint::Channels;
+    use crate::shovel::stream::Position;
+
+    /// Runs a source on a broker that sends `count` messages of `size` bytes, whatever it is asked.
+    /// Returns the error, and the number of deliveries that the source has passed on.
+    async fn flood(subscribes: bool, count: u64, size: usize) -> (String, usize) {
+        let mut script = OutputBuffer::new();
+        let start = [Connection::Start(<_>::default()), Connection::Tune(<_>::default())];
+        for method in start.into_iter().chain([Connection::OpenOk(<_>::default())]) {
+            write_method(script.tail(), 0, &AMQPClass::Connection(method));
+        }
+        for method in [
+            AMQPClass::Channel(Channel::OpenOk(<_>::default())),
+            AMQPClass::Queue(Queue::DeclareOk(<_>::default())),
+            AMQPClass::Basic(Basic::ConsumeOk(<_>::default())),
+        ] {
+            write_method(script.tail(), CHANNEL, &method);
+        }
+        let message = Message::from_parts("", "q", &[0, 0], &vec![0; size]);
+        for delivery_tag in 1..=count {
+            let deliver = Deliver { consumer_tag: "c", delivery_tag, redelivered: false };
+            deliver::write_deliver(&mut script, CHANNEL, &deliver, &message, 4096);
+        }
+        let (mut broker, socket) = tokio::io::duplex(script.len());
+        broker.write_all_buf(&mut script).await.unwrap();
+
+        let options = Options {
+            name: "test",
+            vhost: "/",
+            credentials: None,
+            heartbeat: Some(0),
+            read_buffer_bytes: 0,
+            tick: TOUCH_INTERVAL,
+        };
+        let client = Client::open(Box::new(socket), options).await.unwrap();
+        let keys =
+            serde_json::json!({"src-uri": "amqp://far", "src-queue": "q", "dest-uri": "amqp://"});
+        let spec = ShovelSpec::parse("s", &keys).unwrap().source;
+        let mut node = NodeBudget::new(Pool::new(64 << 20), <_>::default(), 1 << 20);
+        let budget = node.for_shovel(&"/".into());
+        let (command_tx, commands) = mpsc::unbounded_channel();
+        let (events, event_rx) = mpsc::unbounded_channel();
+        if subscribes {
+            command_tx.send(SourceCommand::Subscribe(Position::Initial, 1)).unwrap();
+        }
+        let source = serve(client, &spec, &budget, Channels { commands, events });
+        let error = match tokio::time::timeout(60 * TOUCH_INTERVAL, source).await {
+            Ok(result) => result.unwrap_err().to_string(),
+            Err(_) => "waiting".to_owned(),
+        };
+        (error, event_rx.len() - 1)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn broker_that_floods_the_source_cannot_exceed_its_budget() {
+        assert_eq!(flood(false, 1, 1).await, (Error::UNSOLICITED.to_string(), 0));
+        assert_eq!(flood(true, 12, 1 << 20).await, ("waiting".to_owned(), 8));
+        let (error, delivered) = flood(true, MAX_UNSETTLED as u64 + 1, 0).await;
+        assert!(error.contains("prefetch count") && delivered <= MAX_UNSETTLED, "{error}");
+    }
 
     #[test]
     fn multiple_never_covers_an_unsettled_delivery() {

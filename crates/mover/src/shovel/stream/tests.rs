@@ -8,12 +8,12 @@ use super::*;
 const STARTED_AT: u64 = 77;
 const REMOTE: &str = "amqp://remote";
 
-pub(in crate::shovel) fn new_cursor(uri: &str, args: &Value, at: StreamPosition) -> StreamCursor {
+fn new_cursor(uri: &str, args: &Value, at: StreamPosition) -> StreamCursor {
     let definition = json!({
         "src-uri": uri, "src-queue": "a", "src-consumer-args": args,
         "dest-uri": "amqp://", "dest-queue": "b",
     });
-    StreamCursor::new(&ShovelSpec::parse("s", &definition).unwrap().source, at, STARTED_AT).unwrap()
+    StreamCursor::new(&ShovelSpec::parse("s", &definition).unwrap().source, at, STARTED_AT)
 }
 
 fn from_first(uri: &str, at: StreamPosition) -> StreamCursor {
@@ -26,6 +26,10 @@ fn message(offset: u64, body: &str) -> Message {
     Message::from_parts("", "", &properties, body.as_bytes())
 }
 
+fn deliver(cursor: &mut StreamCursor, message: &Message) -> Verdict {
+    cursor.on_delivery(message, message.body().len() as u64)
+}
+
 /// Reads a stream with the given offsets to its end, and returns those that are forwarded.
 fn read(cursor: &mut StreamCursor, offsets: &[u64], body: &str) -> Vec<u64> {
     let mut forwarded = Vec::new();
@@ -33,7 +37,7 @@ fn read(cursor: &mut StreamCursor, offsets: &[u64], body: &str) -> Vec<u64> {
         let start = cursor.subscribe(Duration::ZERO).unwrap().offset().unwrap_or(0);
         for &offset in offsets.iter().filter(|offset| **offset >= start) {
             let message = message(offset, body);
-            match cursor.on_delivery(&message) {
+            match deliver(cursor, &message) {
                 Verdict::Forward => {
                     cursor.on_confirmed(&message);
                     forwarded.push(offset);
@@ -92,7 +96,7 @@ fn shorter_remote_stream_is_reported_until_it_reaches_the_offset() {
 fn unconfirmed_message_is_verified_and_forwarded_again() {
     let mut cursor = from_first(REMOTE, StreamPosition::default());
     cursor.subscribe(Duration::ZERO);
-    cursor.on_delivery(&message(1, "old"));
+    deliver(&mut cursor, &message(1, "old"));
     for (body, forwarded) in [("old", vec![1, 2]), ("new", vec![0, 1, 2])] {
         let mut restarted = from_first(REMOTE, cursor.resume_position());
         assert_eq!(read(&mut restarted, &[0, 1, 2], body), forwarded);
@@ -100,12 +104,22 @@ fn unconfirmed_message_is_verified_and_forwarded_again() {
 }
 
 #[test]
+fn message_that_was_too_large_is_recognised_once_its_body_is_read() {
+    let mut cursor = from_first(REMOTE, saved(None));
+    read(&mut cursor, &[0, 1, 2], "old");
+    cursor.on_delivery(&message(3, ""), 3);
+    cursor.on_set_aside(&message(3, ""));
+    let mut restarted = from_first(REMOTE, cursor.restart_position());
+    assert_eq!(read(&mut restarted, &[0, 1, 2, 3, 4], "old"), [3, 4]);
+}
+
+#[test]
 fn retention_that_overtakes_a_subscription_is_counted() {
     let mut cursor = from_first(REMOTE, StreamPosition::default());
     cursor.subscribe(Duration::ZERO);
-    assert_eq!(cursor.on_delivery(&message(0, "")), Verdict::Forward);
+    assert_eq!(deliver(&mut cursor, &message(0, "")), Verdict::Forward);
     for _ in 0..2 {
-        assert_eq!(cursor.on_delivery(&message(5, "")), Verdict::Resubscribe);
+        assert_eq!(deliver(&mut cursor, &message(5, "")), Verdict::Resubscribe);
         cursor.subscribe(Duration::ZERO);
     }
     assert_eq!(cursor.subscribe(Duration::ZERO), None, "a message is unconfirmed");
@@ -144,16 +158,16 @@ fn source_without_a_defined_offset_is_tracked_until_it_proves_to_be_a_queue() {
     assert_eq!(subscribe(&mut cursor), Position::Initial);
     cursor.on_source_failed("connection reset");
     assert_eq!(subscribe(&mut cursor), Position::Initial);
-    assert_eq!(cursor.on_delivery(&message(9, "")), Verdict::Resubscribe);
+    assert_eq!(deliver(&mut cursor, &message(9, "")), Verdict::Resubscribe);
     assert_eq!(subscribe(&mut cursor), Position::Time(STARTED_AT));
     for offset in [4, 20] {
-        assert_eq!(cursor.on_delivery(&message(offset, "")), Verdict::Forward);
+        assert_eq!(deliver(&mut cursor, &message(offset, "")), Verdict::Forward);
     }
     cursor.on_source_failed("connection reset");
     assert_eq!(subscribe(&mut cursor), Position::Offset(4));
 
     cursor.on_source_failed("PRECONDITION_FAILED - invalid arg 'x-stream-offset' for queue 'a'");
     assert_eq!(subscribe(&mut cursor), Position::Initial);
-    assert_eq!(cursor.on_delivery(&message(4, "")), Verdict::Forward);
+    assert_eq!(deliver(&mut cursor, &message(4, "")), Verdict::Forward);
     assert_eq!(cursor.resume_position(), StreamPosition::default());
 }

@@ -111,12 +111,11 @@ fn returning_messages_are_not_duplicates() {
     let commands = [
         keyed("a"),
         publish_with_headers(&[("id", "a"), ("x-death", "")]),
-        publish_with_headers(&[("id", "a"), ("x-shovelled", "")]),
         QueueCommand::Publish(PublishedMessage { is_moved: true, ..original.clone() }),
         QueueCommand::Publish(PublishedMessage { restored, ..original }),
     ];
     fixture.apply_next(A, &commands);
-    assert_eq!(fixture.machine.queue().ready_count(), 5);
+    assert_eq!(fixture.machine.queue().ready_count(), 4);
 }
 
 #[test]
