@@ -277,7 +277,7 @@ impl Group {
         match &mut *phase {
             Phase::Awake(instance, None) => {
                 instance.touch(self.now_millis());
-                transition::submit_proposal(instance, payload)
+                self.submit_proposal(instance, payload)
             }
             Phase::Awake(_, Some(gate)) => {
                 gate.proposals.push(payload);

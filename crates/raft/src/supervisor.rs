@@ -215,7 +215,7 @@ async fn step_down(group: Arc<Group>) {
     tracing::info!(
         group = group.state_machine.display_name.as_str(),
         term,
-        "stepping down as leader: a majority of voters is unreachable, or one has a later term"
+        "stepping down as leader: a majority of voters does not respond, or one has a later term"
     );
     group.state_machine.stop_proposing();
     // An error means that the group has stopped, which is reported to its state machine.

@@ -3,22 +3,43 @@
 use std::fmt;
 
 use bytes::Bytes;
+use openraft::impls;
+use openraft::raft::responder::Responder;
 use openraft::type_config::alias;
+use openraft::vote::RaftLeaderId;
 
 use crate::async_runtime::Runtime;
 
-openraft::declare_raft_types!(
-    /// The type configuration of all groups. Tasks, timers and channels go through its runtime so
-    /// that simulations can replace them.
-    pub(crate) Types:
-        D = ProposalData,
-        R = (),
-        NodeId = u64,
-        Node = (),
-        Term = u64,
-        LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
-        AsyncRuntime = Runtime,
-);
+/// The type configuration of all groups. Tasks, timers and channels go through its runtime so that
+/// simulations can replace them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Types {}
+
+// `declare_raft_types!` cannot set the responder.
+impl openraft::RaftTypeConfig for Types {
+    type D = ProposalData;
+    type R = ();
+    type NodeId = u64;
+    type Node = ();
+    type Term = u64;
+    type LeaderId = impls::leader_id_std::LeaderId<u64, u64>;
+    type Vote = impls::Vote<Self::LeaderId>;
+    type Payload = openraft::EntryPayload<ProposalData, u64, ()>;
+    type Entry = openraft::Entry<<Self::LeaderId as RaftLeaderId>::Committed, Self::Payload>;
+    type Responder<T: Send + 'static> = Callback<T>;
+    type Batch<T: Send + 'static> = impls::InlineBatch<T>;
+    type AsyncRuntime = Runtime;
+    type ErrorSource = impls::BoxedErrorSource;
+}
+
+/// Receives the outcome of a proposal on one of openraft's tasks.
+pub(crate) struct Callback<T>(pub(crate) Box<dyn FnOnce(T) + Send + Sync>);
+
+impl<T: 'static> Responder<Types, T> for Callback<T> {
+    fn on_complete(self, result: T) {
+        self.0(result);
+    }
+}
 
 /// The payload of a proposal.
 #[derive(Clone, PartialEq, Eq)]

@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt;
 use model::id::NodeId;
+use openraft::raft::ClientWriteResult;
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -23,7 +24,7 @@ use crate::rpc::Message;
 use crate::session::{AppendSessions, HibernatingLeader};
 use crate::snapshot_transfer::SnapshotSender;
 use crate::state_machine_adapter::StateMachineAdapter;
-use crate::types::{LogId, ProposalData, Types, is_joint, vote};
+use crate::types::{Callback, LogId, ProposalData, Types, is_joint, vote};
 use crate::{bootstrap, config};
 
 static NEXT_INSTANCE_ID: AtomicU64 = AtomicU64::new(1);
@@ -56,18 +57,41 @@ async fn wait_for_leadership(
     result.map(drop).map_err(GroupError::refused)
 }
 
-/// Passes a proposal to openraft without blocking.
-pub(super) fn submit_proposal(instance: &RaftInstance, payload: Bytes) -> Result<(), NotLeader> {
-    let proposed = instance.raft.client_write_ff(ProposalData::Opaque(payload), None);
-    // The future only waits for capacity in a channel far larger than the number of proposals in
-    // flight. `unconstrained` keeps Tokio's cooperative budget from making it yield.
-    match tokio::task::unconstrained(proposed).now_or_never() {
-        Some(Ok(())) => Ok(()),
-        Some(Err(_)) | None => Err(NotLeader),
-    }
-}
-
 impl Group {
+    /// Passes a proposal to openraft without blocking.
+    pub(super) fn submit_proposal(
+        self: &Arc<Self>,
+        instance: &RaftInstance,
+        payload: Bytes,
+    ) -> Result<(), NotLeader> {
+        let term = self.state_machine.leader_term().ok_or(NotLeader)?;
+        let group = Arc::downgrade(self);
+        let callback = Callback(Box::new(move |result: ClientWriteResult<Types>| {
+            if let Some(group) = result.err().and_then(|_| group.upgrade()) {
+                group.on_proposal_refused(term);
+            }
+        }));
+        let proposed = instance.raft.client_write_ff(ProposalData::Opaque(payload), Some(callback));
+        // The future only waits for capacity in a channel far larger than the number of proposals
+        // in flight. `unconstrained` keeps Tokio's cooperative budget from making it yield.
+        match tokio::task::unconstrained(proposed).now_or_never() {
+            Some(Ok(())) => Ok(()),
+            Some(Err(_)) | None => Err(NotLeader),
+        }
+    }
+
+    /// Steps down, because the proposer waits until its entry is applied or leadership is lost.
+    /// openraft refuses entries, and stays leader, while a majority has not acknowledged it recently.
+    /// New voters may not have done so at all.
+    fn on_proposal_refused(&self, term: u64) {
+        if self.state_machine.leader_term() == Some(term)
+            && let Some(shared) = self.host.upgrade()
+        {
+            self.election.lock().quorum_lost_term = Some(term);
+            shared.wakeup.check_group(self.id);
+        }
+    }
+
     /// Starts waking the group in the background if it is hibernating.
     pub(super) fn start_waking(self: &Arc<Self>, phase: &mut Phase, mut transition: Transition) {
         let Phase::Hibernating(summary) = phase else { return };
@@ -221,7 +245,7 @@ impl Group {
         }
         for payload in gate.proposals {
             // A rejected proposal is also reported as a role change.
-            let _ignored = submit_proposal(&instance, payload);
+            let _ignored = self.submit_proposal(&instance, payload);
         }
     }
 
@@ -352,7 +376,7 @@ impl Group {
         instance.touch(self.now_millis());
         for payload in std::mem::take(&mut transition.proposals) {
             // The proposer learns of a rejection through the role change.
-            let _ignored = submit_proposal(&instance, payload);
+            let _ignored = self.submit_proposal(&instance, payload);
         }
         self.inbox.serve_pending(&instance.raft);
         *phase = Phase::Awake(instance, None);

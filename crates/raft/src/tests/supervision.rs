@@ -358,3 +358,21 @@ async fn heartbeat_group_replaces_stuck_leader_on_connected_node() {
     cluster.net.mute(leader);
     cluster.wait_for_any_leader(GROUP, &[node(2), node(3)]).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn leader_steps_down_if_its_proposal_is_refused() {
+    let mut cluster = Cluster::new(3);
+    cluster.detection = FailureDetection::Heartbeats;
+    let leader = cluster.create_group().await;
+    let term = cluster.wait_for_leader(leader).await;
+    for follower in [node(2), node(3)] {
+        cluster.host(follower).set_election_timer(GROUP, false).await;
+        cluster.net.mute(follower);
+    }
+    // The leader's lease expires.
+    tokio::time::sleep(Duration::from_secs(4)).await;
+    assert_eq!(cluster.recorded(leader).role, Some(Role::Leader { term }));
+    cluster.propose(leader, "refused");
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    assert_ne!(cluster.recorded(leader).role, Some(Role::Leader { term }));
+}
