@@ -49,6 +49,12 @@ fn snapshot(source: &[(&str, Value)], shovels: &[&str]) -> Snapshot {
     }
 }
 
+fn first_plan(snapshot: &Snapshot, parallel: usize) -> Plan {
+    let mut state = new_state();
+    plan::observe(&mut state, snapshot);
+    Plan::new(&state.records, snapshot, parallel)
+}
+
 fn lines(findings: &[Finding], level: Level) -> String {
     let selected = findings.iter().filter(|finding| finding.level == level);
     selected.map(ToString::to_string).collect::<Vec<_>>().join("\n")
@@ -146,9 +152,9 @@ fn long_shovel_names_are_shortened_and_distinct() {
 fn idle_shovels_make_room_for_waiting_queues() {
     let queues = [("a", depth(0)), ("b", depth(1)), ("c", depth(1)), ("d", depth(1))];
     let snapshot = snapshot(&queues, &["a", "b"]);
-    let plan = Plan::new(&new_state().records, &snapshot, 2);
+    let plan = first_plan(&snapshot, 2);
     assert_eq!((plan.delete, plan.start), (vec![key("a")], vec![key("c")]));
-    let plan = Plan::new(&new_state().records, &snapshot, 4);
+    let plan = first_plan(&snapshot, 4);
     assert_eq!((plan.delete, plan.start), (vec![], vec![key("c"), key("d")]));
 }
 
@@ -387,7 +393,7 @@ fn shovel_gets_the_effective_delivery_limit() {
 fn expiring_queues_start_first_regardless_of_the_limit() {
     let expiring = json!({"messages": 1, "arguments": {"x-expires": 9}});
     let snapshot = snapshot(&[("a", depth(1)), ("b", expiring.clone()), ("c", expiring)], &[]);
-    assert_eq!(Plan::new(&new_state().records, &snapshot, 1).start, [key("b"), key("c")]);
+    assert_eq!(first_plan(&snapshot, 1).start, [key("b"), key("c")]);
 }
 
 #[test]
