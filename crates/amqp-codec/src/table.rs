@@ -47,7 +47,8 @@ pub fn validate(entries: &[u8]) -> Result<(), TableError> {
     validate_entries(entries, MAX_DEPTH)
 }
 
-fn validate_entries(entries: &[u8], depth_left: usize) -> Result<(), TableError> {
+/// Like [`validate`], for a table that may have only `depth_left` levels, including its own.
+pub fn validate_entries(entries: &[u8], depth_left: usize) -> Result<(), TableError> {
     let depth_left = depth_left.checked_sub(1).ok_or(TableError::TooDeep)?;
     let mut reader = Reader::new(entries);
     while !reader.is_empty() {

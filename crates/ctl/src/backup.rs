@@ -1,10 +1,10 @@
 //! `backup` and `restore`. The guarantees are listed in `docs/runbooks/backup-and-restore.md`.
 
-mod dead_letter;
 mod file;
 mod offsets;
 mod plan;
 mod restore;
+mod routes;
 mod shovels;
 #[cfg(test)]
 #[path = "../../../tests/strategies/definitions.rs"]
@@ -63,8 +63,8 @@ fn back_up(cx: &mut CommandContext<'_>, options: &BackupOptions) -> Result<()> {
     let mut writer = Writer::new(partial.as_file()).map_err(io_error)?;
     writer.write(Kind::Definitions, &snapshot).map_err(io_error)?;
 
-    // A message that is dead-lettered during the backup is found if its target is read later.
-    let queues = dead_letter::sort_queues(&state);
+    // A message that moves during the backup is found if its target is read later.
+    let queues = routes::sort_queues(&state);
     let mut progress = Progress::new("Backing up", queues.len());
     let mut unmatched: BTreeSet<&String> = options.skip.iter().collect();
     let mut unavailable_placements = BTreeSet::new();

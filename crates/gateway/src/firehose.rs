@@ -134,7 +134,9 @@ fn properties_table(properties: &Properties<'_>) -> FieldTable {
     if let Some(time) = properties.timestamp {
         table.insert("timestamp".into(), AMQPValue::Timestamp(time));
     }
-    if let Some(Ok(headers)) = properties.headers.map(table::parse) {
+    // They are two levels deeper in a trace message, which must be valid like any other.
+    let fits = |headers: &&[u8]| table::validate_entries(headers, table::MAX_DEPTH - 2).is_ok();
+    if let Some(Ok(headers)) = properties.headers.filter(fits).map(table::parse) {
         table.insert("headers".into(), AMQPValue::FieldTable(headers));
     }
     table

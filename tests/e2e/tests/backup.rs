@@ -321,6 +321,11 @@ fn unusual_names_and_messages_are_restored_in_every_queue_type() {
     let bodies = [String::new(), "x".repeat(3 << 20)];
     let source = NodeBuilder::new().start();
     let mut client = channel(source.amqp).unwrap();
+    // A trace message has the headers of its original two levels deeper.
+    let api = Api::new(source.http);
+    assert_eq!(api.put("vhosts/%2F", &json!({"tracing": true})).status, 204);
+    client.declare_queue(1, "trace", DURABLE, &quorum_arguments()).unwrap();
+    client.bind(1, "trace", "amq.rabbitmq.trace", "#", &table! {}).unwrap();
     client.confirm_select(1).unwrap();
     for (queue, kind) in queues {
         let mut arguments = headers.clone();
@@ -331,11 +336,19 @@ fn unusual_names_and_messages_are_restored_in_every_queue_type() {
         }
     }
     assert_eq!(client.collect_confirms(1, 6).unwrap().acked().len(), 6);
+    for path in ["vhosts/test", "vhosts/shop", "permissions/shop/guest", "queues/shop/orders"] {
+        let body = json!({"configure": ".*", "write": ".*", "read": ".*", "durable": true});
+        assert!(api.put(path, &body).status < 300, "{path}");
+    }
     let path = source.temp_dir().join("backup");
-    run_runbook("Take a backup", &Api::new(source.http), &path);
+    run_runbook("Take a backup", &api, &path);
 
     let target = NodeBuilder::new().start();
-    run_runbook("Restore a backup", &Api::new(target.http), &path);
+    let api = Api::new(target.http);
+    run_runbook("Restore without an object", &api, &path);
+    let statuses =
+        ["vhosts/test", "vhosts/shop", "queues/shop/orders"].map(|path| api.get(path).status);
+    assert_eq!(statuses, [404, 200, 404]);
     for (queue, kind) in queues {
         let mut client = channel(target.amqp).unwrap();
         client.qos(1, 10, false).unwrap();

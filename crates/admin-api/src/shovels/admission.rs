@@ -41,7 +41,8 @@ impl Owner {
         Self::External { name, backend: user.user_backend().unwrap_or("internal").to_owned() }
     }
 
-    fn of(shovel: &Parameter) -> Option<Self> {
+    /// Reads the owner from the parameter of a shovel.
+    pub fn of(shovel: &Parameter) -> Option<Self> {
         Self::deserialize(&shovel.value["owner"]).ok()
     }
 

@@ -2,19 +2,18 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::browse::RESTORE_OFFSETS_PER_SECOND;
 use serde_json::Value;
 
 use crate::exit::{CommandError, Result};
 
 /// Each offset takes a replicated write, and a request must finish within `--timeout`.
 const OFFSETS_PER_REQUEST: usize = 256;
-/// More than a stream assigns on average.
-const MAX_OFFSETS_PER_MS: u64 = 1000;
 
 /// Returns an offset that a stream has not reached `age_ms` after it was at `next_offset`, in the
 /// source or in an earlier restore of the same backup.
 pub(super) fn unused_offset(next_offset: u64, age_ms: u64) -> u64 {
-    next_offset.saturating_add(age_ms.saturating_mul(MAX_OFFSETS_PER_MS))
+    next_offset.saturating_add(age_ms.div_ceil(1000).saturating_mul(RESTORE_OFFSETS_PER_SECOND))
 }
 
 /// Converts tracked offsets, a JSON object from names to offsets, into the bodies of restore
@@ -38,7 +37,7 @@ mod tests {
     #[test]
     fn later_restore_of_a_backup_starts_beyond_an_earlier_one() {
         let (first, second) = (unused_offset(7, 1000), unused_offset(7, 61_000));
-        assert_eq!(second - first, 60_000_000);
+        assert_eq!(second - first, 60 * RESTORE_OFFSETS_PER_SECOND);
         // JavaScript and many JSON tools round larger integers.
         assert!(unused_offset(0, 200 * 365 * 86_400_000) < 1 << 53);
     }

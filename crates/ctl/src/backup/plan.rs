@@ -328,6 +328,7 @@ fn required_objects(command: &Command) -> Vec<String> {
         Command::PutPermission(put) => objects.push(user(&put.user)),
         Command::PutTopicPermission(put) => objects.push(user(&put.user)),
         Command::PutUserLimit { user: name, .. } => objects.push(user(name)),
+        Command::PutParameter(shovel) => objects.extend(shovels::required_objects(shovel)),
         _ => {}
     }
     objects.iter().map(ToString::to_string).collect()

@@ -17,9 +17,9 @@ use model::time::Millis;
 use serde_json::Value;
 use ureq::http::Method;
 
-use super::dead_letter::find_targets;
 use super::file::{Kind, Position, Reader};
 use super::plan::{self, Plan};
+use super::routes::find_targets;
 use super::{Progress, Totals, decode_page, describe, fetch_definitions, now_ms, offsets, request};
 use crate::cli::RestoreOptions;
 use crate::client::{Response, elements, encode_segment, error_for_status};

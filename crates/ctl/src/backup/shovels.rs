@@ -3,11 +3,45 @@
 //! The positions are part of the definitions, which a backup reads before any queue. Every message
 //! before a position was therefore in its destination when that was read.
 
-use admin_api::shovels::{Position, StoredShovel, StreamPosition, with_exported_owner};
+use admin_api::shovels::{
+    EndpointUri, Origin, Owner, Position, ShovelSpec, StoredShovel, StreamPosition, Target,
+    with_exported_owner,
+};
 use metadata::command::Command;
+use metadata::object_name::ObjectName;
 use metadata::objects::parameter::Parameter;
 use metadata::state::State;
 use model::id::QueueId;
+
+pub(super) fn parse(parameter: &Parameter) -> Option<ShovelSpec> {
+    ShovelSpec::parse(&parameter.name, &StoredShovel::from_parameter(parameter)?.definition).ok()
+}
+
+/// The virtual hosts of those `uris` that lead to this cluster.
+pub(super) fn local_vhosts(uris: &[EndpointUri]) -> impl Iterator<Item = &str> {
+    uris.iter().filter(|uri| uri.remote.is_none()).map(|uri| &*uri.vhost)
+}
+
+/// Names the owner of a shovel and its local queues. Without them, it would get the rights of
+/// another user of that name, or declare a queue with other arguments.
+pub(super) fn required_objects(parameter: &Parameter) -> Vec<ObjectName> {
+    let mut objects = Vec::new();
+    if let Some(Owner::Named(name)) = Owner::of(parameter) {
+        objects.push(ObjectName::new("user", &name, None));
+    }
+    let Some(ShovelSpec { source, destination, .. }) = parse(parameter) else { return objects };
+    let mut add_queue = |uris, name| {
+        let queue = |vhost: &str| ObjectName::new("queue", name, Some(&vhost.into()));
+        objects.extend(local_vhosts(uris).map(queue));
+    };
+    if let Origin::Queue(queue) = &source.origin {
+        add_queue(&source.uris, &queue.name);
+    }
+    if let Target::Queue { queue, .. } = &destination.target {
+        add_queue(&destination.uris, &queue.name);
+    }
+    objects
+}
 
 /// Returns the command that creates the shovel `parameter` at its position in `source`.
 pub(super) fn restore(

@@ -1,5 +1,5 @@
 use admin_api::browse::{BrowsedMessage, MessageState, Page};
-use admin_api::shovels::{Position, StoredShovel, StreamPosition};
+use admin_api::shovels::{Owner, Position, StoredShovel, StreamPosition};
 use amq_protocol_types::{AMQPValue, FieldTable};
 use amqp_codec::properties::Properties;
 use bytes::BytesMut;
@@ -19,10 +19,10 @@ use proptest::prelude::*;
 use serde_json::json;
 use tempfile::NamedTempFile;
 
-use super::dead_letter::{find_targets, sort_queues};
 use super::file::{Kind, Writer};
 use super::plan::{Plan, find_existing_object};
 use super::restore::{self, Backup};
+use super::routes::{find_targets, sort_queues};
 use super::{now_ms, strategies};
 use crate::cli::{self, Arguments, BackupCommand};
 use crate::client::Client;
@@ -115,6 +115,35 @@ fn delay_queue_is_read_between_its_sources_and_its_targets() {
 #[test]
 fn delay_queue_is_read_first_in_a_retry_cycle() {
     assert_eq!(backup_order(&delayed_state(Some("later"))), [DELAY_QUEUE, "target"]);
+}
+
+/// The queues `a` and `b`, and a shovel of `guest` between them.
+fn shovelled_state(from: &str, to: &str) -> State {
+    let definition =
+        json!({"src-uri": "amqp://", "src-queue": from, "dest-uri": "amqp://", "dest-queue": to});
+    let shovel = StoredShovel::new(definition, Some(Owner::Named("guest".into())), None, 1);
+    let shovel = Command::PutParameter(shovel.into_parameter("/", "s"));
+    let mut state = empty_state();
+    apply(&mut state, [declare_queue("a", None), declare_queue("b", Some("none")), shovel]);
+    state
+}
+
+#[test]
+fn source_of_a_shovel_is_read_before_its_destination() {
+    for [from, to] in [["a", "b"], ["b", "a"]] {
+        assert_eq!(backup_order(&shovelled_state(from, to)), [from, to]);
+    }
+}
+
+#[test]
+fn shovel_is_skipped_with_its_owner_or_a_local_queue() {
+    let shovels = |skip: &str| {
+        let plan = Plan::without_target(&shovelled_state("a", "b"), &[skip.to_owned()]);
+        plan.unwrap().result.parameters("/").count()
+    };
+    let skips = ["user 'guest'", "queue 'a' in vhost '/'", "queue 'b' in vhost '/'"];
+    assert_eq!(skips.map(shovels), [0; 3]);
+    assert_eq!(shovels("permission of 'guest' in vhost '/'"), 1);
 }
 
 #[test]

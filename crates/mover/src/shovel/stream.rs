@@ -11,6 +11,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use admin_api::browse::RESTORE_OFFSETS_PER_SECOND;
 pub(super) use admin_api::shovels::Position;
 use admin_api::shovels::{Fingerprint, Origin, STREAM_OFFSET, SourceSpec, StreamPosition};
 use amqp_codec::properties::Properties;
@@ -27,6 +28,12 @@ const REPLACED: &str = "the source stream was declared again; starting with its 
 pub(super) fn offset_of(message: &Message) -> Option<u64> {
     let headers = Properties::find_headers(message.properties())?;
     u64::try_from(table::get(headers, STREAM_OFFSET)?.as_integer()?).ok()
+}
+
+/// The length of a gap in the offsets, without those that a restore or a salvage has skipped.
+fn messages_between(expected: u64, offset: u64) -> u64 {
+    let gap = offset.saturating_sub(expected);
+    if gap < LOST_OFFSETS { gap } else { gap % RESTORE_OFFSETS_PER_SECOND }
 }
 
 /// What to do with a delivery.
@@ -175,8 +182,7 @@ impl StreamCursor {
         hasher.update(message.body());
         let fingerprint = Some(Fingerprint { offset, checksum: hasher.finalize() });
         let expected = self.next.start.offset().unwrap_or(offset);
-        // A restore or a salvage skips offsets that no message ever had.
-        let gap = if self.is_filtered { 0 } else { offset.saturating_sub(expected) % LOST_OFFSETS };
+        let gap = if self.is_filtered { 0 } else { messages_between(expected, offset) };
         let may_be_normal = self.phase == Phase::Reading && self.queue_id.is_none();
         match self.phase {
             Phase::Undecided => return Verdict::Resubscribe,
