@@ -9,7 +9,6 @@ mod broker;
 use broker::{Fault, MockBroker};
 use clap::Parser as _;
 use perf::options::CommandLine;
-use perf::report::Report;
 
 #[expect(clippy::print_stdout, reason = "prints benchmark results")]
 fn main() -> anyhow::Result<()> {
@@ -22,7 +21,7 @@ fn main() -> anyhow::Result<()> {
         let broker = MockBroker::start(Fault::None);
         let line = format!("leveret-perf --quiet --uri {} {options}", broker.uri());
         let options = CommandLine::try_parse_from(line.split_whitespace())?.options;
-        println!("{line}\n{}", Report::from_outcome(&perf::run::run(options)?));
+        println!("{line}\n{}", perf::run::run(options)?);
     }
     Ok(())
 }

@@ -30,7 +30,7 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
         for method in life_cycle(&queue) {
             client.call(method).await?;
         }
-        stats.latency.saturating_record(start.elapsed().as_nanos().try_into()?);
+        stats.latency.0.saturating_record(start.elapsed().as_nanos().try_into()?);
         stats.count += 1;
         stats.last_delivery_at = Some(Instant::now());
         state.consumed.fetch_add(1, Ordering::Relaxed);

@@ -3,48 +3,40 @@
 use std::collections::VecDeque;
 
 use amqp_codec::ack::Settlement;
+use anyhow::{Result, bail, ensure};
 
-/// The send times of one channel's unconfirmed publishes, oldest first.
+/// The send times of one channel's unconfirmed publishes, oldest first. Sequence numbers count from
+/// 0, so the delivery tag of a publish is its sequence number plus one.
 ///
 /// ```text
-///  tag    first_tag                first_tag + len
+///  seq    first_seq                first_seq + len
 ///         ├ time ┼ 0 ┼ time ┼ time ┤        0: confirmed out of order
 /// ```
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ConfirmTracker {
-    first_tag: u64,
+    first_seq: u64,
     sent_at: VecDeque<u64>,
-    outstanding: usize,
     /// Messages confirmed with `basic.ack`.
     pub acked: u64,
     /// Messages rejected with `basic.nack`.
     pub nacked: u64,
 }
 
-impl Default for ConfirmTracker {
-    fn default() -> Self {
-        Self { first_tag: 1, sent_at: VecDeque::new(), outstanding: 0, acked: 0, nacked: 0 }
-    }
-}
-
 impl ConfirmTracker {
     /// The number of unconfirmed publishes.
-    pub fn outstanding(&self) -> usize {
-        self.outstanding
+    pub fn outstanding(&self) -> u64 {
+        self.first_seq + self.sent_at.len() as u64 - self.acked - self.nacked
     }
 
-    pub fn outstanding_tags(&self) -> impl Iterator<Item = u64> {
-        (self.first_tag..)
-            .zip(&self.sent_at)
-            .filter(|(_, sent_at)| **sent_at != 0)
-            .map(|(tag, _)| tag)
+    pub fn outstanding_seqs(&self) -> impl Iterator<Item = u64> {
+        let publishes = (self.first_seq..).zip(&self.sent_at);
+        publishes.filter(|(_, sent_at)| **sent_at != 0).map(|(seq, _)| seq)
     }
 
     /// Records a publish. `now` must not be 0.
     #[inline]
     pub fn record_publish(&mut self, now: u64) {
         self.sent_at.push_back(now);
-        self.outstanding += 1;
     }
 
     /// Applies an ack or nack, calling `on_confirmed` with the send time of each message it covers.
@@ -55,46 +47,30 @@ impl ConfirmTracker {
         &mut self,
         settlement: Settlement,
         mut on_confirmed: impl FnMut(u64),
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let (tag, multiple, accepted) = match settlement {
             Settlement::Ack { delivery_tag, multiple } => (delivery_tag, multiple, true),
             Settlement::Nack { delivery_tag, multiple, .. } => (delivery_tag, multiple, false),
-            Settlement::Reject { .. } => return Err("the broker sent basic.reject".to_owned()),
+            Settlement::Reject { .. } => bail!("the broker sent basic.reject"),
         };
-        let end = self.first_tag + self.sent_at.len() as u64;
+        let sent = self.first_seq + self.sent_at.len() as u64;
         // Tag 0 with `multiple` covers all outstanding messages.
-        let tag = if tag == 0 && multiple { end - 1 } else { tag };
-        if tag >= end {
-            return Err(format!("the broker confirmed {tag}, but only {} were sent", end - 1));
-        }
+        let tag = if tag == 0 && multiple { sent } else { tag };
+        ensure!(tag <= sent, "the broker confirmed {tag}, but only {sent} were sent");
+        let end = usize::try_from(tag.saturating_sub(self.first_seq))?;
+        let start = if multiple { 0 } else { end.saturating_sub(1) };
         let mut count = 0;
-        let mut confirm = |sent_at: &mut u64| {
-            if *sent_at != 0 {
-                on_confirmed(std::mem::take(sent_at));
-                count += 1;
-            }
-        };
-        if multiple {
-            // The range may include tags that are already confirmed.
-            let covered = (tag + 1).saturating_sub(self.first_tag);
-            let covered = usize::try_from(covered).expect("bounded by the number of publishes");
-            self.sent_at.drain(..covered).for_each(|mut sent_at| confirm(&mut sent_at));
-            self.first_tag += covered as u64;
-        } else if let Some(sent_at) = tag
-            .checked_sub(self.first_tag)
-            .and_then(|index| self.sent_at.get_mut(usize::try_from(index).ok()?))
-            .filter(|sent_at| **sent_at != 0)
-        {
-            confirm(sent_at);
-        } else {
-            return Err(format!("the broker confirmed {tag} twice"));
+        // The range may include tags that are already confirmed.
+        for sent_at in self.sent_at.range_mut(start..end).filter(|sent_at| **sent_at != 0) {
+            on_confirmed(std::mem::take(sent_at));
+            count += 1;
         }
+        ensure!(multiple || count == 1, "the broker confirmed {tag} twice");
         while self.sent_at.front() == Some(&0) {
             self.sent_at.pop_front();
-            self.first_tag += 1;
+            self.first_seq += 1;
         }
-        self.outstanding -= count;
-        *(if accepted { &mut self.acked } else { &mut self.nacked }) += count as u64;
+        *(if accepted { &mut self.acked } else { &mut self.nacked }) += count;
         Ok(())
     }
 }
@@ -115,7 +91,8 @@ mod tests {
     fn invalid_confirms_are_detected() {
         let mut confirms = ConfirmTracker::default();
         (0..3).for_each(|_| confirms.record_publish(1));
-        let mut settle = |settlement| confirms.settle(settlement, |_| ());
+        let mut settle =
+            |settlement| confirms.settle(settlement, |_| ()).map_err(|error| error.to_string());
         assert_eq!(
             settle(ack(4, false)).unwrap_err(),
             "the broker confirmed 4, but only 3 were sent"
@@ -156,8 +133,8 @@ mod tests {
                 confirms.settle(settlement, |sent_at| actual.push(sent_at - 1000)).unwrap();
                 prop_assert_eq!(&actual, &expected);
                 outstanding.retain(|other| !expected.contains(other));
-                prop_assert_eq!(confirms.outstanding(), outstanding.len());
-                prop_assert!(confirms.outstanding_tags().eq(outstanding.iter().copied()));
+                prop_assert_eq!(confirms.outstanding(), outstanding.len() as u64);
+                prop_assert!(confirms.outstanding_seqs().eq(outstanding.iter().map(|tag| tag - 1)));
             }
             prop_assert_eq!(confirms.acked + confirms.nacked + outstanding.len() as u64, next - 1);
         }

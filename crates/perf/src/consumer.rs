@@ -10,15 +10,14 @@ use amq_protocol::protocol::basic::{AMQPMethod as Basic, Consume, Qos};
 use amqp_client::{CHANNEL, Client, Event, Start};
 use amqp_codec::ack::{self, Settlement};
 use anyhow::{Result, bail};
-use hdrhistogram::Histogram;
 
-use crate::client;
 use crate::stamp::{self, MessageId};
-use crate::state::{RunState, latency_histogram};
+use crate::state::{Latencies, RunState};
 use crate::tracker::{DeliveryTracker, OrderCursor};
+use crate::{churn, client};
 
 /// The results of one consumer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct ConsumerStats {
     /// The number of deliveries.
     pub count: u64,
@@ -28,28 +27,22 @@ pub struct ConsumerStats {
     pub foreign: u64,
     pub last_delivery_at: Option<Instant>,
     /// Publish-to-delivery latency in nanoseconds.
-    pub latency: Histogram<u64>,
-}
-
-impl Default for ConsumerStats {
-    fn default() -> Self {
-        let latency = latency_histogram();
-        Self { count: 0, redelivered: 0, foreign: 0, last_delivery_at: None, latency }
-    }
+    pub latency: Latencies,
 }
 
 /// Runs consumer `index` until `stop_consuming` is set.
 pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
     let options = &state.options;
+    if options.churn {
+        return churn::run(state, index).await;
+    }
     let name = format!("leveret-perf consumer {}", index + 1);
     let mut client = client::connect(&options.uri, &name, options).await?;
     let queues = state.queues_for(index, options.consumers);
     if options.exclusive {
         crate::run::declare(&mut client, state, queues[0]).await?;
     }
-    if let Some(prefetch) = options.prefetch()
-        && prefetch > 0
-    {
+    if let Some(prefetch) = options.prefetch().filter(|prefetch| *prefetch > 0) {
         let qos = Qos { prefetch_count: prefetch, global: false };
         client.call(AMQPClass::Basic(Basic::Qos(qos))).await?;
     }
@@ -59,7 +52,7 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
             queue: queue.into(),
             consumer_tag: format!("p{number}").into(),
             no_ack: options.ack_every.is_none(),
-            arguments: options.consumer_arguments().map_err(anyhow::Error::msg)?,
+            arguments: options.consumer_args.clone().unwrap_or_default(),
             ..Consume::default()
         };
         client.send(&AMQPClass::Basic(Basic::Consume(consume)));
@@ -68,10 +61,10 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
         state,
         trackers: state.trackers_for(index),
         pending_subscriptions,
-        current: PartialDelivery::default(),
+        redelivered: false,
+        prefix: Vec::new(),
         batch: Vec::new(),
         cursors: BTreeMap::new(),
-        last_tag: 0,
         last_acked_tag: 0,
         stats: ConsumerStats::default(),
     };
@@ -79,9 +72,8 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
         client.drive_io().await?;
         consumer.process_input(&mut client)?;
     }
-    if options.ack_every.is_some() && consumer.last_tag > consumer.last_acked_tag {
-        let ack_all = Settlement::Ack { delivery_tag: consumer.last_tag, multiple: true };
-        ack::write(client.output.tail(), CHANNEL, ack_all);
+    if options.ack_every.is_some() {
+        consumer.acknowledge(&mut client, 1);
     }
     if state.failure().is_none() {
         client::close(client).await?;
@@ -89,26 +81,18 @@ pub async fn run(state: &RunState, index: u16) -> Result<ConsumerStats> {
     Ok(consumer.stats)
 }
 
-/// A delivery whose content frames are still arriving.
-#[derive(Debug, Clone, Copy, Default)]
-struct PartialDelivery {
-    tag: u64,
-    redelivered: bool,
-    /// The start of the body, which holds the stamp, and how much of it has arrived.
-    prefix: [u8; 16],
-    prefix_len: usize,
-}
-
 struct Consumer<'a> {
     state: &'a RunState,
     /// Indexed by publisher.
     trackers: &'a [Mutex<DeliveryTracker>],
     pending_subscriptions: usize,
-    current: PartialDelivery,
-    /// The packed ID and redelivered flag of each message awaiting verification.
-    batch: Vec<(u64, bool)>,
+    /// The flag of the delivery that is arriving.
+    redelivered: bool,
+    /// The start of that delivery's body, which holds the stamp.
+    prefix: Vec<u8>,
+    /// The ID and redelivered flag of each message awaiting verification.
+    batch: Vec<(MessageId, bool)>,
     cursors: BTreeMap<u16, OrderCursor>,
-    last_tag: u64,
     last_acked_tag: u64,
     stats: ConsumerStats,
 }
@@ -117,26 +101,20 @@ impl Consumer<'_> {
     fn process_input(&mut self, client: &mut Client) -> Result<()> {
         let before = self.stats.count;
         let now = stamp::now();
-        let ack_every = self.state.options.ack_every.map(u64::from);
         while let Some(event) = client.input.next_event()? {
             match event {
                 Event::Start(Start { delivery: Some(delivery), .. }) => {
-                    let (tag, redelivered) = (delivery.tag, delivery.redelivered);
-                    self.current =
-                        PartialDelivery { tag, redelivered, ..PartialDelivery::default() };
+                    self.redelivered = delivery.redelivered;
+                    self.prefix.clear();
                 }
                 Event::Body(chunk) => {
-                    let free = &mut self.current.prefix[self.current.prefix_len..];
-                    let count = free.len().min(chunk.len());
-                    free[..count].copy_from_slice(&chunk[..count]);
-                    self.current.prefix_len += count;
+                    let count = chunk.len().min(stamp::MAX_LEN - self.prefix.len());
+                    self.prefix.extend_from_slice(&chunk[..count]);
                 }
                 Event::End => {
                     self.finish_delivery(now);
-                    if ack_every.is_some_and(|count| self.last_tag - self.last_acked_tag >= count) {
-                        let ack = Settlement::Ack { delivery_tag: self.last_tag, multiple: true };
-                        ack::write(client.output.tail(), CHANNEL, ack);
-                        self.last_acked_tag = self.last_tag;
+                    if let Some(ack_every) = self.state.options.ack_every {
+                        self.acknowledge(client, ack_every);
                     }
                 }
                 Event::Method(AMQPClass::Basic(Basic::ConsumeOk(_)))
@@ -159,19 +137,29 @@ impl Consumer<'_> {
         Ok(())
     }
 
+    /// Acknowledges all deliveries if at least `threshold` are unacknowledged.
+    #[inline]
+    fn acknowledge(&mut self, client: &mut Client, threshold: u32) {
+        // The client guarantees that delivery tags count from 1 without gaps.
+        let delivery_tag = self.stats.count;
+        if delivery_tag - self.last_acked_tag >= u64::from(threshold) {
+            let ack = Settlement::Ack { delivery_tag, multiple: true };
+            ack::write(client.output.tail(), CHANNEL, ack);
+            self.last_acked_tag = delivery_tag;
+        }
+    }
+
     #[inline]
     fn finish_delivery(&mut self, now: u64) {
-        let PartialDelivery { tag, redelivered, prefix, prefix_len } = self.current;
-        let (sent_at, id) = stamp::read(&prefix[..prefix_len]);
-        self.last_tag = tag;
+        let (sent_at, id) = stamp::read(&self.prefix);
         self.stats.count += 1;
-        self.stats.redelivered += u64::from(redelivered);
+        self.stats.redelivered += u64::from(self.redelivered);
         if let Some(sent_at) = sent_at {
-            self.stats.latency.saturating_record(now.saturating_sub(sent_at));
+            self.stats.latency.0.saturating_record(now.saturating_sub(sent_at));
         }
         if self.state.options.verify {
             match id {
-                Some(id) => self.batch.push((id, redelivered)),
+                Some(id) => self.batch.push((MessageId::unpack(id), self.redelivered)),
                 None => self.stats.foreign += 1,
             }
         }
@@ -181,10 +169,7 @@ impl Consumer<'_> {
     /// publisher.
     fn verify(&mut self) {
         let mut distinct = 0;
-        let origin = |id: u64| {
-            let id = MessageId::unpack(id);
-            (id.run_id, id.publisher)
-        };
+        let origin = |id: MessageId| (id.run_id, id.publisher);
         for group in self.batch.chunk_by(|a, b| origin(a.0) == origin(b.0)) {
             let (run_id, publisher) = origin(group[0].0);
             let tracker = self.trackers.get(usize::from(publisher));
@@ -196,7 +181,7 @@ impl Consumer<'_> {
             let cursor = self.cursors.entry(publisher).or_default();
             let before = tracker.distinct;
             for &(id, redelivered) in group {
-                tracker.record(cursor, MessageId::unpack(id).seq, redelivered);
+                tracker.record(cursor, id.seq, redelivered);
             }
             distinct += tracker.distinct - before;
         }

@@ -7,24 +7,21 @@ use std::io::Write as _;
 use std::process::ExitCode;
 
 use clap::Parser as _;
+use perf::bench;
 use perf::options::{Command, CommandLine};
-use perf::report::Report;
 
 fn main() -> ExitCode {
     let cli = CommandLine::parse();
     let result = match cli.command {
-        Some(Command::Compare(compare)) => perf::bench::compare(&compare),
-        Some(Command::Render { results, out }) => {
-            perf::bench::render(&results, &out).map(|()| true)
-        }
+        Some(Command::Compare(compare)) => bench::compare(&compare),
+        Some(Command::Render { results, out }) => bench::render(&results, &out).map(|()| true),
         None => {
             if let Err(error) = cli.options.validate() {
                 drop(writeln!(std::io::stderr(), "leveret-perf: {error}"));
                 return ExitCode::from(2);
             }
             let json = cli.options.json;
-            perf::run::run(cli.options).map(|outcome| {
-                let report = Report::from_outcome(&outcome);
+            perf::run::run(cli.options).map(|report| {
                 let text = if json {
                     serde_json::to_string_pretty(&report).expect("the report is serializable")
                         + "\n"

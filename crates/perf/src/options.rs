@@ -1,8 +1,10 @@
 //! Command-line options.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
-use amq_protocol::types::{AMQPValue, FieldTable};
+use amq_protocol::types::FieldTable;
+use anyhow::{Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
 
 use crate::bench::CompareOptions;
@@ -49,7 +51,7 @@ pub struct Options {
     #[arg(long)]
     pub insecure: bool,
     /// Number of publishers, each with its own connection and thread
-    #[arg(long, default_value_t = 1)]
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(..=4096))]
     pub publishers: u16,
     /// Number of consumers, each with its own connection and thread
     #[arg(long, default_value_t = 1)]
@@ -89,11 +91,11 @@ pub struct Options {
     #[arg(long, conflicts_with_all = ["verify", "queues"])]
     pub churn: bool,
     /// Arguments of the queues, such as {"x-queue-type":"quorum"}
-    #[arg(long, value_name = "JSON")]
-    pub queue_args: Option<String>,
+    #[arg(long, value_name = "JSON", value_parser = parse_table)]
+    pub queue_args: Option<FieldTable>,
     /// Arguments of the consumers, such as {"x-stream-offset":"first"}
-    #[arg(long, value_name = "JSON", conflicts_with = "churn")]
-    pub consumer_args: Option<String>,
+    #[arg(long, value_name = "JSON", conflicts_with = "churn", value_parser = parse_table)]
+    pub consumer_args: Option<FieldTable>,
     /// The queues are streams: every consumer receives all messages of its stream, and --messages
     /// counts each message once. Consumers need --ack-every
     #[arg(long,
@@ -131,8 +133,8 @@ pub struct Options {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub batch: Option<u64>,
     /// Publish for S seconds (default 10)
-    #[arg(long, value_name = "S", conflicts_with = "messages")]
-    pub duration: Option<f64>,
+    #[arg(long, value_name = "S", conflicts_with = "messages", value_parser = parse_seconds)]
+    pub duration: Option<Duration>,
     /// Publish N messages in total, or consume N messages if there are no publishers
     #[arg(long, value_name = "N")]
     pub messages: Option<u64>,
@@ -144,8 +146,8 @@ pub struct Options {
     pub drain: bool,
     /// Fail after S seconds without progress once publishing has ended. Does not apply while
     /// publishers are throttled
-    #[arg(long, value_name = "S", default_value_t = 15.0)]
-    pub stall: f64,
+    #[arg(long, value_name = "S", default_value = "15", value_parser = parse_seconds)]
+    pub stall: Duration,
     /// Fail if --size is too small to measure latency (latency is always reported when possible)
     #[arg(long)]
     pub latency: bool,
@@ -175,20 +177,6 @@ impl Options {
         }
     }
 
-    /// The arguments of `queue.declare`.
-    pub fn queue_arguments(&self) -> Result<FieldTable, String> {
-        let mut table = parse_table("--queue-args", self.queue_args.as_deref().unwrap_or("{}"))?;
-        if self.stream {
-            table.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
-        }
-        Ok(table)
-    }
-
-    /// The arguments of `basic.consume`.
-    pub fn consumer_arguments(&self) -> Result<FieldTable, String> {
-        parse_table("--consumer-args", self.consumer_args.as_deref().unwrap_or("{}"))
-    }
-
     /// The number of consumer groups. Each group receives every message once. The consumers of a
     /// queue form one group; each consumer of a stream is in a different group.
     pub fn consumer_groups(&self) -> u16 {
@@ -208,59 +196,44 @@ impl Options {
     }
 
     /// Checks constraints that clap cannot express.
-    pub fn validate(&self) -> Result<(), String> {
-        if self.publishers == 0 && self.consumers == 0 {
-            return Err("at least one publisher or consumer is required".to_owned());
-        }
-        if self.publishers > 4096 {
-            return Err(format!("--publishers {} is more than 4096", self.publishers));
-        }
-        if self.churn && self.publishers > 0 {
-            return Err("--churn needs --publishers 0".to_owned());
-        }
+    pub fn validate(&self) -> Result<()> {
+        let Self { publishers, consumers, size, .. } = *self;
+        let (queues, prefetch) = (self.queues.unwrap_or(1), self.prefetch().unwrap_or(0));
+        ensure!(publishers > 0 || consumers > 0, "at least one publisher or consumer is required");
+        ensure!(!self.churn || publishers == 0, "--churn needs --publishers 0");
+        ensure!(!self.verify || size >= 8, "--verify needs --size 8 or more, not {size}");
+        ensure!(!self.latency || size >= 16, "--latency needs --size 16 or more, not {size}");
         // A delivery from one queue would interrupt subscribing to the next.
-        if self.all_queues && self.publishers == 0 {
-            return Err("--all-queues needs a publisher, so that the queues are purged".to_owned());
+        if self.all_queues && publishers == 0 {
+            bail!("--all-queues needs a publisher, so that the queues are purged");
         }
-        if self.verify && self.size < 8 {
-            return Err(format!("--verify needs --size 8 or more, not {}", self.size));
+        let ack_every = self.ack_every.unwrap_or(0);
+        if prefetch != 0 && u32::from(prefetch) < ack_every {
+            bail!(
+                "--prefetch {prefetch} is less than --ack-every {ack_every}: consumers would stall"
+            );
         }
-        if self.latency && self.size < 16 {
-            return Err(format!("--latency needs --size 16 or more, not {}", self.size));
+        if self.exclusive && consumers != queues {
+            bail!("--exclusive needs exactly one consumer per queue");
         }
-        if let (Some(ack_every), Some(prefetch)) = (self.ack_every, self.prefetch)
-            && prefetch != 0
-            && u32::from(prefetch) < ack_every
-        {
-            return Err(format!(
-                "--prefetch {prefetch} is less than --ack-every {ack_every}: consumers would \
-                 stall"
-            ));
+        if self.stream && consumers > 0 && prefetch == 0 {
+            bail!("--stream needs --ack-every and a prefetch count above 0");
         }
-        if self.exclusive && usize::from(self.consumers) != self.queue_names().len() {
-            return Err("--exclusive needs exactly one consumer per queue".to_owned());
+        if self.stream && !consumers.is_multiple_of(queues) {
+            bail!("--stream needs the same number of consumers for each stream");
         }
-        if self.stream && self.consumers > 0 && self.prefetch().unwrap_or(0) == 0 {
-            return Err("--stream needs --ack-every and a prefetch count above 0".to_owned());
-        }
-        if self.stream && !self.consumers.is_multiple_of(self.queues.unwrap_or(1)) {
-            return Err("--stream needs the same number of consumers for each stream".to_owned());
-        }
-        for (name, seconds) in [("duration", self.duration), ("stall", Some(self.stall))] {
-            if seconds.is_some_and(|seconds| !(seconds > 0.0 && seconds < 1e9)) {
-                return Err(format!("--{name} must be a positive number of seconds"));
-            }
-        }
-        self.queue_arguments()?;
-        self.consumer_arguments().map(drop)
+        Ok(())
     }
 }
 
-/// Converts the JSON object that is the value of `option`.
-fn parse_table(option: &str, text: &str) -> Result<FieldTable, String> {
-    let object = serde_json::from_str(text)
-        .map_err(|_| format!("{option} must be a JSON object, not {text}"))?;
-    admin_api::from_json::table(&object).map_err(|error| format!("{option}: {error}"))
+fn parse_seconds(text: &str) -> Result<Duration, &'static str> {
+    let seconds = text.parse().ok().filter(|seconds| *seconds > 0.0 && *seconds < 1e9);
+    seconds.map(Duration::from_secs_f64).ok_or("must be a positive number of seconds")
+}
+
+fn parse_table(text: &str) -> Result<FieldTable, String> {
+    let object = serde_json::from_str(text).map_err(|_| "must be a JSON object")?;
+    admin_api::from_json::table(&object)
 }
 
 #[cfg(test)]
@@ -269,7 +242,24 @@ mod tests {
 
     fn check(line: &str, expected: Result<(), &str>) {
         let line = CommandLine::try_parse_from(line.split(' ')).unwrap();
-        assert_eq!(line.options.validate(), expected.map_err(str::to_owned));
+        let actual = line.options.validate().map_err(|error| error.to_string());
+        assert_eq!(actual, expected.map_err(str::to_owned));
+    }
+
+    #[test]
+    fn invalid_values_are_usage_errors() {
+        for (option, value, reason) in [
+            ("--publishers", "4097", "4097 is not in 0..=4096"),
+            ("--stall", "0", "must be a positive number of seconds"),
+            ("--duration", "nan", "must be a positive number of seconds"),
+            ("--queue-args", "5", "must be a JSON object"),
+            ("--consumer-args", "5", "must be a JSON object"),
+        ] {
+            let error = CommandLine::try_parse_from(["leveret-perf", option, value]).unwrap_err();
+            let text = error.to_string();
+            assert!(text.contains(option) && text.contains(reason), "{text}");
+            assert_eq!(error.exit_code(), 2);
+        }
     }
 
     #[test]
@@ -293,16 +283,6 @@ mod tests {
         check(
             "leveret-perf --exclusive --queues 2",
             Err("--exclusive needs exactly one consumer per queue"),
-        );
-        check("leveret-perf --stall 0", Err("--stall must be a positive number of seconds"));
-        check(
-            "leveret-perf --duration nan",
-            Err("--duration must be a positive number of seconds"),
-        );
-        check("leveret-perf --queue-args 5", Err("--queue-args must be a JSON object, not 5"));
-        check(
-            "leveret-perf --consumer-args 5",
-            Err("--consumer-args must be a JSON object, not 5"),
         );
         check("leveret-perf --stream --consumers 0", Ok(()));
         check(

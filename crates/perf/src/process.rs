@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 
 /// Resource usage summed over one or more processes.
@@ -24,12 +25,12 @@ const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 
 impl ResourceUsage {
     /// Reads the usage of `pids` since they started. The peak is the current resident memory.
-    pub fn sample(pids: &[u32]) -> Result<Self, String> {
+    pub fn sample(pids: &[u32]) -> Result<Self> {
         let rss = resident_bytes(pids);
         let mut sum = Self { rss, rss_peak: rss, ..Self::default() };
         for pid in pids {
             sum.cpu_us += parse_cpu_us(&read(format!("/proc/{pid}/stat")))
-                .ok_or_else(|| format!("cannot read /proc/{pid}: no such process?"))?;
+                .with_context(|| format!("cannot read /proc/{pid}: no such process?"))?;
             sum.voluntary_switches += count_voluntary_switches(*pid);
         }
         Ok(sum)
@@ -46,7 +47,7 @@ pub struct UsageMeter {
 }
 
 impl UsageMeter {
-    pub fn start(pids: &[u32]) -> Result<Self, String> {
+    pub fn start(pids: &[u32]) -> Result<Self> {
         let initial = ResourceUsage::sample(pids)?;
         Ok(Self { pids: pids.to_vec(), initial, rss_peak: initial.rss, sampled_at: Instant::now() })
     }
@@ -113,11 +114,8 @@ fn parse_field(text: &str, key: &str) -> Option<u64> {
 
 fn count_voluntary_switches(pid: u32) -> u64 {
     let Ok(threads) = std::fs::read_dir(format!("/proc/{pid}/task")) else { return 0 };
-    threads
-        .flatten()
-        .filter_map(|thread| std::fs::read_to_string(thread.path().join("status")).ok())
-        .filter_map(|status| parse_field(&status, "voluntary_ctxt_switches:"))
-        .sum()
+    let statuses = threads.flatten().map(|thread| read(thread.path().join("status")));
+    statuses.filter_map(|status| parse_field(&status, "voluntary_ctxt_switches:")).sum()
 }
 
 /// Describes the host's CPU, memory, kernel and load as label-value pairs.
@@ -166,6 +164,6 @@ mod tests {
     #[test]
     fn a_missing_process_is_an_error() {
         let error = ResourceUsage::sample(&[u32::MAX]).unwrap_err();
-        assert_eq!(error, "cannot read /proc/4294967295: no such process?");
+        assert_eq!(error.to_string(), "cannot read /proc/4294967295: no such process?");
     }
 }

@@ -7,16 +7,15 @@ use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::confirm::{AMQPMethod as Confirm, Select};
 use amqp_client::{CHANNEL, Client, Event};
 use amqp_codec::{frame, publish};
-use anyhow::{Result, anyhow, bail};
+use anyhow::{Result, bail};
 use bytes::BytesMut;
-use hdrhistogram::Histogram;
 
 use crate::client;
 use crate::confirms::ConfirmTracker;
 use crate::options::Options;
 use crate::pacing::{Schedule, Timer};
 use crate::stamp::{self, MessageId};
-use crate::state::{RunState, latency_histogram};
+use crate::state::{Latencies, RunState};
 
 /// Large enough to amortize the system call and small enough to stay in the CPU cache.
 const WRITE_BATCH_BYTES: usize = 64 * 1024;
@@ -25,23 +24,32 @@ const MESSAGES_PER_TIMESTAMP: u64 = 16;
 const START_POLL: Duration = Duration::from_millis(10);
 
 /// The results of one publisher.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PublisherStats {
     /// Messages written.
     pub sent: u64,
-    pub acked: u64,
-    pub nacked: u64,
-    /// Sequence numbers of messages that were written but never acked or nacked.
-    pub unconfirmed: Vec<u64>,
+    pub confirms: ConfirmTracker,
     /// Messages returned as unroutable.
     pub returned: u64,
     /// Total time spent blocked by the broker.
     pub blocked: Duration,
-    pub finished_at: Instant,
+    pub finished_at: Option<Instant>,
     /// Publish-to-confirm latency in nanoseconds.
-    pub confirm_latency: Histogram<u64>,
+    pub confirm_latency: Latencies,
     /// Product and version of the broker.
     pub server_version: String,
+}
+
+impl PublisherStats {
+    /// The number of nacked or returned messages.
+    pub fn refused(&self) -> u64 {
+        self.confirms.nacked + self.returned
+    }
+
+    /// Sequence numbers of messages that were written but never acked or nacked.
+    pub fn unconfirmed(&self) -> impl Iterator<Item = u64> {
+        self.confirms.outstanding_seqs().take_while(|seq| *seq < self.sent)
+    }
 }
 
 /// Runs publisher `index` to completion.
@@ -53,7 +61,18 @@ pub async fn run(state: &RunState, index: u16) -> Result<PublisherStats> {
         let select = AMQPClass::Confirm(Confirm::Select(Select { nowait: false }));
         client.call(select).await?;
     }
-    let mut publisher = Publisher::new(state, index, client)?;
+    let queues = state.queues_for(index, options.publishers);
+    let template = |queue| Template::new(options, queue, client.frame_max);
+    let mut publisher = Publisher {
+        state,
+        templates: queues.into_iter().map(template).collect(),
+        client,
+        next_template: 0,
+        base_id: MessageId { run_id: state.run_id, publisher: index, seq: 0 }.pack(),
+        limit: state.message_quota(index).unwrap_or(u64::MAX),
+        blocked_since: None,
+        stats: PublisherStats::default(),
+    };
     state.ready.fetch_add(1, Ordering::AcqRel);
     while !state.started.load(Ordering::Acquire) && !state.stop_publishing.load(Ordering::Acquire) {
         if let Ok(result) = tokio::time::timeout(START_POLL, publisher.client.drive_io()).await {
@@ -71,26 +90,20 @@ struct Template {
 }
 
 impl Template {
-    fn new(options: &Options, queue: &str, frame_max: u32) -> Result<Self> {
-        let mut frames = BytesMut::new();
+    fn new(options: &Options, queue: &str, frame_max: u32) -> Self {
+        let Options { ref exchange, mandatory, .. } = *options;
+        let key = options.routing_key.as_deref().unwrap_or(queue);
         let properties: &[u8] = if options.persistent { &[0x10, 0, 2] } else { &[0, 0] };
-        publish::write(
-            &mut frames,
-            CHANNEL,
-            &options.exchange,
-            options.routing_key.as_deref().unwrap_or(queue),
-            options.mandatory,
-            properties,
-            &vec![b'x'; options.size as usize],
-            frame_max,
-        );
-        let length = |offset: usize| -> Result<usize> {
-            let frame = frame::peek(&frames[offset..], 0)?;
-            Ok(frame.ok_or_else(|| anyhow!("incomplete frame in the message template"))?.len())
+        let encode = |body: &[u8]| {
+            let mut out = BytesMut::new();
+            publish::write(
+                &mut out, CHANNEL, exchange, key, mandatory, properties, body, frame_max,
+            );
+            out
         };
-        let header_offset = length(0)?;
-        let body_offset = header_offset + length(header_offset)? + frame::HEADER_LEN;
-        Ok(Self { frames, body_offset })
+        // An empty message consists of exactly the frames that precede the first body frame.
+        let body_offset = encode(&[]).len() + frame::HEADER_LEN;
+        Self { frames: encode(&vec![b'x'; options.size as usize]), body_offset }
     }
 }
 
@@ -101,52 +114,23 @@ struct Publisher<'a> {
     templates: Vec<Template>,
     next_template: usize,
     base_id: u64,
-    sent: u64,
     limit: u64,
-    window: Option<u64>,
-    confirms: ConfirmTracker,
-    confirm_latency: Histogram<u64>,
-    returned: u64,
     blocked_since: Option<Instant>,
-    blocked: Duration,
+    stats: PublisherStats,
 }
 
-impl<'a> Publisher<'a> {
-    fn new(state: &'a RunState, index: u16, client: Client) -> Result<Self> {
-        let options = &state.options;
-        let templates = state
-            .queues_for(index, options.publishers)
-            .into_iter()
-            .map(|queue| Template::new(options, queue, client.frame_max))
-            .collect::<Result<_>>()?;
-        Ok(Self {
-            state,
-            client,
-            templates,
-            next_template: 0,
-            base_id: MessageId { run_id: state.run_id, publisher: index, seq: 0 }.pack(),
-            sent: 0,
-            limit: state.message_quota(index).unwrap_or(u64::MAX),
-            window: options.confirms.map(u64::from),
-            confirms: ConfirmTracker::default(),
-            confirm_latency: latency_histogram(),
-            returned: 0,
-            blocked_since: None,
-            blocked: Duration::ZERO,
-        })
-    }
-
+impl Publisher<'_> {
     async fn publish(mut self) -> Result<PublisherStats> {
         let timer = Timer::new()?;
         let schedule = self.state.options.rate.map(|rate| Schedule { start: stamp::now(), rate });
         let mut last_progress = Instant::now();
-        let stall_timeout = Duration::try_from_secs_f64(self.state.options.stall)?;
+        let stall_timeout = self.state.options.stall;
         loop {
             let stopped = self.state.stop_publishing.load(Ordering::Acquire);
-            let before = (self.sent, self.confirms.outstanding(), self.client.output.len());
+            let before = self.progress();
             let due = if stopped { None } else { self.fill_output(schedule) };
-            let finished = stopped || self.sent >= self.limit;
-            if finished && self.client.output.is_empty() && self.confirms.outstanding() == 0 {
+            let finished = stopped || self.stats.sent >= self.limit;
+            if finished && self.client.output.is_empty() && self.stats.confirms.outstanding() == 0 {
                 break;
             }
             tokio::select! {
@@ -155,40 +139,31 @@ impl<'a> Publisher<'a> {
                 result = timer.sleep_until(due.unwrap_or_default()), if due.is_some() => result?,
             }
             self.process_input()?;
-            let after = (self.sent, self.confirms.outstanding(), self.client.output.len());
-            if !finished || before != after {
+            if !finished || before != self.progress() {
                 last_progress = Instant::now();
             } else if last_progress.elapsed() > stall_timeout || self.state.failure().is_some() {
                 break;
             }
         }
-        let finished_at = Instant::now();
+        self.stats.finished_at = Some(Instant::now());
         // Messages that were not fully written do not count as published.
         let unsent = self.client.output.len().div_ceil(self.templates[0].frames.len()) as u64;
         // The leftover bytes may be just a heartbeat.
-        let unsent = unsent.min(self.sent);
-        self.sent -= unsent;
+        let unsent = unsent.min(self.stats.sent);
+        self.stats.sent -= unsent;
         self.state.published.fetch_sub(unsent, Ordering::Relaxed);
-        self.blocked += self.blocked_since.map_or(Duration::ZERO, |since| since.elapsed());
-        let Self { client, confirms, sent, returned, blocked, confirm_latency, .. } = self;
-        let server_version = client::server_version(&client);
-        let unconfirmed =
-            confirms.outstanding_tags().map(|tag| tag - 1).take_while(|seq| *seq < sent).collect();
-        let (acked, nacked) = (confirms.acked, confirms.nacked);
+        self.stats.blocked += self.blocked_since.map_or(Duration::ZERO, |since| since.elapsed());
+        self.stats.server_version = client::server_version(&self.client);
         if unsent == 0 {
-            client::close(client).await?;
+            client::close(self.client).await?;
         }
-        Ok(PublisherStats {
-            sent,
-            acked,
-            nacked,
-            unconfirmed,
-            returned,
-            blocked,
-            finished_at,
-            confirm_latency,
-            server_version,
-        })
+        self.state.publishers_done.fetch_add(1, Ordering::AcqRel);
+        Ok(self.stats)
+    }
+
+    /// A value that changes when messages are appended, written or confirmed.
+    fn progress(&self) -> (u64, u64, usize) {
+        (self.stats.sent, self.stats.confirms.outstanding(), self.client.output.len())
     }
 
     /// Appends as many messages as the limits allow. If rate-limited, returns when the next message
@@ -197,31 +172,31 @@ impl<'a> Publisher<'a> {
         if self.client.input.blocked().is_some() {
             return None;
         }
-        let mut quota = self.limit - self.sent;
-        if let Some(window) = self.window {
-            quota = quota.min(window.saturating_sub(self.confirms.outstanding() as u64));
+        let mut quota = self.limit - self.stats.sent;
+        if let Some(window) = self.state.options.confirms {
+            quota = quota.min(u64::from(window).saturating_sub(self.stats.confirms.outstanding()));
         }
         let mut due = None;
         if let Some(schedule) = schedule {
-            let overdue = schedule.count_due(stamp::now()).saturating_sub(self.sent);
+            let overdue = schedule.count_due(stamp::now()).saturating_sub(self.stats.sent);
             // Otherwise another limit applies, and only I/O can lift it.
             if overdue <= quota {
                 quota = overdue;
-                due = Some(schedule.due_at(self.sent + overdue));
+                due = Some(schedule.due_at(self.stats.sent + overdue));
             }
         }
         let output = self.client.output.tail();
         if let Some(batch) = self.state.options.batch {
             quota = if output.is_empty() { quota.min(batch) } else { 0 };
         }
-        let before = self.sent;
+        let before = self.stats.sent;
         while quota > 0 && output.len() < WRITE_BATCH_BYTES {
             let now = stamp::now().max(1);
             let count = quota.min(MESSAGES_PER_TIMESTAMP);
             quota -= count;
             for _ in 0..count {
                 // Using the intended time includes the wait behind a slow broker in the latency.
-                let sent_at = schedule.map_or(now, |schedule| schedule.due_at(self.sent));
+                let sent_at = schedule.map_or(now, |schedule| schedule.due_at(self.stats.sent));
                 let template = &self.templates[self.next_template];
                 self.next_template += 1;
                 if self.next_template == self.templates.len() {
@@ -230,42 +205,39 @@ impl<'a> Publisher<'a> {
                 let offset = output.len() + template.body_offset;
                 output.extend_from_slice(&template.frames);
                 if self.state.options.size >= 8 {
-                    let frame_end = output.len() - 1;
-                    stamp::write(&mut output[offset..frame_end], sent_at, self.base_id + self.sent);
+                    let (frame_end, id) = (output.len() - 1, self.base_id + self.stats.sent);
+                    stamp::write(&mut output[offset..frame_end], sent_at, id);
                 }
-                self.sent += 1;
-                if self.window.is_some() {
-                    self.confirms.record_publish(sent_at);
+                self.stats.sent += 1;
+                if self.state.options.confirms.is_some() {
+                    self.stats.confirms.record_publish(sent_at);
                 }
             }
         }
-        self.state.published.fetch_add(self.sent - before, Ordering::Relaxed);
+        self.state.published.fetch_add(self.stats.sent - before, Ordering::Relaxed);
         due
     }
 
     /// Handles confirms, returns and blocked notifications.
     fn process_input(&mut self) -> Result<()> {
-        let before = (self.confirms.acked, self.confirms.nacked + self.returned);
-        let mut now = 0;
+        let (acked, refused) = (self.stats.confirms.acked, self.stats.refused());
+        let mut now = None;
         while let Some(event) = self.client.input.next_event()? {
             match event {
                 Event::Confirm(settlement) => {
-                    if now == 0 {
-                        now = stamp::now();
-                    }
-                    let latency = &mut self.confirm_latency;
+                    let now = *now.get_or_insert_with(stamp::now);
+                    let Latencies(latency) = &mut self.stats.confirm_latency;
                     let record = |sent_at| latency.saturating_record(now.saturating_sub(sent_at));
-                    self.confirms.settle(settlement, record).map_err(anyhow::Error::msg)?;
+                    self.stats.confirms.settle(settlement, record)?;
                 }
                 Event::Blocked => self.on_blocked(),
-                Event::Start(_) => self.returned += 1,
+                Event::Start(_) => self.stats.returned += 1,
                 Event::Properties(_) | Event::Body(_) | Event::End => {}
                 Event::Method(other) => bail!("the broker sent {other:?} to a publisher"),
             }
         }
-        self.state.confirmed.fetch_add(self.confirms.acked - before.0, Ordering::Relaxed);
-        let refused = self.confirms.nacked + self.returned - before.1;
-        self.state.refused.fetch_add(refused, Ordering::Relaxed);
+        self.state.confirmed.fetch_add(self.stats.confirms.acked - acked, Ordering::Relaxed);
+        self.state.refused.fetch_add(self.stats.refused() - refused, Ordering::Relaxed);
         Ok(())
     }
 
@@ -275,7 +247,7 @@ impl<'a> Publisher<'a> {
             self.blocked_since = Some(Instant::now());
         } else {
             let since = self.blocked_since.take();
-            self.blocked += since.map_or(Duration::ZERO, |since| since.elapsed());
+            self.stats.blocked += since.map_or(Duration::ZERO, |since| since.elapsed());
             self.state.print_progress("no longer blocked");
         }
     }

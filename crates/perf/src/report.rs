@@ -1,13 +1,15 @@
 //! The report of a run, as JSON or text.
 
 use std::fmt;
-use std::time::Duration;
+use std::time::Instant;
 
-use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
+use crate::consumer::ConsumerStats;
 use crate::process::ResourceUsage;
-use crate::run::Outcome;
+use crate::publisher::PublisherStats;
+use crate::run::MonitorSummary;
+use crate::state::{Latencies, RunState};
 
 /// The results of a run. Rates are per second, latencies in milliseconds and memory in bytes.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -49,7 +51,7 @@ pub struct Report {
 }
 
 /// Publisher confirm results.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct ConfirmReport {
     pub acked: u64,
     pub nacked: u64,
@@ -97,57 +99,53 @@ pub struct CostReport {
 }
 
 impl Report {
-    pub fn from_outcome(outcome: &Outcome) -> Self {
-        let options = &outcome.state.options;
-        let seconds = |time: Duration| time.as_secs_f64().max(1e-9);
-        let total_secs = seconds(outcome.end.saturating_duration_since(outcome.start));
-        let sum = |field: fn(&crate::publisher::PublisherStats) -> u64| -> u64 {
-            outcome.publishers.iter().map(field).sum()
-        };
+    pub(crate) fn new(
+        state: &RunState,
+        summary: &MonitorSummary,
+        publishers: &[PublisherStats],
+        consumers: &[ConsumerStats],
+    ) -> Self {
+        let options = &state.options;
+        let seconds_until = |end: Instant| (end - summary.start).as_secs_f64().max(1e-9);
+        let total_secs = seconds_until(summary.end);
+        let sum = |field: fn(&PublisherStats) -> u64| publishers.iter().map(field).sum::<u64>();
         let published = sum(|stats| stats.sent);
-        let returned = sum(|stats| stats.returned);
-        let nacked = sum(|stats| stats.nacked);
-        let publish_end = outcome.publishers.iter().map(|stats| stats.finished_at).max();
-        let publish_secs = publish_end.map_or(total_secs, |end| seconds(end - outcome.start));
-        let consumed: u64 = outcome.consumers.iter().map(|stats| stats.count).sum();
-        let last = outcome.consumers.iter().filter_map(|stats| stats.last_delivery_at).max();
-        let consume_secs =
-            last.map_or(total_secs, |last| seconds(last.saturating_duration_since(outcome.start)));
+        let publish_end = publishers.iter().filter_map(|stats| stats.finished_at).max();
+        let consumed: u64 = consumers.iter().map(|stats| stats.count).sum();
+        let consume_end = consumers.iter().filter_map(|stats| stats.last_delivery_at).max();
+        let foreign = consumers.iter().map(|stats| stats.foreign).sum();
         let confirms = options.confirms.map(|_| ConfirmReport {
-            acked: sum(|stats| stats.acked),
-            nacked,
-            unconfirmed: sum(|stats| stats.unconfirmed.len() as u64),
-            latency: percentiles(outcome.publishers.iter().map(|stats| &stats.confirm_latency)),
+            acked: sum(|stats| stats.confirms.acked),
+            nacked: sum(|stats| stats.confirms.nacked),
+            unconfirmed: sum(|stats| stats.unconfirmed().count() as u64),
+            latency: percentiles(publishers.iter().map(|stats| &stats.confirm_latency)),
         });
-        let verify = options.verify.then(|| verify(outcome, nacked + returned));
         let messages = if options.consumers > 0 { consumed } else { published };
         let cost = |sample: ResourceUsage| CostReport {
             cpu_us_per_message: sample.cpu_us as f64 / messages.max(1) as f64,
             cores: sample.cpu_us as f64 / 1e6 / total_secs,
             sample,
         };
-        let broker_version = outcome.publishers.first().map(|stats| stats.server_version.clone());
-        let blocked = outcome.publishers.iter().map(|stats| stats.blocked.as_secs_f64());
+        let broker_version = publishers.first().map(|stats| stats.server_version.clone());
+        let unwritten = options.publishers > 0 && published < options.messages.unwrap_or(0);
         Self {
             broker_version: broker_version.unwrap_or_default(),
             size: options.size,
             seconds: total_secs,
             published,
-            publish_rate: published as f64 / publish_secs,
+            publish_rate: published as f64 / publish_end.map_or(total_secs, seconds_until),
             confirms,
-            returned,
-            blocked_seconds: blocked.sum(),
+            returned: sum(|stats| stats.returned),
+            blocked_seconds: publishers.iter().map(|stats| stats.blocked.as_secs_f64()).sum(),
             consumed,
-            consume_rate: consumed as f64 / consume_secs,
-            redelivered: outcome.consumers.iter().map(|stats| stats.redelivered).sum(),
-            latency: percentiles(outcome.consumers.iter().map(|stats| &stats.latency)),
-            verify,
-            stalled: outcome.stalled
-                || options.publishers > 0
-                    && options.messages.is_some_and(|messages| published < messages),
-            broker: outcome.broker.map(cost),
-            client: cost(outcome.client),
-            machine_disk_bytes: outcome.machine_disk_bytes,
+            consume_rate: consumed as f64 / consume_end.map_or(total_secs, seconds_until),
+            redelivered: consumers.iter().map(|stats| stats.redelivered).sum(),
+            latency: percentiles(consumers.iter().map(|stats| &stats.latency)),
+            verify: options.verify.then(|| verify(state, publishers, foreign)),
+            stalled: summary.stalled || unwritten,
+            broker: summary.broker.map(cost),
+            client: cost(summary.client),
+            machine_disk_bytes: summary.machine_disk_bytes,
         }
     }
 
@@ -160,36 +158,30 @@ impl Report {
     }
 }
 
-fn verify(outcome: &Outcome, refused: u64) -> VerifyReport {
-    let foreign = outcome.consumers.iter().map(|stats| stats.foreign).sum();
+fn verify(state: &RunState, publishers: &[PublisherStats], foreign: u64) -> VerifyReport {
     let mut result = VerifyReport { foreign, ..VerifyReport::default() };
-    let groups = &outcome.state.trackers;
+    let groups = &state.trackers;
     for (index, tracker) in groups.iter().flat_map(|trackers| trackers.iter().enumerate()) {
         let tracker = tracker.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
         // A consume-only run can only detect gaps below the highest sequence number received.
-        let published =
-            outcome.publishers.get(index).map_or(tracker.next_seq(), |stats| stats.sent);
+        let published = publishers.get(index).map_or(tracker.next_seq(), |stats| stats.sent);
         // The broker is allowed to lose unconfirmed messages.
-        let unconfirmed = outcome.publishers.get(index).map_or(0, |stats| {
-            let missing =
-                stats.unconfirmed.iter().filter(|number| !tracker.contains(**number)).count();
-            missing as u64
-        });
-        result.lost += tracker.lost(published).saturating_sub(unconfirmed);
+        let unconfirmed = publishers.get(index).into_iter().flat_map(PublisherStats::unconfirmed);
+        let excused = unconfirmed.filter(|seq| !tracker.contains(*seq)).count() as u64;
+        result.lost += tracker.lost(published).saturating_sub(excused);
         result.duplicated += tracker.duplicated;
         result.repeated += tracker.repeated;
         result.reordered += tracker.reordered;
     }
     // Nacked and returned messages leave gaps but are not lost.
+    let refused: u64 = publishers.iter().map(PublisherStats::refused).sum();
     result.lost = result.lost.saturating_sub(refused * groups.len() as u64);
     result
 }
 
-fn percentiles<'a>(
-    mut histograms: impl Iterator<Item = &'a Histogram<u64>>,
-) -> Option<Percentiles> {
-    let mut sum = histograms.next()?.clone();
-    for histogram in histograms {
+fn percentiles<'a>(workers: impl Iterator<Item = &'a Latencies>) -> Option<Percentiles> {
+    let Latencies(mut sum) = Latencies::default();
+    for Latencies(histogram) in workers {
         sum.add(histogram).ok()?;
     }
     if sum.is_empty() {
@@ -208,14 +200,8 @@ fn percentiles<'a>(
 /// Rounds to an integer and inserts thousands separators.
 pub fn format_thousands(number: f64) -> String {
     let digits = format!("{number:.0}");
-    let mut text = String::new();
-    for (index, digit) in digits.chars().enumerate() {
-        if index > 0 && (digits.len() - index).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
+    let groups = digits.as_bytes().rchunks(3).rev().map(String::from_utf8_lossy);
+    groups.collect::<Vec<_>>().join(",")
 }
 
 impl fmt::Display for Percentiles {
@@ -263,16 +249,15 @@ impl fmt::Display for Report {
         if let Some(latency) = self.latency {
             writeln!(out, "latency      {latency}")?;
         }
-        if let Some(result) = &self.verify {
-            let VerifyReport { lost, duplicated, repeated, reordered, foreign } = result;
+        if let Some(VerifyReport { lost, duplicated, repeated, reordered, foreign }) = self.verify {
             write!(
                 out,
                 "verify       {lost} lost, {duplicated} duplicated, {reordered} reordered"
             )?;
-            if *repeated > 0 {
+            if repeated > 0 {
                 write!(out, ", {repeated} repeated as redelivered")?;
             }
-            if *foreign > 0 {
+            if foreign > 0 {
                 write!(out, ", {foreign} of another run")?;
             }
             writeln!(out)?;

@@ -1,33 +1,30 @@
 //! Runs a workload: queue setup, worker threads, monitoring and teardown.
 
 use std::fmt::Write as _;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::queue::{AMQPMethod as Queue, Bind, Declare, Delete, Purge};
-use amq_protocol::types::FieldTable;
+use amq_protocol::types::AMQPValue;
 use amqp_client::Client;
 use anyhow::{Context as _, Result, anyhow};
 
-use crate::client;
-use crate::consumer::{self, ConsumerStats};
 use crate::options::Options;
 use crate::process::{ResourceUsage, UsageMeter, device_bytes_written};
-use crate::publisher::{self, PublisherStats};
+use crate::report::Report;
 use crate::state::RunState;
-use crate::{churn, stamp};
+use crate::{client, consumer, publisher};
 
 /// Connections that declare and delete queues in parallel, which matters for thousands of queues.
 const CONTROL_CONNECTIONS: usize = 16;
+const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 
-/// The raw results of a run.
+/// What the calling thread measures during a run.
 #[derive(Debug)]
-pub struct Outcome {
-    pub state: RunState,
-    pub publishers: Vec<PublisherStats>,
-    pub consumers: Vec<ConsumerStats>,
+pub(crate) struct MonitorSummary {
     /// When publishing began.
     pub start: Instant,
     /// When the run completed.
@@ -43,32 +40,17 @@ pub struct Outcome {
 }
 
 /// Runs the workload, blocking until it finishes.
-pub fn run(options: Options) -> Result<Outcome> {
-    options.validate().map_err(anyhow::Error::msg)?;
-    let arguments = options.queue_arguments().map_err(anyhow::Error::msg)?;
-    // The default run ID changes every millisecond.
-    let default_run_id = u16::try_from(stamp::now() / 1_000_000 % 4096).unwrap_or_default();
-    let run_id = options.run_id.unwrap_or(default_run_id);
-    let state = RunState::new(options, arguments, run_id);
-    ResourceUsage::sample(&state.options.broker_pid).map_err(anyhow::Error::msg)?;
-    set_up(&state)?;
+pub fn run(options: Options) -> Result<Report> {
+    options.validate()?;
+    ResourceUsage::sample(&options.broker_pid)?;
+    let state = &RunState::new(options);
+    set_up(state)?;
     let (summary, publishers, consumers) = std::thread::scope(|scope| {
-        let state = &state;
         let spawn_consumer = |index| {
-            scope.spawn(move || {
-                if state.options.churn {
-                    run_worker(state, "consumer", index, churn::run(state, index))
-                } else {
-                    run_worker(state, "consumer", index, consumer::run(state, index))
-                }
-            })
+            scope.spawn(move || run_worker(state, "consumer", index, consumer::run(state, index)))
         };
         let spawn_publisher = |index| {
-            scope.spawn(move || {
-                let result = run_worker(state, "publisher", index, publisher::run(state, index));
-                state.publishers_done.fetch_add(1, Ordering::AcqRel);
-                result
-            })
+            scope.spawn(move || run_worker(state, "publisher", index, publisher::run(state, index)))
         };
         let consumers: Vec<_> = (0..state.options.consumers).map(spawn_consumer).collect();
         wait_ready(state, consumers.len());
@@ -76,24 +58,13 @@ pub fn run(options: Options) -> Result<Outcome> {
         wait_ready(state, consumers.len() + publishers.len());
         let summary = monitor(state);
         state.stop();
-        anyhow::Ok((summary, join_workers(publishers)?, join_workers(consumers)?))
-    })?;
+        (summary, join_workers(publishers), join_workers(consumers))
+    });
     if let Some(failure) = state.failure() {
         return Err(anyhow!(failure));
     }
-    tear_down(&state)?;
-    let MonitorSummary { start, end, stalled, broker, client, machine_disk_bytes } = summary?;
-    Ok(Outcome {
-        state,
-        publishers,
-        consumers,
-        start,
-        end,
-        stalled,
-        broker,
-        client,
-        machine_disk_bytes,
-    })
+    tear_down(state)?;
+    Ok(Report::new(state, &summary?, &publishers, &consumers))
 }
 
 pub(crate) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> {
@@ -101,34 +72,23 @@ pub(crate) fn block_on<T>(future: impl Future<Output = Result<T>>) -> Result<T> 
     runtime.context("cannot start a runtime")?.block_on(future)
 }
 
-/// Fails the run if its thread panics, so that other threads do not wait forever.
-struct PanicGuard<'a>(&'a RunState);
-
-impl Drop for PanicGuard<'_> {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            self.0.fail("a thread panicked".to_owned());
-        }
-    }
-}
-
-/// Runs a publisher or consumer on the current thread. An error fails the whole run.
+/// Runs a publisher or consumer on the current thread. An error or a panic fails the whole run, so
+/// that other threads do not wait forever.
 fn run_worker<T>(
     state: &RunState,
     role: &str,
     index: u16,
     work: impl Future<Output = Result<T>>,
 ) -> Option<T> {
-    let _guard = PanicGuard(state);
-    block_on(work).inspect_err(|error| state.fail(format!("{role} {}: {error:#}", index + 1))).ok()
+    catch_unwind(AssertUnwindSafe(|| block_on(work)))
+        .unwrap_or_else(|_| Err(anyhow!("the thread panicked")))
+        .inspect_err(|error| state.fail(format!("{role} {}: {error:#}", index + 1)))
+        .ok()
 }
 
-fn join_workers<T>(threads: Vec<ScopedJoinHandle<'_, Option<T>>>) -> Result<Vec<T>> {
-    let mut results = Vec::new();
-    for thread in threads {
-        results.extend(thread.join().map_err(|panic| anyhow!("a thread failed: {panic:?}"))?);
-    }
-    Ok(results)
+/// Returns the results of the workers that succeeded. The others have failed the run.
+fn join_workers<T>(threads: Vec<ScopedJoinHandle<'_, Option<T>>>) -> Vec<T> {
+    threads.into_iter().filter_map(|thread| thread.join().ok().flatten()).collect()
 }
 
 fn wait_ready(state: &RunState, count: usize) {
@@ -137,29 +97,16 @@ fn wait_ready(state: &RunState, count: usize) {
     }
 }
 
-struct MonitorSummary {
-    start: Instant,
-    end: Instant,
-    stalled: bool,
-    broker: Option<ResourceUsage>,
-    client: ResourceUsage,
-    machine_disk_bytes: u64,
-}
-
 /// Starts the publishers and prints progress until the run ends.
 fn monitor(state: &RunState) -> Result<MonitorSummary> {
     let options = &state.options;
-    let mut broker = UsageMeter::start(&options.broker_pid).map_err(anyhow::Error::msg)?;
-    let mut client = UsageMeter::start(&[std::process::id()]).map_err(anyhow::Error::msg)?;
+    let mut broker = UsageMeter::start(&options.broker_pid)?;
+    let mut client = UsageMeter::start(&[std::process::id()])?;
     let disk_before = device_bytes_written();
     let start = Instant::now();
     state.started.store(true, Ordering::Release);
-    let duration = match (options.duration, options.messages) {
-        (None, Some(_)) => None,
-        (configured, _) => Some(Duration::try_from_secs_f64(configured.unwrap_or(10.0))?),
-    };
-    let stall_timeout = Duration::try_from_secs_f64(options.stall)?;
-    let mut progress = Progress::new(state);
+    let duration = options.messages.is_none().then(|| options.duration.unwrap_or(DEFAULT_DURATION));
+    let mut progress = Progress { state, seconds: 0, last_printed: start, before: [0; 3] };
     let (mut last_progress, mut last_total, mut completed_at, mut stalled) =
         (Instant::now(), 0, None, false);
     let mut pause = Duration::from_millis(1);
@@ -202,7 +149,7 @@ fn monitor(state: &RunState) -> Result<MonitorSummary> {
             if now >= *completed_at.get_or_insert(now) + grace {
                 break;
             }
-        } else if now > last_progress + stall_timeout {
+        } else if now > last_progress + options.stall {
             stalled = true;
             break;
         }
@@ -220,11 +167,7 @@ struct Progress<'a> {
     before: [u64; 3],
 }
 
-impl<'a> Progress<'a> {
-    fn new(state: &'a RunState) -> Self {
-        Self { state, seconds: 0, last_printed: Instant::now(), before: [0; 3] }
-    }
-
+impl Progress<'_> {
     /// Prints a line if a second has passed.
     fn print_if_due(&mut self, start: Instant) {
         let seconds = start.elapsed().as_secs();
@@ -255,14 +198,17 @@ impl<'a> Progress<'a> {
 /// publishes and consumes. Streams cannot be emptied.
 pub(crate) async fn declare(client: &mut Client, state: &RunState, queue: &str) -> Result<()> {
     let options = &state.options;
+    let mut arguments = options.queue_args.clone().unwrap_or_default();
+    if options.stream {
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString("stream".into()));
+    }
     let declare = Declare {
         queue: queue.into(),
-        passive: false,
         durable: !options.transient && !options.exclusive,
         exclusive: options.exclusive,
         auto_delete: options.auto_delete,
-        nowait: false,
-        arguments: state.arguments.clone(),
+        arguments,
+        ..Declare::default()
     };
     client.call(AMQPClass::Queue(Queue::Declare(declare))).await?;
     if !options.exchange.is_empty() {
@@ -270,8 +216,7 @@ pub(crate) async fn declare(client: &mut Client, state: &RunState, queue: &str) 
             queue: queue.into(),
             exchange: options.exchange.as_str().into(),
             routing_key: options.routing_key.as_deref().unwrap_or(queue).into(),
-            nowait: false,
-            arguments: FieldTable::default(),
+            ..Bind::default()
         };
         client.call(AMQPClass::Queue(Queue::Bind(bind))).await?;
     }

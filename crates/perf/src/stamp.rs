@@ -19,6 +19,8 @@ pub struct MessageId {
     pub seq: u64,
 }
 
+/// The bytes that a stamp with both fields occupies.
+pub const MAX_LEN: usize = 16;
 const SEQ_BITS: u32 = 40;
 
 impl MessageId {
@@ -41,7 +43,7 @@ impl MessageId {
 /// Writes both fields, only the ID, or nothing, depending on the length of `body`.
 #[inline]
 pub fn write(body: &mut [u8], sent_at: u64, id: u64) {
-    if let Some(prefix) = body.first_chunk_mut::<16>() {
+    if let Some(prefix) = body.first_chunk_mut::<MAX_LEN>() {
         *prefix = (u128::from(sent_at) << 64 | u128::from(id)).to_be_bytes();
     } else if let Some(prefix) = body.first_chunk_mut::<8>() {
         *prefix = id.to_be_bytes();
@@ -51,12 +53,10 @@ pub fn write(body: &mut [u8], sent_at: u64, id: u64) {
 /// Returns the send time and packed ID stored by [`write()`].
 #[inline]
 pub fn read(body: &[u8]) -> (Option<u64>, Option<u64>) {
-    if let Some(prefix) = body.first_chunk::<16>() {
-        let prefix = u128::from_be_bytes(*prefix);
-        let low = u64::try_from(prefix & u128::from(u64::MAX)).expect("masked");
-        (u64::try_from(prefix >> 64).ok(), Some(low))
-    } else {
-        (None, body.first_chunk::<8>().map(|id| u64::from_be_bytes(*id)))
+    match body.as_chunks().0 {
+        [sent_at, id, ..] => (Some(u64::from_be_bytes(*sent_at)), Some(u64::from_be_bytes(*id))),
+        [id] => (None, Some(u64::from_be_bytes(*id))),
+        [] => (None, None),
     }
 }
 

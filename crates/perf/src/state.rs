@@ -4,10 +4,10 @@ use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, OnceLock};
 
-use amq_protocol::types::FieldTable;
 use hdrhistogram::Histogram;
 
 use crate::options::Options;
+use crate::stamp;
 use crate::tracker::DeliveryTracker;
 
 /// Options and counters of a run. Counters are updated once per batch of messages.
@@ -16,8 +16,6 @@ pub struct RunState {
     pub options: Options,
     /// Names of the queues.
     pub queues: Vec<String>,
-    /// Arguments of the queues.
-    pub arguments: FieldTable,
     /// Embedded in each message to distinguish it from those of other runs.
     pub run_id: u16,
     /// The number of threads that have finished their setup.
@@ -44,21 +42,17 @@ pub struct RunState {
 }
 
 impl RunState {
-    pub fn new(options: Options, arguments: FieldTable, run_id: u16) -> Self {
+    pub fn new(options: Options) -> Self {
+        // The default run ID changes every millisecond.
+        let default_run_id = u16::try_from(stamp::now() / 1_000_000 % 4096).unwrap_or_default();
+        let run_id = options.run_id.unwrap_or(default_run_id);
         // A consume-only run verifies another run's messages, so allow any publisher index.
         let publishers = if options.publishers == 0 { 4096 } else { options.publishers };
         let publishers = if options.verify { publishers } else { 0 };
         let trackers = (0..options.consumer_groups())
-            .map(|_| (0..publishers).map(|_| Mutex::new(DeliveryTracker::default())).collect())
+            .map(|_| (0..publishers).map(|_| Mutex::default()).collect())
             .collect();
-        Self {
-            queues: options.queue_names(),
-            options,
-            arguments,
-            run_id,
-            trackers,
-            ..Self::default()
-        }
+        Self { queues: options.queue_names(), options, run_id, trackers, ..Self::default() }
     }
 
     /// The queues assigned to worker `index` of `workers` publishers or consumers, round-robin.
@@ -66,12 +60,8 @@ impl RunState {
     pub fn queues_for(&self, index: u16, workers: u16) -> Vec<&str> {
         let first = usize::from(index) % self.queues.len();
         let limit = if self.options.all_queues { usize::MAX } else { 1 };
-        self.queues[first..]
-            .iter()
-            .step_by(workers.into())
-            .take(limit)
-            .map(|name| &**name)
-            .collect()
+        let share = self.queues[first..].iter().step_by(workers.into());
+        share.take(limit).map(String::as_str).collect()
     }
 
     /// The trackers of the group that consumer `index` belongs to.
@@ -113,12 +103,17 @@ impl RunState {
     }
 }
 
-/// Creates a nanosecond histogram with three significant digits, sized for up to ten minutes.
-pub fn latency_histogram() -> Histogram<u64> {
-    let mut histogram =
-        Histogram::new_with_bounds(1_000, 600_000_000_000, 3).expect("valid bounds");
-    histogram.auto(true);
-    histogram
+/// A nanosecond histogram with three significant digits, sized for up to ten minutes.
+#[derive(Debug)]
+pub struct Latencies(pub Histogram<u64>);
+
+impl Default for Latencies {
+    fn default() -> Self {
+        let mut histogram =
+            Histogram::new_with_bounds(1_000, 600_000_000_000, 3).expect("valid bounds");
+        histogram.auto(true);
+        Self(histogram)
+    }
 }
 
 #[cfg(test)]
@@ -132,7 +127,7 @@ mod tests {
     fn messages_and_queues_are_distributed_evenly() {
         let line = "p --publishers 3 --messages 8 --queues 2 --queue q";
         let options = CommandLine::parse_from(line.split(' ')).options;
-        let state = RunState::new(options, FieldTable::default(), 0);
+        let state = RunState::new(options);
         let shares: Vec<_> = (0..3).map(|index| state.message_quota(index).unwrap()).collect();
         assert_eq!(shares, [3, 3, 2]);
         let queues: Vec<_> = (0..3).flat_map(|index| state.queues_for(index, 3)).collect();
@@ -142,7 +137,7 @@ mod tests {
     #[test]
     fn all_queues_are_shared_among_the_workers() {
         let options = CommandLine::parse_from("p --queues 5 --queue q --all-queues".split(' '));
-        let state = RunState::new(options.options, FieldTable::default(), 0);
+        let state = RunState::new(options.options);
         assert_eq!(state.queues_for(0, 2), ["q-1", "q-3", "q-5"]);
         assert_eq!(state.queues_for(1, 2), ["q-2", "q-4"]);
     }

@@ -48,13 +48,7 @@ impl DeliveryTracker {
 
     /// Counts the sequence numbers below `published` that were never received.
     pub fn lost(&self, published: u64) -> u64 {
-        let full_words = usize::try_from(published / 64).expect("sequence numbers have 40 bits");
-        let mut seen: u64 =
-            self.seen.iter().take(full_words).map(|word| u64::from(word.count_ones())).sum();
-        if let Some(word) = self.seen.get(full_words) {
-            seen += u64::from((word & ((1 << (published % 64)) - 1)).count_ones());
-        }
-        published - seen
+        (0..published).filter(|seq| !self.contains(*seq)).count() as u64
     }
 
     /// The highest received sequence number plus one.

@@ -86,14 +86,10 @@ pub fn render(results: &Path, out: &Path) -> Result<()> {
             continue;
         }
         writeln!(page, "## {title}\n\n{description}\n")?;
-        let svg = match group {
-            Group::Classic | Group::Quorum => Some(plot::overview(&results.brokers, &rows)?),
-            Group::ClassicSweep | Group::QuorumSweep => Some(plot::sweep(&results.brokers, &rows)?),
-            Group::Churn => None,
-        };
-        if let Some(svg) = svg {
+        if group != Group::Churn {
+            let draw = if group.is_sweep() { plot::sweep } else { plot::overview };
             let name = format!("images/bench-{}.svg", group.name());
-            write(&name, &svg)?;
+            write(&name, &draw(&results.brokers, &rows)?)?;
             writeln!(page, "![{title}]({name})\n")?;
         }
         write_table(&mut page, &results.brokers, &rows)?;

@@ -59,12 +59,11 @@ impl Row {
         }
         let describe = |metric: &Metric| {
             let (ours, theirs) = (leveret.median(metric)?, other.median(metric)?);
-            let is_worse = match metric.better {
-                Better::Higher => ours < theirs * (2.0 - TOLERANCE),
+            let is_worse = if metric.is_cost {
                 // Do not list fractions of the displayed unit, such as stray disk writes.
-                Better::Lower => {
-                    ours > theirs * TOLERANCE && metric.format(ours) != metric.format(theirs)
-                }
+                ours > theirs * TOLERANCE && metric.format(ours) != metric.format(theirs)
+            } else {
+                ours < theirs * (2.0 - TOLERANCE)
             };
             let (ours, theirs) = (metric.format(ours), metric.format(theirs));
             is_worse.then(|| format!("{}: {ours} against {theirs}", metric.label))
@@ -73,27 +72,18 @@ impl Row {
     }
 }
 
-enum Better {
-    Higher,
-    Lower,
-}
-
 /// A column of the result tables.
 pub(super) struct Metric {
     pub label: &'static str,
     decimals: usize,
-    better: Better,
+    /// Whether lower values are better.
+    is_cost: bool,
     value: fn(&Report) -> Option<f64>,
 }
 
 impl Metric {
-    const fn new(
-        label: &'static str,
-        decimals: usize,
-        better: Better,
-        value: fn(&Report) -> Option<f64>,
-    ) -> Self {
-        Self { label, decimals, better, value }
+    const fn cost(label: &'static str, decimals: usize, value: fn(&Report) -> Option<f64>) -> Self {
+        Self { label, decimals, is_cost: true, value }
     }
 
     pub(super) fn format(&self, value: f64) -> String {
@@ -105,25 +95,20 @@ impl Metric {
 }
 
 pub(super) const RATE: Metric =
-    Metric::new("rate, 1/s", 0, Better::Higher, |run| Some(run.consume_rate));
+    Metric { label: "rate, 1/s", decimals: 0, is_cost: false, value: |run| Some(run.consume_rate) };
 pub(super) const CPU: Metric =
-    Metric::new("CPU, µs", 1, Better::Lower, |run| Some(run.broker?.cpu_us_per_message));
+    Metric::cost("CPU, µs", 1, |run| Some(run.broker?.cpu_us_per_message));
 pub(super) const LATENCY: [Metric; 2] = [
-    Metric::new("latency p50, ms", 2, Better::Lower, |run| Some(run.latency?.p50)),
-    Metric::new("latency p99, ms", 2, Better::Lower, |run| Some(run.latency?.p99)),
+    Metric::cost("latency p50, ms", 2, |run| Some(run.latency?.p50)),
+    Metric::cost("latency p99, ms", 2, |run| Some(run.latency?.p99)),
 ];
 pub(super) const CONFIRM: [Metric; 2] = [
-    Metric::new("confirm p50, ms", 2, Better::Lower, |run| {
-        Some(run.confirms.as_ref()?.latency?.p50)
-    }),
-    Metric::new("confirm p99, ms", 2, Better::Lower, |run| {
-        Some(run.confirms.as_ref()?.latency?.p99)
-    }),
+    Metric::cost("confirm p50, ms", 2, |run| Some(run.confirms.as_ref()?.latency?.p50)),
+    Metric::cost("confirm p99, ms", 2, |run| Some(run.confirms.as_ref()?.latency?.p99)),
 ];
-const MEMORY: Metric = Metric::new("memory, MiB", 0, Better::Lower, |run| {
-    Some(run.broker?.sample.rss_peak as f64 / 1_048_576.0)
-});
-const DISK: Metric = Metric::new("disk, B", 0, Better::Lower, |run| {
+const MEMORY: Metric =
+    Metric::cost("memory, MiB", 0, |run| Some(run.broker?.sample.rss_peak as f64 / 1_048_576.0));
+const DISK: Metric = Metric::cost("disk, B", 0, |run| {
     let operations = if run.published > 0 { run.published } else { run.consumed };
     Some(run.machine_disk_bytes as f64 / operations.max(1) as f64)
 });

@@ -14,10 +14,9 @@ use regex::Regex;
 
 use super::results::{RATE, Results, Rounds, Row};
 use super::workloads::{self, Endpoint, Group, Workload};
-use crate::client;
 use crate::options::Options;
-use crate::report::Report;
-use crate::{process, run, stamp};
+use crate::report::{ConfirmReport, Report};
+use crate::{client, process, run, stamp};
 
 /// The time that a run may take for setup, draining and teardown.
 const GRACE: Duration = Duration::from_mins(1);
@@ -184,8 +183,7 @@ fn measure(id: &str, arguments: &[&str], seconds: f64) -> Result<Report> {
         let stderr = String::from_utf8_lossy(&output.stderr);
         bail!("{} ({})", stderr.lines().next().unwrap_or("no output"), output.status);
     };
-    let (nacked, unconfirmed) =
-        report.confirms.as_ref().map_or((0, 0), |confirms| (confirms.nacked, confirms.unconfirmed));
+    let ConfirmReport { nacked, unconfirmed, .. } = report.confirms.clone().unwrap_or_default();
     ensure!(
         report.is_success() && nacked == 0,
         "{} messages published, {nacked} nacked, {unconfirmed} unconfirmed, {} delivered",

@@ -116,12 +116,9 @@ pub(super) fn all() -> Vec<Workload> {
             new(sweep, (&format!("rate-{rate}"), &format!("{PIPELINED} --rate {rate}")))
         }));
         all.extend(PERSISTENT.map(|workload| new(group, workload)));
-        all.extend([("steady-1000", STEADY), ("pipelined-1KiB", PIPELINED)].map(
-            |(name, options)| Workload {
-                endpoint,
-                ..new(group, (&format!("{name}-{suffix}"), options))
-            },
-        ));
+        for (name, options) in [("steady-1000", STEADY), ("pipelined-1KiB", PIPELINED)] {
+            all.push(Workload { endpoint, ..new(group, (&format!("{name}-{suffix}"), options)) });
+        }
     }
     all.push(new(Group::Churn, ("temporary-queues", "--churn --publishers 0 --consumers 4")));
     // Last, because the memory that they leave resident would inflate later figures.

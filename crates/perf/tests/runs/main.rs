@@ -13,9 +13,7 @@ fn run(fault: Fault, options: &str) -> Result<Report, String> {
     let broker = MockBroker::start(fault);
     let line = format!("leveret-perf --quiet --uri {} {options}", broker.uri());
     let options = CommandLine::try_parse_from(line.split_whitespace()).unwrap().options;
-    perf::run::run(options)
-        .map(|outcome| Report::from_outcome(&outcome))
-        .map_err(|error| format!("{error:#}"))
+    perf::run::run(options).map_err(|error| format!("{error:#}"))
 }
 
 fn assert_verification(fault: Fault, options: &str, expected: [u64; 3]) {
