@@ -178,7 +178,10 @@ impl admin_api::AdminApi for AdminBackend {
 
     async fn submit_imported(&self, command: Command, by: &str) -> Result<bool, Refusal> {
         let entry = audit::Entry::begin(&self.state(), &command, by);
-        let result = self.node.metadata_store.submit_imported(command).await;
+        let result = match shovels::admit(&self.node, &self.state(), command) {
+            Ok(command) => self.node.metadata_store.submit_imported(command).await,
+            Err(refusal) => Err(refusal),
+        };
         entry.finish(result.as_ref().err());
         result.map(|outcome| outcome.created)
     }

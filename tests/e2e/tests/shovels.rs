@@ -647,11 +647,15 @@ fn passwords_appear_in_neither_status_nor_logs() {
 #[test]
 fn exported_shovel_runs_after_an_import() {
     let (node, api, mut client) = start_node(NodeBuilder::new());
-    let overrides = json!({ "dest-uri": remote_uri(node.amqp), "ack-mode": "on-publish" });
-    put_shovel(&api, &overrides);
+    assert_success(&api.put("users/alice", &json!({ "password": "a", "tags": "policymaker" })));
+    let permissions = json!({ "configure": ".*", "write": ".*", "read": ".*" });
+    assert_success(&api.put("permissions/%2F/alice", &permissions));
+    let overrides = json!({ "ack-mode": "on-publish" });
+    put_shovel(&api.login("alice", "a"), &overrides);
     let exported = api.get_json("definitions");
     let parameter = json!({
         "component": "shovel", "vhost": "/", "name": "s", "value": definition(&overrides),
+        "owner": "alice",
     });
     assert_eq!(exported["parameters"], json!([parameter]));
     await_status(&api, is_running);
