@@ -60,7 +60,8 @@ pub struct SourceSpec {
     pub origin: Origin,
     /// Maximum unacknowledged messages: 1,000 by default, and never 0.
     pub prefetch: u16,
-    /// The delivery limit that a remote queue is assumed to have: 20 by default, or `None`.
+    /// The delivery limit that a remote queue is assumed to have: 20 by default, or `None` if it
+    /// does not count deliveries.
     pub delivery_limit: Option<u64>,
     /// `shovel` by default, and never empty.
     pub consumer_tag: String,
@@ -197,6 +198,8 @@ pub struct ShovelProgress {
     pub skipped: u64,
     /// An upper bound on the messages that were forwarded twice because a connection failed.
     pub possible_duplicates: u64,
+    /// Those of them that `forwarded` counts twice, because their acknowledgement was lost.
+    pub forwarded_again: u64,
     /// The shovel forwards nothing more until it is restarted.
     pub is_halted: bool,
     /// Messages that stay in the source because they can never be forwarded.

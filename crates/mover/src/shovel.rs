@@ -15,11 +15,11 @@
 
 pub mod budget;
 mod checkpoint;
-mod delivery_limit;
 mod endpoint;
 mod link;
 mod local;
 mod ownership;
+mod redelivery;
 mod remote;
 mod rewrite;
 mod stream;

@@ -74,6 +74,8 @@ struct Shovel {
     skipped: u64,
     /// An upper bound on the messages that were forwarded twice because a connection failed.
     possible_duplicates: u64,
+    /// Those of them that `forwarded` counts twice, because their acknowledgement was lost.
+    forwarded_again: u64,
     /// The shovel forwards nothing more until it is restarted.
     is_halted: bool,
     /// Messages that stay in the source because they can never be forwarded.
@@ -138,6 +140,7 @@ impl Shovel {
             src_offset: progress.source_offset,
             skipped: progress.skipped,
             possible_duplicates: progress.possible_duplicates,
+            forwarded_again: progress.forwarded_again,
             is_halted: progress.is_halted,
             unforwardable_count: progress.unforwardable_count,
             unforwardable: progress.unforwardable,

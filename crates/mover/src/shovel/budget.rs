@@ -18,6 +18,8 @@ use sockets::{Permit, Protocol, SocketBudget};
 const ALLOWANCE_BYTES: u64 = 16 << 10;
 /// Bytes of unconfirmed messages at which one shovel stops receiving, if the pools are large.
 const MAX_SHOVEL_BYTES: u64 = 16 << 20;
+/// Name lookups and certificate loads that one virtual host may have on the blocking threads.
+const MAX_BLOCKING_JOBS: u64 = 4;
 const MESSAGE_OVERHEAD: u64 = 256;
 
 /// The limits that all shovels of a node share.
@@ -26,8 +28,8 @@ pub struct NodeBudget {
     memory: Pool,
     sockets: SocketBudget,
     max_message_size: u64,
-    /// The memory and the sockets of each virtual host.
-    vhosts: BTreeMap<Name, [Pool; 2]>,
+    /// The memory, the sockets and the blocking jobs of each virtual host.
+    vhosts: BTreeMap<Name, [Pool; 3]>,
 }
 
 impl NodeBudget {
@@ -39,15 +41,17 @@ impl NodeBudget {
     /// Returns the budget of a new shovel. Its virtual host gets a quarter of the memory and half of
     /// the sockets.
     pub(super) fn for_shovel(&mut self, vhost: &Name) -> ShovelBudget {
-        let shares = [self.memory.capacity() / 4, self.sockets.limit(Protocol::Shovel) as u64 / 2];
+        let sockets = self.sockets.limit(Protocol::Shovel) as u64;
+        let shares = [self.memory.capacity() / 4, sockets / 2, MAX_BLOCKING_JOBS];
         let pools = self.vhosts.entry(vhost.clone()).or_insert_with(|| shares.map(Pool::new));
-        let [vhost_memory, vhost_sockets] = pools.clone();
+        let [vhost_memory, vhost_sockets, blocking_jobs] = pools.clone();
         let own = Pool::new(MAX_SHOVEL_BYTES.min(vhost_memory.capacity() / 2));
         ShovelBudget {
             allowance: Pool::new(ALLOWANCE_BYTES),
             pools: [own, vhost_memory, self.memory.clone()],
             message_overhead: MESSAGE_OVERHEAD,
             vhost_sockets,
+            blocking_jobs,
             sockets: self.sockets.clone(),
             max_message_size: self.max_message_size,
         }
@@ -63,6 +67,7 @@ pub(super) struct ShovelBudget {
     /// Bytes reserved per message in addition to its size, including what the shovel adds to it.
     pub(super) message_overhead: u64,
     vhost_sockets: Pool,
+    blocking_jobs: Pool,
     sockets: SocketBudget,
     max_message_size: u64,
 }
@@ -75,6 +80,16 @@ impl ShovelBudget {
         };
         let share = self.vhost_sockets.try_reserve(1).ok_or_else(|| exhausted("this vhost"))?;
         Ok((share, self.sockets.admit_shovel().await.ok_or_else(|| exhausted("this node"))?))
+    }
+
+    /// Runs `job` on a blocking thread. It stays reserved until it ends, even after a timeout.
+    pub(super) async fn run_blocking<T: Send + 'static>(
+        &self,
+        job: impl FnOnce() -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        let reservation = self.blocking_jobs.reserve(1).await;
+        let result = runtime::task::spawn_blocking(move || (job(), reservation).0).await;
+        result.map_err(|error| error.to_string())?
     }
 
     pub(super) fn check_size(&self, body_len: u64) -> Result<(), String> {
@@ -151,6 +166,21 @@ impl MemoryRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn abandoned_blocking_jobs_still_count() {
+        let mut node = NodeBudget::new(Pool::new(1), SocketBudget::default(), 1);
+        let [budget, other] = ["a", "b"].map(|vhost| node.for_shovel(&vhost.into()));
+        let mut senders = Vec::new();
+        for _ in 0..2 * MAX_BLOCKING_JOBS {
+            let (sender, receiver) = std::sync::mpsc::channel::<()>();
+            budget.run_blocking(move || Ok(receiver.recv())).now_or_never();
+            senders.push(sender);
+        }
+        other.run_blocking(|| Ok(())).await.unwrap();
+        let running = senders.iter().filter(|sender| sender.send(()).is_ok()).count();
+        assert_eq!(running as u64, MAX_BLOCKING_JOBS);
+    }
 
     #[tokio::test]
     async fn one_vhost_cannot_take_the_memory_or_the_sockets_of_another() {

@@ -61,7 +61,7 @@ pub(super) enum SourceEvent {
     /// The queue exists and has `ready` messages. A stream of this cluster has a `stream_id`.
     Opened { ready: u64, stream_id: Option<u64> },
     /// A delivery that is too large has a `refusal`, and lacks the parts that are.
-    Delivery { held: HeldMessage, body_len: u64, refusal: Option<String> },
+    Delivery { held: HeldMessage, is_redelivered: bool, body_len: u64, refusal: Option<String> },
     /// The delivery that is arriving from another broker has failed `count` times.
     Redelivery { tag: u64, count: u64 },
     /// The source is about to fail, because its broker has refused the first subscription.

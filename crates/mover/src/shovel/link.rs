@@ -23,9 +23,9 @@ use amqp_codec::properties::Properties;
 use model::message::Message;
 
 use super::budget::HeldMessage;
-use super::delivery_limit::DeliveryCounts;
 use super::endpoint::{DestinationEvent, Publish, PublishRefusal, SourceCommand, SourceEvent};
-use super::stream::{self, StreamCursor, Verdict};
+use super::redelivery::{DeliveryCounts, LostAcks};
+use super::stream::{StreamCursor, Verdict, offset_of};
 use crate::window::{RetryDelay, SendWindow};
 
 /// After this long without a confirm, the messages that wait are returned to the source. That frees
@@ -35,8 +35,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// RabbitMQ before 4.3 counts each time against their delivery limit.
 const MAX_STALL_TIMEOUT: Duration = Duration::from_mins(20);
 /// How long a shovel consumes with a lowered prefetch count, or leaves its memory to others.
-const RESTRAINT: Duration = Duration::from_mins(1);
-/// How long one message may take from the source to its confirm while others wait for its memory.
+const BACKOFF_PERIOD: Duration = Duration::from_mins(1);
+/// How long a shovel may take to forward the messages whose memory others wait for.
 const TRANSFER_TIMEOUT: Duration = Duration::from_mins(5);
 /// A shovel that has competed for memory this long without a confirm says so in its status.
 const STARVATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -53,6 +53,8 @@ const MAX_LISTED: usize = 100;
 pub(super) enum Action {
     /// Starts the source, in place of any earlier one.
     OpenSource,
+    /// Drops the connection of the source, and its remaining events.
+    CloseSource,
     /// Starts the destination, in place of any earlier one.
     OpenDestination,
     /// Closes the destination. Its remaining events must be dropped.
@@ -125,7 +127,7 @@ pub(super) struct Link {
     delete_after: DeleteAfter,
     max_prefetch: u16,
     /// The number of failed deliveries at which the shovel stops reconnecting.
-    halts_at: Option<u64>,
+    halt_threshold: Option<u64>,
     /// Whether messages with different routes may overtake each other.
     routes_vary: bool,
     source: End,
@@ -146,15 +148,20 @@ pub(super) struct Link {
     recovered_at: u64,
     is_stopping: bool,
     forwarded: u64,
-    possible_duplicates: u64,
+    /// Messages that were sent without a result.
+    sent_again: u64,
+    forwarded_again: u64,
+    lost_acks: LostAcks,
     /// The value of `forwarded` when the source connected.
     forwarded_before: u64,
     counts: DeliveryCounts,
     prefetch: u16,
     /// When to subscribe anew, with the full prefetch count and without messages set aside.
-    renew_at: Option<Duration>,
-    /// Since when the shovel has competed for memory without a confirm.
-    contended_since: Option<Duration>,
+    resubscribe_at: Option<Duration>,
+    /// Since when the shovel has competed for memory, and the last tag that it held then.
+    contention: Option<(Duration, u64)>,
+    /// The last time at which the shovel had a consumer, or an end that was not open.
+    responsive_at: Duration,
     /// The tags of the messages that are set aside. A defined stream keeps them without one.
     set_aside: Vec<u64>,
     /// The messages that are set aside and count against the prefetch of the current consumer.
@@ -163,7 +170,8 @@ pub(super) struct Link {
     unforwardable_count: u64,
     /// The destination is about to fail because of a message, so it can reconnect at once.
     is_message_at_fault: bool,
-    is_starved: bool,
+    /// What the shovel has waited for too long.
+    delay_reason: Option<&'static str>,
     actions: Vec<Action>,
 }
 
@@ -180,7 +188,7 @@ impl Link {
             delete_after: source.delete_after,
             max_prefetch: source.prefetch,
             // The margin lets the operator try again.
-            halts_at: limit.map(|limit| limit - limit / 4),
+            halt_threshold: limit.map(|limit| limit - limit / 4),
             routes_vary,
             cursor,
             stall_timeout: STALL_TIMEOUT,
@@ -193,9 +201,7 @@ impl Link {
         match event {
             SourceEvent::Opened { ready, stream_id } => {
                 self.source = End { connection: Connection::Open, error: None };
-                if let Some(id) = stream_id {
-                    self.cursor.on_local_stream(id);
-                }
+                self.cursor.on_opened(ready, stream_id);
                 if self.delete_after == DeleteAfter::QueueLength {
                     self.delete_after = DeleteAfter::Count(ready);
                 }
@@ -203,7 +209,7 @@ impl Link {
                 self.counts.on_opened(ready);
                 self.forget_set_aside();
             }
-            SourceEvent::Delivery { held, body_len, refusal } => {
+            SourceEvent::Delivery { held, is_redelivered, body_len, refusal } => {
                 self.counts.on_arrived(held.tag);
                 if self.subscription != Subscription::Active {
                     return;
@@ -211,9 +217,13 @@ impl Link {
                 if self.window.len() == 0 {
                     self.progress_at = now;
                 }
+                self.forwarded_again +=
+                    u64::from(is_redelivered && self.lost_acks.take(&held.message));
                 match (self.cursor.on_delivery(&held.message, body_len), refusal) {
                     (Verdict::Forward, None) => self.window.backlog_mut().push_back(held),
                     (Verdict::Forward, Some(reason)) => self.set_aside(&held, body_len, reason),
+                    // It may be the message that was set aside.
+                    (Verdict::Discard, _) if self.unforwardable_count > 0 => {}
                     (Verdict::Discard, _) => self.acknowledge(held.tag),
                     (Verdict::Resubscribe, _) => self.pause(),
                 }
@@ -247,14 +257,11 @@ impl Link {
         if self.cursor.is_stream() {
             self.cursor.on_set_aside(&held.message);
         }
-        self.set_aside.extend((!self.cursor.is_defined()).then_some(held.tag));
+        self.set_aside.extend((!self.cursor.has_configured_offset()).then_some(held.tag));
         self.blocked_slots = self.blocked_slots.saturating_add(1);
         self.unforwardable_count += 1;
         if self.unforwardable.len() < MAX_LISTED {
             let message = describe(&held.message, body_len);
-            self.actions.push(Action::Warn(format!(
-                "the source keeps the unforwardable message with {message}: {reason}"
-            )));
             self.unforwardable.push(UnforwardableMessage { message, reason });
         }
     }
@@ -268,8 +275,13 @@ impl Link {
                 let Some(held) = self.window.on_confirmed(number) else { return };
                 self.cursor.on_confirmed(&held.message);
                 self.acknowledge(held.tag);
+                if !self.cursor.is_stream() {
+                    self.lost_acks.on_acknowledged(&held.message, self.max_prefetch);
+                }
                 self.forwarded += 1;
-                (self.is_message_at_fault, self.contended_since) = (false, None);
+                self.is_message_at_fault = false;
+                self.contention
+                    .take_if(|(_, last)| self.window.iter().all(|held| held.tag > *last));
                 if self.forwarded >= self.recovered_at {
                     self.stall_timeout = STALL_TIMEOUT;
                 }
@@ -285,7 +297,7 @@ impl Link {
             }
             DestinationEvent::Refused { number, refusal: PublishRefusal::Suspected } => {
                 self.window.on_suspected(number);
-                self.possible_duplicates += 1;
+                self.sent_again += 1;
                 self.is_message_at_fault = true;
             }
             DestinationEvent::Refused { number, refusal } => {
@@ -305,30 +317,31 @@ impl Link {
         if self.subscription != Subscription::Inactive {
             self.on_deliveries_failed(error);
         }
-        self.abandon_in_flight(self.source.open_at());
+        if self.window.has_in_flight() {
+            self.close_destination(self.source.open_at());
+        }
+        self.forwarded_again +=
+            self.cursor.confirmed_after(self.cursor.resume_position().start.offset());
         self.window = SendWindow::default();
         self.cursor.on_source_failed(error);
         (self.subscription, self.is_stalled) = (Subscription::Inactive, false);
-        (self.refusal, self.retry_at, self.renew_at) = (None, None, None);
+        (self.refusal, self.retry_at, self.resubscribe_at) = (None, None, None);
     }
 
-    /// Closes the destination until `open_at` if it has messages, which frees their memory.
-    fn abandon_in_flight(&mut self, open_at: Option<Duration>) {
-        if self.window.has_in_flight() {
-            self.possible_duplicates += self.window.fail_all();
-            self.destination.connection = Connection::Closed(open_at);
-            self.actions.push(Action::CloseDestination);
-        }
+    /// Closes the destination until `open_at`, which frees the memory of its messages.
+    fn close_destination(&mut self, open_at: Option<Duration>) {
+        self.sent_again += self.window.fail_all();
+        self.destination.connection = Connection::Closed(open_at);
+        self.actions.push(Action::CloseDestination);
     }
 
     /// Protects the messages of a lost connection from the delivery limit of their queue.
     fn on_deliveries_failed(&mut self, error: &str) {
         let forwarded = self.forwarded - self.forwarded_before;
-        // Their acknowledgements may not have arrived.
-        self.possible_duplicates += forwarded.min(self.max_prefetch.into());
+        self.lost_acks.on_connection_lost();
         let count = self.counts.on_connection_lost();
-        let Some(halts_at) = self.halts_at else { return };
-        if count >= halts_at {
+        let Some(halt_threshold) = self.halt_threshold else { return };
+        if count >= halt_threshold {
             let error = format!(
                 "source: {error}. The shovel does not reconnect, because a message may have failed \
                  {count} deliveries and its queue could drop it. Fix the cause, or raise the \
@@ -338,7 +351,7 @@ impl Link {
         }
         // Take only messages that the next connection is likely to finish.
         let lowered = u16::try_from(forwarded / 4).unwrap_or(u16::MAX).clamp(1, self.max_prefetch);
-        self.prefetch = if count > halts_at / 8 { lowered } else { self.max_prefetch };
+        self.prefetch = if count > halt_threshold / 8 { lowered } else { self.max_prefetch };
     }
 
     pub(super) fn on_destination_failed(&mut self, now: Duration, error: &str) {
@@ -347,7 +360,7 @@ impl Link {
             let connection = Connection::Closed(Some(now + self.retry_delay.take()));
             self.destination = End { connection, error: None };
         }
-        self.possible_duplicates += self.window.fail_all();
+        self.sent_again += self.window.fail_all();
         self.alarm = None;
     }
 
@@ -387,11 +400,12 @@ impl Link {
                 self.alarm = None;
                 self.actions.push(Action::OpenDestination);
             }
-            if self.retry_at.take_if(|at| *at <= now).is_some() && self.may_pass_refused() {
+            if self.retry_at.take_if(|at| *at <= now).is_some() && self.may_overtake_refused() {
                 let backlog = self.window.backlog_mut().make_contiguous();
                 let refused = backlog.first().map(|first| first.message.route().to_vec());
                 backlog.sort_by_key(|held| Some(held.message.route()) == refused.as_deref());
             }
+            self.update_delay_reason(now);
             self.update_subscription(now, is_contended);
             while self.destination.is_open()
                 && self.retry_at.is_none()
@@ -405,7 +419,7 @@ impl Link {
     }
 
     /// Whether the first message of the backlog is unroutable, and those with other routes may not be.
-    fn may_pass_refused(&self) -> bool {
+    fn may_overtake_refused(&self) -> bool {
         self.routes_vary
             && !self.cursor.is_stream()
             && self.refusal == Some(PublishRefusal::Unroutable)
@@ -415,31 +429,25 @@ impl Link {
         if self.stall_deadline().is_some_and(|deadline| deadline <= now) {
             self.on_stall(now, is_contended);
         }
-        // Some brokers count a requeue as a failed delivery.
-        let may_requeue = || self.halts_at.is_none_or(|halts_at| self.counts.highest() < halts_at);
-        self.contended_since = is_contended.then(|| self.contended_since.unwrap_or(now));
-        self.is_starved = self.contended_since.is_some_and(|at| at + STARVATION_TIMEOUT <= now);
-        let is_idle = self.is_stalled && (!self.window.has_in_flight() || self.alarm.is_some());
-        if self.contended_since.is_some_and(|since| is_idle || since + TRANSFER_TIMEOUT <= now)
-            && self.subscription != Subscription::Inactive
-            && (self.window.len() > 0 || !self.is_stalled)
-            && may_requeue()
-        {
-            self.abandon_in_flight(Some(now));
-            self.stall(0, Some(now + RESTRAINT));
-        } else if self.renew_at.take_if(|at| *at <= now).is_some() {
-            let retries = self.has_set_aside() && may_requeue();
-            if retries {
+        let last_tag = || self.window.iter().map(|held| held.tag).max().unwrap_or(0);
+        self.contention =
+            is_contended.then(|| self.contention.unwrap_or_else(|| (now, last_tag())));
+        let is_idle = self.is_stalled
+            && self.window.len() > 0
+            && (!self.window.has_in_flight() || self.alarm.is_some());
+        if self.contention.take_if(|(at, _)| is_idle || *at + TRANSFER_TIMEOUT <= now).is_some() {
+            self.release_memory(now);
+        } else if self.resubscribe_at.take_if(|at| *at <= now).is_some() {
+            // Subscribing again discards the message in transit, which may be the first to arrive.
+            let has_forwarded = self.forwarded > self.forwarded_before;
+            if self.may_requeue() && (self.has_set_aside() || self.is_stalled || has_forwarded) {
                 self.forget_set_aside();
-            }
-            // Renewing discards the message in transit, which may be the first to get through.
-            if retries || self.is_stalled || self.forwarded > self.forwarded_before {
                 (self.prefetch, self.is_stalled) = (self.max_prefetch, false);
                 self.pause();
             }
         } else if self.subscription == Subscription::Active
-            && self.blocked_slots >= self.prefetch
-            && self.set_aside.len() < MAX_SET_ASIDE
+            && (self.blocked_slots >= self.prefetch && self.set_aside.len() < MAX_SET_ASIDE
+                || self.cursor.is_overdue(now))
         {
             self.pause();
         }
@@ -450,16 +458,51 @@ impl Link {
             && let Some(start) = self.cursor.subscribe(now)
         {
             // RabbitMQ's quorum queues charge the messages of the earlier consumer to this one.
-            let prefetch = self.prefetch + u16::try_from(self.set_aside.len()).unwrap_or(0);
+            // A stream may deliver one that was set aside again.
+            let kept = self.set_aside.len().max((self.unforwardable_count > 0).into());
+            let prefetch = self.prefetch + u16::try_from(kept).unwrap_or(0);
             self.actions.push(Action::Source(SourceCommand::Subscribe(start, prefetch)));
             (self.subscription, self.blocked_slots, self.progress_at) =
                 (Subscription::Active, 0, now);
         }
-        if self.subscription == Subscription::Active && self.renew_at.is_none() {
-            let lowered = (self.prefetch < self.max_prefetch).then_some(RESTRAINT);
+        if self.subscription == Subscription::Active && self.resubscribe_at.is_none() {
+            let lowered = (self.prefetch < self.max_prefetch).then_some(BACKOFF_PERIOD);
             let delay = lowered.or(self.has_set_aside().then_some(SET_ASIDE_INTERVAL));
-            self.renew_at = delay.map(|delay| now + delay);
+            self.resubscribe_at = delay.map(|delay| now + delay);
         }
+    }
+
+    /// Some brokers count a requeue as a failed delivery.
+    fn may_requeue(&self) -> bool {
+        self.halt_threshold.is_none_or(|threshold| self.counts.highest() < threshold)
+    }
+
+    fn release_memory(&mut self, now: Duration) {
+        // Even a destination that has confirmed everything may not have read it.
+        if self.destination.is_open() {
+            self.close_destination(Some(now));
+        }
+        if !self.may_requeue() && self.subscription != Subscription::Inactive {
+            self.actions.push(Action::CloseSource);
+            self.on_source_failed(now, "closed, because other shovels wait for its memory");
+        } else if self.subscription != Subscription::Inactive {
+            self.stall(0, Some(now + BACKOFF_PERIOD));
+        }
+    }
+
+    fn update_delay_reason(&mut self, now: Duration) {
+        if self.subscription == Subscription::Active
+            || !(self.source.is_open() && self.destination.is_open())
+        {
+            self.responsive_at = now;
+        }
+        let is_starved = |(since, _)| self.progress_at.max(since) + STARVATION_TIMEOUT <= now;
+        self.delay_reason = if self.contention.is_some_and(is_starved) {
+            Some("the memory for shovels is in use; raise memory.limit")
+        } else {
+            (self.responsive_at + STALL_TIMEOUT <= now)
+                .then_some("the shovel cannot subscribe again, because an end does not respond")
+        };
     }
 
     fn has_set_aside(&self) -> bool {
@@ -469,30 +512,35 @@ impl Link {
     fn on_stall(&mut self, now: Duration, is_contended: bool) {
         let bytes: usize = self.window.iter().map(|held| held.message.encoded_len()).sum();
         let has_room = self.window.len() + usize::from(self.blocked_slots) < self.prefetch.into();
-        if self.may_pass_refused() && has_room && bytes <= MAX_UNROUTABLE_BYTES && !is_contended {
+        if self.may_overtake_refused() && has_room && bytes <= MAX_UNROUTABLE_BYTES && !is_contended
+        {
             self.progress_at = now;
+            return;
+        }
+        if !self.may_requeue() {
+            (self.progress_at, self.is_stalled) = (now, true);
             return;
         }
         self.recovered_at = self.forwarded + self.window.len() as u64;
         self.stall_timeout = MAX_STALL_TIMEOUT.min(self.stall_timeout * 2);
         // One message is kept, to find out when the destination accepts it.
         let probes = usize::from(!self.window.has_in_flight());
-        let is_overtaken = |held: &HeldMessage| self.cursor.overtaken_by(&held.message) > 0;
+        let is_overtaken =
+            |held: &HeldMessage| self.cursor.confirmed_after(offset_of(&held.message)) > 0;
         let overtaken = self.window.backlog_mut().partition_point(is_overtaken);
         self.stall(probes.max(overtaken), None);
     }
 
     /// Returns the backlog to the source, except for its first `kept` messages. Subscribes again
-    /// after the next confirm, or at `renew_at`.
-    fn stall(&mut self, kept: usize, renew_at: Option<Duration>) {
+    /// after the next confirm, or at `resubscribe_at`.
+    fn stall(&mut self, kept: usize, resubscribe_at: Option<Duration>) {
         let backlog = self.window.backlog_mut();
-        if let Some(first_dropped) = backlog.get(kept) {
-            self.possible_duplicates += self.cursor.overtaken_by(&first_dropped.message);
-            self.cursor.rewind_to(&first_dropped.message);
-        }
+        let first_dropped = backlog.get(kept).and_then(|held| offset_of(&held.message));
+        self.forwarded_again += self.cursor.confirmed_after(first_dropped);
+        backlog.iter().skip(kept).rev().for_each(|held| self.cursor.rewind_to(&held.message));
         backlog.truncate(kept);
         self.pause();
-        (self.is_stalled, self.renew_at) = (true, renew_at);
+        (self.is_stalled, self.resubscribe_at) = (true, resubscribe_at);
     }
 
     fn held_tags(&self) -> Vec<u64> {
@@ -521,8 +569,14 @@ impl Link {
     pub(super) fn deadline(&self) -> Option<Duration> {
         let (source, destination) = (self.source.open_at(), self.destination.open_at());
         let cursor = self.cursor.deadline();
-        let deadlines =
-            [source, destination, cursor, self.retry_at, self.stall_deadline(), self.renew_at];
+        let deadlines = [
+            source,
+            destination,
+            cursor,
+            self.retry_at,
+            self.stall_deadline(),
+            self.resubscribe_at,
+        ];
         deadlines.into_iter().flatten().min().filter(|_| !self.is_stopping)
     }
 
@@ -535,13 +589,14 @@ impl Link {
         };
         ShovelProgress {
             state,
-            reason: error.cloned().or_else(|| self.hold_up_reason()),
+            reason: error.cloned().or_else(|| self.blocked_reason()),
             pending: self.window.len() as u64,
             forwarded: self.forwarded,
             remaining: self.remaining(),
             source_offset: self.cursor.resume_position().start.offset(),
             skipped: self.cursor.skipped(),
-            possible_duplicates: self.possible_duplicates,
+            possible_duplicates: self.sent_again + self.forwarded_again,
+            forwarded_again: self.forwarded_again,
             is_halted: [&self.source, &self.destination]
                 .iter()
                 .any(|end| end.connection == Connection::Closed(None))
@@ -551,7 +606,7 @@ impl Link {
         }
     }
 
-    fn hold_up_reason(&self) -> Option<String> {
+    fn blocked_reason(&self) -> Option<String> {
         if let Some(alarm) = &self.alarm {
             return Some(format!("the destination is blocked by a resource alarm: {alarm}"));
         }
@@ -561,8 +616,8 @@ impl Link {
             }
             Some(_) => "the destination refused a message; its queue is full or unavailable",
             None if self.is_stalled => "the destination does not confirm messages",
-            None if self.is_starved => "the memory for shovels is in use; raise memory.limit",
-            None if self.unforwardable.is_empty() => self.cursor.hold_up_reason()?,
+            None if self.delay_reason.is_some() => self.delay_reason?,
+            None if self.unforwardable.is_empty() => self.cursor.blocked_reason()?,
             None => {
                 let UnforwardableMessage { message, reason } = self.unforwardable.first()?;
                 return Some(format!(
@@ -583,7 +638,7 @@ fn describe(message: &Message, body_len: u64) -> String {
     let names = names.into_iter().filter_map(|(label, name)| {
         name.map(|name| format!("{label} '{}', ", name[..name.len().min(80)].escape_ascii()))
     });
-    let offset = stream::offset_of(message).map(|offset| format!("offset {offset}, "));
+    let offset = offset_of(message).map(|offset| format!("offset {offset}, "));
     names.chain(offset).chain([format!("{body_len} bytes")]).collect()
 }
 

@@ -1,12 +1,57 @@
-//! Keeps a shovel from using up the delivery limit of a remote quorum queue.
-//!
-//! Each lost connection counts as a failed delivery of all unacknowledged messages, and the queue
-//! drops those that exceed its limit. The queue redelivers in order, so the messages that are still
-//! in transit have failed no more often than the last one that arrived.
+//! Tracks what the lost connections of a source do to the messages of its queue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+
+use model::message::Message;
+
+/// Covers the highest prefetch count.
+const MAX_SUSPECTS: usize = 8192;
+
+/// Recognises messages that are delivered again because their acknowledgement was lost.
+#[derive(Debug, Default)]
+pub(super) struct LostAcks {
+    /// The checksums of the messages that were last acknowledged on this connection.
+    recent: VecDeque<u32>,
+    /// The same for earlier connections, oldest first.
+    suspects: VecDeque<u32>,
+}
+
+impl LostAcks {
+    /// The source has received all acknowledgements but the last `prefetch`.
+    pub(super) fn on_acknowledged(&mut self, message: &Message, prefetch: u16) {
+        if self.recent.len() >= prefetch.into() {
+            self.recent.pop_front();
+        }
+        self.recent.push_back(checksum(message));
+    }
+
+    pub(super) fn on_connection_lost(&mut self) {
+        self.suspects
+            .drain(..(self.suspects.len() + self.recent.len()).saturating_sub(MAX_SUSPECTS));
+        self.suspects.append(&mut self.recent);
+    }
+
+    /// Whether a redelivered message equals one whose acknowledgement may have been lost.
+    pub(super) fn take(&mut self, message: &Message) -> bool {
+        let checksum = checksum(message);
+        let index = self.suspects.iter().position(|suspect| *suspect == checksum);
+        index.and_then(|index| self.suspects.remove(index)).is_some()
+    }
+}
+
+/// Omits the properties, which a redelivery can change.
+fn checksum(message: &Message) -> u32 {
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(message.route());
+    hasher.update(message.body());
+    hasher.finalize()
+}
 
 /// Estimates the failed deliveries of the messages that a source has been sent.
+///
+/// A remote quorum queue counts each lost connection against all unacknowledged messages, and drops
+/// those that exceed its delivery limit. It redelivers in order, so the messages that are still in
+/// transit have failed no more often than the last one that arrived.
 #[derive(Debug, Default)]
 pub(super) struct DeliveryCounts {
     /// The counts of the unacknowledged messages that have one, by tag.

@@ -3,6 +3,7 @@
 mod destination;
 mod source;
 
+use std::net::ToSocketAddrs as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -51,8 +52,7 @@ pub(super) async fn run<F: Future<Output = Result<(), Error>>>(
     let limit = remote.connection_timeout_ms.filter(|limit| *limit > 0);
     let limit = limit.map_or(CONNECTION_TIMEOUT, Duration::from_millis);
     let connect = async {
-        // A loopback connection can log in as `guest`, so only administrators may make one.
-        let socket = open_socket(remote, cx.owner.is_none()).await?;
+        let socket = open_socket(cx, remote).await?;
         Client::open(socket, login).await.map_err(|error| error.to_string())
     };
     let connected = timeout(limit, Box::pin(connect)).await;
@@ -77,38 +77,27 @@ pub(super) async fn run<F: Future<Output = Result<(), Error>>>(
     Err(if password.len() > 5 { error.replace(password, "***") } else { error })
 }
 
-async fn open_socket(remote: &RemoteUri, allows_loopback: bool) -> Result<Box<dyn Socket>, String> {
-    let RemoteUri { host, port, .. } = remote;
-    let mut addresses = vec![if host.contains(':') {
-        format!("[{host}]:{port}")
-    } else {
-        format!("{host}:{port}")
-    }];
-    if !allows_loopback {
-        // Checked before connecting, because the result would reveal which ports are open.
-        let resolved = tokio::net::lookup_host((host.as_str(), *port)).await;
-        let external = resolved.map_err(|error| error.to_string())?.filter(|address| {
-            let ip = address.ip().to_canonical();
-            !ip.is_loopback() && !ip.is_unspecified()
-        });
-        addresses = external.map(|address| address.to_string()).collect();
-    }
+async fn open_socket(cx: &ShovelContext, remote: &RemoteUri) -> Result<Box<dyn Socket>, String> {
+    let target = (remote.host.clone(), remote.port);
+    let resolve = move || target.to_socket_addrs().map_err(|error| error.to_string());
     let mut stream = Err("only an administrator's shovel may connect to a loopback address".into());
-    for address in &addresses {
-        stream = TcpStream::connect(address).await.map_err(|error| error.to_string());
-        if stream.is_ok() {
-            break;
+    for address in cx.budget.run_blocking(resolve).await? {
+        // A loopback connection can log in as `guest`. Even trying would reveal the open ports.
+        let ip = address.ip().to_canonical();
+        if stream.is_err() && (cx.owner.is_none() || !(ip.is_loopback() || ip.is_unspecified())) {
+            let connected = TcpStream::connect(&address.to_string()).await;
+            stream = connected.map_err(|error| error.to_string());
         }
     }
     let stream = stream?;
     let Some(tls) = remote.tls.clone() else { return Ok(Box::new(stream)) };
-    let name = tls.server_name.clone().unwrap_or_else(|| host.clone());
+    let name = tls.server_name.clone().unwrap_or_else(|| remote.host.clone());
     let name = ServerName::try_from(name).map_err(|_| "invalid TLS server name")?;
-    let config = runtime::task::spawn_blocking(move || {
+    let load = move || {
         sockets::tls::client_config(tls.ca.as_deref(), tls.identity.as_ref(), tls.verifies_peer)
-    });
-    let config = config.await.map_err(|error| error.to_string())?;
-    let config = config.map_err(|error| format!("failed to load {error}"))?;
+            .map_err(|error| format!("failed to load {error}"))
+    };
+    let config = cx.budget.run_blocking(load).await?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
     Ok(Box::new(stream.map_err(|error| format!("the TLS handshake failed: {error}"))?))
 }

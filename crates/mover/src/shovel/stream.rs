@@ -40,7 +40,7 @@ fn messages_between(expected: u64, offset: u64) -> u64 {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Forward,
-    /// Acknowledge it; the shovel has it already.
+    /// The shovel has had it already.
     Discard,
     /// Drop it and all later ones, and subscribe again.
     Resubscribe,
@@ -53,9 +53,10 @@ enum Phase {
     /// Expects the known message until this time, or with `None`, has waited too long.
     Verifying(Option<Duration>),
     /// The known message is gone, so the next delivery must be the oldest message.
-    Restarting,
+    ReadingFromStart,
     /// Has subscribed again without an offset. If the source is a stream, that skipped messages.
-    Undecided,
+    /// A source that has messages must be one if it delivers none until this time.
+    DetectingType(Option<Duration>),
     /// The source is not a stream, although messages may have an offset from an earlier hop.
     Queue,
 }
@@ -64,7 +65,7 @@ enum Phase {
 #[derive(Debug, Default)]
 pub(super) struct StreamCursor {
     /// Whether the definition has an offset.
-    is_defined: bool,
+    has_configured_offset: bool,
     /// The phase of a new connection. Any remote queue may turn out to be a stream.
     first_phase: Phase,
     is_filtered: bool,
@@ -72,6 +73,8 @@ pub(super) struct StreamCursor {
     phase: Phase,
     /// The ID of the connected stream, if it is local.
     queue_id: Option<u64>,
+    /// Whether the source had ready messages when it connected.
+    has_messages: bool,
     /// The position after the messages that are confirmed or held.
     next: StreamPosition,
     /// The position of each held message, by offset.
@@ -80,7 +83,7 @@ pub(super) struct StreamCursor {
     /// A position at or before the first message that was set aside.
     first_set_aside: Option<StreamPosition>,
     /// RabbitMQ also gives offsets to entries that are not messages. Gaps up to this are normal.
-    normal_gap: u64,
+    tolerated_gap: u64,
     skipped: u64,
     warning: Option<String>,
     warn_at: Duration,
@@ -92,7 +95,7 @@ impl StreamCursor {
         let is_remote_queue = matches!(spec.origin, Origin::Queue(_)) && spec.is_remote();
         let phase = if spec.is_stream() || is_remote_queue { Phase::Reading } else { Phase::Queue };
         Self {
-            is_defined: spec.is_stream(),
+            has_configured_offset: spec.is_stream(),
             first_phase: phase,
             is_filtered: spec.consumer_arguments.contains_key(stream_core::options::FILTER),
             started_at_secs,
@@ -117,14 +120,14 @@ impl StreamCursor {
         self.on_confirmed(message);
     }
 
-    pub(super) fn is_defined(&self) -> bool {
-        self.is_defined
+    pub(super) fn has_configured_offset(&self) -> bool {
+        self.has_configured_offset
     }
 
     /// Whether the source must be expected not to redeliver. If its offsets are from an earlier
     /// hop, the next subscription is refused, which corrects this.
     pub(super) fn is_stream(&self) -> bool {
-        self.is_defined || self.next.start.offset().is_some()
+        self.has_configured_offset || self.next.start.offset().is_some()
     }
 
     /// The number of offsets that the stream removed before the shovel had read them.
@@ -132,8 +135,10 @@ impl StreamCursor {
         self.skipped
     }
 
-    pub(super) fn on_local_stream(&mut self, queue_id: u64) {
-        self.queue_id = Some(queue_id);
+    /// Only a local stream has a `stream_id`.
+    pub(super) fn on_opened(&mut self, ready: u64, stream_id: Option<u64>) {
+        (self.has_messages, self.queue_id) = (ready > 0, stream_id);
+        let Some(queue_id) = stream_id else { return };
         if self.next.queue_id.is_some_and(|saved| saved != queue_id) {
             (self.next, self.warning) = (StreamPosition::first(None), Some(REPLACED.to_owned()));
         }
@@ -148,12 +153,12 @@ impl StreamCursor {
         match (self.phase, self.next.start, self.next.fingerprint) {
             (Phase::Queue, ..) => {}
             // The offsets of two streams must not be held together.
-            (Phase::Restarting, ..) => {
+            (Phase::ReadingFromStart, ..) => {
                 return self.unconfirmed.is_empty().then_some(Position::Offset(0));
             }
             (_, Position::Initial, _) => self.next.start = Position::Time(self.started_at_secs),
-            (Phase::Reading, Position::Time(_), _) if !self.is_defined => {
-                self.phase = Phase::Undecided;
+            (Phase::Reading, Position::Time(_), _) if !self.has_configured_offset => {
+                self.phase = Phase::DetectingType(self.has_messages.then(|| now + VERIFY_TIMEOUT));
             }
             (_, _, Some(known)) if !is_identified => {
                 self.phase = Phase::Verifying(Some(now + VERIFY_TIMEOUT));
@@ -171,7 +176,10 @@ impl StreamCursor {
     pub(super) fn on_delivery(&mut self, message: &Message, body_len: u64) -> Verdict {
         let Some(offset) = (self.phase != Phase::Queue).then(|| offset_of(message)).flatten()
         else {
-            self.on_ordinary_queue();
+            // Properties that are too large are not read, so they prove nothing.
+            if !message.properties().is_empty() {
+                self.on_ordinary_queue();
+            }
             return Verdict::Forward;
         };
         let mut hasher = crc32fast::Hasher::new();
@@ -185,23 +193,25 @@ impl StreamCursor {
         let gap = if self.is_filtered { 0 } else { messages_between(expected, offset) };
         let may_be_normal = self.phase == Phase::Reading && self.queue_id.is_none();
         match self.phase {
-            Phase::Undecided => return Verdict::Resubscribe,
+            Phase::DetectingType(_) => return Verdict::Resubscribe,
             Phase::Verifying(_)
                 if ![fingerprint, without_body].contains(&self.next.fingerprint) =>
             {
-                (self.phase, self.normal_gap) = (Phase::Restarting, 0);
+                (self.phase, self.tolerated_gap) = (Phase::ReadingFromStart, 0);
                 return Verdict::Resubscribe;
             }
             Phase::Verifying(_) if offset < expected => {
                 (self.phase, self.next.queue_id) = (Phase::Reading, self.queue_id);
                 return Verdict::Discard;
             }
-            Phase::Restarting if self.next.fingerprint.is_some_and(|old| offset <= old.offset) => {
+            Phase::ReadingFromStart
+                if self.next.fingerprint.is_some_and(|old| offset <= old.offset) =>
+            {
                 (self.last_confirmed, self.warning) = (None, Some(REPLACED.to_owned()));
             }
             // Retention removes the oldest messages, so a gap is normal if the previous one remains.
-            _ if may_be_normal && self.is_defined && gap > self.normal_gap => {
-                self.normal_gap = 2 * gap;
+            _ if may_be_normal && self.has_configured_offset && gap > self.tolerated_gap => {
+                self.tolerated_gap = 2 * gap;
                 return Verdict::Resubscribe;
             }
             _ if !may_be_normal && gap > 0 => {
@@ -221,7 +231,7 @@ impl StreamCursor {
     }
 
     fn on_ordinary_queue(&mut self) {
-        if !self.is_defined {
+        if !self.has_configured_offset {
             (self.phase, self.next) = (Phase::Queue, StreamPosition::default());
             (self.last_confirmed, self.first_set_aside) = (None, None);
             self.unconfirmed.clear();
@@ -234,21 +244,21 @@ impl StreamCursor {
         self.last_confirmed = self.last_confirmed.max(offset);
     }
 
-    /// How many later messages may be confirmed, which reading `message` again would duplicate.
-    pub(super) fn overtaken_by(&self, message: &Message) -> u64 {
-        self.last_confirmed.zip(offset_of(message)).map_or(0, |(last, at)| last.saturating_sub(at))
+    /// How many later messages may be confirmed, which reading `offset` again would duplicate.
+    pub(super) fn confirmed_after(&self, offset: Option<u64>) -> u64 {
+        self.last_confirmed.zip(offset).map_or(0, |(last, offset)| last.saturating_sub(offset))
     }
 
-    /// Makes the next subscription start at `message`. The shovel drops it and all later ones.
+    /// Makes the next subscription start at `message`. Call for each dropped message, last first.
     pub(super) fn rewind_to(&mut self, message: &Message) {
-        let dropped = offset_of(message).map(|offset| self.unconfirmed.split_off(&offset));
-        self.next = dropped.and_then(|held| held.into_values().next()).unwrap_or(self.next);
+        let dropped = offset_of(message).and_then(|offset| self.unconfirmed.remove(&offset));
+        self.next = dropped.unwrap_or(self.next);
     }
 
     /// Makes the next subscription start at the first unconfirmed message.
     pub(super) fn on_source_failed(&mut self, error: &str) {
         (self.next, self.phase) = (self.resume_position(), self.first_phase);
-        (self.unconfirmed, self.last_confirmed, self.queue_id) = (BTreeMap::new(), None, None);
+        (self.unconfirmed, self.last_confirmed) = (BTreeMap::new(), None);
         // Only a stream accepts an offset. RabbitMQ and Leveret refuse it with this text.
         if error.contains("invalid arg 'x-stream-offset'") {
             self.on_ordinary_queue();
@@ -265,13 +275,18 @@ impl StreamCursor {
         Some(warning)
     }
 
+    /// Whether to subscribe again because the source has delivered nothing.
+    pub(super) fn is_overdue(&self, now: Duration) -> bool {
+        matches!(self.phase, Phase::DetectingType(Some(deadline)) if deadline <= now)
+    }
+
     pub(super) fn deadline(&self) -> Option<Duration> {
         let verify_at = if let Phase::Verifying(deadline) = self.phase { deadline } else { None };
         verify_at.into_iter().chain(self.warning.as_ref().map(|_| self.warn_at)).min()
     }
 
     /// A stream that is shorter than the position delivers nothing, and AMQP cannot query its end.
-    pub(super) fn hold_up_reason(&self) -> Option<&'static str> {
+    pub(super) fn blocked_reason(&self) -> Option<&'static str> {
         (self.phase == Phase::Verifying(None)).then_some(
             "the source stream has delivered nothing at the saved offset; if it was declared \
              again, delete the shovel and create it again",

@@ -258,6 +258,7 @@ impl Driver {
             match action {
                 Action::OpenSource => source.open(cx, ShovelContext::run_source),
                 Action::OpenDestination => destination.open(cx, ShovelContext::run_destination),
+                Action::CloseSource => source.running = None,
                 Action::CloseDestination => destination.running = None,
                 Action::Warn(warning) => tracing::warn!(vhost, shovel, "{warning}"),
                 Action::Source(command) => source.send(command),

@@ -11,6 +11,7 @@ struct Fixture {
     now: Duration,
     is_contended: bool,
     has_offsets: bool,
+    is_redelivering: bool,
     stream_id: Option<u64>,
 }
 
@@ -30,6 +31,7 @@ impl Fixture {
             link: Link::new(&spec, StreamCursor::new(&spec.source, StreamPosition::default(), 77)),
             now: Duration::ZERO,
             is_contended: false,
+            is_redelivering: false,
             has_offsets: spec.source.is_stream(),
             stream_id: (!spec.source.is_remote()).then_some(1),
         };
@@ -89,7 +91,8 @@ impl Fixture {
             let properties = Properties { headers, ..Properties::default() }.encode();
             let message = Message::from_parts("", &tag.to_string(), &properties, b"");
             let held = HeldMessage { tag, message, charge: Vec::new().into() };
-            self.source(SourceEvent::Delivery { held, body_len: 0, refusal: None });
+            let is_redelivered = self.is_redelivering;
+            self.source(SourceEvent::Delivery { held, is_redelivered, body_len: 0, refusal: None });
         }
     }
 
@@ -278,7 +281,7 @@ fn invalid_message_is_singled_out_and_stays_in_the_source() {
     fixture.deliver(4..=5);
     assert_eq!(fixture.poll(), "Ack(3) 7:4 8:5");
     (7..=8).for_each(|number| fixture.reject(number));
-    assert_eq!(fixture.poll(), "Warn Warn Pause { keep: [2, 4, 5] }");
+    assert_eq!(fixture.poll(), "Pause { keep: [2, 4, 5] }");
     fixture.source(SourceEvent::Paused);
     assert_eq!(fixture.poll(), "Subscribe(Initial, 6)");
     assert_eq!(fixture.poll_at_deadline(), "Pause { keep: [] }");
@@ -294,9 +297,9 @@ fn stream_passes_an_invalid_message_until_the_shovel_restarts() {
         fixture.poll();
         fixture.reject(1);
         fixture.confirm(2);
-        assert_eq!(fixture.poll(), "Warn Ack(2)");
+        assert_eq!(fixture.poll(), "Ack(2)");
         assert_eq!(fixture.poll_at_deadline(), "Pause { keep: [] }");
-        assert_eq!(reconnect(&mut fixture), format!("Subscribe(Offset({start}))"));
+        assert_eq!(reconnect(&mut fixture), format!("Subscribe(Offset({start}), 1001)"));
         assert_eq!(fixture.link.progress().unforwardable_count, 1);
         assert_eq!(fixture.link.resume_position().start, Position::Offset(1));
     }
@@ -309,7 +312,7 @@ fn invalid_message_is_replaced_by_one_beyond_the_limit() {
         fixture.deliver(1..=3);
         assert_eq!(fixture.poll(), "1:1");
         fixture.reject(1);
-        assert_eq!(fixture.poll(), "Warn 2:2");
+        assert_eq!(fixture.poll(), "2:2");
     }
 }
 
@@ -333,9 +336,14 @@ fn stream_gives_up_overtaken_messages_once_for_one_that_waits_for_memory() {
     fixture.confirm(2);
     fixture.refuse(1);
     (fixture.now, fixture.is_contended) = (STALL_TIMEOUT, true);
-    assert_eq!(fixture.poll(), "Ack(2) Pause { keep: [1] }", "one pause at a time");
+    assert_eq!(
+        fixture.poll(),
+        "Ack(2) Pause { keep: [1] } CloseDestination",
+        "one pause at a time"
+    );
     fixture.source(SourceEvent::Paused);
-    assert_eq!(fixture.poll(), "Pause { keep: [] }");
+    assert_eq!(fixture.poll(), "Pause { keep: [] } OpenDestination");
+    fixture.destination(DestinationEvent::Opened);
     fixture.source(SourceEvent::Paused);
     assert_eq!((fixture.poll().as_str(), fixture.link.progress().possible_duplicates), ("", 1));
     fixture.is_contended = false;
@@ -388,8 +396,80 @@ fn stalled_shovel_leaves_its_memory_to_one_that_waits() {
     assert_eq!(fixture.poll(), "");
     assert!(fixture.link.progress().reason.is_some_and(|reason| reason.contains("memory")));
     fixture.now += TRANSFER_TIMEOUT;
-    assert_eq!(fixture.poll(), "Pause { keep: [] }");
+    assert_eq!(fixture.poll(), "CloseDestination Pause { keep: [] }");
+    assert_eq!(fixture.poll(), "OpenDestination");
+}
+
+#[test]
+fn confirms_of_other_messages_do_not_extend_the_transfer_timeout() {
+    let mut fixture = Fixture::new();
+    fixture.is_contended = true;
+    fixture.deliver(1..=100);
+    for number in 1..=60 {
+        assert!(!fixture.poll().contains("Pause"));
+        fixture.now += TRANSFER_TIMEOUT / 60;
+        fixture.confirm(number);
+    }
+    assert_eq!(fixture.poll(), "Ack(60) CloseDestination Pause { keep: [] }");
+}
+
+#[test]
+fn message_near_its_delivery_limit_is_not_requeued_and_cannot_keep_its_memory() {
+    let mut fixture = Fixture::new();
+    fixture.source(SourceEvent::Redelivery { tag: 2, count: 15 });
+    fixture.deliver(1..=2);
+    fixture.poll();
+    assert_eq!(fixture.poll_at_deadline(), "");
+    assert!(
+        fixture.link.progress().reason.is_some() && fixture.link.deadline() > Some(fixture.now)
+    );
+    fixture.is_contended = true;
+    fixture.poll();
+    fixture.now += TRANSFER_TIMEOUT;
+    assert_eq!(fixture.poll(), "CloseDestination CloseSource");
+    assert!(fixture.link.progress().is_halted);
+}
+
+#[test]
+fn only_messages_whose_acknowledgement_was_lost_count_as_forwarded_again() {
+    let mut fixture = Fixture::new();
+    fixture.deliver(1..=4);
+    fixture.poll();
+    (1..=3).for_each(|number| fixture.confirm(number));
+    reconnect(&mut fixture);
+    reconnect(&mut fixture);
+    fixture.is_redelivering = true;
+    fixture.deliver(3..=6);
+    let progress = fixture.link.progress();
+    assert_eq!((progress.forwarded_again, progress.possible_duplicates), (1, 2));
+}
+
+#[test]
+fn known_message_is_not_acknowledged_if_it_was_set_aside() {
+    let mut fixture = Fixture::new();
+    fixture.has_offsets = true;
+    fixture.deliver([1]);
+    fixture.poll();
+    fixture.reject(1);
+    assert_eq!(reconnect(&mut fixture), "Subscribe(Offset(1), 1001)");
+    fixture.deliver([1]);
     assert_eq!(fixture.poll(), "");
+}
+
+#[test]
+fn silent_source_with_messages_is_taken_for_a_stream() {
+    let mut fixture = Fixture::new();
+    fixture.link.on_source_failed(fixture.now, "connection reset");
+    fixture.poll_at_deadline();
+    fixture.open_source(3);
+    assert_eq!(fixture.poll(), "Subscribe");
+    fixture.now += STALL_TIMEOUT;
+    assert_eq!(fixture.poll(), "Pause { keep: [] }");
+    fixture.now += STALL_TIMEOUT;
+    fixture.poll();
+    assert!(fixture.link.progress().reason.is_some_and(|reason| reason.contains("not respond")));
+    fixture.source(SourceEvent::Paused);
+    assert_eq!(fixture.poll(), "Subscribe(Time(77))");
 }
 
 /// Runs a shovel from a quorum queue of 3,000 messages, over connections that each carry

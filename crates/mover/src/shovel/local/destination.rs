@@ -22,8 +22,9 @@ pub(in crate::shovel) async fn run_destination(
 ) -> EndpointResult {
     let mut connection = connect(cx, "destination", uri).await?;
     let ShovelSpec { source, destination, .. } = &cx.spec;
-    // This cluster has checked the user IDs of its own messages, unless the shovel replaces them.
-    if !source.is_remote() && !destination.publish_properties.contains_key("user_id") {
+    // This cluster has checked the user IDs of its own messages, which also vouch for the rest.
+    let is_content = |key: &String| !matches!(&**key, "delivery_mode" | "priority" | "expiration");
+    if !source.is_remote() && !destination.publish_properties.keys().any(is_content) {
         connection.trust_user_id();
     }
     ensure_target(&mut connection, &destination.target).await?;

@@ -294,7 +294,13 @@ impl Source<'_> {
             let tag = self.last_tag;
             self.unsettled.insert(tag, unsettled(&delivery));
             let held = HeldMessage { tag, message: delivery.message, charge: charge.into() };
-            self.channels.emit(SourceEvent::Delivery { held, body_len, refusal: None });
+            let is_redelivered = delivery.redelivered;
+            self.channels.emit(SourceEvent::Delivery {
+                held,
+                is_redelivered,
+                body_len,
+                refusal: None,
+            });
         }
         if written.count > 0 {
             gateway.on_written(written);

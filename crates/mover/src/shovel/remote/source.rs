@@ -217,7 +217,7 @@ impl Source<'_> {
             }
             (Event::End, _) => {
                 if let Some(incoming) = self.incoming.take() {
-                    self.channels.emit(incoming.finish()?);
+                    self.channels.emit(incoming.finish(self.spec)?);
                 }
             }
             (
@@ -257,20 +257,21 @@ impl Incoming {
         table::get(headers, COUNT_HEADERS[0])?.as_integer()?.try_into().ok()
     }
 
-    fn finish(self) -> Result<SourceEvent, Error> {
+    fn finish(self, spec: &SourceSpec) -> Result<SourceEvent, Error> {
         let Self { delivery, route_end, properties_end, end, body_len, refusal, .. } = self;
         let (route, properties) = (0..route_end, route_end..properties_end);
         let mut message =
             Message::from_spans(self.bytes.into(), route, properties, properties_end..end)
                 .map_err(|_| Error::Protocol("a malformed message"))?;
         if delivery.redelivered
+            && spec.delivery_limit.is_some()
             && let Some(properties) = without_counts(message.properties())
         {
             message = message.with_properties(&properties);
         }
         let charge = Arc::new(self.charge.unwrap_or_default());
         let held = HeldMessage { tag: delivery.tag, message, charge };
-        Ok(SourceEvent::Delivery { held, body_len, refusal })
+        Ok(SourceEvent::Delivery { held, is_redelivered: delivery.redelivered, body_len, refusal })
     }
 }
 

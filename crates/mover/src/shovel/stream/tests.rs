@@ -78,7 +78,7 @@ fn stream_without_an_id_is_recognised_by_the_last_message() {
         assert_eq!(cursor.skipped(), skipped, "{offsets:?}");
         let logged = cursor.poll(VERIFY_TIMEOUT).unwrap_or_default();
         assert!(logged.contains(warning) && logged.is_empty() == warning.is_empty(), "{logged}");
-        assert_eq!(cursor.hold_up_reason(), None);
+        assert_eq!(cursor.blocked_reason(), None);
     }
 }
 
@@ -86,9 +86,9 @@ fn stream_without_an_id_is_recognised_by_the_last_message() {
 fn shorter_remote_stream_is_reported_until_it_reaches_the_offset() {
     let mut cursor = from_first(REMOTE, saved(None));
     assert!(read(&mut cursor, &[0], "new").is_empty());
-    assert_eq!((cursor.hold_up_reason(), cursor.deadline()), (None, Some(VERIFY_TIMEOUT)));
+    assert_eq!((cursor.blocked_reason(), cursor.deadline()), (None, Some(VERIFY_TIMEOUT)));
     cursor.poll(VERIFY_TIMEOUT);
-    assert!(cursor.hold_up_reason().is_some() && cursor.deadline().is_none());
+    assert!(cursor.blocked_reason().is_some() && cursor.deadline().is_none());
     assert_eq!(read(&mut cursor, &[0, 1, 2], "new"), [0, 1, 2]);
 }
 
@@ -132,7 +132,7 @@ fn local_stream_is_recognised_by_its_id() {
     for (saved_id, forwarded) in [(Some(1), vec![3]), (None, vec![3]), (Some(2), vec![0, 1, 2, 3])]
     {
         let mut cursor = from_first("amqp://", saved(saved_id));
-        cursor.on_local_stream(1);
+        cursor.on_opened(0, Some(1));
         assert_eq!(read(&mut cursor, &[0, 1, 2, 3], "old"), forwarded);
         assert_eq!(cursor.resume_position().queue_id, Some(1));
         assert_eq!(cursor.poll(Duration::ZERO).is_some(), saved_id == Some(2));
@@ -144,7 +144,7 @@ fn gaps_in_a_local_stream_are_counted_unless_it_is_filtered() {
     let filtered = json!({"x-stream-offset": 0, "x-stream-filter": "a"});
     for (arguments, skipped) in [(json!({"x-stream-offset": 0}), 3), (filtered, 0)] {
         let mut cursor = new_cursor("amqp://", &arguments, StreamPosition::default());
-        cursor.on_local_stream(1);
+        cursor.on_opened(0, Some(1));
         let offsets = [1, 5, 6 + LOST_OFFSETS];
         assert_eq!(read(&mut cursor, &offsets, ""), offsets);
         assert_eq!(cursor.skipped(), skipped);
@@ -170,4 +170,15 @@ fn source_without_a_defined_offset_is_tracked_until_it_proves_to_be_a_queue() {
     assert_eq!(subscribe(&mut cursor), Position::Initial);
     assert_eq!(deliver(&mut cursor, &message(4, "")), Verdict::Forward);
     assert_eq!(cursor.resume_position(), StreamPosition::default());
+}
+
+#[test]
+fn dropped_messages_are_forgotten_whatever_their_offsets() {
+    let mut cursor = from_first(REMOTE, StreamPosition::default());
+    let messages = [9, 8, 7].map(|offset| message(offset, ""));
+    for message in &messages {
+        deliver(&mut cursor, message);
+    }
+    messages.iter().rev().for_each(|message| cursor.rewind_to(message));
+    assert!(cursor.unconfirmed.is_empty());
 }
