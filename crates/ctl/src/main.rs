@@ -27,7 +27,8 @@ fn main() -> ExitCode {
         arguments.formatter = Formatter::PrettyTable;
     }
     let mut out = IgnoreBrokenPipe(io::stdout().lock());
-    ctl::run::run(&arguments, &mut out, &mut io::stderr().lock()).into()
+    // Not locked, because other threads print warnings.
+    ctl::run::run(&arguments, &mut out, &mut io::stderr()).into()
 }
 
 /// Discards output once a reader such as `head` has exited, so that the command still completes and

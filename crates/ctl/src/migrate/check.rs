@@ -151,8 +151,8 @@ fn queue_warnings(queue: &Queue) -> Vec<&'static str> {
     let warnings = [
         (
             has_low_delivery_limit,
-            "has a low delivery limit, and each lost connection counts against it; the shovel then \
-             stops and leaves the messages on RabbitMQ. Raise the limit by policy",
+            "has a low delivery limit, and each lost connection counts against it; RabbitMQ drops \
+             a message that exceeds it, so the shovel stops early. Raise the limit by policy",
         ),
         (
             queue.expires().is_some(),

@@ -123,14 +123,19 @@ impl Row {
                 let distinct = self.arrived.saturating_sub(self.possible_duplicates);
                 self.unaccounted = expected.saturating_sub(distinct);
             }
+            self.unaccounted = self.unaccounted.max(record.skipped.total);
             return;
         }
         let consumed = record.consumed.total;
-        let redelivered = record.delivered.total.saturating_sub(consumed + left);
-        // The shovel's own count is the proof if RabbitMQ's counters have restarted.
-        let distinct = self.forwarded.saturating_sub(self.possible_duplicates);
-        let acknowledged = consumed.max(if record.has_shovel_restarted { 0 } else { distinct });
-        self.possible_duplicates = self.possible_duplicates.max(redelivered);
+        // RabbitMQ's counters can restart, and can miss the acknowledgements of a lost connection.
+        let mut acknowledged = consumed;
+        if record.has_shovel_restarted || self.forwarded < consumed {
+            let redelivered = record.delivered.total.saturating_sub(consumed + left);
+            self.possible_duplicates = self.possible_duplicates.max(redelivered);
+        } else {
+            acknowledged =
+                consumed.max(self.forwarded.saturating_sub(record.forwarded_again.total));
+        }
         self.taken_by_others = consumed.saturating_sub(self.arrived);
         self.unaccounted = expected.saturating_sub(acknowledged);
         // RabbitMQ samples the count and the publishes at different times, so `initial` and
@@ -144,7 +149,8 @@ impl Row {
         // Leveret's counter includes the publishes that a length limit has rejected.
         let has_limit = target.is_some_and(Queue::has_length_limit);
         let entered = record.target_initial + if has_limit { self.forwarded } else { self.arrived };
-        self.dropped = entered.saturating_sub(in_queue + record.taken.total);
+        let ready = target.and_then(Queue::ready).unwrap_or(0);
+        self.dropped = entered.saturating_sub(ready + record.taken.total);
         // The count of deliveries is too low while it lags or after a restart.
         let has_restarted = record.has_shovel_restarted || record.taken.has_restarted;
         if target

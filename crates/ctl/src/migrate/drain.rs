@@ -1,6 +1,7 @@
 //! The loop that polls both brokers and applies each [`Plan`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use std::{mem, thread};
@@ -11,10 +12,11 @@ use super::plan::{self, Completion, Plan, Snapshot, Step};
 use super::queues::{self, Key, Queues};
 use super::source::Source;
 use super::state::{Records, State};
+use super::streams::{self, Found};
 use super::{http, is_selected, print_line, stream_end};
 use crate::cli::MigrateOptions;
 use crate::client::{Client, encode_segment};
-use crate::exit::Result;
+use crate::exit::{Exit, Result};
 use crate::run::CommandContext;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -24,7 +26,7 @@ const MIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The ends of some streams, or why they cannot be found.
-type Ends = Vec<(Key, Result<u64, String>)>;
+type Ends = Vec<(Key, Result<Found, String>)>;
 
 pub(super) struct Drain<'a> {
     source: &'a Source<'a>,
@@ -32,6 +34,8 @@ pub(super) struct Drain<'a> {
     started_at: Instant,
     snapshot: Snapshot,
     completion: Completion,
+    /// The delayed messages on RabbitMQ; `None` if it has no exchange that delays.
+    delayed: Option<u64>,
     /// When each expiring queue was last redeclared.
     redeclared_at: BTreeMap<Key, Instant>,
     /// The queues that could not be redeclared, so that each is reported once.
@@ -55,6 +59,7 @@ impl<'a> Drain<'a> {
             started_at,
             snapshot: Snapshot { source: source_queues, ..Snapshot::default() },
             completion: Completion::default(),
+            delayed: Some(0),
             redeclared_at: BTreeMap::new(),
             unprotected: BTreeSet::new(),
             defined: BTreeSet::new(),
@@ -108,6 +113,12 @@ impl<'a> Drain<'a> {
                     print_line(cx, &line)?;
                 }
             }
+            for key in &plan.start {
+                state
+                    .records
+                    .entry(key.clone())
+                    .and_modify(|record| record.shovel_offset = record.offset);
+            }
             // Baselines are saved before a shovel starts, and its counter before it is deleted.
             // Saving also detects an abort, whose shovels must not be started again.
             let has_changes = !plan.start.is_empty() || !plan.delete.is_empty();
@@ -121,10 +132,29 @@ impl<'a> Drain<'a> {
 
     fn read(&mut self, client: &Client) -> Result<()> {
         // The time of an outage does not count as quiet.
-        let completion = mem::take(&mut self.completion);
-        // Leveret is first, so that its queues do not expire while RabbitMQ is unavailable.
+        let mut completion = mem::take(&mut self.completion);
         self.read_target(client)?;
-        self.snapshot.source = self.source.queues()?;
+        let source = self.source;
+        // Leveret's queues must not expire while RabbitMQ does not respond.
+        self.snapshot.source = thread::scope(|scope| {
+            let (sender, receiver) = mpsc::channel();
+            scope.spawn(move || drop(sender.send(source.queues())));
+            loop {
+                match receiver.recv_timeout(POLL_INTERVAL) {
+                    Err(RecvTimeoutError::Timeout) => self.read_target(client)?,
+                    result => return result.expect("the request does not panic"),
+                }
+            }
+        })?;
+        // A delayed message that has become due is not in the statistics of its queue yet.
+        if let Some(previous) = self.delayed {
+            let counts =
+                source.exchanges()?.into_iter().map(|row| row["messages_delayed"].as_u64());
+            self.delayed = counts.flatten().reduce(u64::saturating_add);
+            if self.delayed != Some(previous) {
+                completion = Completion::default();
+            }
+        }
         let mut shovels = plan::parse_shovels(&http::get(client, "shovels")?);
         shovels.retain(|(vhost, _), _| is_selected(&self.options.only_vhosts, vhost));
         self.snapshot.shovels = shovels;
@@ -171,7 +201,7 @@ impl<'a> Drain<'a> {
         }
         if let Some(search) = self.search.take() {
             for (key, end) in search.join().expect("the search does not panic") {
-                records.entry(key).and_modify(|record| record.copy.finish_search(end));
+                records.entry(key).and_modify(|record| streams::finish_search(record, end));
             }
         }
         let mut due = Vec::new();
@@ -180,12 +210,12 @@ impl<'a> Drain<'a> {
                 && !record.is_skipped
                 && record.copy.begin_search(record.offset)
             {
-                due.push((key.clone(), count));
+                due.push((key.clone(), count, record.last_message.map(|known| known.offset)));
             }
         }
         let address = self.source.amqp.clone();
-        let find = move |(key, count): (Key, u64)| {
-            let end = http::retry(|| stream_end::find(&address, &key, count));
+        let find = move |(key, count, known): (Key, u64, Option<u64>)| {
+            let end = http::retry(|| stream_end::find(&address, &key, count, known));
             // The rest of the text is advice for a command that has stopped.
             (key, end.map_err(|error| error.reason.lines().take(1).collect()))
         };
@@ -196,6 +226,7 @@ impl<'a> Drain<'a> {
     fn apply(&mut self, client: &Client, plan: &Plan, records: &Records) -> Result<()> {
         for key in &plan.delete {
             http::delete(client, &plan::shovel_path(key))?;
+            self.defined.remove(key);
         }
         // A failing shovel of an earlier run may have an address or password that is now corrected.
         let outdated = self.snapshot.shovels.iter().filter(|(key, shovel)| {
@@ -204,12 +235,22 @@ impl<'a> Drain<'a> {
                 && !plan.delete.contains(*key)
         });
         let keys: Vec<&Key> = plan.start.iter().chain(outdated.map(|(key, _)| key)).collect();
+        self.snapshot.is_full = false;
         for key in keys {
             let Some(source) = self.snapshot.source.get(key) else { continue };
-            let offset = records.get(key).and_then(|record| record.offset);
+            let offset = records.get(key).and_then(|record| record.shovel_offset);
             let parameter =
                 plan::shovel_parameter(key, source, &self.source.amqp.uri(&key.0), offset);
-            http::send(client, Method::PUT, &plan::shovel_path(key), Some(&parameter))?;
+            let sent = http::send(client, Method::PUT, &plan::shovel_path(key), Some(&parameter));
+            // At the limit of its virtual host, a queue waits until another shovel is deleted.
+            let mut others = self.defined.iter().chain(self.snapshot.shovels.keys());
+            if sent.as_ref().is_err_and(|error| error.exit == Exit::Data)
+                && others.any(|other| other.0 == key.0 && other != key)
+            {
+                self.snapshot.is_full = true;
+                break;
+            }
+            sent?;
             self.defined.insert(key.clone());
         }
         Ok(())

@@ -13,6 +13,10 @@ use crate::client::{elements, encode_segment};
 const MAX_NAME_BYTES: usize = 255;
 /// RabbitMQ emits statistics every 5 seconds. Those of a quorum queue can take twice as long.
 const STATISTICS_LAG: Duration = Duration::from_secs(10);
+/// The delivery limit for a quorum queue that has none, but still counts deliveries in headers.
+const NO_DELIVERY_LIMIT: i32 = i32::MAX;
+/// A shovel cannot halt with a margin before a lower delivery limit.
+const MIN_SAFE_DELIVERY_LIMIT: u64 = 4;
 const NO_TARGET: &str = "it does not exist on Leveret";
 
 /// The status of the migration's shovels, by the queue that each drains.
@@ -24,6 +28,8 @@ pub(super) struct Snapshot {
     pub(super) source: Queues,
     pub(super) target: Queues,
     pub(super) shovels: Shovels,
+    /// Leveret has refused the last shovel, for example at its limit per virtual host.
+    pub(super) is_full: bool,
 }
 
 impl Snapshot {
@@ -59,16 +65,20 @@ pub(super) fn shovel_parameter(
     source_uri: &str,
     offset: Option<u64>,
 ) -> Value {
+    let without_limit = if source.0["type"] == "quorum" { NO_DELIVERY_LIMIT } else { -1 };
     let mut parameter = json!({"value": {
         "src-uri": source_uri,
         "src-queue": queue,
         "src-predeclared": true,
-        "src-delivery-limit": source.delivery_limit().map_or(json!(-1), Value::from),
+        "src-delivery-limit": source.delivery_limit().map_or(json!(without_limit), Value::from),
         "dest-uri": format!("amqp:///{}", encode_segment(vhost)),
         "dest-queue": queue,
         "dest-predeclared": true,
         "dest-keep-route": true,
     }});
+    if source.delivery_limit().is_some_and(|limit| limit < MIN_SAFE_DELIVERY_LIMIT) {
+        parameter["value"]["src-prefetch-count"] = json!(1);
+    }
     if source.is_stream() {
         let start = offset.map_or(json!("first"), Value::from);
         parameter["value"]["src-consumer-args"]["x-stream-offset"] = start;
@@ -148,6 +158,7 @@ impl Plan {
         let mut waiting: Vec<&Key> = Vec::new();
         let mut expiring: Vec<&Key> = Vec::new();
         let mut idle: Vec<&Key> = Vec::new();
+        let mut is_full = snapshot.is_full;
         for (key, source) in &snapshot.source {
             if let Some(reason) = snapshot.skip_reason(key, records) {
                 plan.without_target.extend((reason == NO_TARGET).then(|| key.clone()));
@@ -160,6 +171,8 @@ impl Plan {
                 None => plan.unknown.push(key.clone()),
                 Some(0) => idle.extend(shovel.map(|_| key)),
                 Some(count) => {
+                    // The cause may be a connection limit.
+                    is_full |= shovel.is_some_and(|shovel| shovel["state"] == "terminated");
                     plan.messages += count;
                     plan.backlog.push(key.clone());
                     let list =
@@ -174,7 +187,8 @@ impl Plan {
         let running = snapshot.shovels.len() + expiring.len();
         // An idle shovel stays for late messages, unless another queue needs its place.
         let wanted = running - plan.delete.len() + waiting.len();
-        plan.delete.extend(idle.into_iter().take(wanted.saturating_sub(parallel)).cloned());
+        let excess = if is_full { idle.len() } else { wanted.saturating_sub(parallel) };
+        plan.delete.extend(idle.into_iter().take(excess).cloned());
         let free = parallel.saturating_sub(running - plan.delete.len());
         plan.start = expiring.into_iter().chain(waiting.into_iter().take(free)).cloned().collect();
         plan
@@ -235,7 +249,7 @@ fn remaining(record: &Record, source: &Queue, shovel: Option<&Value>) -> Option<
     let count = if source.is_stream() {
         streams::remaining(record, count)?
     } else {
-        count.saturating_sub(record.shovel["unforwardable_count"].as_u64().unwrap_or(0))
+        count.saturating_sub(record.most_unforwardable)
     };
     Some(count.max(shovel.and_then(|shovel| shovel["pending"].as_u64()).unwrap_or(0)))
 }

@@ -9,9 +9,9 @@ use super::{is_selected, text};
 use crate::client::elements;
 
 pub(super) const PATH: &str = "queues?columns=vhost,name,type,durable,auto_delete,exclusive,\
-    arguments,effective_policy_definition,state,messages,consumers,exclusive_consumer_tag,\
-    delivery_limit,first_timestamp,next_offset,message_stats.publish,message_stats.ack,\
-    message_stats.deliver_get,message_stats.deliver_no_ack,message_stats.get_no_ack";
+    arguments,effective_policy_definition,state,messages,messages_ready,consumers,\
+    exclusive_consumer_tag,delivery_limit,first_timestamp,next_offset,message_stats.publish,\
+    message_stats.ack,message_stats.deliver_get,message_stats.deliver_no_ack,message_stats.get_no_ack";
 
 /// RabbitMQ's default for quorum queues.
 pub(super) const DEFAULT_DELIVERY_LIMIT: u64 = 20;
@@ -42,6 +42,12 @@ impl Queue {
     pub(super) fn messages(&self) -> Option<u64> {
         let is_down = matches!(text(&self.0, "state"), "down" | "crashed" | "stopped" | "minority");
         self.0["messages"].as_u64().filter(|_| !is_down)
+    }
+
+    /// Like [`Self::messages`], without those that consumers hold.
+    pub(super) fn ready(&self) -> Option<u64> {
+        let ready = self.0["messages_ready"].as_u64().filter(|_| !self.is_stream());
+        self.messages().map(|all| ready.unwrap_or(all))
     }
 
     pub(super) fn is_stream(&self) -> bool {
@@ -102,8 +108,14 @@ impl Queue {
     /// Whether the queue's settings remove messages without a consumer.
     pub(super) fn may_discard(&self) -> bool {
         let argument = self.0["arguments"]["x-overflow"].as_str();
-        let overflow = argument.unwrap_or(text(&self.0["effective_policy_definition"], "overflow"));
-        let drops_head = self.has_length_limit() && !overflow.starts_with("reject-publish");
+        let policy = self.0["effective_policy_definition"]["overflow"].as_str();
+        let rejects = if self.0["type"] == "quorum" {
+            // A quorum queue prefers the policy, and treats `reject-publish-dlx` as `drop-head`.
+            policy.or(argument) == Some("reject-publish")
+        } else {
+            argument.or(policy).is_some_and(|overflow| overflow.starts_with("reject-publish"))
+        };
+        let drops_head = self.has_length_limit() && !rejects;
         drops_head || self.setting("message-ttl").is_some()
     }
 

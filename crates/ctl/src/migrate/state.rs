@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 
+use admin_api::shovels::Fingerprint;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use ureq::http::Method;
@@ -16,8 +17,8 @@ use crate::client::{Client, elements, encode_segment};
 use crate::exit::{CommandError, Result};
 
 pub(super) const PARAMETER: &str = "leveret_migration";
-/// A parameter may take 256 KiB of memory when parsed, and a record takes about 12 KiB.
-const RECORDS_PER_PAGE: usize = 12;
+/// A parameter may take 256 KiB of memory when parsed, and a record takes about 16 KiB.
+const RECORDS_PER_PAGE: usize = 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -97,7 +98,7 @@ pub(super) struct Record {
     pub(super) is_skipped: bool,
     /// Messages on RabbitMQ at the start.
     pub(super) initial: u64,
-    /// Messages on Leveret at the start.
+    /// Ready messages on Leveret at the start.
     pub(super) target_initial: u64,
     /// Publishes on RabbitMQ.
     pub(super) published: Counter,
@@ -110,7 +111,10 @@ pub(super) struct Record {
     /// Deliveries on Leveret.
     pub(super) taken: Counter,
     pub(super) forwarded: Counter,
+    pub(super) forwarded_again: Counter,
     pub(super) possible_duplicates: Counter,
+    /// Offsets of a stream that retention removed before they were read.
+    pub(super) skipped: Counter,
     /// Its total counts the messages of a stream that were not copied.
     pub(super) unforwardable: Counter,
     /// The `started_at` of the queue's shovel, while there is one.
@@ -119,6 +123,11 @@ pub(super) struct Record {
     pub(super) has_shovel_restarted: bool,
     /// The offset on RabbitMQ up to which a stream has been copied, exclusive.
     pub(super) offset: Option<u64>,
+    /// The offset in the definition of a stream's shovel. Changing it would discard the shovel's
+    /// position, which stays before any message that it could not forward.
+    pub(super) shovel_offset: Option<u64>,
+    /// The last message of a stream at the last search. It identifies the stream.
+    pub(super) last_message: Option<Fingerprint>,
     /// The time of a stream's oldest message on RabbitMQ, which changes when retention acts.
     pub(super) first_timestamp: Option<u64>,
     /// Retention acted on RabbitMQ while a stream was not known to be copied.
@@ -130,6 +139,9 @@ pub(super) struct Record {
     /// every run tries the messages again that were left on RabbitMQ.
     #[serde(skip)]
     pub(super) shovel: Value,
+    /// The most such messages that a shovel has had at once. It counts anew on each connection.
+    #[serde(skip)]
+    pub(super) most_unforwardable: u64,
     /// The descriptions of such messages, with the reason. Too large to be saved.
     #[serde(skip)]
     pub(super) unforwardable_messages: BTreeSet<String>,
@@ -140,7 +152,7 @@ impl Record {
     pub(super) fn new(source: &Queue, target: &Queue) -> Option<Self> {
         Some(Self {
             initial: source.messages()?,
-            target_initial: target.messages()?,
+            target_initial: target.ready()?,
             published: Counter::starting_at(source.counter("publish")),
             consumed: Counter::starting_at(source.consumed()),
             delivered: Counter::starting_at(source.counter("deliver_get")),
@@ -167,7 +179,9 @@ impl Record {
         }
         for (counter, field) in [
             (&mut self.forwarded, "forwarded"),
+            (&mut self.forwarded_again, "forwarded_again"),
             (&mut self.possible_duplicates, "possible_duplicates"),
+            (&mut self.skipped, "skipped"),
             (&mut self.unforwardable, "unforwardable_count"),
         ] {
             if has_restarted || shovel.is_none() {
@@ -177,6 +191,7 @@ impl Record {
         }
         let Some(shovel) = shovel else { return };
         self.shovel = shovel.clone();
+        self.most_unforwardable = self.most_unforwardable.max(self.unforwardable.last);
         for entry in elements(&shovel["unforwardable"]) {
             let line = format!("{}: {}", text(entry, "message"), text(entry, "reason"));
             self.unforwardable_messages.insert(line);

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use admin_api::shovels::{EndpointUri, RemoteUri, STREAM_OFFSET};
+use admin_api::shovels::{EndpointUri, Fingerprint, RemoteUri, STREAM_OFFSET};
 use amq_protocol::protocol::{AMQPClass, basic};
 use amq_protocol_types::AMQPValue;
 use amqp_client::{Client, Event, Options};
@@ -17,6 +17,7 @@ use tokio_rustls::TlsConnector;
 
 use super::queues::Key;
 use super::source::AmqpAddress;
+use super::streams::Found;
 use crate::exit::{CommandError, Result};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,20 +28,32 @@ const EMPTY_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long any other stream has to start a delivery.
 const DELIVERY_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// Returns the offset after the last message, or 0 for an empty stream. `count` is the number of
+/// Reads the last message, and the first one from the offset `known`. `count` is the number of
 /// messages that the HTTP API reports.
-pub(super) fn find(address: &AmqpAddress, (vhost, name): &Key, count: u64) -> Result<u64> {
+pub(super) fn find(
+    address: &AmqpAddress,
+    (vhost, name): &Key,
+    count: u64,
+    known: Option<u64>,
+) -> Result<Found> {
     let uri: EndpointUri = address.uri(vhost).parse().map_err(CommandError::data)?;
-    let patience = if count == 0 { EMPTY_TIMEOUT } else { DELIVERY_TIMEOUT };
     let executor = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let last = executor.block_on(async {
-        let client = timeout(CONNECT_TIMEOUT, connect(&uri, &address.remote)).await??;
-        Ok::<_, Box<dyn Error>>(read_last(client, name, patience).await?)
-    });
-    match last.map_err(|error| CommandError::unavailable(format!("{uri}: {error}")))? {
-        Some(offset) => Ok(offset + 1),
-        None if count == 0 => Ok(0),
-        None => Err(CommandError::data(format!("it reports {count} messages but delivers none"))),
+    let read = |start, patience| {
+        let result = executor.block_on(async {
+            let client = timeout(CONNECT_TIMEOUT, connect(&uri, &address.remote)).await??;
+            Ok::<_, Box<dyn Error>>(read(client, name, start, patience).await?)
+        });
+        result.map_err(|error| CommandError::unavailable(format!("{uri}: {error}")))
+    };
+    let last = read(None, if count == 0 { EMPTY_TIMEOUT } else { DELIVERY_TIMEOUT })?;
+    match last {
+        None if count > 0 => {
+            Err(CommandError::data(format!("it reports {count} messages but delivers none")))
+        }
+        Some(message) if known.is_some_and(|known| known < message.offset) => {
+            Ok(Found { last, known: read(known, DELIVERY_TIMEOUT)? })
+        }
+        _ => Ok(Found { last, known: last }),
     }
 }
 
@@ -71,29 +84,38 @@ async fn connect(uri: &EndpointUri, remote: &RemoteUri) -> Result<Client, Box<dy
     Ok(Client::open(socket, options).await?)
 }
 
-/// Returns the offset of the last message, unless no delivery starts within `patience`.
+/// Reads the message at `start`, or else the last one, unless none starts within `patience`.
 ///
 /// RabbitMQ's `last` is a chunk of messages, whose end is not marked. Its channel sends them all
 /// before it handles another request, so any reply that follows a delivery marks the end.
-async fn read_last(
+async fn read(
     mut client: Client,
     stream: &str,
+    start: Option<u64>,
     patience: Duration,
-) -> Result<Option<u64>, amqp_client::Error> {
-    let qos = basic::Qos { prefetch_count: u16::MAX, global: false };
+) -> Result<Option<Fingerprint>, amqp_client::Error> {
+    let (prefetch_count, start) = match start {
+        Some(offset) => (1, AMQPValue::LongLongInt(offset.cast_signed())),
+        None => (u16::MAX, AMQPValue::LongString("last".into())),
+    };
+    let qos = basic::Qos { prefetch_count, global: false };
     let qos = AMQPClass::Basic(basic::AMQPMethod::Qos(qos));
     client.call(qos.clone()).await?;
     let mut consume = basic::Consume { queue: stream.into(), ..basic::Consume::default() };
-    consume.arguments.insert(STREAM_OFFSET.into(), AMQPValue::LongString("last".into()));
+    consume.arguments.insert(STREAM_OFFSET.into(), start);
     client.call(AMQPClass::Basic(basic::AMQPMethod::Consume(consume))).await?;
     let (started_at, mut properties, mut last) = (Instant::now(), Vec::new(), None);
+    let mut hasher = crc32fast::Hasher::new();
     client.send(&qos);
     loop {
         match client.input.next_event()? {
             None => client.drive_io().await?,
             Some(Event::Properties(chunk)) => properties.extend_from_slice(chunk),
+            Some(Event::Body(chunk)) => hasher.update(chunk),
             Some(Event::End) => {
-                last = last.max(offset(&properties));
+                hasher.update(&properties);
+                let checksum = std::mem::take(&mut hasher).finalize();
+                last = offset(&properties).map(|offset| Fingerprint { offset, checksum });
                 properties.clear();
             }
             Some(Event::Method(_)) if last.is_some() || started_at.elapsed() > patience => break,

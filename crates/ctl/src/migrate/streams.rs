@@ -4,6 +4,8 @@
 //! entries that are not messages. The end of a stream is therefore found by reading its last
 //! messages, and the stream is copied once its shovel has reached that offset.
 
+use admin_api::shovels::Fingerprint;
+
 use super::queues::Queue;
 use super::state::Record;
 
@@ -15,6 +17,15 @@ enum Search {
     Due,
     Running,
     Done,
+}
+
+/// The result of a search.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Found {
+    /// `None` if the stream is empty.
+    pub(super) last: Option<Fingerprint>,
+    /// The first message at or after the offset of [`Record::last_message`].
+    pub(super) known: Option<Fingerprint>,
 }
 
 /// The progress of a stream in this run of the command.
@@ -44,17 +55,35 @@ impl CopyProgress {
         }
         is_due
     }
+}
 
-    pub(super) fn finish_search(&mut self, end: Result<u64, String>) {
-        if self.search == Search::Running {
-            self.search = Search::Done;
-        }
-        match end {
-            Ok(end) if end == 0 || end >= self.searched_at => self.end = end,
-            Ok(_) => self.error = Some("the stream was deleted and declared again".to_owned()),
-            Err(error) => self.error = Some(format!("failed to find the stream's end: {error}")),
-        }
+pub(super) fn finish_search(record: &mut Record, found: Result<Found, String>) {
+    let copy = &mut record.copy;
+    if copy.search == Search::Running {
+        copy.search = Search::Done;
     }
+    let found = match found {
+        Ok(found) => found,
+        Err(error) => {
+            return copy.error = Some(format!("failed to find the stream's end: {error}"));
+        }
+    };
+    let Some(last) = found.last else { return copy.end = 0 };
+    let known = record.last_message;
+    let is_replaced = known.is_some_and(|known| {
+        found.known.is_none_or(|next| next.offset <= known.offset && next != known)
+    });
+    if is_replaced || last.offset + 1 < copy.searched_at {
+        let error = "the stream was deleted and declared again; to copy it, run `migrate --abort` \
+                     and start again";
+        return copy.error = Some(error.to_owned());
+    }
+    // Retention has removed the known message. A new shovel would not notice what else is gone.
+    if let Some(next) = found.known.filter(|next| Some(*next) != known && copy.searched_at > 0) {
+        record.skipped.total =
+            record.skipped.total.max(next.offset.saturating_sub(copy.searched_at));
+    }
+    (copy.end, record.last_message) = (last.offset + 1, Some(last));
 }
 
 /// Updates the record of a stream, which must have the latest status of its shovel.
@@ -100,7 +129,30 @@ mod tests {
 
     fn search(record: &mut Record, end: u64) {
         assert!(record.copy.begin_search(record.offset));
-        record.copy.finish_search(Ok(end));
+        let last = end.checked_sub(1).map(message);
+        finish_search(record, Ok(Found { last, known: record.last_message }));
+    }
+
+    fn message(offset: u64) -> Fingerprint {
+        Fingerprint { offset, checksum: 0 }
+    }
+
+    #[test]
+    fn later_run_notices_a_new_stream_and_removed_messages() {
+        let other = Fingerprint { checksum: 1, ..message(4) };
+        for (known, is_failure, skipped) in [
+            (Some(message(4)), false, 0),
+            (Some(other), true, 0),
+            (None, true, 0),
+            (Some(message(5)), false, 0),
+            (Some(message(7)), false, 2),
+        ] {
+            let mut record =
+                Record { offset: Some(5), last_message: Some(message(4)), ..Record::default() };
+            record.copy.begin_search(record.offset);
+            finish_search(&mut record, Ok(Found { last: Some(message(9)), known }));
+            assert_eq!((record.failure().is_some(), record.skipped.total), (is_failure, skipped));
+        }
     }
 
     #[test]
@@ -122,7 +174,7 @@ mod tests {
         read(&mut record, 5, Some(5));
         assert!(record.copy.begin_search(record.offset));
         read(&mut record, 6, Some(5));
-        record.copy.finish_search(Ok(5));
+        finish_search(&mut record, Ok(Found { last: Some(message(4)), known: None }));
         assert!(!is_copied(&record));
         search(&mut record, 6);
         assert_eq!(read(&mut record, 6, Some(5)), Some(1));

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::thread;
 use std::time::Duration;
 
+use admin_api::shovels::Fingerprint;
 use serde_json::{Value, json};
 
 use super::check::{self, Finding, Inventory, Level};
@@ -13,6 +14,7 @@ use super::plan::{self, Completion, Plan, Snapshot, Step};
 use super::queues::{self, Key, Queue, Queues};
 use super::source::{AmqpAddress, listener_uri};
 use super::state::{Counter, Header, Phase, Record, State};
+use super::streams::{self, Found};
 
 fn key(name: &str) -> Key {
     ("/".to_owned(), name.to_owned())
@@ -46,6 +48,7 @@ fn snapshot(source: &[(&str, Value)], shovels: &[&str]) -> Snapshot {
         source: listing(source),
         target: source.iter().map(|(name, _)| (key(name), Queue(depth(0)))).collect(),
         shovels: shovels.iter().map(|name| (key(name), json!({"node": "a"}))).collect(),
+        is_full: false,
     }
 }
 
@@ -151,11 +154,17 @@ fn long_shovel_names_are_shortened_and_distinct() {
 #[test]
 fn idle_shovels_make_room_for_waiting_queues() {
     let queues = [("a", depth(0)), ("b", depth(1)), ("c", depth(1)), ("d", depth(1))];
-    let snapshot = snapshot(&queues, &["a", "b"]);
+    let mut snapshot = snapshot(&queues, &["a", "b"]);
     let plan = first_plan(&snapshot, 2);
     assert_eq!((plan.delete, plan.start), (vec![key("a")], vec![key("c")]));
     let plan = first_plan(&snapshot, 4);
     assert_eq!((plan.delete, plan.start), (vec![], vec![key("c"), key("d")]));
+
+    snapshot.is_full = true;
+    assert_eq!(first_plan(&snapshot, 4).delete, [key("a")], "at the limit of shovels");
+    snapshot.is_full = false;
+    snapshot.shovels.insert(key("b"), json!({"state": "terminated"}));
+    assert_eq!(first_plan(&snapshot, 4).delete, [key("a")], "at a limit of connections");
 }
 
 #[test]
@@ -328,7 +337,8 @@ fn drain(first: &Value, readings: &[(Value, Value, Value)]) -> (Plan, Row) {
         plan::observe(&mut state, &snapshot);
         let record = state.records.get_mut(&key("q")).unwrap();
         if snapshot.source[&key("q")].is_stream() && record.copy.begin_search(record.offset) {
-            record.copy.finish_search(Ok(100));
+            let last = Some(Fingerprint { offset: 99, checksum: 0 });
+            streams::finish_search(record, Ok(Found { last, known: last }));
         }
     }
     snapshot.shovels.clear();
@@ -351,9 +361,10 @@ fn restart_between_two_readings_reports_possible_duplicates() {
 
 #[test]
 fn shovel_proves_the_result_without_the_counters_of_rabbitmq() {
-    let outcome = |forwarded: u64, possible_duplicates: u64| {
+    let outcome = |forwarded: u64, again: u64| {
         let mut shovel = status(1, forwarded);
-        shovel["possible_duplicates"] = json!(possible_duplicates);
+        (shovel["forwarded_again"], shovel["possible_duplicates"]) =
+            (json!(again), json!(2 * again));
         drain(&depth(10), &[(depth(0), shovel, depth(forwarded))]).1.outcome
     };
     let outcomes = [outcome(10, 0), outcome(12, 2), outcome(11, 2)];
@@ -379,13 +390,14 @@ fn messages_that_a_shovel_cannot_forward_are_left_behind_without_waiting() {
 fn shovel_gets_the_effective_delivery_limit() {
     for (row, limit) in [
         (json!({"type": "quorum", "delivery_limit": 7, "arguments": {"x-delivery-limit": 9}}), 7),
-        (json!({"type": "quorum", "delivery_limit": "unlimited"}), -1),
+        (json!({"type": "quorum", "delivery_limit": "unlimited"}), i32::MAX),
         (json!({"type": "quorum", "effective_policy_definition": {"delivery-limit": 3}}), 3),
         (json!({"type": "quorum"}), 20),
         (json!({"type": "classic"}), -1),
     ] {
         let parameter = plan::shovel_parameter(&key("q"), &Queue(row), "amqp://r", None);
         assert_eq!(parameter["value"]["src-delivery-limit"], limit);
+        assert_eq!(parameter["value"]["src-prefetch-count"] == 1, limit == 3);
     }
 }
 
@@ -458,4 +470,38 @@ fn stream_is_accounted_for_at_its_end_unless_retention_interferes() {
     }
     let parameter = plan::shovel_parameter(&key("s"), &Queue(stream(1)), "amqp://r", Some(7));
     assert_eq!(parameter["value"]["src-consumer-args"], json!({"x-stream-offset": 7}));
+}
+
+#[test]
+fn unacknowledged_messages_hide_no_drop_on_leveret() {
+    let source = json!({"messages": 0, "message_stats": {"ack": 10}});
+    for (kind, overflow, dropped) in [
+        ("classic", "drop-head", 2),
+        ("quorum", "reject-publish-dlx", 2),
+        ("quorum", "reject-publish", 0),
+    ] {
+        let target = json!({"type": kind, "messages": 8, "messages_ready": 5, "consumers": 1,
+                            "arguments": {"x-max-length": 5, "x-overflow": overflow},
+                            "message_stats": {"publish": 10, "deliver_get": 3}});
+        assert_eq!(
+            drain(&depth(10), &[(source.clone(), status(1, 10), target)]).1.dropped,
+            dropped
+        );
+    }
+}
+
+#[test]
+fn unforwardable_messages_are_remembered_while_the_shovel_reconnects() {
+    let reading =
+        |count: u64| (depth(2), json!({"node": "a", "unforwardable_count": count}), depth(8));
+    assert!(drain(&depth(10), &[reading(2), reading(0)]).0.is_drained());
+}
+
+#[test]
+fn offsets_that_a_shovel_has_skipped_are_missing() {
+    let stream = json!({"type": "stream", "messages": 10});
+    let shovel = json!({"node": "a", "src_offset": 100, "skipped": 3});
+    let target = json!({"type": "stream", "messages": 10, "next_offset": 10});
+    let row = drain(&stream, &[(stream.clone(), shovel, target)]).1;
+    assert_eq!((row.outcome, row.unaccounted), (Outcome::Missing, 3));
 }

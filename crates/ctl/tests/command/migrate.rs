@@ -65,7 +65,8 @@ fn dry_run_changes_nothing_and_fails_if_the_import_would() {
 
 #[test]
 fn migration_imports_drains_and_compares() {
-    let source = [OVERVIEW, IDENTITY, FULL, DEFINITIONS, NONE, NONE, FULL, EMPTY, EMPTY, NONE];
+    let source =
+        [OVERVIEW, IDENTITY, FULL, DEFINITIONS, NONE, NONE, FULL, NONE, EMPTY, EMPTY, NONE];
     let check = [NONE, EXTERNAL_USER, (200, "{}"), NODE, CONFIG];
     let import = [NONE, DONE, NONE, DONE, NONE, FOUND, DONE];
     let start = [EMPTY, NONE, FOUND, DONE, DONE];
@@ -84,7 +85,7 @@ fn migration_imports_drains_and_compares() {
 
 #[test]
 fn resumed_migration_keeps_its_baselines_and_fails_for_missing_messages() {
-    let source = [OVERVIEW, IDENTITY, EMPTY, EMPTY, NONE];
+    let source = [OVERVIEW, IDENTITY, EMPTY, EMPTY, NONE, NONE];
     let (exit, output, changes) =
         migrate(&[], &source, &[SAVED, FOUND, DONE, FULL, NONE, FOUND, DONE]);
     assert_eq!(exit, Exit::Data, "{output}");
@@ -108,7 +109,7 @@ fn abort_deletes_only_its_own_shovels_and_the_state() {
 
 #[test]
 fn running_migration_stops_after_an_abort() {
-    let source = [OVERVIEW, IDENTITY, FULL, FULL];
+    let source = [OVERVIEW, IDENTITY, FULL, FULL, NONE];
     let target = [SAVED, FOUND, DONE, EMPTY, NONE, (404, "{}")];
     let (exit, output, changes) = migrate(&[], &source, &target);
     assert_eq!(exit, Exit::Data, "{output}");
@@ -120,7 +121,7 @@ fn running_migration_stops_after_an_abort() {
 fn pending_delayed_messages_fail_the_migration() {
     let delayed = (200, r#"[{"vhost":"/","name":"x","messages_delayed":4}]"#);
     let acked = (200, r#"[{"vhost":"/","name":"q","messages":0,"message_stats":{"ack":5}}]"#);
-    let source = [OVERVIEW, IDENTITY, acked, acked, delayed];
+    let source = [OVERVIEW, IDENTITY, acked, acked, delayed, delayed];
     let arrived = (200, r#"[{"vhost":"/","name":"q","messages":5}]"#);
     let target = [SAVED, FOUND, DONE, arrived, NONE, FOUND, DONE, DONE];
     let (exit, output, _) = migrate(&[], &source, &target);

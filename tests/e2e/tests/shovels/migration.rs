@@ -14,7 +14,7 @@ use e2e::table;
 use e2e::wait::{until, until_equal};
 use serde_json::{Value, json};
 
-use super::streams::start_with_stream;
+use super::streams::{declare_stream, start_with_stream};
 use super::{assert_success, await_status, fill_source, is_idle, number, ready, start_node};
 
 /// Migrates from `old`, whose AMQP listener is reached at `amqp`. Also returns the row of `source`.
@@ -42,6 +42,26 @@ fn repeated_migration_copies_each_message_of_a_stream_once() {
     client.consume_with(1, "source", "", 0, &table! { "x-stream-offset" => "first" }).unwrap();
     let messages = client.await_deliveries(1, 30).unwrap();
     assert!(messages.iter().map(number).eq(0..30));
+
+    for range in [100..130, 100..140] {
+        assert_success(&Api::new(old.http).delete("queues/%2F/source"));
+        declare_stream(&mut channel(old.amqp).unwrap());
+        fill_source(old.amqp, range);
+        let (output, row) = migrate(&old, old.amqp, &Api::new(node.http));
+        assert_eq!(output.code, 65, "{output:?}");
+        assert!(row["note"].as_str().unwrap().contains("declared again"), "{row}");
+    }
+}
+
+#[test]
+fn queues_wait_at_the_limit_of_shovels() {
+    let (old, _, mut client) = start_node(NodeBuilder::new());
+    client.publish(1, "", "destination", &Properties::persistent(), "0").unwrap();
+    fill_source(old.amqp, 0..5);
+    until_equal("the message is ready", &1, || ready(&mut client, "destination"));
+    let node = NodeBuilder::new().set("limits.shovels_per_vhost", "1").start();
+    let (output, row) = migrate(&old, old.amqp, &Api::new(node.http));
+    assert_eq!((output.code, &row["in_queue"]), (0, &json!(5)), "{output:?}");
 }
 
 #[test]

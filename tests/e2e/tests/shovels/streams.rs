@@ -16,7 +16,7 @@ use super::{
     is_terminated, publish, put_shovel, ready, reason, remote_uri, start_node, take_exactly,
 };
 
-fn declare_stream(client: &mut Client) {
+pub(super) fn declare_stream(client: &mut Client) {
     client.declare_queue(1, "source", DURABLE, &table! { "x-queue-type" => "stream" }).unwrap();
 }
 
