@@ -6,7 +6,7 @@ SHELL := /bin/bash
 .PHONY: book deb deb-test chart-test
 
 scripts := crates/xtask/scripts
-console := crates/console
+console := crates/management/console
 console_packages := $(console)/node_modules/.package-lock.json
 console_tests := tests/console
 console_test_packages := $(console_tests)/node_modules/.package-lock.json
@@ -23,7 +23,7 @@ deps: ## install missing build and test tools
 build-deps:
 	@$(scripts)/deps.sh build
 
-console: $(console)/dist/index.html ## build the web console in crates/console/dist, if its sources changed
+console: $(console)/dist/index.html ## build the web console in crates/management/console/dist, if its sources changed
 
 %/node_modules/.package-lock.json: %/package-lock.json | build-deps
 	cd $* && npm ci --include=dev --no-audit --no-fund

@@ -52,7 +52,7 @@ pub trait AdminApi: Send + Sync + 'static {
     fn state(&self) -> Arc<State>;
 
     /// The memory budget of this node.
-    fn memory(&self) -> &memory_budget::MemoryBudget;
+    fn memory(&self) -> &runtime::memory::MemoryBudget;
 
     /// Applies a metadata command without checking permissions. Returns `true` if it created an
     /// object.
@@ -157,7 +157,7 @@ pub trait AdminApi: Send + Sync + 'static {
     fn get(
         &self,
         request: GetRequest,
-        memory: &mut memory_budget::Reservation,
+        memory: &mut runtime::memory::Reservation,
     ) -> impl Future<Output = Result<Vec<FetchedMessage>, Refusal>> + Send;
 
     /// Collects a report from each queried node. The local report comes first, and nodes that time

@@ -2,7 +2,7 @@
 
 use amq_protocol::types::{AMQPValue, FieldTable};
 use client_api::status::SaslMechanism;
-use memory_budget::MemoryBudget;
+use runtime::memory::MemoryBudget;
 
 /// The smallest `frame_max` that a client may ask for.
 pub const MIN_FRAME_MAX: u32 = 4096;

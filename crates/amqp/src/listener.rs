@@ -6,8 +6,8 @@ use std::sync::Arc;
 use client_api::session::BoxFuture;
 use client_api::status::TlsPeer;
 use runtime::net::TcpStream;
-use sockets::transport::{Established, Listener, Transport};
-use sockets::{Permit, Protocol, SocketBudget};
+use runtime::sockets::transport::{Established, Listener, Transport};
+use runtime::sockets::{Permit, Protocol, SocketBudget};
 use tokio::task::JoinHandle;
 
 use crate::server::{CloseSummary, Connection, serve};

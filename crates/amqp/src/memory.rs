@@ -13,8 +13,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use client_api::request::{CreditRequest, Delivery};
-use memory_budget::{Pool, Reservation, Reserve};
 use model::id::{ConsumerId, Seq};
+use runtime::memory::{Pool, Reservation, Reserve};
 
 use crate::config::SessionConfig;
 use crate::session::Session;

@@ -23,7 +23,7 @@ use client_api::mailbox::Mailbox;
 use client_api::request::{Event, Reply, Request, WrittenDeliveries};
 use client_api::session::ClientSession;
 use client_api::status::ConnectionStatus;
-use sockets::Permit;
+use runtime::sockets::Permit;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep};

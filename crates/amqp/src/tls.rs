@@ -1,7 +1,7 @@
 //! Describes the TLS session of a client for logins and connection listings.
 
 use client_api::status::TlsPeer;
-use sockets::transport::TlsSession;
+use runtime::sockets::transport::TlsSession;
 
 use crate::certificate;
 

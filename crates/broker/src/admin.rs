@@ -160,7 +160,7 @@ impl admin_api::AdminApi for AdminBackend {
         self.node.router.state()
     }
 
-    fn memory(&self) -> &memory_budget::MemoryBudget {
+    fn memory(&self) -> &runtime::memory::MemoryBudget {
         &self.node.memory
     }
 
@@ -326,7 +326,7 @@ impl admin_api::AdminApi for AdminBackend {
     async fn get(
         &self,
         request: GetRequest,
-        memory: &mut memory_budget::Reservation,
+        memory: &mut runtime::memory::Reservation,
     ) -> Result<Vec<FetchedMessage>, Refusal> {
         let gateway = self.gateway(&request.user, &request.vhost).await?;
         let mut guard = SettleGuard { gateway, unsettled: Vec::new(), outcome: Outcome::Return };

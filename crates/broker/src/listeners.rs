@@ -7,10 +7,10 @@ use management::server;
 use management::session::SessionKey;
 use model::address::Address;
 use runtime::net::TcpListener;
-use sockets::SocketBudget;
-use sockets::control::{self, SocketFile};
-use sockets::tls::{ClientAuth, TlsErrorKind, TlsLoader, TlsSettings};
-use sockets::transport::{Listener, Transport};
+use runtime::sockets::SocketBudget;
+use runtime::sockets::control::{self, SocketFile};
+use runtime::sockets::tls::{ClientAuth, TlsErrorKind, TlsLoader, TlsSettings};
+use runtime::sockets::transport::{Listener, Transport};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
@@ -167,7 +167,7 @@ pub(crate) fn check_tls_files(config: &Config) -> Vec<String> {
             key: files.key.clone(),
             authorities: Some(files.authorities.clone()),
             client_auth: ClientAuth::Required,
-            versions: sockets::tls::protocol_version("1.3").into_iter().collect(),
+            versions: runtime::sockets::tls::protocol_version("1.3").into_iter().collect(),
         },
         table: "cluster.tls",
         certificate_table: "cluster.tls",

@@ -41,7 +41,7 @@ pub(crate) struct BoundListener {
     pub(crate) protocol: &'static str,
     pub(crate) address: std::net::SocketAddr,
     /// Not set for `clustering`, whose certificates belong to the peer links.
-    pub(crate) tls: Option<Arc<sockets::tls::TlsLoader>>,
+    pub(crate) tls: Option<Arc<runtime::sockets::tls::TlsLoader>>,
 }
 
 /// Handles to the components of a running node, shared by listeners, the admin backend and
@@ -57,8 +57,8 @@ pub(crate) struct Node {
     pub(crate) resource_limits: watch::Sender<ResourceLimits>,
     /// Notified when an administrator requests a shutdown.
     pub(crate) shutdown_requested: Arc<Notify>,
-    pub(crate) memory: memory_budget::MemoryBudget,
-    pub(crate) sockets: sockets::SocketBudget,
+    pub(crate) memory: runtime::memory::MemoryBudget,
+    pub(crate) sockets: runtime::sockets::SocketBudget,
     pub(crate) gateway: Arc<GatewayContext>,
     /// Set during shutdown to end the AMQP connection tasks, which keep the journal open.
     pub(crate) abort_connections: watch::Sender<bool>,

@@ -7,10 +7,10 @@ use queue_classic::local_queues::ClassicQueues;
 use queue_classic::remote_queue::RemoteQueue;
 use queue_quorum::queue::QuorumQueue;
 use queue_quorum::replica_host::ReplicaHost;
-use queue_rpc::queues::RpcQueues;
+use queue_quorum::stream::StreamQueue;
 use queue_shard::Shard;
 use queue_shard::context::ShardContext;
-use queue_stream::StreamQueue;
+use queue_shard::rpc::queues::RpcQueues;
 
 /// Creates a shard with all queue types and the classic queues recovered from the journal.
 pub(crate) fn new_shard(

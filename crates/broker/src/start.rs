@@ -49,11 +49,11 @@ use model::time::Millis;
 use mover::Mover;
 use mover::shovel::supervisor::Supervisor;
 use queue_classic::ClassicQueue;
-use queue_rpc::version;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::command::{Batch, Command as ShardCommand};
 use queue_shard::context::{ShardConfig, ShardContext};
 use queue_shard::router::Router;
+use queue_shard::rpc::version;
 use queue_shard::shards::Shards;
 use queue_shard::spec::{QueueSpec, uses_queue_rpc};
 use queue_shard::storage::ShardStorage;
@@ -66,7 +66,7 @@ use reconciler::{Reconciler, change_recovery};
 use runtime::clock;
 use runtime::critical_task::spawn_critical;
 use runtime::disk;
-use sockets::SocketBudget;
+use runtime::sockets::SocketBudget;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinHandle;
 
@@ -478,7 +478,7 @@ impl OpenedStorage {
         ));
         let reconciler =
             Arc::new(Reconciler::new(Arc::clone(&members), config.quorum_queues.reconciliation));
-        let memory = memory_budget::MemoryBudget::new(resource_limits.memory_limit);
+        let memory = runtime::memory::MemoryBudget::new(resource_limits.memory_limit);
         let gateway = Arc::new(GatewayContext {
             config: gateway_config(&config),
             memory: memory.clone(),

@@ -10,7 +10,6 @@ use cluster::Cluster;
 use cluster::metadata_store::MetadataStore;
 use cluster::resource_alarms::ResourceAlarms;
 use futures_util::future::BoxFuture;
-use memory_budget::MemoryBudget;
 use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -19,6 +18,7 @@ use queue_shard::command::{Batch, Command};
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::totals::Totals;
+use runtime::memory::MemoryBudget;
 use tokio::sync::{oneshot, watch};
 
 use crate::connection_limits::ConnectionLimits;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use memory_budget::{Pool, Reservation};
 use metadata::objects::Name;
 use metadata::routes::targets::Target;
 use model::id::QueueId;
 use parking_lot::Mutex;
+use runtime::memory::{Pool, Reservation};
 
 /// The number of pairs of an exchange and a queue that a node counts. Further pairs are ignored.
 const MAX_PAIRS: u64 = 65_536;

@@ -166,7 +166,7 @@ pub struct Gateway {
     /// The direct reply-to consumer of each channel, with its reply address.
     reply_consumers: BTreeMap<ChannelId, (ConsumerId, String)>,
     /// This connection's share of the standing credit of the node.
-    consumer_credit: memory_budget::Pool,
+    consumer_credit: runtime::memory::Pool,
     pending_counters: Counters,
     meter: TrafficMeter,
     sizes: message_sizes::SizeMeter,
@@ -207,7 +207,7 @@ impl Gateway {
     pub fn new(cx: Arc<GatewayContext>, record: Arc<ConnectionRecord>) -> Self {
         let staged = (0..cx.shards.len()).map(|_| StagedCommands::default()).collect();
         Self {
-            consumer_credit: memory_budget::Pool::new(cx.memory.consumer_credit.capacity() / 4),
+            consumer_credit: runtime::memory::Pool::new(cx.memory.consumer_credit.capacity() / 4),
             cx,
             handle: Arc::clone(&record.handle),
             record,

@@ -8,11 +8,10 @@ use auth::{Login, Principal, Secret};
 use metadata::access::LoginRefusal;
 use model::address::ClientAddress;
 use queue_shard::totals::Counters;
-
-use crate::context::GatewayContext;
-
 pub use throttle::Throttle;
 use throttle::{Outcome, Subject};
+
+use crate::context::GatewayContext;
 
 /// The listener that a login arrived on.
 #[derive(Debug, Clone, Copy)]

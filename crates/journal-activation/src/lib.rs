@@ -19,6 +19,7 @@
 //! power loss, lease expiry, delayed commands and stale reads between any two steps.
 
 pub mod register;
+pub mod replication;
 pub mod sequence;
 
 pub mod class;

@@ -13,7 +13,7 @@ use journal::journal::Journal;
 use journal::op::Op;
 use journal::recovery::Recovery;
 use journal_activation::file::JournalUid;
-use journal_replication::sender::Limits;
+use journal_activation::replication::sender::Limits;
 use metadata::objects::Name;
 use metadata::state::State;
 use model::id::{QueueId, Seq, StreamId};
@@ -21,13 +21,13 @@ use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_classic::ClassicQueue;
 use queue_classic::local_queues::ClassicQueues;
-use queue_rpc::transport::QueueTransport;
 use queue_shard::Shard;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::command::{Batch, Command};
 use queue_shard::context::{DeleteRequest, ShardConfig, ShardContext};
 use queue_shard::inbox::Inbox;
 use queue_shard::router::Router;
+use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
 use queue_shard::totals::Totals;
@@ -74,7 +74,7 @@ pub struct PairContext {
     pub alarms: Arc<ResourceAlarms>,
     pub body_budget: MemoryUsage,
     pub consumer_window: u32,
-    pub memory: memory_budget::MemoryBudget,
+    pub memory: runtime::memory::MemoryBudget,
     pub publish_timeout: Millis,
     pub settings: JournalConfig,
 }

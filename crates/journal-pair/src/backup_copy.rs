@@ -11,7 +11,7 @@ use bytes::Buf;
 use journal::error::{OpenError, ReadError};
 use journal::op::Lsn;
 use journal::read_only::ReadOnlyJournal;
-use journal_replication::message::{Digest, Lookup, LookupResult};
+use journal_activation::replication::message::{Digest, Lookup, LookupResult};
 use model::id::{Seq, StreamId};
 use parking_lot::Mutex;
 use runtime::task;

@@ -7,9 +7,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use journal::op::Lsn;
-use journal_replication::message::{ActiveMessage, BackupMessage, Lookup, Request, RequestNumber};
-use journal_replication::receiver::{Effect, Receiver};
-use journal_replication::wire;
+use journal_activation::replication::message::{
+    ActiveMessage, BackupMessage, Lookup, Request, RequestNumber,
+};
+use journal_activation::replication::receiver::{Effect, Receiver};
+use journal_activation::replication::wire;
 use runtime::task;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::watch;

@@ -20,6 +20,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::view::copy::{CopyAmendment, CopyCounters, SavedCopy};
+pub use amend::{AmendError, AmendResult};
 use bytes::Bytes;
 use journal::op::Lsn;
 use journal_activation::class::CopyClass;
@@ -32,15 +33,17 @@ use journal_activation::machine::{
     ActivationMachine, ActiveMode, AfterClose, PassivePhase, Phase, Settings,
 };
 use journal_activation::register::FencingToken;
-use journal_replication::message::{ActiveMessage, BackupMessage};
-use journal_replication::sender::Limits;
-use journal_replication::wire;
+use journal_activation::replication::message::{ActiveMessage, BackupMessage};
+use journal_activation::replication::sender::Limits;
+use journal_activation::replication::wire;
 use metadata::objects::Name;
 use metadata::objects::journal::Journal as JournalEntry;
 use model::id::{NodeId, QueueId, Seq};
 use model::time::Millis;
 use queue_shard::command;
+pub use report::CopyReport;
 use runtime::lease_clock;
+pub use switchover::SwitchoverResult;
 use tokio::sync::mpsc::{self, UnboundedReceiver, UnboundedSender};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -61,10 +64,6 @@ use crate::lock_client::LockClient;
 use crate::replicated_journal::{ReplicatedJournal, ReplicationEvent};
 use crate::storage::{JournalDir, OpenFailure};
 use crate::transport::PairSession;
-
-pub use amend::{AmendError, AmendResult};
-pub use report::CopyReport;
-pub use switchover::SwitchoverResult;
 
 /// How often deadlines are checked.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);

@@ -15,11 +15,11 @@ use metadata::store::MemoryStore;
 use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
-use queue_rpc::response::QueueResponse;
-use queue_rpc::transport::QueueTransport;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::router::Router;
+use queue_shard::rpc::response::QueueResponse;
+use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::shards::Shards;
 use queue_shard::spec::QueueSpec;
 use tokio::sync::{mpsc, watch};
@@ -73,7 +73,7 @@ pub(super) fn isolated_pair_context(
         alarms: Arc::default(),
         body_budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
         consumer_window: 1 << 20,
-        memory: memory_budget::MemoryBudget::default(),
+        memory: runtime::memory::MemoryBudget::default(),
         publish_timeout: Millis(10_000),
         settings: JournalConfig {
             segment_size: 1 << 20,

@@ -13,7 +13,7 @@ use journal::error::ReadError;
 use journal::journal::Journal;
 use journal::op::{Op, Payload, PutClass, RecordMeta};
 use journal::read_only::{ReadOnlyJournal, ReleasedKeys};
-use journal_replication::wire;
+use journal_activation::replication::wire;
 use metadata::objects::Name;
 use model::id::{Seq, StreamId};
 use runtime::task;

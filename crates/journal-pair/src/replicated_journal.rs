@@ -21,10 +21,10 @@ use journal::error::ReadError;
 use journal::handle::{JournalHandle, ReadCallback};
 use journal::op::{Lsn, Op};
 use journal_activation::gate::ConfirmGate;
+use journal_activation::replication::confirms::ConfirmTracker;
+use journal_activation::replication::message::{BackupMessage, LookupResult};
+use journal_activation::replication::sender::{Effect, Limits, LossReason, Sender};
 use journal_activation::sequence::ActivationSequence;
-use journal_replication::confirms::ConfirmTracker;
-use journal_replication::message::{BackupMessage, LookupResult};
-use journal_replication::sender::{Effect, Limits, LossReason, Sender};
 use model::id::{QueueId, Seq, StreamId};
 use model::time::Millis;
 use parking_lot::Mutex;
@@ -696,9 +696,9 @@ mod tests {
         let unreadable = ReplicationEvent::Unreadable(QueueId(1), Seq(2));
         assert_eq!(events, [unreadable, ReplicationEvent::BackupLost(LossReason::Unreadable)]);
         // Late acknowledgements are ignored.
-        fixture
-            .replicated
-            .on_message(&BackupMessage::Durable(journal_replication::message::RequestNumber(1)));
+        fixture.replicated.on_message(&BackupMessage::Durable(
+            journal_activation::replication::message::RequestNumber(1),
+        ));
         fixture.replicated.tick();
         assert!(fixture.inputs.try_recv().is_err());
     }
@@ -749,14 +749,15 @@ mod tests {
             assert!(sent < 100, "writers were never throttled");
         };
         assert!(sent > 10, "writers were throttled too early");
-        replicated
-            .on_message(&BackupMessage::Durable(journal_replication::message::RequestNumber(1)));
+        replicated.on_message(&BackupMessage::Durable(
+            journal_activation::replication::message::RequestNumber(1),
+        ));
         assert!(
             ShardStorage::durable(&**replicated) < unconfirmed,
             "half the backlog must be acknowledged"
         );
         replicated.on_message(&BackupMessage::Durable(
-            journal_replication::message::RequestNumber(sent - 2),
+            journal_activation::replication::message::RequestNumber(sent - 2),
         ));
         assert!(ShardStorage::durable(&**replicated) >= unconfirmed);
         // Losing the backup ends the throttling.

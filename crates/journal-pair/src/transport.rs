@@ -12,8 +12,8 @@ use std::fmt;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use journal_activation::file::JournalUid;
-use journal_replication::message::{ActiveMessage, BackupMessage};
-use journal_replication::wire;
+use journal_activation::replication::message::{ActiveMessage, BackupMessage};
+use journal_activation::replication::wire;
 use model::id::NodeId;
 
 /// The cluster connectivity that a journal driver needs.

@@ -14,6 +14,7 @@
 
 pub mod api;
 pub mod config;
+mod console;
 pub mod history;
 pub mod http;
 pub mod journals;

@@ -25,8 +25,8 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use model::address::ClientAddress;
 use runtime::net::{TcpListener, TcpStream};
-use sockets::transport::Listener;
-use sockets::{Permit, Protocol, SocketBudget};
+use runtime::sockets::transport::Listener;
+use runtime::sockets::{Permit, Protocol, SocketBudget};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, oneshot};
 use tower::ServiceExt as _;
@@ -36,6 +36,7 @@ use tower_http::compression::{CompressionLayer, CompressionLevel};
 use crate::api::context::Api;
 use crate::clock::now_ms;
 use crate::config::ManagementConfig;
+use crate::console;
 use crate::http::browser;
 use crate::http::client::Client;
 use crate::http::error::ApiError;
@@ -65,7 +66,7 @@ const ENCODER_BYTES: u64 = 320 << 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves the HTTP API and the console, and runs the sampler until `shutdown` completes. Requests
-/// on `control`, a socket from [`sockets::control::bind`], act as an administrator.
+/// on `control`, a socket from [`runtime::sockets::control::bind`], act as an administrator.
 ///
 /// Uses a dedicated thread, so that large listings do not delay messages. Call this on the runtime
 /// that serves clients, because readiness probes check that runtime.
@@ -229,7 +230,7 @@ async fn accept_control_clients(
     if let Some((socket, path_prefix)) = control {
         match tokio::net::UnixListener::from_std(socket) {
             Ok(listener) => loop {
-                let stream = sockets::control::accept(&listener).await;
+                let stream = runtime::sockets::control::accept(&listener).await;
                 let stream = TcpStream::new(stream, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)));
                 let client = Client::Control { path_prefix: Arc::clone(&path_prefix) };
                 tokio::spawn(serve_connection(

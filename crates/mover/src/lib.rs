@@ -25,13 +25,13 @@ use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus};
-use memory_budget::Pool;
 use metadata::access::Access;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{ConnectionId, QueueId};
 use parking_lot::Mutex;
 use queue_shard::command::Command;
+use runtime::memory::Pool;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout_at};

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use admin_api::browse::{BrowsedMessage, Cursor, MessageState, SeqRange};
 use admin_api::moves::SkipReasons;
 use amq_protocol_types::{AMQPValue, FieldTable};
-use memory_budget::MemoryBudget;
 use metadata::boot::{self, DefaultUser};
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use metadata::objects::user::HashingAlgorithm;
@@ -14,6 +13,7 @@ use model::message::Message;
 use queue_shard::command::{
     ConfirmTarget, Enqueue, MoveCommand, MoveResult, MoveStep, QueueCounts, QueueOp, send_reply,
 };
+use runtime::memory::MemoryBudget;
 use tokio::time::sleep;
 
 use super::*;

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use admin_api::browse::{BrowseError, BrowseQuery, BrowsedMessage, Cursor, Page, SeqRange};
 use admin_api::moves::{MoveRequest, MoveState, MoveStatus, SkipReasons, check_permissions};
-use memory_budget::Reservation;
 use metadata::access::Access;
 use metadata::objects::queue::{Queue, QueueKind};
 use metadata::refusal::Refusal;
@@ -21,6 +20,7 @@ use queue_shard::command::{
 use queue_shard::dead_letter::replay;
 use queue_shard::forwarder::ForwardReceipt;
 use queue_shard::router::Router;
+use runtime::memory::Reservation;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 

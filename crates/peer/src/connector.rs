@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use ring::rand::{SecureRandom, SystemRandom};
 use runtime::net::{TcpListener, TcpStream};
-use sockets::{Protocol, SocketBudget};
+use runtime::sockets::{Protocol, SocketBudget};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tokio::time::timeout;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use model::id::NodeId;
 use parking_lot::Mutex;
 use runtime::net::TcpListener;
-use sockets::tls::{Certificates, TlsError};
+use runtime::sockets::tls::{Certificates, TlsError};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 

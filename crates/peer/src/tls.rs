@@ -10,9 +10,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use runtime::net::TcpStream;
+use runtime::sockets::tls::{Certificates, ClientAuth, TlsError, TlsLoader, TlsSettings};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ConnectionCommon, ServerConfig};
-use sockets::tls::{Certificates, ClientAuth, TlsError, TlsLoader, TlsSettings};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 

@@ -47,7 +47,7 @@ async fn open_socket(uri: &AMQPUri, insecure: bool) -> Result<Box<dyn Socket>> {
         return Ok(Box::new(stream));
     }
     ensure!(insecure, "certificates cannot be verified; pass --insecure to use amqps anyway");
-    let config = sockets::tls::client_config(None, None, false)?;
+    let config = runtime::sockets::tls::client_config(None, None, false)?;
     let name = ServerName::try_from(uri.authority.host.clone())?;
     Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
 }

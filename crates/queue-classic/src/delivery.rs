@@ -7,7 +7,6 @@ use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
 use client_api::request::{Delivery, Event, Unsettled};
 use journal::error::ReadError;
-use memory_budget::Reservation;
 use model::id::{QueueId, Seq};
 use model::message::Message;
 use queue_core::command::{Command as CoreCommand, Outcome};
@@ -17,6 +16,7 @@ use queue_shard::context::ShardContext;
 use queue_shard::memory::PoolKind;
 use queue_shard::read_retry::{READ_RETRY_DELAY, ReadAction};
 use queue_shard::{cc_bcc, dead_letter};
+use runtime::memory::Reservation;
 
 use super::outgoing::{NextDelivery, PendingDelivery};
 use super::{ClassicQueue, IncomingMessage};

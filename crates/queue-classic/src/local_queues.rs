@@ -8,7 +8,6 @@ use journal::error::ReadError;
 use journal::op::Lsn;
 use model::id::{QueueId, Seq};
 use queue_core::command::Command as CoreCommand;
-use queue_rpc::transport::QueueTransport;
 use queue_shard::command::{
     ConsumeResult, DeleteConditions, DeleteResult, Enqueue, GetResult, InternalEvent, MoveResult,
     QueueCounts, QueueOp, ShardEvent, send_reply,
@@ -16,6 +15,7 @@ use queue_shard::command::{
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
 use queue_shard::queue_type::{Enqueued, Publisher, QueueType};
+use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
 

@@ -16,9 +16,6 @@ use bytes::Bytes;
 use client_api::request::{CreditRequest, Event};
 use model::id::{ConnectionId, NodeId, QueueId};
 use model::sequencing::NodeBoot;
-use queue_rpc::command::{self, CommandBatch, ConsumerSpec, PublishedMessage, QueueCommand};
-use queue_rpc::response::{QueueEvent, QueueResponse, Reply};
-use queue_rpc::transport::QueueTransport;
 use queue_shard::command::{
     ConfirmTarget, ConsumeRequest, ConsumeResult, Content, DeleteResult, Enqueue, GetResult,
     MoveResult, QueueOp,
@@ -29,6 +26,9 @@ use queue_shard::context::ShardContext;
 use queue_shard::credit::StandingCredit;
 use queue_shard::event_sink::{EventSink, RemoteEventSink};
 use queue_shard::queue_type::QueueType;
+use queue_shard::rpc::command::{self, CommandBatch, ConsumerSpec, PublishedMessage, QueueCommand};
+use queue_shard::rpc::response::{QueueEvent, QueueResponse, Reply};
+use queue_shard::rpc::transport::QueueTransport;
 use runtime::task;
 use tokio::sync::oneshot;
 

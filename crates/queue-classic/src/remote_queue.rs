@@ -6,13 +6,13 @@ use bytes::Bytes;
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;
-use queue_rpc::client::Leader;
-use queue_rpc::command::AckMode;
-use queue_rpc::proxy::QueueProxy;
-use queue_rpc::queues::RpcQueue;
-use queue_rpc::transport::QueueTransport;
 use queue_shard::command::{QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
+use queue_shard::rpc::client::Leader;
+use queue_shard::rpc::command::AckMode;
+use queue_shard::rpc::proxy::QueueProxy;
+use queue_shard::rpc::queues::RpcQueue;
+use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::spec::{JournalOwner, Placement, QueueSpec};
 use queue_shard::view::QueueView;
 

@@ -12,9 +12,6 @@ use model::sequencing::NodeBoot;
 use model::time::Millis;
 use parking_lot::Mutex;
 use queue_core::settings::{Semantics, Settings};
-use queue_rpc::queues::RpcQueues;
-use queue_rpc::response::QueueResponse;
-use queue_rpc::transport::QueueTransport;
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{
     ConfirmTarget, Content, Enqueue, MoveCommand, MoveStep, QueueOp, ShardEvent,
@@ -23,6 +20,9 @@ use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::ShardContext;
 use queue_shard::event_sink::EventSink;
 use queue_shard::queue_type::{Publisher, QueueType};
+use queue_shard::rpc::queues::RpcQueues;
+use queue_shard::rpc::response::QueueResponse;
+use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::spec::{JournalOwner, Placement, QueueSpec};
 
 use crate::local_queues::ClassicQueues;

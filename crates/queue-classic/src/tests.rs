@@ -19,8 +19,6 @@ use model::sequencing::NodeBoot;
 use model::settings::Overflow;
 use model::time::{Millis, Timestamp};
 use queue_core::settings::{Semantics, Settings};
-use queue_rpc::response::QueueResponse;
-use queue_rpc::transport::QueueTransport;
 use queue_shard::Shard;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::cluster_status::ClusterStatus;
@@ -29,6 +27,8 @@ use queue_shard::context::{ShardConfig, ShardContext};
 use queue_shard::inbox::Inbox;
 use queue_shard::read_retry::MAX_READ_ATTEMPTS;
 use queue_shard::router::Router;
+use queue_shard::rpc::response::QueueResponse;
+use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::shards::Shards;
 use queue_shard::spec::{DeadLetterTarget, Placement, QueueSpec};
 use queue_shard::storage::ShardStorage;
@@ -136,7 +136,7 @@ pub(super) fn test_context() -> (ShardContext, Arc<Inbox>) {
         totals: Arc::default(),
         budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
         consumer_window: 0,
-        memory: memory_budget::MemoryBudget::default(),
+        memory: runtime::memory::MemoryBudget::default(),
         journal: Arc::new(NoopBackend),
         inbox: Arc::clone(&inbox),
         shards,

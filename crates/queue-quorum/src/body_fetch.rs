@@ -10,7 +10,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::DecodeError;
 use model::id::{QueueId, Seq};
 use model::message::Message;
-use queue_rpc::command::{put_len, take_bytes};
+use queue_shard::rpc::command::{put_len, take_bytes};
 
 /// Size limit for the messages in a response. The first message may exceed it.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;

@@ -32,6 +32,7 @@ pub mod replica_host;
 pub mod restore;
 mod salvage;
 pub mod state_machine;
+pub mod stream;
 
 #[cfg(test)]
 #[path = "../../../tests/golden/messages.rs"]

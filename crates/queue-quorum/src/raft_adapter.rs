@@ -75,7 +75,7 @@ impl StateMachine for RaftAdapter {
     }
 
     fn has_bodies(&self, payload: &[u8]) -> bool {
-        queue_rpc::command::has_publish(payload)
+        queue_shard::rpc::command::has_publish(payload)
     }
 
     fn body_bytes(&self) -> u64 {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::DecodeError;
 use model::sequencing::NodeBoot;
-use queue_rpc::command;
+use queue_shard::rpc::command;
 
 /// Maximum number of ranges per sender.
 const MAX_RANGES: usize = 128;

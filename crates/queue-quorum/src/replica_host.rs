@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use memory_budget::Pool;
 use metadata::objects::Name;
 use metadata::objects::member::MemberStage;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_core::settings::Settings;
-use queue_rpc::client::Leader;
-use queue_rpc::transport::QueueTransport;
 use queue_shard::command::InternalEvent;
+use queue_shard::rpc::client::Leader;
+use queue_shard::rpc::transport::QueueTransport;
 use raft::api::StateMachine;
 use raft::bootstrap::Bootstrap;
 use raft::group::GroupId;
+use runtime::memory::Pool;
 use stream_core::protocol::ReadMessage;
 
 use crate::body_fetch::FetchedBody;

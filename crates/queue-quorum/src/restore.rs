@@ -19,7 +19,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use cluster::{Cluster, channel};
 use model::DecodeError;
 use model::id::{NodeId, QueueId, Seq, StreamId};
-use queue_rpc::command;
+use queue_shard::rpc::command;
 use raft::group::GroupId;
 use raft::host::Host;
 use raft::offline::LogEnd;

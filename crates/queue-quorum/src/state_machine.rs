@@ -34,14 +34,14 @@ use queue_core::command::{
 use queue_core::effect::{Effect, Removals};
 use queue_core::queue::Queue;
 use queue_core::settings::{Semantics, Settings};
-use queue_rpc::command::{
-    self, AckMode, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
-};
-use queue_rpc::response::Reply;
-use queue_rpc::version::{self, FormatError};
 use queue_shard::command::{
     ConsumeResult, DeleteConditions, DeleteResult, QueueCounts, Settlement,
 };
+use queue_shard::rpc::command::{
+    self, AckMode, ConsumerSpec, LEADER_SENDER, PublishedMessage, QueueCommand, SeqRange,
+};
+use queue_shard::rpc::response::Reply;
+use queue_shard::rpc::version::{self, FormatError};
 use queue_shard::unacknowledged::Holder;
 use stream_core::log::StreamLog;
 

@@ -5,10 +5,10 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use journal::op::{Lsn, Op};
-use memory_budget::MemoryBudget;
 use model::id::QueueId;
 use model::time::{Millis, Timestamp};
 use queue_core::effect::Effect;
+use runtime::memory::MemoryBudget;
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::body_cache::{self, MemoryUsage};

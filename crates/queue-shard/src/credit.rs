@@ -2,7 +2,7 @@
 //! consumer's connection. It saves a round trip per batch; a consumer with little of it is slower
 //! but receives the same messages.
 
-use memory_budget::{Pool, Reservation};
+use runtime::memory::{Pool, Reservation};
 
 const MIN_CREDIT_BYTES: u64 = 4 << 10;
 /// The largest standing credit, in consumer windows.

@@ -22,11 +22,11 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-use memory_budget::Reservation;
 use model::id::{QueueId, Seq};
 use model::time::{Millis, Timestamp};
 use queue_core::effect::DeadLetterReason;
 use queue_core::queue::Queue;
+use runtime::memory::Reservation;
 use tokio::sync::oneshot;
 
 pub use self::admission::Admission;

@@ -37,6 +37,7 @@ pub mod outboxes;
 pub mod queue_type;
 pub mod read_retry;
 pub mod router;
+pub mod rpc;
 mod shard;
 pub mod shards;
 mod sparse_map;

@@ -6,8 +6,8 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Waker};
 
-use memory_budget::{MemoryBudget, Pool, Reservation, Reserve};
 use model::id::QueueId;
+use runtime::memory::{MemoryBudget, Pool, Reservation, Reserve};
 
 use super::context::ShardContext;
 use crate::inbox::Inbox;

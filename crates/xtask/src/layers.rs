@@ -6,16 +6,16 @@ use super::repository::{report, root};
 
 /// Layers from the bottom up. A crate may depend only on crates of lower layers.
 const LAYERS: &[&[&str]] = &[
-    &["model", "memory-budget", "console", "xtask"],
+    &["model", "xtask"],
     &["amqp-codec", "journal-activation", "metadata", "runtime"],
     &["auth"],
-    &["admin-api", "amqp-client", "client-api", "sockets"],
-    &["journal", "journal-replication", "peer", "queue-core", "reconciler-planner"],
+    &["admin-api", "amqp-client", "client-api"],
+    &["journal", "peer", "queue-core", "reconciler-planner"],
     &["raft", "stream-core"],
     &["cluster", "queue-shard"],
-    &["gateway", "queue-rpc"],
+    &["gateway"],
     &["queue-classic", "queue-quorum"],
-    &["journal-pair", "mover", "queue-stream", "reconciler"],
+    &["journal-pair", "mover", "reconciler"],
     FRONT_ENDS,
     &["broker", "ctl", "perf"],
 ];
@@ -27,30 +27,12 @@ const FRONT_ENDS: &[&str] = &["amqp", "management"];
 const SINGLE_CRATE_LIBRARIES: &[(&str, &str)] = &[("rocksdb", "broker"), ("openraft", "raft")];
 
 /// Crates that contain only state machines and data types, and use `clippy-pure.toml`.
-const PURE: &[&str] = &[
-    "journal-activation",
-    "journal-replication",
-    "metadata",
-    "model",
-    "queue-core",
-    "reconciler-planner",
-    "stream-core",
-];
+const PURE: &[&str] =
+    &["journal-activation", "metadata", "model", "queue-core", "reconciler-planner", "stream-core"];
 
 /// Dependencies that provide clocks, randomness, I/O, locks or threads.
-const IMPURE: &[&str] = &[
-    "arc-swap",
-    "axum",
-    "libc",
-    "memory-budget",
-    "parking_lot",
-    "rand",
-    "runtime",
-    "rustix",
-    "sockets",
-    "tokio",
-    "tracing",
-];
+const IMPURE: &[&str] =
+    &["arc-swap", "axum", "libc", "parking_lot", "rand", "runtime", "rustix", "tokio", "tracing"];
 
 fn dependencies(name: &str) -> Vec<String> {
     let path = root().join("crates").join(name).join("Cargo.toml");

@@ -5,8 +5,8 @@ use std::time::Duration;
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, tx};
 use amqp::config::SessionConfig;
 use client_api::request::{CreditRequest, Error, Event};
-use memory_budget::{MemoryBudget, Pool};
 use model::id::{ConsumerId, QueueId, Seq};
+use runtime::memory::{MemoryBudget, Pool};
 use tokio::io::{AsyncWriteExt, DuplexStream};
 use tokio::time::timeout;
 

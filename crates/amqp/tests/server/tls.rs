@@ -12,11 +12,11 @@ use amqp::server::{CloseSummary, Connection};
 use client_api::mailbox::Mailbox;
 use client_api::status::SaslMechanism;
 use runtime::net::TcpListener;
+use runtime::sockets::tls::{ClientAuth, TlsLoader, TlsSettings};
+use runtime::sockets::transport::{Listener, Transport};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
-use sockets::tls::{ClientAuth, TlsLoader, TlsSettings};
-use sockets::transport::{Listener, Transport};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -59,7 +59,7 @@ async fn start(tls: Arc<TlsLoader>) -> (SocketAddr, Arc<BrokerState>) {
             transport: Transport { tls: Some(tls), ..Transport::default() },
         },
         Arc::new(EchoHandler(Arc::clone(&shared))),
-        sockets::SocketBudget::default(),
+        runtime::sockets::SocketBudget::default(),
     );
     (address, shared)
 }

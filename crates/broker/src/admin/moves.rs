@@ -5,7 +5,6 @@ use std::sync::Arc;
 use admin_api::admin_request::{self, AdminRequest};
 use admin_api::browse::{BrowseError, BrowseQuery, Page};
 use admin_api::moves::{MoveRequest, MoveStatus};
-use memory_budget::Pool;
 use metadata::access::Access;
 use metadata::refusal::Refusal;
 use metadata::state::State;
@@ -13,6 +12,7 @@ use model::address::qualified_node_name;
 use model::id::{ConnectionId, QueueId};
 use mover::MoveHost;
 use queue_shard::command::{Batch, Command};
+use runtime::memory::Pool;
 
 use crate::admin::{browse, rpc};
 use crate::node::Node;

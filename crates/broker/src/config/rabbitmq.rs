@@ -18,11 +18,12 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use table::Rule;
+
 use super::error::{ConfigError, Origin};
 use super::keys;
 use super::sources::{self, ConfigEntry};
 use super::value::RawValue;
-use table::Rule;
 
 /// RabbitMQ's environment variables and the keys that they set.
 const VARIABLES: &[(&str, &str)] = &[

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use model::address::Address;
-use sockets::proxy::TrustedProxies;
-use sockets::tls::{ClientAuth, TlsSettings, protocol_version};
+use runtime::sockets::proxy::TrustedProxies;
+use runtime::sockets::tls::{ClientAuth, TlsSettings, protocol_version};
 
 use super::value::Value;
 use super::{EffectiveConfig, LoginFrom};

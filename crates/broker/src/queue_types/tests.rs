@@ -13,9 +13,9 @@ use harness::{TestCluster, TestNode, wait_until};
 use journal::error::ReadError;
 use metadata::objects::member::{Member, MemberStage};
 use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
-use queue_rpc::command::{self, LEADER_SENDER, QueueCommand};
-use queue_rpc::version::LATEST;
 use queue_shard::command::{ConsumeResult, DeleteResult, GetResult, Settlement};
+use queue_shard::rpc::command::{self, LEADER_SENDER, QueueCommand};
+use queue_shard::rpc::version::LATEST;
 use raft::change::MembershipChange;
 use raft::group::GroupId;
 

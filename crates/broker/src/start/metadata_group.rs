@@ -149,8 +149,9 @@ pub(super) async fn join(
     if opened.identity.needs_resync() {
         opened.platform.notify(ServiceState::WaitingForCluster);
         let limits = &opened.resource_limits;
-        let memory = memory_budget::MemoryBudget::new(limits.memory_limit);
-        let sockets = sockets::SocketBudget::new(limits.open_files, memory.handshakes.clone());
+        let memory = runtime::memory::MemoryBudget::new(limits.memory_limit);
+        let sockets =
+            runtime::sockets::SocketBudget::new(limits.open_files, memory.handshakes.clone());
         let mut failed = opened.failed.clone();
         let has_lost_data = opened.identity.resync;
         let highest = highest_seq(&opened.recovery, METADATA_GROUP.stream());

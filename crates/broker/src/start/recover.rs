@@ -144,7 +144,7 @@ pub(crate) fn recover(
         boot: local.boot,
         boot_nonces,
         zone: local_record.zone.clone(),
-        feature_level: Some(queue_rpc::version::LATEST),
+        feature_level: Some(queue_shard::rpc::version::LATEST),
     };
     let commands = plan.commands(put, cluster_id);
     let mut after = State::clone(&state);

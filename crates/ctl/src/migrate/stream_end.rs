@@ -63,7 +63,7 @@ async fn connect(uri: &EndpointUri, remote: &RemoteUri) -> Result<Client, Box<dy
     let stream = TcpStream::connect(&format!("{host_part}:{port}")).await?;
     let socket: Box<dyn Socket> = if let Some(tls) = &remote.tls {
         let name = ServerName::try_from(tls.server_name.as_ref().unwrap_or(host).clone())?;
-        let config = sockets::tls::client_config(
+        let config = runtime::sockets::tls::client_config(
             tls.ca.as_deref(),
             tls.identity.as_ref(),
             tls.verifies_peer,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use journal::op::Lsn;
 use journal_activation::event::Event;
 use journal_activation::machine::{ActiveMode, PassivePhase, Phase};
-use journal_replication::receiver::Effect;
+use journal_activation::replication::receiver::Effect;
 use model::time::Millis;
 use parking_lot::Mutex;
 use runtime::{lease_clock, task};

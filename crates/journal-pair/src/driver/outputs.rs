@@ -7,7 +7,7 @@ use journal_activation::copy_state::{CopyState, StateRecord};
 use journal_activation::event::{Event, Timer};
 use journal_activation::output::Output;
 use journal_activation::register::FencingToken;
-use journal_replication::message::ActiveMessage;
+use journal_activation::replication::message::ActiveMessage;
 use runtime::{lease_clock, task};
 use tokio::task::JoinHandle;
 

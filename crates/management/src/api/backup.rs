@@ -8,11 +8,11 @@ use admin_api::stream::{OffsetCommand, OffsetReply};
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
-use memory_budget::Reservation;
 use metadata::command::{Command, JournalChange};
 use metadata::refusal::Refusal;
 use metadata::store::dump;
 use model::id::QueueId;
+use runtime::memory::Reservation;
 use utoipa_axum::routes;
 
 use super::access::Access;

@@ -10,12 +10,12 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, Method};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use memory_budget::Reservation;
 use metadata::command::Command;
 use metadata::objects::Name;
 use metadata::refusal::Refusal;
 use metadata::state::State;
-use sockets::Permit;
+use runtime::memory::Reservation;
+use runtime::sockets::Permit;
 use tokio::runtime::Handle;
 
 use super::access::Access;

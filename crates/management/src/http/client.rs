@@ -6,8 +6,8 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use model::address::ClientAddress;
-use sockets::Permit;
-use sockets::proxy::TrustedProxies;
+use runtime::sockets::Permit;
+use runtime::sockets::proxy::TrustedProxies;
 
 /// Marks a request that the client sent over TLS, to this node or to a trusted proxy.
 #[derive(Debug, Clone, Copy)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use memory_budget::{Pool, Reservation};
+use runtime::memory::{Pool, Reservation};
 use serde::Serialize;
 
 use super::error::{ApiError, ApiResult};

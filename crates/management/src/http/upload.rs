@@ -6,8 +6,8 @@ use std::time::Duration;
 use axum::body::HttpBody as _;
 use axum::http::StatusCode;
 use futures_util::StreamExt as _;
-use memory_budget::{Pool, Reservation};
 use metadata::limits::{MAP_BYTES, VALUE_BYTES};
+use runtime::memory::{Pool, Reservation};
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use tokio::time::timeout;
 

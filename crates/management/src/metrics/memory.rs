@@ -1,6 +1,6 @@
 //! Use of the node's memory budget.
 
-use memory_budget::MemoryBudget;
+use runtime::memory::MemoryBudget;
 
 use super::family::{MetricFamilies, to_f64};
 

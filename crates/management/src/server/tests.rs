@@ -1,6 +1,6 @@
 //! Tests of the listener against misbehaving clients. Timeout tests use tokio's paused clock.
 
-use sockets::transport::Transport;
+use runtime::sockets::transport::Transport;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
@@ -11,7 +11,7 @@ async fn spawn_server(max_connections: u64) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let router = Router::new().route("/", get(async || "hello"));
-    let sockets = SocketBudget::new(8 * max_connections, memory_budget::Pool::new(1 << 30));
+    let sockets = SocketBudget::new(8 * max_connections, runtime::memory::Pool::new(1 << 30));
     let listeners = vec![Listener { socket: listener, transport: Transport::default() }];
     tokio::spawn(accept_loop(
         listeners,

@@ -68,7 +68,7 @@ pub(crate) const MAX_SHOVELS: u64 = 10;
 #[derive(Default)]
 pub(crate) struct FakeNode {
     inner: Mutex<Inner>,
-    memory: memory_budget::MemoryBudget,
+    memory: runtime::memory::MemoryBudget,
     replica_operations_disabled: AtomicBool,
     no_majority: AtomicBool,
     rebalancing: AtomicBool,
@@ -127,7 +127,7 @@ impl FakeNode {
     pub(crate) fn new() -> Self {
         let fake = Self {
             inner: Mutex::new(Inner { state: State::new(), ..Inner::default() }),
-            memory: memory_budget::MemoryBudget::default(),
+            memory: runtime::memory::MemoryBudget::default(),
             replica_operations_disabled: AtomicBool::new(false),
             no_majority: AtomicBool::new(false),
             rebalancing: AtomicBool::new(false),
@@ -426,7 +426,7 @@ impl AdminApi for FakeNode {
         Arc::new(self.inner.lock().state.clone())
     }
 
-    fn memory(&self) -> &memory_budget::MemoryBudget {
+    fn memory(&self) -> &runtime::memory::MemoryBudget {
         &self.memory
     }
 
@@ -586,7 +586,7 @@ impl AdminApi for FakeNode {
     async fn get(
         &self,
         request: GetRequest,
-        _memory: &mut memory_budget::Reservation,
+        _memory: &mut runtime::memory::Reservation,
     ) -> Result<Vec<FetchedMessage>, Refusal> {
         let id = self.queue_id(&request.vhost, &request.queue)?;
         let mut inner = self.inner.lock();

@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
-use memory_budget::{Pool, Reservation};
 use metadata::objects::Name;
 use model::message::Message;
-use sockets::{Permit, Protocol, SocketBudget};
+use runtime::memory::{Pool, Reservation};
+use runtime::sockets::{Permit, Protocol, SocketBudget};
 
 /// Bytes of small messages that a shovel may hold outside the pools.
 const ALLOWANCE_BYTES: u64 = 16 << 10;

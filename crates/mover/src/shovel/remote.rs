@@ -94,8 +94,12 @@ async fn open_socket(cx: &ShovelContext, remote: &RemoteUri) -> Result<Box<dyn S
     let name = tls.server_name.clone().unwrap_or_else(|| remote.host.clone());
     let name = ServerName::try_from(name).map_err(|_| "invalid TLS server name")?;
     let load = move || {
-        sockets::tls::client_config(tls.ca.as_deref(), tls.identity.as_ref(), tls.verifies_peer)
-            .map_err(|error| format!("failed to load {error}"))
+        runtime::sockets::tls::client_config(
+            tls.ca.as_deref(),
+            tls.identity.as_ref(),
+            tls.verifies_peer,
+        )
+        .map_err(|error| format!("failed to load {error}"))
     };
     let config = cx.budget.run_blocking(load).await?;
     let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;

@@ -4,10 +4,10 @@
 //! they are forwarded, so a new leader continues where the last one stopped.
 
 use model::time::Timestamp;
-use queue_rpc::command::QueueCommand;
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
 use queue_shard::forwarder::{ForwardResult, Forwarder, SourceQueue};
+use queue_shard::rpc::command::QueueCommand;
 use queue_shard::spec::QueueSpec;
 
 use super::{LeaderState, Replica};

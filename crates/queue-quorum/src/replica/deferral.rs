@@ -11,8 +11,8 @@ use bytes::Bytes;
 use client_api::request::Outcome;
 use model::id::ConsumerId;
 use model::time::{Millis, Timestamp};
-use queue_rpc::command::{self, QueueCommand, SeqRange};
 use queue_shard::command::Settlement;
+use queue_shard::rpc::command::{self, QueueCommand, SeqRange};
 
 use crate::state_machine::QueueStateMachine;
 

@@ -22,13 +22,13 @@ use metadata::objects::member::{Member, MemberStage};
 use model::id::{NodeId, Seq};
 use model::message::Message;
 use model::time::Timestamp;
-use queue_rpc::command::{QueueCommand, SeqRange};
-use queue_rpc::response::{QueueEvent, Reply};
 use queue_shard::browse::{BrowseBatch, BrowseRequest};
 use queue_shard::command::{Settlement, send_reply};
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
 use queue_shard::read_retry::ReadAction;
+use queue_shard::rpc::command::{QueueCommand, SeqRange};
+use queue_shard::rpc::response::{QueueEvent, Reply};
 use queue_shard::spec::QueueSpec;
 use raft::api::UnreadableRecord;
 use tokio::sync::oneshot;
@@ -356,7 +356,8 @@ impl Replica {
         let is_behind = seqs.iter().any(|seq| *seq > self.machine.last_seq())
             || cx.journal.durable() < self.applied_lsn;
         let mut resolved: Vec<(Seq, Option<Message>)> = Vec::new();
-        let mut batch = ReadBatch::new(queue_rpc::command::target_entry_bytes(&spec.settings));
+        let mut batch =
+            ReadBatch::new(queue_shard::rpc::command::target_entry_bytes(&spec.settings));
         let body_index = self.body_index.lock();
         for seq in seqs {
             match (self.bodies.get(seq), body_index.locate(seq)) {

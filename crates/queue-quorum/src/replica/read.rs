@@ -5,14 +5,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use journal::error::ReadError;
-use memory_budget::Reservation;
 use model::id::{QueueId, Seq};
 use model::message::Message;
 use parking_lot::Mutex;
-use queue_rpc::command::{self, TARGET_ENTRY_BYTES};
 use queue_shard::command::{Batch, Command};
 use queue_shard::context::ShardContext;
 use queue_shard::read_retry::{ReadAction, ReadFailures};
+use queue_shard::rpc::command::{self, TARGET_ENTRY_BYTES};
+use runtime::memory::Reservation;
 
 use super::{MAX_READ_MESSAGES, Replica};
 use crate::body_index::{BodyIndex, BodyLocation};

@@ -2,10 +2,10 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::DecodeError;
-use queue_rpc::command;
-use queue_rpc::version::{self, FormatError};
 use queue_shard::body_cache::BodyCache;
 use queue_shard::context::ShardContext;
+use queue_shard::rpc::command;
+use queue_shard::rpc::version::{self, FormatError};
 use raft::api::BodyRecord;
 
 use super::Replica;

@@ -2,8 +2,8 @@ use client_api::request::Flow;
 use model::id::ConnectionId;
 use model::time::Millis;
 use queue_core::settings::{Semantics, Settings};
-use queue_rpc::command::{AckMode, ConsumerSpec};
-use queue_rpc::version::LATEST;
+use queue_shard::rpc::command::{AckMode, ConsumerSpec};
+use queue_shard::rpc::version::LATEST;
 use queue_shard::spec::Placement;
 
 use super::*;

@@ -6,8 +6,10 @@ use model::id::{ConnectionId, ConsumerId, Seq};
 use model::sequencing::DedupTable;
 use model::time::Timestamp;
 use queue_core::queue::Queue;
-use queue_rpc::command::{ConsumerSpec, put_bytes, put_len, put_sender, take_bytes, take_sender};
-use queue_rpc::version::{self, FormatError};
+use queue_shard::rpc::command::{
+    ConsumerSpec, put_bytes, put_len, put_sender, take_bytes, take_sender,
+};
+use queue_shard::rpc::version::{self, FormatError};
 use stream_core::log::StreamLog;
 
 use super::{GetDelivery, QueueStateMachine};

@@ -13,7 +13,7 @@ use model::DecodeError;
 use model::id::Seq;
 use model::settings::{Deduplication, DeduplicationWindow};
 use model::time::{Millis, Timestamp};
-use queue_rpc::command::{PublishedMessage, put_len};
+use queue_shard::rpc::command::{PublishedMessage, put_len};
 
 use super::QueueStateMachine;
 use super::keys::MessageKey;

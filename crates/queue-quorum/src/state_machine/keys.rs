@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::DecodeError;
 use model::id::Seq;
-use queue_rpc::command::put_len;
+use queue_shard::rpc::command::put_len;
 use sha2::{Digest, Sha256};
 
 /// The first 128 bits of a key's SHA-256, so that every key takes the same memory.

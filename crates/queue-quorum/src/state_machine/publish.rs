@@ -7,9 +7,9 @@ use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_core::command::{Command, NewMessage, Reply as CoreReply};
 use queue_core::settings::Settings;
-use queue_rpc::command::PublishedMessage;
-use queue_rpc::response::Reply;
 use queue_shard::command::DeleteResult;
+use queue_shard::rpc::command::PublishedMessage;
+use queue_shard::rpc::response::Reply;
 
 use super::deduplication::PublishKey;
 use super::keys::MessageKey;

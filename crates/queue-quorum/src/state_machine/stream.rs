@@ -10,9 +10,9 @@ use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
 use queue_core::effect::Effect;
 use queue_core::settings::Retention;
-use queue_rpc::command::{ConsumerSpec, PublishedMessage};
-use queue_rpc::response::Reply;
-use queue_rpc::stream::StreamProgress;
+use queue_shard::rpc::command::{ConsumerSpec, PublishedMessage};
+use queue_shard::rpc::response::Reply;
+use queue_shard::rpc::stream::StreamProgress;
 use stream_core::log::StreamLog;
 use stream_core::options::{self, ConsumerOptions};
 

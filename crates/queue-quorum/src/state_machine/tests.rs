@@ -3,8 +3,8 @@
 use bytes::BytesMut;
 use model::message::Message;
 use model::time::Millis;
-use queue_rpc::version::{INITIAL, LATEST};
 use queue_shard::command::{MoveCommand, MoveStep};
+use queue_shard::rpc::version::{INITIAL, LATEST};
 
 use super::*;
 use crate::golden;

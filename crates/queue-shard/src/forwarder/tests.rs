@@ -2,13 +2,13 @@ mod context;
 
 use amq_protocol_types::FieldTable;
 use amqp_codec::properties::Properties;
-use memory_budget::Pool;
 use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use model::id::NodeId;
 use model::message::Message;
 use model::settings::Overflow;
 use queue_core::command::{Command as QueueCommand, NewMessage as CoreEnqueue};
 use queue_core::settings::{Semantics, Settings};
+use runtime::memory::Pool;
 
 use super::*;
 use crate::body_cache::CachedBody;

@@ -4,9 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use model::address::short_node_name;
-
 use metadata::placement::Locator;
+use model::address::short_node_name;
 
 use super::Input;
 use crate::config::value::{DisplaySize, RawValue};

@@ -1,9 +1,9 @@
 //! The translation rule for each key of `rabbitmq.conf`.
 
+use Rule::{Combine, Convert, Copy, Ignored, Refused, RefusedUnless, Unnecessary};
+
 use super::convert::{self, Converted, Entries};
 use super::{Input, keys};
-
-use Rule::{Combine, Convert, Copy, Ignored, Refused, RefusedUnless, Unnecessary};
 
 /// The treatment of a RabbitMQ key.
 pub(super) enum Rule {

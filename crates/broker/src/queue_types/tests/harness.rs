@@ -27,10 +27,6 @@ use queue_quorum::body_fetch::{BodyFetch, FetchedBody};
 use queue_quorum::local_replicas::LocalReplicas;
 use queue_quorum::queue::QuorumEvent;
 use queue_quorum::replica_host::{ReplicaHost, ReplicaSpec};
-use queue_rpc::client::Leader;
-use queue_rpc::response::QueueResponse;
-use queue_rpc::transport::QueueTransport;
-use queue_rpc::version::LATEST;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{
@@ -41,6 +37,10 @@ use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::{ShardConfig, ShardContext};
 use queue_shard::event_sink::EventSink;
 use queue_shard::router::Router;
+use queue_shard::rpc::client::Leader;
+use queue_shard::rpc::response::QueueResponse;
+use queue_shard::rpc::transport::QueueTransport;
+use queue_shard::rpc::version::LATEST;
 use queue_shard::shards::Shards;
 use queue_shard::spec::{Placement, QueueSpec};
 use queue_shard::storage::ShardStorage;
@@ -162,7 +162,7 @@ struct TestClusterHandle {
     host: Host,
     network: Arc<Network>,
     replicas: LocalReplicas,
-    send_budget: memory_budget::Pool,
+    send_budget: runtime::memory::Pool,
 }
 
 impl std::fmt::Debug for TestClusterHandle {
@@ -225,7 +225,7 @@ impl ReplicaHost for TestClusterHandle {
         self.network.full_journals.lock().clone()
     }
 
-    fn send_budget(&self) -> &memory_budget::Pool {
+    fn send_budget(&self) -> &runtime::memory::Pool {
         &self.send_budget
     }
 
@@ -635,7 +635,7 @@ impl TestNode {
             host: host.clone(),
             network: Arc::clone(network),
             replicas: replicas.clone(),
-            send_budget: memory_budget::Pool::new(host.segment_bytes() / 3),
+            send_budget: runtime::memory::Pool::new(host.segment_bytes() / 3),
         });
         let (delete_requests, _) = mpsc::unbounded_channel();
         let read_errors = Arc::default();
@@ -645,7 +645,7 @@ impl TestNode {
             totals: Arc::default(),
             budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
             consumer_window: 1 << 20,
-            memory: memory_budget::MemoryBudget::default(),
+            memory: runtime::memory::MemoryBudget::default(),
             journal: Arc::new(storage),
             inbox: Arc::clone(shards.inbox(0)),
             shards: Arc::clone(&shards),

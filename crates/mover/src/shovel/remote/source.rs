@@ -312,7 +312,7 @@ mod tests {
     use amqp_codec::deliver::{self, Deliver};
     use amqp_codec::method::write_method;
     use amqp_codec::output::OutputBuffer;
-    use memory_budget::Pool;
+    use runtime::memory::Pool;
     use tokio::io::AsyncWriteExt as _;
     use tokio::sync::mpsc;
 

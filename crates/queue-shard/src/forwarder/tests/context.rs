@@ -79,7 +79,7 @@ pub(super) fn test_context() -> ShardContext {
         totals: Arc::default(),
         budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
         consumer_window: 0,
-        memory: memory_budget::MemoryBudget::default(),
+        memory: runtime::memory::MemoryBudget::default(),
         journal: Arc::new(NoopBackend),
         inbox,
         shards,

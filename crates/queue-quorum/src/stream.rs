@@ -1,0 +1,227 @@
+//! Streams: replicated logs that consumers read without removing messages.
+//!
+//! ```text
+//!  consumer's node                                       any member, including the local one
+//!  publishes, subscriptions ─► QuorumQueue ── Raft ───► StreamLog and journal
+//!                                                             │
+//!  sessions ◄─ consumers ◄─ chunks ◄────── ReadMessage ─── server
+//! ```
+//!
+//! A [`StreamQueue`] wraps a quorum queue, which provides replication, confirms and membership. It
+//! intercepts the operations of consumers: their cursors are local to their node, so deliveries and
+//! acknowledgements cost no log entries, and a failover only changes which member is asked.
+
+mod browse;
+mod chunks;
+mod consumers;
+mod server;
+
+use std::sync::Arc;
+
+use model::id::NodeId;
+use model::time::Timestamp;
+use queue_shard::browse::BrowseRequest;
+use queue_shard::command::{QueueOp, ShardEvent};
+use queue_shard::context::ShardContext;
+use queue_shard::discards::DiscardReason;
+use queue_shard::rpc::client::{Leader, Waiter};
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::proxy::QueueProxy;
+use queue_shard::rpc::queues::RpcQueue;
+use queue_shard::spec::QueueSpec;
+use queue_shard::view::QueueView;
+use stream_core::log::StreamLog;
+use stream_core::protocol::{Chunk, ReadMessage};
+use stream_core::reads::{ReadScheduler, Sources};
+
+use crate::queue::QuorumQueue;
+use crate::replica_host::{ReplicaHost, StreamReadReceived};
+use crate::stream::chunks::Chunks;
+use crate::stream::consumers::Consumers;
+use crate::stream::server::{ReadCompleted, ReadServer};
+
+/// A stream on one node: its local consumers and, on a member, the server for reads.
+#[derive(Debug)]
+pub struct StreamQueue {
+    group: QuorumQueue,
+    host: Arc<dyn ReplicaHost>,
+    consumers: Consumers,
+    /// Browse requests that wait for a chunk.
+    browse_requests: Vec<BrowseRequest>,
+    chunks: Chunks,
+    reads: ReadScheduler,
+    /// The leader when reads were last scheduled.
+    leader: Option<Leader>,
+    server: ReadServer,
+}
+
+impl StreamQueue {
+    fn on_read_message(&mut self, cx: &mut ShardContext, from: NodeId, message: ReadMessage) {
+        let (local, spec) = (self.host.local_boot().node, &self.group.proxy().spec);
+        let mut members = spec.placement.members().iter().map(|member| member.node);
+        let chunk = match message {
+            ReadMessage::Request { offset } if members.any(|member| member == local) => {
+                return self.server.on_request(cx.now, from, offset);
+            }
+            ReadMessage::Request { offset } => {
+                return self.send(cx, from, ReadMessage::Unavailable { offset });
+            }
+            ReadMessage::Unavailable { offset } => return self.reads.on_failure(from, offset),
+            ReadMessage::Unreadable { offset, next } => {
+                let Some(next) = self.reads.on_damage(from, offset, next, members) else { return };
+                tracing::error!(
+                    queue = %spec.name, vhost = %spec.vhost, first = offset, last = next - 1,
+                    "skipping stream offsets that are unreadable on every member"
+                );
+                let lost = self
+                    .group
+                    .stream_log()
+                    .map(|log| log.count_from(offset) - log.count_from(next));
+                cx.discards.add(DiscardReason::Unreadable, lost.unwrap_or(1));
+                Chunk { offset, next, end: next, messages: Vec::new() }
+            }
+            ReadMessage::Chunk(chunk) => chunk,
+        };
+        self.reads.on_chunk(&chunk);
+        self.chunks.insert(cx, chunk);
+    }
+
+    fn send(&mut self, cx: &mut ShardContext, to: NodeId, message: ReadMessage) {
+        if to == self.host.local_boot().node {
+            self.on_read_message(cx, to, message);
+        } else {
+            self.host.send_stream_read(to, self.group.proxy().spec.id, &message);
+        }
+    }
+
+    /// Serves the consumers and browse requests from the cached chunks, and requests the missing ones.
+    fn advance_readers(&mut self, cx: &mut ShardContext) {
+        let local_end = self.group.stream_log().map_or(0, StreamLog::next_offset);
+        let end = self.reads.end().max(local_end);
+        let mut wanted = self.consumers.dispatch(cx, self.group.proxy(), &self.chunks, end);
+        for request in std::mem::take(&mut self.browse_requests) {
+            if let Some((offset, request)) =
+                browse::serve(cx.now, request, self.group.stream_log(), &self.chunks)
+            {
+                wanted.push(offset);
+                self.browse_requests.push(request);
+            }
+        }
+        self.chunks.retain(cx, self.consumers.positions());
+
+        let proxy = self.group.proxy();
+        if self.leader != proxy.client.leader() {
+            self.leader = proxy.client.leader();
+            self.reads.restart();
+        }
+        // Skip the lookups if no reader is waiting.
+        let members = if wanted.is_empty() { &[] } else { proxy.spec.placement.members() };
+        let members = members.iter().map(|member| member.node);
+        let sources = Sources {
+            local: self.host.local_boot().node,
+            local_end,
+            leader: self.leader.map(|leader| leader.node),
+            connected: members.filter(|node| self.host.boot_of(*node).is_some()).collect(),
+        };
+        for (node, offset) in self.reads.poll(cx.now, &wanted, &sources) {
+            self.send(cx, node, ReadMessage::Request { offset });
+        }
+    }
+}
+
+impl RpcQueue for StreamQueue {
+    type Cluster = dyn ReplicaHost;
+
+    fn accepts(spec: &QueueSpec, _: NodeId) -> bool {
+        spec.settings.retention.is_some()
+    }
+
+    fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {
+        Self {
+            group: QuorumQueue::open(cx, Arc::clone(&host), spec),
+            host,
+            consumers: Consumers::default(),
+            browse_requests: Vec::new(),
+            chunks: Chunks::default(),
+            reads: ReadScheduler::default(),
+            leader: None,
+            server: ReadServer::default(),
+        }
+    }
+
+    fn proxy(&mut self) -> &mut QueueProxy {
+        self.group.proxy()
+    }
+
+    fn on_dead_letter_deferred(&mut self, now: Timestamp) {
+        self.group.on_dead_letter_deferred(now);
+    }
+
+    fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
+        let Some(op) = self.consumers.handle(cx, self.group.proxy(), op) else { return };
+        match op {
+            QueueOp::Browse(request) => self.browse_requests.push(*request),
+            QueueOp::Offsets { command, reply_tx } => {
+                let waiter = Waiter::Offsets(command.clone(), reply_tx);
+                self.group.proxy().client.submit(cx.now, QueueCommand::Offsets(command), waiter);
+            }
+            QueueOp::Resume => {
+                self.server.start_reads(cx, &mut self.group);
+                self.group.handle(cx, QueueOp::Resume);
+            }
+            QueueOp::Internal(event) => match event.downcast::<StreamReadReceived>() {
+                Ok(received) => self.on_read_message(cx, received.from, received.message),
+                Err(event) => match event.downcast::<ReadCompleted>() {
+                    Ok(completed) => {
+                        let spec = &self.group.proxy().spec;
+                        if let Some((to, response)) =
+                            self.server.on_completed(cx.now, spec, *completed)
+                        {
+                            self.send(cx, to, response);
+                        }
+                    }
+                    Err(event) => self.group.handle(cx, QueueOp::Internal(event)),
+                },
+            },
+            op => self.group.handle(cx, op),
+        }
+    }
+
+    fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
+        match event {
+            // Requests or responses may have been lost with the link.
+            ShardEvent::NodeUp(_) | ShardEvent::NodeLost(_) => self.reads.restart(),
+            ShardEvent::NodeExpired(_) => {}
+        }
+        self.group.on_shard_event(cx, event);
+    }
+
+    fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
+        self.consumers.report_if_due(cx.now, self.group.proxy());
+        // This comes first because it can start and cancel consumers.
+        let group = self.group.flush(cx);
+        self.advance_readers(cx);
+        self.server.start_reads(cx, &mut self.group);
+        let own = [self.consumers.deadline(), self.reads.deadline(), self.server.deadline()];
+        own.into_iter().flatten().chain(group).min()
+    }
+
+    fn evict(&mut self, cx: &mut ShardContext, max_bytes: u64) {
+        self.chunks.evict(cx, max_bytes);
+        self.group.evict(cx, max_bytes);
+    }
+
+    fn close(mut self, cx: &mut ShardContext) {
+        self.chunks.evict(cx, 0);
+        self.group.close(cx);
+    }
+
+    fn reports_stats(&self) -> bool {
+        self.group.reports_stats()
+    }
+
+    fn view(&self) -> QueueView {
+        let (in_memory, in_memory_bytes) = self.chunks.in_memory();
+        QueueView { in_memory, in_memory_bytes, ..self.group.view() }
+    }
+}

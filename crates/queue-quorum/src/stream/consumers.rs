@@ -1,0 +1,288 @@
+//! The consumers of a stream on this node, and the reports of their progress to the leader.
+
+use std::collections::BTreeMap;
+
+use client_api::request::{ChannelId, CreditRequest, Delivery, Event, Flow, Outcome, Unsettled};
+use model::id::{ConnectionId, ConsumerId, QueueId, Seq};
+use model::time::{Millis, Timestamp};
+use queue_core::command::Subscription;
+use queue_shard::command::{ConsumeRequest, QueueOp, Settlement};
+use queue_shard::context::ShardContext;
+use queue_shard::rpc::client::Waiter;
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::proxy::QueueProxy;
+use queue_shard::rpc::stream::StreamProgress;
+use stream_core::cursor::{Action, Cursor};
+use stream_core::options::ConsumerOptions;
+
+use crate::stream::chunks::Chunks;
+
+/// Each report is a log entry, so this limits their rate.
+const REPORT_INTERVAL: Millis = Millis(1000);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The leader has not reported the first offset yet.
+    Subscribing,
+    Reading,
+    /// Kept until its deliveries are settled, which still advances its tracked offset.
+    Cancelled,
+}
+
+#[derive(Debug)]
+struct Consumer {
+    phase: Phase,
+    connection: ConnectionId,
+    cursor: Cursor,
+    /// If the offset is tracked: the consumer tag and the offset that was reported last.
+    tracking: Option<(String, u64)>,
+    /// Orders the consumers that wait for a chunk.
+    wait_order: Option<u64>,
+}
+
+impl Consumer {
+    /// Adds the tracked offset to `progress` if it has advanced.
+    fn report(&mut self, progress: &mut StreamProgress) {
+        let offset = self.cursor.resume_offset();
+        if let Some((name, reported)) = &mut self.tracking
+            && offset > *reported
+        {
+            *reported = offset;
+            progress.offsets.push((name.clone(), offset));
+        }
+    }
+}
+
+/// Drives the cursors of the local consumers.
+#[derive(Debug, Default)]
+pub(crate) struct Consumers {
+    by_id: BTreeMap<ConsumerId, Consumer>,
+    unreported: StreamProgress,
+    report_at: Option<Timestamp>,
+    next_wait_order: u64,
+}
+
+impl Consumers {
+    /// Applies the operations of consumers. Returns `op` if the Raft group must handle it.
+    pub(crate) fn handle(
+        &mut self,
+        cx: &ShardContext,
+        proxy: &mut QueueProxy,
+        op: QueueOp,
+    ) -> Option<QueueOp> {
+        match &op {
+            QueueOp::Settle { unsettled, outcome } => {
+                self.settle(cx.now, proxy, unsettled, *outcome);
+            }
+            QueueOp::Sent { consumer, messages, .. } => {
+                self.cursor(*consumer)?.on_sent(*messages as usize);
+            }
+            QueueOp::Limit { consumer } => self.cursor(*consumer)?.require_grants(),
+            QueueOp::Grant { consumer, count } => self.cursor(*consumer)?.on_grant(*count),
+            QueueOp::Credit { consumer, last } => self.cursor(*consumer)?.on_credit(last.0),
+            QueueOp::Consume(request) => {
+                self.add(cx, request);
+                return Some(op);
+            }
+            QueueOp::Cancel { consumer, .. } => {
+                self.end(cx.now, proxy, |id, _| id == *consumer, false);
+                return Some(op);
+            }
+            QueueOp::Detach { detach, .. } => {
+                self.end(cx.now, proxy, |id, _| detach.consumers.contains(&id), true);
+                return Some(op);
+            }
+            QueueOp::ConnectionAborted(connection) => {
+                self.end(cx.now, proxy, |_, consumer| consumer.connection == *connection, true);
+                return Some(op);
+            }
+            _ => return Some(op),
+        }
+        None
+    }
+
+    fn cursor(&mut self, id: ConsumerId) -> Option<&mut Cursor> {
+        self.by_id.get_mut(&id).map(|consumer| &mut consumer.cursor)
+    }
+
+    fn add(&mut self, cx: &ShardContext, request: &ConsumeRequest) {
+        // The gateway has validated the arguments.
+        let options = ConsumerOptions::parse(&request.arguments).unwrap_or_default();
+        let subscription = Subscription {
+            prefetch: if let Flow::Prefetch(count) = request.flow { count } else { 0 },
+            requires_grants: request.flow == Flow::Granted,
+            window_bytes: request.credit.window(cx.consumer_window),
+            credit_bytes: request.credit.bytes,
+            ..Subscription::new(request.consumer)
+        };
+        let consumer = Consumer {
+            phase: Phase::Subscribing,
+            connection: request.connection.id,
+            cursor: Cursor::new(options.filter, &subscription),
+            tracking: options.is_tracked.then(|| (request.tag.clone(), 0)),
+            wait_order: None,
+        };
+        self.by_id.insert(request.consumer, consumer);
+    }
+
+    fn settle(
+        &mut self,
+        now: Timestamp,
+        proxy: &mut QueueProxy,
+        unsettled: &[Unsettled],
+        outcome: Settlement,
+    ) {
+        let is_accepted = outcome == Settlement::Client(Outcome::Accept);
+        let is_requeued = !is_accepted && outcome != Settlement::Client(Outcome::Discard);
+        for run in unsettled.chunk_by(|delivery, next| delivery.consumer == next.consumer) {
+            let Some(consumer) = run[0].consumer.and_then(|id| self.by_id.get_mut(&id)) else {
+                continue;
+            };
+            for delivery in run {
+                consumer.cursor.on_settled(delivery.seq.0, is_requeued);
+            }
+            self.unreported.acknowledged += u64::from(is_accepted) * run.len() as u64;
+            if consumer.phase == Phase::Cancelled {
+                // Its successor may subscribe at any moment.
+                consumer.report(&mut self.unreported);
+            }
+        }
+        proxy.used_at = now;
+        self.report_at.get_or_insert(now + REPORT_INTERVAL);
+        if !self.unreported.offsets.is_empty() {
+            self.submit_report(now, proxy);
+        }
+    }
+
+    /// Stops the selected consumers and reports their offsets. The report precedes the command that
+    /// removes them, so it is committed before `basic.cancel-ok`.
+    fn end(
+        &mut self,
+        now: Timestamp,
+        proxy: &mut QueueProxy,
+        is_selected: impl Fn(ConsumerId, &Consumer) -> bool,
+        is_channel_closed: bool,
+    ) {
+        let mut has_ended = false;
+        self.by_id.retain(|id, consumer| {
+            if !is_selected(*id, consumer) {
+                return true;
+            }
+            (consumer.phase, has_ended) = (Phase::Cancelled, true);
+            consumer.report(&mut self.unreported);
+            !is_channel_closed
+        });
+        if has_ended {
+            self.submit_report(now, proxy);
+        }
+    }
+
+    /// Submits the periodic report. It is postponed while the leader does not respond, so that
+    /// reports do not accumulate.
+    pub(crate) fn report_if_due(&mut self, now: Timestamp, proxy: &mut QueueProxy) {
+        if self.report_at.take_if(|at| *at <= now).is_none() {
+            return;
+        }
+        if proxy.client.is_backlogged(now) {
+            self.report_at = Some(now + REPORT_INTERVAL);
+            return;
+        }
+        for consumer in self.by_id.values_mut() {
+            consumer.report(&mut self.unreported);
+        }
+        self.submit_report(now, proxy);
+    }
+
+    fn submit_report(&mut self, now: Timestamp, proxy: &mut QueueProxy) {
+        if self.unreported != StreamProgress::default() {
+            let progress = Box::new(std::mem::take(&mut self.unreported));
+            proxy.client.submit(now, QueueCommand::Progress(progress), Waiter::None);
+        }
+    }
+
+    /// When [`Self::report_if_due`] must be called next.
+    pub(crate) fn deadline(&self) -> Option<Timestamp> {
+        self.report_at
+    }
+
+    /// The positions of the consumers that are reading.
+    pub(crate) fn positions(&self) -> impl Iterator<Item = u64> {
+        let reading = self.by_id.values().filter(|consumer| consumer.phase == Phase::Reading);
+        reading.map(|consumer| consumer.cursor.position())
+    }
+
+    /// Delivers from `chunks`, and returns the offsets that consumers are waiting for, longest wait
+    /// first. The stream is known to have reached `end`.
+    pub(crate) fn dispatch(
+        &mut self,
+        cx: &mut ShardContext,
+        proxy: &QueueProxy,
+        chunks: &Chunks,
+        end: u64,
+    ) -> Vec<u64> {
+        let (client, queue, mut waiting) = (&proxy.client, proxy.spec.id, Vec::new());
+        self.by_id.retain(|&id, consumer| {
+            if !client.is_active(id) {
+                consumer.phase = Phase::Cancelled;
+            } else if consumer.phase == Phase::Subscribing
+                && let Some(offset) = client.start_offset(id)
+            {
+                consumer.phase = Phase::Reading;
+                consumer.cursor.seek(offset);
+            }
+            let (is_reading, cursor) = (consumer.phase == Phase::Reading, &mut consumer.cursor);
+            while is_reading && cursor.is_ready() {
+                let Some(chunk) = chunks.find(cursor.position()) else {
+                    self.next_wait_order += 1;
+                    waiting.push((
+                        *consumer.wait_order.get_or_insert(self.next_wait_order),
+                        cursor.position(),
+                    ));
+                    break;
+                };
+                consumer.wait_order = None;
+                self.report_at.get_or_insert(cx.now + REPORT_INTERVAL);
+                cursor.dispatch(chunk, |action| {
+                    self.unreported.delivered +=
+                        u64::from(matches!(action, Action::Deliver { .. }));
+                    let event = |channel| to_event(channel, queue, id, &action);
+                    client.notify_consumer(&mut cx.outboxes, id, event);
+                });
+            }
+            if let count @ 1.. = cursor.take_unused_grant(end) {
+                let event = |channel| Event::GrantUnused { channel, consumer: id, count };
+                client.notify_consumer(&mut cx.outboxes, id, event);
+            }
+            let is_finished = consumer.phase == Phase::Cancelled && !cursor.has_unsettled();
+            if is_finished {
+                consumer.report(&mut self.unreported);
+                self.report_at.get_or_insert(cx.now + REPORT_INTERVAL);
+            }
+            !is_finished
+        });
+        waiting.sort_unstable();
+        waiting.into_iter().map(|(_, offset)| offset).collect()
+    }
+}
+
+fn to_event(
+    channel: ChannelId,
+    queue: QueueId,
+    consumer: ConsumerId,
+    action: &Action<'_>,
+) -> Event {
+    match *action {
+        Action::Deliver { offset, message } => Event::Deliver(Delivery {
+            channel,
+            consumer: Some(consumer),
+            queue,
+            seq: Seq(offset),
+            redelivered: false,
+            message: message.clone(),
+        }),
+        Action::Demand => Event::Demand { channel, consumer },
+        Action::RequestCredit { last, bytes } => {
+            Event::CreditRequest(CreditRequest { channel, consumer, queue, last: Seq(last), bytes })
+        }
+    }
+}

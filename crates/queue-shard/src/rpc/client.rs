@@ -1,0 +1,931 @@
+//! A node's client for a queue whose leader may be on any node.
+//!
+//! The client numbers the commands of local connections, buffers them until the leader has applied
+//! them, and routes deliveries to local consumers.
+//!
+//! ```text
+//!  connections ─► submit ─► ResendBuffer ── batches ──────────► leader
+//!  connections ◄─ confirms, replies, deliveries ◄─ QueueResponse ─┘
+//! ```
+//!
+//! The client does no I/O. The caller takes batches from it and sends them; results reach
+//! connections through the shard's outboxes and the reply channels of the requests.
+
+pub mod waiter;
+mod window;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outcome};
+use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
+use model::sequencing::{NodeBoot, ResendBuffer};
+use model::time::Timestamp;
+use tokio::sync::oneshot;
+
+use crate::command::{
+    ConfirmTarget, ConsumeResult, DeleteResult, GetResult, MoveResult, Settlement, send_reply,
+};
+use crate::confirms::PendingConfirms;
+use crate::connection_handle::ConnectionHandle;
+use crate::credit::StandingCredit;
+use crate::discards::DiscardReason;
+use crate::outboxes::Outboxes;
+pub use crate::rpc::client::waiter::Waiter;
+use crate::rpc::client::waiter::{nack_refused, nack_unavailable};
+use crate::rpc::client::window::SendWindow;
+use crate::rpc::command::{self, AckMode, ConsumerSpec, QueueCommand, SeqRange};
+use crate::rpc::local_consumer::LocalConsumer;
+use crate::rpc::response::{QueueEvent, QueueResponse, Reply};
+
+const MAX_BATCH_COMMANDS: usize = 4096;
+
+/// Maximum number of ranges that a new leader is asked not to resend. Messages beyond the limit are
+/// resent and then skipped by the client.
+const MAX_RECEIVED_RANGES: usize = 1 << 16;
+
+/// In-flight commands are resent after this long without a response.
+const RESEND_TIMEOUT_MS: u64 = 5000;
+/// How long to wait for a leader to announce itself before using the *hint*, the leader that the
+/// local replica reports.
+const LEADER_HINT_DELAY_MS: u64 = 1000;
+
+/// The leader of a queue, as known to this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Leader {
+    pub node: NodeId,
+    pub term: u64,
+}
+
+#[derive(Debug)]
+struct PendingCommand {
+    command: QueueCommand,
+    waiter: Waiter,
+    submitted_at: Timestamp,
+}
+
+impl PendingCommand {
+    /// Turns the command into a no-op, so that later commands keep their numbers, and returns its
+    /// waiter.
+    fn withdraw(&mut self) -> Waiter {
+        self.command = QueueCommand::Noop;
+        std::mem::replace(&mut self.waiter, Waiter::None)
+    }
+
+    fn is_publish(&self) -> bool {
+        matches!(self.waiter, Waiter::Publisher { .. })
+    }
+}
+
+/// State of an attach: the leader was asked to resend unsettled deliveries. Deliveries have gaps
+/// until it starts to do so.
+#[derive(Debug)]
+struct AttachState {
+    /// Number of the `Attach` command.
+    number: u64,
+    /// Whether the leader has started resending.
+    started: bool,
+    /// Messages settled since the request, which must not be delivered again.
+    settled: BTreeSet<(ConsumerId, Seq)>,
+}
+
+/// Submits this node's commands to one queue and tracks its local consumers across leader changes.
+#[derive(Debug)]
+pub struct QueueClient {
+    queue: QueueId,
+    local_boot: NodeBoot,
+    leader: Option<Leader>,
+    /// The leader reported by the local replica, and when it was first reported.
+    leader_hint: Option<(Leader, Timestamp)>,
+    /// The leader comes from the hint and has not responded yet. Until it is ready, it drops
+    /// commands.
+    is_leader_unconfirmed: bool,
+    /// The leader may not know the commands before this number, and must skip them.
+    skip_to: Option<u64>,
+    /// Commands from this number on have never been sent. A rewind does not lower it.
+    first_unsent: u64,
+    window: SendWindow,
+    /// Time of the last response, leader change, or submission to an empty buffer.
+    last_progress: Timestamp,
+    resend_buffer: ResendBuffer<PendingCommand>,
+    /// Requests that were applied but have no reply yet, by command number.
+    awaiting_reply: BTreeMap<u64, Waiter>,
+    consumers: BTreeMap<ConsumerId, LocalConsumer>,
+    /// Deliveries that this node must acknowledge on behalf of `no_ack` consumers.
+    auto_acks: Vec<SeqRange>,
+    /// The attach in progress, if any.
+    attaching: Option<AttachState>,
+    /// When the queue's disk was last seen full. Publish timeouts start no earlier than this.
+    disk_full_at: Timestamp,
+    /// Subscriptions to submit to the next leader.
+    deferred_subscriptions: Vec<(ConsumerSpec, Waiter)>,
+    /// Publishes that reached the queue after its deletion, oldest first. They are confirmed when
+    /// the queue is removed from the metadata, or time out if it stays visible there.
+    after_deletion: Vec<PendingCommand>,
+    refused: u64,
+    /// Only a single command may exceed this size.
+    pub(crate) max_batch_bytes: usize,
+}
+
+impl QueueClient {
+    /// Creates an idle client. Its first command will be preceded by [`QueueCommand::Hello`].
+    pub fn new(queue: QueueId, local_boot: NodeBoot) -> Self {
+        Self {
+            queue,
+            local_boot,
+            leader: None,
+            leader_hint: None,
+            is_leader_unconfirmed: false,
+            skip_to: None,
+            first_unsent: 0,
+            window: SendWindow::default(),
+            last_progress: Timestamp(0),
+            resend_buffer: ResendBuffer::default(),
+            awaiting_reply: BTreeMap::new(),
+            consumers: BTreeMap::new(),
+            auto_acks: Vec::new(),
+            attaching: None,
+            disk_full_at: Timestamp(0),
+            deferred_subscriptions: Vec::new(),
+            after_deletion: Vec::new(),
+            refused: 0,
+            max_batch_bytes: command::TARGET_ENTRY_BYTES,
+        }
+    }
+
+    pub fn local_boot(&self) -> NodeBoot {
+        self.local_boot
+    }
+
+    /// Cancels a consumer from the broker's side and notifies its session.
+    pub(crate) fn cancel_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
+        let event = |channel| Event::ConsumerCancelled { channel, consumer };
+        self.notify_consumer(outboxes, consumer, event);
+        self.deactivate_consumer(outboxes, consumer);
+    }
+
+    pub fn leader(&self) -> Option<Leader> {
+        self.leader
+    }
+
+    /// Whether the queue has a leader, takes publishes, and no command has timed out.
+    pub(crate) fn is_responsive(&self, now: Timestamp) -> bool {
+        self.leader.is_some() && !self.is_holding_publishes() && !self.is_backlogged(now)
+    }
+
+    /// Whether a command has been waiting for longer than the resend timeout.
+    pub fn is_backlogged(&self, now: Timestamp) -> bool {
+        let oldest = self.resend_buffer.pending().next();
+        oldest.is_some_and(|pending| now.0 >= pending.submitted_at.0 + RESEND_TIMEOUT_MS)
+    }
+
+    /// Returns and resets the number of client publishes that the queue has refused.
+    pub fn take_refused(&mut self) -> u64 {
+        std::mem::take(&mut self.refused)
+    }
+
+    /// Whether commands are waiting for a leader.
+    pub fn needs_leader(&self) -> bool {
+        self.leader.is_none() && self.resend_buffer.len() > 0
+    }
+
+    /// Fails all pending commands if there is no leader. For queues that cannot fail over.
+    pub fn fail_all_if_leaderless(&mut self, outboxes: &mut Outboxes) {
+        if self.needs_leader() {
+            self.fail_all(outboxes);
+        }
+    }
+
+    /// Fails pending requests if there is no leader. Unsent publishes wait for the failover.
+    pub fn fail_requests_if_leaderless(&mut self, outboxes: &mut Outboxes) {
+        if self.needs_leader() {
+            self.fail_requests(outboxes);
+        }
+    }
+
+    /// Numbers a command and buffers it for the next batch.
+    pub fn submit(&mut self, now: Timestamp, command: QueueCommand, waiter: Waiter) {
+        if self.resend_buffer.len() == 0 && self.is_unused() {
+            self.push(now, QueueCommand::Hello, Waiter::None);
+        }
+        match &command {
+            QueueCommand::Settle { ranges, .. } => self.on_settled(ranges),
+            QueueCommand::Grant { consumer, count } => {
+                if let Some(state) = self.consumers.get_mut(consumer) {
+                    state.add_grant(*count);
+                }
+            }
+            _ => {}
+        }
+        self.push(now, command, waiter);
+    }
+
+    fn on_settled(&mut self, ranges: &[SeqRange]) {
+        for range in ranges {
+            let Some(consumer) = range.holder else { continue };
+            if let Some(attaching) = &mut self.attaching {
+                let seqs = range.first.0..=range.last.0;
+                attaching.settled.extend(seqs.map(|seq| (consumer, Seq(seq))));
+            }
+            if let Some(state) = self.consumers.get_mut(&consumer) {
+                state.on_settled(range.first, range.last);
+                if state.is_finished() {
+                    self.consumers.remove(&consumer);
+                }
+            }
+        }
+    }
+
+    fn is_unused(&self) -> bool {
+        self.resend_buffer.next_number() == 1
+    }
+
+    fn push(&mut self, now: Timestamp, command: QueueCommand, waiter: Waiter) -> u64 {
+        if self.resend_buffer.len() == 0 {
+            self.last_progress = now;
+        }
+        self.resend_buffer.push(PendingCommand { command, waiter, submitted_at: now })
+    }
+
+    /// Registers a local consumer that is about to subscribe.
+    pub(crate) fn add_consumer(
+        &mut self,
+        outboxes: &mut Outboxes,
+        connection: &Arc<ConnectionHandle>,
+        spec: Box<ConsumerSpec>,
+        credit: StandingCredit,
+    ) {
+        let consumer = spec.consumer;
+        let state = LocalConsumer::new(outboxes.acquire(connection), spec, credit);
+        if let Some(mut old) = self.consumers.insert(consumer, state) {
+            old.deactivate(outboxes);
+        }
+    }
+
+    pub fn remove_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
+        if let Some(mut state) = self.consumers.remove(&consumer) {
+            state.deactivate(outboxes);
+        }
+    }
+
+    /// Stops deliveries to a consumer. Its unsettled messages remain tracked.
+    fn deactivate_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
+        if let Some(state) = self.consumers.get_mut(&consumer) {
+            state.deactivate(outboxes);
+            if state.is_finished() {
+                self.consumers.remove(&consumer);
+            }
+        }
+    }
+
+    /// Answers a cancellation, whether or not the queue has applied it. The session then forgets the
+    /// consumer, so nothing else would deactivate it.
+    fn complete_cancel(
+        &mut self,
+        outboxes: &mut Outboxes,
+        consumer: ConsumerId,
+        reply_to: oneshot::Sender<bool>,
+        should_delete: bool,
+    ) {
+        self.deactivate_consumer(outboxes, consumer);
+        // Buffered deliveries must reach the session before the reply.
+        outboxes.flush();
+        send_reply(reply_to, should_delete);
+    }
+
+    /// Removes the consumers of a closed connection.
+    pub(crate) fn remove_connection(&mut self, outboxes: &mut Outboxes, connection: ConnectionId) {
+        let removed = self.consumers.extract_if(.., |_, state| state.spec.connection == connection);
+        for (_, mut state) in removed {
+            state.deactivate(outboxes);
+        }
+    }
+
+    /// Records a leader change. All pending commands are resent to the new leader in order,
+    /// followed by an `Attach` that requests the unsettled deliveries of local consumers.
+    pub fn set_leader(&mut self, now: Timestamp, leader: Option<Leader>) {
+        let was_unconfirmed = std::mem::take(&mut self.is_leader_unconfirmed);
+        if leader == self.leader {
+            if was_unconfirmed {
+                self.resend(now);
+            }
+            return;
+        }
+        self.last_progress = now;
+        let needs_attach = self.leader.is_some() || self.attaching.is_some() || !self.is_unused();
+        self.leader = leader;
+        self.resend_buffer.rewind();
+        if leader.is_some() {
+            self.drop_abandoned();
+        }
+        if leader.is_some() && needs_attach {
+            // A pending earlier attach would be answered on the basis of outdated ranges.
+            for pending in self.resend_buffer.pending_mut() {
+                if matches!(pending.command, QueueCommand::Attach { .. }) {
+                    pending.command = QueueCommand::Noop;
+                }
+            }
+            let consumers = self.consumers.iter().filter(|(_, state)| !state.is_cancelled());
+            let consumers = consumers.map(|(consumer, _)| *consumer).collect();
+            let unsettled = self.consumers.iter().flat_map(|(consumer, state)| {
+                let holder = Some(*consumer);
+                state.unsettled().map(move |(first, last)| SeqRange { holder, first, last })
+            });
+            let received = unsettled.take(MAX_RECEIVED_RANGES).collect();
+            let number = self.push(now, QueueCommand::Attach { consumers, received }, Waiter::None);
+            let settled = BTreeSet::new();
+            self.attaching = Some(AttachState { number, started: false, settled });
+        }
+    }
+
+    /// Records the leader that the local replica reports.
+    pub fn set_leader_hint(&mut self, now: Timestamp, leader: Option<Leader>) {
+        if self.leader_hint.map(|(hinted, _)| hinted) != leader {
+            self.leader_hint = leader.map(|leader| (leader, now));
+        }
+    }
+
+    /// When [`Self::tick`] must be called next.
+    pub fn deadline(&self) -> Option<Timestamp> {
+        if self.resend_buffer.len() == 0 {
+            return None;
+        }
+        match (self.leader, self.leader_hint) {
+            (Some(_), _) => Some(Timestamp(self.last_progress.0 + RESEND_TIMEOUT_MS)),
+            (None, Some((_, hinted_at))) => {
+                Some(Timestamp(self.last_progress.0.max(hinted_at.0) + LEADER_HINT_DELAY_MS))
+            }
+            (None, None) => None,
+        }
+    }
+
+    /// Recovers from lost messages after the deadline, by resending or by using the leader hint.
+    pub fn tick(&mut self, now: Timestamp) {
+        if self.deadline().is_none_or(|deadline| deadline > now) {
+            return;
+        }
+        match (self.leader, self.leader_hint) {
+            (None, Some((leader, _))) => {
+                self.set_leader(now, Some(leader));
+                self.is_leader_unconfirmed = true;
+            }
+            _ => self.resend(now),
+        }
+    }
+
+    /// Resends all pending commands. The queue deduplicates them.
+    fn resend(&mut self, now: Timestamp) {
+        self.last_progress = now;
+        self.drop_abandoned();
+        self.resend_buffer.rewind();
+    }
+
+    /// Replaces requests whose caller has timed out with no-ops. The caller may have reported a
+    /// failure, so they should not run later. Commands that an earlier leader has logged still take
+    /// effect.
+    fn drop_abandoned(&mut self) {
+        for pending in self.resend_buffer.pending_mut() {
+            if pending.waiter.is_abandoned() {
+                pending.withdraw();
+            }
+        }
+    }
+
+    /// Makes the next batch tell the leader to skip the commands that are no longer pending.
+    pub fn skip_finished_commands(&mut self) {
+        self.skip_to = Some(self.resend_buffer.first_number());
+    }
+
+    /// Encodes the next batch, preceded by the leader's term. Returns `None` if there is nothing to
+    /// send or no leader.
+    pub fn next_batch(&mut self) -> Option<(Leader, Bytes)> {
+        let leader = self.leader?;
+        let max_commands = self.sendable_commands();
+        let (first, pending) = self.resend_buffer.take_unsent_within(
+            max_commands,
+            self.max_batch_bytes,
+            |pending| pending.command.size_hint(),
+        )?;
+        let pending: Vec<&QueueCommand> = pending.map(|pending| &pending.command).collect();
+        let end = first + pending.len() as u64;
+        let size: usize = pending.iter().map(|command| command.size_hint()).sum();
+        if end > self.first_unsent {
+            self.first_unsent = end;
+            self.window.on_sent(end, size);
+        }
+        let mut out = BytesMut::with_capacity(8 + 2 * command::BATCH_HEADER_LEN + size);
+        out.put_u64_le(leader.term);
+        if let Some(next) = self.skip_to.take() {
+            command::write_batch(&mut out, self.local_boot, next, std::iter::empty());
+        }
+        command::write_batch(&mut out, self.local_boot, first, pending.into_iter());
+        Some((leader, out.freeze()))
+    }
+
+    /// Handles a response from the leader.
+    pub fn on_response(
+        &mut self,
+        now: Timestamp,
+        outboxes: &mut Outboxes,
+        response: QueueResponse,
+    ) {
+        let is_current = self.leader.is_some_and(|leader| leader.term == response.term);
+        if !is_current || response.boot != self.local_boot.boot {
+            return;
+        }
+        (self.last_progress, self.is_leader_unconfirmed) = (now, false);
+        let QueueResponse { first, up_to, expected, events, .. } = response;
+        if up_to > 0 && first <= self.resend_buffer.first_number() {
+            self.on_applied(up_to, &events);
+        } else if up_to > 0 {
+            // Responses to earlier commands were lost, and may have contained refusals.
+            self.resend_buffer.rewind();
+        }
+        if expected > 0 {
+            self.resend_buffer.rewind_to(expected);
+            let first_pending = self.resend_buffer.first_number();
+            self.skip_to = (expected < first_pending).then_some(first_pending);
+        }
+        for event in events {
+            self.on_event(now, outboxes, event);
+        }
+        self.send_auto_acks(now);
+    }
+
+    /// Acknowledges the deliveries received for `no_ack` consumers.
+    fn send_auto_acks(&mut self, now: Timestamp) {
+        if !self.auto_acks.is_empty() {
+            let ranges = std::mem::take(&mut self.auto_acks);
+            let outcome = Settlement::AutoAck;
+            self.submit(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
+        }
+    }
+
+    fn on_applied(&mut self, up_to: u64, events: &[QueueEvent]) {
+        let (mut refused, mut deleted) = (BTreeSet::new(), BTreeSet::new());
+        for event in events {
+            match event {
+                QueueEvent::Refused { number } => refused.insert(*number),
+                QueueEvent::Reply { number, reply: Reply::Deleted(_) } => deleted.insert(*number),
+                _ => false,
+            };
+        }
+        let mut confirms = PendingConfirms::default();
+        for (number, pending) in self.resend_buffer.acknowledge(up_to) {
+            match pending.waiter {
+                Waiter::None => {}
+                Waiter::Publisher { .. } if deleted.contains(&number) => {
+                    self.after_deletion
+                        .push(PendingCommand { command: QueueCommand::Noop, ..pending });
+                }
+                Waiter::Publisher { connection, bytes, confirm } => {
+                    let previous = confirms.connection.as_ref().map(Arc::as_ptr);
+                    if previous != connection.as_ref().map(Arc::as_ptr) {
+                        std::mem::take(&mut confirms).send();
+                        confirms.connection = connection;
+                    }
+                    confirms.bytes += bytes;
+                    if refused.contains(&number) {
+                        self.refused += u64::from(confirms.connection.is_some());
+                        nack_refused(confirms.connection.as_deref(), confirm);
+                        continue;
+                    }
+                    match confirm {
+                        ConfirmTarget::DeadLetter(receipt) => receipt.complete(true),
+                        confirm => confirms.add(confirm),
+                    }
+                }
+                waiter => {
+                    self.awaiting_reply.insert(number, waiter);
+                }
+            }
+        }
+        confirms.send();
+        self.window.on_applied(up_to);
+    }
+
+    fn on_event(&mut self, now: Timestamp, outboxes: &mut Outboxes, event: QueueEvent) {
+        match event {
+            QueueEvent::Refused { .. } => {}
+            QueueEvent::Reply { number, reply } => {
+                let waiter =
+                    self.awaiting_reply.remove(&number).or_else(|| self.take_early_waiter(number));
+                if let Some(waiter) = waiter {
+                    self.on_reply(now, outboxes, waiter, reply);
+                }
+            }
+            QueueEvent::Deliver { consumer, seq, redelivered, resent, message } => {
+                if let Some(channel) = self.accept_delivery(now, consumer, seq, resent) {
+                    let (queue, to) = (self.queue, Some(consumer));
+                    let delivery =
+                        Delivery { channel, consumer: to, queue, seq, redelivered, message };
+                    self.notify_consumer(outboxes, consumer, |_| Event::Deliver(delivery));
+                }
+            }
+            QueueEvent::Attaching { number } => {
+                if let Some(attaching) = &mut self.attaching {
+                    attaching.started |= attaching.number == number;
+                }
+            }
+            QueueEvent::Attached { number } => {
+                if self.attaching.as_ref().is_some_and(|attaching| attaching.number == number) {
+                    self.attaching = None;
+                    self.resolve_lost_replies(now, outboxes, number);
+                    self.return_lost_grants(outboxes, number);
+                }
+            }
+            // The session keeps its unsettled messages: a cancel that races with a leader change
+            // ends up here.
+            QueueEvent::Cancelled { consumer } => self.cancel_consumer(outboxes, consumer),
+            QueueEvent::TimedOut { consumer, code, text } => {
+                let error = Error { code, text };
+                let event = |channel| Event::ConsumerTimedOut { channel, consumer, error };
+                self.notify_consumer(outboxes, consumer, event);
+            }
+            QueueEvent::Demand { consumer } => {
+                let event = |channel| Event::Demand { channel, consumer };
+                self.notify_consumer(outboxes, consumer, event);
+            }
+            QueueEvent::CreditRequest { consumer, last, bytes } => {
+                let queue = self.queue;
+                self.notify_consumer(outboxes, consumer, |channel| {
+                    Event::CreditRequest(CreditRequest { channel, consumer, queue, last, bytes })
+                });
+            }
+            QueueEvent::Started { consumer, offset } => {
+                if let Some(state) = self.consumers.get_mut(&consumer) {
+                    state.start_offset = Some(offset);
+                }
+            }
+            QueueEvent::GrantUnused { consumer, count } => {
+                self.return_grant(outboxes, consumer, count);
+            }
+        }
+    }
+
+    /// Takes the waiter for a reply that arrives before its command is reported as applied.
+    ///
+    /// That report is cumulative, so it waits for all earlier publishes, indefinitely if the disk
+    /// is full. Consumers must not wait for that, and the reply itself proves that the command was
+    /// applied.
+    fn take_early_waiter(&mut self, number: u64) -> Option<Waiter> {
+        let pending = self.resend_buffer.get_mut(number)?;
+        // The next leader must not repeat the command.
+        (!pending.is_publish()).then(|| pending.withdraw())
+    }
+
+    /// Posts an event to the session of a consumer, unless the consumer has been cancelled.
+    pub fn notify_consumer(
+        &self,
+        outboxes: &mut Outboxes,
+        consumer: ConsumerId,
+        event: impl FnOnce(ChannelId) -> Event,
+    ) {
+        if let Some(state) = self.consumers.get(&consumer)
+            && let Some(outbox) = state.outbox
+        {
+            outboxes.push(outbox, event(state.spec.channel));
+        }
+    }
+
+    /// Records a delivery and returns its channel, or `None` if the delivery must be skipped.
+    ///
+    /// After the leader or the link to it was lost, deliveries have gaps until the leader starts
+    /// resending unsettled messages. Deliveries skipped until then are part of that resend.
+    fn accept_delivery(
+        &mut self,
+        now: Timestamp,
+        consumer: ConsumerId,
+        seq: Seq,
+        resent: bool,
+    ) -> Option<ChannelId> {
+        let state = self.consumers.get_mut(&consumer);
+        if let Some(state) = &state
+            && state.spec.acks == AckMode::Untracked
+        {
+            return Some(state.spec.channel);
+        }
+        match &self.attaching {
+            // The attach was sent twice and has already completed.
+            None if resent => return None,
+            Some(attaching) if !attaching.started => return None,
+            Some(attaching) if resent && attaching.settled.contains(&(consumer, seq)) => {
+                return None;
+            }
+            _ => {}
+        }
+        match state {
+            Some(state) if resent && state.holds(seq) => None,
+            Some(state) if !state.is_cancelled() => {
+                state.on_delivered(seq);
+                if state.spec.acks == AckMode::Node {
+                    command::push_seq(&mut self.auto_acks, Some(consumer), seq);
+                }
+                Some(state.spec.channel)
+            }
+            // The consumer was cancelled, so requeue the message.
+            _ => {
+                let ranges = vec![SeqRange { holder: Some(consumer), first: seq, last: seq }];
+                let outcome = Settlement::Client(Outcome::Return);
+                self.push(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
+                None
+            }
+        }
+    }
+
+    fn on_reply(&mut self, now: Timestamp, outboxes: &mut Outboxes, waiter: Waiter, result: Reply) {
+        match (waiter, result) {
+            (Waiter::Consume(consumer, to), Reply::Consumed(consumed)) => {
+                if consumed != ConsumeResult::Subscribed {
+                    self.remove_consumer(outboxes, consumer);
+                }
+                send_reply(to, consumed);
+            }
+            (Waiter::Resubscribe(consumer), Reply::Consumed(consumed)) => {
+                // Another consumer took exclusive access in the meantime.
+                if consumed != ConsumeResult::Subscribed {
+                    self.cancel_consumer(outboxes, consumer);
+                    self.remove_consumer(outboxes, consumer);
+                }
+            }
+            (Waiter::Count(to), Reply::Counted(counts)) => send_reply(to, Some(counts)),
+            // The queue is being deleted.
+            (Waiter::Count(to), _) => send_reply(to, None),
+            (Waiter::Cancel(consumer, to), Reply::Cancelled(last)) => {
+                self.complete_cancel(outboxes, consumer, to, last);
+            }
+            (
+                Waiter::Get { reply_to, acks, .. },
+                Reply::GetOk { seq, redelivered, message, remaining },
+            ) => {
+                let fetched = GetResult::Message { seq, redelivered, message, remaining };
+                let outcome = match reply_to.send(fetched) {
+                    Ok(()) if acks == AckMode::Node => Settlement::AutoAck,
+                    Ok(()) => return,
+                    // The connection has closed and will never settle the message.
+                    Err(_) => Settlement::Lost,
+                };
+                let ranges = vec![SeqRange { holder: None, first: seq, last: seq }];
+                self.push(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
+            }
+            (Waiter::Get { reply_to, .. }, Reply::SingleActive) => {
+                send_reply(reply_to, GetResult::SingleActive);
+            }
+            (Waiter::Get { reply_to, .. }, Reply::TooLarge(bytes)) => {
+                send_reply(reply_to, GetResult::TooLarge(bytes));
+            }
+            (waiter @ (Waiter::Get { .. } | Waiter::Offsets(..)), Reply::Lost) => {
+                self.retry(now, waiter);
+            }
+            (Waiter::Get { reply_to, .. }, _) => send_reply(reply_to, GetResult::Empty),
+            (Waiter::Move(to), Reply::Moved(seqs)) => send_reply(to, MoveResult::Applied(seqs)),
+            (Waiter::Move(to), _) => send_reply(to, MoveResult::Unavailable),
+            (Waiter::Offsets(_, to), Reply::Offsets(reply)) => send_reply(to, Some(reply)),
+            (Waiter::Offsets(_, to), _) => send_reply(to, None),
+            (Waiter::Purge(to), Reply::Purged(count)) => send_reply(to, Some(count)),
+            (Waiter::Delete(_, to), Reply::Deleted(deleted)) => send_reply(to, deleted),
+            // Mismatched reply. Dropping the waiter closes its reply channel.
+            (_, _) => {}
+        }
+    }
+
+    /// Nacks publishes that have been pending since before `cutoff`, and returns their number. They
+    /// may or may not have reached the queue.
+    pub(crate) fn expire_publishes(&mut self, cutoff: Timestamp) -> u64 {
+        let mut refused = 0;
+        let pending = self.after_deletion.iter_mut().chain(self.resend_buffer.pending_mut());
+        for pending in pending.filter(|pending| pending.is_publish()) {
+            if pending.submitted_at.max(self.disk_full_at) >= cutoff {
+                break;
+            }
+            if let Waiter::Publisher { connection, bytes, confirm } = pending.withdraw() {
+                nack_unavailable(connection.as_deref(), bytes, confirm);
+                refused += 1;
+            }
+        }
+        self.after_deletion.retain(|pending| !matches!(pending.waiter, Waiter::None));
+        refused
+    }
+
+    /// Restarts publish timeouts while the queue's disk is full, so that publishers are blocked
+    /// instead of nacked.
+    pub fn on_disk_full(&mut self, now: Timestamp) {
+        self.disk_full_at = now;
+    }
+
+    /// When the timeout of the oldest pending publish started.
+    pub(crate) fn oldest_publish(&self) -> Option<Timestamp> {
+        self.after_deletion
+            .iter()
+            .chain(self.resend_buffer.pending())
+            .find(|pending| pending.is_publish())
+            .map(|pending| pending.submitted_at.max(self.disk_full_at))
+    }
+
+    /// Handles the loss of the home node: nacks publishes, answers requests with "no queue" and
+    /// cancels consumers.
+    pub fn fail_all(&mut self, outboxes: &mut Outboxes) {
+        for pending in self.resend_buffer.take_all() {
+            match pending.waiter {
+                Waiter::Publisher { connection, bytes, confirm } => {
+                    nack_unavailable(connection.as_deref(), bytes, confirm);
+                }
+                waiter => self.reply_no_queue(outboxes, waiter),
+            }
+        }
+        for waiter in std::mem::take(&mut self.awaiting_reply).into_values() {
+            self.reply_no_queue(outboxes, waiter);
+        }
+        self.cancel_all(outboxes);
+    }
+
+    /// Prepares for a journal pair failover, after which the queue has no record of this node's
+    /// consumers.
+    ///
+    /// Publishes already sent are nacked, because resending could duplicate them. Unsent publishes,
+    /// subscriptions and counts wait for the next leader. Other requests are answered with "no
+    /// queue".
+    pub fn fail_requests(&mut self, outboxes: &mut Outboxes) {
+        let keeps_waiting =
+            |waiter: &Waiter| matches!(waiter, Waiter::Consume(..) | Waiter::Count(_));
+        let failed = self.awaiting_reply.extract_if(.., |_, waiter| !keeps_waiting(waiter));
+        let mut waiters: Vec<Waiter> = failed.map(|(_, waiter)| waiter).collect();
+        let numbers = self.resend_buffer.first_number()..;
+        for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
+            // Keep `Hello`, so that the queue recognizes the new boot.
+            if (pending.is_publish() && number >= self.first_unsent)
+                || matches!(pending.waiter, Waiter::Count(_))
+                || matches!(pending.command, QueueCommand::Hello)
+            {
+                continue;
+            }
+            let command = std::mem::replace(&mut pending.command, QueueCommand::Noop);
+            match (command, pending.withdraw()) {
+                // Subscriptions follow the attach, which resets this node's state on the queue.
+                (QueueCommand::Consume(spec), waiter @ Waiter::Consume(..)) => {
+                    self.deferred_subscriptions.push((*spec, waiter));
+                }
+                (_, Waiter::Publisher { connection, bytes, confirm }) => {
+                    nack_unavailable(connection.as_deref(), bytes, confirm);
+                }
+                (_, waiter) => waiters.push(waiter),
+            }
+        }
+        for waiter in waiters {
+            self.reply_no_queue(outboxes, waiter);
+        }
+        self.attaching = None;
+    }
+
+    /// Submits deferred subscriptions to the new leader and resubscribes the other local consumers.
+    pub fn resubscribe(&mut self, now: Timestamp) {
+        let mut requested = BTreeSet::new();
+        for (spec, waiter) in std::mem::take(&mut self.deferred_subscriptions) {
+            let consumer = spec.consumer;
+            requested.insert(consumer);
+            // The connection may have closed in the meantime.
+            if self.is_active(consumer) {
+                self.push(now, QueueCommand::Consume(Box::new(spec)), waiter);
+            }
+        }
+        let others = self.consumers.iter();
+        let others = others.filter(|(id, state)| !state.is_cancelled() && !requested.contains(*id));
+        for spec in others.map(|(_, state)| state.spec.clone()).collect::<Vec<_>>() {
+            let waiter = Waiter::Resubscribe(spec.consumer);
+            self.push(now, QueueCommand::Consume(spec), waiter);
+        }
+    }
+
+    /// The first offset of a stream consumer, once the leader has reported it.
+    pub fn start_offset(&self, consumer: ConsumerId) -> Option<u64> {
+        self.consumers.get(&consumer)?.start_offset
+    }
+
+    /// Whether a local consumer is subscribed or subscribing.
+    pub fn is_active(&self, consumer: ConsumerId) -> bool {
+        self.consumers.get(&consumer).is_some_and(|state| !state.is_cancelled())
+    }
+
+    fn reply_no_queue(&mut self, outboxes: &mut Outboxes, waiter: Waiter) {
+        match waiter {
+            Waiter::None | Waiter::Publisher { .. } | Waiter::Resubscribe(_) => {}
+            Waiter::Consume(consumer, to) => {
+                self.remove_consumer(outboxes, consumer);
+                send_reply(to, ConsumeResult::NoQueue);
+            }
+            Waiter::Cancel(consumer, to) => self.complete_cancel(outboxes, consumer, to, false),
+            Waiter::Get { reply_to, .. } => send_reply(reply_to, GetResult::NoQueue),
+            Waiter::Move(to) => send_reply(to, MoveResult::Unavailable),
+            Waiter::Count(to) => send_reply(to, None),
+            Waiter::Offsets(_, to) => send_reply(to, None),
+            Waiter::Purge(to) => send_reply(to, None),
+            Waiter::Delete(_, to) => send_reply(to, DeleteResult::NoQueue),
+        }
+    }
+
+    /// Resolves requests before `number` that were applied, but whose replies were lost with the
+    /// leader or the link. Replies to unsettled gets have already been resent at this point.
+    fn resolve_lost_replies(&mut self, now: Timestamp, outboxes: &mut Outboxes, number: u64) {
+        let later = self.awaiting_reply.split_off(&number);
+        for waiter in std::mem::replace(&mut self.awaiting_reply, later).into_values() {
+            let reply = match &waiter {
+                // Had the subscription been refused, the attach would have cancelled the consumer.
+                Waiter::Consume(consumer, _) if self.is_active(*consumer) => {
+                    Reply::Consumed(ConsumeResult::Subscribed)
+                }
+                Waiter::Consume(..) => Reply::Consumed(ConsumeResult::ExclusiveUse),
+                Waiter::Cancel(..) => Reply::Cancelled(false),
+                Waiter::Purge(_) => Reply::Purged(0),
+                _ => {
+                    self.retry(now, waiter);
+                    continue;
+                }
+            };
+            self.on_reply(now, outboxes, waiter, reply);
+        }
+    }
+
+    /// Returns the outstanding grants made before the attach `number` to their sessions.
+    ///
+    /// Used grants are accounted for by the resent deliveries. The rest were reported as unused in
+    /// a lost response, and a session would wait for them forever.
+    fn return_lost_grants(&mut self, outboxes: &mut Outboxes, number: u64) {
+        let mut in_flight: BTreeMap<ConsumerId, u32> = BTreeMap::new();
+        let numbered = (self.resend_buffer.first_number()..).zip(self.resend_buffer.pending());
+        for (pending_number, pending) in numbered {
+            if let QueueCommand::Grant { consumer, count } = &pending.command
+                && pending_number > number
+            {
+                *in_flight.entry(*consumer).or_default() += count;
+            }
+        }
+        let unused = self.consumers.iter().filter_map(|(consumer, state)| {
+            let in_flight = in_flight.get(consumer).copied().unwrap_or_default();
+            Some((*consumer, state.granted.checked_sub(in_flight).filter(|count| *count > 0)?))
+        });
+        for (consumer, count) in unused.collect::<Vec<_>>() {
+            self.return_grant(outboxes, consumer, count);
+        }
+    }
+
+    fn return_grant(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId, count: u32) {
+        if let Some(state) = self.consumers.get_mut(&consumer) {
+            state.return_grant(count);
+        }
+        let event = |channel| Event::GrantUnused { channel, consumer, count };
+        self.notify_consumer(outboxes, consumer, event);
+    }
+
+    /// Resubmits a request, unless its caller has timed out and could not receive the result.
+    fn retry(&mut self, now: Timestamp, waiter: Waiter) {
+        if let Some(command) = waiter.retry_command().filter(|_| !waiter.is_abandoned()) {
+            self.push(now, command, waiter);
+        }
+    }
+
+    fn cancel_all(&mut self, outboxes: &mut Outboxes) {
+        let consumers: Vec<ConsumerId> = self.consumers.keys().copied().collect();
+        for consumer in consumers {
+            self.cancel_consumer(outboxes, consumer);
+            self.remove_consumer(outboxes, consumer);
+        }
+    }
+
+    /// Handles the deletion of the queue: confirms publishes as if they had been enqueued just
+    /// before, answers requests with "no queue" and cancels consumers.
+    pub fn close(mut self, outboxes: &mut Outboxes) {
+        let after_deletion = std::mem::take(&mut self.after_deletion);
+        for pending in after_deletion.into_iter().chain(self.resend_buffer.take_all()) {
+            match pending.waiter {
+                Waiter::Publisher { connection: Some(connection), bytes, confirm }
+                    if connection.is_shovel() =>
+                {
+                    nack_unavailable(Some(&connection), bytes, confirm);
+                }
+                Waiter::Publisher { connection, bytes, confirm } => {
+                    if let Some(connection) = &connection {
+                        connection.totals.discards.add(DiscardReason::QueueDeleted, 1);
+                    }
+                    let mut confirms =
+                        PendingConfirms { connection, bytes, ..PendingConfirms::default() };
+                    // Dropping the receipt of a dead letter makes its source route it again.
+                    if !matches!(confirm, ConfirmTarget::DeadLetter(_)) {
+                        confirms.add(confirm);
+                    }
+                    confirms.send();
+                }
+                waiter => self.reply_no_queue(outboxes, waiter),
+            }
+        }
+        let awaiting = std::mem::take(&mut self.awaiting_reply).into_values();
+        let deferred = std::mem::take(&mut self.deferred_subscriptions);
+        for waiter in awaiting.chain(deferred.into_iter().map(|(_, waiter)| waiter)) {
+            self.reply_no_queue(outboxes, waiter);
+        }
+        self.cancel_all(outboxes);
+    }
+}
+
+#[cfg(test)]
+mod tests;

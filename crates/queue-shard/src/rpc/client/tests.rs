@@ -1,0 +1,693 @@
+//! Tests of the queue client's handling of responses and leader changes.
+
+use std::sync::Arc;
+
+use client_api::mailbox::Mailbox;
+use client_api::request::Flow;
+use model::message::Message;
+use runtime::memory::Pool;
+
+use super::*;
+use crate::command::{DeleteConditions, QueueCounts};
+use crate::connection_handle::InFlightBytes;
+use crate::event_sink::EventSink;
+use crate::rpc::command::PublishedMessage;
+
+const LOCAL: NodeBoot = NodeBoot { node: NodeId(1), boot: 1 };
+const LEADER: Leader = Leader { node: NodeId(2), term: 3 };
+const NEXT_LEADER: Leader = Leader { node: NodeId(3), term: 4 };
+const NOW: Timestamp = Timestamp(7);
+const CONSUMER: ConsumerId = ConsumerId(5);
+
+fn response(up_to: u64, events: Vec<QueueEvent>) -> QueueResponse {
+    let queue = QueueId(9);
+    QueueResponse { queue, term: LEADER.term, boot: 1, first: 1, up_to, expected: 0, events }
+}
+
+fn next_leader_response(up_to: u64, events: Vec<QueueEvent>) -> QueueResponse {
+    QueueResponse { term: NEXT_LEADER.term, ..response(up_to, events) }
+}
+
+/// A client and the mailbox of one connection.
+struct Fixture {
+    client: QueueClient,
+    outboxes: Outboxes,
+    connection: Arc<ConnectionHandle>,
+    mailbox: Mailbox,
+}
+
+impl Fixture {
+    fn new() -> Self {
+        let mailbox = Mailbox::new();
+        let connection = Arc::new(ConnectionHandle {
+            id: ConnectionId(1),
+            sink: EventSink::new(mailbox.clone()),
+            totals: Arc::default(),
+            in_flight: InFlightBytes::default(),
+            is_shovel: false.into(),
+        });
+        let mut client = QueueClient::new(QueueId(9), LOCAL);
+        client.set_leader(NOW, Some(LEADER));
+        Self { client, outboxes: Outboxes::default(), connection, mailbox }
+    }
+
+    /// Creates a fixture with a `basic.get` in flight as command 2.
+    fn with_pending_get() -> (Self, oneshot::Receiver<GetResult>) {
+        let mut fixture = Self::new();
+        let (reply_to, get_result) = oneshot::channel();
+        let get = QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
+        fixture.client.submit(
+            NOW,
+            get,
+            Waiter::Get {
+                connection: ConnectionId(1),
+                acks: AckMode::Node,
+                max_bytes: u64::MAX,
+                reply_to,
+            },
+        );
+        assert!(fixture.client.next_batch().is_some());
+        (fixture, get_result)
+    }
+
+    fn with_consumer(acks: AckMode) -> Self {
+        Self::with_consumer_and_credit(acks, StandingCredit::default())
+    }
+
+    fn with_consumer_and_credit(acks: AckMode, credit: StandingCredit) -> Self {
+        let mut fixture = Self::new();
+        let spec = Box::new(ConsumerSpec {
+            node_boot: LOCAL,
+            connection: fixture.connection.id,
+            channel: 1,
+            consumer: CONSUMER,
+            tag: "tag".to_owned(),
+            acks,
+            exclusive: false,
+            priority: 0,
+            timeout: None,
+            flow: Flow::Prefetch(0),
+            window: 0,
+            credit: credit.bytes,
+            arguments: amq_protocol_types::FieldTable::default(),
+            user: "guest".to_owned(),
+            user_incarnation: 0,
+        });
+        fixture.client.add_consumer(&mut fixture.outboxes, &fixture.connection, spec, credit);
+        fixture.client.submit(NOW, QueueCommand::Count, Waiter::None);
+        fixture
+    }
+
+    fn receive(&mut self, response: QueueResponse) {
+        self.client.on_response(NOW, &mut self.outboxes, response);
+    }
+
+    fn settle(&mut self, seqs: std::ops::RangeInclusive<u64>) {
+        let ranges = vec![SeqRange {
+            holder: Some(CONSUMER),
+            first: Seq(*seqs.start()),
+            last: Seq(*seqs.end()),
+        }];
+        let outcome = Settlement::Client(Outcome::Accept);
+        self.client.submit(NOW, QueueCommand::Settle { ranges, outcome }, Waiter::None);
+    }
+
+    /// Sequence numbers delivered to the session since the last call.
+    async fn delivered(&mut self) -> Vec<u64> {
+        self.outboxes.flush();
+        self.mailbox.post_one(Event::Unblocked);
+        let events = self.mailbox.recv().await;
+        let seq = |event: &Event| match event {
+            Event::Deliver(delivery) => Some(delivery.seq.0),
+            _ => None,
+        };
+        events.iter().filter_map(seq).collect()
+    }
+
+    /// Submits a publish with this confirm number.
+    fn publish(&mut self, number: u64) {
+        let message = Message::from_parts("", "key", &[0, 0], b"body");
+        let command = QueueCommand::Publish(PublishedMessage {
+            persistent: true,
+            priority: None,
+            ttl: None,
+            restored: None,
+            is_forwarded: false,
+            is_moved: false,
+            message,
+        });
+        let confirm = ConfirmTarget::Confirm { channel: 1, number };
+        let connection = Some(Arc::clone(&self.connection));
+        self.client.submit(NOW, command, Waiter::Publisher { connection, bytes: 0, confirm });
+    }
+
+    /// Confirms received since the last call, as `(number, accepted)`.
+    async fn confirmed(&mut self) -> Vec<(u64, bool)> {
+        self.mailbox.post_one(Event::Unblocked);
+        let events = self.mailbox.recv().await;
+        let confirm = |event: &Event| match event {
+            Event::Confirmed { number, accepted, .. } => Some((*number, *accepted)),
+            _ => None,
+        };
+        events.iter().filter_map(confirm).collect()
+    }
+
+    /// The number and `Debug` output of the last pending command.
+    fn last_command(&self) -> (u64, String) {
+        let last = self.client.resend_buffer.pending().last().expect("a command is pending");
+        (self.client.resend_buffer.next_number() - 1, format!("{:?}", last.command))
+    }
+}
+
+fn deliver(seq: u64, resent: bool) -> QueueEvent {
+    let message = Message::from_parts("", "key", &[0, 0], b"body");
+    QueueEvent::Deliver { consumer: CONSUMER, seq: Seq(seq), redelivered: false, resent, message }
+}
+
+#[test]
+fn reply_may_precede_applied_range() {
+    let (mut fixture, mut get_result) = Fixture::with_pending_get();
+    fixture.receive(response(0, vec![QueueEvent::Reply { number: 2, reply: Reply::Empty }]));
+    assert!(
+        matches!(get_result.try_recv(), Ok(GetResult::Empty)),
+        "a reply implies that the command was applied"
+    );
+    fixture.receive(response(2, Vec::new()));
+    assert_eq!(fixture.client.resend_buffer.len(), 0);
+}
+
+/// The applied range waits for publishes to reach the disk, but replies do not. Requests answered
+/// early must not be repeated by the next leader.
+#[tokio::test]
+async fn requests_do_not_wait_for_publish_blocked_on_disk() {
+    let mut fixture = Fixture::new();
+    fixture.publish(1);
+    let (reply_to, mut get_result) = oneshot::channel();
+    let get = QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
+    fixture.client.submit(
+        NOW,
+        get,
+        Waiter::Get {
+            connection: ConnectionId(1),
+            acks: AckMode::Node,
+            max_bytes: u64::MAX,
+            reply_to,
+        },
+    );
+    let (reply_to, mut purged) = oneshot::channel();
+    fixture.client.submit(NOW, QueueCommand::Purge, Waiter::Purge(reply_to));
+    assert!(fixture.client.next_batch().is_some());
+    // Commands 1 and 2 are `Hello` and the publish.
+    fixture.receive(response(0, vec![QueueEvent::Reply { number: 4, reply: Reply::Purged(3) }]));
+    fixture.receive(response(0, vec![QueueEvent::Reply { number: 3, reply: Reply::Empty }]));
+    assert!(matches!(get_result.try_recv(), Ok(GetResult::Empty)));
+    assert!(matches!(purged.try_recv(), Ok(Some(3))));
+    // A reply cannot confirm a publish.
+    fixture.receive(response(0, vec![QueueEvent::Reply { number: 2, reply: Reply::Empty }]));
+    assert_eq!(fixture.confirmed().await, []);
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let commands =
+        fixture.client.resend_buffer.pending().map(|pending| format!("{:?}", pending.command));
+    let commands: Vec<_> = commands.collect();
+    assert_eq!(commands[2..], ["Noop", "Noop", "Attach { consumers: [], received: [] }"]);
+    fixture.receive(next_leader_response(5, Vec::new()));
+    assert_eq!(fixture.confirmed().await, [(1, true)]);
+}
+
+/// The timeout starts again once the home node has free space.
+#[tokio::test]
+async fn publishes_do_not_expire_while_disk_is_full() {
+    let mut fixture = Fixture::new();
+    fixture.publish(1);
+    let full_until = Timestamp(NOW.0 + 100_000);
+    fixture.client.on_disk_full(full_until);
+    assert_eq!(fixture.client.oldest_publish(), Some(full_until));
+    assert_eq!(fixture.client.expire_publishes(full_until), 0);
+    assert_eq!(fixture.client.expire_publishes(Timestamp(full_until.0 + 1)), 1);
+    assert_eq!(fixture.confirmed().await, [(1, false)]);
+}
+
+/// An election winner is known before it is ready, and drops commands until then.
+#[test]
+fn commands_sent_to_hinted_leader_are_resent_on_announcement() {
+    let at = |ms: u64| Timestamp(NOW.0 + ms);
+    let (mut fixture, _got) = Fixture::with_pending_get();
+    fixture.client.set_leader(at(0), None);
+    fixture.client.set_leader_hint(at(20_000), Some(NEXT_LEADER));
+    fixture.client.set_leader_hint(at(20_900), Some(NEXT_LEADER));
+    // The delay counts from when the local replica reported the leader, however long the command
+    // has waited.
+    fixture.client.tick(at(20_999));
+    assert_eq!(fixture.client.leader(), None);
+    fixture.client.tick(at(21_000));
+    assert_eq!(fixture.client.leader(), Some(NEXT_LEADER));
+    let sent = fixture.client.next_batch().expect("a batch is sent to the hinted leader");
+    assert_eq!(sent.0, NEXT_LEADER);
+    assert_eq!(fixture.client.next_batch(), None);
+    fixture.client.set_leader(at(21_300), Some(NEXT_LEADER));
+    assert_eq!(fixture.client.next_batch(), Some(sent), "resent after the announcement");
+    fixture.client.set_leader(at(21_400), Some(NEXT_LEADER));
+    assert_eq!(fixture.client.next_batch(), None, "resent only once");
+    // A response proves that the leader was ready, so nothing is resent.
+    fixture.client.set_leader(at(21_500), None);
+    fixture.client.tick(at(21_500 + LEADER_HINT_DELAY_MS));
+    assert!(fixture.client.next_batch().is_some());
+    fixture.receive(next_leader_response(1, Vec::new()));
+    fixture.client.set_leader(at(22_600), Some(NEXT_LEADER));
+    assert_eq!(fixture.client.next_batch(), None);
+}
+
+/// A retry would fetch a message that no client receives.
+#[test]
+fn abandoned_get_is_not_retried() {
+    let (mut fixture, get_result) = Fixture::with_pending_get();
+    fixture.receive(response(2, Vec::new()));
+    drop(get_result);
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.receive(next_leader_response(
+        3,
+        vec![QueueEvent::Attaching { number: 3 }, QueueEvent::Attached { number: 3 }],
+    ));
+    assert_eq!(fixture.client.resend_buffer.len(), 0);
+}
+
+/// Replying "empty" would be wrong, because the queue may have other messages.
+#[test]
+fn get_is_retried_after_lost_reply() {
+    let (mut fixture, mut get_result) = Fixture::with_pending_get();
+    fixture.receive(response(2, Vec::new()));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.receive(next_leader_response(
+        3,
+        vec![QueueEvent::Attaching { number: 3 }, QueueEvent::Attached { number: 3 }],
+    ));
+    assert!(get_result.try_recv().is_err());
+    assert!(fixture.last_command().1.starts_with("Get"));
+    fixture.receive(next_leader_response(
+        4,
+        vec![QueueEvent::Reply { number: 4, reply: Reply::Lost }],
+    ));
+    assert!(get_result.try_recv().is_err());
+    assert_eq!(fixture.last_command().0, 5);
+    fixture.receive(next_leader_response(
+        5,
+        vec![QueueEvent::Reply { number: 5, reply: Reply::Empty }],
+    ));
+    assert!(matches!(get_result.try_recv(), Ok(GetResult::Empty)));
+}
+
+/// Otherwise the session would wait for the grant forever and issue no new ones.
+#[tokio::test]
+async fn lost_grants_are_returned_after_attach() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    let grant = |count| QueueCommand::Grant { consumer: CONSUMER, count };
+    fixture.client.submit(NOW, grant(5), Waiter::None);
+    fixture.receive(response(3, vec![deliver(1, false)]));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, _) = fixture.last_command();
+    fixture.client.submit(NOW, grant(7), Waiter::None);
+    let resent =
+        vec![QueueEvent::Attaching { number }, deliver(2, true), QueueEvent::Attached { number }];
+    fixture.receive(next_leader_response(number, resent));
+    fixture.outboxes.flush();
+    fixture.mailbox.post_one(Event::Unblocked);
+    let unused = fixture.mailbox.recv().await.into_iter().find_map(|event| match event {
+        Event::GrantUnused { count, .. } => Some(count),
+        _ => None,
+    });
+    assert_eq!(unused, Some(3), "two of five were used, and seven are in flight");
+}
+
+/// The delete may have been refused, in which case the queue must remain.
+#[test]
+fn delete_is_retried_after_lost_reply() {
+    let mut fixture = Fixture::new();
+    let (reply_to, mut deleted) = oneshot::channel();
+    let conditions = DeleteConditions { empty: true, ..DeleteConditions::default() };
+    fixture.client.submit(
+        NOW,
+        QueueCommand::Delete(conditions),
+        Waiter::Delete(conditions, reply_to),
+    );
+    fixture.receive(response(2, Vec::new()));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.receive(next_leader_response(
+        3,
+        vec![QueueEvent::Attaching { number: 3 }, QueueEvent::Attached { number: 3 }],
+    ));
+    assert!(deleted.try_recv().is_err());
+    assert_eq!(fixture.last_command(), (4, format!("Delete({conditions:?})")));
+    let reply = Reply::Deleted(DeleteResult::NotEmpty);
+    fixture.receive(next_leader_response(4, vec![QueueEvent::Reply { number: 4, reply }]));
+    assert_eq!(deleted.try_recv(), Ok(DeleteResult::NotEmpty));
+}
+
+/// The previous leader may have refused some of them. The next leader reports that when they are
+/// resent.
+#[tokio::test]
+async fn response_to_later_commands_does_not_confirm_publishes() {
+    let mut fixture = Fixture::new();
+    fixture.publish(1);
+    fixture.publish(2);
+    assert!(fixture.client.next_batch().is_some());
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    assert!(fixture.client.next_batch().is_some());
+    // The previous leader's last proposal is applied.
+    fixture.receive(QueueResponse { first: 3, ..next_leader_response(3, Vec::new()) });
+    assert_eq!(fixture.confirmed().await, []);
+    assert!(fixture.client.next_batch().is_some(), "everything is sent again");
+    fixture.receive(next_leader_response(3, vec![QueueEvent::Refused { number: 2 }]));
+    assert_eq!(fixture.confirmed().await, [(1, false), (2, true)]);
+}
+
+#[test]
+fn consume_and_count_complete_after_lost_replies() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    let (reply_to, mut consumed) = oneshot::channel();
+    fixture.client.submit(NOW, QueueCommand::Noop, Waiter::Consume(CONSUMER, reply_to));
+    let (reply_to, mut counted) = oneshot::channel();
+    fixture.client.submit(NOW, QueueCommand::Count, Waiter::Count(reply_to));
+    fixture.receive(response(4, Vec::new()));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, _) = fixture.last_command();
+    fixture.receive(next_leader_response(
+        number,
+        vec![QueueEvent::Attaching { number }, QueueEvent::Attached { number }],
+    ));
+    assert!(matches!(consumed.try_recv(), Ok(ConsumeResult::Subscribed)));
+    assert!(counted.try_recv().is_err());
+    let (number, command) = fixture.last_command();
+    assert_eq!(command, "Count", "the count is retried");
+    let reply = Reply::Counted(QueueCounts { ready: 3, consumers: 1, is_draining: false });
+    fixture.receive(next_leader_response(number, vec![QueueEvent::Reply { number, reply }]));
+    assert_eq!(counted.try_recv().ok().flatten().map(|counts| counts.ready), Some(3));
+}
+
+#[tokio::test]
+async fn deliveries_before_attach_are_skipped() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    fixture.receive(response(0, vec![deliver(1, false), deliver(2, false)]));
+    assert_eq!(fixture.delivered().await, [1, 2]);
+    // The link to the leader reconnects while message 3 is in transit.
+    fixture.client.set_leader(NOW, None);
+    fixture.receive(response(0, vec![deliver(3, false)]));
+    fixture.client.set_leader(NOW, Some(LEADER));
+    fixture.receive(response(0, vec![deliver(4, false)]));
+    assert_eq!(fixture.delivered().await, [0; 0], "3 would come after 4");
+    let (number, _) = fixture.last_command();
+    let resent = (1..=4).map(|seq| deliver(seq, true));
+    fixture.receive(response(
+        0,
+        [QueueEvent::Attaching { number }].into_iter().chain(resent).collect(),
+    ));
+    fixture.receive(response(0, vec![QueueEvent::Attached { number }, deliver(5, false)]));
+    assert_eq!(fixture.delivered().await, [3, 4, 5]);
+}
+
+#[tokio::test]
+async fn untracked_deliveries_are_never_skipped() {
+    let mut fixture = Fixture::with_consumer(AckMode::Untracked);
+    fixture.client.set_leader(NOW, None);
+    fixture.client.set_leader(NOW, Some(LEADER));
+    fixture.receive(response(0, vec![deliver(4, false)]));
+    assert_eq!(fixture.delivered().await, [4], "an untracked delivery is never resent");
+}
+
+/// Messages in transit survive a leader failure, and received ones are not resent.
+#[tokio::test]
+async fn node_acknowledges_no_ack_deliveries() {
+    let mut fixture = Fixture::with_consumer(AckMode::Node);
+    fixture.receive(response(2, vec![deliver(1, false), deliver(2, false), deliver(4, false)]));
+    assert_eq!(fixture.delivered().await, [1, 2, 4]);
+    let (_, settled) = fixture.last_command();
+    let ranges = [(1, 2), (4, 4)];
+    let ranges = ranges.map(|(first, last)| SeqRange {
+        holder: Some(CONSUMER),
+        first: Seq(first),
+        last: Seq(last),
+    });
+    assert_eq!(settled, format!("Settle {{ ranges: {ranges:?}, outcome: AutoAck }}"));
+    // Message 5 was in transit when the leader failed.
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, attach) = fixture.last_command();
+    assert_eq!(attach, format!("Attach {{ consumers: [{CONSUMER:?}], received: [] }}"));
+    fixture
+        .receive(next_leader_response(0, vec![QueueEvent::Attaching { number }, deliver(5, true)]));
+    assert_eq!(fixture.delivered().await, [5]);
+
+    let (mut fixture, mut get_result) = Fixture::with_pending_get();
+    let message = Message::from_parts("", "key", &[0, 0], b"body");
+    let reply = Reply::GetOk { seq: Seq(7), redelivered: false, message, remaining: 0 };
+    fixture.receive(response(2, vec![QueueEvent::Reply { number: 2, reply }]));
+    assert!(matches!(get_result.try_recv(), Ok(GetResult::Message { seq: Seq(7), .. })));
+    let range = SeqRange { holder: None, first: Seq(7), last: Seq(7) };
+    assert_eq!(
+        fixture.last_command().1,
+        format!("Settle {{ ranges: [{range:?}], outcome: AutoAck }}")
+    );
+}
+
+#[tokio::test]
+async fn message_settled_during_attach_is_not_redelivered() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    fixture.receive(response(0, (1..=4).map(|seq| deliver(seq, false)).collect()));
+    assert_eq!(fixture.delivered().await, [1, 2, 3, 4]);
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, _) = fixture.last_command();
+    fixture.settle(2..=2);
+    // The session has acknowledged 3, but the queue client has not seen that yet.
+    fixture.receive(next_leader_response(
+        0,
+        vec![QueueEvent::Attaching { number }, deliver(2, true), deliver(3, true)],
+    ));
+    fixture.settle(3..=4);
+    fixture
+        .receive(next_leader_response(0, vec![deliver(4, true), QueueEvent::Attached { number }]));
+    // The attach was sent twice and is answered twice.
+    fixture.receive(next_leader_response(
+        0,
+        vec![QueueEvent::Attaching { number }, deliver(1, true), deliver(2, true)],
+    ));
+    fixture.receive(next_leader_response(0, vec![QueueEvent::Attached { number }]));
+    assert_eq!(fixture.delivered().await, [0; 0]);
+}
+
+#[tokio::test]
+async fn undelivered_message_of_cancelled_consumer_is_requeued() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    fixture.receive(response(0, vec![deliver(1, false)]));
+    assert_eq!(fixture.delivered().await, [1]);
+    let (reply_to, mut cancelled) = oneshot::channel();
+    let cancel = QueueCommand::Cancel { consumer: CONSUMER };
+    fixture.client.submit(NOW, cancel, Waiter::Cancel(CONSUMER, reply_to));
+    let (number, _) = fixture.last_command();
+    let reply = QueueEvent::Reply { number, reply: Reply::Cancelled(false) };
+    fixture.receive(response(number, vec![reply]));
+    assert!(matches!(cancelled.try_recv(), Ok(false)));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, attach) = fixture.last_command();
+    let prefix = "Attach { consumers: [], received: [SeqRange";
+    assert!(attach.starts_with(prefix), "the cancelled consumer still holds message 1: {attach}");
+    fixture.receive(next_leader_response(
+        number,
+        vec![QueueEvent::Attaching { number }, deliver(1, true)],
+    ));
+    assert_eq!(fixture.client.resend_buffer.len(), 0, "the session holds message 1");
+    fixture
+        .receive(next_leader_response(0, vec![deliver(2, true), QueueEvent::Attached { number }]));
+    let (_, command) = fixture.last_command();
+    assert!(command.contains("first: Seq(2)") && command.contains("Client(Return)"), "{command}");
+    fixture.settle(1..=1);
+    assert!(fixture.client.consumers.is_empty(), "the consumer is removed");
+}
+
+#[test]
+fn publish_timeout_does_not_expire_requests() {
+    let mut fixture = Fixture::new();
+    fixture.client.set_leader(NOW, None);
+    let (reply_to, mut counted) = oneshot::channel();
+    fixture.client.submit(NOW, QueueCommand::Count, Waiter::Count(reply_to));
+    let publisher = Waiter::Publisher { connection: None, bytes: 0, confirm: ConfirmTarget::None };
+    fixture.client.submit(NOW, QueueCommand::Noop, publisher);
+    assert_eq!(fixture.client.expire_publishes(Timestamp(NOW.0 + 1)), 1);
+    assert_eq!(
+        fixture.client.expire_publishes(Timestamp(NOW.0 + 1)),
+        0,
+        "a publish expires only once"
+    );
+    fixture.client.set_leader(NOW, Some(LEADER));
+    let counts = QueueCounts { ready: 3, consumers: 1, is_draining: false };
+    fixture
+        .receive(response(3, vec![QueueEvent::Reply { number: 2, reply: Reply::Counted(counts) }]));
+    assert_eq!(counted.try_recv().ok().flatten().map(|counts| counts.ready), Some(3));
+}
+
+/// Every publish is answered once, whether it was enqueued, refused, in flight or unsent. Requests
+/// get "no queue".
+#[tokio::test]
+async fn queue_deletion_completes_all_pending_commands() {
+    let mut fixture = Fixture::new();
+    for number in 1..=3 {
+        fixture.publish(number);
+    }
+    // Command 1 is `Hello`.
+    assert!(fixture.client.next_batch().is_some());
+    fixture.receive(response(3, vec![QueueEvent::Refused { number: 3 }]));
+    assert_eq!(fixture.confirmed().await, [(2, false), (1, true)]);
+    fixture.publish(4);
+    assert!(fixture.client.next_batch().is_some());
+    fixture.publish(5);
+    let (reply_to, mut get_result) = oneshot::channel();
+    let get = QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
+    fixture.client.submit(
+        NOW,
+        get,
+        Waiter::Get {
+            connection: ConnectionId(1),
+            acks: AckMode::Node,
+            max_bytes: u64::MAX,
+            reply_to,
+        },
+    );
+    let Fixture { client, mut outboxes, connection, mailbox } = fixture;
+    client.close(&mut outboxes);
+    let mut fixture =
+        Fixture { client: QueueClient::new(QueueId(9), LOCAL), outboxes, connection, mailbox };
+    assert_eq!(fixture.confirmed().await, [(3, true), (4, true), (5, true)]);
+    assert!(matches!(get_result.try_recv(), Ok(GetResult::NoQueue)));
+}
+
+/// A request that has timed out must not take effect minutes later.
+#[test]
+fn abandoned_requests_are_not_sent_to_next_leader() {
+    let mut fixture = Fixture::new();
+    let get = || QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
+    // The leader fails before it replies.
+    let (reply_to, abandoned) = oneshot::channel();
+    fixture.client.submit(
+        NOW,
+        get(),
+        Waiter::Get {
+            connection: ConnectionId(1),
+            acks: AckMode::Node,
+            max_bytes: u64::MAX,
+            reply_to,
+        },
+    );
+    assert!(fixture.client.next_batch().is_some());
+    fixture.client.set_leader(NOW, None);
+    let (reply_to, purge) = oneshot::channel();
+    fixture.client.submit(NOW, QueueCommand::Purge, Waiter::Purge(reply_to));
+    let (reply_to, _waiting) = oneshot::channel();
+    fixture.client.submit(
+        NOW,
+        get(),
+        Waiter::Get {
+            connection: ConnectionId(1),
+            acks: AckMode::Node,
+            max_bytes: u64::MAX,
+            reply_to,
+        },
+    );
+    fixture.publish(1);
+    drop((abandoned, purge));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let commands: Vec<String> = fixture
+        .client
+        .resend_buffer
+        .pending()
+        .map(|pending| format!("{:?}", pending.command))
+        .collect();
+    let has_prefixes = |expected: &[&str]| {
+        commands.len() == expected.len()
+            && commands
+                .iter()
+                .zip(expected)
+                .all(|(command, expected)| command.starts_with(expected))
+    };
+    assert!(has_prefixes(&["Hello", "Noop", "Noop", "Get", "Publish", "Attach"]), "{commands:?}");
+}
+
+#[tokio::test]
+async fn publish_to_deleted_queue_is_confirmed_after_metadata_removal() {
+    for in_time in [true, false] {
+        let mut fixture = Fixture::new();
+        fixture.publish(1);
+        assert!(fixture.client.next_batch().is_some());
+        let reply = Reply::Deleted(DeleteResult::NoQueue);
+        fixture.receive(response(2, vec![QueueEvent::Reply { number: 2, reply }]));
+        assert_eq!(fixture.confirmed().await, []);
+        assert_eq!(fixture.client.oldest_publish(), Some(NOW));
+        if !in_time {
+            fixture.client.expire_publishes(Timestamp(NOW.0 + 1));
+        }
+        std::mem::replace(&mut fixture.client, QueueClient::new(QueueId(9), LOCAL))
+            .close(&mut fixture.outboxes);
+        assert_eq!(fixture.confirmed().await, [(1, in_time)]);
+    }
+}
+
+#[test]
+fn cancelled_consumer_keeps_messages_across_leader_changes() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    fixture.receive(response(
+        0,
+        vec![deliver(1, false), QueueEvent::Cancelled { consumer: CONSUMER }],
+    ));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let (number, _) = fixture.last_command();
+    fixture
+        .receive(next_leader_response(0, vec![QueueEvent::Attaching { number }, deliver(1, true)]));
+    assert_eq!(fixture.last_command().0, number, "the message was requeued");
+}
+
+#[test]
+fn cancellation_during_a_pair_failover_ends_the_consumer() {
+    let pool = Pool::new(1 << 20);
+    let credit = StandingCredit::reserve(&pool, &Pool::new(1 << 20), 1024, false);
+    let mut fixture = Fixture::with_consumer_and_credit(AckMode::Client, credit);
+    fixture.receive(response(0, vec![deliver(1, false)]));
+    let (reply_to, mut reply) = oneshot::channel();
+    let cancel = QueueCommand::Cancel { consumer: CONSUMER };
+    fixture.client.submit(NOW, cancel, Waiter::Cancel(CONSUMER, reply_to));
+
+    fixture.client.fail_requests(&mut fixture.outboxes);
+    assert_eq!(reply.try_recv(), Ok(false));
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    let attach = fixture.last_command();
+    fixture.client.resubscribe(NOW);
+    assert_eq!(fixture.last_command(), attach, "the consumer was subscribed again");
+    fixture.settle(1..=1);
+    assert_eq!(pool.used(), 0);
+}
+
+#[test]
+fn publishes_beyond_the_send_window_wait_for_a_response() {
+    let mut fixture = Fixture::new();
+    fixture.client.set_send_window(1);
+    (1..=2).for_each(|number| fixture.publish(number));
+    assert!(fixture.client.next_batch().is_some());
+    assert!(fixture.client.next_batch().is_none());
+    assert_eq!(fixture.client.first_unsent, 3, "the hello and one publish");
+    fixture.receive(response(2, Vec::new()));
+    assert_eq!(fixture.client.in_flight_bytes(), 0);
+    assert!(fixture.client.next_batch().is_some());
+}
+
+#[tokio::test]
+async fn other_commands_overtake_held_publishes() {
+    let mut fixture = Fixture::new();
+    (1..=2).for_each(|number| fixture.publish(number));
+    fixture.client.submit(NOW, QueueCommand::Purge, Waiter::None);
+    fixture.client.set_leader(NOW, Some(NEXT_LEADER));
+    fixture.client.set_send_window(0);
+    assert!(fixture.client.next_batch().is_some());
+    assert_eq!(fixture.client.first_unsent, 4, "the hello, the purge and the attach");
+    fixture.receive(next_leader_response(3, vec![QueueEvent::Attached { number: 3 }]));
+    assert!(fixture.client.attaching.is_none() && fixture.client.next_batch().is_none());
+    assert_eq!(fixture.confirmed().await, []);
+    fixture.client.set_send_window(1000);
+    assert!(fixture.client.next_batch().is_some());
+    fixture.receive(next_leader_response(5, Vec::new()));
+    assert_eq!(fixture.confirmed().await.last(), Some(&(2, true)));
+}

@@ -1,0 +1,232 @@
+//! Loads TLS credentials from PEM files and reloads them when the files change.
+//!
+//! If changed files are invalid, the previous configuration stays in use.
+
+mod client;
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use rustls::crypto::ring::default_provider;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
+
+pub use self::client::client_config;
+
+/// Interval between the file checks of [`TlsLoader::watch`].
+const RELOAD_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The files and protocol settings of a TLS endpoint.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TlsSettings {
+    /// The certificate chain, leaf first.
+    pub certificate: PathBuf,
+    /// The unencrypted private key (PKCS#8, PKCS#1 or SEC1).
+    pub key: PathBuf,
+    /// The trusted CA certificates. If `None`, no client certificate is requested.
+    pub authorities: Option<PathBuf>,
+    /// Whether clients must present a certificate.
+    pub client_auth: ClientAuth,
+    /// The enabled protocol versions. Must not be empty.
+    pub versions: Vec<&'static SupportedProtocolVersion>,
+}
+
+/// Looks up the protocol version `1.2` or `1.3`.
+pub fn protocol_version(name: &str) -> Option<&'static SupportedProtocolVersion> {
+    match name {
+        "1.2" => Some(&rustls::version::TLS12),
+        "1.3" => Some(&rustls::version::TLS13),
+        _ => None,
+    }
+}
+
+/// How a server treats client certificates.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientAuth {
+    /// No certificate is requested.
+    Disabled,
+    /// A certificate is verified if the client presents one.
+    Optional,
+    /// Clients without a valid certificate are rejected.
+    Required,
+}
+
+/// A TLS file is unreadable or invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("{}: {kind}", path.display())]
+pub struct TlsError {
+    pub path: PathBuf,
+    pub kind: TlsErrorKind,
+}
+
+/// The cause of a [`TlsError`].
+#[derive(Debug, thiserror::Error)]
+pub enum TlsErrorKind {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Pem(#[from] pem::Error),
+    #[error("no PEM certificate found")]
+    NoCertificate,
+    /// The file has no unencrypted private key section.
+    #[error("no PEM private key found")]
+    NoPrivateKey,
+    /// A certificate or key is malformed or unsupported, or the key does not match the certificate.
+    #[error(transparent)]
+    Invalid(#[from] rustls::Error),
+    /// The CA certificates cannot be used to verify clients.
+    #[error(transparent)]
+    Verifier(#[from] VerifierBuilderError),
+}
+
+impl TlsError {
+    fn new(path: &Path, kind: impl Into<TlsErrorKind>) -> Self {
+        Self { path: path.to_owned(), kind: kind.into() }
+    }
+}
+
+/// The certificate chain of an endpoint, and the authorities that it trusts.
+pub type Certificates = [Vec<CertificateDer<'static>>; 2];
+
+/// The rustls configurations built from one version of the files.
+#[derive(Debug)]
+pub struct TlsConfig {
+    /// For accepted connections.
+    pub server: Arc<ServerConfig>,
+    /// For outgoing connections. Presents the same certificate if the server requests one.
+    pub client: Arc<ClientConfig>,
+    pub certificates: Certificates,
+}
+
+/// Holds the last valid [`TlsConfig`].
+#[derive(Debug)]
+pub struct TlsLoader {
+    settings: TlsSettings,
+    config: Mutex<Arc<TlsConfig>>,
+    /// Locked during a reload.
+    mtimes: Mutex<[Option<SystemTime>; 3]>,
+}
+
+impl TlsLoader {
+    /// Loads the certificates and the key. Blocks.
+    pub fn load(settings: TlsSettings) -> Result<Self, TlsError> {
+        // Read the times first, so that a change during loading triggers a reload.
+        let mtimes = Mutex::new(settings.read_mtimes());
+        let config = Mutex::new(Arc::new(settings.load()?));
+        Ok(Self { settings, config, mtimes })
+    }
+
+    pub fn settings(&self) -> &TlsSettings {
+        &self.settings
+    }
+
+    /// The configuration for a new connection.
+    pub fn current(&self) -> Arc<TlsConfig> {
+        Arc::clone(&self.config.lock())
+    }
+
+    /// Spawns a task that reloads changed files until the loader is dropped.
+    pub fn watch(self: &Arc<Self>) {
+        let loader = Arc::downgrade(self);
+        crate::task::spawn(async move {
+            while let Some(loader) = loader.upgrade() {
+                drop(crate::task::spawn_blocking(move || loader.reload_if_changed()).await);
+                tokio::time::sleep(RELOAD_CHECK_INTERVAL).await;
+            }
+        });
+    }
+
+    /// Checks for changed files, and returns whether a new configuration is in use. Blocks.
+    pub fn reload_if_changed(&self) -> bool {
+        let mut loaded = self.mtimes.lock();
+        let mtimes = self.settings.read_mtimes();
+        if std::mem::replace(&mut *loaded, mtimes) == mtimes {
+            return false;
+        }
+        match self.settings.load() {
+            Ok(config) => {
+                *self.config.lock() = Arc::new(config);
+                tracing::info!("reloaded TLS certificate {}", self.settings.certificate.display());
+                true
+            }
+            Err(error) => {
+                tracing::error!(
+                    %error,
+                    "failed to reload TLS files; the previous certificate stays in use until \
+                     they are fixed"
+                );
+                false
+            }
+        }
+    }
+}
+
+impl TlsSettings {
+    fn read_mtimes(&self) -> [Option<SystemTime>; 3] {
+        [Some(&self.certificate), Some(&self.key), self.authorities.as_ref()]
+            .map(|path| fs::metadata(path?).ok()?.modified().ok())
+    }
+
+    fn load(&self) -> Result<TlsConfig, TlsError> {
+        let provider = Arc::new(default_provider());
+        let chain = read_certificates(&self.certificate)?;
+        let mut authorities = Vec::new();
+        let mut roots = RootCertStore::empty();
+        let mut verifier = WebPkiClientVerifier::no_client_auth();
+        if let Some(path) = &self.authorities {
+            authorities = read_certificates(path)?;
+            for certificate in &authorities {
+                roots.add(certificate.clone()).map_err(|error| TlsError::new(path, error))?;
+            }
+            let roots = Arc::new(roots.clone());
+            let builder = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
+            verifier = match self.client_auth {
+                ClientAuth::Disabled => Ok(verifier),
+                ClientAuth::Optional => builder.allow_unauthenticated().build(),
+                ClientAuth::Required => builder.build(),
+            }
+            .map_err(|error| TlsError::new(path, error))?;
+        }
+        let key = CertifiedKey::from_der(chain.clone(), read_private_key(&self.key)?, &provider)
+            .map_err(|error| TlsError::new(&self.key, error))?;
+        let resolver = Arc::new(SingleCertAndKey::from(key));
+        let server = ServerConfig::builder_with_provider(Arc::clone(&provider))
+            .with_protocol_versions(&self.versions)
+            .expect("ring supports every protocol version")
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(resolver.clone());
+        let client = ClientConfig::builder_with_provider(provider)
+            .with_protocol_versions(&self.versions)
+            .expect("ring supports every protocol version")
+            .with_root_certificates(roots)
+            .with_client_cert_resolver(resolver);
+        let certificates = [chain, authorities];
+        Ok(TlsConfig { server: Arc::new(server), client: Arc::new(client), certificates })
+    }
+}
+
+fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let text = fs::read(path).map_err(|error| TlsError::new(path, error))?;
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&text)
+        .collect::<Result<_, _>>()
+        .map_err(|error| TlsError::new(path, error))?;
+    if certificates.is_empty() {
+        return Err(TlsError::new(path, TlsErrorKind::NoCertificate));
+    }
+    Ok(certificates)
+}
+
+fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    let text = fs::read(path).map_err(|error| TlsError::new(path, error))?;
+    PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
+        pem::Error::NoItemsFound => TlsError::new(path, TlsErrorKind::NoPrivateKey),
+        error => TlsError::new(path, error),
+    })
+}
