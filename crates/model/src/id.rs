@@ -2,22 +2,26 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 /// Identifies one incarnation of a queue. Assigned by the metadata state machine and never reused,
 /// so operations on a deleted queue cannot affect a new queue with the same name.
 ///
 /// The same number identifies the queue's journal stream (see [`StreamId`]).
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct QueueId(pub u64);
 
 /// A stream of records in a journal. Never reused once deleted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StreamId(pub u64);
 
 /// The sequence number of a message in its queue, strictly increasing in arrival order.
 ///
 /// A classic queue assigns consecutive numbers, which are also the keys in its journal stream. A
 /// quorum queue derives the number from the Raft index and the position within the entry.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Seq(pub u64);
 
 impl Seq {
@@ -37,7 +41,7 @@ pub fn unique_id(node: u16, boot: u64, counter: u64) -> u64 {
 }
 
 /// Identifies a client connection across the cluster; see [`unique_id`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ConnectionId(pub u64);
 
 impl ConnectionId {
@@ -52,12 +56,12 @@ impl ConnectionId {
 }
 
 /// Identifies a consumer across the cluster; see [`unique_id`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ConsumerId(pub u64);
 
 /// Identifies one incarnation of a node. Generated randomly when the data directory is created, so
 /// a node that loses its data gets a new ID even if it keeps its name.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
 impl From<QueueId> for StreamId {

@@ -13,10 +13,12 @@
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, VecDeque};
 
+use serde::{Deserialize, Serialize};
+
 use crate::id::NodeId;
 
 /// Identifies one run of a node, from startup to shutdown.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeBoot {
     pub node: NodeId,
     /// Increases with every restart of the node.
