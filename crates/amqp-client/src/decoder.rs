@@ -127,11 +127,8 @@ impl Decoder {
                     self.expected = Expected::Payload { is_body, left: left - count, body_left };
                     self.start += count;
                     let chunk = &self.buffer[self.start - count..self.start];
-                    return Ok(Some(if is_body {
-                        Event::Body(chunk)
-                    } else {
-                        Event::Properties(chunk)
-                    }));
+                    let event = if is_body { Event::Body(chunk) } else { Event::Properties(chunk) };
+                    return Ok(Some(event));
                 }
                 if first != frame::END {
                     return Err(Error::NOT_AMQP);

@@ -76,7 +76,8 @@ pub struct Client {
     pub output: OutputBuffer,
     /// The negotiated size of the largest frame to send.
     pub frame_max: u32,
-    pub server_properties: FieldTable,
+    /// The product name and version that the broker reports, with `?` for a missing part.
+    pub server_version: String,
     socket: Box<dyn Socket>,
     heartbeat: Duration,
     sent_at: Instant,
@@ -95,7 +96,7 @@ impl Client {
             input: Decoder::new(options.read_buffer_bytes),
             output: OutputBuffer::new(),
             frame_max: FRAME_MAX_RANGE.1,
-            server_properties: FieldTable::default(),
+            server_version: String::new(),
             socket,
             heartbeat: Duration::ZERO,
             sent_at: Instant::now(),
@@ -107,11 +108,8 @@ impl Client {
         let AMQPClass::Connection(Connection::Start(start)) = client.reply(false).await? else {
             return Err(Error::UNSOLICITED);
         };
-        // Only texts are kept, because nested values take far more memory than on the wire.
-        let is_text = |(_, value): &(_, &AMQPValue)| value.as_long_string().is_some();
-        for (key, value) in start.server_properties.inner().iter().filter(is_text).take(16) {
-            client.server_properties.insert(key.clone(), value.clone());
-        }
+        client.server_version = server_version(&start.server_properties);
+        // Nested values take far more memory than on the wire, so they are not kept while waiting.
         drop(start);
         let (mechanism, response) = match options.credentials {
             Some((user, password)) => ("PLAIN", format!("\0{user}\0{password}")),
@@ -255,6 +253,15 @@ impl Client {
         self.send(&AMQPClass::Connection(Connection::Close(close)));
         self.reply(true).await.map(drop)
     }
+}
+
+fn server_version(properties: &FieldTable) -> String {
+    let text = |key: &str| Some(properties.inner().get(key)?.as_long_string()?.to_string());
+    // Leveret reports its product as RabbitMQ, because some clients enable features by that name.
+    if let Some(version) = text("leveret_version") {
+        return format!("Leveret {version}");
+    }
+    ["product", "version"].map(|key| text(key).unwrap_or_else(|| "?".to_owned())).join(" ")
 }
 
 fn client_properties(name: &str) -> FieldTable {

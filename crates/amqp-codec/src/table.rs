@@ -193,6 +193,30 @@ pub fn without_key(table: &[u8], name: &str) -> Vec<u8> {
     kept
 }
 
+/// Appends a value with its type tag, and with the length prefix if its type has one.
+///
+/// # Panics
+/// Panics if the value is 4 GiB or longer.
+pub fn put_value(out: &mut Vec<u8>, Value { tag, bytes }: Value<'_>) {
+    out.push(tag);
+    if matches!(tag, b'S' | b'x' | b'A' | b'F') {
+        out.extend(u32::try_from(bytes.len()).expect("a value is below 4 GiB").to_be_bytes());
+    }
+    out.extend_from_slice(bytes);
+}
+
+/// Removes the entries called `name` and appends one with `value`. The others keep their bytes and
+/// order.
+///
+/// # Panics
+/// Panics if `name` is longer than 255 bytes, and like [`put_value`].
+pub fn set(table: &mut Vec<u8>, name: &str, value: Value<'_>) {
+    *table = without_key(table, name);
+    table.push(u8::try_from(name.len()).expect("a field name is a short string"));
+    table.extend_from_slice(name.as_bytes());
+    put_value(table, value);
+}
+
 /// Parses table entries, given without the length prefix. For duplicate names the last entry wins.
 ///
 /// In a name that is not UTF-8, each non-ASCII byte becomes the ASCII substitute character, so a

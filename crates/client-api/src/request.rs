@@ -165,7 +165,7 @@ pub enum SaslCredentials {
 }
 
 /// `exchange.declare`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "these are the flags of the method")]
 pub struct ExchangeDeclare {
     pub channel: ChannelId,
@@ -185,7 +185,7 @@ pub struct ExchangeDeclare {
 }
 
 /// `queue.declare`.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "these are the flags of the method")]
 pub struct QueueDeclare {
     pub channel: ChannelId,

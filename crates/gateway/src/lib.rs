@@ -138,7 +138,7 @@ pub struct Gateway {
     record: Arc<ConnectionRecord>,
     user: Option<Name>,
     /// Present if the user logged in with a token.
-    expiry_timer: Option<revocation::ExpiryTimer>,
+    expiry_timer: Option<runtime::task::AbortOnDrop>,
     session: Option<VhostSession>,
     staged: Vec<StagedCommands>,
     /// Total size of the staged publishes.

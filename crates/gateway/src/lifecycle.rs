@@ -16,7 +16,7 @@ use model::address::ClientAddress;
 use crate::connection_limits::{Counter, Permit};
 use crate::context::GatewayContext;
 use crate::login::{self, Attempt, Protocol};
-use crate::revocation::{self, ExpiryTimer};
+use crate::revocation::{self, start_expiry_timer};
 use crate::{Gateway, SHOVEL_NAME_PREFIX, VhostSession, to_amqp_error};
 
 impl Gateway {
@@ -70,7 +70,7 @@ impl Gateway {
         self.user = Some(Arc::clone(&user.name));
         self.record.set_user(user.clone());
         self.expiry_timer =
-            user.expires_at_ms().map(|at_ms| ExpiryTimer::start(Arc::clone(&self.record), at_ms));
+            user.expires_at_ms().map(|at_ms| start_expiry_timer(Arc::clone(&self.record), at_ms));
     }
 
     fn principal(&self) -> Result<Principal, Error> {

@@ -15,7 +15,7 @@ use metadata::access::{Access, Right};
 use model::id::{ConsumerId, QueueId};
 use queue_shard::command::{Command, DeleteConditions, QueueOp};
 use runtime::clock;
-use tokio::task::JoinHandle;
+use runtime::task::AbortOnDrop;
 
 use crate::connections::{ConnectionRecord, LoginState};
 use crate::context::GatewayContext;
@@ -49,24 +49,14 @@ pub(crate) fn close_reason(cx: &GatewayContext, record: &ConnectionRecord) -> Op
     access.is_vhost_deleted(&state).then(|| format!("vhost '{}' is deleted", access.vhost))
 }
 
-/// Closes a connection when its token expires, unless dropped before.
-#[derive(Debug)]
-pub(crate) struct ExpiryTimer(JoinHandle<()>);
-
-impl ExpiryTimer {
-    pub(crate) fn start(record: Arc<ConnectionRecord>, expires_at_ms: u64) -> Self {
-        let remaining = expires_at_ms.saturating_sub(clock::system_time_ms());
-        Self(runtime::task::spawn(async move {
-            tokio::time::sleep(Duration::from_millis(remaining)).await;
-            record.close("credential expired");
-        }))
-    }
-}
-
-impl Drop for ExpiryTimer {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
+/// Closes a connection when its token expires, unless the result is dropped before.
+pub(crate) fn start_expiry_timer(record: Arc<ConnectionRecord>, expires_at_ms: u64) -> AbortOnDrop {
+    let remaining = expires_at_ms.saturating_sub(clock::system_time_ms());
+    let timer = runtime::task::spawn(async move {
+        tokio::time::sleep(Duration::from_millis(remaining)).await;
+        record.close("credential expired");
+    });
+    AbortOnDrop(timer.abort_handle())
 }
 
 pub(crate) async fn cancel_forbidden_consumers(

@@ -543,16 +543,13 @@ impl<H: MoveHost> Transfer<H> {
     }
 
     async fn unless_cancelled<T>(&self, step: impl Future<Output = T>) -> Result<T, Stop> {
+        let mut status = self.status.subscribe();
         tokio::select! {
             biased;
             output = step => Ok(output),
-            () = cancelled(self.status.subscribe()) => Err(Stop::Cancelled),
+            _ = status.wait_for(|status| status.state != MoveState::Running) => Err(Stop::Cancelled),
         }
     }
-}
-
-async fn cancelled(mut status: watch::Receiver<MoveStatus>) {
-    drop(status.wait_for(|status| status.state != MoveState::Running).await);
 }
 
 impl<H: MoveHost> Drop for Transfer<H> {

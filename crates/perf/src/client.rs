@@ -1,6 +1,5 @@
 //! Connects to the broker. Each client has its own thread and single-threaded runtime.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use amq_protocol::uri::{AMQPScheme, AMQPUri};
@@ -9,8 +8,6 @@ use anyhow::{Context as _, Result, anyhow, ensure};
 use runtime::net::Socket;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::options::Options;
 
@@ -48,8 +45,7 @@ async fn open_socket(uri: &AMQPUri, insecure: bool) -> Result<Box<dyn Socket>> {
     }
     ensure!(insecure, "certificates cannot be verified; pass --insecure to use amqps anyway");
     let config = sockets::tls::client_config(None, None, false)?;
-    let name = ServerName::try_from(uri.authority.host.clone())?;
-    Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
+    Ok(sockets::tls::connect(config, uri.authority.host.clone(), stream).await?)
 }
 
 /// Disconnects. Fails only if the broker refuses a method that was sent earlier.
@@ -57,18 +53,5 @@ pub async fn close(client: Client) -> Result<()> {
     match timeout(CLOSE_TIMEOUT, client.close()).await {
         Ok(Err(error @ Error::Closed { .. })) => Err(error.into()),
         _ => Ok(()),
-    }
-}
-
-/// Returns the broker's product name and version.
-pub fn server_version(client: &Client) -> String {
-    let text = |key: &str| {
-        let value = client.server_properties.inner().get(key);
-        value.and_then(|value| value.as_long_string()).map_or("?".into(), ToString::to_string)
-    };
-    // Leveret reports its product as RabbitMQ, because some clients enable features by that name.
-    match text("leveret_version").as_str() {
-        "?" => format!("{} {}", text("product"), text("version")),
-        version => format!("Leveret {version}"),
     }
 }

@@ -8,7 +8,7 @@ use std::process::ExitCode;
 
 use clap::Parser as _;
 use perf::bench;
-use perf::options::{Command, CommandLine};
+use perf::options::{Command, CommandLine, Options};
 
 fn main() -> ExitCode {
     let cli = CommandLine::parse();
@@ -20,18 +20,7 @@ fn main() -> ExitCode {
                 drop(writeln!(std::io::stderr(), "leveret-perf: {error}"));
                 return ExitCode::from(2);
             }
-            let json = cli.options.json;
-            perf::run::run(cli.options).map(|report| {
-                let text = if json {
-                    serde_json::to_string_pretty(&report).expect("the report is serializable")
-                        + "\n"
-                } else {
-                    report.to_string()
-                };
-                // Ignore a closed pipe.
-                drop(std::io::stdout().write_all(text.as_bytes()));
-                report.is_success()
-            })
+            run_workload(cli.options)
         }
     };
     match result {
@@ -42,4 +31,15 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+/// Runs one workload and prints its report. Returns whether the run succeeded.
+fn run_workload(options: Options) -> anyhow::Result<bool> {
+    let json = options.json;
+    let report = perf::run::run(options)?;
+    let text =
+        if json { serde_json::to_string_pretty(&report)? + "\n" } else { report.to_string() };
+    // Ignore a closed pipe.
+    drop(std::io::stdout().write_all(text.as_bytes()));
+    Ok(report.is_success())
 }

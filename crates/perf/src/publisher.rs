@@ -153,7 +153,7 @@ impl Publisher<'_> {
         self.stats.sent -= unsent;
         self.state.published.fetch_sub(unsent, Ordering::Relaxed);
         self.stats.blocked += self.blocked_since.map_or(Duration::ZERO, |since| since.elapsed());
-        self.stats.server_version = client::server_version(&self.client);
+        self.stats.server_version.clone_from(&self.client.server_version);
         if unsent == 0 {
             client::close(self.client).await?;
         }

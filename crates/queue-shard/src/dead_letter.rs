@@ -66,23 +66,23 @@ pub(crate) fn build_dead_letter(
         None => new_entry(message, &original_keys, &properties, death),
     };
     let mut entries = Vec::new();
-    put_nested(&mut entries, b'F', &newest);
+    table::put_value(&mut entries, Value { tag: b'F', bytes: &newest });
     for entry in earlier().filter(|entry| !matches_death(entry, death)) {
-        put_nested(&mut entries, b'F', entry);
+        table::put_value(&mut entries, Value { tag: b'F', bytes: entry });
     }
 
-    let mut headers = table::without_key(old_headers, "x-death");
+    let mut headers = old_headers.to_vec();
     if death.routing_key.is_some() {
         cc_bcc::mark_overridden(&mut headers);
     }
-    headers.extend_from_slice(b"\x07x-death");
-    put_nested(&mut headers, b'A', &entries);
+    table::set(&mut headers, "x-death", Value { tag: b'A', bytes: &entries });
     let summary =
         [("exchange", message.exchange()), ("queue", death.queue), ("reason", death.reason.name())];
     let is_first = !message.is_dead_lettered();
     for prefix in is_first.then_some("first").into_iter().chain(["last"]) {
         for (name, value) in summary {
-            set_field(&mut headers, &format!("x-{prefix}-death-{name}"), long_string(value));
+            let value = Value { tag: b'S', bytes: value.as_bytes() };
+            table::set(&mut headers, &format!("x-{prefix}-death-{name}"), value);
         }
     }
 
@@ -185,20 +185,6 @@ pub(crate) fn put_field(fields: &mut Vec<u8>, name: &str, value: AMQPValue) {
     let mut field = FieldTable::default();
     field.insert(name.into(), value);
     fields.extend_from_slice(&table::encode(&field)[TABLE_PREFIX_LEN..]);
-}
-
-/// Like [`put_field`], but first removes any field of that name.
-fn set_field(fields: &mut Vec<u8>, name: &str, value: AMQPValue) {
-    *fields = table::without_key(fields, name);
-    put_field(fields, name, value);
-}
-
-/// Appends an encoded table (`F`) or array (`A`) as a value.
-fn put_nested(out: &mut Vec<u8>, tag: u8, content: &[u8]) {
-    out.push(tag);
-    let length = u32::try_from(content.len()).expect("a message is smaller than 4 GiB");
-    out.extend(length.to_be_bytes());
-    out.extend_from_slice(content);
 }
 
 /// Returns a copy of the message with a header added or replaced.

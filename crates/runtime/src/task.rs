@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::pin::Pin;
 
 use tokio::runtime::Handle;
-use tokio::task::JoinHandle;
+use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::env::{self, Task};
 
@@ -50,6 +50,16 @@ where
             tokio::spawn(downcast(env.wrap_blocking(Box::pin(async { Box::new(work()) as _ }))))
         }
         None => node_runtime().spawn_blocking(work),
+    }
+}
+
+/// Aborts a task when dropped. The task's [`JoinHandle`] can be awaited or dropped independently.
+#[derive(Debug)]
+pub struct AbortOnDrop(pub AbortHandle);
+
+impl Drop for AbortOnDrop {
+    fn drop(&mut self) {
+        self.0.abort();
     }
 }
 

@@ -18,7 +18,7 @@ use rustls::server::{VerifierBuilderError, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore, ServerConfig, SupportedProtocolVersion};
 
-pub use self::client::client_config;
+pub use self::client::{client_config, connect};
 
 /// Interval between the file checks of [`TlsLoader::watch`].
 const RELOAD_CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,7 +1,6 @@
 //! Finds the end of a stream by reading its last messages over AMQP.
 
 use std::error::Error;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use admin_api::shovels::{EndpointUri, Fingerprint, RemoteUri, STREAM_OFFSET};
@@ -11,9 +10,7 @@ use amqp_client::{Client, Event, Options};
 use amqp_codec::properties::Properties;
 use amqp_codec::table;
 use runtime::net::{Socket, TcpStream};
-use rustls::pki_types::ServerName;
 use tokio::time::{sleep, timeout};
-use tokio_rustls::TlsConnector;
 
 use super::queues::Key;
 use super::source::AmqpAddress;
@@ -62,13 +59,13 @@ async fn connect(uri: &EndpointUri, remote: &RemoteUri) -> Result<Client, Box<dy
     let host_part = if host.contains(':') { format!("[{host}]") } else { host.clone() };
     let stream = TcpStream::connect(&format!("{host_part}:{port}")).await?;
     let socket: Box<dyn Socket> = if let Some(tls) = &remote.tls {
-        let name = ServerName::try_from(tls.server_name.as_ref().unwrap_or(host).clone())?;
+        let name = tls.server_name.as_ref().unwrap_or(host).clone();
         let config = sockets::tls::client_config(
             tls.ca.as_deref(),
             tls.identity.as_ref(),
             tls.verifies_peer,
         )?;
-        Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?)
+        sockets::tls::connect(config, name, stream).await?
     } else {
         Box::new(stream)
     };

@@ -71,7 +71,7 @@ pub(super) enum SourceEvent {
 }
 
 /// A request to a destination: publish with `mandatory`, to the exchange and routing key of the
-/// message. Answered by [`DestinationEvent::Confirmed`] or [`DestinationEvent::Refused`].
+/// message. Answered by [`DestinationEvent::Settled`].
 #[derive(Debug)]
 pub(super) struct Publish {
     pub(super) number: u64,
@@ -82,15 +82,9 @@ pub(super) struct Publish {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum DestinationEvent {
     Opened,
-    /// The message was routed, and all its queues have confirmed it.
-    Confirmed {
-        number: u64,
-    },
-    /// The message was or may have been returned, or was nacked.
-    Refused {
-        number: u64,
-        refusal: PublishRefusal,
-    },
+    /// The result of the [`Publish`] with this number. `Ok` means that the message was routed, and
+    /// that all its queues have confirmed it.
+    Settled(u64, Result<(), PublishRefusal>),
     /// A resource alarm has started, with this description, or has ended.
     Blocked(Option<String>),
 }
@@ -98,6 +92,7 @@ pub(super) enum DestinationEvent {
 /// Why a destination has not taken a message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum PublishRefusal {
+    /// The message was or may have been returned.
     Unroutable,
     Nacked,
     /// Another attempt would fail for the same reason.

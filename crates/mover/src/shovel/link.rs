@@ -271,7 +271,7 @@ impl Link {
             DestinationEvent::Opened => {
                 self.destination = End { connection: Connection::Open, error: None };
             }
-            DestinationEvent::Confirmed { number } => {
+            DestinationEvent::Settled(number, Ok(())) => {
                 let Some(held) = self.window.on_confirmed(number) else { return };
                 self.cursor.on_confirmed(&held.message);
                 self.acknowledge(held.tag);
@@ -290,17 +290,17 @@ impl Link {
                     (self.refusal, self.retry_delay) = (None, RetryDelay::default());
                 }
             }
-            DestinationEvent::Refused { number, refusal: PublishRefusal::Invalid(reason) } => {
+            DestinationEvent::Settled(number, Err(PublishRefusal::Invalid(reason))) => {
                 let Some(held) = self.window.on_confirmed(number) else { return };
                 self.set_aside(&held, held.message.body().len() as u64, reason);
                 (self.progress_at, self.is_stalled, self.is_message_at_fault) = (now, false, true);
             }
-            DestinationEvent::Refused { number, refusal: PublishRefusal::Suspected } => {
+            DestinationEvent::Settled(number, Err(PublishRefusal::Suspected)) => {
                 self.window.on_suspected(number);
                 self.sent_again += 1;
                 self.is_message_at_fault = true;
             }
-            DestinationEvent::Refused { number, refusal } => {
+            DestinationEvent::Settled(number, Err(refusal)) => {
                 if self.window.on_failed(number) {
                     self.refusal = Some(refusal);
                     self.retry_at = self.retry_at.or_else(|| Some(now + self.retry_delay.take()));

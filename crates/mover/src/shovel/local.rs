@@ -6,7 +6,6 @@ mod source;
 use std::sync::Arc;
 
 use admin_api::shovels::{EndpointUri, Owner, QueueTarget};
-use amq_protocol_types::FieldTable;
 use auth::Principal;
 use client_api::error::{self, code};
 use client_api::request::{Error, QueueDeclare};
@@ -66,15 +65,7 @@ async fn ensure_queue(connection: &mut Connection, queue: &QueueTarget) -> Resul
 }
 
 fn durable_queue(name: &str) -> QueueDeclare {
-    QueueDeclare {
-        channel: CHANNEL,
-        queue: name.to_owned(),
-        passive: false,
-        durable: true,
-        exclusive: false,
-        auto_delete: false,
-        arguments: FieldTable::default(),
-    }
+    QueueDeclare { channel: CHANNEL, queue: name.to_owned(), durable: true, ..Default::default() }
 }
 
 /// Formats `failed to ACTION 'NAME': CODE - text`.

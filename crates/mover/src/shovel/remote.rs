@@ -4,7 +4,6 @@ mod destination;
 mod source;
 
 use std::net::ToSocketAddrs as _;
-use std::sync::Arc;
 use std::time::Duration;
 
 use admin_api::shovels::{EndpointUri, QueueTarget, RemoteUri};
@@ -15,8 +14,6 @@ use client_api::error::code;
 use gateway::SHOVEL_NAME_PREFIX;
 use runtime::net::{Socket, TcpStream};
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
 
 pub(super) use self::destination::serve as serve_destination;
 pub(super) use self::source::serve as serve_source;
@@ -92,14 +89,13 @@ async fn open_socket(cx: &ShovelContext, remote: &RemoteUri) -> Result<Box<dyn S
     let stream = stream?;
     let Some(tls) = remote.tls.clone() else { return Ok(Box::new(stream)) };
     let name = tls.server_name.clone().unwrap_or_else(|| remote.host.clone());
-    let name = ServerName::try_from(name).map_err(|_| "invalid TLS server name")?;
     let load = move || {
         sockets::tls::client_config(tls.ca.as_deref(), tls.identity.as_ref(), tls.verifies_peer)
             .map_err(|error| format!("failed to load {error}"))
     };
     let config = cx.budget.run_blocking(load).await?;
-    let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
-    Ok(Box::new(stream.map_err(|error| format!("the TLS handshake failed: {error}"))?))
+    let socket = sockets::tls::connect(config, name, stream).await;
+    socket.map_err(|error| format!("the TLS handshake failed: {error}"))
 }
 
 fn look_up(queue: &str) -> Declare {

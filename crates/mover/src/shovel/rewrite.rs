@@ -6,7 +6,7 @@ use admin_api::from_json;
 use admin_api::shovels::{EndpointUri, Origin, ShovelSpec, Target};
 use amq_protocol_types::{AMQPValue, FieldTable, LongString};
 use amqp_codec::properties::Properties;
-use amqp_codec::table;
+use amqp_codec::table::{self, Value};
 use model::message::Message;
 
 const FORWARD_HEADER: &str = "x-shovelled";
@@ -125,13 +125,13 @@ impl Rewriter {
                 if history.len() + item.bytes.len() > MAX_HISTORY_BYTES {
                     break;
                 }
-                history.extend(encode_sized(b'F', item.bytes));
+                table::put_value(&mut history, item);
             }
-            set_header(&mut headers, FORWARD_HEADER, &encode_sized(b'A', &history));
+            table::set(&mut headers, FORWARD_HEADER, Value { tag: b'A', bytes: &history });
         }
         if self.adds_timestamp {
-            let value = [b"l".as_slice(), now_secs.to_be_bytes().as_slice()].concat();
-            set_header(&mut headers, TIMESTAMP_HEADER, &value);
+            let timestamp = Value { tag: b'l', bytes: &now_secs.to_be_bytes() };
+            table::set(&mut headers, TIMESTAMP_HEADER, timestamp);
         }
         headers
     }
@@ -166,20 +166,6 @@ fn encode_hop(spec: &ShovelSpec, cluster_name: &str, vhost: &str, name: &str) ->
         }
     }
     [b"F".as_slice(), table::encode(&hop).as_slice()].concat()
-}
-
-/// Encodes a field value of a type that has a length prefix.
-fn encode_sized(tag: u8, content: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(content.len()).expect("the history is shorter than 4 GiB");
-    [[tag].as_slice(), length.to_be_bytes().as_slice(), content].concat()
-}
-
-/// Replaces or adds a header. `value` includes its type tag.
-fn set_header(headers: &mut Vec<u8>, name: &str, value: &[u8]) {
-    *headers = table::without_key(headers, name);
-    headers.push(u8::try_from(name.len()).expect("a header name is a short string"));
-    headers.extend_from_slice(name.as_bytes());
-    headers.extend_from_slice(value);
 }
 
 #[cfg(test)]

@@ -21,9 +21,9 @@ use metadata::refusal::{Refusal, RefusalKind};
 use metadata::state::State;
 use model::time::Millis;
 use parking_lot::Mutex;
+use runtime::task::AbortOnDrop;
 use runtime::{clock, lease_clock};
 use tokio::sync::watch;
-use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::budget::NodeBudget;
@@ -43,13 +43,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 struct TaskHandle {
     status: watch::Receiver<ShovelStatus>,
     stop: watch::Sender<bool>,
-    task: AbortHandle,
-}
-
-impl Drop for TaskHandle {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _abort: AbortOnDrop,
 }
 
 /// The shovels of one node.
@@ -228,7 +222,7 @@ impl Driver<'_> {
                     None => ShovelContext::new(gateway, parameter, budget, &cluster_name()),
                 };
                 let task = runtime::task::spawn(Box::pin(run_shovel(context, status_tx, stop_rx)));
-                let handle = TaskHandle { status, stop, task: task.abort_handle() };
+                let handle = TaskHandle { status, stop, _abort: AbortOnDrop(task.abort_handle()) };
                 self.supervisor.tasks.lock().insert(Name::clone(&id), handle);
                 self.pending.push(Box::pin(async move {
                     Event::Exited { id, is_finished: matches!(task.await, Ok(Exit::Finished)) }

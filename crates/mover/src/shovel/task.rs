@@ -9,6 +9,7 @@ use admin_api::shovels::{Owner, ShovelSpec, ShovelStatus, StoredShovel, StreamPo
 use gateway::context::GatewayContext;
 use metadata::objects::parameter::Parameter;
 use model::message::Message;
+use runtime::task::AbortOnDrop;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -108,15 +109,8 @@ struct Endpoint<Command, Event> {
     attempts: usize,
 }
 
-/// A task that is aborted on drop.
-#[derive(Debug)]
-struct Task(JoinHandle<EndpointResult>);
-
-impl Drop for Task {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
+/// The task of an endpoint, and the guard that ends it.
+type Task = (JoinHandle<EndpointResult>, AbortOnDrop);
 
 impl<Command, Event> Endpoint<Command, Event> {
     fn open<F: Future<Output = EndpointResult> + Send + 'static>(
@@ -127,7 +121,9 @@ impl<Command, Event> Endpoint<Command, Event> {
         let (command_tx, commands) = mpsc::unbounded_channel();
         let (events, event_rx) = mpsc::unbounded_channel();
         let endpoint = run(Arc::clone(cx), self.attempts, Channels { commands, events });
-        self.running = Some((command_tx, event_rx, Task(runtime::task::spawn(endpoint))));
+        let task = runtime::task::spawn(endpoint);
+        let abort = AbortOnDrop(task.abort_handle());
+        self.running = Some((command_tx, event_rx, (task, abort)));
         self.attempts += 1;
     }
 
@@ -140,22 +136,22 @@ impl<Command, Event> Endpoint<Command, Event> {
 
     /// Waits for events, or for the error that follows the last one. Cancel safe.
     async fn next_events(&mut self) -> Result<Vec<Event>, String> {
-        let Some((_, receiver, task)) = &mut self.running else { return pending().await };
+        let Some((_, receiver, (task, _))) = &mut self.running else { return pending().await };
         let mut events = Vec::new();
         if receiver.recv_many(&mut events, MAX_EVENTS).await > 0 {
             return Ok(events);
         }
-        let result = (&mut task.0).await;
+        let result = task.await;
         self.running = None;
         Err(result.ok().and_then(Result::err).unwrap_or_else(|| "ended unexpectedly".to_owned()))
     }
 
     /// Lets the endpoint disconnect.
     async fn close(self) {
-        let Some((commands, events, mut task)) = self.running else { return };
+        let Some((commands, events, (task, _abort))) = self.running else { return };
         // Dropping the deliveries frees the budget, for which the source may be waiting.
         drop((commands, events));
-        drop(timeout(STOP_TIMEOUT, &mut task.0).await);
+        drop(timeout(STOP_TIMEOUT, task).await);
     }
 }
 
@@ -300,6 +296,6 @@ impl Driver {
 fn is_queue_deleted(target: &Target, events: &[DestinationEvent]) -> bool {
     matches!(target, Target::Queue { queue, .. } if queue.arguments.is_some())
         && events.iter().any(|event| {
-            matches!(event, DestinationEvent::Refused { refusal: PublishRefusal::Unroutable, .. })
+            matches!(event, DestinationEvent::Settled(_, Err(PublishRefusal::Unroutable)))
         })
 }

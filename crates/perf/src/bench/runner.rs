@@ -80,7 +80,7 @@ impl Broker {
         let uri = self.uris.first().or(self.cluster_uris.first())?;
         let version = run::block_on(async {
             let client = client::connect(uri, "leveret-perf control", &Options::default()).await?;
-            let version = client::server_version(&client);
+            let version = client.server_version.clone();
             client::close(client).await.map(|()| version)
         });
         version.ok()

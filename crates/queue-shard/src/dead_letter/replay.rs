@@ -2,10 +2,10 @@
 
 use amq_protocol_types::AMQPValue;
 use amqp_codec::properties::Properties;
-use amqp_codec::table;
+use amqp_codec::table::{self, Value};
 use model::message::Message;
 
-use super::{MOVED_FIELD, counts_towards_cycle, death_entries, put_field, put_nested};
+use super::{MOVED_FIELD, counts_towards_cycle, death_entries, put_field};
 
 /// Where a dead letter came from, according to its most recent `x-death` entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,7 +27,7 @@ pub fn origin(message: &Message) -> Option<Origin<'_>> {
     })
 }
 
-fn short_string(value: table::Value<'_>) -> Option<&str> {
+fn short_string(value: Value<'_>) -> Option<&str> {
     std::str::from_utf8(value.as_string()?).ok().filter(|text| text.len() <= 255)
 }
 
@@ -53,11 +53,10 @@ pub fn moved_copy(message: &Message, origin: Option<Origin<'_>>) -> Message {
         if index < counted {
             put_field(&mut entry, MOVED_FIELD, AMQPValue::Boolean(true));
         }
-        put_nested(&mut entries, b'F', &entry);
+        table::put_value(&mut entries, Value { tag: b'F', bytes: &entry });
     }
-    let mut headers = table::without_key(old_headers, "x-death");
-    headers.extend_from_slice(b"\x07x-death");
-    put_nested(&mut headers, b'A', &entries);
+    let mut headers = old_headers.to_vec();
+    table::set(&mut headers, "x-death", Value { tag: b'A', bytes: &entries });
     let properties = Properties { headers: Some(&headers), ..properties }.encode();
     Message::from_parts(exchange, key, &properties, message.body()).mark_dead_lettered()
 }

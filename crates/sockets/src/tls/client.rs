@@ -1,12 +1,15 @@
-//! TLS settings for connections to other brokers.
+//! The client side of TLS connections to other brokers.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use runtime::net::Socket;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::ring;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use tokio_rustls::TlsConnector;
 
 use super::{TlsError, read_certificates, read_private_key};
 
@@ -36,6 +39,20 @@ pub fn client_config(
     builder
         .with_client_auth_cert(read_certificates(certificate)?, read_private_key(key)?)
         .map_err(|error| TlsError::new(key, error))
+}
+
+/// Performs the client handshake on a connected `stream`. `server_name` is the DNS name or IP address
+/// to request and verify.
+///
+/// # Errors
+/// Fails if `server_name` is neither, or if the handshake fails.
+pub async fn connect(
+    config: ClientConfig,
+    server_name: String,
+    stream: impl Socket + 'static,
+) -> io::Result<Box<dyn Socket>> {
+    let name = ServerName::try_from(server_name).map_err(io::Error::other)?;
+    Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
 }
 
 #[derive(Debug)]

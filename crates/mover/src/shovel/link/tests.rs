@@ -97,16 +97,16 @@ impl Fixture {
     }
 
     fn confirm(&mut self, number: u64) {
-        self.destination(DestinationEvent::Confirmed { number });
+        self.destination(DestinationEvent::Settled(number, Ok(())));
     }
 
     fn reject(&mut self, number: u64) {
         let refusal = PublishRefusal::Invalid("too odd".to_owned());
-        self.destination(DestinationEvent::Refused { number, refusal });
+        self.destination(DestinationEvent::Settled(number, Err(refusal)));
     }
 
     fn refuse(&mut self, number: u64) {
-        self.destination(DestinationEvent::Refused { number, refusal: PublishRefusal::Unroutable });
+        self.destination(DestinationEvent::Settled(number, Err(PublishRefusal::Unroutable)));
     }
 }
 
@@ -264,8 +264,7 @@ fn invalid_message_is_singled_out_and_stays_in_the_source() {
     fixture.deliver(1..=3);
     fixture.poll();
     for number in 1..=3 {
-        fixture
-            .destination(DestinationEvent::Refused { number, refusal: PublishRefusal::Suspected });
+        fixture.destination(DestinationEvent::Settled(number, Err(PublishRefusal::Suspected)));
     }
     assert_eq!(reconnect_destination(&mut fixture), "4:1");
     fixture.confirm(4);

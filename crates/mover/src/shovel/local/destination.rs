@@ -3,7 +3,6 @@
 use std::collections::VecDeque;
 
 use admin_api::shovels::{EndpointUri, QueueTarget, ShovelSpec, Target};
-use amq_protocol_types::FieldTable;
 use client_api::request::{self, Event, ExchangeDeclare, Request};
 use client_api::session::ClientSession;
 use model::message::Message;
@@ -40,7 +39,7 @@ pub(in crate::shovel) async fn run_destination(
             && let Some(Publish { number, held }) = backlog.pop_front()
         {
             match publish(cx, &mut connection, number, &held.message).await? {
-                Some(refusal) => channels.emit(DestinationEvent::Refused { number, refusal }),
+                Some(refusal) => channels.emit(DestinationEvent::Settled(number, Err(refusal))),
                 None => confirms.count += 1,
             }
             connection.channel.counts.published += 1;
@@ -57,7 +56,7 @@ pub(in crate::shovel) async fn run_destination(
                     let Some(result) = confirms.on_event(event) else { continue };
                     if let DestinationEvent::Blocked(alarm) = &result {
                         is_blocked = alarm.is_some();
-                    } else if matches!(result, DestinationEvent::Confirmed { .. }) {
+                    } else if matches!(result, DestinationEvent::Settled(_, Ok(()))) {
                         connection.gateway.on_confirm_sent();
                         connection.channel.counts.confirmed += 1;
                     }
@@ -84,12 +83,8 @@ async fn ensure_target(connection: &mut Connection, target: &Target) -> Endpoint
             let declare = ExchangeDeclare {
                 channel: CHANNEL,
                 exchange: name.clone(),
-                kind: String::new(),
                 passive: true,
-                durable: false,
-                auto_delete: false,
-                internal: false,
-                arguments: FieldTable::default(),
+                ..ExchangeDeclare::default()
             };
             let reply = connection.call(Request::ExchangeDeclare(declare)).await;
             reply.map_err(|error| failure("open exchange", name, &error))?;
@@ -145,17 +140,17 @@ struct PendingConfirms {
 
 impl PendingConfirms {
     fn on_event(&mut self, event: &Event) -> Option<DestinationEvent> {
-        let (number, refusal) = match *event {
+        let (number, result) = match *event {
             Event::Returned { .. } => {
                 self.is_returned = true;
                 return None;
             }
             Event::ConfirmedUnrouted { number, .. } => {
                 let is_returned = std::mem::take(&mut self.is_returned);
-                (number, is_returned.then_some(PublishRefusal::Unroutable))
+                (number, if is_returned { Err(PublishRefusal::Unroutable) } else { Ok(()) })
             }
             Event::Confirmed { number, accepted, .. } => {
-                (number, (!accepted).then_some(PublishRefusal::Nacked))
+                (number, if accepted { Ok(()) } else { Err(PublishRefusal::Nacked) })
             }
             Event::Blocked { ref reason } => {
                 return Some(DestinationEvent::Blocked(Some(reason.clone())));
@@ -164,10 +159,7 @@ impl PendingConfirms {
             _ => return None,
         };
         self.count = self.count.saturating_sub(1);
-        Some(match refusal {
-            Some(refusal) => DestinationEvent::Refused { number, refusal },
-            None => DestinationEvent::Confirmed { number },
-        })
+        Some(DestinationEvent::Settled(number, result))
     }
 }
 
@@ -188,10 +180,10 @@ mod tests {
         let mut confirms = PendingConfirms { count: 4, is_returned: false };
         let results: Vec<_> = events.iter().filter_map(|event| confirms.on_event(event)).collect();
         let expected = [
-            DestinationEvent::Confirmed { number: 1 },
-            DestinationEvent::Refused { number: 3, refusal: PublishRefusal::Unroutable },
-            DestinationEvent::Confirmed { number: 4 },
-            DestinationEvent::Refused { number: 2, refusal: PublishRefusal::Nacked },
+            DestinationEvent::Settled(1, Ok(())),
+            DestinationEvent::Settled(3, Err(PublishRefusal::Unroutable)),
+            DestinationEvent::Settled(4, Ok(())),
+            DestinationEvent::Settled(2, Err(PublishRefusal::Nacked)),
         ];
         assert_eq!((results, confirms.count), (expected.to_vec(), 0));
     }

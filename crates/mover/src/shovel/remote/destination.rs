@@ -38,7 +38,7 @@ pub(in crate::shovel) async fn serve(
         let is_known = unconfirmed.publishes.len() == 1;
         let refusal = if is_known { refusal } else { PublishRefusal::Suspected };
         for Sent { number, .. } in unconfirmed.publishes.into_values() {
-            channels.emit(DestinationEvent::Refused { number, refusal: refusal.clone() });
+            channels.emit(DestinationEvent::Settled(number, Err(refusal.clone())));
         }
     }
     result?;
@@ -75,7 +75,7 @@ async fn forward(
             if message.properties().len() > limit {
                 let reason = format!("its properties exceed the {limit} bytes of a frame");
                 let refusal = PublishRefusal::Invalid(reason);
-                channels.emit(DestinationEvent::Refused { number, refusal });
+                channels.emit(DestinationEvent::Settled(number, Err(refusal)));
             } else {
                 publish::write_mandatory(&mut client.output, CHANNEL, &message, client.frame_max);
                 unconfirmed.on_publish(number, message.route(), message.body());
@@ -148,12 +148,12 @@ impl Unconfirmed {
                 while let Some((&sequence, _)) = self.publishes.range(first..=delivery_tag).next()
                     && let Some(Sent { number, is_returned, .. }) = self.publishes.remove(&sequence)
                 {
-                    let refused = |refusal| DestinationEvent::Refused { number, refusal };
-                    emit(match confirm {
-                        _ if is_returned => refused(PublishRefusal::Unroutable),
-                        Settlement::Ack { .. } => DestinationEvent::Confirmed { number },
-                        _ => refused(PublishRefusal::Nacked),
-                    });
+                    let result = match confirm {
+                        _ if is_returned => Err(PublishRefusal::Unroutable),
+                        Settlement::Ack { .. } => Ok(()),
+                        _ => Err(PublishRefusal::Nacked),
+                    };
+                    emit(DestinationEvent::Settled(number, result));
                 }
             }
             _ => return Err(Error::UNSOLICITED),
@@ -184,7 +184,7 @@ mod tests {
         publish(&mut unconfirmed, after);
         let ack = Event::Confirm(Settlement::Ack { delivery_tag: 9, multiple: true });
         let record = |event| {
-            if let DestinationEvent::Confirmed { number } = event {
+            if let DestinationEvent::Settled(number, Ok(())) = event {
                 numbers.push(number);
             }
         };
