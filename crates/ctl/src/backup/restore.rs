@@ -368,7 +368,15 @@ impl Restore {
             })?;
             let saved = &backup.queues[index];
             if !queue.kind.capabilities().destructive_reads {
-                let age_ms = now_ms().saturating_sub(saved.read_at_ms);
+                let now = now_ms();
+                let age_ms = now.checked_sub(saved.read_at_ms).unwrap_or_else(|| {
+                    eprintln!(
+                        "Warning: {} was read at a time that is in the future here. Check this \
+                         machine's clock",
+                        describe(&queue)
+                    );
+                    now
+                });
                 let offset = offsets::unused_offset(saved.next_offset, age_ms);
                 send(cx, "/next-offset", offset.to_string().as_bytes())?;
             }
