@@ -13,7 +13,11 @@ use super::ClassicQueue;
 
 impl ClassicQueue {
     pub(crate) fn browse(&self, cx: &ShardContext, request: BrowseRequest) {
-        let batch = request.select(&self.state_machine, &self.bodies, cx.now);
+        let mut batch = request.select(&self.state_machine, &self.bodies, cx.now);
+        for entry in &mut batch.entries {
+            let is_journalled = self.bodies.get(entry.seq).is_none_or(|body| body.journalled);
+            entry.is_durable = is_journalled && !self.spilled.contains(entry.seq);
+        }
         let uncached = batch.entries.iter().filter(|entry| entry.message.is_none());
         let seqs: Vec<Seq> = uncached.map(|entry| entry.seq).collect();
         let requested = seqs.clone();

@@ -59,6 +59,8 @@ pub struct BrowseEntry {
     pub seq: Seq,
     pub meta: MessageMeta,
     pub stage: Stage,
+    /// Whether it survives a restart. A forwarded message can, whatever its delivery mode.
+    pub is_durable: bool,
     /// `None` if the record is damaged, or was released or relocated before it was read.
     pub message: Option<Message>,
 }
@@ -68,7 +70,7 @@ impl BrowseRequest {
     pub fn select(&self, queue: &Queue, bodies: &BodyCache, now: Timestamp) -> BrowseBatch {
         let to_entry = |(seq, meta, stage)| {
             let message = bodies.get(seq).map(|body| body.message.clone());
-            BrowseEntry { seq, meta, stage, message }
+            BrowseEntry { seq, meta, stage, is_durable: true, message }
         };
         let mut bytes = 0;
         let fits = |(_, meta, _): &(Seq, MessageMeta, Stage)| {

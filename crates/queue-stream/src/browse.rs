@@ -50,5 +50,11 @@ fn to_entry((offset, message): &(u64, Message)) -> BrowseEntry {
         delivered: false,
         dead_letter_reason: None,
     };
-    BrowseEntry { seq: Seq(*offset), meta, stage: Stage::Ready, message: Some(message.clone()) }
+    BrowseEntry {
+        seq: Seq(*offset),
+        meta,
+        stage: Stage::Ready,
+        is_durable: true,
+        message: Some(message.clone()),
+    }
 }

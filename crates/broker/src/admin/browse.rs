@@ -133,7 +133,7 @@ pub(super) async fn browse_local(node: &Node, mut query: BrowseQuery) -> Result<
         }
         for entry in batch.entries {
             let seq = entry.seq.0;
-            let Some(message) = to_browsed(&queue, entry, batch.now, query.max_body_bytes) else {
+            let Some(message) = to_browsed(entry, batch.now, query.max_body_bytes) else {
                 attempts = if failed_seq.replace(seq) == Some(seq) { attempts + 1 } else { 1 };
                 if attempts == MAX_READ_ATTEMPTS {
                     return Err(BrowseError::Unreadable {
@@ -190,8 +190,7 @@ async fn call_local<T>(
 
 /// Copies the message, so that the page does not keep whole journal records in memory.
 fn to_browsed(
-    queue: &Queue,
-    BrowseEntry { seq, meta, stage, message }: BrowseEntry,
+    BrowseEntry { seq, meta, stage, is_durable, message }: BrowseEntry,
     now: Timestamp,
     max_body_bytes: Option<usize>,
 ) -> Option<BrowsedMessage> {
@@ -205,10 +204,7 @@ fn to_browsed(
             (None, _) => MessageState::Ready,
         },
         delivered: meta.delivered,
-        durable: match queue.kind {
-            QueueKind::Classic => queue.durable && Router::delivery_options(&message).persistent,
-            QueueKind::Quorum | QueueKind::Stream => true,
-        },
+        durable: is_durable,
         delivery_count: meta.delivery_count,
         ttl: meta.expires_at.map(|expires_at| Millis(expires_at.0.saturating_sub(now.0))),
         body_bytes: meta.bytes,

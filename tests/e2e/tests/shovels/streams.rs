@@ -172,14 +172,14 @@ fn messages_that_retention_removes_first_are_reported() {
 
 #[test]
 fn restored_shovel_continues_at_its_position() {
-    let (old, api, mut client) = start_with_stream(20);
+    let (old, api, mut client) = start_with_stream(10);
+    // The destination stores these durably, so the backup must contain them.
+    publish(old.amqp, ("", "source"), &Properties::default(), 10..20);
     let overrides = starting_at(LOCAL, &json!("first"));
     put_shovel(&api, &overrides);
     await_offset(&api, 20);
     // A shovel saves its position when it stops.
-    while_disconnected(&api, &overrides, || {
-        take_exactly(&mut client, "destination", 0..20);
-    });
+    while_disconnected(&api, &overrides, || assert_eq!(ready(&mut client, "destination"), 20));
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("backup");
     let run = |node: &Node, command: &str| {
@@ -196,7 +196,7 @@ fn restored_shovel_continues_at_its_position() {
     fill_source(new.amqp, 20..25);
     let status = await_status(&api, |status| is_idle(status) && status["forwarded"] == 5);
     assert_eq!(status["skipped"], 0);
-    take_exactly(&mut channel(new.amqp).unwrap(), "destination", 20..25);
+    take_exactly(&mut channel(new.amqp).unwrap(), "destination", 0..25);
 }
 
 #[test]
