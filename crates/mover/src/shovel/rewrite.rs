@@ -10,6 +10,7 @@ use amqp_codec::table::{self, Value};
 use model::message::Message;
 
 const FORWARD_HEADER: &str = "x-shovelled";
+const COPY_HEADERS: [&str; 2] = ["CC", "BCC"];
 const TIMESTAMP_HEADER: &str = "x-shovelled-timestamp";
 /// The oldest hops are dropped beyond this, so that a cycle of shovels cannot grow the headers
 /// until they no longer fit in a frame.
@@ -26,6 +27,9 @@ pub(super) struct Rewriter {
     /// This shovel's item of `x-shovelled`, as an encoded field value.
     hop: Option<Vec<u8>>,
     adds_timestamp: bool,
+    /// Whether `CC` and `BCC` would add routes to the routing key of the definition. The message
+    /// would then count as routed even if its destination is missing.
+    removes_copies: bool,
     /// Whether dead letters stay dead letters, whose `x-death` chooses the queue of a replay.
     keeps_dead_letters: bool,
     /// Another broker does not say whether it wrote that header.
@@ -53,9 +57,12 @@ impl Rewriter {
             .and_then(|fields| from_json::properties(fields, None).ok());
         let hop =
             destination.add_forward_headers.then(|| encode_hop(spec, cluster_name, vhost, name));
+        let is_local_queue = matches!(destination.target, Target::Queue { .. })
+            && destination.uris.iter().all(|uri| uri.remote.is_none());
         let keeps_dead_letters = is_administrator
             && matches!(destination.target, Target::Queue { keeps_route: true, .. });
         Self {
+            removes_copies: routing_key.is_some() && !is_local_queue,
             exchange,
             routing_key,
             replacements,
@@ -87,15 +94,19 @@ impl Rewriter {
 
     /// Returns `None` if the properties stay as they are.
     fn rewrite_properties(&self, encoded: &[u8], now_secs: u64) -> Option<Vec<u8>> {
-        let adds_headers = self.hop.is_some() || self.adds_timestamp;
-        if !adds_headers && self.replacements.is_none() {
+        let has_copies =
+            |headers| COPY_HEADERS.iter().any(|name| table::get(headers, name).is_some());
+        let edits_headers = self.hop.is_some()
+            || self.adds_timestamp
+            || (self.removes_copies && Properties::find_headers(encoded).is_some_and(has_copies));
+        if !edits_headers && self.replacements.is_none() {
             return None;
         }
         let old = Properties::parse_unchecked(encoded).ok()?;
         let new = self.replacements.as_deref().and_then(|bytes| Properties::parse(bytes).ok());
         let new = new.unwrap_or_default();
         let headers =
-            adds_headers.then(|| self.rewrite_headers(old.headers.unwrap_or_default(), now_secs));
+            edits_headers.then(|| self.rewrite_headers(old.headers.unwrap_or_default(), now_secs));
         let merged = Properties {
             content_type: new.content_type.or(old.content_type),
             content_encoding: new.content_encoding.or(old.content_encoding),
@@ -117,6 +128,9 @@ impl Rewriter {
 
     fn rewrite_headers(&self, old: &[u8], now_secs: u64) -> Vec<u8> {
         let mut headers = old.to_vec();
+        for name in COPY_HEADERS.iter().filter(|_| self.removes_copies) {
+            headers = table::without_key(&headers, name);
+        }
         if let Some(hop) = &self.hop {
             // The latest hop comes first, as in RabbitMQ.
             let mut history = hop.clone();
@@ -201,6 +215,25 @@ mod tests {
             assert_eq!((result.exchange(), result.routing_key()), route);
             assert_eq!(result.properties(), original.properties());
             assert_eq!(result.body(), original.body());
+        }
+    }
+
+    #[test]
+    fn publisher_cannot_add_routes_to_a_defined_routing_key() {
+        let headers = Some(b"\x02CCA\0\0\0\0\x03BCCA\0\0\0\0".as_slice());
+        let original = message(Properties { headers, ..Properties::default() });
+        for (uri, key, is_kept) in [
+            ("amqp://far", "dest-queue", false),
+            ("amqp://", "dest-exchange-key", false),
+            ("amqp://", "dest-queue", true),
+            ("amqp://far", "dest-exchange", true),
+        ] {
+            let definition =
+                json!({"src-uri": "amqp://", "src-queue": "a", "dest-uri": uri, key: "b"});
+            let spec = ShovelSpec::parse("n", &definition).unwrap();
+            let result = Rewriter::new(&spec, "cluster", "/", "n", true).apply(&original, 0);
+            let expected = if is_kept { headers } else { Some([].as_slice()) };
+            assert_eq!(Properties::find_headers(result.properties()), expected, "{definition}");
         }
     }
 
