@@ -22,8 +22,8 @@ use crate::view::report::queue_id;
 
 /// The global parameter that exists while a restore is unfinished. Its value identifies the run.
 pub const RESTORE_PARAMETER: &str = "restore_in_progress";
-/// A restored stream skips this many offsets for each second since its backup, which is more than a
-/// stream assigns on average.
+/// A restored stream continues at this many offsets for each second since 1970, which is more than
+/// a stream assigns on average.
 pub const RESTORE_OFFSETS_PER_SECOND: u64 = 1 << 20;
 
 /// A request for one page.

@@ -10,10 +10,12 @@ use crate::exit::{CommandError, Result};
 /// Each offset takes a replicated write, and a request must finish within `--timeout`.
 const OFFSETS_PER_REQUEST: usize = 256;
 
-/// Returns an offset that a stream has not reached `age_ms` after it was at `next_offset`, in the
-/// source or in an earlier restore of the same backup.
-pub(super) fn unused_offset(next_offset: u64, age_ms: u64) -> u64 {
-    next_offset.saturating_add(age_ms.div_ceil(1000).saturating_mul(RESTORE_OFFSETS_PER_SECOND))
+/// Returns an offset that a stream, which ended at `next_offset` in a backup, has not reached by the
+/// Unix time `now_ms`, neither in the source nor in any earlier restore.
+pub(super) fn unused_offset(next_offset: u64, now_ms: u64) -> u64 {
+    // A shovel recognises the gap because it is a multiple of the rate.
+    let seconds = now_ms.div_ceil(1000).saturating_sub(next_offset / RESTORE_OFFSETS_PER_SECOND);
+    next_offset.saturating_add(seconds * RESTORE_OFFSETS_PER_SECOND)
 }
 
 /// Converts tracked offsets, a JSON object from names to offsets, into the bodies of restore
@@ -38,6 +40,7 @@ mod tests {
     fn later_restore_of_a_backup_starts_beyond_an_earlier_one() {
         let (first, second) = (unused_offset(7, 1000), unused_offset(7, 61_000));
         assert_eq!(second - first, 60 * RESTORE_OFFSETS_PER_SECOND);
+        assert_eq!(unused_offset(first, 61_000), second, "also after a backup of the first");
         // JavaScript and many JSON tools round larger integers.
         assert!(unused_offset(0, 200 * 365 * 86_400_000) < 1 << 53);
     }

@@ -53,10 +53,8 @@ pub(super) struct SavedQueue {
     dead: Totals,
     /// The request bodies that restore the tracked offsets of a stream.
     offsets: Vec<String>,
-    /// The end of a stream, and when it was read. If the backup has not recorded them, the time is 0,
-    /// so that the stream skips the offsets of any possible past.
+    /// The end of a stream.
     next_offset: u64,
-    read_at_ms: u64,
 }
 
 pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Result<()> {
@@ -164,7 +162,7 @@ fn verify_queue(
     progress: &mut Progress,
 ) -> Result<SavedQueue> {
     let (position, mut ready, mut dead) = (reader.position, Totals::default(), Totals::default());
-    let (mut tracked, mut next_offset, mut read_at_ms) = (b"{}".to_vec(), 0, 0);
+    let (mut tracked, mut next_offset) = (b"{}".to_vec(), 0);
     while let Some((kind, payload)) = read_content(reader)? {
         match kind {
             Kind::Page => {
@@ -176,14 +174,14 @@ fn verify_queue(
                 progress.add(cx, queue, &page)?;
             }
             Kind::Offsets => tracked = payload,
-            Kind::Time => read_at_ms = parse_number(&payload)?,
+            Kind::Time => drop(parse_number(&payload)?),
             Kind::NextOffset => next_offset = parse_number(&payload)?,
             Kind::Skipped => progress.skip(queue, &String::from_utf8_lossy(&payload)),
             Kind::Definitions | Kind::Queue | Kind::End => {}
         }
     }
     let (queue, offsets) = (Arc::clone(queue), offsets::to_requests(&tracked, next_offset)?);
-    Ok(SavedQueue { queue, position, ready, dead, offsets, next_offset, read_at_ms })
+    Ok(SavedQueue { queue, position, ready, dead, offsets, next_offset })
 }
 
 /// Warns about the queues that would drop messages. Returns [`Backup::incoming`], and whether
@@ -218,10 +216,9 @@ impl Backup {
         mut send: impl FnMut(&Page) -> Result<bool>,
     ) -> Result<()> {
         self.reader.position = self.queues[index].position;
-        let is_delay_queue = self.queues[index].queue.delayed_exchange.is_some();
         let mut read_at_ms = None;
         while let Some((kind, payload)) = read_content(&mut self.reader)? {
-            if kind == Kind::Time && is_delay_queue {
+            if kind == Kind::Time {
                 read_at_ms = Some(parse_number(&payload)?);
             } else if kind == Kind::Page {
                 let mut page = decode_page(payload)?;
@@ -345,7 +342,11 @@ impl Restore {
         let mut progress = Progress::new("Restoring", backup.queues.len());
         let mut sent = SentCounts::new();
         // Dead-letter targets are last in the file. Their backlog must precede new dead letters.
-        for index in (0..backup.queues.len()).rev() {
+        let mut order: Vec<usize> = (0..backup.queues.len()).rev().collect();
+        // That order is not always known, and an early message would take a stream's offset.
+        order
+            .sort_by_key(|index| backup.queues[*index].queue.kind.capabilities().destructive_reads);
+        for index in order {
             progress.begin_queue();
             let queue = Arc::clone(&backup.queues[index].queue);
             let send = |cx: &CommandContext<'_>, suffix: &str, body: &[u8]| {
@@ -368,16 +369,7 @@ impl Restore {
             })?;
             let saved = &backup.queues[index];
             if !queue.kind.capabilities().destructive_reads {
-                let now = now_ms();
-                let age_ms = now.checked_sub(saved.read_at_ms).unwrap_or_else(|| {
-                    eprintln!(
-                        "Warning: {} was read at a time that is in the future here. Check this \
-                         machine's clock",
-                        describe(&queue)
-                    );
-                    now
-                });
-                let offset = offsets::unused_offset(saved.next_offset, age_ms);
+                let offset = offsets::unused_offset(saved.next_offset, now_ms());
                 send(cx, "/next-offset", offset.to_string().as_bytes())?;
             }
             for body in &saved.offsets {
