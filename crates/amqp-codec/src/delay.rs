@@ -11,7 +11,8 @@ use crate::table::{self, Value};
 
 /// The delay in milliseconds. Negated when the message is released.
 pub const DELAY_HEADER: &str = "x-delay";
-const ID_HEADER: &str = "x-delay-id";
+/// Identifies a pending message. Removed when the message is released.
+pub const ID_HEADER: &str = "x-delay-id";
 const CANCEL_HEADER: &str = "x-delay-cancel";
 
 /// Longer delays are shortened to 100 years.

@@ -9,7 +9,7 @@
 pub mod replay;
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable};
-use amqp_codec::delay::{DELAY_HEADER, DelayRequest};
+use amqp_codec::delay::{DELAY_HEADER, DelayRequest, ID_HEADER};
 use amqp_codec::properties::Properties;
 use amqp_codec::table::{self, Value};
 use model::message::Message;
@@ -22,6 +22,10 @@ const TABLE_PREFIX_LEN: usize = 4;
 
 /// The field that marks an `x-death` entry as older than the message's last move.
 const MOVED_FIELD: &str = "moved";
+
+/// The number of routing keys that an `x-death` entry records. Without a limit, a message would grow
+/// by its whole `CC` header in every queue in which it dies.
+const MAX_RECORDED_KEYS: usize = 16;
 
 /// Where, why and when a message was dead-lettered.
 #[derive(Debug, Clone, Copy)]
@@ -94,9 +98,11 @@ pub(crate) fn build_dead_letter(
 }
 
 /// Prepares a due message of a delay queue for routing. Its delay is negated, which also keeps
-/// delayed exchanges from holding it again.
+/// delayed exchanges from holding it again. Its ID is removed, because a consumer that publishes it
+/// with a new delay would otherwise replace another pending message.
 pub(crate) fn build_due_message(message: &Message) -> DeadLetter {
-    let headers = Properties::find_headers(message.properties()).unwrap_or_default();
+    let properties = Properties::parse(message.properties()).unwrap_or_default();
+    let headers = properties.headers.unwrap_or_default();
     let ExtraRoutingKeys { cc, bcc } = ExtraRoutingKeys::from_headers(headers);
     let routing_keys =
         [message.routing_key().to_owned()].into_iter().chain(cc).chain(bcc).collect();
@@ -106,7 +112,10 @@ pub(crate) fn build_due_message(message: &Message) -> DeadLetter {
     let negated = -delay.0.cast_signed();
     // Older versions of Spring AMQP read the header only as a 32-bit integer.
     let value = i32::try_from(negated).map_or(AMQPValue::LongLongInt(negated), AMQPValue::LongInt);
-    DeadLetter { message: with_header(message, DELAY_HEADER, value), routing_keys }
+    let mut headers = table::without_key(headers, ID_HEADER);
+    set_field(&mut headers, DELAY_HEADER, value);
+    let properties = Properties { headers: Some(&headers), ..properties }.encode();
+    DeadLetter { message: message.with_properties(&properties), routing_keys }
 }
 
 /// Truncates to the 255 bytes of an AMQP short string. Arguments and policies can contain longer
@@ -146,7 +155,9 @@ fn new_entry(
     put_field(&mut entry, "queue", long_string(death.queue));
     put_field(&mut entry, "time", AMQPValue::Timestamp(death.time));
     put_field(&mut entry, "exchange", long_string(message.exchange()));
-    let keys: Vec<AMQPValue> = keys.iter().map(|key| long_string(key)).collect();
+    // The keys in `CC` are long strings, but no binding key has more than 255 bytes.
+    let keys = keys.iter().take(MAX_RECORDED_KEYS).map(|key| truncate_short_string(key));
+    let keys: Vec<AMQPValue> = keys.map(long_string).collect();
     put_field(&mut entry, "routing-keys", AMQPValue::FieldArray(FieldArray::from(keys)));
     entry
 }

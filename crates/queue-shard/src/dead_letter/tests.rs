@@ -224,3 +224,22 @@ fn entry_fields_keep_rabbitmqs_order() {
         }
     }
 }
+
+#[test]
+fn death_records_a_bounded_part_of_the_keys_but_is_routed_by_all() {
+    let key = "k".repeat(300);
+    let original = message(vec![("CC", string_array(&[key.as_str(); 100]))], None);
+    let dead = build_dead_letter(&original, "dlx", death("q", DeadLetterReason::Expired));
+    let deaths = tables(headers(&dead.message).inner().get("x-death"));
+    let recorded = strings(deaths[0].inner().get("routing-keys"));
+    assert_eq!((recorded.len(), &*recorded[0], recorded[1].len()), (MAX_RECORDED_KEYS, "key", 255));
+    assert_eq!(dead.routing_keys.len(), 101);
+}
+
+#[test]
+fn due_message_no_longer_addresses_a_delayed_exchange() {
+    let fields = vec![(DELAY_HEADER, AMQPValue::LongInt(5)), (ID_HEADER, long_string("a"))];
+    let due = build_due_message(&message(fields, Some("50"))).message;
+    let expected = message(vec![(DELAY_HEADER, AMQPValue::LongInt(-5))], Some("50"));
+    assert_eq!(due.properties(), expected.properties());
+}
