@@ -645,7 +645,7 @@ fn needs_sync(state: &State, command: &Command) -> bool {
     let is_durable_queue =
         |vhost: &str, name: &str| state.queue(vhost, name).is_some_and(|queue| queue.durable);
     let is_durable_exchange = |vhost: &str, name: &str| {
-        state.exchange(vhost, name).is_some_and(|exchange| exchange.durable)
+        state.exchange(vhost, name).is_some_and(|exchange| exchange.survives_restart())
     };
     match command {
         Command::DeclareQueue(declare) => declare.durable && declare.exclusive_owner.is_none(),

@@ -16,7 +16,7 @@ pub struct Exchange {
     pub name: Name,
     pub kind: ExchangeKind,
     pub durable: bool,
-    /// Delete the exchange when its last outgoing binding is removed.
+    /// Delete the exchange when its last outgoing binding is removed, unless it is delayed.
     pub auto_delete: bool,
     /// Clients cannot publish to an internal exchange.
     pub internal: bool,
@@ -27,6 +27,18 @@ pub struct Exchange {
 }
 
 impl Exchange {
+    /// Whether the exchange and its bindings to durable objects survive a restart. A delayed
+    /// exchange always does, because it holds confirmed messages.
+    pub fn survives_restart(&self) -> bool {
+        self.durable || self.kind == ExchangeKind::Delayed
+    }
+
+    /// Whether the exchange is deleted with its last outgoing binding. A delayed exchange never is:
+    /// a restart or a disconnect can remove that binding while messages are pending.
+    pub(crate) fn is_deleted_when_unbound(&self) -> bool {
+        self.auto_delete && self.kind != ExchangeKind::Delayed
+    }
+
     /// The type that determines how bindings match. It differs from `kind` only for a delayed
     /// exchange.
     pub fn routing_kind(&self) -> ExchangeKind {

@@ -157,7 +157,8 @@ impl State {
 
     fn drop_transient_exchanges(&mut self, out: &mut Outcome) {
         let exchanges = self.vhosts.values().flat_map(|vhost| vhost.exchanges.values());
-        let transient: Vec<_> = exchanges.filter(|exchange| !exchange.durable).cloned().collect();
+        let transient: Vec<_> =
+            exchanges.filter(|exchange| !exchange.survives_restart()).cloned().collect();
         for exchange in transient {
             // The exchange may have been auto-deleted in an earlier iteration.
             if self.exchange(&exchange.vhost, &exchange.name).is_some() {

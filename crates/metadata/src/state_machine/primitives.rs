@@ -76,7 +76,9 @@ impl State {
             self.routes.vhost_mut(&binding.vhost).unbind(&binding);
             out.routes_changed = true;
             out.delete_record(Record::Binding(&binding));
-            if let Some(source) = source.filter(|source| was_last && source.auto_delete) {
+            if let Some(source) =
+                source.filter(|source| was_last && source.is_deleted_when_unbound())
+            {
                 to_delete.extend(self.remove_exchange(&source, out));
             }
             out.bindings_deleted.push(binding);

@@ -3,22 +3,28 @@
 use serde_json::json;
 
 use crate::command::{Command, DeclareExchange};
-use crate::fixture::{StateExt, exchange, policy, records, state, table, text, to_queue};
+use crate::fixture::{StateExt, exchange, policy, put_node, records, state, table, text, to_queue};
 use crate::routes::content::NoContent;
 use crate::state::State;
 use crate::store::dump;
 
 const QUEUE: &str = "amq.delayed.x";
 
-fn declare(auto_delete: bool) -> Command {
+/// Declares the exchange as neither durable nor permanent, which must make no difference.
+fn declare() -> Command {
     let arguments = table([("x-delayed-type", text("topic"))]);
     let delayed = exchange("x", "x-delayed-message");
-    Command::DeclareExchange(DeclareExchange { auto_delete, arguments, ..delayed })
+    Command::DeclareExchange(DeclareExchange {
+        durable: false,
+        auto_delete: true,
+        arguments,
+        ..delayed
+    })
 }
 
-fn state_with_exchange(auto_delete: bool) -> State {
+fn state_with_exchange() -> State {
     let mut state = state();
-    state.apply(declare(auto_delete)).unwrap();
+    state.apply(declare()).unwrap();
     state.add_queue("q");
     state.add_binding(to_queue("x", "a.*", "q"));
     state
@@ -26,7 +32,7 @@ fn state_with_exchange(auto_delete: bool) -> State {
 
 #[test]
 fn undelayed_messages_are_routed_by_the_inner_type_after_a_reload() {
-    let state = state_with_exchange(false);
+    let state = state_with_exchange();
     let mut bytes = bytes::BytesMut::new();
     dump::write(&state, &mut bytes);
     let loaded = dump::read(&bytes).unwrap();
@@ -38,12 +44,11 @@ fn undelayed_messages_are_routed_by_the_inner_type_after_a_reload() {
 #[test]
 fn exchange_and_delay_queue_are_deleted_together() {
     let (vhost, name) = ("/".into(), "x".into());
-    for (auto_delete, command) in [
-        (false, Command::DeleteExchange { vhost, name, if_unused: false }),
-        (false, Command::DeleteQueue { vhost: "/".into(), name: QUEUE.into(), id: None }),
-        (true, Command::Unbind(to_queue("x", "a.*", "q"))),
+    for command in [
+        Command::DeleteExchange { vhost, name, if_unused: false },
+        Command::DeleteQueue { vhost: "/".into(), name: QUEUE.into(), id: None },
     ] {
-        let mut state = state_with_exchange(auto_delete);
+        let mut state = state_with_exchange();
         let outcome = state.apply(command).unwrap();
         assert_eq!((outcome.queues_deleted.len(), outcome.exchanges_deleted.len()), (1, 1));
         assert!(state.queue("/", QUEUE).is_none() && state.exchange("/", "x").is_none());
@@ -51,8 +56,19 @@ fn exchange_and_delay_queue_are_deleted_together() {
 }
 
 #[test]
+fn exchange_outlives_a_restart_and_its_last_binding() {
+    let mut state = state_with_exchange();
+    for boot in [1, 2] {
+        state.apply(put_node(7, "a", boot)).unwrap();
+    }
+    assert_eq!(state.route_to_names("x", "a.b", &NoContent), ["q"]);
+    state.apply(Command::Unbind(to_queue("x", "a.*", "q"))).unwrap();
+    assert!(state.delay_queue("/", "x").is_some());
+}
+
+#[test]
 fn policies_do_not_change_a_delay_queue() {
-    let mut state = state_with_exchange(false);
+    let mut state = state_with_exchange();
     let settings = |state: &State| state.effective_queue(state.delay_queue("/", "x").unwrap());
     let before = settings(&state);
     let definition = json!({"message-ttl": 1, "expires": 1, "dead-letter-exchange": "other"});

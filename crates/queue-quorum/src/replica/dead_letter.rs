@@ -77,10 +77,16 @@ impl Replica {
     /// metadata.
     pub(crate) fn count_deleted(&mut self, cx: &mut ShardContext, spec: &QueueSpec) {
         let Some((forwarder, source)) = self.forwarder(spec) else { return };
-        forwarder.abandon(cx, source, DiscardReason::QueueDeleted);
+        let abandoned = forwarder.abandon(cx, source, DiscardReason::QueueDeleted);
         let queue = self.machine.queue();
         let live = self.machine.ready_count() + queue.delayed_count() + queue.unsettled_count();
         cx.discards.add(DiscardReason::QueueDeleted, live);
+        if let messages @ 1.. = live + abandoned {
+            tracing::info!(
+                queue = %spec.name, vhost = %spec.vhost, messages,
+                "dropped the messages of a deleted queue"
+            );
+        }
     }
 }
 
