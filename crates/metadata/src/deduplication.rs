@@ -60,11 +60,13 @@ pub(crate) fn have_same_flag(left: &FieldTable, right: &FieldTable) -> bool {
     is_requested(left) == is_requested(right)
 }
 
-/// Merges a queue's arguments with its policy.
+/// Merges a queue's arguments with its policy. The operator policy limits a window but never creates
+/// one, which would make the queue drop more messages than its owner asked for.
 pub(crate) fn resolve(
     kind: QueueKind,
     table: &FieldTable,
     policy: &Map<String, Value>,
+    operator_policy: &Map<String, Value>,
 ) -> Option<Deduplication> {
     let from_policy = |key| policy.get(policy_key(key));
     if !enabled_argument(table).or_else(|| from_policy(ENABLED)?.as_bool())? {
@@ -74,11 +76,18 @@ pub(crate) fn resolve(
         let values = [arguments::integer(table, key), from_policy(key).and_then(Value::as_i64)];
         values.into_iter().flatten().filter(|value| (1..=max).contains(value)).min()
     };
-    let size = number(SIZE, MAX_SIZE).and_then(|size| u32::try_from(size).ok());
-    let ttl = number(TTL, MAX_TTL_MS).map(|ttl| Millis(ttl.unsigned_abs()));
+    let (size, ttl) = (number(SIZE, MAX_SIZE), number(TTL, MAX_TTL_MS));
     // Without a window, a key is held until its message is consumed, which a stream never does.
-    let window = (size.is_some() || ttl.is_some() || !kind.capabilities().destructive_reads)
-        .then_some(DeduplicationWindow { size: size.unwrap_or(DEFAULT_SIZE), ttl });
+    let has_window = size.is_some() || ttl.is_some() || !kind.capabilities().destructive_reads;
+    let limited = |key, value: Option<i64>| {
+        let limit = operator_policy.get(policy_key(key)).and_then(Value::as_i64);
+        value.into_iter().chain(limit).min()
+    };
+    let size = limited(SIZE, size.or(Some(DEFAULT_SIZE.into())));
+    let window = has_window.then(|| DeduplicationWindow {
+        size: size.and_then(|size| u32::try_from(size).ok()).unwrap_or(DEFAULT_SIZE),
+        ttl: limited(TTL, ttl).map(|ttl| Millis(ttl.unsigned_abs())),
+    });
     let argument = arguments::string(table, HEADER);
     let names = [argument.as_deref(), from_policy(HEADER).and_then(Value::as_str)];
     let header = names.into_iter().flatten().find(|name| is_header_name(name)).unwrap_or(HEADER);
@@ -128,14 +137,15 @@ mod tests {
 
     use super::*;
     use crate::command::{Command, DeclareQueue};
-    use crate::fixture::{integer, queue, state, table, text};
+    use crate::fixture::{StateExt, integer, policy, queue, state, table, text};
 
     const TRUE: AMQPValue = AMQPValue::Boolean(true);
 
     #[test]
     fn arguments_and_policy_are_merged() {
         let merge = |arguments, policy: Value| {
-            let settings = resolve(QueueKind::Quorum, &arguments, policy.as_object().unwrap())?;
+            let settings =
+                resolve(QueueKind::Quorum, &arguments, policy.as_object().unwrap(), &Map::new())?;
             let window = settings.window.map(|window| (window.size, window.ttl.map(|ttl| ttl.0)));
             Some((settings.header, window))
         };
@@ -152,6 +162,26 @@ mod tests {
             merge(arguments, json!({"cache-size": 3, "deduplication-header": "other"})),
             Some(("id".into(), Some((3, None))))
         );
+    }
+
+    #[test]
+    fn operator_policy_limits_a_window_but_neither_creates_nor_enlarges_it() {
+        let mut state = state();
+        let limits = json!({"cache-size": 2_000_000, "cache-ttl": 9, "max-length": 1});
+        state.apply(Command::PutOperatorPolicy(policy("limits", ".*", 0, limits))).unwrap();
+        let mut window = |name: &str, key, value| {
+            let arguments =
+                table([("x-queue-type", text("quorum")), (ENABLED, TRUE), (key, integer(value))]);
+            let declare = Command::DeclareQueue(DeclareQueue { arguments, ..queue(name) });
+            let queue = state.apply(declare).unwrap().queue.unwrap();
+            let window = state.effective_queue(&queue).deduplication.unwrap().window;
+            window.map(|window| (window.size, window.ttl))
+        };
+        assert_eq!(window("a", SIZE, 3_000_000), Some((2_000_000, Some(Millis(9)))));
+        assert_eq!(window("b", TTL, 5), Some((DEFAULT_SIZE, Some(Millis(5)))));
+        assert_eq!(window("c", "x-max-length", 5), None);
+        let classic = state.add_queue("classic");
+        assert_eq!(state.effective_queue(&classic).max_length, Some(1));
     }
 
     #[test]

@@ -60,19 +60,6 @@ pub struct QueueSettings {
     pub effective_policy_definition: Map<String, Value>,
 }
 
-/// The policies that apply to a queue.
-#[derive(Debug, Default)]
-struct QueuePolicies {
-    policy: Option<Name>,
-    operator_policy: Option<Name>,
-    /// The policy merged with the operator policy.
-    definition: Map<String, Value>,
-    /// Whether the policy, as opposed to the operator policy, sets `max-length-bytes`.
-    sets_max_bytes: bool,
-    /// Likewise for `max-age`.
-    sets_max_age: bool,
-}
-
 /// The target group size of a quorum queue according to each source; see [`State::target_size`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct TargetSizeSources {
@@ -85,6 +72,7 @@ pub struct TargetSizeSources {
 }
 
 const TARGET_SIZE_KEY: &str = "target-group-size";
+const MAX_LENGTH_KEY: &str = "max-length";
 const MAX_BYTES_KEY: &str = "max-length-bytes";
 pub(crate) const MAX_AGE_KEY: &str = "max-age";
 
@@ -92,17 +80,22 @@ impl State {
     /// Computes the current effective settings of a queue.
     pub fn effective_queue(&self, queue: &Queue) -> QueueSettings {
         let Some(vhost) = self.vhosts.get(&queue.vhost) else { return QueueSettings::default() };
+        let operator = vhost.operator_policy(queue);
         if let Some(exchange) = &queue.delayed_exchange {
             // A policy meant for ordinary queues, such as a TTL, must not drop pending messages.
+            // The operator's length limits apply, because they only refuse publishes here.
+            let limits = operator.cloned().map(|mut policy| {
+                policy.definition.retain(|key, _| key == MAX_LENGTH_KEY || key == MAX_BYTES_KEY);
+                policy
+            });
             return QueueSettings {
                 overflow: Overflow::RejectPublish,
                 dead_letter_exchange: Some(Name::clone(exchange)),
                 dead_letters_at_least_once: true,
-                ..resolve_settings(queue.kind, &queue.arguments, QueuePolicies::default())
+                ..resolve_settings(queue.kind, &queue.arguments, None, limits.as_ref())
             };
         }
-        let policies = vhost.queue_policies(queue);
-        resolve_settings(queue.kind, &queue.arguments, policies)
+        resolve_settings(queue.kind, &queue.arguments, vhost.queue_policy(queue), operator)
     }
 
     /// Returns the target group sizes currently configured for a quorum queue.
@@ -126,25 +119,6 @@ impl State {
 }
 
 impl VhostState {
-    fn queue_policies(&self, queue: &Queue) -> QueuePolicies {
-        let policy = self.queue_policy(queue);
-        let operator = self.operator_policy(queue);
-        let mut definition = policy.map(|policy| policy.definition.clone()).unwrap_or_default();
-        let sets_max_bytes = definition.contains_key(MAX_BYTES_KEY);
-        let sets_max_age = definition.contains_key(MAX_AGE_KEY);
-        if let Some(operator) = operator {
-            merge_operator_policy(&mut definition, &operator.definition);
-        }
-        let name = |policy: &Policy| Name::clone(&policy.name);
-        QueuePolicies {
-            policy: policy.map(name),
-            operator_policy: operator.map(name),
-            definition,
-            sets_max_bytes,
-            sets_max_age,
-        }
-    }
-
     pub(crate) fn queue_policy(&self, queue: &Queue) -> Option<&Policy> {
         best_match(self.policies.values(), |policy| policy.applies_to_queue(queue))
     }
@@ -232,10 +206,14 @@ const DEFAULT_QUORUM_DELIVERY_LIMIT: u64 = 20;
 fn resolve_settings(
     kind: QueueKind,
     arguments: &FieldTable,
-    policies: QueuePolicies,
+    policy: Option<&Policy>,
+    operator_policy: Option<&Policy>,
 ) -> QueueSettings {
-    let QueuePolicies { policy, operator_policy, definition, sets_max_bytes, sets_max_age } =
-        policies;
+    let empty = Map::new();
+    let [regular, operator] =
+        [policy, operator_policy].map(|policy| policy.map_or(&empty, |policy| &policy.definition));
+    let mut definition = regular.clone();
+    merge_operator_policy(&mut definition, operator);
     let number = |argument: &str, key: &str| {
         let argument = arguments::integer(arguments, argument);
         let policy = definition.get(key).and_then(Value::as_i64);
@@ -275,16 +253,17 @@ fn resolve_settings(
         (_, overflow) => overflow.unwrap_or_default(),
     };
     // As in RabbitMQ, a policy can raise the retention limits of a stream.
-    let max_bytes = if kind == QueueKind::Stream && sets_max_bytes {
+    let max_bytes = if kind == QueueKind::Stream && regular.contains_key(MAX_BYTES_KEY) {
         definition.get(MAX_BYTES_KEY).and_then(Value::as_u64)
     } else {
         number("x-max-length-bytes", MAX_BYTES_KEY)
     };
+    let sets_max_age = regular.contains_key(MAX_AGE_KEY);
     let max_ages = [max_age(arguments).filter(|_| !sets_max_age), policy_max_age(&definition)];
     QueueSettings {
         ttl: millis("x-message-ttl", "message-ttl"),
         expires: millis("x-expires", "expires"),
-        max_length: number("x-max-length", "max-length"),
+        max_length: number("x-max-length", MAX_LENGTH_KEY),
         max_bytes,
         max_age: max_ages.into_iter().flatten().min(),
         overflow,
@@ -306,10 +285,10 @@ fn resolve_settings(
             .unwrap_or(false),
         consumer_timeout: millis("x-consumer-timeout", "consumer-timeout")
             .filter(|_| kind.capabilities().destructive_reads),
-        deduplication: deduplication::resolve(kind, arguments, &definition)
+        deduplication: deduplication::resolve(kind, arguments, regular, operator)
             .filter(|_| kind.capabilities().deduplication),
-        policy,
-        operator_policy,
+        policy: policy.map(|policy| Name::clone(&policy.name)),
+        operator_policy: operator_policy.map(|policy| Name::clone(&policy.name)),
         effective_policy_definition: definition,
     }
 }

@@ -94,6 +94,11 @@ pub struct Deduplication {
     pub window: Option<DeduplicationWindow>,
 }
 
+impl Deduplication {
+    /// The approximate memory that a key takes on each member, in bytes.
+    pub const KEY_BYTES: u64 = 90;
+}
+
 /// The keys that a queue remembers even after their messages have left it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeduplicationWindow {

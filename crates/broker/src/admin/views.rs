@@ -19,6 +19,7 @@ use client_api::status::ConnectionStatus;
 use gateway::connections::ConnectionRecord;
 use metadata::objects::exchange::ExchangeKind;
 use model::address::qualified_node_name;
+use model::settings::Deduplication;
 use queue_shard::totals::Counters;
 use queue_shard::view::QueueView;
 use runtime::clock;
@@ -40,6 +41,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
     let persistent = messages.saturating_sub(view.transient.messages);
     let persistent_bytes = bytes.saturating_sub(view.transient.bytes);
     let idle = now.0.saturating_sub(view.last_used_at) >= IDLE_THRESHOLD_MS;
+    let key_memory = view.deduplication_keys.unwrap_or(0) * Deduplication::KEY_BYTES;
     // A stream keeps no state per message.
     let ready_memory = view.stream.map_or(view.ready * 9, |stream| stream.segments * 50);
     QueueStats {
@@ -60,7 +62,10 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         in_memory_bytes: view.in_memory_bytes,
         consumers: view.consumers.len() as u64,
         consumer_capacity: (view.capacity.value_at(now) * 1000.0).round() / 1000.0,
-        memory: ready_memory + (view.unsettled + view.delayed + view.dead_letters) * 40 + 1024,
+        memory: ready_memory
+            + key_memory
+            + (view.unsettled + view.delayed + view.dead_letters) * 40
+            + 1024,
         idle_since_ms: idle.then(|| clock::to_wall_time(view.last_used_at)),
         state: QueueState::Running,
         counters: queue_counters(&view.counters),

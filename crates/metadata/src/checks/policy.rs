@@ -135,8 +135,11 @@ const SETTINGS: &[Setting] = &[
         .not_classic()
         .not_stream(),
     setting("message-deduplication", Boolean, "message deduplication flag").not_classic(),
-    setting("cache-size", UpTo(deduplication::MAX_SIZE), "deduplication cache size").not_classic(),
-    setting("cache-ttl", UpTo(deduplication::MAX_TTL_MS), "deduplication cache TTL").not_classic(),
+    // Classic queues ignore these two, so that an operator policy with them still limits all queues.
+    setting("cache-size", UpTo(deduplication::MAX_SIZE), "deduplication cache size")
+        .for_operators(),
+    setting("cache-ttl", UpTo(deduplication::MAX_TTL_MS), "deduplication cache TTL")
+        .for_operators(),
     setting("deduplication-header", HeaderName, "deduplication header name").not_classic(),
     setting("x-journal", Text, "journal name").not_quorum().not_stream(),
 ];

@@ -75,3 +75,18 @@ fn policies_do_not_change_a_delay_queue() {
     state.apply(Command::PutPolicy(policy("all", ".*", 0, definition))).unwrap();
     assert_eq!(settings(&state), before);
 }
+
+#[test]
+fn only_the_length_limits_of_an_operator_policy_apply_to_a_delay_queue() {
+    let mut state = state_with_exchange();
+    let definition =
+        json!({"max-length": 1, "max-length-bytes": 2, "message-ttl": 3, "overflow": "drop-head"});
+    let outcome = state.apply(Command::PutOperatorPolicy(policy("all", ".*", 0, definition)));
+    let queue = state.delay_queue("/", "x").unwrap();
+    assert!(outcome.unwrap().queues_changed.contains(&queue.id));
+    let settings = state.effective_queue(queue);
+    assert_eq!(
+        (settings.max_length, settings.max_bytes, settings.ttl, settings.overflow),
+        (Some(1), Some(2), None, model::settings::Overflow::RejectPublish)
+    );
+}

@@ -93,7 +93,7 @@ export const POLICY_KEYS = [
   ALTERNATE_EXCHANGE,
 ];
 export const OPERATOR_POLICY_KEYS = [
-  ...[...QUEUE_SETTINGS, ...QUORUM_SETTINGS, TARGET_SIZE].filter(
+  ...[...QUEUE_SETTINGS, ...QUORUM_SETTINGS, ...DEDUPLICATION, TARGET_SIZE].filter(
     ([key, type]) => type === "number" && key !== "consumer-timeout",
   ),
   MAX_AGE,
