@@ -336,6 +336,7 @@ impl ClassicQueues {
             | QueueCommand::Tick
             | QueueCommand::Progress(_)
             | QueueCommand::Offsets(_)
+            | QueueCommand::ForgetKeys { .. }
             | QueueCommand::NodeRestarted { .. }
             | QueueCommand::NodeLost { .. }
             | QueueCommand::AckDeadLetters { .. }

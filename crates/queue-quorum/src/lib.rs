@@ -23,6 +23,7 @@ pub mod body_fetch;
 mod body_index;
 mod entry_span;
 pub mod handle;
+mod key_quota;
 pub mod local_replicas;
 pub mod queue;
 mod raft_adapter;

@@ -29,6 +29,7 @@ use stream_core::log::StreamLog;
 use tokio::sync::oneshot;
 
 use crate::body_fetch::FetchedBody;
+use crate::key_quota::{self, KeyUsage};
 use crate::raft_adapter::RaftAdapter;
 use crate::replica::Replica;
 use crate::replica::compaction::Compaction;
@@ -46,6 +47,8 @@ pub enum QuorumEvent {
     /// A journal read for the queue has completed. With `compact`, the bodies are to be
     /// rewritten as separate records.
     BodiesRead { stream: StreamId, bodies: Vec<(Seq, ReadResult)>, compact: bool },
+    /// The deduplication window must shrink to `keep` keys.
+    KeyQuotaExceeded { keep: u32 },
     /// Some bodies of a browsed batch could not be read locally.
     BrowseIncomplete { request: BrowseRequest, batch: BrowseBatch },
     /// The leader of the queue requests bodies from the local replica.
@@ -107,6 +110,7 @@ pub struct QuorumQueue {
     voters: Vec<NodeId>,
     learners: Vec<NodeId>,
     capacity: ConsumerCapacity,
+    key_usage: KeyUsage,
     /// Nodes that exceeded their grace period and have not reconnected.
     lost_nodes: BTreeSet<NodeId>,
     /// Nodes with consumers or unsettled messages that were disconnected when this node became
@@ -182,6 +186,9 @@ impl QuorumQueue {
                 if self.proxy.client.leader().is_none_or(|current| current.term <= leader.term) {
                     self.proxy.client.set_leader(cx.now, Some(leader));
                 }
+            }
+            (QuorumEvent::KeyQuotaExceeded { keep }, _) => {
+                key_quota::shrink_window(cx, &mut self.proxy, keep);
             }
             (QuorumEvent::BodiesRead { stream, bodies, compact }, _) => {
                 cx.bodies_loaded = true;
@@ -543,6 +550,7 @@ impl RpcQueue for QuorumQueue {
             proxy: QueueProxy::new(spec, host.local_boot(), AckMode::Node, cx.now),
             in_flight: host.send_budget().charge(0),
             admission: None,
+            key_usage: KeyUsage::default(),
             host,
             replica: None,
             records: None,
@@ -664,6 +672,8 @@ impl RpcQueue for QuorumQueue {
             }
             replica.report_stats(cx);
         }
+        let keys = self.replica.as_ref().map_or(0, |replica| replica.machine().window_key_count());
+        self.key_usage.report(cx, self.proxy.spec.id, keys);
         self.next_deadline(cx)
     }
 
@@ -679,6 +689,7 @@ impl RpcQueue for QuorumQueue {
             replica.count_deleted(cx, &self.proxy.spec);
         }
         self.remove_replica(cx);
+        self.key_usage.report(cx, self.proxy.spec.id, 0);
         self.proxy.client.close(&mut cx.outboxes);
         self.host.forget_queue(self.proxy.spec.id);
     }

@@ -525,6 +525,7 @@ impl QueueStateMachine {
                 let is_lost = |boot, owner| boot == sender && owner == connection;
                 self.detach_matching(is_lost, true, outputs);
             }
+            QueueCommand::ForgetKeys { keep } => self.forget_keys(keep),
             QueueCommand::Progress(progress) => self.apply_progress(&progress),
             QueueCommand::Offsets(command) => reply(outputs, self.apply_offset_command(&command)),
             QueueCommand::Count => reply(outputs, self.count_reply()),

@@ -4,8 +4,10 @@
 //! from a [`Pool`] first. Each use has a pool of its own, so no use can starve another.
 
 mod pool;
+mod quota;
 
 pub use pool::{Pool, Reservation, Reserve};
+pub use quota::Quota;
 
 /// Pools are sized for at least this limit: `memory.limit = 0` must stop publishers only.
 const MIN_LIMIT_BYTES: u64 = 64 << 20;
@@ -36,6 +38,8 @@ pub struct MemoryBudget {
     /// Messages that shovels have received and that are not yet confirmed: 1/16, but at least
     /// 40 MiB or 1/4, whichever is less.
     pub shovels: Pool,
+    /// The deduplication windows of the node's members, by queue ID: 1/4.
+    pub deduplication: Quota,
 }
 
 impl MemoryBudget {
@@ -53,6 +57,7 @@ impl MemoryBudget {
             dead_letters: share(16),
             moves: share(16),
             shovels: Pool::new(MIN_SHOVEL_BYTES.clamp(share(16).capacity(), share(4).capacity())),
+            deduplication: Quota::new(share(4).capacity()),
         }
     }
 

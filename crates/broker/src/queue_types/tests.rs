@@ -13,7 +13,11 @@ use harness::{TestCluster, TestNode, wait_until};
 use journal::error::ReadError;
 use metadata::objects::member::{Member, MemberStage};
 use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
+use model::message::Message;
+use model::settings::{Deduplication, DeduplicationWindow};
+use queue_core::settings::{Semantics, Settings};
 use queue_shard::command::{ConsumeResult, DeleteResult, GetResult, Settlement};
+use queue_shard::dead_letter::with_header;
 use queue_shard::rpc::command::{self, LEADER_SENDER, QueueCommand};
 use queue_shard::rpc::version::LATEST;
 use raft::change::MembershipChange;
@@ -67,6 +71,27 @@ async fn any_node_publishes_and_any_node_consumes() {
         client.settle(QUEUE, unsettled(&events), Settlement::Client(Outcome::Accept));
     }
     assert!(matches!(cluster.nodes()[1].client().get(QUEUE).await, GetResult::Empty));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn window_beyond_the_quota_forgets_its_oldest_keys() {
+    let cluster = TestCluster::new(3);
+    cluster.declare(QUEUE).await;
+    let window = Some(DeduplicationWindow { size: 1000, ttl: None });
+    let deduplication = Some(Arc::new(Deduplication { header: "id".to_owned(), window }));
+    cluster.configure(QUEUE, &Settings { deduplication, ..Settings::new(Semantics::Quorum) });
+    let client = cluster.leader(QUEUE).await.client();
+    let is_enqueued = async |key: i64| {
+        let message = with_header(&Message::from_parts("", "q", &[0, 0], b""), "id", key.into());
+        client.publish_message(QUEUE, 1, message);
+        client.wait_for_confirms(1).await;
+        client.purge(QUEUE).await == Some(1)
+    };
+    // The nodes of the test cluster have room for 100 keys.
+    for key in 0..140 {
+        assert!(is_enqueued(key).await);
+    }
+    assert!(is_enqueued(0).await && !is_enqueued(100).await);
 }
 
 fn unsettled(events: &[Event]) -> Vec<Unsettled> {

@@ -107,6 +107,11 @@ impl QueueStateMachine {
         is_enabled.then(|| (self.recent_keys.len() + self.keys.len()) as u64)
     }
 
+    /// The number of keys in the window, which no length limit of the queue bounds.
+    pub(crate) fn window_key_count(&self) -> u64 {
+        self.recent_keys.len() as u64
+    }
+
     /// When an entry should be applied to remove expired keys.
     pub(super) fn trim_deadline(&self) -> Option<Timestamp> {
         let (accepted_at, _) = self.recent_keys.order.front()?;
@@ -145,6 +150,11 @@ impl QueueStateMachine {
         if let Some(window) = self.window() {
             self.recent_keys.trim(self.timestamp, window);
         }
+    }
+
+    /// Removes all but the newest `keep` keys from the window, which can then grow again.
+    pub(super) fn forget_keys(&mut self, keep: u32) {
+        self.recent_keys.trim(self.timestamp, DeduplicationWindow { size: keep, ttl: None });
     }
 
     /// Adapts the keys to the current settings. Keys of another header or mode are meaningless,

@@ -86,6 +86,8 @@ pub enum QueueCommand {
     Progress(Box<StreamProgress>),
     /// Streams only: lists or changes the tracked offsets.
     Offsets(OffsetCommand),
+    /// Removes all but the newest `keep` keys from the deduplication window.
+    ForgetKeys { keep: u32 },
     /// A connection ended abruptly: removes its consumers and requeues its messages.
     ConnectionLost { connection: ConnectionId },
     /// Requests the message and consumer counts.
@@ -411,6 +413,7 @@ mod kind {
     pub(super) const MOVE: u8 = 27;
     pub(super) const PROGRESS: u8 = 28;
     pub(super) const OFFSETS: u8 = 29;
+    pub(super) const FORGET_KEYS: u8 = 30;
 }
 
 const LEADER_ONLY_KINDS: [u8; 6] = [
@@ -535,6 +538,10 @@ impl QueueCommand {
                 });
                 put_seqs(out, seqs);
             }
+            Self::ForgetKeys { keep } => {
+                out.put_u8(kind::FORGET_KEYS);
+                out.put_u32_le(*keep);
+            }
             Self::Progress(progress) => {
                 out.put_u8(kind::PROGRESS);
                 progress.encode(out);
@@ -654,6 +661,7 @@ impl QueueCommand {
             }),
             kind::PROGRESS => Self::Progress(Box::new(StreamProgress::decode(&mut bytes)?)),
             kind::OFFSETS => Self::Offsets(stream::take_offset_command(&mut bytes)?),
+            kind::FORGET_KEYS => Self::ForgetKeys { keep: bytes.try_get_u32_le()? },
             kind::COUNT => Self::Count,
             kind::PURGE => Self::Purge,
             kind::TOUCH => Self::Touch,

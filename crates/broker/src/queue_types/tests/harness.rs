@@ -20,6 +20,7 @@ use metadata::objects::member::Member as MemberRecord;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq, StreamId};
 use model::message::Message;
 use model::sequencing::NodeBoot;
+use model::settings::Deduplication;
 use model::time::Millis;
 use parking_lot::Mutex;
 use queue_core::settings::{Semantics, Settings};
@@ -452,6 +453,15 @@ impl TestCluster {
         self.leader(queue).await;
     }
 
+    /// Replaces a queue's settings on all nodes.
+    pub(super) fn configure(&self, queue: QueueId, settings: &Settings) {
+        for node in &self.nodes {
+            let mut spec = TestNode::spec(queue, self.queues.lock()[&queue].clone());
+            spec.settings = settings.clone();
+            node.post(Command::configure(spec));
+        }
+    }
+
     /// Updates a queue's member records and notifies all running nodes.
     pub(super) fn set_members(&self, queue: QueueId, members: &[MemberRecord]) {
         self.queues.lock().insert(queue, members.to_vec());
@@ -645,7 +655,10 @@ impl TestNode {
             totals: Arc::default(),
             budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
             consumer_window: 1 << 20,
-            memory: runtime::memory::MemoryBudget::default(),
+            memory: runtime::memory::MemoryBudget {
+                deduplication: runtime::memory::Quota::new(100 * Deduplication::KEY_BYTES),
+                ..runtime::memory::MemoryBudget::default()
+            },
             journal: Arc::new(storage),
             inbox: Arc::clone(shards.inbox(0)),
             shards: Arc::clone(&shards),
@@ -760,7 +773,10 @@ impl TestClient {
     }
 
     pub(super) fn publish(&self, queue: QueueId, number: u64, body: &[u8]) {
-        let message = Message::from_parts("", "q", &[0, 0], body);
+        self.publish_message(queue, number, Message::from_parts("", "q", &[0, 0], body));
+    }
+
+    pub(super) fn publish_message(&self, queue: QueueId, number: u64, message: Message) {
         let enqueue = Enqueue {
             queue,
             content: Content::Owned(message),

@@ -54,6 +54,14 @@ fn window_outlives_messages_and_snapshots_until_it_is_full() {
 }
 
 #[test]
+fn window_forgets_its_oldest_keys_on_request_and_grows_again() {
+    let mut fixture = Fixture::with_settings(&settings(Some((9, None))));
+    assert_eq!(fixture.enqueued("abc"), "abc");
+    fixture.apply_next(B, &[QueueCommand::ForgetKeys { keep: 1 }]);
+    assert_eq!(fixture.enqueued("abcabc"), "ab");
+}
+
+#[test]
 fn key_expires_from_its_first_publish() {
     let mut fixture = Fixture::with_settings(&settings(Some((9, Some(10)))));
     assert_eq!(fixture.enqueued("a"), "a");

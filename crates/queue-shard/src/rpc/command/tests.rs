@@ -245,7 +245,8 @@ fn commands_match_golden() {
         C::ConnectionLost { .. }, C::Count, C::Purge, C::Touch, C::Delete(..), C::Hello,
         C::Attach { .. }, C::Configure(..), C::Tick, C::NodeRestarted { .. }, C::NodeLost { .. },
         C::AckDeadLetters { .. }, C::Version(..),
-        C::Noop | C::Invalid { .. } | C::Move(..) | C::Progress(..) | C::Offsets(..),
+        C::Noop | C::Invalid { .. } | C::Move(..) | C::Progress(..) | C::Offsets(..)
+            | C::ForgetKeys { .. },
     };
     golden::assert_values(
         "queue-commands",
