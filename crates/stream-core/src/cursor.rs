@@ -54,8 +54,9 @@ pub struct Cursor {
     slots: Slots,
     /// The offsets of unsettled deliveries, ascending.
     unsettled: VecDeque<u64>,
-    /// The lowest offset that the consumer has requeued.
-    first_requeued: Option<u64>,
+    /// The first and last offset of a range that covers the requeued messages after which the
+    /// consumer has finished none.
+    requeued: Option<(u64, u64)>,
     window_bytes: u64,
     credit_bytes: u64,
     /// The sizes of the deliveries that have not reached the socket, oldest first, and their sum.
@@ -82,7 +83,7 @@ impl Cursor {
                 count => Slots::Prefetch(count.into()),
             },
             unsettled: VecDeque::new(),
-            first_requeued: None,
+            requeued: None,
             window_bytes: or_unlimited(subscription.window_bytes),
             credit_bytes: or_unlimited(subscription.credit_bytes),
             unsent: VecDeque::new(),
@@ -103,9 +104,10 @@ impl Cursor {
     }
 
     /// The lowest offset that the consumer has not finished processing. A stream does not redeliver,
-    /// so this never passes a requeued message.
+    /// so this stays at a requeued message until the consumer moves on and finishes a later one.
     pub fn resume_offset(&self) -> u64 {
-        let unfinished = self.unsettled.front().copied().into_iter().chain(self.first_requeued);
+        let first_requeued = self.requeued.map(|(first, _)| first);
+        let unfinished = self.unsettled.front().copied().into_iter().chain(first_requeued);
         unfinished.min().unwrap_or(self.position)
     }
 
@@ -197,9 +199,11 @@ impl Cursor {
     pub fn on_settled(&mut self, offset: u64, is_requeued: bool) {
         let Ok(index) = self.unsettled.binary_search(&offset) else { return };
         self.unsettled.remove(index);
-        if is_requeued && self.first_requeued.is_none_or(|first| offset < first) {
-            self.first_requeued = Some(offset);
-        }
+        self.requeued = match self.requeued {
+            None => is_requeued.then_some((offset, offset)),
+            Some((first, last)) if is_requeued => Some((first.min(offset), last.max(offset))),
+            Some((first, last)) => (offset < last).then_some((first.max(offset + 1), last)),
+        };
     }
 
     /// Replaces the prefetch count by a channel-wide limit.

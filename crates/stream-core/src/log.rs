@@ -236,7 +236,8 @@ impl StreamLog {
         let stored = self.tracked.get(tag).copied().filter(|_| options.is_tracked);
         let offset = stored.unwrap_or_else(|| self.resolve(now, options.start));
         // Storing it at once keeps a consumer that fails early from starting at a later `next`.
-        if options.is_tracked && !self.set_tracked(tag, offset) {
+        // An offset beyond the end may be a mistake, which must not outlast the subscription.
+        if options.is_tracked && !self.set_tracked(tag, offset.min(self.next_offset)) {
             return None;
         }
         self.starts.insert(consumer, offset);
@@ -284,9 +285,10 @@ impl StreamLog {
     }
 
     /// Records a consumer's progress. It never moves backwards, because an earlier consumer of the
-    /// same name may report late, and it does not recreate a deleted name.
+    /// same name may report late, and it does not recreate a deleted name. A consumer that waits
+    /// beyond the end has made no progress.
     pub fn advance_tracked(&mut self, name: &str, offset: u64) {
-        if let Some(stored) = self.tracked.get_mut(name) {
+        if let Some(stored) = self.tracked.get_mut(name).filter(|_| offset <= self.next_offset) {
             *stored = offset.max(*stored);
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use admin_api::AdminApi;
 use admin_api::browse::{BrowseQuery, Cursor, Page, RESTORE_PARAMETER, SeqRange};
-use admin_api::stream::{OffsetCommand, OffsetReply};
+use admin_api::stream::OffsetCommand;
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
@@ -106,12 +106,9 @@ async fn read_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 #[utoipa::path(get, path = "/backup/queues/{id}/next-offset")]
 async fn read_next_offset<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queue = find_by_id(&cx).await?;
-    let reply = cx.node.stream_offsets(queue, OffsetCommand::NextOffset).await;
+    let offset = offsets::next_offset(&*cx.node, queue).await;
     cx.node.state().queue_by_id(queue).ok_or_else(queue_not_found)?;
-    let OffsetReply::NextOffset(offset) = reply? else {
-        return Err(ApiError::unavailable("the stream did not report its next offset"));
-    };
-    Ok(ApiResponse::Binary(offset.to_string().into()))
+    Ok(ApiResponse::Binary(offset?.to_string().into()))
 }
 
 fn parse_number(text: Option<&str>) -> ApiResult<u64> {

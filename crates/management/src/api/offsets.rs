@@ -3,6 +3,7 @@
 use admin_api::AdminApi;
 use admin_api::stream::{OffsetCommand, OffsetReply, TrackedOffset};
 use axum::http::StatusCode;
+use metadata::access::Right;
 use model::id::QueueId;
 use utoipa_axum::routes;
 
@@ -38,14 +39,22 @@ async fn list<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Sets the `offset` at which a consumer resumes when it next subscribes.
 ///
-/// Requires read permission on the stream. A running consumer moves the offset forwards again.
+/// Requires configure permission on the stream. The offset must not be beyond the end of the stream.
+/// A running consumer moves the offset forwards again.
 #[utoipa::path(put, path = "/queues/{vhost}/{name}/offsets/{consumer}",
     responses((status = 204)))]
 async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let id = find_readable(&cx).await?;
+    let id = find_configurable(&cx).await?;
     let [vhost, queue, consumer] = cx.params();
     let offset = u64::try_from(cx.body.required_integer("offset")?)
         .map_err(|_| ApiError::bad_request("offset must not be negative"))?;
+    // The end only moves forwards, so the check still holds when the offset is set.
+    let end = next_offset(&*cx.node, id).await?;
+    if offset > end {
+        return Err(ApiError::bad_request(format!(
+            "offset {offset} is beyond the end of stream '{queue}'; use an offset up to {end}"
+        )));
+    }
     execute(&*cx.node, id, OffsetCommand::Set { name: consumer.to_owned(), offset }).await?;
     tracing::info!(
         target: "audit", by = cx.username(), vhost, queue, consumer, offset, "set stream offset"
@@ -55,17 +64,33 @@ async fn put<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 
 /// Deletes the tracked offset of a consumer, which then starts at its `x-stream-offset` again.
 ///
-/// Requires read permission on the stream.
+/// Requires configure permission on the stream.
 #[utoipa::path(delete, path = "/queues/{vhost}/{name}/offsets/{consumer}",
     responses((status = 204)))]
 async fn delete<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
-    let id = find_readable(&cx).await?;
+    let id = find_configurable(&cx).await?;
     let [vhost, queue, consumer] = cx.params();
     execute(&*cx.node, id, OffsetCommand::Delete { name: consumer.to_owned() }).await?;
     tracing::info!(
         target: "audit", by = cx.username(), vhost, queue, consumer, "delete stream offset"
     );
     Ok(ApiResponse::NoContent)
+}
+
+/// Checks configure permission on the queue in the path, and looks it up.
+async fn find_configurable<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<QueueId> {
+    let [vhost, name] = cx.params();
+    let access = cx.user.access(&cx.state, vhost).await?;
+    cx.user.authorize(&access, |access| access.check_queue(Right::Configure, name)).await?;
+    Ok(cx.state.check_use_queue(vhost, name, None, None)?.id)
+}
+
+/// Returns the offset that the next message of a stream will get.
+pub(super) async fn next_offset<N: AdminApi>(node: &N, queue: QueueId) -> ApiResult<u64> {
+    match node.stream_offsets(queue, OffsetCommand::NextOffset).await? {
+        OffsetReply::NextOffset(offset) => Ok(offset),
+        _ => Err(ApiError::unavailable("the stream did not report its next offset")),
+    }
 }
 
 /// Returns the offsets for [`OffsetCommand::List`], and nothing for a change.

@@ -98,7 +98,9 @@ async fn offsets_are_set_listed_and_deleted() {
     api.node.enqueue("s", Message::from_parts("", "s", &[0, 0], b"body"));
     let path = "queues/%2F/s/offsets/a%2Fb";
     assert_eq!(api.put(path, json!({"offset": 0})).await.status, 204);
-    for invalid in [json!({}), json!({"offset": -1}), json!({"offset": "first"})] {
+    for invalid in
+        [json!({}), json!({"offset": -1}), json!({"offset": 2}), json!({"offset": "first"})]
+    {
         assert_eq!(api.put(path, invalid).await.status, 400);
     }
     let listed = api.get("queues/%2F/s/offsets").await.json;
@@ -113,13 +115,17 @@ async fn offsets_are_set_listed_and_deleted() {
 }
 
 #[tokio::test]
-async fn offsets_require_read_permission() {
+async fn offsets_are_listed_with_read_and_changed_with_configure_permission() {
     let (api, _) = setup();
     let user = api.create_user("writer", "management", true).await;
     api.put("permissions/%2F/writer", json!({"configure": ".*", "write": ".*", "read": "^$"}))
         .await;
     assert_eq!(user.get("queues/%2F/s/offsets").await.status, 401);
-    assert_eq!(user.put("queues/%2F/s/offsets/a", json!({"offset": 1})).await.status, 401);
+    assert_eq!(user.put("queues/%2F/s/offsets/a", json!({"offset": 0})).await.status, 204);
+    api.put("permissions/%2F/writer", json!({"configure": "^$", "write": ".*", "read": ".*"}))
+        .await;
+    assert_eq!(user.get("queues/%2F/s/offsets").await.status, 200);
+    assert_eq!(user.put("queues/%2F/s/offsets/a", json!({"offset": 0})).await.status, 401);
     assert_eq!(user.delete("queues/%2F/s/offsets/a").await.status, 401);
 }
 

@@ -41,7 +41,7 @@ fn filtered_messages_take_no_prefetch_slot() {
 }
 
 #[test]
-fn requeued_message_is_not_redelivered_but_holds_the_resume_offset() {
+fn requeued_message_is_not_redelivered_but_holds_the_resume_offset_until_a_later_one_is_finished() {
     let mut cursor = Cursor::new(None, &subscription(3));
     assert_eq!(dispatch(&mut cursor), "0 1 2");
     for (offset, is_requeued) in [(2, true), (1, true), (0, false)] {
@@ -49,6 +49,11 @@ fn requeued_message_is_not_redelivered_but_holds_the_resume_offset() {
     }
     assert_eq!(dispatch(&mut cursor), "3 4 5");
     assert_eq!(cursor.resume_offset(), 1);
+    cursor.on_settled(4, true);
+    cursor.on_settled(3, false);
+    assert_eq!(cursor.resume_offset(), 4);
+    cursor.on_settled(5, false);
+    assert_eq!(cursor.resume_offset(), 6);
 }
 
 #[test]

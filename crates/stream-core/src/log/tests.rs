@@ -65,6 +65,15 @@ fn tracked_offset_overrides_the_start_and_only_advances() {
     assert_eq!((subscribe(&mut log, "b", true), subscribe(&mut log, "a", true)), (None, Some(2)));
 }
 
+#[test]
+fn offset_beyond_the_end_is_not_tracked() {
+    let mut log = log_with(&[0, 0, 0]);
+    let options = ConsumerOptions { start: Start::Offset(900), filter: None, is_tracked: true };
+    assert_eq!(log.subscribe(Timestamp(0), ConsumerId(1), "a", &options), Some(900));
+    log.advance_tracked("a", 900);
+    assert_eq!(log.tracked()["a"], 3);
+}
+
 proptest! {
     /// Each step skips offsets, skips sequence numbers, lets time pass and appends a message.
     #[test]

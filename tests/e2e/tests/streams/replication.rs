@@ -206,7 +206,7 @@ fn only_member_is_salvaged_without_reusing_offsets() {
 fn forced_shrink_does_not_reuse_the_offsets_of_lost_messages() {
     let mut cluster = start(ClusterBuilder::new(), table! {});
     publish(&cluster, 0, 0..5);
-    set_offset(&cluster, 0, "reader", 9);
+    set_offset(&cluster, 0, "reader", 5);
     cluster.await_replicated(0, STREAM);
     // The stream then loses its majority with one node, while the metadata keeps its own.
     change_member(&cluster, "delete_member", 1);
@@ -217,7 +217,7 @@ fn forced_shrink_does_not_reuse_the_offsets_of_lost_messages() {
         cluster.queue_info(2, STREAM)["next_offset"].as_u64() > Some(1 << 30)
     });
     publish_all(&mut cluster.channel(1), [(Properties::persistent(), "new".to_owned())]);
-    await_tracked(&cluster, 1, 9, 1);
+    await_tracked(&cluster, 1, 5, 1);
     let next = subscribe(&cluster, 1, 1, &starting_at(9)).await_delivery(1).unwrap();
     assert_eq!(next.text(), "new");
 }

@@ -41,22 +41,20 @@ fn consumer_resumes_at_its_lowest_unacknowledged_offset() {
 }
 
 #[test]
-fn requeued_message_holds_the_offset_until_the_next_subscription() {
+fn requeued_message_holds_the_offset_unless_a_later_one_is_acknowledged() {
     let cluster = start_single(table! {});
     publish(&cluster, 0, 0..5);
     let mut client = resume(&cluster, 0, "first");
     let held = client.await_deliveries(1, 5).unwrap();
-    client.reject(1, held[1].tag, false).unwrap();
-    client.nack(1, held[2].tag, false, true).unwrap();
-    client.ack(1, held[4].tag, true).unwrap();
-    client.round_trip(1).unwrap();
-    publish(&cluster, 0, 5..6);
-    assert_reads(&mut client, [5]);
+    client.nack(1, held[0].tag, false, true).unwrap();
+    client.ack(1, held[1].tag, false).unwrap();
+    client.reject(1, held[2].tag, false).unwrap();
+    client.nack(1, held[4].tag, true, true).unwrap();
     client.close().unwrap();
-    await_tracked(&cluster, 0, 2, 4);
+    await_tracked(&cluster, 0, 3, 2);
     let mut client = resume(&cluster, 0, "first");
-    assert_reads(&mut client, 2..6);
-    await_tracked(&cluster, 0, 6, 0);
+    assert_reads(&mut client, 3..5);
+    await_tracked(&cluster, 0, 5, 0);
 }
 
 #[test]
