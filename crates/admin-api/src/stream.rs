@@ -18,6 +18,8 @@ pub struct StreamStats {
     pub tracked_offsets: u64,
     /// The highest [`TrackedOffset::lag`].
     pub max_lag: u64,
+    /// The number of messages from the lowest tracked offset on that retention has removed.
+    pub max_missed: u64,
 }
 
 /// An operation on the offsets of a stream. Repeating it is harmless.

@@ -18,6 +18,7 @@ mod server;
 
 use std::sync::Arc;
 
+use admin_api::browse::RESTORE_OFFSETS_PER_SECOND;
 use model::id::NodeId;
 use model::time::Timestamp;
 use queue_shard::browse::BrowseRequest;
@@ -30,7 +31,7 @@ use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
-use stream_core::log::StreamLog;
+use stream_core::log::{SKIP_UNIT, StreamLog};
 use stream_core::protocol::{Chunk, ReadMessage};
 use stream_core::reads::{ReadScheduler, Sources};
 
@@ -39,6 +40,9 @@ use crate::replica_host::{ReplicaHost, StreamReadReceived};
 use crate::stream::chunks::Chunks;
 use crate::stream::consumers::Consumers;
 use crate::stream::server::{ReadCompleted, ReadServer};
+
+// Otherwise the offsets that a restore skips would count as missed messages.
+const _: () = assert!(RESTORE_OFFSETS_PER_SECOND.is_multiple_of(SKIP_UNIT));
 
 /// A stream on one node: its local consumers and, on a member, the server for reads.
 #[derive(Debug)]
@@ -78,6 +82,7 @@ impl StreamQueue {
                     .stream_log()
                     .map(|log| log.count_from(offset) - log.count_from(next));
                 cx.discards.add(DiscardReason::Unreadable, lost.unwrap_or(1));
+                self.consumers.skip(offset..next);
                 Chunk { offset, next, end: next, messages: Vec::new() }
             }
             ReadMessage::Chunk(chunk) => chunk,

@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use model::message::Message;
 use queue_core::command::Subscription;
 
+use crate::log::messages_between;
 use crate::options::Filter;
 use crate::protocol::Chunk;
 
@@ -93,7 +94,7 @@ impl Cursor {
         }
     }
 
-    /// Sets the position of a cursor that has not delivered anything yet.
+    /// Sets the position, which must not be before an earlier delivery.
     pub fn seek(&mut self, position: u64) {
         self.position = position;
     }
@@ -136,6 +137,12 @@ impl Cursor {
 
     fn selects(&self, message: &Message) -> bool {
         self.filter.as_ref().is_none_or(|filter| filter.matches(message))
+    }
+
+    /// The number of messages that [`Self::dispatch`] will skip because retention has removed them.
+    pub fn missed_before(&self, chunk: &Chunk) -> u64 {
+        let retained = chunk.messages_from(self.position).first();
+        messages_between(self.position, retained.map_or(chunk.next, |(offset, _)| *offset))
     }
 
     /// Advances through `chunk`, which must cover the position. Afterwards the cursor is either past

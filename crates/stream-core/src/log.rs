@@ -28,6 +28,8 @@ pub const MAX_TRACKED_OFFSETS: usize = 10_000;
 
 /// More offsets than lost log entries can have assigned.
 pub const LOST_OFFSETS: u64 = 1 << 30;
+/// A restore and a salvage skip a multiple of this many offsets.
+pub const SKIP_UNIT: u64 = 1 << 20;
 /// Leaves room for appends within the signed integer that carries an offset in AMQP.
 const MAX_SKIP_OFFSET: u64 = 1 << 62;
 /// A segment of several messages is at most this size, and `1 / MIN_SEGMENTS` of the size limit.
@@ -73,6 +75,13 @@ pub struct StoredMessage {
     pub seq: Seq,
     /// The average size in bytes of the messages in its segment.
     pub estimated_bytes: u64,
+}
+
+/// The number of messages that had the offsets `from..to`, without the offsets that a restore or a
+/// salvage has skipped. Across such a skip, it is the remainder modulo 2^20.
+pub fn messages_between(from: u64, to: u64) -> u64 {
+    let gap = to.saturating_sub(from);
+    if gap < LOST_OFFSETS { gap } else { gap % SKIP_UNIT }
 }
 
 /// The retained messages and the consumer positions of a stream.

@@ -39,10 +39,12 @@ pub enum DiscardReason {
     DelayedCancelled,
     /// Published to a deduplicating queue that already had its key; acked in confirm mode.
     Duplicate,
+    /// Removed from a stream before a consumer read it; counted for each such consumer.
+    StreamRetention,
 }
 
 impl DiscardReason {
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::Rejected,
         Self::Expired,
         Self::MaxLen,
@@ -61,6 +63,7 @@ impl DiscardReason {
         Self::DelayedUnroutable,
         Self::DelayedCancelled,
         Self::Duplicate,
+        Self::StreamRetention,
     ];
 
     /// The reasons for which a queue dead-letters, in the order of the queue state machine.
@@ -88,6 +91,7 @@ impl DiscardReason {
             Self::DelayedUnroutable => "delayed_unroutable",
             Self::DelayedCancelled => "delayed_cancelled",
             Self::Duplicate => "duplicate",
+            Self::StreamRetention => "stream_retention",
         }
     }
 }

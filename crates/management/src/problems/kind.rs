@@ -70,6 +70,7 @@ pub(super) enum ProblemKind {
     QueueWithoutConsumers,
     ConsumerStuck,
     DelayedMessagesOverdue,
+    StreamMessagesMissed,
     ShovelsSuspended,
     ShovelStalled,
     ShovelSkippedMessages,
@@ -332,6 +333,14 @@ impl ProblemKind {
                 "Check the queues that the exchange routes to. Make room in those that are full, \
                  and start the nodes of those that are unavailable.",
                 "list_queues --vhost={vhost} name state messages",
+            ),
+            Self::StreamMessagesMissed => (
+                Warning,
+                Queue,
+                "A consumer has missed messages in",
+                "Raise the retention limits of the stream, or start or speed up the consumer. \
+                 Delete the tracked offsets of retired consumers.",
+                "list_stream_offsets --vhost={vhost} {name}",
             ),
             Self::ShovelsSuspended => (
                 Warning,

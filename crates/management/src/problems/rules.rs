@@ -365,6 +365,12 @@ fn check_queue(
         }
         return;
     }
+    if let Some(missed @ 1..) = info.stats.stream.map(|stream| stream.max_missed) {
+        let cause = "Retention has removed messages that a consumer with a tracked offset had not \
+                     acknowledged.";
+        let object = ProblemExample::queue(queue).with_detail(format!("{missed} missed"));
+        findings.add(ProblemKind::StreamMessagesMissed, cause, object);
+    }
     // A stream retains its messages whether or not they were consumed, and no client holds them.
     if !queue.kind.capabilities().destructive_reads {
         return;

@@ -25,6 +25,7 @@ fn setup() -> (TestApi, QueueId) {
         segments: 3,
         tracked_offsets: 2,
         max_lag: 7,
+        max_missed: 0,
     };
     let stats = QueueStats {
         ready: 50,
@@ -76,6 +77,16 @@ async fn retained_messages_are_not_a_backlog() {
     assert_eq!(api.get("problems").await.json["problems"], json!([]));
     let text = api.scrape("/metrics").await.text;
     assert!(text.contains("\nleveret_queue_oldest_ready_age_seconds 0\n"), "{text}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn tracked_offset_behind_retention_is_a_problem() {
+    let (api, queue) = setup();
+    let stream = Some(StreamStats { max_missed: 4, ..StreamStats::default() });
+    api.node.set_leader_stats(queue, QueueStats { stream, ..QueueStats::default() });
+    let problem = &api.get("problems").await.json["problems"][0];
+    assert_eq!(problem["kind"], "stream_messages_missed");
+    assert_eq!(problem["command"], "leveretctl list_stream_offsets --vhost=/ s");
 }
 
 #[tokio::test]

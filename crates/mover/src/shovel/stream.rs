@@ -11,13 +11,12 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use admin_api::browse::RESTORE_OFFSETS_PER_SECOND;
 pub(super) use admin_api::shovels::Position;
 use admin_api::shovels::{Fingerprint, Origin, STREAM_OFFSET, SourceSpec, StreamPosition};
 use amqp_codec::properties::Properties;
 use amqp_codec::table;
 use model::message::Message;
-use stream_core::log::LOST_OFFSETS;
+use stream_core::log::messages_between;
 
 /// How long the known message may take to arrive before the status reports it.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,12 +27,6 @@ const REPLACED: &str = "the source stream was declared again; starting with its 
 pub(super) fn offset_of(message: &Message) -> Option<u64> {
     let headers = Properties::find_headers(message.properties())?;
     u64::try_from(table::get(headers, STREAM_OFFSET)?.as_integer()?).ok()
-}
-
-/// The length of a gap in the offsets, without those that a restore or a salvage has skipped.
-fn messages_between(expected: u64, offset: u64) -> u64 {
-    let gap = offset.saturating_sub(expected);
-    if gap < LOST_OFFSETS { gap } else { gap % RESTORE_OFFSETS_PER_SECOND }
 }
 
 /// What to do with a delivery.

@@ -13,7 +13,7 @@ use queue_core::settings::Retention;
 use queue_shard::rpc::command::{ConsumerSpec, PublishedMessage};
 use queue_shard::rpc::response::Reply;
 use queue_shard::rpc::stream::StreamProgress;
-use stream_core::log::StreamLog;
+use stream_core::log::{StreamLog, messages_between};
 use stream_core::options::{self, ConsumerOptions};
 
 use super::{Output, QueueStateMachine};
@@ -55,6 +55,8 @@ impl QueueStateMachine {
             segments: stream.segment_count() as u64,
             tracked_offsets: stream.tracked().len() as u64,
             max_lag: slowest.map_or(0, |offset| stream.count_from(*offset)),
+            max_missed: slowest
+                .map_or(0, |offset| messages_between(*offset, stream.first_offset())),
         })
     }
 

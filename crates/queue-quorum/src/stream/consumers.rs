@@ -1,6 +1,7 @@
 //! The consumers of a stream on this node, and the reports of their progress to the leader.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use client_api::request::{ChannelId, CreditRequest, Delivery, Event, Flow, Outcome, Unsettled};
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq};
@@ -8,10 +9,12 @@ use model::time::{Millis, Timestamp};
 use queue_core::command::Subscription;
 use queue_shard::command::{ConsumeRequest, QueueOp, Settlement};
 use queue_shard::context::ShardContext;
+use queue_shard::discards::DiscardReason;
 use queue_shard::rpc::client::Waiter;
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::stream::StreamProgress;
+use queue_shard::spec::QueueSpec;
 use stream_core::cursor::{Action, Cursor};
 use stream_core::options::ConsumerOptions;
 
@@ -19,6 +22,8 @@ use crate::stream::chunks::Chunks;
 
 /// Each report is a log entry, so this limits their rate.
 const REPORT_INTERVAL: Millis = Millis(1000);
+/// Minimum time between two warnings about the messages that a consumer has missed.
+const LOG_INTERVAL: Millis = Millis(10_000);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -34,8 +39,12 @@ struct Consumer {
     phase: Phase,
     connection: ConnectionId,
     cursor: Cursor,
-    /// If the offset is tracked: the consumer tag and the offset that was reported last.
-    tracking: Option<(String, u64)>,
+    tag: String,
+    /// The offset that was reported last, if it is tracked.
+    reported: Option<u64>,
+    /// The messages that retention has removed before the consumer read them.
+    missed: u64,
+    next_log_at: Timestamp,
     /// Orders the consumers that wait for a chunk.
     wait_order: Option<u64>,
 }
@@ -44,11 +53,24 @@ impl Consumer {
     /// Adds the tracked offset to `progress` if it has advanced.
     fn report(&mut self, progress: &mut StreamProgress) {
         let offset = self.cursor.resume_offset();
-        if let Some((name, reported)) = &mut self.tracking
+        if let Some(reported) = &mut self.reported
             && offset > *reported
         {
             *reported = offset;
-            progress.offsets.push((name.clone(), offset));
+            progress.offsets.push((self.tag.clone(), offset));
+        }
+    }
+
+    fn on_missed(&mut self, cx: &ShardContext, spec: &QueueSpec, count: u64) {
+        cx.discards.add(DiscardReason::StreamRetention, count);
+        self.missed += count;
+        if self.next_log_at <= cx.now {
+            self.next_log_at = cx.now + LOG_INTERVAL;
+            tracing::warn!(
+                queue = %spec.name, vhost = %spec.vhost, consumer = self.tag, total = self.missed,
+                "retention removed stream messages before a consumer read them; raise the limits \
+                 of the stream or speed up the consumer"
+            );
         }
     }
 }
@@ -119,7 +141,10 @@ impl Consumers {
             phase: Phase::Subscribing,
             connection: request.connection.id,
             cursor: Cursor::new(options.filter, &subscription),
-            tracking: options.is_tracked.then(|| (request.tag.clone(), 0)),
+            tag: request.tag.clone(),
+            reported: options.is_tracked.then_some(0),
+            missed: 0,
+            next_log_at: cx.now,
             wait_order: None,
         };
         self.by_id.insert(request.consumer, consumer);
@@ -211,6 +236,16 @@ impl Consumers {
         reading.map(|consumer| consumer.cursor.position())
     }
 
+    /// Moves the consumers past unreadable messages, which must not count as removed by retention.
+    pub(crate) fn skip(&mut self, unreadable: Range<u64>) {
+        for consumer in self.by_id.values_mut() {
+            if consumer.phase == Phase::Reading && unreadable.contains(&consumer.cursor.position())
+            {
+                consumer.cursor.seek(unreadable.end);
+            }
+        }
+    }
+
     /// Delivers from `chunks`, and returns the offsets that consumers are waiting for, longest wait
     /// first. The stream is known to have reached `end`.
     pub(crate) fn dispatch(
@@ -230,30 +265,32 @@ impl Consumers {
                 consumer.phase = Phase::Reading;
                 consumer.cursor.seek(offset);
             }
-            let (is_reading, cursor) = (consumer.phase == Phase::Reading, &mut consumer.cursor);
-            while is_reading && cursor.is_ready() {
-                let Some(chunk) = chunks.find(cursor.position()) else {
+            while consumer.phase == Phase::Reading && consumer.cursor.is_ready() {
+                let position = consumer.cursor.position();
+                let Some(chunk) = chunks.find(position) else {
                     self.next_wait_order += 1;
-                    waiting.push((
-                        *consumer.wait_order.get_or_insert(self.next_wait_order),
-                        cursor.position(),
-                    ));
+                    waiting
+                        .push((*consumer.wait_order.get_or_insert(self.next_wait_order), position));
                     break;
                 };
                 consumer.wait_order = None;
                 self.report_at.get_or_insert(cx.now + REPORT_INTERVAL);
-                cursor.dispatch(chunk, |action| {
+                if let count @ 1.. = consumer.cursor.missed_before(chunk) {
+                    consumer.on_missed(cx, &proxy.spec, count);
+                }
+                consumer.cursor.dispatch(chunk, |action| {
                     self.unreported.delivered +=
                         u64::from(matches!(action, Action::Deliver { .. }));
                     let event = |channel| to_event(channel, queue, id, &action);
                     client.notify_consumer(&mut cx.outboxes, id, event);
                 });
             }
-            if let count @ 1.. = cursor.take_unused_grant(end) {
+            if let count @ 1.. = consumer.cursor.take_unused_grant(end) {
                 let event = |channel| Event::GrantUnused { channel, consumer: id, count };
                 client.notify_consumer(&mut cx.outboxes, id, event);
             }
-            let is_finished = consumer.phase == Phase::Cancelled && !cursor.has_unsettled();
+            let is_finished =
+                consumer.phase == Phase::Cancelled && !consumer.cursor.has_unsettled();
             if is_finished {
                 consumer.report(&mut self.unreported);
                 self.report_at.get_or_insert(cx.now + REPORT_INTERVAL);

@@ -89,3 +89,16 @@ fn grants_are_demanded_once_and_returned_at_the_end_of_the_stream() {
     assert_eq!(dispatch(&mut cursor), "8 9");
     assert_eq!((cursor.take_unused_grant(11), cursor.take_unused_grant(10)), (0, 3));
 }
+
+#[test]
+fn removed_messages_are_missed_but_skipped_offsets_are_not() {
+    let mut cursor = Cursor::new(None, &subscription(9));
+    cursor.seek(3);
+    let missed = |first: u64, count: u64| {
+        let messages = (first..first + count).map(|offset| (offset, message_with_value("a")));
+        let next = first + count;
+        cursor.missed_before(&Chunk { offset: 0, next, end: next, messages: messages.collect() })
+    };
+    assert_eq!([missed(0, 9), missed(7, 2), missed(7, 0)], [0, 4, 4]);
+    assert_eq!(missed(3 + crate::log::LOST_OFFSETS, 1), 0);
+}

@@ -30,6 +30,7 @@ fn size_limit_removes_the_oldest_messages() {
     let first = 300 - count;
     overtaken.ack(1, held.tag, false).unwrap();
     assert_reads(&mut overtaken, first..300);
+    cluster.node(0).await_log("retention removed stream messages before a consumer read them");
     drop(overtaken);
     assert_reads(&mut subscribe(&cluster, 0, 100, &starting_at(5)), first..300);
 

@@ -1,7 +1,9 @@
 //! Tests of the cursor against a model of a stream.
 
+use admin_api::browse::RESTORE_OFFSETS_PER_SECOND;
 use admin_api::shovels::ShovelSpec;
 use serde_json::{Value, json};
+use stream_core::log::LOST_OFFSETS;
 
 use super::*;
 
