@@ -299,6 +299,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Driver<S> {
                 Event::CreditRequest(request) => self.memory.on_credit_request(*request),
                 _ => {}
             }
+            if let Some((channel, id, reason)) = event.cancellation()
+                && let Some(consumer) = self.session.consumer(channel, id)
+            {
+                self.broker.on_consumer_cancelled(&consumer.queue_name, &consumer.tag, reason);
+            }
             self.session.on_event(event);
         }
     }

@@ -5,6 +5,7 @@
 //! therefore never reordered with any other request of its connection.
 
 use amq_protocol::types::FieldTable;
+use model::cancel::CancelReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use model::time::Millis;
@@ -373,8 +374,8 @@ pub enum Event {
         /// The confirm number.
         number: u64,
     },
-    /// The broker cancelled the consumer (queue deleted, timeout, permission revoked).
-    ConsumerCancelled { channel: ChannelId, consumer: ConsumerId },
+    /// The broker cancelled the consumer.
+    ConsumerCancelled { channel: ChannelId, consumer: ConsumerId, reason: CancelReason },
     /// The consumer may no longer read its queue. Until [`Self::ConsumerCancelled`] follows, the
     /// session requeues deliveries that need an acknowledgement instead of sending them.
     ConsumerRevoked { channel: ChannelId, consumer: ConsumerId },
@@ -404,6 +405,21 @@ pub enum Event {
     CloseChannel { channel: ChannelId, error: Error },
     /// The broker closes the connection (operator, shutdown).
     Close(Error),
+}
+
+impl Event {
+    /// The consumer that the event ends, if any, and why.
+    pub fn cancellation(&self) -> Option<(ChannelId, ConsumerId, CancelReason)> {
+        match *self {
+            Self::ConsumerCancelled { channel, consumer, reason } => {
+                Some((channel, consumer, reason))
+            }
+            Self::ConsumerTimedOut { channel, consumer, .. } => {
+                Some((channel, consumer, CancelReason::Timeout))
+            }
+            _ => None,
+        }
+    }
 }
 
 /// An AMQP error to send to the client.

@@ -2,6 +2,8 @@
 
 use std::pin::Pin;
 
+use model::cancel::CancelReason;
+
 use crate::request::{
     ChannelId, CreditRequest, Delivery, Error, MethodFailure, Publish, Reply, Request,
     WrittenDeliveries,
@@ -53,6 +55,9 @@ pub trait ClientSession: Send {
 
     /// Reports that the session closed a channel with an error.
     fn on_channel_failure(&mut self, _: &MethodFailure) {}
+
+    /// Reports that the broker has cancelled a consumer, once per consumer.
+    fn on_consumer_cancelled(&mut self, _queue: &str, _tag: &str, _: CancelReason) {}
 
     /// Called before the session processes a delivery. Resulting work may be buffered until
     /// [`ClientSession::end_of_batch`].

@@ -167,6 +167,11 @@ impl LocalConnection {
                 tokio::task::yield_now().await;
             }
         }
+        for (_, id, reason) in events.iter().filter_map(Event::cancellation) {
+            for consumer in self.channel.consumers.extract_if(.., |consumer| consumer.id == id) {
+                self.gateway.on_consumer_cancelled(&consumer.queue_name, &consumer.tag, reason);
+            }
+        }
         for request in requests {
             drop(request.send(self.status()));
         }

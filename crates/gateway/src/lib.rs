@@ -57,6 +57,7 @@ use metadata::refusal::Refusal;
 use metadata::routes::VhostRoutes;
 use metadata::routes::targets::{RouteSet, Target};
 use metadata::state::State;
+use model::cancel::CancelReason;
 use model::id::{ConnectionId, ConsumerId, QueueId};
 use model::time::Millis;
 use queue_core::command::Detach;
@@ -607,6 +608,20 @@ impl ClientSession for Gateway {
             code = failure.error.code,
             reason = failure.error.reply_text(),
             "channel closed with an error"
+        );
+    }
+
+    fn on_consumer_cancelled(&mut self, queue: &str, tag: &str, reason: CancelReason) {
+        self.cx.totals.discards.add_cancelled_consumer(reason);
+        tracing::warn!(
+            peer = %self.record.peer.remote,
+            connection_name = self.client_name,
+            user = self.user.as_deref(),
+            vhost = self.session.as_ref().map(|session| &*session.vhost),
+            queue,
+            consumer = tag,
+            reason = reason.label(),
+            "consumer cancelled by the broker"
         );
     }
 

@@ -12,6 +12,7 @@ use client_api::mailbox::Mailbox;
 use client_api::request::{ChannelId, Error, Event};
 use futures_util::future::join_all;
 use metadata::access::{Access, Right};
+use model::cancel::CancelReason;
 use model::id::{ConsumerId, QueueId};
 use queue_shard::command::{Command, DeleteConditions, QueueOp};
 use runtime::clock;
@@ -90,11 +91,7 @@ pub(crate) async fn cancel_forbidden_consumers(
                     let error = Error::new(refusal.code, refusal.text);
                     mailbox.post_one(Event::CloseChannel { channel: channel.number, error });
                 }
-            } else if let Err(refusal) = user.authorize(&access, check).await {
-                tracing::warn!(
-                    peer = %record.peer.remote, consumer = consumer.tag, reason = refusal.text,
-                    "consumer cancelled after a permission change"
-                );
+            } else if user.authorize(&access, check).await.is_err() {
                 cancellations.push(cancel(&cx, mailbox, channel.number, queue, consumer.id));
             }
         }
@@ -114,7 +111,8 @@ async fn cancel(
     mailbox.post_one(Event::ConsumerRevoked { channel, consumer });
     let cancel = |reply_tx| Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx });
     let auto_delete = cx.call_shard(queue, cancel).await;
-    mailbox.post_one(Event::ConsumerCancelled { channel, consumer });
+    let reason = CancelReason::AccessRevoked;
+    mailbox.post_one(Event::ConsumerCancelled { channel, consumer, reason });
     if auto_delete == Some(true) {
         cx.delete_unused(queue, DeleteConditions::UNUSED).await;
     }

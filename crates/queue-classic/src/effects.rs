@@ -1,6 +1,7 @@
 //! Applies the effects emitted by a classic queue's state machine.
 
 use client_api::request::{CreditRequest, Event};
+use model::cancel::CancelReason;
 use queue_core::effect::Effect;
 use queue_shard::body_cache::CachedBody;
 use queue_shard::command::DeleteConditions;
@@ -74,7 +75,8 @@ impl ClassicQueue {
                     self.notify_consumer(cx, consumer, event);
                 }
                 Effect::ConsumerCancelled { consumer } => {
-                    let event = |channel| Event::ConsumerCancelled { channel, consumer };
+                    let reason = CancelReason::QueueDeleted;
+                    let event = |channel| Event::ConsumerCancelled { channel, consumer, reason };
                     self.notify_consumer(cx, consumer, event);
                 }
                 Effect::TimedOut { consumer, returned } => {

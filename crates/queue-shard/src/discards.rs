@@ -1,10 +1,11 @@
-//! Node-wide counters of discarded and dead-lettered messages.
+//! Node-wide counters of discarded and dead-lettered messages, and of cancelled consumers.
 
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 pub use admin_api::view::discards::DiscardReason;
 use admin_api::view::discards::{DeadLetterSource, DiscardCounters};
+use model::cancel::CancelReason;
 use queue_core::effect::{DeadLetterReason, Removals};
 use queue_core::settings::{Semantics, Settings};
 use tokio::sync::Notify;
@@ -15,6 +16,7 @@ pub struct Discards {
     discarded: [AtomicU64; DiscardReason::ALL.len()],
     dead_lettered: [[AtomicU64; DeadLetterReason::ALL.len()]; DeadLetterSource::ALL.len()],
     confirmed: AtomicU64,
+    cancelled_consumers: [AtomicU64; CancelReason::ALL.len()],
     unreadable_added: Notify,
 }
 
@@ -50,6 +52,10 @@ impl Discards {
         add(&self.confirmed, 1);
     }
 
+    pub fn add_cancelled_consumer(&self, reason: CancelReason) {
+        add(&self.cancelled_consumers[reason as usize], 1);
+    }
+
     /// Counts the messages removed by a queue's state machine.
     pub fn add_removals(&self, settings: &Settings, removals: &Removals) {
         use DeadLetterSource as Source;
@@ -74,6 +80,7 @@ impl Discards {
             discarded: self.discarded.each_ref().map(load),
             dead_lettered: self.dead_lettered.each_ref().map(|row| row.each_ref().map(load)),
             confirmed: load(&self.confirmed),
+            cancelled_consumers: self.cancelled_consumers.each_ref().map(load),
         }
     }
 }

@@ -18,6 +18,7 @@ use amqp_codec::method::write_method;
 use arbitrary::Unstructured;
 use bytes::{Buf, BytesMut};
 use client_api::request::{Delivery, Error, Event, FetchedMessage, Reply, Request};
+use model::cancel::CancelReason::QueueDeleted;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 
@@ -199,7 +200,7 @@ impl ScriptedBroker<'_> {
             count => self.consumers[self.choices.below(count)],
         };
         match self.choices.below(20) {
-            0 => Event::ConsumerCancelled { channel, consumer },
+            0 => Event::ConsumerCancelled { channel, consumer, reason: QueueDeleted },
             1 | 2 => Event::Demand { channel, consumer },
             3 => {
                 let count = u32::try_from(self.choices.below(5)).unwrap_or(0);

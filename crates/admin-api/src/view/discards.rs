@@ -1,4 +1,6 @@
-//! Counters of discarded and dead-lettered messages.
+//! Counters of discarded and dead-lettered messages, and of cancelled consumers.
+
+use model::cancel::CancelReason;
 
 /// Why the broker discarded a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,4 +144,6 @@ pub struct DiscardCounters {
     pub dead_lettered: [[u64; 4]; DeadLetterSource::ALL.len()],
     /// At-least-once dead letters confirmed by all their targets.
     pub confirmed: u64,
+    /// Consumers that the broker has cancelled, indexed by [`CancelReason`].
+    pub cancelled_consumers: [u64; CancelReason::ALL.len()],
 }

@@ -8,6 +8,7 @@ use model::id::ConsumerId;
 
 use super::{Phase, Session};
 use crate::confirms::ConfirmFrame;
+use crate::consumers::Consumer;
 
 impl Session {
     /// Handles one event. This may queue requests, so call [`Session::next_request`] afterwards.
@@ -30,7 +31,7 @@ impl Session {
                     self.outbox.write_return(channel, reply_code, reply_text, &message);
                 }
             }
-            Event::ConsumerCancelled { channel, consumer } => {
+            Event::ConsumerCancelled { channel, consumer, .. } => {
                 self.cancel_consumer(channel, consumer);
             }
             Event::ConsumerRevoked { channel, consumer } => {
@@ -76,6 +77,11 @@ impl Session {
                 }
             }
         }
+    }
+
+    /// Looks up a consumer that has not ended.
+    pub(crate) fn consumer(&mut self, channel: ChannelId, id: ConsumerId) -> Option<&Consumer> {
+        Some(self.channels.get_mut(channel)?.consumers.get_mut(id)?)
     }
 
     /// Removes a consumer cancelled by the broker and sends `basic.cancel` if the client supports

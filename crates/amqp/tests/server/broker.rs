@@ -10,6 +10,7 @@ use client_api::request::{
     WrittenDeliveries,
 };
 use client_api::session::{BoxFuture, ClientSession};
+use model::cancel::CancelReason;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use tokio::sync::Notify;
@@ -96,6 +97,10 @@ impl ClientSession for EchoBroker {
             self.events.push(Event::Confirmed { channel, number, accepted: true });
         }
         Ok(())
+    }
+
+    fn on_consumer_cancelled(&mut self, queue: &str, _: &str, reason: CancelReason) {
+        self.shared.record(format!("cancelled {queue} {}", reason.label()));
     }
 
     fn has_remote_permissions(&self) -> bool {

@@ -9,6 +9,8 @@ use amqp::config::SessionConfig;
 use amqp::server::{CloseSummary, Connection, serve};
 use client_api::mailbox::Mailbox;
 use client_api::request::{Error, Event};
+use model::cancel::CancelReason;
+use model::id::ConsumerId;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::task::JoinHandle;
 
@@ -302,4 +304,20 @@ async fn a_connection_older_than_a_year_sleeps_until_its_deadline() {
     // The paused clock reaches the heartbeat timeout only if the driver sleeps.
     assert!(server.task.await.unwrap().reason.unwrap().contains("missed heartbeats"));
     assert!((20..30).contains(&resumed_at.elapsed().as_secs()));
+}
+
+#[tokio::test]
+async fn cancelled_consumer_is_reported_once() {
+    let (stream, server) = start(1 << 16);
+    let mut client = Client::open(stream, "PLAIN").await;
+    client.consume().await;
+    for reason in [CancelReason::Disconnected, CancelReason::QueueDeleted] {
+        let consumer = ConsumerId(1);
+        server.mailbox.post_one(Event::ConsumerCancelled { channel: 1, consumer, reason });
+    }
+    // Status requests are answered after the events that precede them.
+    server.mailbox.request_status().await.unwrap();
+    let log = server.shared.log.lock().unwrap();
+    let reports: Vec<_> = log.iter().filter(|line| line.starts_with("cancelled")).collect();
+    assert_eq!(reports, ["cancelled q disconnected"]);
 }

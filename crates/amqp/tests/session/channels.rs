@@ -3,6 +3,7 @@
 use amq_protocol::protocol::{AMQPClass, access, basic, channel};
 use amqp::config::SessionConfig;
 use client_api::request::{Error, Event, FetchedMessage, Outcome, Reply, Request};
+use model::cancel::CancelReason::QueueDeleted;
 use model::id::ConsumerId;
 
 use crate::harness::{Harness, ReceivedFrame, ack, capabilities, close_ok, consume};
@@ -194,7 +195,7 @@ fn events_for_unknown_channels_and_consumers_are_ignored() {
     harness.send_method(1, close());
     harness.take_frames();
     harness.deliver(1, consumer, 1);
-    harness.event(Event::ConsumerCancelled { channel: 1, consumer });
+    harness.event(Event::ConsumerCancelled { channel: 1, consumer, reason: QueueDeleted });
     harness.event(Event::Confirmed { channel: 1, number: 1, accepted: true });
     assert_eq!(harness.take_frames(), []);
 }

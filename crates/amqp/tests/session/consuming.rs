@@ -4,6 +4,7 @@ use amq_protocol::protocol::{AMQPClass, basic, tx};
 use amq_protocol::types::FieldTable;
 use amqp::config::SessionConfig;
 use client_api::request::{Error, Event, FetchedMessage, Flow, Outcome, Reply, Request};
+use model::cancel::CancelReason::QueueDeleted;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
 
@@ -270,8 +271,8 @@ fn consume_ok_comes_before_deliveries() {
 #[test]
 fn cancel_notification_requires_capability() {
     let (mut harness, consumer) = with_unsettled(1);
-    harness.event(Event::ConsumerCancelled { channel: 1, consumer });
-    harness.event(Event::ConsumerCancelled { channel: 1, consumer });
+    harness.event(Event::ConsumerCancelled { channel: 1, consumer, reason: QueueDeleted });
+    harness.event(Event::ConsumerCancelled { channel: 1, consumer, reason: QueueDeleted });
     assert_eq!(
         harness.take_method(1),
         AMQPClass::Basic(basic::AMQPMethod::Cancel(basic::Cancel {
@@ -283,7 +284,7 @@ fn cancel_notification_requires_capability() {
     assert_eq!(harness.take_settlements().len(), 1);
     let mut harness = Harness::open_with(SessionConfig::default(), &FieldTable::default());
     let consumer = harness.consume("c", false);
-    harness.event(Event::ConsumerCancelled { channel: 1, consumer });
+    harness.event(Event::ConsumerCancelled { channel: 1, consumer, reason: QueueDeleted });
     assert_eq!(harness.take_frames(), []);
     // The connection stays open without the notification.
     assert!(harness.session.is_running());

@@ -6,6 +6,7 @@ use admin_api::view::node::NodeStats;
 use admin_api::view::queue::QueueStats;
 use admin_api::view::report::NodeReport;
 use metadata::state::State;
+use model::cancel::CancelReason;
 
 use super::detailed::{DELIVERY_COUNTERS, age_seconds};
 use super::family::{MetricFamilies, to_f64, to_seconds};
@@ -308,6 +309,12 @@ fn write_discards(families: &mut MetricFamilies, counters: &DiscardCounters) {
         "Total number of messages discarded by the broker",
         DiscardReason::ALL
             .map(|reason| (vec![("reason", reason.label())], counters.discarded[reason as usize])),
+    );
+    let cancelled = |reason: CancelReason| counters.cancelled_consumers[reason as usize];
+    families.counters(
+        "leveret_consumers_cancelled_total",
+        "Total number of consumers cancelled by the broker",
+        CancelReason::ALL.map(|reason| (vec![("reason", reason.label())], cancelled(reason))),
     );
     for (index, reason) in DiscardReason::DEAD_LETTERED.into_iter().enumerate() {
         // At-least-once requires `reject-publish`, which does not dead-letter at a length limit.

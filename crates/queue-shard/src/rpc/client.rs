@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outcome};
+use model::cancel::CancelReason;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::sequencing::{NodeBoot, ResendBuffer};
 use model::time::Timestamp;
@@ -159,8 +160,13 @@ impl QueueClient {
     }
 
     /// Cancels a consumer from the broker's side and notifies its session.
-    pub(crate) fn cancel_consumer(&mut self, outboxes: &mut Outboxes, consumer: ConsumerId) {
-        let event = |channel| Event::ConsumerCancelled { channel, consumer };
+    pub(crate) fn cancel_consumer(
+        &mut self,
+        outboxes: &mut Outboxes,
+        consumer: ConsumerId,
+        reason: CancelReason,
+    ) {
+        let event = |channel| Event::ConsumerCancelled { channel, consumer, reason };
         self.notify_consumer(outboxes, consumer, event);
         self.deactivate_consumer(outboxes, consumer);
     }
@@ -537,7 +543,13 @@ impl QueueClient {
             }
             // The session keeps its unsettled messages: a cancel that races with a leader change
             // ends up here.
-            QueueEvent::Cancelled { consumer } => self.cancel_consumer(outboxes, consumer),
+            QueueEvent::Cancelled { consumer } if self.attaching.is_some() => {
+                self.cancel_consumer(outboxes, consumer, CancelReason::Disconnected);
+            }
+            // Except in answer to an attach, a queue cancels consumers only when it is deleted.
+            QueueEvent::Cancelled { consumer } => {
+                self.cancel_consumer(outboxes, consumer, CancelReason::QueueDeleted);
+            }
             QueueEvent::TimedOut { consumer, code, text } => {
                 let error = Error { code, text };
                 let event = |channel| Event::ConsumerTimedOut { channel, consumer, error };
@@ -645,7 +657,7 @@ impl QueueClient {
             (Waiter::Resubscribe(consumer), Reply::Consumed(consumed)) => {
                 // Another consumer took exclusive access in the meantime.
                 if consumed != ConsumeResult::Subscribed {
-                    self.cancel_consumer(outboxes, consumer);
+                    self.cancel_consumer(outboxes, consumer, CancelReason::Disconnected);
                     self.remove_consumer(outboxes, consumer);
                 }
             }
@@ -737,7 +749,7 @@ impl QueueClient {
         for waiter in std::mem::take(&mut self.awaiting_reply).into_values() {
             self.reply_no_queue(outboxes, waiter);
         }
-        self.cancel_all(outboxes);
+        self.cancel_all(outboxes, CancelReason::QueueUnavailable);
     }
 
     /// Prepares for a journal pair failover, after which the queue has no record of this node's
@@ -884,10 +896,10 @@ impl QueueClient {
         }
     }
 
-    fn cancel_all(&mut self, outboxes: &mut Outboxes) {
+    fn cancel_all(&mut self, outboxes: &mut Outboxes, reason: CancelReason) {
         let consumers: Vec<ConsumerId> = self.consumers.keys().copied().collect();
         for consumer in consumers {
-            self.cancel_consumer(outboxes, consumer);
+            self.cancel_consumer(outboxes, consumer, reason);
             self.remove_consumer(outboxes, consumer);
         }
     }
@@ -923,7 +935,7 @@ impl QueueClient {
         for waiter in awaiting.chain(deferred.into_iter().map(|(_, waiter)| waiter)) {
             self.reply_no_queue(outboxes, waiter);
         }
-        self.cancel_all(outboxes);
+        self.cancel_all(outboxes, CancelReason::QueueDeleted);
     }
 }
 
