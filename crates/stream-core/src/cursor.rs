@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use model::message::Message;
 use queue_core::command::Subscription;
 
+use crate::log::messages_between;
 use crate::options::Filter;
 use crate::protocol::Chunk;
 
@@ -54,8 +55,9 @@ pub struct Cursor {
     slots: Slots,
     /// The offsets of unsettled deliveries, ascending.
     unsettled: VecDeque<u64>,
-    /// The lowest offset that the consumer has requeued.
-    first_requeued: Option<u64>,
+    /// The first and last offset of a range that covers the requeued messages after which the
+    /// consumer has finished none.
+    requeued: Option<(u64, u64)>,
     window_bytes: u64,
     credit_bytes: u64,
     /// The sizes of the deliveries that have not reached the socket, oldest first, and their sum.
@@ -82,7 +84,7 @@ impl Cursor {
                 count => Slots::Prefetch(count.into()),
             },
             unsettled: VecDeque::new(),
-            first_requeued: None,
+            requeued: None,
             window_bytes: or_unlimited(subscription.window_bytes),
             credit_bytes: or_unlimited(subscription.credit_bytes),
             unsent: VecDeque::new(),
@@ -92,7 +94,7 @@ impl Cursor {
         }
     }
 
-    /// Sets the position of a cursor that has not delivered anything yet.
+    /// Sets the position, which must not be before an earlier delivery.
     pub fn seek(&mut self, position: u64) {
         self.position = position;
     }
@@ -103,9 +105,10 @@ impl Cursor {
     }
 
     /// The lowest offset that the consumer has not finished processing. A stream does not redeliver,
-    /// so this never passes a requeued message.
+    /// so this stays at a requeued message until the consumer moves on and finishes a later one.
     pub fn resume_offset(&self) -> u64 {
-        let unfinished = self.unsettled.front().copied().into_iter().chain(self.first_requeued);
+        let first_requeued = self.requeued.map(|(first, _)| first);
+        let unfinished = self.unsettled.front().copied().into_iter().chain(first_requeued);
         unfinished.min().unwrap_or(self.position)
     }
 
@@ -134,6 +137,12 @@ impl Cursor {
 
     fn selects(&self, message: &Message) -> bool {
         self.filter.as_ref().is_none_or(|filter| filter.matches(message))
+    }
+
+    /// The number of messages that [`Self::dispatch`] will skip because retention has removed them.
+    pub fn missed_before(&self, chunk: &Chunk) -> u64 {
+        let retained = chunk.messages_from(self.position).first();
+        messages_between(self.position, retained.map_or(chunk.next, |(offset, _)| *offset))
     }
 
     /// Advances through `chunk`, which must cover the position. Afterwards the cursor is either past
@@ -197,9 +206,11 @@ impl Cursor {
     pub fn on_settled(&mut self, offset: u64, is_requeued: bool) {
         let Ok(index) = self.unsettled.binary_search(&offset) else { return };
         self.unsettled.remove(index);
-        if is_requeued && self.first_requeued.is_none_or(|first| offset < first) {
-            self.first_requeued = Some(offset);
-        }
+        self.requeued = match self.requeued {
+            None => is_requeued.then_some((offset, offset)),
+            Some((first, last)) if is_requeued => Some((first.min(offset), last.max(offset))),
+            Some((first, last)) => (offset < last).then_some((first.max(offset + 1), last)),
+        };
     }
 
     /// Replaces the prefetch count by a channel-wide limit.

@@ -1,4 +1,6 @@
-//! Counters of discarded and dead-lettered messages.
+//! Counters of discarded and dead-lettered messages, and of cancelled consumers.
+
+use model::cancel::CancelReason;
 
 /// Why the broker discarded a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,10 +41,12 @@ pub enum DiscardReason {
     DelayedCancelled,
     /// Published to a deduplicating queue that already had its key; acked in confirm mode.
     Duplicate,
+    /// Removed from a stream before a consumer read it; counted for each such consumer.
+    StreamRetention,
 }
 
 impl DiscardReason {
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::Rejected,
         Self::Expired,
         Self::MaxLen,
@@ -61,6 +65,7 @@ impl DiscardReason {
         Self::DelayedUnroutable,
         Self::DelayedCancelled,
         Self::Duplicate,
+        Self::StreamRetention,
     ];
 
     /// The reasons for which a queue dead-letters, in the order of the queue state machine.
@@ -88,6 +93,7 @@ impl DiscardReason {
             Self::DelayedUnroutable => "delayed_unroutable",
             Self::DelayedCancelled => "delayed_cancelled",
             Self::Duplicate => "duplicate",
+            Self::StreamRetention => "stream_retention",
         }
     }
 }
@@ -138,4 +144,6 @@ pub struct DiscardCounters {
     pub dead_lettered: [[u64; 4]; DeadLetterSource::ALL.len()],
     /// At-least-once dead letters confirmed by all their targets.
     pub confirmed: u64,
+    /// Consumers that the broker has cancelled, indexed by [`CancelReason`].
+    pub cancelled_consumers: [u64; CancelReason::ALL.len()],
 }

@@ -41,7 +41,7 @@ fn filtered_messages_take_no_prefetch_slot() {
 }
 
 #[test]
-fn requeued_message_is_not_redelivered_but_holds_the_resume_offset() {
+fn requeued_message_is_not_redelivered_but_holds_the_resume_offset_until_a_later_one_is_finished() {
     let mut cursor = Cursor::new(None, &subscription(3));
     assert_eq!(dispatch(&mut cursor), "0 1 2");
     for (offset, is_requeued) in [(2, true), (1, true), (0, false)] {
@@ -49,6 +49,11 @@ fn requeued_message_is_not_redelivered_but_holds_the_resume_offset() {
     }
     assert_eq!(dispatch(&mut cursor), "3 4 5");
     assert_eq!(cursor.resume_offset(), 1);
+    cursor.on_settled(4, true);
+    cursor.on_settled(3, false);
+    assert_eq!(cursor.resume_offset(), 4);
+    cursor.on_settled(5, false);
+    assert_eq!(cursor.resume_offset(), 6);
 }
 
 #[test]
@@ -83,4 +88,17 @@ fn grants_are_demanded_once_and_returned_at_the_end_of_the_stream() {
     cursor.on_grant(5);
     assert_eq!(dispatch(&mut cursor), "8 9");
     assert_eq!((cursor.take_unused_grant(11), cursor.take_unused_grant(10)), (0, 3));
+}
+
+#[test]
+fn removed_messages_are_missed_but_skipped_offsets_are_not() {
+    let mut cursor = Cursor::new(None, &subscription(9));
+    cursor.seek(3);
+    let missed = |first: u64, count: u64| {
+        let messages = (first..first + count).map(|offset| (offset, message_with_value("a")));
+        let next = first + count;
+        cursor.missed_before(&Chunk { offset: 0, next, end: next, messages: messages.collect() })
+    };
+    assert_eq!([missed(0, 9), missed(7, 2), missed(7, 0)], [0, 4, 4]);
+    assert_eq!(missed(3 + crate::log::LOST_OFFSETS, 1), 0);
 }
