@@ -30,10 +30,17 @@ pub(super) struct Rewriter {
     /// Whether `CC` and `BCC` would add routes to the routing key of the definition. The message
     /// would then count as routed even if its destination is missing.
     removes_copies: bool,
-    /// Whether dead letters stay dead letters, whose `x-death` chooses the queue of a replay.
-    keeps_dead_letters: bool,
-    /// Another broker does not say whether it wrote that header.
-    has_remote_source: bool,
+    dead_letters: DeadLetters,
+}
+
+/// Which messages arrive as dead letters, whose `x-death` header chooses the queue of a replay.
+#[derive(Debug)]
+enum DeadLetters {
+    None,
+    /// Those that the source has marked as such.
+    Marked,
+    /// Those with the header, because another broker does not say whether it wrote it.
+    WithHeader,
 }
 
 impl Rewriter {
@@ -61,6 +68,11 @@ impl Rewriter {
             && destination.uris.iter().all(|uri| uri.remote.is_none());
         let keeps_dead_letters = is_administrator
             && matches!(destination.target, Target::Queue { keeps_route: true, .. });
+        let dead_letters = match (keeps_dead_letters, spec.source.is_remote()) {
+            (false, _) => DeadLetters::None,
+            (true, false) => DeadLetters::Marked,
+            (true, true) => DeadLetters::WithHeader,
+        };
         Self {
             removes_copies: routing_key.is_some() && !is_local_queue,
             exchange,
@@ -68,8 +80,7 @@ impl Rewriter {
             replacements,
             hop,
             adds_timestamp: destination.add_timestamp_header,
-            keeps_dead_letters,
-            has_remote_source: spec.source.is_remote(),
+            dead_letters,
         }
     }
 
@@ -83,12 +94,12 @@ impl Rewriter {
             properties.as_deref().unwrap_or(message.properties()),
             message.body(),
         );
-        let has_deaths = || {
-            let headers = Properties::find_headers(message.properties()).unwrap_or_default();
-            self.has_remote_source && table::get(headers, "x-death").is_some()
+        let is_dead_letter = match self.dead_letters {
+            DeadLetters::None => false,
+            DeadLetters::Marked => message.is_dead_lettered(),
+            DeadLetters::WithHeader => Properties::find_headers(message.properties())
+                .is_some_and(|headers| table::get(headers, "x-death").is_some()),
         };
-        let is_dead_letter =
-            self.keeps_dead_letters && (message.is_dead_lettered() || has_deaths());
         if is_dead_letter { copy.mark_dead_lettered() } else { copy }
     }
 
