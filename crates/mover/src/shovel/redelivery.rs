@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use model::message::Message;
 
-/// Covers the highest prefetch count.
+/// Bounds the memory of a shovel, and the search for each redelivered message.
 const MAX_SUSPECTS: usize = 8192;
 
 /// Recognises messages that are delivered again because their acknowledgement was lost.
@@ -14,6 +14,8 @@ pub(super) struct LostAcks {
     recent: VecDeque<u32>,
     /// The same for earlier connections, oldest first.
     suspects: VecDeque<u32>,
+    /// Suspects beyond [`MAX_SUSPECTS`], each of which may be any redelivered message.
+    forgotten: usize,
 }
 
 impl LostAcks {
@@ -26,16 +28,20 @@ impl LostAcks {
     }
 
     pub(super) fn on_connection_lost(&mut self) {
-        self.suspects
-            .drain(..(self.suspects.len() + self.recent.len()).saturating_sub(MAX_SUSPECTS));
         self.suspects.append(&mut self.recent);
+        let excess = self.suspects.len().saturating_sub(MAX_SUSPECTS);
+        self.forgotten += self.suspects.drain(..excess).len();
     }
 
-    /// Whether a redelivered message equals one whose acknowledgement may have been lost.
+    /// Whether a redelivered message may be one whose acknowledgement was lost.
     pub(super) fn take(&mut self, message: &Message) -> bool {
         let checksum = checksum(message);
-        let index = self.suspects.iter().position(|suspect| *suspect == checksum);
-        index.and_then(|index| self.suspects.remove(index)).is_some()
+        if let Some(index) = self.suspects.iter().position(|suspect| *suspect == checksum) {
+            return self.suspects.remove(index).is_some();
+        }
+        let is_possible = self.forgotten > 0;
+        self.forgotten -= usize::from(is_possible);
+        is_possible
     }
 }
 
@@ -95,5 +101,22 @@ impl DeliveryCounts {
     pub(super) fn on_connection_lost(&mut self) -> u64 {
         *self = Self { next: self.highest().saturating_add(1), ..Self::default() };
         self.next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn repeats_are_counted_beyond_the_remembered_messages() {
+        let message = |number: usize| Message::from_parts("", "", &[0, 0], &number.to_le_bytes());
+        let mut lost = LostAcks::default();
+        for number in 0..=MAX_SUSPECTS {
+            lost.on_acknowledged(&message(number), 1);
+            lost.on_connection_lost();
+        }
+        assert!(lost.take(&message(0)));
+        assert!(!lost.take(&message(0)));
     }
 }
