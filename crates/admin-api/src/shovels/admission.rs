@@ -14,7 +14,7 @@ use metadata::state::State;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use super::COMPONENT;
+use super::{COMPONENT, EndpointUri, ShovelSpec};
 use crate::browse::RESTORE_PARAMETER;
 
 /// The user who created a shovel without being an administrator.
@@ -73,10 +73,28 @@ impl Owner {
         if exists { Self::Named(name) } else { Self::Deleted { deleted: name } }
     }
 
-    /// Returns why this user may no longer have a shovel in `vhost`.
-    fn refusal(&self, state: &State, vhost: &str) -> Option<String> {
+    /// Whether revoking access can stop a shovel of this owner. That of an external user can be
+    /// stopped only through the credentials of an end in this cluster.
+    pub fn is_revocable_for(&self, spec: &ShovelSpec) -> bool {
+        let logs_in = |uris: &[EndpointUri]| {
+            uris.iter().all(|uri| uri.remote.is_none() && uri.credentials.is_some())
+        };
+        !matches!(self, Self::External { .. })
+            || logs_in(&spec.source.uris)
+            || logs_in(&spec.destination.uris)
+    }
+
+    /// Returns why this user may no longer have `shovel`.
+    fn refusal(&self, state: &State, shovel: &Parameter) -> Option<String> {
+        let vhost = &shovel.vhost;
         let problem = match self.user(state) {
-            _ if matches!(self, Self::External { .. }) => return None,
+            _ if matches!(self, Self::External { .. }) => {
+                let spec = ShovelSpec::parse(&shovel.name, &shovel.value["definition"]).ok()?;
+                if self.is_revocable_for(&spec) {
+                    return None;
+                }
+                "is not an internal user, and no end logs in to this cluster"
+            }
             None => "is deleted",
             Some(user) if user.is_administrator() => return None,
             Some(user) if !user.is_policymaker() => "no longer has the policymaker tag",
@@ -148,7 +166,7 @@ pub fn refusals(state: &State, limit: Option<u64>) -> BTreeMap<(Name, Name), Str
                 "the vhost has more than {limit} shovels; delete some, or raise \
                  limits.shovels_per_vhost"
             ),
-            _ => Owner::of(shovel)?.refusal(state, &shovel.vhost)?,
+            _ => Owner::of(shovel)?.refusal(state, shovel)?,
         };
         Some(((Name::clone(&shovel.vhost), Name::clone(&shovel.name)), reason))
     });
@@ -251,6 +269,22 @@ mod tests {
         put(&mut state, shovel("s", Some(owner.clone().exported(&empty_state()))), None).unwrap();
         assert_eq!(Owner::of(state.parameter(COMPONENT, "/", "s").unwrap()), Some(owner));
         assert_eq!(reason(&state), "");
+    }
+
+    #[test]
+    fn shovel_of_an_external_owner_must_log_in() {
+        let owner = Owner::External { name: "u".into(), backend: "http".into() };
+        for (source, is_refused) in [
+            (json!("amqp://u:p@"), false),
+            (json!("amqp://u:p@host"), true),
+            (json!(["amqp://u:p@", "amqp://host"]), true),
+        ] {
+            let definition = json!({"src-uri": source, "src-queue": "q", "dest-uri": "amqp://b"});
+            let shovel = StoredShovel::new(definition, Some(owner.clone()), None, 0);
+            let mut state = empty_state();
+            put(&mut state, shovel.into_parameter("/", "s"), None).unwrap();
+            assert_eq!(reason(&state).contains("no end logs in"), is_refused, "{source}");
+        }
     }
 
     #[test]

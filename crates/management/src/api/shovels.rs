@@ -262,8 +262,14 @@ pub(super) async fn put<N: AdminApi>(
     let invalid = |reason: String| parameters::validation_error(&reason);
     let spec = validate(name, &definition).map_err(invalid)?;
     let owner = (!cx.user.is_administrator()).then(|| Owner::new(&cx.user));
-    if owner.is_some() {
+    if let Some(owner) = &owner {
         spec.uris().try_for_each(|uri| authorize_uri(cx, uri)).map_err(invalid)?;
+        if !owner.is_revocable_for(&spec) {
+            return Err(parameters::validation_error(
+                "the shovel of a user of an external backend must log in to this cluster; give \
+                 one end a URI with credentials and without a host, like amqp://user:secret@/vhost",
+            ));
+        }
     }
     let previous = find(&cx.state, vhost, name);
     let shovel = StoredShovel::new(definition, owner, previous.as_ref(), now_ms());
