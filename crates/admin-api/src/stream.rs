@@ -34,8 +34,8 @@ pub enum OffsetCommand {
     },
     /// Reads the offset that the next message will get.
     NextOffset,
-    /// Continues a restored stream about a billion offsets after `next_offset`.
-    SkipLost {
+    /// Continues a restored stream at `next_offset`, unless it has passed that.
+    SkipTo {
         next_offset: u64,
     },
 }

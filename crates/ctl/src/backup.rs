@@ -129,6 +129,7 @@ fn copy_queue(
             write(Kind::Offsets, &offsets)?;
         }
         if let Some(next_offset) = fetch(cx, "/next-offset")? {
+            write(Kind::Time, now_ms().to_string().as_bytes())?;
             write(Kind::NextOffset, &next_offset)?;
         }
     }

@@ -17,11 +17,14 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 
+use amqp_codec::properties::Properties;
+use amqp_codec::table;
 use model::id::{ConsumerId, Seq};
+use model::message::Message;
 use model::time::{Millis, Timestamp};
 use queue_core::settings::Retention;
 
-use crate::options::{ConsumerOptions, Start};
+use crate::options::{ConsumerOptions, OFFSET, Start};
 
 /// The maximum number of consumer names whose offsets a stream tracks.
 pub const MAX_TRACKED_OFFSETS: usize = 10_000;
@@ -37,6 +40,16 @@ const MIN_SEGMENTS: u64 = 8;
 /// [`EXPIRY_DELAY_MS`], so that one log entry removes many.
 const EXPIRY_DELAY_DIVISOR: u64 = 16;
 const EXPIRY_DELAY_MS: RangeInclusive<u64> = 1000..=60_000;
+
+/// The size of a message from a backup, in bytes. The backup added the offset header, which must
+/// not push a full stream over its size limit.
+pub fn restored_len(message: &Message) -> usize {
+    let added = Properties::find_headers(message.properties()).map_or(0, |headers| {
+        let others = table::without_key(headers, OFFSET).len();
+        headers.len() - others + if others == 0 { size_of::<u32>() } else { 0 }
+    });
+    message.encoded_len() - added
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Segment {

@@ -10,12 +10,25 @@ use crate::exit::{CommandError, Result};
 /// Each offset takes a replicated write, and a request must finish within `--timeout`.
 const OFFSETS_PER_REQUEST: usize = 256;
 
-/// Returns an offset that a stream, which ended at `next_offset` in a backup, has not reached by the
-/// Unix time `now_ms`, neither in the source nor in any earlier restore.
-pub(super) fn unused_offset(next_offset: u64, now_ms: u64) -> u64 {
-    // A shovel recognises the gap because it is a multiple of the rate.
-    let seconds = now_ms.div_ceil(1000).saturating_sub(next_offset / RESTORE_OFFSETS_PER_SECOND);
-    next_offset.saturating_add(seconds * RESTORE_OFFSETS_PER_SECOND)
+/// The end of a stream in a backup.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct StreamEnd {
+    pub(super) next_offset: u64,
+    /// When it was read, in Unix time. Older backups do not record this.
+    pub(super) read_at_ms: Option<u64>,
+}
+
+impl StreamEnd {
+    /// Returns an offset that the stream has not reached by the Unix time `now_ms`, neither in the
+    /// source nor in any earlier restore.
+    pub(super) fn unused_offset(self, now_ms: u64) -> u64 {
+        // A salvage can move the offsets ahead of the clock. Then the backup's age decides.
+        let offset_secs = self.next_offset / RESTORE_OFFSETS_PER_SECOND;
+        let since = self.read_at_ms.map_or(offset_secs, |time| offset_secs.min(time / 1000));
+        // A shovel recognises the gap because it is a multiple of the rate.
+        let seconds = (now_ms / 1000).saturating_sub(since) + 1;
+        self.next_offset.saturating_add(seconds * RESTORE_OFFSETS_PER_SECOND)
+    }
 }
 
 /// Converts tracked offsets, a JSON object from names to offsets, into the bodies of restore
@@ -38,11 +51,18 @@ mod tests {
 
     #[test]
     fn later_restore_of_a_backup_starts_beyond_an_earlier_one() {
-        let (first, second) = (unused_offset(7, 1000), unused_offset(7, 61_000));
-        assert_eq!(second - first, 60 * RESTORE_OFFSETS_PER_SECOND);
-        assert_eq!(unused_offset(first, 61_000), second, "also after a backup of the first");
+        let restore = |next_offset, now_ms| {
+            StreamEnd { next_offset, read_at_ms: Some(1000) }.unused_offset(now_ms)
+        };
+        let first = restore(7, 1000);
+        assert_eq!(restore(first, 61_000), restore(7, 61_000), "after a backup of the first");
+        for end in [7, first, first + (1 << 30)] {
+            let (earlier, later) = (restore(end, 2000), restore(end, 62_000));
+            assert!(earlier > end);
+            assert_eq!(later - earlier, 60 * RESTORE_OFFSETS_PER_SECOND);
+        }
         // JavaScript and many JSON tools round larger integers.
-        assert!(unused_offset(0, 200 * 365 * 86_400_000) < 1 << 53);
+        assert!(restore(0, 200 * 365 * 86_400_000) < 1 << 53);
     }
 
     #[test]

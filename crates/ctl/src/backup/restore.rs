@@ -15,9 +15,11 @@ use metadata::store::dump;
 use model::settings::Overflow;
 use model::time::Millis;
 use serde_json::Value;
+use stream_core::log::restored_len;
 use ureq::http::Method;
 
 use super::file::{Kind, Position, Reader};
+use super::offsets::StreamEnd;
 use super::plan::{self, Plan};
 use super::routes::find_targets;
 use super::{Progress, Totals, decode_page, describe, fetch_definitions, now_ms, offsets, request};
@@ -29,6 +31,8 @@ use crate::run::CommandContext;
 
 /// Each command takes a disk sync, and a request must finish within `--timeout`.
 const COMMANDS_PER_REQUEST: usize = 64;
+/// How far the clock of a backup may be ahead of that of its restore.
+const MAX_CLOCK_SKEW_MS: u64 = 10_000;
 
 /// A verified backup file.
 pub(super) struct Backup {
@@ -53,8 +57,9 @@ pub(super) struct SavedQueue {
     dead: Totals,
     /// The request bodies that restore the tracked offsets of a stream.
     offsets: Vec<String>,
-    /// The end of a stream.
-    next_offset: u64,
+    end: StreamEnd,
+    /// The size of `ready` as the limit of a stream measures it.
+    stream_bytes: u64,
 }
 
 pub(super) fn run(cx: &mut CommandContext<'_>, options: &RestoreOptions) -> Result<()> {
@@ -132,8 +137,8 @@ pub(super) fn verify(
     let (incoming, is_lossy) = predict_losses(&definitions, &queues);
     if is_lossy && !options.accept_message_loss {
         return Err(CommandError::data(
-            "a restore would drop messages from the queues named above; nothing was \
-             changed. Use --accept-message-loss, or fix their settings and take a new backup",
+            "a restore would lose messages of the queues named above; nothing was changed. Use \
+             --accept-message-loss, or fix the cause. New settings need a new backup",
         ));
     }
     let checksum = reader.position.checksum;
@@ -162,26 +167,29 @@ fn verify_queue(
     progress: &mut Progress,
 ) -> Result<SavedQueue> {
     let (position, mut ready, mut dead) = (reader.position, Totals::default(), Totals::default());
-    let (mut tracked, mut next_offset) = (b"{}".to_vec(), 0);
+    let (mut tracked, mut end, mut stream_bytes) = (b"{}".to_vec(), StreamEnd::default(), 0);
+    let is_stream = !queue.kind.capabilities().destructive_reads;
     while let Some((kind, payload)) = read_content(reader)? {
         match kind {
             Kind::Page => {
                 let page = Page::decode_checked(payload.into()).map_err(CommandError::data)?;
                 ready.add(page.messages.iter().filter(|entry| !entry.state.is_dead_letter()));
                 dead.add(page.messages.iter().filter(|entry| entry.state.is_dead_letter()));
-                let end = page.messages.last().map_or(0, |last| last.seq.0.saturating_add(1));
-                next_offset = end.max(next_offset);
+                for entry in page.messages.iter().filter(|_| is_stream) {
+                    end.next_offset = end.next_offset.max(entry.seq.0.saturating_add(1));
+                    stream_bytes += restored_len(&entry.message) as u64;
+                }
                 progress.add(cx, queue, &page)?;
             }
             Kind::Offsets => tracked = payload,
-            Kind::Time => drop(parse_number(&payload)?),
-            Kind::NextOffset => next_offset = parse_number(&payload)?,
+            Kind::Time => end.read_at_ms = Some(parse_number(&payload)?),
+            Kind::NextOffset => end.next_offset = parse_number(&payload)?,
             Kind::Skipped => progress.skip(queue, &String::from_utf8_lossy(&payload)),
             Kind::Definitions | Kind::Queue | Kind::End => {}
         }
     }
-    let (queue, offsets) = (Arc::clone(queue), offsets::to_requests(&tracked, next_offset)?);
-    Ok(SavedQueue { queue, position, ready, dead, offsets, next_offset })
+    let (queue, offsets) = (Arc::clone(queue), offsets::to_requests(&tracked, end.next_offset)?);
+    Ok(SavedQueue { queue, position, ready, dead, offsets, end, stream_bytes })
 }
 
 /// Warns about the queues that would drop messages. Returns [`Backup::incoming`], and whether
@@ -201,8 +209,12 @@ fn predict_losses(definitions: &State, queues: &[SavedQueue]) -> (BTreeMap<u64, 
             totals.bytes += dead.bytes;
         }
     }
-    for SavedQueue { queue, .. } in queues {
-        is_lossy |= warn_if_over_limit(definitions, queue, incoming[&queue.id.0]);
+    for saved @ SavedQueue { queue, .. } in queues {
+        is_lossy |= if queue.kind.capabilities().destructive_reads {
+            warn_if_over_limit(definitions, queue, incoming[&queue.id.0])
+        } else {
+            warn_if_stream_loses(definitions, saved)
+        };
     }
     (incoming, is_lossy)
 }
@@ -237,10 +249,6 @@ impl Backup {
 
 /// Returns `true` if the queue would drop some of `ready`.
 fn warn_if_over_limit(definitions: &State, queue: &Queue, ready: Totals) -> bool {
-    // A stream may exceed its limit by a segment, and applies the same retention as in the source.
-    if !queue.kind.capabilities().destructive_reads {
-        return false;
-    }
     let settings = definitions.effective_queue(queue);
     let drops_head = match settings.overflow {
         Overflow::DropHead => true,
@@ -258,6 +266,28 @@ fn warn_if_over_limit(definitions: &State, queue: &Queue, ready: Totals) -> bool
         );
     }
     drops_head && is_over_limit
+}
+
+/// Returns `true` if a stream would drop messages, or if its consumers could miss new ones.
+fn warn_if_stream_loses(definitions: &State, saved: &SavedQueue) -> bool {
+    let (stream, messages) = (describe(&saved.queue), saved.ready.messages);
+    // The source keeps its newest segment even if that exceeds a limit that was lowered later.
+    let max_bytes = definitions.effective_queue(&saved.queue).max_bytes;
+    let is_over_limit = messages > 1 && max_bytes.is_some_and(|max| saved.stream_bytes > max);
+    if is_over_limit {
+        eprintln!(
+            "Warning: {stream} exceeds its size limit; a restore drops the oldest of its \
+             {messages} messages"
+        );
+    }
+    let is_from_future = saved.end.read_at_ms > Some(now_ms() + MAX_CLOCK_SKEW_MS);
+    if is_from_future {
+        eprintln!(
+            "Warning: this machine's clock is earlier than the backup of {stream}, so consumers \
+             could miss new messages with reused offsets; correct the clock"
+        );
+    }
+    is_over_limit || is_from_future
 }
 
 /// The number of messages sent to each queue, without dead letters, by virtual host and name.
@@ -369,7 +399,7 @@ impl Restore {
             })?;
             let saved = &backup.queues[index];
             if !queue.kind.capabilities().destructive_reads {
-                let offset = offsets::unused_offset(saved.next_offset, now_ms());
+                let offset = saved.end.unused_offset(now_ms());
                 send(cx, "/next-offset", offset.to_string().as_bytes())?;
             }
             for body in &saved.offsets {

@@ -397,3 +397,23 @@ fn delayed_messages_keep_their_due_time() {
     assert!((HOUR..=2 * HOUR).contains(&delays[0]) && delays[1] == 0, "{delays:?}");
     assert_eq!(ttls(1), [3 * HOUR, 5], "the TTLs of other queues start at the restore");
 }
+
+#[test]
+fn verification_predicts_the_losses_of_a_stream() {
+    let Command::DeclareQueue(mut declare) = declare_queue("s", None) else { unreachable!() };
+    declare.arguments = table(Some(("x-queue-type", "stream")));
+    let size = Message::from_parts("", "", &[0, 0], b"").encoded_len();
+    let limit = AMQPValue::LongLongInt((2 * size).try_into().unwrap());
+    declare.arguments.insert("x-max-length-bytes".into(), limit);
+    declare.members = vec![NodeId(0)];
+    let mut state = empty_state();
+    apply(&mut state, [Command::DeclareQueue(declare)]);
+    for (messages, clock_error_ms, is_lossy) in [(2, 0, false), (3, 0, true), (2, 3_600_000, true)]
+    {
+        let time = (Kind::Time, (now_ms() + clock_error_ms).to_string().into_bytes());
+        let pages = (0..messages).map(|offset| page_frame(offset, None, &[0, 0]));
+        let content: Frames = [time].into_iter().chain(pages).collect();
+        let (_, output) = verify_only(&write_backup(&state, |_| content.clone()), &[]);
+        assert_eq!(output.contains("--accept-message-loss"), is_lossy, "{output}");
+    }
+}

@@ -240,14 +240,14 @@ async fn restore_offsets<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(ApiResponse::NoContent)
 }
 
-/// Continues a stream about a billion offsets after the one given in decimal.
+/// Continues a stream at the offset that is given in decimal.
 #[utoipa::path(post, path = "/restore/queues/{vhost}/{name}/next-offset",
     params(("run" = String, Query)), responses((status = 204)))]
 async fn restore_next_offset<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let queue = find_restored(&cx)?;
     let next_offset = serde_json::from_slice(&cx.raw_body)
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
-    offsets::execute(&*cx.node, queue, OffsetCommand::SkipLost { next_offset }).await?;
+    offsets::execute(&*cx.node, queue, OffsetCommand::SkipTo { next_offset }).await?;
     Ok(ApiResponse::NoContent)
 }
 

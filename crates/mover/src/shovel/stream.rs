@@ -33,7 +33,8 @@ pub(super) fn offset_of(message: &Message) -> Option<u64> {
 /// The length of a gap in the offsets, without those that a restore or a salvage has skipped.
 fn messages_between(expected: u64, offset: u64) -> u64 {
     let gap = offset.saturating_sub(expected);
-    if gap < LOST_OFFSETS { gap } else { gap % RESTORE_OFFSETS_PER_SECOND }
+    let rest = gap % RESTORE_OFFSETS_PER_SECOND;
+    if gap < LOST_OFFSETS && rest > 0 { gap } else { rest }
 }
 
 /// What to do with a delivery.

@@ -13,7 +13,7 @@ use queue_core::settings::Retention;
 use queue_shard::rpc::command::{ConsumerSpec, PublishedMessage};
 use queue_shard::rpc::response::Reply;
 use queue_shard::rpc::stream::StreamProgress;
-use stream_core::log::StreamLog;
+use stream_core::log::{StreamLog, restored_len};
 use stream_core::options::{self, ConsumerOptions};
 
 use super::{Output, QueueStateMachine};
@@ -32,9 +32,7 @@ pub(crate) fn append(
         && let Some(offset) = table::get(headers, options::OFFSET).and_then(|v| v.as_integer())
     {
         stream.skip_to(u64::try_from(offset).unwrap_or(0));
-        // The backup added this header, which must not push a full stream over its size limit.
-        let others = table::without_key(headers, options::OFFSET).len();
-        bytes -= headers.len() - others + if others == 0 { size_of::<u32>() } else { 0 };
+        bytes = restored_len(message);
     }
     stream.append(now, seq, bytes as u64, retention);
 }
@@ -124,9 +122,8 @@ impl QueueStateMachine {
                 }
             }
             OffsetCommand::NextOffset => OffsetReply::NextOffset(stream.next_offset()),
-            OffsetCommand::SkipLost { next_offset } => {
+            OffsetCommand::SkipTo { next_offset } => {
                 stream.skip_to(*next_offset);
-                stream.skip_lost_offsets();
                 OffsetReply::Changed
             }
         })

@@ -57,7 +57,7 @@ pub(crate) fn put_offset_command(out: &mut BytesMut, command: &OffsetCommand) {
             put_bytes(out, name.as_bytes());
         }
         OffsetCommand::NextOffset => out.put_u8(3),
-        OffsetCommand::SkipLost { next_offset } => {
+        OffsetCommand::SkipTo { next_offset } => {
             out.put_u8(4);
             out.put_u64_le(*next_offset);
         }
@@ -70,7 +70,7 @@ pub(crate) fn take_offset_command(bytes: &mut Bytes) -> Result<OffsetCommand, De
         1 => Ok(OffsetCommand::Set { name: take_string(bytes)?, offset: bytes.try_get_u64_le()? }),
         2 => Ok(OffsetCommand::Delete { name: take_string(bytes)? }),
         3 => Ok(OffsetCommand::NextOffset),
-        4 => Ok(OffsetCommand::SkipLost { next_offset: bytes.try_get_u64_le()? }),
+        4 => Ok(OffsetCommand::SkipTo { next_offset: bytes.try_get_u64_le()? }),
         _ => Err(DecodeError("unknown offset command")),
     }
 }

@@ -44,7 +44,7 @@ impl FakeNode {
                 offsets.remove(&name).map_or(OffsetReply::NotFound, |_| OffsetReply::Changed)
             }
             OffsetCommand::NextOffset => OffsetReply::NextOffset(next_offset),
-            OffsetCommand::SkipLost { .. } => OffsetReply::Changed,
+            OffsetCommand::SkipTo { .. } => OffsetReply::Changed,
         })
     }
 }

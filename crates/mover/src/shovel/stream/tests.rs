@@ -60,7 +60,7 @@ fn saved(queue_id: Option<u64>) -> StreamPosition {
 
 #[test]
 fn stream_without_an_id_is_recognised_by_the_last_message() {
-    let restored = 3 + LOST_OFFSETS + 7 * RESTORE_OFFSETS_PER_SECOND;
+    let restored = 3 + 7 * RESTORE_OFFSETS_PER_SECOND;
     // The stream's offsets and body, then the forwarded offsets, the skipped count and a warning.
     let cases = [
         (vec![0, 1, 2, 3], "old", vec![3], 0, ""),

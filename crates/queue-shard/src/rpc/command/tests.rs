@@ -277,7 +277,7 @@ fn stream_command_encoding_is_stable() {
         (QueueCommand::Offsets(OffsetCommand::List), vec![29, 0]),
         (QueueCommand::Offsets(OffsetCommand::NextOffset), vec![29, 3]),
         (
-            QueueCommand::Offsets(OffsetCommand::SkipLost { next_offset: 2 }),
+            QueueCommand::Offsets(OffsetCommand::SkipTo { next_offset: 2 }),
             [&[29, 4][..], &two].concat(),
         ),
         (QueueCommand::Offsets(set), [&[29, 1][..], &text, &two].concat()),
