@@ -373,6 +373,6 @@ async fn leader_steps_down_if_its_proposal_is_refused() {
     tokio::time::sleep(Duration::from_secs(4)).await;
     assert_eq!(cluster.recorded(leader).role, Some(Role::Leader { term }));
     cluster.propose(leader, "refused");
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    assert_ne!(cluster.recorded(leader).role, Some(Role::Leader { term }));
+    let has_stepped_down = |recorded: &Recorded| recorded.role != Some(Role::Leader { term });
+    cluster.recorder(leader).wait_until("a change of role", has_stepped_down).await;
 }
