@@ -22,7 +22,7 @@ use crate::{client, consumer, publisher};
 const CONTROL_CONNECTIONS: usize = 16;
 const DEFAULT_DURATION: Duration = Duration::from_secs(10);
 
-/// What the calling thread measures during a run.
+/// The measurements of the thread that supervises a run.
 #[derive(Debug)]
 pub(crate) struct MonitorSummary {
     /// When publishing began.

@@ -170,7 +170,7 @@ pub(super) struct Link {
     unforwardable_count: u64,
     /// The destination is about to fail because of a message, so it can reconnect at once.
     is_message_at_fault: bool,
-    /// What the shovel has waited for too long.
+    /// The reason in the status while the shovel makes no progress.
     delay_reason: Option<&'static str>,
     actions: Vec<Action>,
 }
