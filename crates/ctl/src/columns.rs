@@ -34,7 +34,7 @@ pub(crate) const QUEUES: Columns = Columns {
              message_bytes_unacknowledged message_bytes_ram message_bytes_persistent memory \
              head_message_timestamp idle_since delivery_limit delayed_exchange \
              messages_deduplicated deduplication_keys first_offset next_offset first_timestamp \
-             segments tracked_offsets max_lag",
+             messages_evicted segments tracked_offsets max_lag",
     aliases: &[("pid", "node"), ("owner_pid", "owner_pid_details.name")],
 };
 

@@ -89,6 +89,7 @@ pub struct Queue {
     next_timeout: Timestamp,
     /// Scratch buffer, reused to avoid an allocation per requeue.
     requeue_buffer: Vec<Message>,
+    evicted: u64,
     /// For metrics only; not part of the snapshot.
     removals: Option<Box<Removals>>,
 }
@@ -117,6 +118,7 @@ impl Queue {
             expired: false,
             next_timeout: NEVER,
             requeue_buffer: Vec::new(),
+            evicted: 0,
             removals: None,
         }
     }
@@ -389,6 +391,12 @@ impl Queue {
     /// stores it at shutdown and flags messages up to it as redelivered after a restart.
     pub fn highest_delivered(&self) -> Option<Seq> {
         self.highest_delivered
+    }
+
+    /// The number of messages that a TTL, a length limit or a purge has removed, including those
+    /// that were dead-lettered.
+    pub fn evicted_count(&self) -> u64 {
+        self.evicted
     }
 
     /// Takes the counts of messages removed since the last call; `None` if nothing removed any.
@@ -704,6 +712,8 @@ impl Queue {
     /// Dead-letters a removed message, or releases it if there is no dead letter exchange.
     fn discard(&mut self, message: Message, reason: DeadLetterReason, effects: &mut Vec<Effect>) {
         let seq = message.seq;
+        self.evicted +=
+            u64::from(matches!(reason, DeadLetterReason::Expired | DeadLetterReason::MaxLen));
         let removals = self.removals.get_or_insert_default();
         if self.settings.dead_letter {
             removals.dead_lettered[reason as usize] += 1;

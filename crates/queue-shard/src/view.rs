@@ -30,6 +30,8 @@ pub struct QueueView {
     pub deduplication_keys: Option<u64>,
     /// Publishes dropped as duplicates since the queue was created.
     pub duplicates: u64,
+    /// See [`Queue::evicted_count`].
+    pub evicted: u64,
     /// Set for a stream. Its retained messages count as ready.
     pub stream: Option<StreamStats>,
     /// Messages whose bodies are in memory.
@@ -80,6 +82,7 @@ impl QueueView {
             delayed_bytes: queue.delayed_bytes(),
             dead_letters: queue.dead_letter_count(),
             dead_letter_bytes: queue.dead_letter_bytes(),
+            evicted: queue.evicted_count(),
             oldest_ready_at: arrived_at.map(|at| at.0),
             oldest_unsettled_at: queue.unsettled_since().map(|at| at.0),
             timed_out: ids.filter(|id| queue.overdue_count(*id) > 0).collect(),

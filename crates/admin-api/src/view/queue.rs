@@ -48,6 +48,9 @@ pub struct QueueStats {
     /// unlike `counters` it survives restarts and leader changes.
     #[serde(skip_serializing_if = "is_zero")]
     pub duplicates: u64,
+    /// Messages that a TTL, a length limit or a purge has removed. It restarts with `counters`.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub evicted: u64,
     /// Messages in any state that survive a restart.
     #[serde(skip_serializing_if = "is_zero")]
     pub persistent: u64,

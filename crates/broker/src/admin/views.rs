@@ -54,6 +54,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         dead_letter_bytes: view.dead_letter_bytes,
         deduplication_keys: view.deduplication_keys,
         duplicates: view.duplicates,
+        evicted: view.evicted,
         persistent,
         persistent_bytes: if persistent > 0 { persistent_bytes } else { 0 },
         in_memory: view.in_memory,

@@ -146,17 +146,16 @@ impl Row {
         {
             self.unaccounted = 0;
         }
-        // Leveret's counter includes the publishes that a length limit has rejected.
-        let has_limit = target.is_some_and(Queue::has_length_limit);
-        let entered = record.target_initial + if has_limit { self.forwarded } else { self.arrived };
-        let ready = target.and_then(Queue::ready).unwrap_or(0);
-        self.dropped = entered.saturating_sub(ready + record.taken.total);
-        // The count of deliveries is too low while it lags or after a restart.
-        let has_restarted = record.has_shovel_restarted || record.taken.has_restarted;
-        if target
-            .is_some_and(|queue| !queue.may_discard() && (has_restarted || queue.consumers() > 0))
-        {
-            self.dropped = 0;
+        self.dropped = record.evicted.total;
+        // A restart loses transient messages and the last increments of the counters, so what is
+        // neither ready nor known to be delivered counts as dropped. Otherwise that figure is used
+        // only without consumers, because the count of deliveries lags.
+        if record.has_target_restarted() || target.is_none_or(|queue| queue.consumers() == 0) {
+            // Leveret's counter includes the publishes that a length limit has rejected.
+            let has_limit = target.is_some_and(Queue::has_length_limit);
+            let added = if has_limit { self.forwarded } else { self.arrived };
+            let kept = target.and_then(Queue::ready).unwrap_or(0) + record.taken.total;
+            self.dropped = self.dropped.max((record.target_initial + added).saturating_sub(kept));
         }
     }
 
@@ -174,6 +173,10 @@ impl Row {
             (Outcome::Missing, note)
         } else if self.dropped > 0 && is_stream {
             (Outcome::Missing, "removed by retention on Leveret")
+        } else if self.dropped > record.evicted.total && record.has_target_restarted() {
+            let note = "removed on Leveret around a restart, possibly by consumers whose \
+                        deliveries were not counted";
+            (Outcome::Missing, note)
         } else if self.dropped > 0 {
             (Outcome::Missing, "expired, dropped or purged on Leveret")
         } else if record.has_shovel_restarted {

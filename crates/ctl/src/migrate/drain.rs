@@ -16,7 +16,7 @@ use super::streams::{self, Found};
 use super::{http, is_selected, print_line, stream_end};
 use crate::cli::MigrateOptions;
 use crate::client::{Client, encode_segment};
-use crate::exit::{Exit, Result};
+use crate::exit::Result;
 use crate::run::CommandContext;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -244,7 +244,7 @@ impl<'a> Drain<'a> {
             let sent = http::send(client, Method::PUT, &plan::shovel_path(key), Some(&parameter));
             // At the limit of its virtual host, a queue waits until another shovel is deleted.
             let mut others = self.defined.iter().chain(self.snapshot.shovels.keys());
-            if sent.as_ref().is_err_and(|error| error.exit == Exit::Data)
+            if sent.as_ref().is_err_and(|error| error.reason.contains("limits.shovels_per_vhost"))
                 && others.any(|other| other.0 == key.0 && other != key)
             {
                 self.snapshot.is_full = true;

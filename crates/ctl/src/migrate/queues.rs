@@ -10,8 +10,9 @@ use crate::client::elements;
 
 pub(super) const PATH: &str = "queues?columns=vhost,name,type,durable,auto_delete,exclusive,\
     arguments,effective_policy_definition,state,messages,messages_ready,consumers,\
-    exclusive_consumer_tag,delivery_limit,first_timestamp,next_offset,message_stats.publish,\
-    message_stats.ack,message_stats.deliver_get,message_stats.deliver_no_ack,message_stats.get_no_ack";
+    exclusive_consumer_tag,delivery_limit,first_timestamp,next_offset,messages_evicted,\
+    message_stats.publish,message_stats.ack,message_stats.deliver_get,message_stats.deliver_no_ack,\
+    message_stats.get_no_ack";
 
 /// RabbitMQ's default for quorum queues.
 pub(super) const DEFAULT_DELIVERY_LIMIT: u64 = 20;
@@ -73,6 +74,11 @@ impl Queue {
     /// a restart.
     pub(super) fn arrivals(&self) -> Option<u64> {
         if self.is_stream() { self.0["next_offset"].as_u64() } else { self.counter("publish") }
+    }
+
+    /// The number of messages that a TTL, a length limit or a purge has removed on Leveret.
+    pub(super) fn evicted(&self) -> Option<u64> {
+        self.messages().map(|_| self.0["messages_evicted"].as_u64().unwrap_or(0))
     }
 
     /// The failed deliveries after which the queue drops a message; `None` if there is no limit.

@@ -110,6 +110,8 @@ pub(super) struct Record {
     pub(super) arrived: Counter,
     /// Deliveries on Leveret.
     pub(super) taken: Counter,
+    /// See [`Queue::evicted`].
+    pub(super) evicted: Counter,
     pub(super) forwarded: Counter,
     pub(super) forwarded_again: Counter,
     pub(super) possible_duplicates: Counter,
@@ -158,6 +160,7 @@ impl Record {
             delivered: Counter::starting_at(source.counter("deliver_get")),
             arrived: Counter::starting_at(target.arrivals()),
             taken: Counter::starting_at(target.counter("deliver_get")),
+            evicted: Counter::starting_at(target.evicted()),
             first_timestamp: source.0["first_timestamp"].as_u64(),
             ..Self::default()
         })
@@ -196,6 +199,12 @@ impl Record {
             let line = format!("{}: {}", text(entry, "message"), text(entry, "reason"));
             self.unforwardable_messages.insert(line);
         }
+    }
+
+    /// Whether Leveret's counters may have missed events.
+    pub(super) fn has_target_restarted(&self) -> bool {
+        let counters = [self.arrived, self.taken, self.evicted];
+        self.has_shovel_restarted || counters.iter().any(|counter| counter.has_restarted)
     }
 
     /// Why this run has given up on the queue.

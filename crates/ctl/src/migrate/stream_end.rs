@@ -35,10 +35,10 @@ pub(super) fn find(
 ) -> Result<Found> {
     let uri: EndpointUri = address.uri(vhost).parse().map_err(CommandError::data)?;
     let executor = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let read = |start, patience| {
+    let read = |start, wait| {
         let result = executor.block_on(async {
             let client = timeout(CONNECT_TIMEOUT, connect(&uri, &address.remote)).await??;
-            Ok::<_, Box<dyn Error>>(read(client, name, start, patience).await?)
+            Ok::<_, Box<dyn Error>>(read(client, name, start, wait).await?)
         });
         result.map_err(|error| CommandError::unavailable(format!("{uri}: {error}")))
     };
@@ -81,7 +81,7 @@ async fn connect(uri: &EndpointUri, remote: &RemoteUri) -> Result<Client, Box<dy
     Ok(Client::open(socket, options).await?)
 }
 
-/// Reads the message at `start`, or else the last one, unless none starts within `patience`.
+/// Reads the message at `start`, or else the last one, unless none starts within `timeout`.
 ///
 /// RabbitMQ's `last` is a chunk of messages, whose end is not marked. Its channel sends them all
 /// before it handles another request, so any reply that follows a delivery marks the end.
@@ -89,7 +89,7 @@ async fn read(
     mut client: Client,
     stream: &str,
     start: Option<u64>,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<Option<Fingerprint>, amqp_client::Error> {
     let (prefetch_count, start) = match start {
         Some(offset) => (1, AMQPValue::LongLongInt(offset.cast_signed())),
@@ -115,7 +115,7 @@ async fn read(
                 last = offset(&properties).map(|offset| Fingerprint { offset, checksum });
                 properties.clear();
             }
-            Some(Event::Method(_)) if last.is_some() || started_at.elapsed() > patience => break,
+            Some(Event::Method(_)) if last.is_some() || started_at.elapsed() > timeout => break,
             Some(Event::Method(_)) => {
                 sleep(POLL_INTERVAL).await;
                 client.send(&qos);

@@ -299,10 +299,8 @@ fn another_source_is_refused_until_the_migration_has_finished() {
 #[test]
 fn only_consumers_explain_removals_on_leveret() {
     let source = json!({"messages": 0, "message_stats": {"ack": 10}});
-    for (consumers, arguments, dropped) in
-        [(0, json!({}), 5), (1, json!({}), 0), (1, json!({"x-message-ttl": 1}), 5)]
-    {
-        let target = json!({"messages": 4, "consumers": consumers, "arguments": arguments,
+    for (consumers, evicted, dropped) in [(0, 0, 5), (1, 0, 0), (1, 2, 2)] {
+        let target = json!({"messages": 4, "consumers": consumers, "messages_evicted": evicted,
                             "message_stats": {"publish": 10, "deliver_get": 1}});
         let row = compare_final(source.clone(), Some(target));
         assert_eq!((row.dropped, row.outcome == Outcome::Missing), (dropped, dropped > 0));
@@ -473,20 +471,13 @@ fn stream_is_accounted_for_at_its_end_unless_retention_interferes() {
 }
 
 #[test]
-fn unacknowledged_messages_hide_no_drop_on_leveret() {
+fn consumers_on_leveret_hide_no_loss_at_a_restart() {
     let source = json!({"messages": 0, "message_stats": {"ack": 10}});
-    for (kind, overflow, dropped) in [
-        ("classic", "drop-head", 2),
-        ("quorum", "reject-publish-dlx", 2),
-        ("quorum", "reject-publish", 0),
-    ] {
-        let target = json!({"type": kind, "messages": 8, "messages_ready": 5, "consumers": 1,
-                            "arguments": {"x-max-length": 5, "x-overflow": overflow},
-                            "message_stats": {"publish": 10, "deliver_get": 3}});
-        assert_eq!(
-            drain(&depth(10), &[(source.clone(), status(1, 10), target)]).1.dropped,
-            dropped
-        );
+    let target = |ready: u64, published: u64| json!({"messages": ready, "consumers": 1, "message_stats": {"publish": published}});
+    for (ready, outcome) in [(10, Outcome::Equal), (7, Outcome::Missing)] {
+        let polls = [target(10, 10), target(ready, 0)];
+        let polls = polls.map(|target| (source.clone(), status(1, 10), target));
+        assert_eq!(drain(&depth(10), &polls).1.outcome, outcome);
     }
 }
 

@@ -28,6 +28,7 @@ impl Queue {
     pub(super) fn purge(&mut self, effects: &mut Vec<Effect>) -> Reply {
         let count = self.ready.len() + self.delayed.len();
         self.removals.get_or_insert_default().purged += count;
+        self.evicted += count;
         if !self.dead_letters.is_empty() {
             effects.push(Effect::DeadLettersPurged);
             for (message, _) in std::mem::take(&mut self.dead_letters).iter() {

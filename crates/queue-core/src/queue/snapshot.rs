@@ -3,7 +3,7 @@
 //! ```text
 //!  version · flags · settings · [last seq] · [highest delivered] · last used at · [next timeout]
 //!  unsettled count · arrival times · ready messages · delayed messages · consumers
-//!  unsettled `basic.get` messages · [pending dead letters] · [acquired messages]
+//!  unsettled `basic.get` messages · [pending dead letters] · [acquired messages] · [evicted count]
 //! ```
 //!
 //! Fields in brackets are present only if their flag is set.
@@ -34,7 +34,7 @@ const EXPIRED: u8 = 1 << 3;
 const TIMEOUT: u8 = 1 << 4;
 const DEAD_LETTERS: u8 = 1 << 5;
 const ACQUIRED: u8 = 1 << 6;
-const KNOWN_FLAGS: u8 = (1 << 7) - 1;
+const EVICTED: u8 = 1 << 7;
 
 impl Queue {
     /// Appends a snapshot to `out`. The bytes depend only on the command history, even if the queue
@@ -52,7 +52,8 @@ impl Queue {
                 | flag(self.expired, EXPIRED)
                 | flag(self.next_timeout != NEVER, TIMEOUT)
                 | flag(!self.dead_letters.is_empty(), DEAD_LETTERS)
-                | flag(!self.acquired.is_empty(), ACQUIRED),
+                | flag(!self.acquired.is_empty(), ACQUIRED)
+                | flag(self.evicted > 0, EVICTED),
         );
         let settings = self.settings.encode();
         varint::put_len(out, settings.len());
@@ -76,6 +77,9 @@ impl Queue {
         if !self.acquired.is_empty() {
             self.acquired.encode(out);
         }
+        if self.evicted > 0 {
+            varint::put(out, self.evicted);
+        }
     }
 
     /// Decodes a snapshot written by [`Queue::encode`].
@@ -85,7 +89,7 @@ impl Queue {
         if version != VERSION {
             return Err(DecodeError::Version(version));
         }
-        let flags = reader.flags(KNOWN_FLAGS)?;
+        let flags = reader.byte()?;
         let has = |flag| flags & flag != 0;
         let settings_len = reader.take_as()?;
         let settings = Settings::decode(reader.bytes(settings_len)?)?;
@@ -116,6 +120,7 @@ impl Queue {
         }
         let acquired = has(ACQUIRED).then(|| Unsettled::decode(unsettled_count, reader));
         let acquired = acquired.transpose()?.unwrap_or_default();
+        let evicted = if has(EVICTED) { reader.take()? } else { 0 };
         reader.finish()?;
         let mut queue = Self {
             last_seq,
@@ -131,6 +136,7 @@ impl Queue {
             unsettled_gets,
             acquired,
             unsettled_count,
+            evicted,
             ..Self::new(settings, last_used_at)
         };
         let unsettled_messages = queue.unsettled_messages();

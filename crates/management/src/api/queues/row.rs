@@ -224,6 +224,8 @@ impl StatsFields {
         writer.field("messages_persistent", &stats.persistent);
         writer.field("messages_delayed", &stats.delayed);
         writer.field("messages_dlx", &stats.dead_letters);
+        let evicted = Some(&stats.evicted).filter(|count| **count > 0);
+        writer.optional_field("messages_evicted", evicted);
         writer.optional_field("messages_deduplicated", stats.messages_deduplicated().as_ref());
         writer.optional_field("deduplication_keys", stats.deduplication_keys.as_ref());
         match self.kind {
