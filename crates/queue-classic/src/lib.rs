@@ -121,6 +121,8 @@ pub struct ClassicQueue {
     /// The value of `counters` at the last report to the shard.
     reported_counters: Counters,
     last_used_at: Timestamp,
+    /// When this node began to serve the queue, and thus to count its messages.
+    started_at: Timestamp,
     capacity: ConsumerCapacity,
     head_timestamp: head_timestamp::Cache,
 }
@@ -159,6 +161,7 @@ impl ClassicQueue {
             counters: Counters::default(),
             reported_counters: Counters::default(),
             last_used_at: now,
+            started_at: now,
             capacity: ConsumerCapacity::default(),
             head_timestamp: Arc::default(),
         }
@@ -488,6 +491,7 @@ impl ClassicQueue {
             capacity: self.capacity,
             active_consumer: self.active_consumer,
             counters: self.counters,
+            counters_id: self.started_at.0,
             last_used_at: self.last_used_at.0,
             ..QueueView::from_state_machine(self.spec.id, &self.state_machine, consumers)
         }

@@ -63,6 +63,8 @@ pub struct QueueView {
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
     pub counters: Counters,
+    /// Changes when `counters` and `evicted` start again from zero.
+    pub counters_id: u64,
     /// Time of the last activity, in milliseconds since the Unix epoch.
     pub last_used_at: u64,
 }
@@ -82,6 +84,7 @@ impl QueueView {
             delayed_bytes: queue.delayed_bytes(),
             dead_letters: queue.dead_letter_count(),
             dead_letter_bytes: queue.dead_letter_bytes(),
+            counters_id: id.0,
             evicted: queue.evicted_count(),
             oldest_ready_at: arrived_at.map(|at| at.0),
             oldest_unsettled_at: queue.unsettled_since().map(|at| at.0),

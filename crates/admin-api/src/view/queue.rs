@@ -48,7 +48,7 @@ pub struct QueueStats {
     /// unlike `counters` it survives restarts and leader changes.
     #[serde(skip_serializing_if = "is_zero")]
     pub duplicates: u64,
-    /// Messages that a TTL, a length limit or a purge has removed. It restarts with `counters`.
+    /// Messages that a TTL, a length limit or a purge has removed.
     #[serde(skip_serializing_if = "is_zero")]
     pub evicted: u64,
     /// Messages in any state that survive a restart.
@@ -95,6 +95,9 @@ pub struct QueueStats {
     pub state: QueueState,
     #[serde(skip_serializing_if = "MessageCounters::is_zero")]
     pub counters: MessageCounters,
+    /// Changes when `counters` and `evicted` start again from zero. Zero if unknown.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub counters_id: u64,
 }
 
 /// The availability of a queue.

@@ -55,6 +55,7 @@ pub(super) fn queue_stats(view: &QueueView) -> QueueStats {
         deduplication_keys: view.deduplication_keys,
         duplicates: view.duplicates,
         evicted: view.evicted,
+        counters_id: view.counters_id,
         persistent,
         persistent_bytes: if persistent > 0 { persistent_bytes } else { 0 },
         in_memory: view.in_memory,

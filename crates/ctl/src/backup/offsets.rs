@@ -52,12 +52,12 @@ mod tests {
     #[test]
     fn later_restore_of_a_backup_starts_beyond_an_earlier_one() {
         let restore = |next_offset, now_ms| {
-            StreamEnd { next_offset, read_at_ms: Some(1000) }.unused_offset(now_ms)
+            StreamEnd { next_offset, read_at_ms: Some(2000) }.unused_offset(now_ms)
         };
         let first = restore(7, 1000);
         assert_eq!(restore(first, 61_000), restore(7, 61_000), "after a backup of the first");
         for end in [7, first, first + (1 << 30)] {
-            let (earlier, later) = (restore(end, 2000), restore(end, 62_000));
+            let (earlier, later) = (restore(end, 3000), restore(end, 63_000));
             assert!(earlier > end);
             assert_eq!(later - earlier, 60 * RESTORE_OFFSETS_PER_SECOND);
         }

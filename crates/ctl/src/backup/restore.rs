@@ -228,9 +228,10 @@ impl Backup {
         mut send: impl FnMut(&Page) -> Result<bool>,
     ) -> Result<()> {
         self.reader.position = self.queues[index].position;
+        let is_delayed = self.queues[index].queue.delayed_exchange.is_some();
         let mut read_at_ms = None;
         while let Some((kind, payload)) = read_content(&mut self.reader)? {
-            if kind == Kind::Time {
+            if kind == Kind::Time && is_delayed {
                 read_at_ms = Some(parse_number(&payload)?);
             } else if kind == Kind::Page {
                 let mut page = decode_page(payload)?;

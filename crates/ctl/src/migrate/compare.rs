@@ -147,10 +147,9 @@ impl Row {
             self.unaccounted = 0;
         }
         self.dropped = record.evicted.total;
-        // A restart loses transient messages and the last increments of the counters, so what is
-        // neither ready nor known to be delivered counts as dropped. Otherwise that figure is used
+        // A restart loses transient messages and the last evictions. Counting what remains is exact
         // only without consumers, because the count of deliveries lags.
-        if record.has_target_restarted() || target.is_none_or(|queue| queue.consumers() == 0) {
+        if record.has_target_restarted || target.is_none_or(|queue| queue.consumers() == 0) {
             // Leveret's counter includes the publishes that a length limit has rejected.
             let has_limit = target.is_some_and(Queue::has_length_limit);
             let added = if has_limit { self.forwarded } else { self.arrived };
@@ -161,6 +160,7 @@ impl Row {
 
     fn judge(&self, record: &Record, target: Option<&Queue>) -> (Outcome, &'static str) {
         let is_stream = target.is_some_and(Queue::is_stream);
+        let has_other_clients = record.taken.total > 0 || self.surplus > self.possible_duplicates;
         if target.is_none() && self.arrived + self.taken_by_others > 0 {
             (Outcome::Missing, "the queue has expired or was deleted on Leveret")
         } else if self.unaccounted > 0 && is_stream {
@@ -173,9 +173,9 @@ impl Row {
             (Outcome::Missing, note)
         } else if self.dropped > 0 && is_stream {
             (Outcome::Missing, "removed by retention on Leveret")
-        } else if self.dropped > record.evicted.total && record.has_target_restarted() {
-            let note = "removed on Leveret around a restart, possibly by consumers whose \
-                        deliveries were not counted";
+        } else if record.has_target_restarted && has_other_clients {
+            let note = "the queue restarted or was declared again on Leveret while other clients \
+                        used it, so a loss cannot be ruled out";
             (Outcome::Missing, note)
         } else if self.dropped > 0 {
             (Outcome::Missing, "expired, dropped or purged on Leveret")

@@ -127,9 +127,7 @@ pub(super) fn observe(state: &mut State, snapshot: &Snapshot) -> Vec<Key> {
             record.delivered.observe(source.counter("deliver_get"));
         }
         if let Some(target) = snapshot.target.get(key) {
-            record.arrived.observe(target.arrivals());
-            record.taken.observe(target.counter("deliver_get"));
-            record.evicted.observe(target.evicted());
+            record.observe_target(target);
         }
         record.observe_shovel(snapshot.shovels.get(key));
         if let Some(stream) = snapshot.source.get(key).filter(|queue| queue.is_stream()) {

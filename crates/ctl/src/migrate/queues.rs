@@ -11,8 +11,8 @@ use crate::client::elements;
 pub(super) const PATH: &str = "queues?columns=vhost,name,type,durable,auto_delete,exclusive,\
     arguments,effective_policy_definition,state,messages,messages_ready,consumers,\
     exclusive_consumer_tag,delivery_limit,first_timestamp,next_offset,messages_evicted,\
-    message_stats.publish,message_stats.ack,message_stats.deliver_get,message_stats.deliver_no_ack,\
-    message_stats.get_no_ack";
+    counters_id,message_stats.publish,message_stats.ack,message_stats.deliver_get,\
+    message_stats.deliver_no_ack,message_stats.get_no_ack";
 
 /// RabbitMQ's default for quorum queues.
 pub(super) const DEFAULT_DELIVERY_LIMIT: u64 = 20;

@@ -69,7 +69,6 @@ pub(super) struct Counter {
     pub(super) last: u64,
     /// A lower bound, because increments between the last reading and a restart are not seen.
     pub(super) total: u64,
-    pub(super) has_restarted: bool,
 }
 
 impl Counter {
@@ -81,7 +80,6 @@ impl Counter {
     pub(super) fn observe(&mut self, value: Option<u64>) -> bool {
         let Some(value) = value else { return false };
         let growth = value.checked_sub(self.last).unwrap_or(value);
-        self.has_restarted |= value < self.last;
         self.last = value;
         self.total += growth;
         growth > 0
@@ -91,6 +89,7 @@ impl Counter {
 /// The baselines and counters of one queue.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[expect(clippy::struct_excessive_bools, reason = "independent facts about a queue")]
 pub(super) struct Record {
     /// A record never changes its page, so an interrupted save loses none.
     pub(super) page: usize,
@@ -112,6 +111,10 @@ pub(super) struct Record {
     pub(super) taken: Counter,
     /// See [`Queue::evicted`].
     pub(super) evicted: Counter,
+    /// The last `counters_id` of the queue on Leveret.
+    pub(super) counters_id: Option<String>,
+    /// That ID has changed, so Leveret's counters are incomplete.
+    pub(super) has_target_restarted: bool,
     pub(super) forwarded: Counter,
     pub(super) forwarded_again: Counter,
     pub(super) possible_duplicates: Counter,
@@ -201,10 +204,17 @@ impl Record {
         }
     }
 
-    /// Whether Leveret's counters may have missed events.
-    pub(super) fn has_target_restarted(&self) -> bool {
-        let counters = [self.arrived, self.taken, self.evicted];
-        self.has_shovel_restarted || counters.iter().any(|counter| counter.has_restarted)
+    /// Updates the counters from the queue on Leveret.
+    pub(super) fn observe_target(&mut self, target: &Queue) {
+        if let Some(id) = target.0["counters_id"].as_str()
+            && self.counters_id.replace(id.to_owned()).is_some_and(|previous| previous != id)
+        {
+            self.has_target_restarted = true;
+            (self.arrived.last, self.taken.last, self.evicted.last) = (0, 0, 0);
+        }
+        self.arrived.observe(target.arrivals());
+        self.taken.observe(target.counter("deliver_get"));
+        self.evicted.observe(target.evicted());
     }
 
     /// Why this run has given up on the queue.

@@ -471,13 +471,23 @@ fn stream_is_accounted_for_at_its_end_unless_retention_interferes() {
 }
 
 #[test]
-fn consumers_on_leveret_hide_no_loss_at_a_restart() {
+fn other_clients_hide_no_loss_at_a_restart_on_leveret() {
     let source = json!({"messages": 0, "message_stats": {"ack": 10}});
-    let target = |ready: u64, published: u64| json!({"messages": ready, "consumers": 1, "message_stats": {"publish": published}});
-    for (ready, outcome) in [(10, Outcome::Equal), (7, Outcome::Missing)] {
-        let polls = [target(10, 10), target(ready, 0)];
-        let polls = polls.map(|target| (source.clone(), status(1, 10), target));
-        assert_eq!(drain(&depth(10), &polls).1.outcome, outcome);
+    let target = |id: &str, ready: u64, published: u64, taken: u64| {
+        json!({"counters_id": id, "messages": ready, "consumers": 1,
+               "message_stats": {"publish": published, "deliver_get": taken}})
+    };
+    for (ready, published, taken, outcome) in [
+        (10, 0, 0, Outcome::Equal),
+        (7, 0, 0, Outcome::Missing),
+        (12, 12, 0, Outcome::Missing),
+        (0, 20, 20, Outcome::Missing),
+    ] {
+        for seen in [0, 10] {
+            let polls = [target("a", seen, seen, 0), target("b", ready, published, taken)];
+            let polls = polls.map(|target| (source.clone(), status(1, 10), target));
+            assert_eq!(drain(&depth(10), &polls).1.outcome, outcome, "{ready} after {seen}");
+        }
     }
 }
 

@@ -224,8 +224,10 @@ impl StatsFields {
         writer.field("messages_persistent", &stats.persistent);
         writer.field("messages_delayed", &stats.delayed);
         writer.field("messages_dlx", &stats.dead_letters);
-        let evicted = Some(&stats.evicted).filter(|count| **count > 0);
-        writer.optional_field("messages_evicted", evicted);
+        let can_evict = self.kind.capabilities().destructive_reads;
+        writer.optional_field("messages_evicted", can_evict.then_some(&stats.evicted));
+        let counters_id = (stats.counters_id > 0).then(|| stats.counters_id.to_string());
+        writer.optional_field("counters_id", counters_id.as_deref());
         writer.optional_field("messages_deduplicated", stats.messages_deduplicated().as_ref());
         writer.optional_field("deduplication_keys", stats.deduplication_keys.as_ref());
         match self.kind {
