@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::sync::Arc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use admin_api::browse::{Page, RESTORE_PARAMETER};
@@ -406,6 +407,10 @@ impl Restore {
             for body in &saved.offsets {
                 send(cx, "/offsets", body.as_bytes())?;
             }
+        }
+        if backup.queues.iter().any(|saved| !saved.queue.kind.capabilities().destructive_reads) {
+            // Another restore in the same second would choose the same offsets.
+            thread::sleep(Duration::from_millis(1000 - now_ms() % 1000));
         }
         self.check_queues(cx, backup)?;
         // Expiry and consumers also remove messages, so a shortfall is not an error.
