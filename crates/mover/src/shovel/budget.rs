@@ -111,6 +111,14 @@ impl ShovelBudget {
         self.pools.iter().map(|pool| pool.charge(bytes + self.message_overhead)).collect()
     }
 
+    /// Spares most messages the cost of a future.
+    fn try_reserve(&self, bytes: u64) -> Option<Charge> {
+        match (bytes <= ALLOWANCE_BYTES).then(|| self.allowance.try_reserve(bytes)) {
+            Some(Some(reservation)) => Some(vec![reservation]),
+            _ => self.pools.iter().map(|pool| pool.try_reserve(bytes)).collect(),
+        }
+    }
+
     async fn reserve(self, bytes: u64) -> Charge {
         let from_pools = async {
             let mut charge = Vec::with_capacity(self.pools.len());
@@ -146,9 +154,11 @@ pub(super) struct MemoryRequest(Option<(u64, MaybeDone<BoxFuture<'static, Charge
 impl MemoryRequest {
     /// Reserves memory for a message of `bytes`. After `None`, call [`Self::wait`] and try again.
     pub(super) fn try_reserve(&mut self, budget: &ShovelBudget, bytes: u64) -> Option<Charge> {
+        let total = bytes + budget.message_overhead;
         let mut future = match self.0.take() {
             Some((requested, future)) if requested == bytes => future,
-            _ => maybe_done(budget.clone().reserve(bytes + budget.message_overhead).boxed()),
+            _ if let Some(charge) = budget.try_reserve(total) => return Some(charge),
+            _ => maybe_done(budget.clone().reserve(total).boxed()),
         };
         (&mut future).now_or_never();
         let charge = std::pin::Pin::new(&mut future).take_output();
