@@ -30,6 +30,8 @@ pub struct QueueView {
     pub deduplication_keys: Option<u64>,
     /// Publishes dropped as duplicates since the queue was created.
     pub duplicates: u64,
+    /// See [`Queue::evicted_count`].
+    pub evicted: u64,
     /// Set for a stream. Its retained messages count as ready.
     pub stream: Option<StreamStats>,
     /// Messages whose bodies are in memory.
@@ -61,6 +63,8 @@ pub struct QueueView {
     pub voters: Vec<NodeId>,
     pub learners: Vec<NodeId>,
     pub counters: Counters,
+    /// Changes when `counters` and `evicted` start again from zero.
+    pub counters_id: u64,
     /// Time of the last activity, in milliseconds since the Unix epoch.
     pub last_used_at: u64,
 }
@@ -80,6 +84,8 @@ impl QueueView {
             delayed_bytes: queue.delayed_bytes(),
             dead_letters: queue.dead_letter_count(),
             dead_letter_bytes: queue.dead_letter_bytes(),
+            counters_id: id.0,
+            evicted: queue.evicted_count(),
             oldest_ready_at: arrived_at.map(|at| at.0),
             oldest_unsettled_at: queue.unsettled_since().map(|at| at.0),
             timed_out: ids.filter(|id| queue.overdue_count(*id) > 0).collect(),
