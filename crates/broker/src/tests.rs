@@ -19,8 +19,10 @@ use fixture::{Fixture, queue, with_argument};
 use gateway::declare::delete_command;
 use model::id::ConnectionId;
 use queue_core::command::Detach;
-use queue_shard::command::{Batch, Command, DeleteConditions, DeleteResult, QueueOp};
-use tokio::sync::oneshot;
+use queue_shard::command::{Batch, Command, DeleteConditions, DeleteResult};
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::Reply as QueueReply;
 
 #[tokio::test]
 async fn connection_panic_releases_messages_and_queues() {
@@ -113,16 +115,10 @@ async fn declare_during_delete_creates_new_queue() {
     let state = fixture.running.node.router.state();
     let old = state.queue("/", "q").expect("the queue exists");
     // First step of a concurrent deletion: the shard drops the queue.
-    let (reply, deleted) = oneshot::channel();
-    let delete = Command::Queue(
-        old.id,
-        QueueOp::Delete {
-            conditions: DeleteConditions { unused: true, empty: true, expired: false },
-            reply_tx: reply,
-        },
-    );
-    fixture.running.node.shards.post(old.id, Batch::single(delete));
-    assert_eq!(deleted.await, Ok(DeleteResult::Deleted(0)));
+    let delete =
+        QueueCommand::Delete(DeleteConditions { unused: true, empty: true, expired: false });
+    let deleted = fixture.running.node.shards.request(old.id, delete);
+    assert!(matches!(deleted.await, Ok(QueueReply::Deleted(DeleteResult::Deleted(0)))));
 
     client.declare(queue("q")).await;
     client.publish("q", true, b"x");
@@ -139,15 +135,9 @@ async fn queue_being_deleted_is_not_found() {
     let mut client = fixture.client().await;
     client.declare(queue("q")).await;
     let id = fixture.queue_id("q").expect("the queue exists");
-    let (reply, deleted) = oneshot::channel();
-    let delete = Command::Queue(
-        id,
-        QueueOp::Delete {
-            conditions: DeleteConditions { unused: false, empty: false, expired: false },
-            reply_tx: reply,
-        },
-    );
-    fixture.running.node.shards.post(id, Batch::single(delete));
+    let delete =
+        QueueCommand::Delete(DeleteConditions { unused: false, empty: false, expired: false });
+    let deleted = fixture.running.node.shards.request(id, delete);
     deleted.await.expect("the shard replies");
     for request in [
         Request::QueueDeclare(QueueDeclare { passive: true, ..queue("q") }),
@@ -251,37 +241,44 @@ async fn cancelled_no_ack_consumer_receives_assigned_messages() {
     let (second, consume_second, _consuming) = client.consume_command(queue, false);
     let (third, consume_third, _consuming) = client.consume_command(queue, true);
     let cancel = |consumer| {
-        let (reply, reply_rx) = oneshot::channel();
-        (Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx: reply }), reply_rx)
+        let (reply_to, reply_rx) = ReplyTo::channel();
+        (Command::request(queue, QueueCommand::Cancel { consumer }, reply_to), reply_rx)
     };
     let (cancel_first, first_ended) = cancel(first);
     let (cancel_second, second_ended) = cancel(second);
-    let (delete, deleted) = oneshot::channel();
+    let (reply_to, deleted) = ReplyTo::channel();
     let commands = vec![
         consume_first,
         consume_second,
         cancel_first,
         cancel_second,
-        Command::Queue(
+        Command::request(
             queue,
-            QueueOp::Delete {
-                conditions: DeleteConditions { unused: true, empty: true, expired: false },
-                reply_tx: delete,
-            },
+            QueueCommand::Delete(DeleteConditions { unused: true, empty: true, expired: false }),
+            reply_to,
         ),
         consume_third,
-        Command::Queue(
+        Command::cast(
             queue,
-            QueueOp::Detach {
+            QueueCommand::Detach {
                 connection: ConnectionId(0),
                 detach: Box::new(Detach { consumers: [third].into(), ..Detach::default() }),
             },
         ),
     ];
     fixture.running.node.shards.post(queue, Batch { connection: None, bytes: 0, commands });
-    assert_eq!(deleted.await, Ok(DeleteResult::NotEmpty), "pending deliveries count as messages");
-    assert_eq!(second_ended.await, Ok(false), "the first consumer is still attached");
-    assert_eq!(first_ended.await, Ok(true), "the last consumer triggers auto-delete");
+    assert!(
+        matches!(deleted.await, Ok(QueueReply::Deleted(DeleteResult::NotEmpty))),
+        "pending deliveries count as messages"
+    );
+    assert!(
+        matches!(second_ended.await, Ok(QueueReply::Cancelled(false))),
+        "the first consumer is still attached"
+    );
+    assert!(
+        matches!(first_ended.await, Ok(QueueReply::Cancelled(true))),
+        "the last consumer triggers auto-delete"
+    );
     let view = fixture.view("q").await;
     assert_eq!((view.ready, view.unsettled, view.consumers.len()), (0, 0, 0));
     assert_eq!(view.counters.delivered_no_ack, 100);
@@ -307,16 +304,10 @@ async fn dead_letters_survive_source_queue_deletion() {
     for _ in 0..COUNT {
         client.publish("q", true, b"x");
     }
-    let (reply, deleted) = oneshot::channel();
-    let delete = Command::Queue(
-        stream,
-        QueueOp::Delete {
-            conditions: DeleteConditions { unused: false, empty: true, expired: false },
-            reply_tx: reply,
-        },
-    );
-    fixture.running.node.shards.post(stream, Batch::single(delete));
-    assert_eq!(deleted.await, Ok(DeleteResult::Deleted(0)));
+    let delete =
+        QueueCommand::Delete(DeleteConditions { unused: false, empty: true, expired: false });
+    let deleted = fixture.running.node.shards.request(stream, delete);
+    assert!(matches!(deleted.await, Ok(QueueReply::Deleted(DeleteResult::Deleted(0)))));
     // Each call to `view` makes the shard process a batch.
     let all = async { while fixture.view("dead").await.ready < COUNT {} };
     tokio::time::timeout(Duration::from_mins(1), all).await.expect("all dead letters arrive");

@@ -10,8 +10,10 @@ use metadata::arguments;
 use metadata::objects::queue::Queue;
 use model::id::{ConsumerId, QueueId};
 use model::time::Millis;
-use queue_shard::command::{ConsumeRequest, ConsumeResult, GetResult, QueueOp};
+use queue_shard::command::{Command, ConsumeRequest, ConsumeResult};
 use queue_shard::credit::StandingCredit;
+use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand};
+use queue_shard::rpc::response::Reply as QueueReply;
 
 use crate::{Gateway, VhostSession, reply_to, stream, to_amqp_error};
 
@@ -66,9 +68,10 @@ impl Gateway {
     }
 
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
-        let id = self.check_removable(queue, "queue.purge").await?;
-        let purged = self.call_shard(id, |reply_tx| QueueOp::Purge { reply_tx }).await?;
-        let Some(count) = purged else { return Err(self.queue_not_found_error(queue)) };
+        let id = self.check_removable(queue, "queue.purge").await?.id;
+        let QueueReply::Purged(count) = self.call_shard(id, QueueCommand::Purge).await? else {
+            return Err(self.queue_not_found_error(queue));
+        };
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
     }
 
@@ -95,10 +98,10 @@ impl Gateway {
     }
 
     /// Like [`Self::check_readable`], for a `method` that removes messages.
-    async fn check_removable(&mut self, queue: &str, method: &str) -> Result<QueueId, Error> {
+    async fn check_removable(&mut self, queue: &str, method: &str) -> Result<Arc<Queue>, Error> {
         let queue = self.check_readable(queue).await?;
         stream::check_removal(&queue, method)?;
-        Ok(queue.id)
+        Ok(queue)
     }
 
     /// The acknowledgement timeout of a queue, from its arguments, its policies or the configuration.
@@ -119,12 +122,12 @@ impl Gateway {
         no_ack: bool,
         max_bytes: u64,
     ) -> Result<Reply, Error> {
-        let id = self.check_removable(queue, "basic.get").await?;
+        let record = self.check_removable(queue, "basic.get").await?;
+        let id = record.id;
         self.track_use(id);
-        let connection = self.id();
-        let get = |reply_tx| QueueOp::Get { connection, no_ack, max_bytes, reply_tx };
+        let get = QueueCommand::get(self.id(), ack_mode(&record, no_ack), max_bytes);
         match self.call_shard(id, get).await? {
-            GetResult::Message { seq, redelivered, message, remaining } => {
+            QueueReply::GetOk { seq, redelivered, message, remaining } => {
                 let delivery =
                     Delivery { channel, consumer: None, queue: id, seq, redelivered, message };
                 self.trace_delivery(&delivery);
@@ -136,13 +139,12 @@ impl Gateway {
                 let timeout = if no_ack { None } else { self.consumer_timeout(id) };
                 Ok(Reply::Get(Some(FetchedMessage { delivery, remaining, timeout })))
             }
-            GetResult::TooLarge(bytes) => Ok(Reply::TooLarge(bytes)),
-            GetResult::Empty => {
+            QueueReply::TooLarge(bytes) => Ok(Reply::TooLarge(bytes)),
+            QueueReply::Empty => {
                 self.delivery_counters(id).get_empty += 1;
                 Ok(Reply::Get(None))
             }
-            GetResult::NoQueue => Err(self.queue_not_found_error(queue)),
-            GetResult::SingleActive => {
+            QueueReply::SingleActive => {
                 let vhost = &self.session()?.vhost;
                 let text = format!(
                     "cannot obtain access to queue '{queue}' in vhost '{vhost}'. basic.get \
@@ -150,6 +152,7 @@ impl Gateway {
                 );
                 Err(Error::new(code::RESOURCE_LOCKED, text))
             }
+            _ => Err(self.queue_not_found_error(queue)),
         }
     }
 
@@ -197,7 +200,7 @@ impl Gateway {
             None => None,
         };
         let user_incarnation = session.access.user.incarnation;
-        let (user, vhost) = (Arc::clone(&session.access.user.name), Arc::clone(&session.vhost));
+        let (user, vhost) = (session.access.user.name.to_string(), Arc::clone(&session.vhost));
         let connection = Arc::clone(&self.handle);
         let consumer = self.cx.next_consumer_id();
         let name = consume.queue;
@@ -211,38 +214,40 @@ impl Gateway {
             StandingCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
         let priority =
             i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
-        let subscribe = |reply_tx| {
-            QueueOp::Consume(Box::new(ConsumeRequest {
-                queue: id,
-                consumer,
-                connection,
-                channel: consume.channel,
-                tag: consume.tag,
-                no_ack: consume.no_ack,
-                exclusive: consume.exclusive && holds_messages,
-                priority,
-                timeout,
-                flow: consume.flow,
-                credit,
-                arguments: consume.arguments,
-                user,
-                user_incarnation,
-                reply_tx,
-            }))
+        let spec = ConsumerSpec {
+            node_boot: self.cx.cluster.local,
+            connection: connection.id,
+            channel: consume.channel,
+            consumer,
+            tag: consume.tag,
+            acks: ack_mode(&queue, consume.no_ack),
+            exclusive: consume.exclusive && holds_messages,
+            priority,
+            timeout,
+            flow: consume.flow,
+            window: credit.window(window),
+            credit: credit.bytes,
+            arguments: consume.arguments,
+            user,
+            user_incarnation,
         };
+        let subscribe =
+            |reply_to| Command::consume(id, ConsumeRequest { spec, connection, credit, reply_to });
         self.track_use(id);
-        match self.call_shard(id, subscribe).await? {
-            ConsumeResult::Subscribed => {
+        match self.try_call_shard(id, subscribe).await?.into_result()? {
+            QueueReply::Consumed(ConsumeResult::Subscribed) => {
                 let timeout =
                     timeout.or_else(|| self.consumer_timeout(id)).filter(|_| holds_messages);
                 Ok(Reply::Consuming { consumer, queue: id, timeout })
             }
-            ConsumeResult::ExclusiveUse => Err(Error::new(
+            QueueReply::Consumed(ConsumeResult::ExclusiveUse) => Err(Error::new(
                 code::ACCESS_REFUSED,
                 format!("queue '{name}' in vhost '{vhost}' in exclusive use"),
             )),
-            ConsumeResult::TooManyOffsets => Err(stream::too_many_offsets_error(&queue)),
-            ConsumeResult::NoQueue => Err(self.queue_not_found_error(&name)),
+            QueueReply::Consumed(ConsumeResult::TooManyOffsets) => {
+                Err(stream::too_many_offsets_error(&queue))
+            }
+            _ => Err(self.queue_not_found_error(&name)),
         }
     }
 
@@ -275,11 +280,20 @@ impl Gateway {
             }
             return Ok(());
         }
-        let cancel = |reply_tx| QueueOp::Cancel { consumer, reply_tx };
-        let should_delete = self.call_shard(queue, cancel).await?;
-        if should_delete {
+        let reply = self.call_shard(queue, QueueCommand::Cancel { consumer }).await?;
+        if let QueueReply::Cancelled(true) = reply {
             self.delete_unused(queue).await?;
         }
         Ok(())
+    }
+}
+
+/// How the deliveries of `queue` to a client are acknowledged.
+fn ack_mode(queue: &Queue, no_ack: bool) -> AckMode {
+    match no_ack {
+        false => AckMode::Client,
+        true if queue.kind.capabilities().raft_group => AckMode::Node,
+        // No other node would resend the deliveries of a classic queue.
+        true => AckMode::Untracked,
     }
 }

@@ -14,12 +14,11 @@ use metadata::objects::queue::Queue;
 use metadata::refusal::Refusal;
 use metadata::state::State;
 use model::id::{ConsumerId, QueueId};
-use queue_shard::command::{Batch, Command};
 use queue_shard::router::Router;
 use queue_shard::shards::Shards;
 use queue_shard::totals::Totals;
 use runtime::memory::MemoryBudget;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
 use crate::connection_limits::ConnectionLimits;
 use crate::connections::Connections;
@@ -115,18 +114,6 @@ impl GatewayContext {
             return Ok(());
         }
         Err(Refusal::precondition(format!("queue limit of this node ({limit}) is reached")))
-    }
-
-    /// Sends a command to the shard of `queue` and awaits the reply. Returns `None` if the node is
-    /// stopping.
-    pub async fn call_shard<T>(
-        &self,
-        queue: QueueId,
-        command: impl FnOnce(oneshot::Sender<T>) -> Command,
-    ) -> Option<T> {
-        let (reply, reply_rx) = oneshot::channel();
-        self.shards.post(queue, Batch::single(command(reply)));
-        reply_rx.await.ok()
     }
 
     /// Deletes a queue unconditionally.

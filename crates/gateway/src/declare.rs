@@ -16,7 +16,9 @@ use metadata::objects::queue::Queue;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
-use queue_shard::command::{DeleteConditions, DeleteResult, QueueOp};
+use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult};
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::response::Reply as QueueReply;
 
 use crate::{Gateway, ShardReply, VhostSession, reply_to, to_amqp_error};
 
@@ -253,9 +255,10 @@ impl Gateway {
     /// Marks an existing queue as used and builds its `declare-ok`. Returns `None` if the shard
     /// does not have the queue, for example during a deletion.
     async fn fetch_declare_ok(&mut self, queue: &Queue) -> Result<Option<Reply>, Error> {
-        self.stage(queue.id, QueueOp::Touch);
-        let counts = self.call_shard(queue.id, |reply_tx| QueueOp::Count { reply_tx }).await?;
-        Ok(counts.map(|counts| Reply::QueueDeclared {
+        self.stage(queue.id, QueueCommand::Touch);
+        let reply = self.call_shard(queue.id, QueueCommand::Count).await?;
+        let QueueReply::Counted(counts) = reply else { return Ok(None) };
+        Ok(Some(Reply::QueueDeclared {
             queue: queue.name.to_string(),
             messages: u32::try_from(counts.ready).unwrap_or(u32::MAX),
             consumers: u32::try_from(counts.consumers).unwrap_or(u32::MAX),
@@ -302,17 +305,19 @@ impl Gateway {
         }
         let id = queue.id;
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
-        let delete = |reply_tx| QueueOp::Delete { conditions, reply_tx };
+        let delete =
+            |reply_to| ShardCommand::request(id, QueueCommand::Delete(conditions), reply_to);
         let result = match self.try_call_shard(id, delete).await? {
+            ShardReply::Received(QueueReply::Deleted(result)) => result,
             // Emptiness cannot be verified while the home node is down.
-            ShardReply::Received(DeleteResult::NoQueue)
+            ShardReply::Received(_)
                 if if_empty
                     && self.is_remote_classic(&queue)
                     && self.cx.router.state().queue_by_id(id).is_some() =>
             {
                 DeleteResult::NotEmpty
             }
-            ShardReply::Received(result) => result,
+            ShardReply::Received(_) => DeleteResult::NoQueue,
             // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
             ShardReply::TimedOut(..)
                 if !if_unused && !if_empty && queue.kind.capabilities().raft_group =>
@@ -324,7 +329,8 @@ impl Gateway {
                 // too.
                 let cx = Arc::clone(&self.cx);
                 runtime::task::spawn(async move {
-                    if let Ok(DeleteResult::Deleted(_) | DeleteResult::NoQueue) = reply_rx.await
+                    if let Ok(QueueReply::Deleted(DeleteResult::Deleted(_)) | QueueReply::NoQueue) =
+                        reply_rx.await
                         && let Err(refusal) = cx.delete_queue_by_id(id).await
                     {
                         tracing::error!(
@@ -361,9 +367,9 @@ impl Gateway {
             if self.record.force_closed.load(Ordering::Relaxed) {
                 continue;
             }
-            let delete =
-                |reply_tx| QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx };
-            if let Ok(DeleteResult::Deleted(_)) = self.call_shard(queue, delete).await {
+            let delete = QueueCommand::Delete(DeleteConditions::UNUSED);
+            let reply = self.call_shard(queue, delete).await;
+            if let Ok(QueueReply::Deleted(DeleteResult::Deleted(_))) = reply {
                 self.cx.metadata_store.submit_detached(delete_command(&record));
             }
         }
@@ -372,8 +378,8 @@ impl Gateway {
     /// Deletes an auto-delete queue after this connection cancelled its last consumer, unless a new
     /// consumer has subscribed since.
     pub(super) async fn delete_unused(&mut self, queue: QueueId) -> Result<(), Error> {
-        let delete = |reply_tx| QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx };
-        if self.call_shard(queue, delete).await? == DeleteResult::InUse {
+        let delete = QueueCommand::Delete(DeleteConditions::UNUSED);
+        if let QueueReply::Deleted(DeleteResult::InUse) = self.call_shard(queue, delete).await? {
             return Ok(());
         }
         self.refresh_metadata();

@@ -62,6 +62,9 @@ use model::time::Millis;
 use queue_core::command::Detach;
 use queue_shard::command::{Batch, Command, QueueOp, Settlement};
 use queue_shard::connection_handle::ConnectionHandle;
+use queue_shard::rpc::command::{QueueCommand, to_ranges};
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::Reply as QueueReply;
 use queue_shard::totals::Counters;
 use queue_shard::traffic::TrafficMeter;
 use tokio::sync::oneshot;
@@ -197,10 +200,19 @@ pub struct Gateway {
 
 /// The outcome of a request to a shard.
 #[derive(Debug)]
-enum ShardReply<T> {
-    Received(T),
+enum ShardReply {
+    Received(QueueReply),
     /// The queue did not respond in time. The reply may still arrive on the receiver.
-    TimedOut(oneshot::Receiver<T>, Error),
+    TimedOut(oneshot::Receiver<QueueReply>, Error),
+}
+
+impl ShardReply {
+    fn into_result(self) -> Result<QueueReply, Error> {
+        match self {
+            Self::Received(reply) => Ok(reply),
+            Self::TimedOut(_, error) => Err(error),
+        }
+    }
 }
 
 impl Gateway {
@@ -273,16 +285,21 @@ impl Gateway {
         self.handle.id
     }
 
-    fn stage(&mut self, queue: QueueId, op: QueueOp) {
-        self.stage_command(queue, 0, Command::Queue(queue, op));
+    fn stage(&mut self, queue: QueueId, command: QueueCommand) {
+        self.stage_command(queue, 0, Command::cast(queue, command));
     }
 
     /// Stages a command that counts `bytes` against the publish window.
     #[inline]
     fn stage_command(&mut self, queue: QueueId, bytes: usize, command: Command) {
         // Consumers on this connection must not wait for its publishes.
-        let is_flow_control =
-            matches!(command, Command::Queue(_, QueueOp::Sent { .. } | QueueOp::Credit { .. }));
+        let is_flow_control = matches!(
+            command,
+            Command::Queue(
+                _,
+                QueueOp::Request(QueueCommand::Sent { .. } | QueueCommand::Credit { .. }, _)
+            )
+        );
         if !self.paced.is_empty() && !is_flow_control {
             return self.paced.push(queue, command);
         }
@@ -339,7 +356,7 @@ impl Gateway {
             }
         }
         if unsettled.iter().all(|delivery| delivery.queue == queue) {
-            self.stage(queue, QueueOp::Settle { unsettled, outcome });
+            self.stage(queue, QueueCommand::Settle { ranges: to_ranges(unsettled), outcome });
             return;
         }
         let mut by_queue: Vec<(QueueId, Vec<Unsettled>)> = Vec::new();
@@ -350,7 +367,7 @@ impl Gateway {
             }
         }
         for (queue, unsettled) in by_queue {
-            self.stage(queue, QueueOp::Settle { unsettled, outcome });
+            self.stage(queue, QueueCommand::Settle { ranges: to_ranges(unsettled), outcome });
         }
     }
 
@@ -395,7 +412,7 @@ impl Gateway {
         while let Some((queue, mut detach)) = self.detached.pop_first() {
             detach.failed = !self.record.force_closed.load(Ordering::Relaxed);
             let (connection, detach) = (self.id(), Box::new(detach));
-            self.stage(queue, QueueOp::Detach { connection, detach });
+            self.stage(queue, QueueCommand::Detach { connection, detach });
         }
     }
 
@@ -431,27 +448,25 @@ impl Gateway {
     /// # Errors
     /// Returns 541 if the node is stopping, or if a replicated queue does not respond in
     /// time. After a timeout the request may still take effect.
-    async fn call_shard<T>(
+    async fn call_shard(
         &mut self,
         queue: QueueId,
-        op: impl FnOnce(oneshot::Sender<T>) -> QueueOp,
-    ) -> Result<T, Error> {
-        match self.try_call_shard(queue, op).await? {
-            ShardReply::Received(reply) => Ok(reply),
-            ShardReply::TimedOut(_, error) => Err(error),
-        }
+        command: QueueCommand,
+    ) -> Result<QueueReply, Error> {
+        let request = |reply_to| Command::request(queue, command, reply_to);
+        self.try_call_shard(queue, request).await?.into_result()
     }
 
     /// Like [`Self::call_shard`], but returns the receiver on timeout so that the caller can handle
     /// a late reply.
-    async fn try_call_shard<T>(
+    async fn try_call_shard(
         &mut self,
         queue: QueueId,
-        op: impl FnOnce(oneshot::Sender<T>) -> QueueOp,
-    ) -> Result<ShardReply<T>, Error> {
+        request: impl FnOnce(ReplyTo) -> Command,
+    ) -> Result<ShardReply, Error> {
         self.flush_all().await;
-        let (reply_tx, mut reply_rx) = oneshot::channel();
-        let commands = vec![Command::Queue(queue, op(reply_tx))];
+        let (reply_to, mut reply_rx) = ReplyTo::channel();
+        let commands = vec![request(reply_to)];
         let connection = Some(Arc::clone(&self.handle));
         self.cx.shards.post(queue, Batch { connection, bytes: 0, commands });
         // An abandoned request stays counted: its reply may carry a message, which must be requeued
@@ -499,7 +514,8 @@ impl Gateway {
     /// search for them.
     fn clean_up_after_abort(&mut self) {
         for &queue in &self.used_queues {
-            let command = Command::Queue(queue, QueueOp::ConnectionAborted(self.handle.id));
+            let command =
+                Command::cast(queue, QueueCommand::ConnectionLost { connection: self.id() });
             self.cx.shards.post(queue, Batch::single(command));
         }
         // During shutdown, exclusive queues are left for the next boot to delete.
@@ -573,14 +589,14 @@ impl ClientSession for Gateway {
         match request {
             Request::Settle { unsettled, outcome, .. } => self.settle(unsettled, outcome),
             Request::RequireGrants { consumer, queue } => {
-                self.stage(queue, QueueOp::Limit { consumer });
+                self.stage(queue, QueueCommand::Limit { consumer });
             }
             Request::Grant { consumer, queue, count } => {
-                self.stage(queue, QueueOp::Grant { consumer, count });
+                self.stage(queue, QueueCommand::Grant { consumer, count });
             }
             Request::ConsumerEnded { consumer, queue } => {
                 let detach = Box::new(Detach { consumers: [consumer].into(), ..Detach::default() });
-                self.stage(queue, QueueOp::Detach { connection: self.id(), detach });
+                self.stage(queue, QueueCommand::Detach { connection: self.id(), detach });
             }
             Request::ChannelClosed { channel, consumers, unsettled } => {
                 self.on_channel_closed(channel, consumers, unsettled);
@@ -636,13 +652,13 @@ impl ClientSession for Gateway {
     fn on_written(&mut self, written: WrittenDeliveries) {
         let WrittenDeliveries { consumer, queue, count, bytes } = written;
         if queue != reply_to::PSEUDO_QUEUE_ID {
-            self.stage(queue, QueueOp::Sent { consumer, messages: count, bytes });
+            self.stage(queue, QueueCommand::Sent { consumer, messages: count, bytes });
         }
     }
 
     fn grant_credit(&mut self, request: CreditRequest) {
         let CreditRequest { queue, consumer, last, .. } = request;
-        self.stage(queue, QueueOp::Credit { consumer, last });
+        self.stage(queue, QueueCommand::Credit { consumer, last });
     }
 
     /// Resource alarms are handled by the session, which notifies the client when it stops reading.

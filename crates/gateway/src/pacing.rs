@@ -97,7 +97,7 @@ mod tests {
     async fn copies_wait_for_room_but_not_for_an_unavailable_queue() {
         let mut paced = PacedCommands::default();
         push_publish(&mut paced, QueueId(1));
-        paced.push(QueueId(2), Command::Queue(QueueId(2), QueueOp::Touch));
+        paced.push(QueueId(2), Command::Queue(QueueId(2), QueueOp::Tick));
         (3..=5).for_each(|id| push_publish(&mut paced, QueueId(id)));
         assert_eq!(pop(&mut paced, 10), None, "later commands do not overtake a copy");
         assert_eq!(pop(&mut paced, 0), Some(1));

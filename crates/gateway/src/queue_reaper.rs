@@ -10,8 +10,10 @@ use std::sync::Arc;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
 use model::id::QueueId;
-use queue_shard::command::{Command, DeleteConditions, DeleteResult, QueueOp};
+use queue_shard::command::{DeleteConditions, DeleteResult};
 use queue_shard::context::DeleteRequest;
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::response::Reply;
 use tokio::sync::mpsc;
 
 use crate::context::GatewayContext;
@@ -40,11 +42,10 @@ impl GatewayContext {
         }
         // The shard checks the conditions again: a client may have used the queue since the
         // request.
-        let delete = |reply_tx| Command::Queue(queue, QueueOp::Delete { conditions, reply_tx });
-        match self.call_shard(queue, delete).await {
-            Some(DeleteResult::InUse) => return,
+        match self.shards.request(queue, QueueCommand::Delete(conditions)).await {
+            Ok(Reply::Deleted(DeleteResult::InUse)) => return,
             // The journal has moved to another node, which makes its own decision.
-            Some(DeleteResult::NoQueue) | None if is_paired => return,
+            Ok(Reply::NoQueue) | Err(_) if is_paired => return,
             _ => {}
         }
         if let Err(refusal) = self.delete_queue_by_id(queue).await {

@@ -13,7 +13,9 @@ use client_api::request::{ChannelId, Error, Event};
 use futures_util::future::join_all;
 use metadata::access::{Access, Right};
 use model::id::{ConsumerId, QueueId};
-use queue_shard::command::{Command, DeleteConditions, QueueOp};
+use queue_shard::command::DeleteConditions;
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::response::Reply;
 use runtime::clock;
 use tokio::task::JoinHandle;
 
@@ -112,10 +114,9 @@ async fn cancel(
 ) {
     // In a one-way partition, the queue keeps delivering without receiving the cancellation.
     mailbox.post_one(Event::ConsumerRevoked { channel, consumer });
-    let cancel = |reply_tx| Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx });
-    let auto_delete = cx.call_shard(queue, cancel).await;
+    let reply = cx.shards.request(queue, QueueCommand::Cancel { consumer }).await;
     mailbox.post_one(Event::ConsumerCancelled { channel, consumer });
-    if auto_delete == Some(true) {
+    if let Ok(Reply::Cancelled(true)) = reply {
         cx.delete_unused(queue, DeleteConditions::UNUSED).await;
     }
 }

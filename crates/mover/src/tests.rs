@@ -10,9 +10,9 @@ use metadata::command::{Command as MetadataCommand, DeclareQueue};
 use metadata::objects::user::HashingAlgorithm;
 use model::id::{NodeId, Seq};
 use model::message::Message;
-use queue_shard::command::{
-    ConfirmTarget, Enqueue, MoveCommand, MoveResult, MoveStep, QueueCounts, QueueOp, send_reply,
-};
+use queue_shard::command::{ConfirmTarget, Enqueue, MoveCommand, MoveStep, QueueCounts, QueueOp};
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::response::Reply;
 use runtime::memory::MemoryBudget;
 use tokio::time::sleep;
 
@@ -57,10 +57,7 @@ impl Queues {
         }
     }
 
-    fn apply_move(
-        &mut self,
-        MoveCommand { connection, step, mut seqs }: MoveCommand,
-    ) -> MoveResult {
+    fn apply_move(&mut self, MoveCommand { connection, step, mut seqs }: MoveCommand) -> Reply {
         self.routing_key = self.next_routing_key.take().unwrap_or(self.routing_key);
         seqs.retain(|seq| match (step, self.source.get_mut(&seq.0)) {
             (MoveStep::Acquire, Some(holder)) => *holder.get_or_insert(connection) == connection,
@@ -72,7 +69,7 @@ impl Queues {
             self.source.remove(&seq.0);
         }
         let is_lost = self.lost_replies.pop_front() == Some(true);
-        if is_lost { MoveResult::Unavailable } else { MoveResult::Applied(seqs) }
+        if is_lost { Reply::NoQueue } else { Reply::Moved(seqs) }
     }
 
     fn ready(&self) -> Vec<u64> {
@@ -102,17 +99,18 @@ impl MoveHost for Mutex<Queues> {
         for command in commands {
             match command {
                 Command::Publish(enqueue) => queues.publish(enqueue),
-                Command::Queue(_, QueueOp::Move { command, reply_tx }) => {
-                    send_reply(reply_tx, queues.apply_move(command));
+                Command::Queue(_, QueueOp::Request(QueueCommand::Move(command), reply_to)) => {
+                    reply_to.send(queues.apply_move(command));
                 }
-                Command::Queue(_, QueueOp::Count { reply_tx }) => {
+                Command::Queue(_, QueueOp::Request(QueueCommand::Count, reply_to)) => {
                     let ready = queues.ready().len() as u64;
-                    send_reply(
-                        reply_tx,
-                        Some(QueueCounts { ready, consumers: 0, is_draining: false }),
-                    );
+                    let counts = QueueCounts { ready, consumers: 0, is_draining: false };
+                    reply_to.send(Reply::Counted(counts));
                 }
-                Command::Queue(_, QueueOp::Detach { connection, detach }) => {
+                Command::Queue(
+                    _,
+                    QueueOp::Request(QueueCommand::Detach { connection, detach }, _),
+                ) => {
                     for seq in &detach.gets {
                         if let Some(holder) = queues.source.get_mut(&seq.0) {
                             holder.take_if(|holder| *holder == connection);

@@ -14,12 +14,13 @@ use model::id::{ConnectionId, QueueId, Seq};
 use model::message::Message;
 use model::settings::Overflow;
 use queue_core::command::Detach;
-use queue_shard::command::{
-    Command, ConfirmTarget, Content, Enqueue, MoveCommand, MoveResult, MoveStep, QueueOp,
-};
+use queue_shard::command::{Command, ConfirmTarget, Content, Enqueue, MoveCommand, MoveStep};
 use queue_shard::dead_letter::replay;
 use queue_shard::forwarder::ForwardReceipt;
 use queue_shard::router::Router;
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::Reply;
 use runtime::memory::Reservation;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -327,10 +328,8 @@ impl<H: MoveHost> Transfer<H> {
         }
         let seqs: Vec<Seq> = batch.copies.iter().map(|copy| copy.seq).collect();
         self.held.extend(&seqs);
-        let acquired = match self.unless_cancelled(self.request(MoveStep::Acquire, &seqs)).await? {
-            MoveResult::Applied(acquired) => acquired,
-            MoveResult::Unavailable => return Ok(Err(self.source_unavailable())),
-        };
+        let acquired = self.unless_cancelled(self.request(MoveStep::Acquire, &seqs)).await?;
+        let Some(acquired) = acquired else { return Ok(Err(self.source_unavailable())) };
         batch.copies.retain(|copy| acquired.binary_search(&copy.seq).is_ok());
         batch.skipped.not_ready = (seqs.len() - batch.copies.len()) as u64;
         if !self.unless_cancelled(self.is_unchanged(query, &page, &acquired)).await? {
@@ -445,9 +444,9 @@ impl<H: MoveHost> Transfer<H> {
             // safe: each activation numbers new messages in the range of its own term, so these
             // numbers cannot refer to other messages.
             if self.plan.source.journal.is_some() {
-                drop(self.post_step(MoveStep::Acquire, seqs));
+                self.post_to_source(self.step_command(MoveStep::Acquire, seqs), ReplyTo::None);
             }
-            if let MoveResult::Applied(removed) = self.request(MoveStep::Remove, seqs).await {
+            if let Some(removed) = self.request(MoveStep::Remove, seqs).await {
                 break removed.len();
             }
             check_exists(&self.host.state(), &self.plan.source, "source")?;
@@ -465,35 +464,39 @@ impl<H: MoveHost> Transfer<H> {
             return false;
         }
         let detach = Box::new(Detach { gets: std::mem::take(&mut self.held), ..Detach::default() });
-        self.post_to_source(QueueOp::Detach { connection: self.connection, detach });
+        self.post_to_source(
+            QueueCommand::Detach { connection: self.connection, detach },
+            ReplyTo::None,
+        );
         true
     }
 
-    fn post_to_source(&self, op: QueueOp) {
+    fn post_to_source(&self, command: QueueCommand, reply_to: ReplyTo) {
         let source = self.plan.source.id;
-        self.host.post(source, vec![Command::Queue(source, op)]);
+        self.host.post(source, vec![Command::request(source, command, reply_to)]);
     }
 
-    fn post_step(&self, step: MoveStep, seqs: &[Seq]) -> oneshot::Receiver<MoveResult> {
-        let (reply_tx, reply_rx) = oneshot::channel();
-        let command = MoveCommand { connection: self.connection, step, seqs: seqs.to_vec() };
-        self.post_to_source(QueueOp::Move { command, reply_tx });
-        reply_rx
+    async fn call_source(&self, command: QueueCommand) -> Option<Reply> {
+        let (reply_to, reply_rx) = ReplyTo::channel();
+        self.post_to_source(command, reply_to);
+        timeout(REQUEST_TIMEOUT, reply_rx).await.ok()?.ok()
     }
 
-    async fn request(&self, step: MoveStep, seqs: &[Seq]) -> MoveResult {
-        match timeout(REQUEST_TIMEOUT, self.post_step(step, seqs)).await {
-            Ok(Ok(result)) => result,
-            _ => MoveResult::Unavailable,
-        }
+    fn step_command(&self, step: MoveStep, seqs: &[Seq]) -> QueueCommand {
+        QueueCommand::Move(MoveCommand { connection: self.connection, step, seqs: seqs.to_vec() })
+    }
+
+    /// Returns the listed messages that the move now holds, or that were removed. With `None`, the
+    /// source is unavailable or the reply was lost, and the step may have been applied.
+    async fn request(&self, step: MoveStep, seqs: &[Seq]) -> Option<Vec<Seq>> {
+        let reply = self.call_source(self.step_command(step, seqs)).await?;
+        if let Reply::Moved(seqs) = reply { Some(seqs) } else { None }
     }
 
     /// The number of ready messages in the source; `None` if it is unavailable.
     async fn count_ready(&self) -> Option<u64> {
-        let (reply_tx, reply_rx) = oneshot::channel();
-        self.post_to_source(QueueOp::Count { reply_tx });
-        let counts = timeout(REQUEST_TIMEOUT, reply_rx).await.ok()?.ok()??;
-        Some(counts.ready)
+        let reply = self.call_source(QueueCommand::Count).await?;
+        if let Reply::Counted(counts) = reply { Some(counts.ready) } else { None }
     }
 
     fn source_unavailable(&self) -> Stall {

@@ -5,16 +5,18 @@ use std::sync::Arc;
 
 use amq_protocol_types::AMQPValue;
 use bytes::Bytes;
-use client_api::request::{Delivery, Event, Unsettled};
+use client_api::request::{Delivery, Event};
 use journal::error::ReadError;
 use model::id::{QueueId, Seq};
 use model::message::Message;
 use queue_core::command::{Command as CoreCommand, Outcome};
 use queue_shard::body_cache::CachedBody;
-use queue_shard::command::{Batch, Command, GetResult, Settlement};
+use queue_shard::command::{Batch, Command, Settlement};
 use queue_shard::context::ShardContext;
 use queue_shard::memory::PoolKind;
 use queue_shard::read_retry::{READ_RETRY_DELAY, ReadAction};
+use queue_shard::rpc::command::SeqRange;
+use queue_shard::rpc::response::Reply;
 use queue_shard::{cc_bcc, dead_letter};
 use runtime::memory::Reservation;
 
@@ -101,18 +103,17 @@ impl ClassicQueue {
                     remaining,
                     connection,
                     no_ack,
-                    reply_tx,
+                    reply_to,
                     ..
                 } => {
                     let message = self.prepare_for_delivery(message, delivery_count);
-                    let result = GetResult::Message { seq, redelivered, message, remaining };
-                    let sent = reply_tx.send(result).is_ok();
+                    let result = Reply::GetOk { seq, redelivered, message, remaining };
+                    let sent = reply_to.try_send(result);
                     if sent && !no_ack {
                         self.get_holders.insert(seq.0, connection);
                     } else if !no_ack {
                         // The connection has closed and will never settle the message.
-                        let unsettled = Unsettled { queue: self.spec.id, seq, consumer: None };
-                        self.settle(cx, &[unsettled], Settlement::Lost);
+                        self.settle(cx, &[SeqRange::single(None, seq)], Settlement::Lost);
                     }
                 }
             }
@@ -282,8 +283,8 @@ impl ClassicQueue {
             self.release(seq, seq);
         }
         for delivery in pending {
-            if let PendingDelivery::Get { connection, no_ack, max_bytes, reply_tx, .. } = delivery {
-                self.get(cx, connection, no_ack, max_bytes, reply_tx);
+            if let PendingDelivery::Get { connection, no_ack, max_bytes, reply_to, .. } = delivery {
+                self.get(cx, connection, no_ack, max_bytes, reply_to);
             }
         }
     }

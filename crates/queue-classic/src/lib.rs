@@ -32,27 +32,26 @@ mod subscriptions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use client_api::request::Unsettled;
 use journal::op::{Op, Payload, RecordMeta};
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq, StreamId};
 use model::message::Message;
 use model::time::Timestamp;
-use queue_core::command::{Command as CoreCommand, NewMessage, Outcome, Reply};
+use queue_core::command::{Command as CoreCommand, NewMessage, Outcome, Reply as CoreReply};
 use queue_core::queue::Queue;
 use queue_shard::body_cache::{BodyCache, MemoryUsage};
 use queue_shard::capacity::ConsumerCapacity;
-use queue_shard::command::{
-    self, Content, DeleteConditions, DeleteResult, Enqueue, GetResult, Settlement,
-};
+use queue_shard::command::{Content, DeleteConditions, DeleteResult, Enqueue, Settlement};
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
 use queue_shard::forwarder::Forwarder;
 use queue_shard::head_timestamp::{self, HeadTimestamp};
 use queue_shard::read_retry::ReadFailures;
+use queue_shard::rpc::command::SeqRange;
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::Reply;
 use queue_shard::spec::QueueSpec;
 use queue_shard::totals::Counters;
 use queue_shard::view::QueueView;
-use tokio::sync::oneshot;
 
 use crate::gaps::SeqGaps;
 use crate::outgoing::{DeliveryQueue, PendingDelivery};
@@ -237,7 +236,7 @@ impl ClassicQueue {
             restored: enqueue.restored,
         };
         let reply = self.state_machine.apply(cx.now, CoreCommand::Enqueue(entry), &mut cx.effects);
-        let accepted = reply != Reply::Rejected;
+        let accepted = reply != CoreReply::Rejected;
         self.counters.refused += u64::from(!accepted);
         // With `reject-publish-dlx`, a refused message is stored as a pending dead letter.
         if !accepted && self.state_machine.dead_letter_reason(seq).is_none() {
@@ -265,33 +264,26 @@ impl ClassicQueue {
         (accepted || is_forwarded, journalled)
     }
 
-    /// Settles deliveries, with one state machine command per run of consecutive messages.
-    pub fn settle(
-        &mut self,
-        cx: &mut ShardContext,
-        unsettled: &[Unsettled],
-        settlement: Settlement,
-    ) {
+    /// Settles deliveries in the given order.
+    pub fn settle(&mut self, cx: &mut ShardContext, ranges: &[SeqRange], settlement: Settlement) {
         self.last_used_at = cx.now;
         let outcome = Outcome::from(settlement);
-        if outcome == Outcome::Accept {
-            self.counters.acknowledged += unsettled.len() as u64;
-        }
         if !self.get_holders.is_empty() {
-            for delivery in unsettled.iter().filter(|delivery| delivery.consumer.is_none()) {
+            let gets = ranges.iter().filter(|range| range.holder.is_none());
+            for seq in gets.flat_map(SeqRange::seqs) {
                 // After a failover or a broken link a move may have acquired the message.
-                if !self.state_machine.is_acquired(delivery.seq) {
-                    self.get_holders.remove(&delivery.seq.0);
+                if !self.state_machine.is_acquired(Seq(seq)) {
+                    self.get_holders.remove(&seq);
                 }
             }
         }
         tracing::trace!(target: "message_path", "settle");
-        let is_consecutive =
-            |a: &Unsettled, b: &Unsettled| a.consumer == b.consumer && a.seq.next() == b.seq;
-        let mut runs = unsettled.chunk_by(is_consecutive).peekable();
-        while let Some(run) = runs.next() {
-            let (consumer, first, last) = (run[0].consumer, run[0].seq, run[run.len() - 1].seq);
-            let more = runs.peek().is_some();
+        for (index, range) in ranges.iter().enumerate() {
+            if outcome == Outcome::Accept {
+                self.counters.acknowledged += range.seqs().count() as u64;
+            }
+            let SeqRange { holder: consumer, first, last } = *range;
+            let more = index + 1 < ranges.len();
             self.apply(cx, CoreCommand::Settle { consumer, first, last, outcome, more });
         }
     }
@@ -310,17 +302,17 @@ impl ClassicQueue {
         connection: ConnectionId,
         no_ack: bool,
         max_bytes: u64,
-        reply_tx: oneshot::Sender<GetResult>,
+        reply_to: ReplyTo,
     ) {
         self.last_used_at = cx.now;
         let size = self.state_machine.next_size(cx.now, &mut cx.effects);
         if size > max_bytes {
-            command::send_reply(reply_tx, GetResult::TooLarge(size));
+            reply_to.send(Reply::TooLarge(size));
             return self.apply_effects(cx, None);
         }
         let reply = self.state_machine.apply(cx.now, CoreCommand::Get { no_ack }, &mut cx.effects);
         match reply {
-            Reply::GetOk { seq, redelivered, delivery_count, remaining } => {
+            CoreReply::GetOk { seq, redelivered, delivery_count, remaining } => {
                 if no_ack {
                     self.counters.gets_no_ack += 1;
                 } else {
@@ -335,14 +327,14 @@ impl ClassicQueue {
                     connection,
                     no_ack,
                     max_bytes,
-                    reply_tx,
+                    reply_to,
                 };
                 self.outgoing.push(pending, no_ack);
             }
-            Reply::SingleActiveConsumer => command::send_reply(reply_tx, GetResult::SingleActive),
+            CoreReply::SingleActiveConsumer => reply_to.send(Reply::SingleActive),
             _ => {
                 self.counters.gets_empty += 1;
-                command::send_reply(reply_tx, GetResult::Empty);
+                reply_to.send(Reply::Empty);
             }
         }
         self.apply_effects(cx, None);
@@ -355,7 +347,7 @@ impl ClassicQueue {
         let (forwarder, source) = self.forwarder_and_source();
         let dead_letters = forwarder.abandon(cx, source, DiscardReason::Purged);
         match self.apply(cx, CoreCommand::Purge) {
-            Reply::Count(count) => count + dead_letters,
+            CoreReply::Count(count) => count + dead_letters,
             _ => 0,
         }
     }
@@ -378,21 +370,21 @@ impl ClassicQueue {
         let command =
             CoreCommand::Delete { if_unused: conditions.unused, if_empty: conditions.empty };
         let result = match self.apply(cx, command) {
-            Reply::InUse => DeleteResult::InUse,
-            Reply::NotEmpty => DeleteResult::NotEmpty,
-            Reply::Count(count) => DeleteResult::Deleted(count),
+            CoreReply::InUse => DeleteResult::InUse,
+            CoreReply::NotEmpty => DeleteResult::NotEmpty,
+            CoreReply::Count(count) => DeleteResult::Deleted(count),
             _ => DeleteResult::Deleted(0),
         };
         if matches!(result, DeleteResult::Deleted(_)) {
             for pending in self.outgoing.drain() {
-                if let PendingDelivery::Get { reply_tx, .. } = pending {
-                    command::send_reply(reply_tx, GetResult::Empty);
+                if let PendingDelivery::Get { reply_to, .. } = pending {
+                    reply_to.send(Reply::Empty);
                 }
             }
             for consumer in std::mem::take(&mut self.consumers) {
                 cx.outboxes.release(consumer.outbox);
-                if let Some(reply_tx) = consumer.cancel_reply {
-                    command::send_reply(reply_tx, false);
+                if let Some(reply_to) = consumer.cancel_reply {
+                    reply_to.send(Reply::Cancelled(false));
                 }
             }
             self.puts.clear();
@@ -448,7 +440,7 @@ impl ClassicQueue {
         self.state_machine.ready_count()
     }
 
-    fn apply(&mut self, cx: &mut ShardContext, command: CoreCommand) -> Reply {
+    fn apply(&mut self, cx: &mut ShardContext, command: CoreCommand) -> CoreReply {
         let reply = self.state_machine.apply(cx.now, command, &mut cx.effects);
         self.apply_effects(cx, None);
         reply

@@ -9,12 +9,14 @@ use journal::op::Lsn;
 use model::id::{QueueId, Seq};
 use queue_core::command::Command as CoreCommand;
 use queue_shard::command::{
-    ConsumeResult, DeleteConditions, DeleteResult, Enqueue, GetResult, InternalEvent, MoveResult,
-    QueueCounts, QueueOp, ShardEvent, send_reply,
+    DeleteResult, Enqueue, InternalEvent, QueueCounts, QueueOp, ShardEvent, send_reply,
 };
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
 use queue_shard::queue_type::{Enqueued, Publisher, QueueType};
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::Reply;
 use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::spec::QueueSpec;
 use queue_shard::view::QueueView;
@@ -114,23 +116,69 @@ impl ClassicQueues {
         }
     }
 
-    fn delete(
+    /// Applies a command from this node or another.
+    pub(super) fn on_request(
         &mut self,
         cx: &mut ShardContext,
         id: QueueId,
-        conditions: DeleteConditions,
-    ) -> DeleteResult {
-        let Some(queue) = self.mark_dirty(cx, id) else { return DeleteResult::NoQueue };
-        let result = queue.delete(cx, conditions);
-        if let DeleteResult::Deleted(_) = result
-            && let Some(removed) = self.queues.remove(&id)
-        {
-            cx.unschedule(id, removed.deadline);
-            self.deleted.insert(id, removed);
-            self.with_live_or_deleted(cx, id, |_, _| ());
-            self.remote_clients.remove_queue(id);
+        command: QueueCommand,
+        reply_to: ReplyTo,
+    ) {
+        let Some(queue) = self.queues.get_mut(&id) else { return reply_to.send(Reply::NoQueue) };
+        if !matches!(command, QueueCommand::Count) {
+            cx.mark_dirty(id, &mut queue.dirty);
         }
-        result
+        match command {
+            QueueCommand::Settle { ranges, outcome } => queue.settle(cx, &ranges, outcome),
+            QueueCommand::Sent { consumer, messages, bytes } => {
+                queue.apply(cx, CoreCommand::Sent { consumer, messages, bytes });
+            }
+            QueueCommand::Limit { consumer } => {
+                queue.apply(cx, CoreCommand::RequireGrants { consumer });
+            }
+            QueueCommand::Grant { consumer, count } => {
+                queue.apply(cx, CoreCommand::Grant { consumer, count });
+            }
+            QueueCommand::Credit { consumer, last } => {
+                queue.apply(cx, CoreCommand::Credit { consumer, last });
+            }
+            QueueCommand::Detach { connection, detach } => {
+                queue.on_channels_closed(cx, connection, *detach);
+            }
+            QueueCommand::ConnectionLost { connection } => {
+                queue.detach_connections(cx, |other| other == connection, true);
+            }
+            QueueCommand::Cancel { consumer } => queue.cancel(cx, consumer, reply_to),
+            QueueCommand::Get { connection, acks, max_bytes } => {
+                queue.get(cx, connection, acks.no_ack(), max_bytes, reply_to);
+            }
+            QueueCommand::Move(step) => reply_to.send(Reply::Moved(queue.apply_move(cx, step))),
+            QueueCommand::Purge => reply_to.send(Reply::Purged(queue.purge(cx))),
+            QueueCommand::Touch => queue.touch(cx),
+            QueueCommand::Count => reply_to.send(Reply::Counted(QueueCounts {
+                ready: queue.ready(),
+                consumers: queue.consumers.len() as u64,
+                is_draining: queue.state_machine.is_draining(),
+            })),
+            QueueCommand::Delete(conditions) => {
+                let result = queue.delete(cx, conditions);
+                if let DeleteResult::Deleted(_) = result {
+                    self.on_deleted(cx, id);
+                }
+                reply_to.send(Reply::Deleted(result));
+            }
+            // The other commands are for queues with a Raft group, or have their own entry points.
+            _ => {}
+        }
+    }
+
+    /// Keeps a deleted queue only until it has forwarded its dead letters.
+    fn on_deleted(&mut self, cx: &mut ShardContext, id: QueueId) {
+        let Some(removed) = self.queues.remove(&id) else { return };
+        cx.unschedule(id, removed.deadline);
+        self.deleted.insert(id, removed);
+        self.with_live_or_deleted(cx, id, |_, _| ());
+        self.remote_clients.remove_queue(id);
     }
 }
 
@@ -175,92 +223,46 @@ impl QueueType for ClassicQueues {
     }
 
     fn handle(&mut self, cx: &mut ShardContext, id: QueueId, op: QueueOp) {
-        let mut queue = self.queues.get_mut(&id);
-        let needs_flush = !matches!(
-            op,
-            QueueOp::Count { .. }
-                | QueueOp::View { .. }
-                | QueueOp::Browse(_)
-                | QueueOp::Unacknowledged(_)
-                | QueueOp::Unpin
-                | QueueOp::Remove
-                | QueueOp::RemoteCommands { .. }
-                | QueueOp::Internal(_)
-        );
-        if needs_flush && let Some(queue) = &mut queue {
-            cx.mark_dirty(id, &mut queue.dirty);
-        }
-        match (op, queue) {
-            (QueueOp::Settle { unsettled, outcome }, Some(queue)) => {
-                queue.settle(cx, &unsettled, outcome);
+        match op {
+            QueueOp::Request(command, reply_to) => self.on_request(cx, id, command, reply_to),
+            QueueOp::RemoteCommands { batch } => self.on_remote_commands(cx, id, batch),
+            QueueOp::Consume(consume) => match self.mark_dirty(cx, id) {
+                Some(queue) => queue.consume(cx, *consume),
+                None => consume.reply_to.send(Reply::NoQueue),
+            },
+            QueueOp::Configure(spec) => {
+                if let Some(queue) = self.mark_dirty(cx, id) {
+                    queue.configure(cx, *spec);
+                }
             }
-            (QueueOp::Sent { consumer, messages, bytes }, Some(queue)) => {
-                queue.apply(cx, CoreCommand::Sent { consumer, messages, bytes });
+            QueueOp::View { reply_tx } => send_reply(reply_tx, self.view(cx, id)),
+            QueueOp::Browse(request) => {
+                if let Some(queue) = self.queues.get(&id) {
+                    queue.browse(cx, *request);
+                }
             }
-            (QueueOp::Limit { consumer }, Some(queue)) => {
-                queue.apply(cx, CoreCommand::RequireGrants { consumer });
+            QueueOp::Unacknowledged(request) => {
+                if let Some(queue) = self.queues.get(&id) {
+                    queue.list_unacknowledged(cx, *request);
+                }
             }
-            (QueueOp::Grant { consumer, count }, Some(queue)) => {
-                queue.apply(cx, CoreCommand::Grant { consumer, count });
-            }
-            (QueueOp::Credit { consumer, last }, Some(queue)) => {
-                queue.apply(cx, CoreCommand::Credit { consumer, last });
-            }
-            (QueueOp::Detach { connection, detach }, Some(queue)) => {
-                queue.on_channels_closed(cx, connection, *detach);
-            }
-            (QueueOp::ConnectionAborted(connection), Some(queue)) => {
-                queue.detach_connections(cx, |other| other == connection, true);
-            }
-            (QueueOp::Consume(consume), Some(queue)) => queue.consume(cx, *consume),
-            (QueueOp::Consume(consume), None) => {
-                send_reply(consume.reply_tx, ConsumeResult::NoQueue);
-            }
-            (QueueOp::Cancel { consumer, reply_tx }, Some(queue)) => {
-                queue.cancel(cx, consumer, reply_tx);
-            }
-            (QueueOp::Cancel { reply_tx, .. }, None) => send_reply(reply_tx, false),
-            (QueueOp::Get { connection, no_ack, max_bytes, reply_tx }, Some(queue)) => {
-                queue.get(cx, connection, no_ack, max_bytes, reply_tx);
-            }
-            (QueueOp::Get { reply_tx, .. }, None) => send_reply(reply_tx, GetResult::NoQueue),
-            (QueueOp::Move { command, reply_tx }, queue) => {
-                let applied = queue.map(|queue| MoveResult::Applied(queue.apply_move(cx, command)));
-                send_reply(reply_tx, applied.unwrap_or(MoveResult::Unavailable));
-            }
-            (QueueOp::Purge { reply_tx }, queue) => {
-                send_reply(reply_tx, queue.map(|queue| queue.purge(cx)));
-            }
-            (QueueOp::Configure(spec), Some(queue)) => queue.configure(cx, *spec),
-            (QueueOp::Delete { conditions, reply_tx }, _) => {
-                send_reply(reply_tx, self.delete(cx, id, conditions));
-            }
-            (QueueOp::Touch, Some(queue)) => queue.touch(cx),
-            (QueueOp::Count { reply_tx }, queue) => {
-                let counts = queue.map(|queue| QueueCounts {
-                    ready: queue.ready(),
-                    consumers: queue.consumers.len() as u64,
-                    is_draining: queue.state_machine.is_draining(),
-                });
-                send_reply(reply_tx, counts);
-            }
-            (QueueOp::View { reply_tx }, _) => send_reply(reply_tx, self.view(cx, id)),
-            (QueueOp::Browse(request), Some(queue)) => queue.browse(cx, *request),
-            (QueueOp::Unacknowledged(request), Some(queue)) => {
-                queue.list_unacknowledged(cx, *request);
-            }
-            (QueueOp::RemoteCommands { batch }, _) => self.on_remote_commands(cx, id, batch),
-            (QueueOp::DeadLettered { result }, _) => {
+            QueueOp::DeadLettered { result } => {
                 self.with_live_or_deleted(cx, id, |queue, cx| queue.on_dead_lettered(cx, result));
             }
-            (QueueOp::Tick, Some(queue)) => {
-                queue.deadline = None;
-                queue.apply(cx, CoreCommand::Tick);
+            QueueOp::Tick => match self.mark_dirty(cx, id) {
+                Some(queue) => {
+                    queue.deadline = None;
+                    queue.apply(cx, CoreCommand::Tick);
+                }
+                None => self.with_live_or_deleted(cx, id, |_, _| ()),
+            },
+            QueueOp::Resume => self.with_live_or_deleted(cx, id, ClassicQueue::resume),
+            QueueOp::Unpin => {
+                if let Some(queue) = self.queues.get_mut(&id) {
+                    queue.bodies.detach_oldest();
+                }
             }
-            (QueueOp::Tick, None) => self.with_live_or_deleted(cx, id, |_, _| ()),
-            (QueueOp::Resume, _) => self.with_live_or_deleted(cx, id, ClassicQueue::resume),
-            (QueueOp::Unpin, Some(queue)) => queue.bodies.detach_oldest(),
-            (QueueOp::Internal(event), _) => match event.downcast().map(|event| *event) {
+            QueueOp::Internal(event) => match event.downcast().map(|event| *event) {
                 Ok(ClassicEvent::BodiesRead { bodies }) => {
                     cx.bodies_loaded = true;
                     self.with_live_or_deleted(cx, id, |queue, cx| queue.on_read(cx, bodies));
@@ -271,7 +273,7 @@ impl QueueType for ClassicQueues {
                 // The event is for a removed queue of another type.
                 Err(_) => {}
             },
-            (QueueOp::Remove | QueueOp::Offsets { .. }, _) | (_, None) => {}
+            QueueOp::Remove => {}
         }
     }
 

@@ -5,8 +5,7 @@ use std::collections::{BTreeSet, VecDeque};
 use model::id::{ConnectionId, ConsumerId, Seq};
 use model::message::Message;
 use queue_shard::body_cache::BodyCache;
-use queue_shard::command::GetResult;
-use tokio::sync::oneshot;
+use queue_shard::rpc::reply_to::ReplyTo;
 
 /// A consumer delivery or `basic.get` reply that has been assigned but not sent.
 #[derive(Debug)]
@@ -25,7 +24,7 @@ pub enum PendingDelivery {
         connection: ConnectionId,
         no_ack: bool,
         max_bytes: u64,
-        reply_tx: oneshot::Sender<GetResult>,
+        reply_to: ReplyTo,
     },
 }
 

@@ -17,8 +17,7 @@ use client_api::request::{CreditRequest, Event};
 use model::id::{ConnectionId, NodeId, QueueId};
 use model::sequencing::NodeBoot;
 use queue_shard::command::{
-    ConfirmTarget, ConsumeRequest, ConsumeResult, Content, DeleteResult, Enqueue, GetResult,
-    MoveResult, QueueOp,
+    ConfirmTarget, ConsumeRequest, Content, DeleteResult, Enqueue, MoveCommand, QueueOp,
 };
 use queue_shard::confirms::{PendingConfirms, RemoteResponse};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
@@ -27,10 +26,8 @@ use queue_shard::credit::StandingCredit;
 use queue_shard::event_sink::{EventSink, RemoteEventSink};
 use queue_shard::queue_type::QueueType;
 use queue_shard::rpc::command::{self, CommandBatch, ConsumerSpec, PublishedMessage, QueueCommand};
-use queue_shard::rpc::response::{QueueEvent, QueueResponse, Reply};
-use queue_shard::rpc::transport::QueueTransport;
-use runtime::task;
-use tokio::sync::oneshot;
+use queue_shard::rpc::reply_to::{RemoteClient, ReplyTo};
+use queue_shard::rpc::response::{QueueEvent, Reply};
 
 use crate::local_queues::ClassicQueues;
 
@@ -72,27 +69,9 @@ impl RemoteClients {
     }
 }
 
-/// Sends one queue's events and replies to a remote node.
-#[derive(Debug, Clone)]
-struct RemoteSink {
-    transport: Arc<dyn QueueTransport>,
-    queue: QueueId,
-    to: NodeBoot,
-}
-
-impl RemoteSink {
-    fn send_response(&self, first: u64, up_to: u64, expected: u64, events: Vec<QueueEvent>) {
-        let term = self.transport.local_boot().boot;
-        let (queue, boot) = (self.queue, self.to.boot);
-        let response = QueueResponse { queue, term, boot, first, up_to, expected, events };
-        self.transport.send_response(self.to.node, &response);
-    }
-
-    /// Sends events without acknowledging any command.
-    fn send(&self, events: Vec<QueueEvent>) {
-        self.send_response(0, 0, 0, events);
-    }
-}
+/// Sends the events of a consumer to its node.
+#[derive(Debug)]
+struct RemoteSink(RemoteClient);
 
 impl RemoteEventSink for RemoteSink {
     fn post(&self, events: &mut Vec<Event>) {
@@ -120,7 +99,7 @@ impl RemoteEventSink for RemoteSink {
         });
         let events: Vec<QueueEvent> = events.collect();
         if !events.is_empty() {
-            self.send(events);
+            self.0.send(events);
         }
     }
 }
@@ -128,7 +107,7 @@ impl RemoteEventSink for RemoteSink {
 /// A cumulative response to remote commands, withheld until their messages are durable.
 #[derive(Debug)]
 struct PendingResponse {
-    sink: RemoteSink,
+    client: RemoteClient,
     /// The first command covered; 0 if all earlier commands are known to have been applied.
     first: u64,
     up_to: u64,
@@ -137,7 +116,7 @@ struct PendingResponse {
 
 impl RemoteResponse for PendingResponse {
     fn send(self: Box<Self>) {
-        self.sink.send_response(self.first, self.up_to, 0, self.events);
+        self.client.send_response(self.first, self.up_to, 0, self.events);
     }
 }
 
@@ -165,20 +144,20 @@ impl ClassicQueues {
             Err(error) => return self.log_malformed(queue, &error),
         };
         for mut batch in batches {
-            let sink =
-                RemoteSink { transport: Arc::clone(&self.transport), queue, to: batch.sender };
+            let client =
+                RemoteClient { transport: Arc::clone(&self.transport), queue, to: batch.sender };
             // No numbers are kept for a deleted queue, so the sender must check for gaps.
             let (first, sequence) = if is_known {
                 (0, self.remote_clients.check_sequence(queue, &batch))
             } else {
                 (batch.first, Ok(0))
             };
-            let mut response = PendingResponse { sink, first, up_to: 0, events: Vec::new() };
+            let mut response = PendingResponse { client, first, up_to: 0, events: Vec::new() };
             let mut needs_sync = false;
             let mut duplicates = match sequence {
                 Ok(duplicates) => duplicates,
                 Err(expected) => {
-                    response.sink.send_response(0, 0, expected, Vec::new());
+                    response.client.send_response(0, 0, expected, Vec::new());
                     continue;
                 }
             };
@@ -213,7 +192,7 @@ impl ClassicQueues {
                             QueueEvent::Reply { number, reply: Reply::Lost }
                         });
                     }
-                    command => self.apply_remote_command(cx, &response.sink, number, command),
+                    command => self.apply_remote_command(cx, &response.client, number, command),
                 }
             }
             if response.up_to > 0 {
@@ -249,146 +228,69 @@ impl ClassicQueues {
         Some(self.mark_dirty(cx, queue)?.publish(cx, &enqueue, is_forwarded))
     }
 
+    /// Handles the commands that concern the sender's node, and passes the others to the handler of
+    /// local requests.
     fn apply_remote_command(
         &mut self,
         cx: &mut ShardContext,
-        sink: &RemoteSink,
+        client: &RemoteClient,
         number: u64,
         command: QueueCommand,
     ) {
-        let (queue, node) = (sink.queue, sink.to.node);
-        let op = match command {
-            QueueCommand::Settle { ranges, outcome } => {
-                let unsettled = command::expand_ranges(queue, &ranges);
-                QueueOp::Settle { unsettled, outcome }
-            }
-            QueueCommand::Sent { consumer, messages, bytes } => {
-                QueueOp::Sent { consumer, messages, bytes }
-            }
-            QueueCommand::Limit { consumer } => QueueOp::Limit { consumer },
-            QueueCommand::Grant { consumer, count } => QueueOp::Grant { consumer, count },
-            QueueCommand::Credit { consumer, last } => QueueOp::Credit { consumer, last },
-            QueueCommand::Detach { connection, detach } => QueueOp::Detach { connection, detach },
-            QueueCommand::Consume(subscription) => {
-                self.remote_clients.register(node, queue, subscription.connection);
-                return self.subscribe_remote(cx, sink, number, *subscription);
-            }
-            QueueCommand::Cancel { consumer } => {
-                let reply_tx = remote_reply_sender(sink, number, Reply::Cancelled);
-                QueueOp::Cancel { consumer, reply_tx }
-            }
-            QueueCommand::Get { connection, acks, max_bytes } => {
-                let no_ack = acks.no_ack();
-                self.remote_clients.register(node, queue, connection);
-                let reply_tx = remote_reply_sender(sink, number, |result| match result {
-                    GetResult::Message { seq, redelivered, message, remaining } => {
-                        Reply::GetOk { seq, redelivered, message, remaining }
-                    }
-                    GetResult::TooLarge(bytes) => Reply::TooLarge(bytes),
-                    GetResult::SingleActive => Reply::SingleActive,
-                    GetResult::Empty | GetResult::NoQueue => Reply::Empty,
-                });
-                QueueOp::Get { connection, no_ack, max_bytes, reply_tx }
-            }
-            QueueCommand::Move(command) => {
-                self.remote_clients.register(node, queue, command.connection);
-                let reply_tx = remote_reply_sender(sink, number, |result| match result {
-                    MoveResult::Applied(seqs) => Reply::Moved(seqs),
-                    MoveResult::Unavailable => Reply::Empty,
-                });
-                QueueOp::Move { command, reply_tx }
-            }
-            QueueCommand::ConnectionLost { connection } => {
-                if let Some(classic) = self.mark_dirty(cx, queue) {
-                    classic.detach_connections(cx, |id| id == connection, true);
-                }
-                return;
-            }
-            QueueCommand::Touch => QueueOp::Touch,
-            QueueCommand::Count => {
-                let reply_tx = remote_reply_sender(sink, number, |counts| match counts {
-                    Some(counts) => Reply::Counted(counts),
-                    None => Reply::Empty,
-                });
-                QueueOp::Count { reply_tx }
-            }
-            QueueCommand::Purge => {
-                let reply_tx = remote_reply_sender(sink, number, |count: Option<u64>| {
-                    Reply::Purged(count.unwrap_or(0))
-                });
-                QueueOp::Purge { reply_tx }
-            }
-            QueueCommand::Delete(conditions) => {
-                let reply_tx = remote_reply_sender(sink, number, Reply::Deleted);
-                QueueOp::Delete { conditions, reply_tx }
-            }
+        let (queue, node) = (client.queue, client.to.node);
+        let remote = || ReplyTo::Remote { client: Box::new(client.clone()), number };
+        let reply_to = match command {
             // The remote node has reset its state or has just booted.
             QueueCommand::Hello => return self.detach_node(cx, node, queue),
             QueueCommand::Attach { .. } => {
                 self.detach_node(cx, node, queue);
                 let events =
                     vec![QueueEvent::Attaching { number }, QueueEvent::Attached { number }];
-                return sink.send(events);
+                return client.send(events);
             }
-            QueueCommand::Publish(_)
-            | QueueCommand::Noop
-            | QueueCommand::Configure(_)
-            | QueueCommand::Tick
-            | QueueCommand::Progress(_)
-            | QueueCommand::Offsets(_)
-            | QueueCommand::NodeRestarted { .. }
-            | QueueCommand::NodeLost { .. }
-            | QueueCommand::AckDeadLetters { .. }
-            | QueueCommand::Invalid { .. }
-            | QueueCommand::Version(_) => return,
+            QueueCommand::Consume(spec) => {
+                self.remote_clients.register(node, queue, spec.connection);
+                return self.subscribe_remote(cx, client, *spec, remote());
+            }
+            QueueCommand::Get { connection, .. }
+            | QueueCommand::Move(MoveCommand { connection, .. }) => {
+                self.remote_clients.register(node, queue, connection);
+                remote()
+            }
+            QueueCommand::Cancel { .. }
+            | QueueCommand::Count
+            | QueueCommand::Purge
+            | QueueCommand::Delete(_) => remote(),
+            _ => ReplyTo::None,
         };
-        self.handle(cx, queue, op);
+        self.on_request(cx, queue, command, reply_to);
     }
 
     fn subscribe_remote(
         &mut self,
         cx: &mut ShardContext,
-        sink: &RemoteSink,
-        number: u64,
-        subscription: ConsumerSpec,
+        client: &RemoteClient,
+        spec: ConsumerSpec,
+        reply_to: ReplyTo,
     ) {
         // Only consumers of paired queues resubscribe without a new request from the client.
         if self.is_paired
-            && let Some(classic) = self.queues.get(&sink.queue)
-            && !cx.cluster.may_consume(
-                &subscription.user,
-                subscription.user_incarnation,
-                &classic.spec,
-            )
+            && let Some(classic) = self.queues.get(&client.queue)
+            && !cx.cluster.may_consume(&spec.user, spec.user_incarnation, &classic.spec)
         {
-            let reply = Reply::Consumed(ConsumeResult::NoQueue);
-            return sink.send(vec![QueueEvent::Reply { number, reply }]);
+            return reply_to.send(Reply::NoQueue);
         }
-        let connection = ConnectionHandle {
-            id: subscription.connection,
-            sink: EventSink::Remote(sink.queue, Arc::new(sink.clone())),
+        let connection = Arc::new(ConnectionHandle {
+            id: spec.connection,
+            sink: EventSink::Remote(client.queue, Arc::new(RemoteSink(client.clone()))),
             totals: Arc::clone(&cx.totals),
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
-        };
-        let consume = ConsumeRequest {
-            queue: sink.queue,
-            consumer: subscription.consumer,
-            connection: Arc::new(connection),
-            channel: subscription.channel,
-            tag: subscription.tag,
-            no_ack: subscription.acks.no_ack(),
-            exclusive: subscription.exclusive,
-            priority: subscription.priority,
-            timeout: subscription.timeout,
-            flow: subscription.flow,
-            credit: StandingCredit::remote(subscription.credit),
-            arguments: subscription.arguments,
-            user: subscription.user.into(),
-            user_incarnation: subscription.user_incarnation,
-            reply_tx: remote_reply_sender(sink, number, Reply::Consumed),
-        };
-        self.handle(cx, sink.queue, QueueOp::Consume(Box::new(consume)));
+        });
+        // The consumer's own node reserves its credit.
+        let credit = StandingCredit::default();
+        let consume = ConsumeRequest { spec, connection, credit, reply_to };
+        self.handle(cx, client.queue, QueueOp::Consume(Box::new(consume)));
     }
 
     /// Removes a node's consumers from a queue and requeues the messages held by its connections.
@@ -409,23 +311,6 @@ impl ClassicQueues {
         }
         self.remote_clients.last_applied.retain(|(_, peer), _| peer.node != node);
     }
-}
-
-/// Returns a sender whose value is forwarded to the remote node as the reply to command `number`.
-/// If the sender is dropped, as a deleted queue may do, no reply is sent.
-fn remote_reply_sender<T: Send + 'static>(
-    sink: &RemoteSink,
-    number: u64,
-    reply: impl FnOnce(T) -> Reply + Send + 'static,
-) -> oneshot::Sender<T> {
-    let (reply_tx, reply_rx) = oneshot::channel();
-    let sink = sink.clone();
-    task::spawn(async move {
-        if let Ok(value) = reply_rx.await {
-            sink.send(vec![QueueEvent::Reply { number, reply: reply(value) }]);
-        }
-    });
-    reply_tx
 }
 
 #[cfg(test)]
@@ -481,12 +366,8 @@ mod tests {
             ),
             (1, 1)
         );
-        let (reply_tx, _deleted) = oneshot::channel();
-        queues.handle(
-            &mut cx,
-            test_spec("").id,
-            QueueOp::Delete { conditions: DeleteConditions::default(), reply_tx },
-        );
+        let delete = QueueCommand::Delete(DeleteConditions::default());
+        queues.on_request(&mut cx, test_spec("").id, delete, ReplyTo::None);
         assert!(
             queues.remote_clients.connection_prefixes.is_empty()
                 && queues.remote_clients.last_applied.is_empty()
@@ -557,10 +438,11 @@ mod tests {
         let recorder = Arc::<RecordingTransport>::default();
         let pending_up_to = |up_to| {
             let to = NodeBoot { node: NodeId(2), boot: 1 };
-            let sink = RemoteSink { transport: Arc::clone(&recorder) as _, queue: QueueId(16), to };
+            let client =
+                RemoteClient { transport: Arc::clone(&recorder) as _, queue: QueueId(16), to };
             PendingConfirms {
                 response: Some(Box::new(PendingResponse {
-                    sink,
+                    client,
                     first: 0,
                     up_to,
                     events: Vec::new(),

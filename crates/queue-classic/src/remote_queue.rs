@@ -9,7 +9,6 @@ use model::time::Timestamp;
 use queue_shard::command::{QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
 use queue_shard::rpc::client::Leader;
-use queue_shard::rpc::command::AckMode;
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::rpc::transport::QueueTransport;
@@ -94,8 +93,7 @@ impl RpcQueue for RemoteQueue {
     }
 
     fn open(cx: &ShardContext, transport: Arc<dyn QueueTransport>, spec: QueueSpec) -> Self {
-        // `no_ack` deliveries need no tracking, because consumers do not outlive the home node.
-        let proxy = QueueProxy::new(spec, transport.local_boot(), AckMode::Untracked, cx.now);
+        let proxy = QueueProxy::new(spec, transport.local_boot(), cx.now);
         let mut queue = Self { proxy, transport };
         queue.proxy.client.set_leader(cx.now, queue.find_leader());
         queue
@@ -136,10 +134,10 @@ impl RpcQueue for RemoteQueue {
     }
 
     fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
-        if self.journal().is_some() {
-            self.proxy.client.fail_requests_if_leaderless(&mut cx.outboxes);
-        } else {
-            self.proxy.client.fail_all_if_leaderless(&mut cx.outboxes);
+        match self.journal() {
+            _ if !self.proxy.client.needs_leader() => {}
+            Some(_) => self.proxy.client.fail_requests(&mut cx.outboxes),
+            None => self.proxy.client.fail_all(&mut cx.outboxes),
         }
         // A classic queue forgets this node's numbers after a disconnect, restart or failover.
         self.proxy.client.skip_finished_commands();

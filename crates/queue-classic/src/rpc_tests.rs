@@ -20,8 +20,10 @@ use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::ShardContext;
 use queue_shard::event_sink::EventSink;
 use queue_shard::queue_type::{Publisher, QueueType};
+use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::queues::RpcQueues;
-use queue_shard::rpc::response::QueueResponse;
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::{QueueResponse, Reply};
 use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::spec::{JournalOwner, Placement, QueueSpec};
 
@@ -253,14 +255,17 @@ async fn only_the_move_that_holds_a_message_removes_it() {
     let mut apply = |counter, step, seqs: &[u64]| {
         let seqs = seqs.iter().copied().map(Seq).collect();
         let command = MoveCommand { connection: ConnectionId::new(2, 1, counter), step, seqs };
-        let (reply_tx, _reply_rx) = tokio::sync::oneshot::channel();
-        fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Move { command, reply_tx });
+        let (reply_to, mut reply_rx) = ReplyTo::channel();
+        let request = QueueOp::Request(QueueCommand::Move(command), reply_to);
+        fixture.remote.handle(&mut fixture.cx, QUEUE, request);
         fixture.exchange();
+        let Ok(Reply::Moved(seqs)) = reply_rx.try_recv() else { panic!("no reply to {step:?}") };
+        seqs
     };
-    apply(1, MoveStep::Acquire, &[2, 3]);
-    apply(2, MoveStep::Acquire, &[2]);
-    apply(2, MoveStep::Remove, &[1, 2]);
-    apply(1, MoveStep::Remove, &[3]);
+    assert_eq!(apply(1, MoveStep::Acquire, &[2, 3]), [Seq(2), Seq(3)]);
+    assert_eq!(apply(2, MoveStep::Acquire, &[2]), []);
+    assert_eq!(apply(2, MoveStep::Remove, &[1, 2]), []);
+    assert_eq!(apply(1, MoveStep::Remove, &[3]), [Seq(3)]);
     assert_eq!(fixture.stored(), 1);
     fixture.home.on_shard_event(&mut fixture.cx, ShardEvent::NodeLost(NodeId(2)));
     assert_eq!(fixture.stored(), 2, "the message of the lost node is put back");

@@ -1,15 +1,17 @@
 //! Consumer lifecycle of a classic queue: subscription, cancellation, detachment and timeouts.
 
-use client_api::request::{ChannelId, Error, Event, Flow, Outcome, Unsettled};
+use client_api::request::{ChannelId, Error, Event, Flow, Outcome};
 use model::id::{ConnectionId, ConsumerId, Seq};
-use queue_core::command::{Command as CoreCommand, Detach, Reply, Subscription};
-use queue_shard::command::{self, ConsumeRequest, ConsumeResult, DeleteConditions, Settlement};
+use queue_core::command::{Command as CoreCommand, Detach, Reply as CoreReply, Subscription};
+use queue_shard::command::{ConsumeRequest, ConsumeResult, DeleteConditions, Settlement};
 use queue_shard::context::ShardContext;
 use queue_shard::credit::StandingCredit;
 use queue_shard::discards::DiscardReason;
 use queue_shard::outboxes::OutboxId;
+use queue_shard::rpc::command;
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::Reply;
 use queue_shard::view::ConsumerView;
-use tokio::sync::oneshot;
 
 use super::ClassicQueue;
 
@@ -20,7 +22,7 @@ pub(super) struct Consumer {
     pub(super) view: ConsumerView,
     /// Set while a cancelled consumer still has pending deliveries. The reply says whether the
     /// queue must be auto-deleted.
-    pub(super) cancel_reply: Option<oneshot::Sender<bool>>,
+    pub(super) cancel_reply: Option<ReplyTo>,
     _credit: StandingCredit,
 }
 
@@ -33,48 +35,49 @@ impl ClassicQueue {
     /// Handles `basic.consume`.
     pub fn consume(&mut self, cx: &mut ShardContext, consume: ConsumeRequest) {
         self.last_used_at = cx.now;
-        let (prefetch, requires_grants) = match consume.flow {
+        let ConsumeRequest { spec, connection, credit, reply_to } = consume;
+        let (prefetch, requires_grants) = match spec.flow {
             Flow::Prefetch(count) => (count, false),
             Flow::Granted => (0, true),
         };
         let subscription = Subscription {
-            consumer: consume.consumer,
+            consumer: spec.consumer,
             prefetch,
             requires_grants,
-            no_ack: consume.no_ack,
-            exclusive: consume.exclusive,
-            priority: consume.priority,
-            timeout: consume.timeout,
+            no_ack: spec.acks.no_ack(),
+            exclusive: spec.exclusive,
+            priority: spec.priority,
+            timeout: spec.timeout,
             window_bytes: cx.consumer_window,
-            credit_bytes: consume.credit.bytes,
+            credit_bytes: spec.credit,
         };
         let reply =
             self.state_machine.apply(cx.now, CoreCommand::Consume(subscription), &mut cx.effects);
-        if reply == Reply::ExclusiveUse {
-            command::send_reply(consume.reply_tx, ConsumeResult::ExclusiveUse);
+        if reply == CoreReply::ExclusiveUse {
+            reply_to.send(Reply::Consumed(ConsumeResult::ExclusiveUse));
             self.apply_effects(cx, None);
             return;
         }
-        let timeout = consume.timeout.or(self.state_machine.settings().consumer_timeout);
+        let timeout = spec.timeout.or(self.state_machine.settings().consumer_timeout);
         let view = ConsumerView {
-            id: consume.consumer,
-            connection: consume.connection.id,
-            channel: consume.channel,
-            tag: consume.tag,
-            no_ack: consume.no_ack,
-            exclusive: consume.exclusive,
+            id: spec.consumer,
+            connection: spec.connection,
+            channel: spec.channel,
+            tag: spec.tag,
+            no_ack: spec.acks.no_ack(),
+            exclusive: spec.exclusive,
             prefetch,
-            arguments: consume.arguments,
-            user: consume.user,
+            arguments: spec.arguments,
+            user: spec.user.into(),
             timeout: timeout.map(|timeout| timeout.0),
         };
-        let outbox = cx.outboxes.acquire(&consume.connection);
-        let entry = Consumer { outbox, view, cancel_reply: None, _credit: consume.credit };
+        let outbox = cx.outboxes.acquire(&connection);
+        let entry = Consumer { outbox, view, cancel_reply: None, _credit: credit };
         let index = self.consumers.partition_point(|existing| existing.view.id < entry.view.id);
         self.consumers.insert(index, entry);
         // The reply precedes the first deliveries, which are flushed at the end of the batch.
-        if consume.reply_tx.send(ConsumeResult::Subscribed).is_err() {
-            self.detach(cx, &Detach { consumers: [consume.consumer].into(), ..Detach::default() });
+        if !reply_to.try_send(Reply::Consumed(ConsumeResult::Subscribed)) {
+            self.detach(cx, &Detach { consumers: [spec.consumer].into(), ..Detach::default() });
             return;
         }
         self.apply_effects(cx, None);
@@ -82,28 +85,22 @@ impl ClassicQueue {
 
     /// Handles `basic.cancel`. Assigned but unsent messages are requeued. A `no_ack` consumer
     /// instead receives them before the reply, because the state machine has already removed them.
-    pub fn cancel(
-        &mut self,
-        cx: &mut ShardContext,
-        consumer: ConsumerId,
-        reply_tx: oneshot::Sender<bool>,
-    ) {
+    pub fn cancel(&mut self, cx: &mut ShardContext, consumer: ConsumerId, reply_to: ReplyTo) {
         let Some(index) = self.consumer_index(consumer) else {
-            command::send_reply(reply_tx, false);
+            reply_to.send(Reply::Cancelled(false));
             return;
         };
         let mut unsent = Vec::new();
         if !self.consumers[index].view.no_ack {
-            let queue = self.spec.id;
             for (seq, _) in self.outgoing.remove_consumer(consumer) {
-                unsent.push(Unsettled { queue, seq, consumer: Some(consumer) });
+                command::push_seq(&mut unsent, Some(consumer), seq);
             }
         }
         if self.consumers[index].cancel_reply.is_some() {
-            command::send_reply(reply_tx, false);
+            reply_to.send(Reply::Cancelled(false));
         } else {
             self.cancelling_count += 1;
-            self.consumers[index].cancel_reply = Some(reply_tx);
+            self.consumers[index].cancel_reply = Some(reply_to);
         }
         self.apply(cx, CoreCommand::Cancel { consumer });
         if !unsent.is_empty() {
@@ -163,7 +160,8 @@ impl ClassicQueue {
             let cancel_reply = self.consumers[index].cancel_reply.take();
             // Buffered deliveries must reach the connection before the reply.
             cx.outboxes.flush();
-            let replied = cancel_reply.is_some_and(|reply_tx| reply_tx.send(should_delete).is_ok());
+            let replied = cancel_reply
+                .is_some_and(|reply_to| reply_to.try_send(Reply::Cancelled(should_delete)));
             if should_delete && !replied {
                 self.request_auto_delete(cx);
             }

@@ -22,12 +22,14 @@ use queue_core::settings::{Semantics, Settings};
 use queue_shard::Shard;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::cluster_status::ClusterStatus;
-use queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, GetResult, QueueOp};
+use queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, QueueOp};
 use queue_shard::context::{ShardConfig, ShardContext};
 use queue_shard::inbox::Inbox;
 use queue_shard::read_retry::MAX_READ_ATTEMPTS;
 use queue_shard::router::Router;
-use queue_shard::rpc::response::QueueResponse;
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::{QueueResponse, Reply};
 use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::shards::Shards;
 use queue_shard::spec::{DeadLetterTarget, Placement, QueueSpec};
@@ -284,8 +286,8 @@ async fn shard_serves_only_statistics_until_the_clock_is_set() {
         inbox.post(Batch::single(Command::ViewAll { only: None, reply_tx }));
         reply_rx.await.unwrap().queues[0].last_used_at
     };
-    let (reply_tx, mut count) = oneshot::channel();
-    inbox.post(Batch::single(Command::Queue(id, QueueOp::Count { reply_tx })));
+    let (reply_to, mut count) = ReplyTo::channel();
+    inbox.post(Batch::single(Command::request(id, QueueCommand::Count, reply_to)));
     assert_eq!(last_used_at().await, 1);
     assert!(count.try_recv().is_err());
 
@@ -316,15 +318,15 @@ async fn get_skips_an_unreadable_message_only_if_it_is_lost() {
         let mut stored = bytes::BytesMut::new();
         queue.bodies.get(Seq(1)).unwrap().message.encode_into(&mut stored);
         queue.bodies.remove_range(Seq(1), Seq(1));
-        let (reply_tx, mut reply_rx) = oneshot::channel();
-        queue.get(&mut cx, ConnectionId(1), false, u64::MAX, reply_tx);
+        let (reply_to, mut reply_rx) = ReplyTo::channel();
+        queue.get(&mut cx, ConnectionId(1), false, u64::MAX, reply_to);
         // Waiting for the other copy does not use up an attempt.
         queue.on_read(&mut cx, vec![(Seq(1), Err(ReadError::Unavailable))]);
         for _ in 0..failures {
             queue.on_read(&mut cx, vec![(Seq(1), Err(error.clone()))]);
         }
         queue.on_read(&mut cx, vec![(Seq(1), Ok(stored.freeze()))]);
-        let Ok(GetResult::Message { seq, .. }) = reply_rx.try_recv() else {
+        let Ok(Reply::GetOk { seq, .. }) = reply_rx.try_recv() else {
             panic!("no message after {error}")
         };
         assert_eq!(seq, expected, "{error}");

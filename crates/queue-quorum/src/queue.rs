@@ -15,7 +15,7 @@ use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, Queu
 use queue_shard::context::ShardContext;
 use queue_shard::forwarder::Admission;
 use queue_shard::rpc::client::{Leader, Waiter};
-use queue_shard::rpc::command::{self, AckMode, QueueCommand};
+use queue_shard::rpc::command::{self, QueueCommand};
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::rpc::version::FormatError;
@@ -540,7 +540,7 @@ impl RpcQueue for QuorumQueue {
 
     fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {
         let mut queue = Self {
-            proxy: QueueProxy::new(spec, host.local_boot(), AckMode::Node, cx.now),
+            proxy: QueueProxy::new(spec, host.local_boot(), cx.now),
             in_flight: host.send_budget().charge(0),
             admission: None,
             host,
@@ -572,7 +572,7 @@ impl RpcQueue for QuorumQueue {
         match (op, &mut self.replica) {
             (QueueOp::Consume(mut consume), _) => {
                 // Quorum queues ignore the exclusive flag, as in RabbitMQ.
-                consume.exclusive = false;
+                consume.spec.exclusive = false;
                 self.proxy.handle(cx, QueueOp::Consume(consume));
             }
             (QueueOp::Configure(spec), _) => self.configure(cx, *spec),

@@ -24,8 +24,7 @@ use queue_shard::browse::BrowseRequest;
 use queue_shard::command::{QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
-use queue_shard::rpc::client::{Leader, Waiter};
-use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::client::Leader;
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::spec::QueueSpec;
@@ -161,10 +160,6 @@ impl RpcQueue for StreamQueue {
         let Some(op) = self.consumers.handle(cx, self.group.proxy(), op) else { return };
         match op {
             QueueOp::Browse(request) => self.browse_requests.push(*request),
-            QueueOp::Offsets { command, reply_tx } => {
-                let waiter = Waiter::Offsets(command.clone(), reply_tx);
-                self.group.proxy().client.submit(cx.now, QueueCommand::Offsets(command), waiter);
-            }
             QueueOp::Resume => {
                 self.server.start_reads(cx, &mut self.group);
                 self.group.handle(cx, QueueOp::Resume);

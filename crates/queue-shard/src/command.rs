@@ -3,20 +3,21 @@
 use std::any::Any;
 use std::sync::Arc;
 
-use admin_api::stream::{OffsetCommand, OffsetReply};
 use bytes::Bytes;
-use client_api::request::{ChannelId, Flow, Outcome, Unsettled};
-use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
+use client_api::request::{ChannelId, Outcome};
+use model::id::{ConnectionId, NodeId, QueueId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
-use queue_core::command::{Detach, RestoredState};
+use queue_core::command::RestoredState;
 use tokio::sync::oneshot;
 
 use crate::browse::BrowseRequest;
 use crate::connection_handle::{ConnectionHandle, FanoutConfirm};
 use crate::credit::StandingCredit;
 use crate::forwarder::{ForwardReceipt, ForwardResult};
+use crate::rpc::command::{ConsumerSpec, QueueCommand};
+use crate::rpc::reply_to::ReplyTo;
 use crate::spec::QueueSpec;
 use crate::unacknowledged::UnacknowledgedRequest;
 use crate::view::{QueueView, ShardView};
@@ -58,9 +59,19 @@ pub enum Command {
 }
 
 impl Command {
-    /// Adds a consumer to its queue.
-    pub fn consume(consume: ConsumeRequest) -> Self {
-        Self::Queue(consume.queue, QueueOp::Consume(Box::new(consume)))
+    /// Sends a queue a command whose reply goes to `reply_to`.
+    pub fn request(queue: QueueId, command: QueueCommand, reply_to: ReplyTo) -> Self {
+        Self::Queue(queue, QueueOp::Request(command, reply_to))
+    }
+
+    /// Sends a queue a command without waiting for a reply.
+    pub fn cast(queue: QueueId, command: QueueCommand) -> Self {
+        Self::request(queue, command, ReplyTo::None)
+    }
+
+    /// Adds a consumer to a queue.
+    pub fn consume(queue: QueueId, consume: ConsumeRequest) -> Self {
+        Self::Queue(queue, QueueOp::Consume(Box::new(consume)))
     }
 
     /// Applies an updated spec to its queue.
@@ -80,49 +91,16 @@ pub trait InternalEvent: Any + Send {}
 /// An operation on one queue.
 #[derive(Debug)]
 pub enum QueueOp {
-    /// Settles messages of one queue, listed in delivery order.
-    Settle { unsettled: Vec<Unsettled>, outcome: Settlement },
-    /// Deliveries to a consumer have been written to its socket.
-    Sent { consumer: ConsumerId, messages: u32, bytes: u64 },
-    /// Puts a consumer under a channel-wide prefetch limit, so that its deliveries require grants.
-    Limit { consumer: ConsumerId },
-    /// Grants a consumer `count` slots of the channel-wide prefetch limit.
-    Grant { consumer: ConsumerId, count: u32 },
-    /// A consumer's connection has reserved memory for its deliveries up to `last`.
-    Credit { consumer: ConsumerId, last: Seq },
-    /// Channels of a connection have closed: removes their consumers and requeues their messages.
-    Detach { connection: ConnectionId, detach: Box<Detach> },
+    /// A command for the queue, wherever it runs. Publishes and subscriptions carry resources of
+    /// this node, so they arrive as [`Command::Publish`] and [`Self::Consume`] instead.
+    Request(QueueCommand, ReplyTo),
     /// `basic.consume`.
     Consume(Box<ConsumeRequest>),
-    /// `basic.cancel`. The reply is `true` if the caller must now auto-delete the queue.
-    Cancel { consumer: ConsumerId, reply_tx: oneshot::Sender<bool> },
-    /// `basic.get`.
-    Get {
-        connection: ConnectionId,
-        no_ack: bool,
-        max_bytes: u64,
-        reply_tx: oneshot::Sender<GetResult>,
-    },
-    /// A connection ended without detaching: removes its consumers and requeues its messages.
-    ConnectionAborted(ConnectionId),
-    /// Acquires or removes messages that are being moved to another queue.
-    Move { command: MoveCommand, reply_tx: oneshot::Sender<MoveResult> },
-    /// `queue.purge`. Replies with the number of messages removed, or `None` if the queue does not
-    /// exist.
-    Purge { reply_tx: oneshot::Sender<Option<u64>> },
-    /// Lists or changes the tracked offsets of a stream. Replies `None` if the stream does not
-    /// exist. Other queue types drop the request.
-    Offsets { command: OffsetCommand, reply_tx: oneshot::Sender<Option<OffsetReply>> },
     /// Applies an updated spec, for example after a policy change.
     Configure(Box<QueueSpec>),
-    /// Stops the queue if the conditions hold. The caller then deletes the metadata record.
-    Delete { conditions: DeleteConditions, reply_tx: oneshot::Sender<DeleteResult> },
-    /// Drops a queue whose metadata record was deleted. Local classic queues use `Delete`.
+    /// Drops a queue whose metadata record was deleted. Local classic queues use
+    /// [`QueueCommand::Delete`].
     Remove,
-    /// Resets the idle timer after a redeclaration.
-    Touch,
-    /// Requests the counts for `declare-ok`.
-    Count { reply_tx: oneshot::Sender<Option<QueueCounts>> },
     /// Requests the statistics of one queue.
     View { reply_tx: oneshot::Sender<Option<QueueView>> },
     /// Reads messages without changing them. Dropped unless this shard leads or hosts the queue.
@@ -256,22 +234,12 @@ impl From<Settlement> for queue_core::command::Outcome {
 /// A request to add a consumer to a queue.
 #[derive(Debug)]
 pub struct ConsumeRequest {
-    pub queue: QueueId,
-    pub consumer: ConsumerId,
+    pub spec: ConsumerSpec,
+    /// Receives the deliveries.
     pub connection: Arc<ConnectionHandle>,
-    pub channel: ChannelId,
-    pub tag: String,
-    pub no_ack: bool,
-    pub exclusive: bool,
-    pub priority: i32,
-    pub timeout: Option<Millis>,
-    pub flow: Flow,
+    /// Reserves [`ConsumerSpec::credit`] for as long as the consumer exists.
     pub credit: StandingCredit,
-    pub arguments: amq_protocol_types::FieldTable,
-    pub user: Arc<str>,
-    /// Distinguishes the user from a later one with the same name.
-    pub user_incarnation: u64,
-    pub reply_tx: oneshot::Sender<ConsumeResult>,
+    pub reply_to: ReplyTo,
 }
 
 /// The result of `basic.consume`.
@@ -286,28 +254,11 @@ pub enum ConsumeResult {
     NoQueue,
 }
 
-/// The result of `basic.get`.
-#[derive(Debug)]
-pub enum GetResult {
-    Message {
-        seq: Seq,
-        redelivered: bool,
-        message: Message,
-        remaining: u64,
-    },
-    Empty,
-    /// The next message has this size, which exceeds `max_bytes`. It stays in the queue.
-    TooLarge(u64),
-    /// Queues with a single active consumer do not serve `basic.get`.
-    SingleActive,
-    NoQueue,
-}
-
 /// One step of moving messages out of a queue. Repeating a step is harmless.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MoveCommand {
     /// Holds the acquired messages. They are put back when they are listed in a
-    /// [`QueueOp::Detach`] of this connection, or when its node is lost.
+    /// [`QueueCommand::Detach`] of this connection, or when its node is lost.
     pub connection: ConnectionId,
     pub step: MoveStep,
     pub seqs: Vec<Seq>,
@@ -321,15 +272,6 @@ pub enum MoveStep {
     /// Removes the messages that the connection has acquired. In a delay queue, cancels the
     /// messages that are not due yet.
     Remove,
-}
-
-/// The result of [`QueueOp::Move`].
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MoveResult {
-    /// The listed messages that the connection now holds, or that were removed, in their order.
-    Applied(Vec<Seq>),
-    /// The queue is deleted or unavailable, or the result was lost. The step may have been applied.
-    Unavailable,
 }
 
 /// Preconditions for deleting a queue. All conditions that are set must hold.
@@ -350,7 +292,7 @@ impl DeleteConditions {
     pub const EXPIRED: Self = Self { unused: true, empty: false, expired: true };
 }
 
-/// The result of [`QueueOp::Delete`].
+/// The result of [`QueueCommand::Delete`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeleteResult {
     /// The queue has stopped. Contains the number of ready messages dropped.

@@ -19,11 +19,6 @@ pub struct StandingCredit {
 }
 
 impl StandingCredit {
-    /// Credit that the consumer's own node accounts for.
-    pub fn remote(bytes: u32) -> Self {
-        Self { bytes, _reservations: None }
-    }
-
     /// Takes a fraction of what the node and the connection have left. With `wants_large_window`, the
     /// consumer may take more while the node has plenty; see [`Self::window`].
     pub fn reserve(node: &Pool, connection: &Pool, window: u32, wants_large_window: bool) -> Self {

@@ -17,6 +17,8 @@ use crate::confirms::{ConfirmQueue, PendingConfirms};
 use crate::context::ShardContext;
 use crate::memory::PoolKind;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
+use crate::rpc::command::QueueCommand;
+use crate::rpc::reply_to::ReplyTo;
 use crate::spec::QueueSpec;
 use crate::view::ShardView;
 
@@ -142,7 +144,7 @@ impl Shard {
         let mut restored = self.types[LOCAL_TYPE].queue_ids();
         restored.sort_unstable();
         for id in restored {
-            self.handle(id, QueueOp::Touch);
+            self.handle(id, QueueOp::Request(QueueCommand::Touch, ReplyTo::None));
         }
     }
 

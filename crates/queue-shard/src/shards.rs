@@ -4,9 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use model::id::QueueId;
+use tokio::sync::oneshot;
 
 use crate::command::{Batch, Command, InternalEvent};
 use crate::inbox::Inbox;
+use crate::rpc::command::QueueCommand;
+use crate::rpc::reply_to::ReplyTo;
+use crate::rpc::response::Reply;
 
 /// The inboxes of the node's shards. A queue never moves to another shard.
 #[derive(Debug)]
@@ -38,6 +42,14 @@ impl Shards {
     /// Posts to the shard that owns a queue.
     pub fn post(&self, queue: QueueId, batch: Batch) {
         self.inboxes[self.index_of(queue)].post(batch);
+    }
+
+    /// Posts a command and returns the receiver of its reply, which is closed if the node is
+    /// stopping or the reply is lost.
+    pub fn request(&self, queue: QueueId, command: QueueCommand) -> oneshot::Receiver<Reply> {
+        let (reply_to, reply_rx) = ReplyTo::channel();
+        self.post(queue, Batch::single(Command::request(queue, command, reply_to)));
+        reply_rx
     }
 
     /// Sends a queue an event that its type defines.
@@ -76,11 +88,11 @@ mod tests {
     #[test]
     fn input_from_peers_is_dropped_until_the_shards_start() {
         let (shards, queue, mut batches) = (Shards::new(1), QueueId(100), VecDeque::new());
-        shards.post_from_peer(queue, Command::Queue(queue, QueueOp::Touch));
+        shards.post_from_peer(queue, Command::Queue(queue, QueueOp::Tick));
         shards.inbox(0).drain_into(&mut batches);
         assert!(batches.is_empty());
         shards.accept_peers();
-        shards.post_from_peer(queue, Command::Queue(queue, QueueOp::Touch));
+        shards.post_from_peer(queue, Command::Queue(queue, QueueOp::Tick));
         shards.inbox(0).drain_into(&mut batches);
         assert_eq!(batches.len(), 1);
     }

@@ -22,6 +22,8 @@ use queue_shard::browse::{BrowseBatch, BrowseEntry, BrowseRequest};
 use queue_shard::command::{Batch, Command, ConfirmTarget, Content, Enqueue, QueueOp};
 use queue_shard::connection_handle::{FanoutConfirm, OnComplete};
 use queue_shard::router::Router;
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::response::Reply;
 use queue_shard::spec::journal_owner;
 use queue_shard::unacknowledged::UnacknowledgedRequest;
 use queue_shard::{cc_bcc, dead_letter};
@@ -112,8 +114,12 @@ pub(super) async fn find_server(node: &Node, queue: QueueId, may_wake: bool) -> 
 /// Sends a queue a command without effect, as a client would. A reply requires the majority of a
 /// quorum queue or the lease of a journal pair, so this also serves as a read barrier.
 pub(super) async fn probe(node: &Node, queue: QueueId) -> Option<()> {
-    let count = |reply_tx| Command::Queue(queue, QueueOp::Count { reply_tx });
-    timeout(QUEUE_TIMEOUT, node.gateway.call_shard(queue, count)).await.ok()??.map(drop)
+    matches!(call(node, queue, QueueCommand::Count).await?, Reply::Counted(_)).then_some(())
+}
+
+/// Sends a queue a command. Returns `None` if no reply arrives within [`QUEUE_TIMEOUT`].
+pub(super) async fn call(node: &Node, queue: QueueId, command: QueueCommand) -> Option<Reply> {
+    timeout(QUEUE_TIMEOUT, node.shards.request(queue, command)).await.ok()?.ok()
 }
 
 /// Like [`browse`], for a queue that this node leads or hosts.
@@ -238,7 +244,7 @@ pub(super) async fn restore(
     queue: QueueId,
     messages: Vec<BrowsedMessage>,
 ) -> Result<(), Refusal> {
-    node.shards.post(queue, Batch::single(Command::Queue(queue, QueueOp::Touch)));
+    node.shards.post(queue, Batch::single(Command::cast(queue, QueueCommand::Touch)));
     if messages.is_empty() {
         return Ok(());
     }

@@ -8,11 +8,11 @@ use amqp_codec::properties::Properties;
 use metadata::refusal::Refusal;
 use model::id::{ConnectionId, QueueId, Seq};
 use model::message::Message;
-use queue_shard::command::{Command, MoveCommand, MoveResult, MoveStep, QueueOp};
-use tokio::sync::oneshot;
-use tokio::time::timeout;
+use queue_shard::command::{MoveCommand, MoveStep};
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::response::Reply;
 
-use super::browse::{self, PAGE_TIMEOUT, QUEUE_TIMEOUT, READ_BYTES};
+use super::browse::{self, PAGE_TIMEOUT, READ_BYTES};
 use super::rpc;
 use crate::node::Node;
 
@@ -85,25 +85,18 @@ fn describe(
 pub(super) async fn cancel(node: &Node, queue: QueueId, id: u64) -> Result<bool, Refusal> {
     let command =
         MoveCommand { connection: ConnectionId(0), step: MoveStep::Remove, seqs: vec![Seq(id)] };
-    match call(node, queue, |reply_tx| QueueOp::Move { command, reply_tx }).await {
-        Some(MoveResult::Applied(removed)) => Ok(!removed.is_empty()),
+    match browse::call(node, queue, QueueCommand::Move(command)).await {
+        Some(Reply::Moved(removed)) => Ok(!removed.is_empty()),
         _ => Err(unavailable(node, queue)),
     }
 }
 
 /// See [`admin_api::AdminApi::purge_delayed`].
 pub(super) async fn purge(node: &Node, queue: QueueId) -> Result<u64, Refusal> {
-    let count = call(node, queue, |reply_tx| QueueOp::Purge { reply_tx }).await;
-    count.flatten().ok_or_else(|| unavailable(node, queue))
-}
-
-async fn call<T>(
-    node: &Node,
-    queue: QueueId,
-    op: impl FnOnce(oneshot::Sender<T>) -> QueueOp,
-) -> Option<T> {
-    let reply = node.gateway.call_shard(queue, |reply_tx| Command::Queue(queue, op(reply_tx)));
-    timeout(QUEUE_TIMEOUT, reply).await.ok()?
+    match browse::call(node, queue, QueueCommand::Purge).await {
+        Some(Reply::Purged(count)) => Ok(count),
+        _ => Err(unavailable(node, queue)),
+    }
 }
 
 fn unavailable(node: &Node, queue: QueueId) -> Refusal {

@@ -12,7 +12,7 @@ use admin_api::view::report::{
 };
 use model::address::qualified_node_name;
 use model::id::{NodeId, QueueId};
-use queue_shard::command::{Command, QueueOp};
+use queue_shard::command::{Batch, Command, QueueOp};
 use queue_shard::view::{ConsumerView, QueueView};
 use raft::api::Role;
 use raft::group::GroupId;
@@ -185,9 +185,10 @@ pub(super) fn local_raft_member(node: &Node, queue: QueueId) -> Option<RaftMembe
 
 /// [`local_raft_member`] with the effective version, which only the queue's shard knows.
 pub(super) async fn member_status(node: &Node, queue: QueueId) -> Option<RaftMember> {
-    let command = |reply_tx| Command::Queue(queue, QueueOp::View { reply_tx });
-    let view = node.gateway.call_shard(queue, command);
-    let view = tokio::time::timeout(DETAILS_TIMEOUT, view).await.ok().flatten().flatten();
+    let (reply_tx, view) = tokio::sync::oneshot::channel();
+    node.shards.post(queue, Batch::single(Command::Queue(queue, QueueOp::View { reply_tx })));
+    let view =
+        tokio::time::timeout(DETAILS_TIMEOUT, view).await.ok().and_then(Result::ok).flatten();
     let machine_version = view.and_then(|view| view.machine_version);
     let state = node.router.state();
     let stream = state.queue_by_id(queue).and_then(|queue| queue.stream(node.cluster.local.node));

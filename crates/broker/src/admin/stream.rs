@@ -4,10 +4,10 @@ use admin_api::stream::{OffsetCommand, OffsetReply};
 use metadata::objects::queue::QueueKind;
 use metadata::refusal::Refusal;
 use model::id::QueueId;
-use queue_shard::command::{Command, QueueOp};
-use tokio::time::timeout;
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::response::Reply;
 
-use crate::admin::browse::QUEUE_TIMEOUT;
+use crate::admin::browse;
 use crate::node::Node;
 
 /// See [`admin_api::AdminApi::stream_offsets`].
@@ -33,10 +33,10 @@ pub(super) async fn offsets(
         OffsetCommand::Delete { name } if name.len() > 255 => return Ok(OffsetReply::NotFound),
         _ => {}
     }
-    let request = |reply_tx| Command::Queue(id, QueueOp::Offsets { command, reply_tx });
-    match timeout(QUEUE_TIMEOUT, node.gateway.call_shard(id, request)).await {
-        Ok(Some(reply)) => reply.ok_or_else(deleted),
-        Ok(None) | Err(_) => Err(Refusal::unavailable(format!(
+    match browse::call(node, id, QueueCommand::Offsets(command)).await {
+        Some(Reply::Offsets(reply)) => Ok(reply),
+        Some(_) => Err(deleted()),
+        None => Err(Refusal::unavailable(format!(
             "{object}: no majority of its members responded in time; try again"
         ))),
     }

@@ -13,8 +13,9 @@ use harness::{TestCluster, TestNode, wait_until};
 use journal::error::ReadError;
 use metadata::objects::member::{Member, MemberStage};
 use model::id::{ConsumerId, NodeId, QueueId, Seq, StreamId};
-use queue_shard::command::{ConsumeResult, DeleteResult, GetResult, Settlement};
+use queue_shard::command::{ConsumeResult, DeleteResult, Settlement};
 use queue_shard::rpc::command::{self, LEADER_SENDER, QueueCommand};
+use queue_shard::rpc::response::Reply;
 use queue_shard::rpc::version::LATEST;
 use raft::change::MembershipChange;
 use raft::group::GroupId;
@@ -66,7 +67,7 @@ async fn any_node_publishes_and_any_node_consumes() {
         client.cancel(QUEUE, consumer).await;
         client.settle(QUEUE, unsettled(&events), Settlement::Client(Outcome::Accept));
     }
-    assert!(matches!(cluster.nodes()[1].client().get(QUEUE).await, GetResult::Empty));
+    assert!(matches!(cluster.nodes()[1].client().get(QUEUE).await, Reply::Empty));
 }
 
 fn unsettled(events: &[Event]) -> Vec<Unsettled> {
@@ -107,7 +108,7 @@ async fn settle_and_cancel_in_one_batch_leaks_no_messages() {
     }
     let client = cluster.nodes()[1].client();
     let mut found = BTreeSet::new();
-    while let GetResult::Message { message, .. } = client.get(QUEUE).await {
+    while let Reply::GetOk { message, .. } = client.get(QUEUE).await {
         found.insert(String::from_utf8_lossy(message.body()).parse::<u64>().unwrap());
     }
     assert_eq!(found, remaining);
@@ -119,7 +120,7 @@ async fn requests_work_from_any_node() {
     cluster.declare(QUEUE).await;
     let (a, c) = (cluster.nodes()[0].client(), cluster.nodes()[2].client());
     publish(&cluster.nodes()[1], 0..5).await;
-    let GetResult::Message { seq, message, remaining, .. } = c.get(QUEUE).await else {
+    let Reply::GetOk { seq, message, remaining, .. } = c.get(QUEUE).await else {
         panic!("expected a message");
     };
     assert_eq!((message.body(), remaining), (&b"0"[..], 4));
@@ -214,7 +215,7 @@ async fn returning_member_receives_only_missed_bodies() {
         // member still has whole.
         let (client, mut expected, mut held) = (leader.client(), BTreeSet::new(), Vec::new());
         for number in 0..12 {
-            let GetResult::Message { seq, .. } = client.get(QUEUE).await else {
+            let Reply::GetOk { seq, .. } = client.get(QUEUE).await else {
                 panic!("expected a message");
             };
             let message = Unsettled { queue: QUEUE, seq, consumer: None };
@@ -249,7 +250,7 @@ async fn returning_member_receives_only_missed_bodies() {
         leader.host().transfer_leadership(group, away).await.expect("the member has caught up");
         cluster.nodes()[2].wait_for_leadership(QUEUE, &[1, 2, 3].map(NodeId)).await;
         let client = cluster.nodes()[2].client();
-        while let GetResult::Message { message, .. } = client.get(QUEUE).await {
+        while let Reply::GetOk { message, .. } = client.get(QUEUE).await {
             assert!(expected.remove(message.body()));
         }
         assert_eq!(expected.len(), 0);
@@ -282,7 +283,7 @@ async fn corrupt_bodies_are_fetched_from_another_replica() {
     // The client's node has no intact copy either.
     let client = others[0].client();
     for number in 0..12 {
-        let GetResult::Message { message, .. } = client.get(QUEUE).await else {
+        let Reply::GetOk { message, .. } = client.get(QUEUE).await else {
             panic!("message {number} is lost");
         };
         assert!(message.body() == large_body(number), "{number}");
@@ -344,7 +345,7 @@ async fn classic_queue_serves_remote_nodes() {
     assert_eq!(c.consume(QUEUE, consumer, Flow::Prefetch(25)).await, ConsumeResult::Subscribed);
     let events = c.events(25).await;
     assert_eq!(delivered_bodies(&events), numbers(0..25));
-    assert!(matches!(b.get(QUEUE).await, GetResult::Message { remaining: 4, .. }));
+    assert!(matches!(b.get(QUEUE).await, Reply::GetOk { remaining: 4, .. }));
     let unsettled = events[..20].iter().filter_map(|event| match event {
         Event::Deliver(delivery) => {
             Some(Unsettled { queue: QUEUE, seq: delivery.seq, consumer: delivery.consumer })
@@ -611,7 +612,7 @@ async fn snapshot_transfer_fetches_a_damaged_16_mib_body() {
     leader.host().transfer_leadership(group, away).await.expect("the member has caught up");
     cluster.nodes()[2].wait_for_leadership(QUEUE, &[1, 2, 3].map(NodeId)).await;
     cluster.take_received_bytes(away);
-    let GetResult::Message { message, .. } = cluster.nodes()[2].client().get(QUEUE).await else {
+    let Reply::GetOk { message, .. } = cluster.nodes()[2].client().get(QUEUE).await else {
         panic!("expected a message");
     };
     assert!(message.body() == body, "the body has changed");
@@ -640,7 +641,7 @@ async fn assert_read_errors_lose_nothing(nodes: u64, errors: Vec<ReadError>) {
     *intact.read_errors.lock() = errors;
     for number in 0..12 {
         let result = client.get(QUEUE).await;
-        let GetResult::Message { message, .. } = result else { panic!("{number} is lost") };
+        let Reply::GetOk { message, .. } = result else { panic!("{number} is lost") };
         assert!(message.body() == large_body(number), "{number} is lost");
     }
     assert!(intact.read_errors.lock().is_empty(), "all errors were injected");

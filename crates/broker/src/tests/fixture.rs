@@ -15,9 +15,13 @@ use client_api::session::ClientSession;
 use gateway::{ClientEndpoint, Gateway};
 use model::id::{ConsumerId, QueueId};
 use model::message::Message;
-use queue_shard::command::{Command, ConsumeRequest, ConsumeResult};
+use queue_shard::command::{Command, ConsumeRequest};
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
+use queue_shard::credit::StandingCredit;
 use queue_shard::event_sink::EventSink;
+use queue_shard::rpc::command::{AckMode, ConsumerSpec};
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::Reply as QueueReply;
 use queue_shard::view::QueueView;
 use tempfile::TempDir;
 use tokio::sync::oneshot;
@@ -174,27 +178,29 @@ impl Client {
         &self,
         queue: QueueId,
         no_ack: bool,
-    ) -> (ConsumerId, Command, oneshot::Receiver<ConsumeResult>) {
+    ) -> (ConsumerId, Command, oneshot::Receiver<QueueReply>) {
         let consumer = self.node.gateway.next_consumer_id();
-        let (reply, reply_rx) = oneshot::channel();
-        let consume = ConsumeRequest {
-            credit: queue_shard::credit::StandingCredit::default(),
-            queue,
-            consumer,
-            connection: Arc::clone(&self.origin),
+        let (reply_to, reply_rx) = ReplyTo::channel();
+        let spec = ConsumerSpec {
+            node_boot: self.node.cluster.local,
+            connection: self.origin.id,
             channel: 1,
+            consumer,
             tag: "t".into(),
-            no_ack,
+            acks: if no_ack { AckMode::Untracked } else { AckMode::Client },
             exclusive: false,
             priority: 0,
             timeout: None,
             flow: Flow::Prefetch(0),
+            window: self.node.gateway.config.consumer_window,
+            credit: 0,
             arguments: FieldTable::default(),
             user: "guest".into(),
             user_incarnation: 1,
-            reply_tx: reply,
         };
-        (consumer, Command::consume(consume), reply_rx)
+        let (connection, credit) = (Arc::clone(&self.origin), StandingCredit::default());
+        let consume = ConsumeRequest { spec, connection, credit, reply_to };
+        (consumer, Command::consume(queue, consume), reply_rx)
     }
 
     pub(super) async fn get(&mut self, queue: &str) -> Option<Delivery> {

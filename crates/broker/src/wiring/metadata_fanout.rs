@@ -12,6 +12,7 @@ use metadata::state::State;
 use model::id::QueueId;
 use model::sequencing::NodeBoot;
 use queue_shard::command::{Batch, Command, DeleteConditions, QueueOp};
+use queue_shard::rpc::command::QueueCommand;
 use queue_shard::shards::Shards;
 use queue_shard::spec::{Placement, QueueSpec, journal_owner, uses_queue_rpc};
 use queue_shard::totals::{Counters, Totals};
@@ -63,11 +64,8 @@ impl MetadataObserver for MetadataFanout {
                     "the home node of a classic queue rejoined without its data; the queue is empty"
                 );
             }
-            let delete = || {
-                let (reply_tx, _) = tokio::sync::oneshot::channel();
-                let conditions = DeleteConditions::default();
-                Command::Queue(queue.id, QueueOp::Delete { conditions, reply_tx })
-            };
+            let delete =
+                || Command::cast(queue.id, QueueCommand::Delete(DeleteConditions::default()));
             if let Some(owner) = journal_owner(state, queue) {
                 self.pairs.post(owner.journal, delete);
             }

@@ -2,14 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use client_api::request::{ChannelId, CreditRequest, Delivery, Event, Flow, Outcome, Unsettled};
+use client_api::request::{ChannelId, CreditRequest, Delivery, Event, Flow, Outcome};
 use model::id::{ConnectionId, ConsumerId, QueueId, Seq};
 use model::time::{Millis, Timestamp};
 use queue_core::command::Subscription;
-use queue_shard::command::{ConsumeRequest, QueueOp, Settlement};
+use queue_shard::command::{QueueOp, Settlement};
 use queue_shard::context::ShardContext;
 use queue_shard::rpc::client::Waiter;
-use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::command::{ConsumerSpec, QueueCommand, SeqRange};
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::stream::StreamProgress;
 use stream_core::cursor::{Action, Cursor};
@@ -70,29 +70,33 @@ impl Consumers {
         proxy: &mut QueueProxy,
         op: QueueOp,
     ) -> Option<QueueOp> {
-        match &op {
-            QueueOp::Settle { unsettled, outcome } => {
-                self.settle(cx.now, proxy, unsettled, *outcome);
-            }
-            QueueOp::Sent { consumer, messages, .. } => {
-                self.cursor(*consumer)?.on_sent(*messages as usize);
-            }
-            QueueOp::Limit { consumer } => self.cursor(*consumer)?.require_grants(),
-            QueueOp::Grant { consumer, count } => self.cursor(*consumer)?.on_grant(*count),
-            QueueOp::Credit { consumer, last } => self.cursor(*consumer)?.on_credit(last.0),
+        let command = match &op {
+            QueueOp::Request(command, _) => command,
             QueueOp::Consume(request) => {
-                self.add(cx, request);
+                self.add(&request.spec);
                 return Some(op);
             }
-            QueueOp::Cancel { consumer, .. } => {
+            _ => return Some(op),
+        };
+        match command {
+            QueueCommand::Settle { ranges, outcome } => {
+                self.settle(cx.now, proxy, ranges, *outcome);
+            }
+            QueueCommand::Sent { consumer, messages, .. } => {
+                self.cursor(*consumer)?.on_sent(*messages as usize);
+            }
+            QueueCommand::Limit { consumer } => self.cursor(*consumer)?.require_grants(),
+            QueueCommand::Grant { consumer, count } => self.cursor(*consumer)?.on_grant(*count),
+            QueueCommand::Credit { consumer, last } => self.cursor(*consumer)?.on_credit(last.0),
+            QueueCommand::Cancel { consumer } => {
                 self.end(cx.now, proxy, |id, _| id == *consumer, false);
                 return Some(op);
             }
-            QueueOp::Detach { detach, .. } => {
+            QueueCommand::Detach { detach, .. } => {
                 self.end(cx.now, proxy, |id, _| detach.consumers.contains(&id), true);
                 return Some(op);
             }
-            QueueOp::ConnectionAborted(connection) => {
+            QueueCommand::ConnectionLost { connection } => {
                 self.end(cx.now, proxy, |_, consumer| consumer.connection == *connection, true);
                 return Some(op);
             }
@@ -105,19 +109,19 @@ impl Consumers {
         self.by_id.get_mut(&id).map(|consumer| &mut consumer.cursor)
     }
 
-    fn add(&mut self, cx: &ShardContext, request: &ConsumeRequest) {
+    fn add(&mut self, request: &ConsumerSpec) {
         // The gateway has validated the arguments.
         let options = ConsumerOptions::parse(&request.arguments).unwrap_or_default();
         let subscription = Subscription {
             prefetch: if let Flow::Prefetch(count) = request.flow { count } else { 0 },
             requires_grants: request.flow == Flow::Granted,
-            window_bytes: request.credit.window(cx.consumer_window),
-            credit_bytes: request.credit.bytes,
+            window_bytes: request.window,
+            credit_bytes: request.credit,
             ..Subscription::new(request.consumer)
         };
         let consumer = Consumer {
             phase: Phase::Subscribing,
-            connection: request.connection.id,
+            connection: request.connection,
             cursor: Cursor::new(options.filter, &subscription),
             tracking: options.is_tracked.then(|| (request.tag.clone(), 0)),
             wait_order: None,
@@ -129,19 +133,19 @@ impl Consumers {
         &mut self,
         now: Timestamp,
         proxy: &mut QueueProxy,
-        unsettled: &[Unsettled],
+        ranges: &[SeqRange],
         outcome: Settlement,
     ) {
         let is_accepted = outcome == Settlement::Client(Outcome::Accept);
         let is_requeued = !is_accepted && outcome != Settlement::Client(Outcome::Discard);
-        for run in unsettled.chunk_by(|delivery, next| delivery.consumer == next.consumer) {
-            let Some(consumer) = run[0].consumer.and_then(|id| self.by_id.get_mut(&id)) else {
+        for range in ranges {
+            let Some(consumer) = range.holder.and_then(|id| self.by_id.get_mut(&id)) else {
                 continue;
             };
-            for delivery in run {
-                consumer.cursor.on_settled(delivery.seq.0, is_requeued);
+            for offset in range.seqs() {
+                consumer.cursor.on_settled(offset, is_requeued);
+                self.unreported.acknowledged += u64::from(is_accepted);
             }
-            self.unreported.acknowledged += u64::from(is_accepted) * run.len() as u64;
             if consumer.phase == Phase::Cancelled {
                 // Its successor may subscribe at any moment.
                 consumer.report(&mut self.unreported);

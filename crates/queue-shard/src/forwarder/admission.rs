@@ -8,8 +8,10 @@ use model::id::QueueId;
 use model::time::{Millis, Timestamp};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 
-use crate::command::{Batch, Command, QueueCounts, QueueOp};
+use crate::command::QueueCounts;
 use crate::context::ShardContext;
+use crate::rpc::command::QueueCommand;
+use crate::rpc::response::Reply;
 
 /// The bytes that each target receives before it is checked again. A larger message is sent alone.
 const ALLOWANCE_BYTES: u64 = 512 << 10;
@@ -23,7 +25,7 @@ const MAX_BACKOFF_MS: u64 = 3_000;
 pub struct Admission {
     targets: Vec<QueueId>,
     allowance: u64,
-    checks: Vec<oneshot::Receiver<Option<QueueCounts>>>,
+    checks: Vec<oneshot::Receiver<Reply>>,
     backoff_ms: u64,
     retry_at: Timestamp,
 }
@@ -48,7 +50,8 @@ impl Admission {
                         .retry_at
                         .max(cx.now + Millis(self.backoff_ms) + POLL_INTERVAL));
                 }
-                self.checks = targets.iter().map(|target| request_counts(cx, *target)).collect();
+                let count = |target: &QueueId| cx.shards.request(*target, QueueCommand::Count);
+                self.checks = targets.iter().map(count).collect();
             }
             self.poll_checks(cx.now)?;
             (self.allowance, self.backoff_ms) = (ALLOWANCE_BYTES, 0);
@@ -61,7 +64,9 @@ impl Admission {
     fn poll_checks(&mut self, now: Timestamp) -> Result<(), Timestamp> {
         while let Some(check) = self.checks.last_mut() {
             match check.try_recv() {
-                Ok(Some(QueueCounts { is_draining: true, .. })) => drop(self.checks.pop()),
+                Ok(Reply::Counted(QueueCounts { is_draining: true, .. })) => {
+                    self.checks.pop();
+                }
                 Err(TryRecvError::Empty) => return Err(now + POLL_INTERVAL),
                 Ok(_) | Err(TryRecvError::Closed) => {
                     self.checks.clear();
@@ -73,10 +78,4 @@ impl Admission {
         }
         Ok(())
     }
-}
-
-fn request_counts(cx: &ShardContext, queue: QueueId) -> oneshot::Receiver<Option<QueueCounts>> {
-    let (reply_tx, reply_rx) = oneshot::channel();
-    cx.shards.post(queue, Batch::single(Command::Queue(queue, QueueOp::Count { reply_tx })));
-    reply_rx
 }

@@ -13,6 +13,7 @@ use runtime::memory::Pool;
 use super::*;
 use crate::body_cache::CachedBody;
 use crate::command::{QueueCounts, QueueOp};
+use crate::rpc;
 use crate::spec::{DeadLetterTarget, Placement};
 
 /// A forwarder with simulated target queues.
@@ -119,9 +120,13 @@ impl Fixture {
                 }) => {
                     self.pending_receipts.push(*receipt);
                 }
-                Command::Queue(target, QueueOp::Count { reply_tx }) => {
+                Command::Queue(
+                    target,
+                    QueueOp::Request(rpc::command::QueueCommand::Count, reply_to),
+                ) => {
                     let is_draining = self.draining.contains(&target);
-                    send_reply(reply_tx, Some(QueueCounts { ready: 0, consumers: 1, is_draining }));
+                    let counts = QueueCounts { ready: 0, consumers: 1, is_draining };
+                    reply_to.send(rpc::response::Reply::Counted(counts));
                 }
                 other => panic!("{other:?}"),
             }

@@ -10,6 +10,14 @@
 //!
 //! The client does no I/O. The caller takes batches from it and sends them; results reach
 //! connections through the shard's outboxes and the reply channels of the requests.
+//!
+//! What the loss of the leader means depends on what the next one knows, so the caller chooses:
+//!
+//! | Queue | The next leader knows | Call | Pending commands | Consumers |
+//! |---|---|---|---|---|
+//! | Quorum queue, stream | everything | [`QueueClient::set_leader`] alone | resent | continue |
+//! | In a journal pair | the messages | [`QueueClient::fail_requests`] | failed if sent | resubscribed |
+//! | On a home node | there is none | [`QueueClient::fail_all`] | failed | cancelled |
 
 pub mod waiter;
 mod window;
@@ -22,11 +30,8 @@ use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outc
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::sequencing::{NodeBoot, ResendBuffer};
 use model::time::Timestamp;
-use tokio::sync::oneshot;
 
-use crate::command::{
-    ConfirmTarget, ConsumeResult, DeleteResult, GetResult, MoveResult, Settlement, send_reply,
-};
+use crate::command::{ConfirmTarget, ConsumeResult, Settlement};
 use crate::confirms::PendingConfirms;
 use crate::connection_handle::ConnectionHandle;
 use crate::credit::StandingCredit;
@@ -37,6 +42,7 @@ use crate::rpc::client::waiter::{nack_refused, nack_unavailable};
 use crate::rpc::client::window::SendWindow;
 use crate::rpc::command::{self, AckMode, ConsumerSpec, QueueCommand, SeqRange};
 use crate::rpc::local_consumer::LocalConsumer;
+use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::{QueueEvent, QueueResponse, Reply};
 
 const MAX_BATCH_COMMANDS: usize = 4096;
@@ -66,16 +72,37 @@ struct PendingCommand {
 }
 
 impl PendingCommand {
-    /// Turns the command into a no-op, so that later commands keep their numbers, and returns its
-    /// waiter.
-    fn withdraw(&mut self) -> Waiter {
-        self.command = QueueCommand::Noop;
-        std::mem::replace(&mut self.waiter, Waiter::None)
+    /// Takes the command and its waiter. A no-op remains, so that later commands keep their numbers.
+    fn withdraw(&mut self) -> (QueueCommand, Waiter) {
+        let command = std::mem::replace(&mut self.command, QueueCommand::Noop);
+        (command, std::mem::replace(&mut self.waiter, Waiter::None))
     }
 
     fn is_publish(&self) -> bool {
         matches!(self.waiter, Waiter::Publisher { .. })
     }
+}
+
+/// A command whose reply is outstanding.
+#[derive(Debug)]
+struct Request {
+    command: QueueCommand,
+    reply_to: ReplyTo,
+}
+
+impl Request {
+    /// Whether the request waits for the next active node of a journal pair. A resubscription does
+    /// not, because it is repeated in any case.
+    fn survives_pair_failover(&self) -> bool {
+        matches!(self.command, QueueCommand::Consume(_) | QueueCommand::Count)
+            && !self.reply_to.is_none()
+    }
+}
+
+/// Whether the caller has stopped waiting for a command that is pointless without its reply.
+fn is_abandoned(command: &QueueCommand, reply_to: &ReplyTo) -> bool {
+    use QueueCommand::{Cancel, Consume, Move};
+    reply_to.is_closed() && !matches!(command, Consume(_) | Cancel { .. } | Move(_))
 }
 
 /// State of an attach: the leader was asked to resend unsettled deliveries. Deliveries have gaps
@@ -110,7 +137,7 @@ pub struct QueueClient {
     last_progress: Timestamp,
     resend_buffer: ResendBuffer<PendingCommand>,
     /// Requests that were applied but have no reply yet, by command number.
-    awaiting_reply: BTreeMap<u64, Waiter>,
+    awaiting_reply: BTreeMap<u64, Request>,
     consumers: BTreeMap<ConsumerId, LocalConsumer>,
     /// Deliveries that this node must acknowledge on behalf of `no_ack` consumers.
     auto_acks: Vec<SeqRange>,
@@ -119,7 +146,7 @@ pub struct QueueClient {
     /// When the queue's disk was last seen full. Publish timeouts start no earlier than this.
     disk_full_at: Timestamp,
     /// Subscriptions to submit to the next leader.
-    deferred_subscriptions: Vec<(ConsumerSpec, Waiter)>,
+    deferred_subscriptions: Vec<Request>,
     /// Publishes that reached the queue after its deletion, oldest first. They are confirmed when
     /// the queue is removed from the metadata, or time out if it stays visible there.
     after_deletion: Vec<PendingCommand>,
@@ -190,20 +217,6 @@ impl QueueClient {
         self.leader.is_none() && self.resend_buffer.len() > 0
     }
 
-    /// Fails all pending commands if there is no leader. For queues that cannot fail over.
-    pub fn fail_all_if_leaderless(&mut self, outboxes: &mut Outboxes) {
-        if self.needs_leader() {
-            self.fail_all(outboxes);
-        }
-    }
-
-    /// Fails pending requests if there is no leader. Unsent publishes wait for the failover.
-    pub fn fail_requests_if_leaderless(&mut self, outboxes: &mut Outboxes) {
-        if self.needs_leader() {
-            self.fail_requests(outboxes);
-        }
-    }
-
     /// Numbers a command and buffers it for the next batch.
     pub fn submit(&mut self, now: Timestamp, command: QueueCommand, waiter: Waiter) {
         if self.resend_buffer.len() == 0 && self.is_unused() {
@@ -225,8 +238,7 @@ impl QueueClient {
         for range in ranges {
             let Some(consumer) = range.holder else { continue };
             if let Some(attaching) = &mut self.attaching {
-                let seqs = range.first.0..=range.last.0;
-                attaching.settled.extend(seqs.map(|seq| (consumer, Seq(seq))));
+                attaching.settled.extend(range.seqs().map(|seq| (consumer, Seq(seq))));
             }
             if let Some(state) = self.consumers.get_mut(&consumer) {
                 state.on_settled(range.first, range.last);
@@ -277,21 +289,6 @@ impl QueueClient {
                 self.consumers.remove(&consumer);
             }
         }
-    }
-
-    /// Answers a cancellation, whether or not the queue has applied it. The session then forgets the
-    /// consumer, so nothing else would deactivate it.
-    fn complete_cancel(
-        &mut self,
-        outboxes: &mut Outboxes,
-        consumer: ConsumerId,
-        reply_to: oneshot::Sender<bool>,
-        should_delete: bool,
-    ) {
-        self.deactivate_consumer(outboxes, consumer);
-        // Buffered deliveries must reach the session before the reply.
-        outboxes.flush();
-        send_reply(reply_to, should_delete);
     }
 
     /// Removes the consumers of a closed connection.
@@ -386,7 +383,9 @@ impl QueueClient {
     /// effect.
     fn drop_abandoned(&mut self) {
         for pending in self.resend_buffer.pending_mut() {
-            if pending.waiter.is_abandoned() {
+            if let Waiter::Reply(reply_to) = &pending.waiter
+                && is_abandoned(&pending.command, reply_to)
+            {
                 pending.withdraw();
             }
         }
@@ -496,8 +495,9 @@ impl QueueClient {
                         confirm => confirms.add(confirm),
                     }
                 }
-                waiter => {
-                    self.awaiting_reply.insert(number, waiter);
+                Waiter::Reply(reply_to) => {
+                    let request = Request { command: pending.command, reply_to };
+                    self.awaiting_reply.insert(number, request);
                 }
             }
         }
@@ -509,10 +509,10 @@ impl QueueClient {
         match event {
             QueueEvent::Refused { .. } => {}
             QueueEvent::Reply { number, reply } => {
-                let waiter =
-                    self.awaiting_reply.remove(&number).or_else(|| self.take_early_waiter(number));
-                if let Some(waiter) = waiter {
-                    self.on_reply(now, outboxes, waiter, reply);
+                let request =
+                    self.awaiting_reply.remove(&number).or_else(|| self.take_early_request(number));
+                if let Some(request) = request {
+                    self.on_reply(now, outboxes, request, reply);
                 }
             }
             QueueEvent::Deliver { consumer, seq, redelivered, resent, message } => {
@@ -564,15 +564,16 @@ impl QueueClient {
         }
     }
 
-    /// Takes the waiter for a reply that arrives before its command is reported as applied.
+    /// Takes the request for a reply that arrives before its command is reported as applied.
     ///
     /// That report is cumulative, so it waits for all earlier publishes, indefinitely if the disk
     /// is full. Consumers must not wait for that, and the reply itself proves that the command was
     /// applied.
-    fn take_early_waiter(&mut self, number: u64) -> Option<Waiter> {
-        let pending = self.resend_buffer.get_mut(number)?;
+    fn take_early_request(&mut self, number: u64) -> Option<Request> {
+        let pending = self.resend_buffer.get_mut(number).filter(|pending| !pending.is_publish())?;
         // The next leader must not repeat the command.
-        (!pending.is_publish()).then(|| pending.withdraw())
+        let (command, Waiter::Reply(reply_to)) = pending.withdraw() else { return None };
+        Some(Request { command, reply_to })
     }
 
     /// Posts an event to the session of a consumer, unless the consumer has been cancelled.
@@ -626,7 +627,7 @@ impl QueueClient {
             }
             // The consumer was cancelled, so requeue the message.
             _ => {
-                let ranges = vec![SeqRange { holder: Some(consumer), first: seq, last: seq }];
+                let ranges = vec![SeqRange::single(Some(consumer), seq)];
                 let outcome = Settlement::Client(Outcome::Return);
                 self.push(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
                 None
@@ -634,59 +635,66 @@ impl QueueClient {
         }
     }
 
-    fn on_reply(&mut self, now: Timestamp, outboxes: &mut Outboxes, waiter: Waiter, result: Reply) {
-        match (waiter, result) {
-            (Waiter::Consume(consumer, to), Reply::Consumed(consumed)) => {
-                if consumed != ConsumeResult::Subscribed {
-                    self.remove_consumer(outboxes, consumer);
-                }
-                send_reply(to, consumed);
+    fn on_reply(
+        &mut self,
+        now: Timestamp,
+        outboxes: &mut Outboxes,
+        request: Request,
+        reply: Reply,
+    ) {
+        match (&request.command, &reply) {
+            (QueueCommand::Get { .. } | QueueCommand::Offsets(_), Reply::Lost) => {
+                self.retry(now, request);
             }
-            (Waiter::Resubscribe(consumer), Reply::Consumed(consumed)) => {
-                // Another consumer took exclusive access in the meantime.
-                if consumed != ConsumeResult::Subscribed {
-                    self.cancel_consumer(outboxes, consumer);
-                    self.remove_consumer(outboxes, consumer);
-                }
-            }
-            (Waiter::Count(to), Reply::Counted(counts)) => send_reply(to, Some(counts)),
-            // The queue is being deleted.
-            (Waiter::Count(to), _) => send_reply(to, None),
-            (Waiter::Cancel(consumer, to), Reply::Cancelled(last)) => {
-                self.complete_cancel(outboxes, consumer, to, last);
-            }
-            (
-                Waiter::Get { reply_to, acks, .. },
-                Reply::GetOk { seq, redelivered, message, remaining },
-            ) => {
-                let fetched = GetResult::Message { seq, redelivered, message, remaining };
-                let outcome = match reply_to.send(fetched) {
-                    Ok(()) if acks == AckMode::Node => Settlement::AutoAck,
-                    Ok(()) => return,
+            // The queue could not decode the command. Dropping the request closes its channel.
+            (_, Reply::Lost) => {}
+            (&QueueCommand::Get { acks, .. }, &Reply::GetOk { seq, .. }) => {
+                let outcome = match request.reply_to.try_send(reply) {
+                    true if acks == AckMode::Node => Settlement::AutoAck,
+                    true => return,
                     // The connection has closed and will never settle the message.
-                    Err(_) => Settlement::Lost,
+                    false => Settlement::Lost,
                 };
-                let ranges = vec![SeqRange { holder: None, first: seq, last: seq }];
+                let ranges = vec![SeqRange::single(None, seq)];
                 self.push(now, QueueCommand::Settle { ranges, outcome }, Waiter::None);
             }
-            (Waiter::Get { reply_to, .. }, Reply::SingleActive) => {
-                send_reply(reply_to, GetResult::SingleActive);
+            _ => self.complete(outboxes, request, reply),
+        }
+    }
+
+    /// Updates the consumer that a request concerns, and passes on the reply.
+    fn complete(&mut self, outboxes: &mut Outboxes, request: Request, reply: Reply) {
+        match (request.command, &reply) {
+            (_, Reply::Consumed(ConsumeResult::Subscribed)) => {}
+            (QueueCommand::Consume(spec), _) => {
+                // The session of a resubscribed consumer learns of the refusal in no other way.
+                if request.reply_to.is_none() {
+                    self.cancel_consumer(outboxes, spec.consumer);
+                }
+                self.remove_consumer(outboxes, spec.consumer);
             }
-            (Waiter::Get { reply_to, .. }, Reply::TooLarge(bytes)) => {
-                send_reply(reply_to, GetResult::TooLarge(bytes));
+            // The session forgets the consumer whether or not the queue has applied the command, so
+            // nothing else would deactivate it.
+            (QueueCommand::Cancel { consumer }, _) => {
+                self.deactivate_consumer(outboxes, consumer);
+                // Buffered deliveries must reach the session before the reply.
+                outboxes.flush();
             }
-            (waiter @ (Waiter::Get { .. } | Waiter::Offsets(..)), Reply::Lost) => {
-                self.retry(now, waiter);
+            _ => {}
+        }
+        request.reply_to.send(reply);
+    }
+
+    /// Nacks a publish, or answers a request with "no queue".
+    fn fail(&mut self, outboxes: &mut Outboxes, command: QueueCommand, waiter: Waiter) {
+        match waiter {
+            Waiter::None => {}
+            Waiter::Publisher { connection, bytes, confirm } => {
+                nack_unavailable(connection.as_deref(), bytes, confirm);
             }
-            (Waiter::Get { reply_to, .. }, _) => send_reply(reply_to, GetResult::Empty),
-            (Waiter::Move(to), Reply::Moved(seqs)) => send_reply(to, MoveResult::Applied(seqs)),
-            (Waiter::Move(to), _) => send_reply(to, MoveResult::Unavailable),
-            (Waiter::Offsets(_, to), Reply::Offsets(reply)) => send_reply(to, Some(reply)),
-            (Waiter::Offsets(_, to), _) => send_reply(to, None),
-            (Waiter::Purge(to), Reply::Purged(count)) => send_reply(to, Some(count)),
-            (Waiter::Delete(_, to), Reply::Deleted(deleted)) => send_reply(to, deleted),
-            // Mismatched reply. Dropping the waiter closes its reply channel.
-            (_, _) => {}
+            Waiter::Reply(reply_to) => {
+                self.complete(outboxes, Request { command, reply_to }, Reply::NoQueue);
+            }
         }
     }
 
@@ -699,7 +707,7 @@ impl QueueClient {
             if pending.submitted_at.max(self.disk_full_at) >= cutoff {
                 break;
             }
-            if let Waiter::Publisher { connection, bytes, confirm } = pending.withdraw() {
+            if let (_, Waiter::Publisher { connection, bytes, confirm }) = pending.withdraw() {
                 nack_unavailable(connection.as_deref(), bytes, confirm);
                 refused += 1;
             }
@@ -727,17 +735,16 @@ impl QueueClient {
     /// cancels consumers.
     pub fn fail_all(&mut self, outboxes: &mut Outboxes) {
         for pending in self.resend_buffer.take_all() {
-            match pending.waiter {
-                Waiter::Publisher { connection, bytes, confirm } => {
-                    nack_unavailable(connection.as_deref(), bytes, confirm);
-                }
-                waiter => self.reply_no_queue(outboxes, waiter),
-            }
+            self.fail(outboxes, pending.command, pending.waiter);
         }
-        for waiter in std::mem::take(&mut self.awaiting_reply).into_values() {
-            self.reply_no_queue(outboxes, waiter);
+        let awaiting = std::mem::take(&mut self.awaiting_reply).into_values();
+        for request in awaiting.chain(std::mem::take(&mut self.deferred_subscriptions)) {
+            self.complete(outboxes, request, Reply::NoQueue);
         }
-        self.cancel_all(outboxes);
+        for consumer in self.consumers.keys().copied().collect::<Vec<_>>() {
+            self.cancel_consumer(outboxes, consumer);
+            self.remove_consumer(outboxes, consumer);
+        }
     }
 
     /// Prepares for a journal pair failover, after which the queue has no record of this node's
@@ -747,33 +754,32 @@ impl QueueClient {
     /// subscriptions and counts wait for the next leader. Other requests are answered with "no
     /// queue".
     pub fn fail_requests(&mut self, outboxes: &mut Outboxes) {
-        let keeps_waiting =
-            |waiter: &Waiter| matches!(waiter, Waiter::Consume(..) | Waiter::Count(_));
-        let failed = self.awaiting_reply.extract_if(.., |_, waiter| !keeps_waiting(waiter));
-        let mut waiters: Vec<Waiter> = failed.map(|(_, waiter)| waiter).collect();
+        let failed =
+            self.awaiting_reply.extract_if(.., |_, request| !request.survives_pair_failover());
+        let mut failed: Vec<Request> = failed.map(|(_, request)| request).collect();
         let numbers = self.resend_buffer.first_number()..;
         for (number, pending) in numbers.zip(self.resend_buffer.pending_mut()) {
             // Keep `Hello`, so that the queue recognizes the new boot.
             if (pending.is_publish() && number >= self.first_unsent)
-                || matches!(pending.waiter, Waiter::Count(_))
-                || matches!(pending.command, QueueCommand::Hello)
+                || matches!(pending.command, QueueCommand::Count | QueueCommand::Hello)
             {
                 continue;
             }
-            let command = std::mem::replace(&mut pending.command, QueueCommand::Noop);
-            match (command, pending.withdraw()) {
-                // Subscriptions follow the attach, which resets this node's state on the queue.
-                (QueueCommand::Consume(spec), waiter @ Waiter::Consume(..)) => {
-                    self.deferred_subscriptions.push((*spec, waiter));
-                }
+            match pending.withdraw() {
+                (_, Waiter::None) => {}
                 (_, Waiter::Publisher { connection, bytes, confirm }) => {
                     nack_unavailable(connection.as_deref(), bytes, confirm);
                 }
-                (_, waiter) => waiters.push(waiter),
+                (command, Waiter::Reply(reply_to)) => failed.push(Request { command, reply_to }),
             }
         }
-        for waiter in waiters {
-            self.reply_no_queue(outboxes, waiter);
+        for request in failed {
+            if request.survives_pair_failover() {
+                // Subscriptions follow the attach, which resets this node's state on the queue.
+                self.deferred_subscriptions.push(request);
+            } else if !request.reply_to.is_none() {
+                self.complete(outboxes, request, Reply::NoQueue);
+            }
         }
         self.attaching = None;
     }
@@ -781,19 +787,19 @@ impl QueueClient {
     /// Submits deferred subscriptions to the new leader and resubscribes the other local consumers.
     pub fn resubscribe(&mut self, now: Timestamp) {
         let mut requested = BTreeSet::new();
-        for (spec, waiter) in std::mem::take(&mut self.deferred_subscriptions) {
-            let consumer = spec.consumer;
-            requested.insert(consumer);
+        for Request { command, reply_to } in std::mem::take(&mut self.deferred_subscriptions) {
             // The connection may have closed in the meantime.
-            if self.is_active(consumer) {
-                self.push(now, QueueCommand::Consume(Box::new(spec)), waiter);
+            if let QueueCommand::Consume(spec) = &command
+                && self.is_active(spec.consumer)
+            {
+                requested.insert(spec.consumer);
+                self.push(now, command, Waiter::Reply(reply_to));
             }
         }
         let others = self.consumers.iter();
         let others = others.filter(|(id, state)| !state.is_cancelled() && !requested.contains(*id));
         for spec in others.map(|(_, state)| state.spec.clone()).collect::<Vec<_>>() {
-            let waiter = Waiter::Resubscribe(spec.consumer);
-            self.push(now, QueueCommand::Consume(spec), waiter);
+            self.push(now, QueueCommand::Consume(spec), Waiter::Reply(ReplyTo::None));
         }
     }
 
@@ -807,42 +813,27 @@ impl QueueClient {
         self.consumers.get(&consumer).is_some_and(|state| !state.is_cancelled())
     }
 
-    fn reply_no_queue(&mut self, outboxes: &mut Outboxes, waiter: Waiter) {
-        match waiter {
-            Waiter::None | Waiter::Publisher { .. } | Waiter::Resubscribe(_) => {}
-            Waiter::Consume(consumer, to) => {
-                self.remove_consumer(outboxes, consumer);
-                send_reply(to, ConsumeResult::NoQueue);
-            }
-            Waiter::Cancel(consumer, to) => self.complete_cancel(outboxes, consumer, to, false),
-            Waiter::Get { reply_to, .. } => send_reply(reply_to, GetResult::NoQueue),
-            Waiter::Move(to) => send_reply(to, MoveResult::Unavailable),
-            Waiter::Count(to) => send_reply(to, None),
-            Waiter::Offsets(_, to) => send_reply(to, None),
-            Waiter::Purge(to) => send_reply(to, None),
-            Waiter::Delete(_, to) => send_reply(to, DeleteResult::NoQueue),
-        }
-    }
-
     /// Resolves requests before `number` that were applied, but whose replies were lost with the
     /// leader or the link. Replies to unsettled gets have already been resent at this point.
     fn resolve_lost_replies(&mut self, now: Timestamp, outboxes: &mut Outboxes, number: u64) {
         let later = self.awaiting_reply.split_off(&number);
-        for waiter in std::mem::replace(&mut self.awaiting_reply, later).into_values() {
-            let reply = match &waiter {
+        for request in std::mem::replace(&mut self.awaiting_reply, later).into_values() {
+            let reply = match &request.command {
                 // Had the subscription been refused, the attach would have cancelled the consumer.
-                Waiter::Consume(consumer, _) if self.is_active(*consumer) => {
+                QueueCommand::Consume(spec) if self.is_active(spec.consumer) => {
                     Reply::Consumed(ConsumeResult::Subscribed)
                 }
-                Waiter::Consume(..) => Reply::Consumed(ConsumeResult::ExclusiveUse),
-                Waiter::Cancel(..) => Reply::Cancelled(false),
-                Waiter::Purge(_) => Reply::Purged(0),
+                QueueCommand::Consume(_) => Reply::Consumed(ConsumeResult::ExclusiveUse),
+                QueueCommand::Cancel { .. } => Reply::Cancelled(false),
+                QueueCommand::Purge => Reply::Purged(0),
+                // Dropping the request makes its caller repeat the step.
+                QueueCommand::Move(_) => continue,
                 _ => {
-                    self.retry(now, waiter);
+                    self.retry(now, request);
                     continue;
                 }
             };
-            self.on_reply(now, outboxes, waiter, reply);
+            self.complete(outboxes, request, reply);
         }
     }
 
@@ -878,17 +869,9 @@ impl QueueClient {
     }
 
     /// Resubmits a request, unless its caller has timed out and could not receive the result.
-    fn retry(&mut self, now: Timestamp, waiter: Waiter) {
-        if let Some(command) = waiter.retry_command().filter(|_| !waiter.is_abandoned()) {
-            self.push(now, command, waiter);
-        }
-    }
-
-    fn cancel_all(&mut self, outboxes: &mut Outboxes) {
-        let consumers: Vec<ConsumerId> = self.consumers.keys().copied().collect();
-        for consumer in consumers {
-            self.cancel_consumer(outboxes, consumer);
-            self.remove_consumer(outboxes, consumer);
+    fn retry(&mut self, now: Timestamp, Request { command, reply_to }: Request) {
+        if !is_abandoned(&command, &reply_to) {
+            self.push(now, command, Waiter::Reply(reply_to));
         }
     }
 
@@ -915,15 +898,10 @@ impl QueueClient {
                     }
                     confirms.send();
                 }
-                waiter => self.reply_no_queue(outboxes, waiter),
+                waiter => self.fail(outboxes, pending.command, waiter),
             }
         }
-        let awaiting = std::mem::take(&mut self.awaiting_reply).into_values();
-        let deferred = std::mem::take(&mut self.deferred_subscriptions);
-        for waiter in awaiting.chain(deferred.into_iter().map(|(_, waiter)| waiter)) {
-            self.reply_no_queue(outboxes, waiter);
-        }
-        self.cancel_all(outboxes);
+        self.fail_all(outboxes);
     }
 }
 

@@ -14,11 +14,13 @@
 //! An empty batch states that the sender's earlier commands were acknowledged. It lets the sender
 //! continue with a quorum queue that has lost those commands in a salvage or a forced shrink.
 
+use std::ops::RangeInclusive;
+
 use admin_api::stream::OffsetCommand;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use client_api::request::{ChannelId, Flow, Outcome, Unsettled};
 use model::DecodeError;
-use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
+use model::id::{ConnectionId, ConsumerId, NodeId, Seq};
 use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::time::{Millis, Timestamp};
@@ -57,7 +59,7 @@ pub fn target_entry_bytes(settings: &Settings) -> usize {
     }
 }
 
-/// An operation on a quorum queue or a remote classic queue.
+/// An operation on a queue of any type, on this node or another.
 #[derive(Debug, Clone)]
 pub enum QueueCommand {
     /// Enqueues a message.
@@ -127,6 +129,18 @@ pub struct SeqRange {
     pub holder: Option<ConsumerId>,
     pub first: Seq,
     pub last: Seq,
+}
+
+impl SeqRange {
+    /// The range of one message.
+    pub fn single(holder: Option<ConsumerId>, seq: Seq) -> Self {
+        Self { holder, first: seq, last: seq }
+    }
+
+    /// The sequence numbers, in ascending order.
+    pub fn seqs(&self) -> RangeInclusive<u64> {
+        self.first.0..=self.last.0
+    }
 }
 
 /// How deliveries are acknowledged.
@@ -749,28 +763,26 @@ impl ConsumerSpec {
 }
 
 /// Coalesces deliveries of one queue into ranges, preserving their order.
-pub(crate) fn to_ranges(unsettled: &[Unsettled]) -> Vec<SeqRange> {
-    let mut ranges: Vec<SeqRange> = Vec::new();
-    for delivery in unsettled {
-        push_seq(&mut ranges, delivery.consumer, delivery.seq);
-    }
+pub fn to_ranges(unsettled: Vec<Unsettled>) -> Vec<SeqRange> {
+    // The elements have the same size, so this reuses the allocation.
+    let to_range = |delivery: Unsettled| SeqRange::single(delivery.consumer, delivery.seq);
+    let mut ranges: Vec<SeqRange> = unsettled.into_iter().map(to_range).collect();
+    ranges.dedup_by(|next, range| {
+        let is_adjacent = range.holder == next.holder && range.last.next() == next.first;
+        if is_adjacent {
+            range.last = next.last;
+        }
+        is_adjacent
+    });
     ranges
 }
 
 /// Appends `seq`, extending the last range if possible.
-pub(crate) fn push_seq(ranges: &mut Vec<SeqRange>, holder: Option<ConsumerId>, seq: Seq) {
+pub fn push_seq(ranges: &mut Vec<SeqRange>, holder: Option<ConsumerId>, seq: Seq) {
     match ranges.last_mut() {
         Some(range) if range.holder == holder && range.last.next() == seq => range.last = seq,
         _ => ranges.push(SeqRange { holder, first: seq, last: seq }),
     }
-}
-
-/// Lists the deliveries in `ranges`, preserving their order.
-pub fn expand_ranges(queue: QueueId, ranges: &[SeqRange]) -> Vec<Unsettled> {
-    let deliveries = ranges
-        .iter()
-        .flat_map(|range| (range.first.0..=range.last.0).map(move |seq| (Seq(seq), range.holder)));
-    deliveries.map(|(seq, consumer)| Unsettled { queue, seq, consumer }).collect()
 }
 
 pub fn put_sender(out: &mut BytesMut, sender: NodeBoot) {

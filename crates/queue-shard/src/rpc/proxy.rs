@@ -1,4 +1,4 @@
-//! Translates the operations of local connections into commands for a queue's leader.
+//! Passes the commands of local connections to a queue's leader.
 
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;
@@ -6,7 +6,8 @@ use model::time::Timestamp;
 use crate::command::{ConsumeRequest, QueueOp};
 use crate::context::ShardContext;
 use crate::rpc::client::{QueueClient, Waiter};
-use crate::rpc::command::{self, AckMode, ConsumerSpec, QueueCommand};
+use crate::rpc::command::{self, QueueCommand};
+use crate::rpc::reply_to::ReplyTo;
 use crate::rpc::response::QueueResponse;
 use crate::spec::QueueSpec;
 use crate::view::QueueView;
@@ -44,13 +45,12 @@ pub struct QueueProxy {
     pub(super) dirty: bool,
     /// The deadline currently registered with the shard.
     pub(super) deadline: Option<Timestamp>,
-    no_ack_mode: AckMode,
     warnings: RefusalWarnings,
 }
 
 impl QueueProxy {
-    /// Creates a proxy without a leader. `no_ack_mode` applies to `no_ack` consumers and gets.
-    pub fn new(spec: QueueSpec, local: NodeBoot, no_ack_mode: AckMode, now: Timestamp) -> Self {
+    /// Creates a proxy without a leader.
+    pub fn new(spec: QueueSpec, local: NodeBoot, now: Timestamp) -> Self {
         let mut client = QueueClient::new(spec.id, local);
         client.max_batch_bytes = command::target_entry_bytes(&spec.settings);
         Self {
@@ -59,117 +59,53 @@ impl QueueProxy {
             used_at: now,
             dirty: false,
             deadline: None,
-            no_ack_mode,
             warnings: RefusalWarnings::default(),
         }
     }
 
-    /// Submits the command for a client operation, or handles a response from the leader.
+    /// Submits a request or handles a response from the leader. Other operations are dropped; the
+    /// enclosing `RpcQueue` handles those that apply to its queue type.
     pub fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
-        let (command, waiter) = match op {
-            QueueOp::Settle { unsettled, outcome } => {
-                self.used_at = cx.now;
-                let ranges = command::to_ranges(&unsettled);
-                (QueueCommand::Settle { ranges, outcome }, Waiter::None)
-            }
-            QueueOp::Sent { consumer, messages, bytes } => {
-                (QueueCommand::Sent { consumer, messages, bytes }, Waiter::None)
-            }
-            QueueOp::Limit { consumer } => (QueueCommand::Limit { consumer }, Waiter::None),
-            QueueOp::Grant { consumer, count } => {
-                (QueueCommand::Grant { consumer, count }, Waiter::None)
-            }
-            QueueOp::Credit { consumer, last } => {
-                (QueueCommand::Credit { consumer, last }, Waiter::None)
-            }
-            QueueOp::Detach { connection, detach } => {
-                for &consumer in &detach.consumers {
-                    self.client.remove_consumer(&mut cx.outboxes, consumer);
-                }
-                (QueueCommand::Detach { connection, detach }, Waiter::None)
-            }
-            QueueOp::ConnectionAborted(connection) => {
-                self.client.remove_connection(&mut cx.outboxes, connection);
-                (QueueCommand::ConnectionLost { connection }, Waiter::None)
-            }
+        match op {
+            QueueOp::Request(command, reply_to) => self.submit(cx, command, reply_to),
             QueueOp::Consume(consume) => {
-                self.used_at = cx.now;
-                let subscription = Box::new(self.subscription(cx, &consume));
-                let ConsumeRequest { consumer, connection, credit, reply_tx, .. } = *consume;
-                let outboxes = &mut cx.outboxes;
-                self.client.add_consumer(outboxes, &connection, subscription.clone(), credit);
-                (QueueCommand::Consume(subscription), Waiter::Consume(consumer, reply_tx))
-            }
-            QueueOp::Cancel { consumer, reply_tx } => {
-                (QueueCommand::Cancel { consumer }, Waiter::Cancel(consumer, reply_tx))
-            }
-            QueueOp::Get { connection, no_ack, max_bytes, reply_tx } => {
-                self.used_at = cx.now;
-                let acks = self.ack_mode(no_ack);
-                let waiter = Waiter::Get { connection, acks, max_bytes, reply_to: reply_tx };
-                (QueueCommand::get(connection, acks, max_bytes), waiter)
-            }
-            QueueOp::Move { command, reply_tx } => {
-                self.used_at = cx.now;
-                (QueueCommand::Move(command), Waiter::Move(reply_tx))
-            }
-            QueueOp::Purge { reply_tx } => (QueueCommand::Purge, Waiter::Purge(reply_tx)),
-            QueueOp::Count { reply_tx } => (QueueCommand::Count, Waiter::Count(reply_tx)),
-            QueueOp::Delete { conditions, reply_tx } => {
-                (QueueCommand::Delete(conditions), Waiter::Delete(conditions, reply_tx))
-            }
-            QueueOp::Touch => {
-                self.used_at = cx.now;
-                if self.spec.settings.expires.is_none() {
-                    return;
-                }
-                (QueueCommand::Touch, Waiter::None)
+                let ConsumeRequest { spec, connection, credit, reply_to } = *consume;
+                let spec = Box::new(spec);
+                self.client.add_consumer(&mut cx.outboxes, &connection, spec.clone(), credit);
+                self.submit(cx, QueueCommand::Consume(spec), reply_to);
             }
             QueueOp::Internal(event) => {
                 if let Ok(response) = event.downcast::<QueueResponse>() {
                     self.client.on_response(cx.now, &mut cx.outboxes, *response);
                 }
-                return;
             }
-            // The enclosing `RpcQueue` handles these if they apply to its queue type.
-            QueueOp::Configure(_)
-            | QueueOp::Remove
-            | QueueOp::Offsets { .. }
-            | QueueOp::View { .. }
-            | QueueOp::Browse(_)
-            | QueueOp::Unacknowledged(_)
-            | QueueOp::RemoteCommands { .. }
-            | QueueOp::DeadLettered { .. }
-            | QueueOp::Tick
-            | QueueOp::Resume
-            | QueueOp::Unpin => return,
-        };
-        self.client.submit(cx.now, command, waiter);
-    }
-
-    /// The description of a local consumer that is sent to the leader.
-    fn subscription(&self, cx: &ShardContext, consume: &ConsumeRequest) -> ConsumerSpec {
-        ConsumerSpec {
-            node_boot: self.client.local_boot(),
-            connection: consume.connection.id,
-            channel: consume.channel,
-            consumer: consume.consumer,
-            tag: consume.tag.clone(),
-            acks: self.ack_mode(consume.no_ack),
-            exclusive: consume.exclusive,
-            priority: consume.priority,
-            timeout: consume.timeout,
-            flow: consume.flow,
-            window: consume.credit.window(cx.consumer_window),
-            credit: consume.credit.bytes,
-            arguments: consume.arguments.clone(),
-            user: consume.user.to_string(),
-            user_incarnation: consume.user_incarnation,
+            _ => {}
         }
     }
 
-    fn ack_mode(&self, no_ack: bool) -> AckMode {
-        if no_ack { self.no_ack_mode } else { AckMode::Client }
+    fn submit(&mut self, cx: &mut ShardContext, command: QueueCommand, reply_to: ReplyTo) {
+        match &command {
+            QueueCommand::Detach { detach, .. } => {
+                for &consumer in &detach.consumers {
+                    self.client.remove_consumer(&mut cx.outboxes, consumer);
+                }
+            }
+            QueueCommand::ConnectionLost { connection } => {
+                self.client.remove_connection(&mut cx.outboxes, *connection);
+            }
+            QueueCommand::Touch if self.spec.settings.expires.is_none() => {
+                self.used_at = cx.now;
+                return;
+            }
+            QueueCommand::Settle { .. }
+            | QueueCommand::Consume(_)
+            | QueueCommand::Get { .. }
+            | QueueCommand::Move(_)
+            | QueueCommand::Touch => self.used_at = cx.now,
+            _ => {}
+        }
+        let waiter = if reply_to.is_none() { Waiter::None } else { Waiter::Reply(reply_to) };
+        self.client.submit(cx.now, command, waiter);
     }
 
     /// When [`Self::tick`] must be called next.

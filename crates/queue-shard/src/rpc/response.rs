@@ -87,6 +87,8 @@ pub enum Reply {
     Offsets(OffsetReply),
     Purged(u64),
     Deleted(DeleteResult),
+    /// The queue is deleted, or the node that serves it is unreachable.
+    NoQueue,
 }
 
 const UNKNOWN_EVENT: DecodeError = DecodeError("unknown event kind");
@@ -114,6 +116,7 @@ mod kind {
     pub(super) const TOO_LARGE: u8 = 25;
     pub(super) const MOVED: u8 = 26;
     pub(super) const OFFSETS: u8 = 27;
+    pub(super) const NO_QUEUE: u8 = 28;
 }
 
 impl InternalEvent for QueueResponse {}
@@ -277,6 +280,7 @@ impl QueueEvent {
                     put_header(out, kind::TOO_LARGE, *number);
                     out.put_u64_le(*bytes);
                 }
+                Reply::NoQueue => put_header(out, kind::NO_QUEUE, *number),
                 Reply::Lost => put_header(out, kind::LOST, *number),
                 Reply::SingleActive => put_header(out, kind::SINGLE_ACTIVE, *number),
                 Reply::Moved(seqs) => {
@@ -357,6 +361,7 @@ impl QueueEvent {
             }
             kind::EMPTY => reply(Reply::Empty),
             kind::TOO_LARGE => reply(Reply::TooLarge(bytes.try_get_u64_le()?)),
+            kind::NO_QUEUE => reply(Reply::NoQueue),
             kind::LOST => reply(Reply::Lost),
             kind::SINGLE_ACTIVE => reply(Reply::SingleActive),
             kind::MOVED => reply(Reply::Moved(take_seqs(&mut bytes)?)),
@@ -522,6 +527,7 @@ mod tests {
         for (event, kind, fields) in [
             (QueueEvent::Started { consumer: ConsumerId(3), offset: 9 }, 10, &nine[..]),
             (reply(Reply::Consumed(ConsumeResult::TooManyOffsets)), 16, &[3]),
+            (reply(Reply::NoQueue), 28, &[]),
             (reply(Reply::Offsets(OffsetReply::Listed(vec![tracked]))), 27, &listed),
             (reply(Reply::Offsets(OffsetReply::Changed)), 27, &[1]),
             (reply(Reply::Offsets(OffsetReply::NotFound)), 27, &[2]),
@@ -538,7 +544,7 @@ mod tests {
     fn responses_match_golden() {
         use QueueEvent as E;
         let mut response = sample_response();
-        // `Moved`, `Offsets` and `Started` have separate tests.
+        // `Moved`, `Offsets`, `NoQueue` and `Started` have separate tests.
         golden::assert_covers! { response.events;
             E::Refused { .. }, E::Deliver { .. }, E::Attaching { .. }, E::Attached { .. },
             E::Cancelled { .. }, E::TimedOut { .. }, E::Demand { .. }, E::CreditRequest { .. },
@@ -548,7 +554,7 @@ mod tests {
             E::Reply { reply: Reply::Empty, .. }, E::Reply { reply: Reply::TooLarge(..), .. },
             E::Reply { reply: Reply::Lost, .. }, E::Reply { reply: Reply::SingleActive, .. },
             E::Reply { reply: Reply::Purged(..) | Reply::Moved(..) | Reply::Offsets(..), .. }
-                | E::Started { .. },
+                | E::Reply { reply: Reply::NoQueue, .. } | E::Started { .. },
             E::Reply { reply: Reply::Deleted(..), .. },
         };
         golden::assert_values(

@@ -31,14 +31,17 @@ use queue_shard::body_cache::MemoryUsage;
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{
     Batch, Command, ConfirmTarget, ConsumeRequest, ConsumeResult, Content, DeleteConditions,
-    DeleteResult, Enqueue, GetResult, QueueOp, Settlement, ShardEvent,
+    DeleteResult, Enqueue, QueueOp, Settlement, ShardEvent,
 };
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::{ShardConfig, ShardContext};
+use queue_shard::credit::StandingCredit;
 use queue_shard::event_sink::EventSink;
 use queue_shard::router::Router;
 use queue_shard::rpc::client::Leader;
-use queue_shard::rpc::response::QueueResponse;
+use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand, to_ranges};
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::{QueueResponse, Reply};
 use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::rpc::version::LATEST;
 use queue_shard::shards::Shards;
@@ -64,6 +67,7 @@ pub(super) async fn wait_until(condition: impl Fn() -> bool) {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(20);
+const CONSUMER_WINDOW: u32 = 1 << 20;
 const SEGMENT_BYTES: u64 = 4 << 20;
 
 /// A message between two nodes.
@@ -644,7 +648,7 @@ impl TestNode {
         let cx = ShardContext::new(ShardConfig {
             totals: Arc::default(),
             budget: MemoryUsage { cached: 1 << 20, memory_only: 1 << 20 },
-            consumer_window: 1 << 20,
+            consumer_window: CONSUMER_WINDOW,
             memory: runtime::memory::MemoryBudget::default(),
             journal: Arc::new(storage),
             inbox: Arc::clone(shards.inbox(0)),
@@ -742,12 +746,13 @@ impl TestNode {
             in_flight: InFlightBytes::default(),
             is_shovel: false.into(),
         });
-        TestClient { shards: Arc::clone(&self.shards), origin, mailbox }
+        TestClient { local: self.local, shards: Arc::clone(&self.shards), origin, mailbox }
     }
 }
 
 /// A client connection that posts commands directly to the shard.
 pub(super) struct TestClient {
+    local: NodeBoot,
     shards: Arc<Shards>,
     origin: Arc<ConnectionHandle>,
     mailbox: Mailbox,
@@ -816,8 +821,8 @@ impl TestClient {
         self.origin.in_flight.wait_below(1).await;
     }
 
-    async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> T {
-        let (reply_to, reply) = oneshot::channel();
+    async fn request(&self, command: impl FnOnce(ReplyTo) -> Command) -> Reply {
+        let (reply_to, reply) = ReplyTo::channel();
         self.post(0, command(reply_to));
         tokio::time::timeout(TIMEOUT, reply).await.expect("no timeout").expect("the shard replies")
     }
@@ -828,38 +833,45 @@ impl TestClient {
         consumer: ConsumerId,
         flow: Flow,
     ) -> ConsumeResult {
-        let connection = Arc::clone(&self.origin);
-        self.request(|reply_to| {
-            Command::consume(ConsumeRequest {
-                credit: queue_shard::credit::StandingCredit::default(),
-                queue,
-                consumer,
-                connection,
-                channel: 1,
-                tag: "tag".into(),
-                no_ack: false,
-                exclusive: false,
-                priority: 0,
-                timeout: None,
-                flow,
-                arguments: amq_protocol_types::FieldTable::default(),
-                user: "guest".into(),
-                user_incarnation: 1,
-                reply_tx: reply_to,
-            })
-        })
-        .await
+        let spec = ConsumerSpec {
+            node_boot: self.local,
+            connection: self.origin.id,
+            channel: 1,
+            consumer,
+            tag: "tag".into(),
+            acks: AckMode::Client,
+            exclusive: false,
+            priority: 0,
+            timeout: None,
+            flow,
+            window: CONSUMER_WINDOW,
+            credit: 0,
+            arguments: amq_protocol_types::FieldTable::default(),
+            user: "guest".into(),
+            user_incarnation: 1,
+        };
+        let (connection, credit) = (Arc::clone(&self.origin), StandingCredit::default());
+        let consume = |reply_to| {
+            Command::consume(queue, ConsumeRequest { spec, connection, credit, reply_to })
+        };
+        match self.request(consume).await {
+            Reply::Consumed(result) => result,
+            Reply::NoQueue => ConsumeResult::NoQueue,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn call(&self, queue: QueueId, command: QueueCommand) -> Reply {
+        self.request(|reply_to| Command::request(queue, command, reply_to)).await
     }
 
     pub(super) async fn cancel(&self, queue: QueueId, consumer: ConsumerId) {
-        self.request(|reply_to| {
-            Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx: reply_to })
-        })
-        .await;
+        self.call(queue, QueueCommand::Cancel { consumer }).await;
     }
 
     pub(super) fn settle(&self, queue: QueueId, unsettled: Vec<Unsettled>, outcome: Settlement) {
-        self.post(0, Command::Queue(queue, QueueOp::Settle { unsettled, outcome }));
+        let settle = QueueCommand::Settle { ranges: to_ranges(unsettled), outcome };
+        self.post(0, Command::cast(queue, settle));
     }
 
     /// Settles messages and cancels the consumer in one batch.
@@ -870,11 +882,11 @@ impl TestClient {
         outcome: Settlement,
         consumer: ConsumerId,
     ) {
-        let (reply_to, reply) = oneshot::channel();
+        let (reply_to, reply) = ReplyTo::channel();
         let connection = Some(Arc::clone(&self.origin));
-        let settle = Command::Queue(queue, QueueOp::Settle { unsettled, outcome });
-        let commands =
-            vec![settle, Command::Queue(queue, QueueOp::Cancel { consumer, reply_tx: reply_to })];
+        let settle = QueueCommand::Settle { ranges: to_ranges(unsettled), outcome };
+        let cancel = Command::request(queue, QueueCommand::Cancel { consumer }, reply_to);
+        let commands = vec![Command::cast(queue, settle), cancel];
         self.shards.inbox(0).post(Batch { connection, bytes: 0, commands });
         tokio::time::timeout(TIMEOUT, reply).await.expect("no timeout").expect("the shard replies");
     }
@@ -887,19 +899,13 @@ impl TestClient {
         events
     }
 
-    pub(super) async fn get(&self, queue: QueueId) -> GetResult {
-        let connection = self.origin.id;
-        self.request(|reply_to| {
-            Command::Queue(
-                queue,
-                QueueOp::Get { connection, no_ack: false, max_bytes: u64::MAX, reply_tx: reply_to },
-            )
-        })
-        .await
+    pub(super) async fn get(&self, queue: QueueId) -> Reply {
+        self.call(queue, QueueCommand::get(self.origin.id, AckMode::Client, u64::MAX)).await
     }
 
     pub(super) async fn purge(&self, queue: QueueId) -> Option<u64> {
-        self.request(|reply_to| Command::Queue(queue, QueueOp::Purge { reply_tx: reply_to })).await
+        let reply = self.call(queue, QueueCommand::Purge).await;
+        if let Reply::Purged(count) = reply { Some(count) } else { None }
     }
 
     pub(super) async fn delete(
@@ -909,9 +915,9 @@ impl TestClient {
         if_empty: bool,
     ) -> DeleteResult {
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
-        self.request(|reply_to| {
-            Command::Queue(queue, QueueOp::Delete { conditions, reply_tx: reply_to })
-        })
-        .await
+        match self.call(queue, QueueCommand::Delete(conditions)).await {
+            Reply::Deleted(result) => result,
+            other => panic!("{other:?}"),
+        }
     }
 }

@@ -6,9 +6,10 @@ use client_api::mailbox::Mailbox;
 use client_api::request::Flow;
 use model::message::Message;
 use runtime::memory::Pool;
+use tokio::sync::oneshot;
 
 use super::*;
-use crate::command::{DeleteConditions, QueueCounts};
+use crate::command::{DeleteConditions, DeleteResult, QueueCounts};
 use crate::connection_handle::InFlightBytes;
 use crate::event_sink::EventSink;
 use crate::rpc::command::PublishedMessage;
@@ -52,20 +53,9 @@ impl Fixture {
     }
 
     /// Creates a fixture with a `basic.get` in flight as command 2.
-    fn with_pending_get() -> (Self, oneshot::Receiver<GetResult>) {
+    fn with_pending_get() -> (Self, oneshot::Receiver<Reply>) {
         let mut fixture = Self::new();
-        let (reply_to, get_result) = oneshot::channel();
-        let get = QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
-        fixture.client.submit(
-            NOW,
-            get,
-            Waiter::Get {
-                connection: ConnectionId(1),
-                acks: AckMode::Node,
-                max_bytes: u64::MAX,
-                reply_to,
-            },
-        );
+        let get_result = fixture.request(get());
         assert!(fixture.client.next_batch().is_some());
         (fixture, get_result)
     }
@@ -96,6 +86,12 @@ impl Fixture {
         fixture.client.add_consumer(&mut fixture.outboxes, &fixture.connection, spec, credit);
         fixture.client.submit(NOW, QueueCommand::Count, Waiter::None);
         fixture
+    }
+
+    fn request(&mut self, command: QueueCommand) -> oneshot::Receiver<Reply> {
+        let (reply_to, reply_rx) = ReplyTo::channel();
+        self.client.submit(NOW, command, Waiter::Reply(reply_to));
+        reply_rx
     }
 
     fn receive(&mut self, response: QueueResponse) {
@@ -159,6 +155,10 @@ impl Fixture {
     }
 }
 
+fn get() -> QueueCommand {
+    QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX)
+}
+
 fn deliver(seq: u64, resent: bool) -> QueueEvent {
     let message = Message::from_parts("", "key", &[0, 0], b"body");
     QueueEvent::Deliver { consumer: CONSUMER, seq: Seq(seq), redelivered: false, resent, message }
@@ -169,7 +169,7 @@ fn reply_may_precede_applied_range() {
     let (mut fixture, mut get_result) = Fixture::with_pending_get();
     fixture.receive(response(0, vec![QueueEvent::Reply { number: 2, reply: Reply::Empty }]));
     assert!(
-        matches!(get_result.try_recv(), Ok(GetResult::Empty)),
+        matches!(get_result.try_recv(), Ok(Reply::Empty)),
         "a reply implies that the command was applied"
     );
     fixture.receive(response(2, Vec::new()));
@@ -182,26 +182,14 @@ fn reply_may_precede_applied_range() {
 async fn requests_do_not_wait_for_publish_blocked_on_disk() {
     let mut fixture = Fixture::new();
     fixture.publish(1);
-    let (reply_to, mut get_result) = oneshot::channel();
-    let get = QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
-    fixture.client.submit(
-        NOW,
-        get,
-        Waiter::Get {
-            connection: ConnectionId(1),
-            acks: AckMode::Node,
-            max_bytes: u64::MAX,
-            reply_to,
-        },
-    );
-    let (reply_to, mut purged) = oneshot::channel();
-    fixture.client.submit(NOW, QueueCommand::Purge, Waiter::Purge(reply_to));
+    let mut get_result = fixture.request(get());
+    let mut purged = fixture.request(QueueCommand::Purge);
     assert!(fixture.client.next_batch().is_some());
     // Commands 1 and 2 are `Hello` and the publish.
     fixture.receive(response(0, vec![QueueEvent::Reply { number: 4, reply: Reply::Purged(3) }]));
     fixture.receive(response(0, vec![QueueEvent::Reply { number: 3, reply: Reply::Empty }]));
-    assert!(matches!(get_result.try_recv(), Ok(GetResult::Empty)));
-    assert!(matches!(purged.try_recv(), Ok(Some(3))));
+    assert!(matches!(get_result.try_recv(), Ok(Reply::Empty)));
+    assert!(matches!(purged.try_recv(), Ok(Reply::Purged(3))));
     // A reply cannot confirm a publish.
     fixture.receive(response(0, vec![QueueEvent::Reply { number: 2, reply: Reply::Empty }]));
     assert_eq!(fixture.confirmed().await, []);
@@ -293,7 +281,7 @@ fn get_is_retried_after_lost_reply() {
         5,
         vec![QueueEvent::Reply { number: 5, reply: Reply::Empty }],
     ));
-    assert!(matches!(get_result.try_recv(), Ok(GetResult::Empty)));
+    assert!(matches!(get_result.try_recv(), Ok(Reply::Empty)));
 }
 
 /// Otherwise the session would wait for the grant forever and issue no new ones.
@@ -322,13 +310,8 @@ async fn lost_grants_are_returned_after_attach() {
 #[test]
 fn delete_is_retried_after_lost_reply() {
     let mut fixture = Fixture::new();
-    let (reply_to, mut deleted) = oneshot::channel();
     let conditions = DeleteConditions { empty: true, ..DeleteConditions::default() };
-    fixture.client.submit(
-        NOW,
-        QueueCommand::Delete(conditions),
-        Waiter::Delete(conditions, reply_to),
-    );
+    let mut deleted = fixture.request(QueueCommand::Delete(conditions));
     fixture.receive(response(2, Vec::new()));
     fixture.client.set_leader(NOW, Some(NEXT_LEADER));
     fixture.receive(next_leader_response(
@@ -339,7 +322,7 @@ fn delete_is_retried_after_lost_reply() {
     assert_eq!(fixture.last_command(), (4, format!("Delete({conditions:?})")));
     let reply = Reply::Deleted(DeleteResult::NotEmpty);
     fixture.receive(next_leader_response(4, vec![QueueEvent::Reply { number: 4, reply }]));
-    assert_eq!(deleted.try_recv(), Ok(DeleteResult::NotEmpty));
+    assert!(matches!(deleted.try_recv(), Ok(Reply::Deleted(DeleteResult::NotEmpty))));
 }
 
 /// The previous leader may have refused some of them. The next leader reports that when they are
@@ -363,10 +346,9 @@ async fn response_to_later_commands_does_not_confirm_publishes() {
 #[test]
 fn consume_and_count_complete_after_lost_replies() {
     let mut fixture = Fixture::with_consumer(AckMode::Client);
-    let (reply_to, mut consumed) = oneshot::channel();
-    fixture.client.submit(NOW, QueueCommand::Noop, Waiter::Consume(CONSUMER, reply_to));
-    let (reply_to, mut counted) = oneshot::channel();
-    fixture.client.submit(NOW, QueueCommand::Count, Waiter::Count(reply_to));
+    let spec = fixture.client.consumers[&CONSUMER].spec.clone();
+    let mut consumed = fixture.request(QueueCommand::Consume(spec));
+    let mut counted = fixture.request(QueueCommand::Count);
     fixture.receive(response(4, Vec::new()));
     fixture.client.set_leader(NOW, Some(NEXT_LEADER));
     let (number, _) = fixture.last_command();
@@ -374,13 +356,13 @@ fn consume_and_count_complete_after_lost_replies() {
         number,
         vec![QueueEvent::Attaching { number }, QueueEvent::Attached { number }],
     ));
-    assert!(matches!(consumed.try_recv(), Ok(ConsumeResult::Subscribed)));
+    assert!(matches!(consumed.try_recv(), Ok(Reply::Consumed(ConsumeResult::Subscribed))));
     assert!(counted.try_recv().is_err());
     let (number, command) = fixture.last_command();
     assert_eq!(command, "Count", "the count is retried");
     let reply = Reply::Counted(QueueCounts { ready: 3, consumers: 1, is_draining: false });
     fixture.receive(next_leader_response(number, vec![QueueEvent::Reply { number, reply }]));
-    assert_eq!(counted.try_recv().ok().flatten().map(|counts| counts.ready), Some(3));
+    assert!(matches!(counted.try_recv(), Ok(Reply::Counted(QueueCounts { ready: 3, .. }))));
 }
 
 #[tokio::test]
@@ -439,7 +421,7 @@ async fn node_acknowledges_no_ack_deliveries() {
     let message = Message::from_parts("", "key", &[0, 0], b"body");
     let reply = Reply::GetOk { seq: Seq(7), redelivered: false, message, remaining: 0 };
     fixture.receive(response(2, vec![QueueEvent::Reply { number: 2, reply }]));
-    assert!(matches!(get_result.try_recv(), Ok(GetResult::Message { seq: Seq(7), .. })));
+    assert!(matches!(get_result.try_recv(), Ok(Reply::GetOk { seq: Seq(7), .. })));
     let range = SeqRange { holder: None, first: Seq(7), last: Seq(7) };
     assert_eq!(
         fixture.last_command().1,
@@ -477,13 +459,11 @@ async fn undelivered_message_of_cancelled_consumer_is_requeued() {
     let mut fixture = Fixture::with_consumer(AckMode::Client);
     fixture.receive(response(0, vec![deliver(1, false)]));
     assert_eq!(fixture.delivered().await, [1]);
-    let (reply_to, mut cancelled) = oneshot::channel();
-    let cancel = QueueCommand::Cancel { consumer: CONSUMER };
-    fixture.client.submit(NOW, cancel, Waiter::Cancel(CONSUMER, reply_to));
+    let mut cancelled = fixture.request(QueueCommand::Cancel { consumer: CONSUMER });
     let (number, _) = fixture.last_command();
     let reply = QueueEvent::Reply { number, reply: Reply::Cancelled(false) };
     fixture.receive(response(number, vec![reply]));
-    assert!(matches!(cancelled.try_recv(), Ok(false)));
+    assert!(matches!(cancelled.try_recv(), Ok(Reply::Cancelled(false))));
     fixture.client.set_leader(NOW, Some(NEXT_LEADER));
     let (number, attach) = fixture.last_command();
     let prefix = "Attach { consumers: [], received: [SeqRange";
@@ -505,8 +485,7 @@ async fn undelivered_message_of_cancelled_consumer_is_requeued() {
 fn publish_timeout_does_not_expire_requests() {
     let mut fixture = Fixture::new();
     fixture.client.set_leader(NOW, None);
-    let (reply_to, mut counted) = oneshot::channel();
-    fixture.client.submit(NOW, QueueCommand::Count, Waiter::Count(reply_to));
+    let mut counted = fixture.request(QueueCommand::Count);
     let publisher = Waiter::Publisher { connection: None, bytes: 0, confirm: ConfirmTarget::None };
     fixture.client.submit(NOW, QueueCommand::Noop, publisher);
     assert_eq!(fixture.client.expire_publishes(Timestamp(NOW.0 + 1)), 1);
@@ -519,7 +498,7 @@ fn publish_timeout_does_not_expire_requests() {
     let counts = QueueCounts { ready: 3, consumers: 1, is_draining: false };
     fixture
         .receive(response(3, vec![QueueEvent::Reply { number: 2, reply: Reply::Counted(counts) }]));
-    assert_eq!(counted.try_recv().ok().flatten().map(|counts| counts.ready), Some(3));
+    assert!(matches!(counted.try_recv(), Ok(Reply::Counted(QueueCounts { ready: 3, .. }))));
 }
 
 /// Every publish is answered once, whether it was enqueued, refused, in flight or unsent. Requests
@@ -537,58 +516,25 @@ async fn queue_deletion_completes_all_pending_commands() {
     fixture.publish(4);
     assert!(fixture.client.next_batch().is_some());
     fixture.publish(5);
-    let (reply_to, mut get_result) = oneshot::channel();
-    let get = QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
-    fixture.client.submit(
-        NOW,
-        get,
-        Waiter::Get {
-            connection: ConnectionId(1),
-            acks: AckMode::Node,
-            max_bytes: u64::MAX,
-            reply_to,
-        },
-    );
+    let mut get_result = fixture.request(get());
     let Fixture { client, mut outboxes, connection, mailbox } = fixture;
     client.close(&mut outboxes);
     let mut fixture =
         Fixture { client: QueueClient::new(QueueId(9), LOCAL), outboxes, connection, mailbox };
     assert_eq!(fixture.confirmed().await, [(3, true), (4, true), (5, true)]);
-    assert!(matches!(get_result.try_recv(), Ok(GetResult::NoQueue)));
+    assert!(matches!(get_result.try_recv(), Ok(Reply::NoQueue)));
 }
 
 /// A request that has timed out must not take effect minutes later.
 #[test]
 fn abandoned_requests_are_not_sent_to_next_leader() {
     let mut fixture = Fixture::new();
-    let get = || QueueCommand::get(ConnectionId(1), AckMode::Node, u64::MAX);
     // The leader fails before it replies.
-    let (reply_to, abandoned) = oneshot::channel();
-    fixture.client.submit(
-        NOW,
-        get(),
-        Waiter::Get {
-            connection: ConnectionId(1),
-            acks: AckMode::Node,
-            max_bytes: u64::MAX,
-            reply_to,
-        },
-    );
+    let abandoned = fixture.request(get());
     assert!(fixture.client.next_batch().is_some());
     fixture.client.set_leader(NOW, None);
-    let (reply_to, purge) = oneshot::channel();
-    fixture.client.submit(NOW, QueueCommand::Purge, Waiter::Purge(reply_to));
-    let (reply_to, _waiting) = oneshot::channel();
-    fixture.client.submit(
-        NOW,
-        get(),
-        Waiter::Get {
-            connection: ConnectionId(1),
-            acks: AckMode::Node,
-            max_bytes: u64::MAX,
-            reply_to,
-        },
-    );
+    let purge = fixture.request(QueueCommand::Purge);
+    let _waiting = fixture.request(get());
     fixture.publish(1);
     drop((abandoned, purge));
     fixture.client.set_leader(NOW, Some(NEXT_LEADER));
@@ -647,18 +593,31 @@ fn cancellation_during_a_pair_failover_ends_the_consumer() {
     let credit = StandingCredit::reserve(&pool, &Pool::new(1 << 20), 1024, false);
     let mut fixture = Fixture::with_consumer_and_credit(AckMode::Client, credit);
     fixture.receive(response(0, vec![deliver(1, false)]));
-    let (reply_to, mut reply) = oneshot::channel();
-    let cancel = QueueCommand::Cancel { consumer: CONSUMER };
-    fixture.client.submit(NOW, cancel, Waiter::Cancel(CONSUMER, reply_to));
+    let mut reply = fixture.request(QueueCommand::Cancel { consumer: CONSUMER });
 
     fixture.client.fail_requests(&mut fixture.outboxes);
-    assert_eq!(reply.try_recv(), Ok(false));
+    assert!(matches!(reply.try_recv(), Ok(Reply::NoQueue)));
     fixture.client.set_leader(NOW, Some(NEXT_LEADER));
     let attach = fixture.last_command();
     fixture.client.resubscribe(NOW);
     assert_eq!(fixture.last_command(), attach, "the consumer was subscribed again");
     fixture.settle(1..=1);
     assert_eq!(pool.used(), 0);
+}
+
+#[test]
+fn resubscription_ends_the_consumer_only_if_it_is_refused() {
+    let mut fixture = Fixture::with_consumer(AckMode::Client);
+    for leader in [NEXT_LEADER, LEADER] {
+        fixture.client.fail_requests(&mut fixture.outboxes);
+        fixture.client.set_leader(NOW, Some(leader));
+        fixture.client.resubscribe(NOW);
+    }
+    assert!(fixture.client.is_active(CONSUMER), "a second failover is not a refusal");
+    let (number, _) = fixture.last_command();
+    let reply = Reply::Consumed(ConsumeResult::ExclusiveUse);
+    fixture.receive(response(number, vec![QueueEvent::Reply { number, reply }]));
+    assert!(fixture.client.consumers.is_empty());
 }
 
 #[test]

@@ -2,18 +2,12 @@
 
 use std::sync::Arc;
 
-use admin_api::stream::{OffsetCommand, OffsetReply};
 use client_api::request::Event;
-use model::id::{ConnectionId, ConsumerId};
-use tokio::sync::oneshot;
 
-use crate::command::{
-    ConfirmTarget, ConsumeResult, DeleteConditions, DeleteResult, GetResult, MoveResult,
-    QueueCounts,
-};
+use crate::command::ConfirmTarget;
 use crate::connection_handle::ConnectionHandle;
 use crate::discards::DiscardReason;
-use crate::rpc::command::{AckMode, QueueCommand};
+use crate::rpc::reply_to::ReplyTo;
 
 /// The recipient of a command's result.
 #[derive(Debug)]
@@ -25,55 +19,8 @@ pub enum Waiter {
         bytes: usize,
         confirm: ConfirmTarget,
     },
-    Consume(ConsumerId, oneshot::Sender<ConsumeResult>),
-    /// A consumer that was subscribed with an earlier leader.
-    Resubscribe(ConsumerId),
-    Cancel(ConsumerId, oneshot::Sender<bool>),
-    Get {
-        connection: ConnectionId,
-        acks: AckMode,
-        max_bytes: u64,
-        reply_to: oneshot::Sender<GetResult>,
-    },
-    /// Dropped if the reply is lost, so that the caller repeats the step.
-    Move(oneshot::Sender<MoveResult>),
-    Count(oneshot::Sender<Option<QueueCounts>>),
-    Offsets(OffsetCommand, oneshot::Sender<Option<OffsetReply>>),
-    Purge(oneshot::Sender<Option<u64>>),
-    Delete(DeleteConditions, oneshot::Sender<DeleteResult>),
-}
-
-impl Waiter {
-    /// Whether the caller has stopped waiting for the reply, which makes the request pointless.
-    pub(super) fn is_abandoned(&self) -> bool {
-        match self {
-            Self::Get { reply_to, .. } => reply_to.is_closed(),
-            Self::Count(reply_to) => reply_to.is_closed(),
-            Self::Offsets(_, reply_to) => reply_to.is_closed(),
-            Self::Purge(reply_to) => reply_to.is_closed(),
-            Self::Delete(_, reply_to) => reply_to.is_closed(),
-            // These commands must be applied even if the reply is not awaited.
-            Self::None
-            | Self::Publisher { .. }
-            | Self::Consume(..)
-            | Self::Resubscribe(_)
-            | Self::Move(_)
-            | Self::Cancel(..) => false,
-        }
-    }
-
-    /// The command to resubmit if the reply is lost and cannot be inferred.
-    pub(super) fn retry_command(&self) -> Option<QueueCommand> {
-        match self {
-            Self::Get { connection, acks, max_bytes, .. } => {
-                Some(QueueCommand::get(*connection, *acks, *max_bytes))
-            }
-            Self::Count(_) => Some(QueueCommand::Count),
-            Self::Offsets(command, _) => Some(QueueCommand::Offsets(command.clone())),
-            Self::Delete(conditions, _) => Some(QueueCommand::Delete(*conditions)),
-            _ => None,
-        }
-    }
+    /// A command that has a reply. That of a resubscription goes to [`ReplyTo::None`].
+    Reply(ReplyTo),
 }
 
 /// Nacks a publish that the queue has refused.

@@ -143,7 +143,7 @@ fn consecutive_acks_are_coalesced() {
     use model::id::QueueId;
     let delivery = |consumer, seq| Unsettled { queue: QueueId(1), seq: Seq(seq), consumer };
     let (a, b) = (Some(ConsumerId(1)), Some(ConsumerId(2)));
-    let ranges: Vec<_> = to_ranges(&[
+    let ranges: Vec<_> = to_ranges(vec![
         delivery(a, 1),
         delivery(a, 2),
         delivery(b, 3),
