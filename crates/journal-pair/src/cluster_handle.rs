@@ -107,7 +107,7 @@ impl QueueTransport for PairClusterHandle {
         }
         drop(held);
         if to == self.inner.local_boot().node {
-            let command = Command::internal(response.queue, response.clone());
+            let command = Command::response(response.clone());
             self.shards.post(response.queue, Batch::single(command));
         } else {
             self.inner.send_response(to, response);

@@ -273,7 +273,7 @@ impl QueueType for ClassicQueues {
                 // The event is for a removed queue of another type.
                 Err(_) => {}
             },
-            QueueOp::Remove => {}
+            QueueOp::Remove | QueueOp::Response(_) => {}
         }
     }
 

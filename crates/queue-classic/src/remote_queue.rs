@@ -1,5 +1,6 @@
 //! A classic queue that is hosted elsewhere: on another node, or by the shard of a journal pair.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -86,6 +87,7 @@ impl RemoteQueue {
 
 impl RpcQueue for RemoteQueue {
     type Cluster = dyn QueueTransport;
+    type Event = Infallible;
 
     fn accepts(QueueSpec { placement, .. }: &QueueSpec, local_id: NodeId) -> bool {
         matches!(placement, Placement::Home(_) | Placement::Paired(_))
@@ -123,6 +125,10 @@ impl RpcQueue for RemoteQueue {
             }
             op => self.proxy.handle(cx, op),
         }
+    }
+
+    fn on_event(&mut self, _: &mut ShardContext, event: Infallible) {
+        match event {}
     }
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {

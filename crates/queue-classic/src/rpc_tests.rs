@@ -154,7 +154,7 @@ impl Fixture {
             }
             let responses = std::mem::take(&mut *self.link.responses.lock());
             for response in responses {
-                self.remote.handle(&mut self.cx, QUEUE, QueueOp::Internal(Box::new(response)));
+                self.remote.handle(&mut self.cx, QUEUE, QueueOp::Response(Box::new(response)));
             }
         }
         panic!("the nodes keep resending");
@@ -222,7 +222,7 @@ async fn delayed_gap_response_does_not_repeat_a_publish_in_the_next_term() {
     let events = Vec::new();
     let gap =
         QueueResponse { queue: QUEUE, term: 1, boot: 1, first: 0, up_to: 0, expected: 1, events };
-    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Internal(Box::new(gap)));
+    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Response(Box::new(gap)));
     fixture.exchange();
     assert_eq!(fixture.stored(), 0);
     fixture.configure_pair(2);
@@ -239,7 +239,7 @@ async fn failover_nacks_a_publish_that_was_about_to_be_resent() {
     let events = Vec::new();
     let gap =
         QueueResponse { queue: QUEUE, term: 1, boot: 1, first: 0, up_to: 0, expected: 1, events };
-    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Internal(Box::new(gap)));
+    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Response(Box::new(gap)));
     fixture.configure_pair(2);
     let mut events = Vec::new();
     fixture.mailbox.take_events(&mut events);

@@ -22,7 +22,7 @@ use model::time::Millis;
 use parking_lot::Mutex;
 use peer::responder::Responder;
 use queue_shard::cluster_status::ClusterStatus;
-use queue_shard::command::{Command, InternalEvent, QueueOp};
+use queue_shard::command::{Command, QueueOp};
 use queue_shard::rpc::client::Leader;
 use queue_shard::rpc::response::QueueResponse;
 use queue_shard::rpc::transport::QueueTransport;
@@ -36,8 +36,9 @@ use stream_core::protocol::ReadMessage;
 use crate::body_fetch::{BodyFetch, FetchedBody};
 use crate::local_replicas::LocalReplicas;
 use crate::queue::QuorumEvent;
-use crate::replica_host::{ReplicaHost, ReplicaSpec, StreamReadReceived};
+use crate::replica_host::{ReplicaHost, ReplicaSpec};
 use crate::restore::RecordRequest;
+use crate::stream::StreamEvent;
 
 /// Larger responses are split, because frames have a size limit and delay the frames behind them.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
@@ -316,7 +317,7 @@ impl NodeClusterHandle {
         self.shards.post_from_peer(queue, Command::Queue(queue, QueueOp::RemoteCommands { batch }));
     }
 
-    fn post_event(&self, queue: QueueId, event: impl InternalEvent) {
+    fn post_event(&self, queue: QueueId, event: QuorumEvent) {
         self.shards.post_from_peer(queue, Command::internal(queue, event));
     }
 
@@ -337,7 +338,7 @@ impl NodeClusterHandle {
 
     fn on_queue_response(&self, from: NodeId, message: Bytes) {
         match QueueResponse::decode(message) {
-            Ok(response) => self.post_event(response.queue, response),
+            Ok(response) => self.shards.post_from_peer(response.queue, Command::response(response)),
             Err(error) => tracing::warn!(
                 node = %self.cluster.peer_name(from), %error,
                 "failed to decode queue response"
@@ -364,7 +365,12 @@ impl NodeClusterHandle {
     fn on_stream_read(&self, from: NodeId, mut bytes: Bytes) {
         let queue = bytes.try_get_u64_le().map(QueueId).map_err(model::DecodeError::from);
         match queue.and_then(|queue| Ok((queue, ReadMessage::decode(bytes)?))) {
-            Ok((queue, message)) => self.post_event(queue, StreamReadReceived { from, message }),
+            Ok((queue, message)) => {
+                self.post_event(
+                    queue,
+                    QuorumEvent::Stream(StreamEvent::Received { from, message }),
+                );
+            }
             Err(error) => tracing::warn!(
                 node = %self.cluster.peer_name(from), %error,
                 "failed to decode stream read message"

@@ -35,8 +35,9 @@ use crate::replica::compaction::Compaction;
 use crate::replica::read::ReadResult;
 use crate::replica::stream::StreamRead;
 use crate::replica_host::{ReplicaHost, ReplicaSpec};
+use crate::stream::StreamEvent;
 
-/// The [`QueueOp::Internal`] events of a quorum queue.
+/// The [`QueueOp::Internal`] events of a quorum queue or stream.
 #[derive(Debug)]
 pub enum QuorumEvent {
     /// Input from the Raft host for the local replica identified by `stream`.
@@ -52,6 +53,8 @@ pub enum QuorumEvent {
     ServeBodies { to: NodeId, seqs: Vec<Seq> },
     /// Another replica's response to `ServeBodies`.
     BodiesFetched { from: NodeId, bodies: Vec<(Seq, FetchedBody)> },
+    /// Handled by the stream that wraps the queue.
+    Stream(StreamEvent),
 }
 
 impl InternalEvent for QuorumEvent {}
@@ -168,39 +171,6 @@ impl QuorumQueue {
         self.host.start_replica(id, Arc::new(adapter), spec);
         let replica = Replica::new(stream, body_index).with_ack_delay(cx.ack_delay);
         self.replica = Some(replica.with_entry_limit(self.host.send_budget().capacity()));
-    }
-
-    fn on_event(&mut self, cx: &mut ShardContext, event: QuorumEvent) {
-        let spec = &self.proxy.spec;
-        match (event, &mut self.replica) {
-            (QuorumEvent::Raft { stream, input }, _) => {
-                if let Some(leader) = self.on_raft_event(cx, stream, input) {
-                    self.host.announce_leader(self.proxy.spec.id, leader);
-                }
-            }
-            (QuorumEvent::LeaderAnnounced { leader }, _) => {
-                if self.proxy.client.leader().is_none_or(|current| current.term <= leader.term) {
-                    self.proxy.client.set_leader(cx.now, Some(leader));
-                }
-            }
-            (QuorumEvent::BodiesRead { stream, bodies, compact }, _) => {
-                cx.bodies_loaded = true;
-                self.on_bodies(cx, stream, bodies, compact);
-            }
-            (QuorumEvent::ServeBodies { to, seqs }, Some(replica)) => {
-                replica.serve_bodies(cx, Arc::clone(&self.host), spec, to, seqs);
-            }
-            (QuorumEvent::BodiesFetched { from, bodies }, Some(replica)) => {
-                replica.on_bodies_fetched(cx, &*self.host, spec, from, bodies);
-            }
-            (QuorumEvent::BrowseIncomplete { request, batch }, replica) => {
-                if let Some(replica) = replica {
-                    replica.fetch_for_browse(request, batch);
-                }
-            }
-            // Do not report requested bodies as missing: a replica may still start.
-            (QuorumEvent::ServeBodies { .. } | QuorumEvent::BodiesFetched { .. }, None) => {}
-        }
     }
 
     /// Applies changed settings or membership.
@@ -533,6 +503,7 @@ impl QuorumQueue {
 
 impl RpcQueue for QuorumQueue {
     type Cluster = dyn ReplicaHost;
+    type Event = QuorumEvent;
 
     fn accepts(spec: &QueueSpec, _: NodeId) -> bool {
         matches!(spec.placement, Placement::Quorum { .. }) && spec.settings.retention.is_none()
@@ -594,11 +565,41 @@ impl RpcQueue for QuorumQueue {
                 replica.resume(cx, &self.proxy.spec);
                 replica.start_compaction(cx, self.proxy.spec.id);
             }
-            (QueueOp::Internal(event), _) => match event.downcast::<QuorumEvent>() {
-                Ok(event) => self.on_event(cx, *event),
-                Err(other) => self.proxy.handle(cx, QueueOp::Internal(other)),
-            },
             (op, _) => self.proxy.handle(cx, op),
+        }
+    }
+
+    fn on_event(&mut self, cx: &mut ShardContext, event: QuorumEvent) {
+        let spec = &self.proxy.spec;
+        match (event, &mut self.replica) {
+            (QuorumEvent::Raft { stream, input }, _) => {
+                if let Some(leader) = self.on_raft_event(cx, stream, input) {
+                    self.host.announce_leader(self.proxy.spec.id, leader);
+                }
+            }
+            (QuorumEvent::LeaderAnnounced { leader }, _) => {
+                if self.proxy.client.leader().is_none_or(|current| current.term <= leader.term) {
+                    self.proxy.client.set_leader(cx.now, Some(leader));
+                }
+            }
+            (QuorumEvent::BodiesRead { stream, bodies, compact }, _) => {
+                cx.bodies_loaded = true;
+                self.on_bodies(cx, stream, bodies, compact);
+            }
+            (QuorumEvent::ServeBodies { to, seqs }, Some(replica)) => {
+                replica.serve_bodies(cx, Arc::clone(&self.host), spec, to, seqs);
+            }
+            (QuorumEvent::BodiesFetched { from, bodies }, Some(replica)) => {
+                replica.on_bodies_fetched(cx, &*self.host, spec, from, bodies);
+            }
+            (QuorumEvent::BrowseIncomplete { request, batch }, replica) => {
+                if let Some(replica) = replica {
+                    replica.fetch_for_browse(request, batch);
+                }
+            }
+            // Do not report requested bodies as missing: a replica may still start.
+            (QuorumEvent::ServeBodies { .. } | QuorumEvent::BodiesFetched { .. }, None)
+            | (QuorumEvent::Stream(_), _) => {}
         }
     }
 

@@ -10,7 +10,6 @@ use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_core::settings::Settings;
-use queue_shard::command::InternalEvent;
 use queue_shard::rpc::client::Leader;
 use queue_shard::rpc::transport::QueueTransport;
 use raft::api::StateMachine;
@@ -85,15 +84,6 @@ pub trait ReplicaHost: QueueTransport {
     /// Stops the local replica permanently and drops its journal stream.
     fn delete_replica(&self, queue: QueueId, stream: StreamId);
 }
-
-/// The event by which a stream receives a [`ReplicaHost::send_stream_read`].
-#[derive(Debug)]
-pub struct StreamReadReceived {
-    pub from: NodeId,
-    pub message: ReadMessage,
-}
-
-impl InternalEvent for StreamReadReceived {}
 
 /// Parameters for starting a local replica.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -33,11 +33,20 @@ use stream_core::log::StreamLog;
 use stream_core::protocol::{Chunk, ReadMessage};
 use stream_core::reads::{ReadScheduler, Sources};
 
-use crate::queue::QuorumQueue;
-use crate::replica_host::{ReplicaHost, StreamReadReceived};
+use crate::queue::{QuorumEvent, QuorumQueue};
+use crate::replica_host::ReplicaHost;
 use crate::stream::chunks::Chunks;
 use crate::stream::consumers::Consumers;
 use crate::stream::server::{ReadCompleted, ReadServer};
+
+/// The events that a stream has in addition to those of its Raft group.
+#[derive(Debug)]
+pub enum StreamEvent {
+    /// A message that another node sent with [`ReplicaHost::send_stream_read`].
+    Received { from: NodeId, message: ReadMessage },
+    /// A journal read for a read request has completed.
+    ReadCompleted(ReadCompleted),
+}
 
 /// A stream on one node: its local consumers and, on a member, the server for reads.
 #[derive(Debug)]
@@ -130,6 +139,7 @@ impl StreamQueue {
 
 impl RpcQueue for StreamQueue {
     type Cluster = dyn ReplicaHost;
+    type Event = QuorumEvent;
 
     fn accepts(spec: &QueueSpec, _: NodeId) -> bool {
         spec.settings.retention.is_some()
@@ -164,21 +174,22 @@ impl RpcQueue for StreamQueue {
                 self.server.start_reads(cx, &mut self.group);
                 self.group.handle(cx, QueueOp::Resume);
             }
-            QueueOp::Internal(event) => match event.downcast::<StreamReadReceived>() {
-                Ok(received) => self.on_read_message(cx, received.from, received.message),
-                Err(event) => match event.downcast::<ReadCompleted>() {
-                    Ok(completed) => {
-                        let spec = &self.group.proxy().spec;
-                        if let Some((to, response)) =
-                            self.server.on_completed(cx.now, spec, *completed)
-                        {
-                            self.send(cx, to, response);
-                        }
-                    }
-                    Err(event) => self.group.handle(cx, QueueOp::Internal(event)),
-                },
-            },
             op => self.group.handle(cx, op),
+        }
+    }
+
+    fn on_event(&mut self, cx: &mut ShardContext, event: QuorumEvent) {
+        match event {
+            QuorumEvent::Stream(StreamEvent::Received { from, message }) => {
+                self.on_read_message(cx, from, message);
+            }
+            QuorumEvent::Stream(StreamEvent::ReadCompleted(completed)) => {
+                let spec = &self.group.proxy().spec;
+                if let Some((to, response)) = self.server.on_completed(cx.now, spec, completed) {
+                    self.send(cx, to, response);
+                }
+            }
+            event => self.group.on_event(cx, event),
         }
     }
 

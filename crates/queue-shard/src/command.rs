@@ -1,6 +1,7 @@
 //! The commands that a shard accepts, and their results.
 
 use std::any::Any;
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use crate::credit::StandingCredit;
 use crate::forwarder::{ForwardReceipt, ForwardResult};
 use crate::rpc::command::{ConsumerSpec, QueueCommand};
 use crate::rpc::reply_to::ReplyTo;
+use crate::rpc::response::QueueResponse;
 use crate::spec::QueueSpec;
 use crate::unacknowledged::UnacknowledgedRequest;
 use crate::view::{QueueView, ShardView};
@@ -79,14 +81,23 @@ impl Command {
         Self::Queue(spec.id, QueueOp::Configure(spec))
     }
 
+    /// Passes a leader's response to the client of its queue.
+    pub fn response(response: QueueResponse) -> Self {
+        Self::Queue(response.queue, QueueOp::Response(Box::new(response)))
+    }
+
     /// Sends a queue an event that its type defines.
     pub fn internal(queue: QueueId, event: impl InternalEvent) -> Self {
         Self::Queue(queue, QueueOp::Internal(Box::new(event)))
     }
 }
 
-/// Marks the types that a queue type expects in [`QueueOp::Internal`].
+/// Marks the one event type of a queue type. Its type is erased in [`QueueOp::Internal`] only because
+/// the shard does not depend on the crates of the queue types.
 pub trait InternalEvent: Any + Send {}
+
+/// For a queue type without events.
+impl InternalEvent for Infallible {}
 
 /// An operation on one queue.
 #[derive(Debug)]
@@ -109,6 +120,8 @@ pub enum QueueOp {
     Unacknowledged(Box<UnacknowledgedRequest>),
     /// Encoded commands from another node for a queue that this node leads or hosts.
     RemoteCommands { batch: Bytes },
+    /// A response from the leader or home node to the commands of this node.
+    Response(Box<QueueResponse>),
     /// The result of forwarding a dead letter to one target.
     DeadLettered { result: ForwardResult },
     /// The queue's deadline has passed. Sent by the shard.
@@ -117,7 +130,7 @@ pub enum QueueOp {
     Resume,
     /// The queue must copy its oldest pinned bodies out of their read buffer. Sent by the shard.
     Unpin,
-    /// An [`InternalEvent`]. Dropped if the queue's type does not recognise it.
+    /// An [`InternalEvent`]. Dropped if the queue has been removed.
     Internal(Box<dyn Any + Send>),
 }
 

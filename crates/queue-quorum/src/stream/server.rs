@@ -8,7 +8,7 @@ use amq_protocol_types::AMQPValue;
 use model::id::NodeId;
 use model::message::Message;
 use model::time::{Millis, Timestamp};
-use queue_shard::command::{Batch, Command, InternalEvent};
+use queue_shard::command::{Batch, Command};
 use queue_shard::context::ShardContext;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::spec::QueueSpec;
@@ -18,8 +18,9 @@ use stream_core::options;
 use stream_core::protocol::{Chunk, ReadMessage};
 use stream_core::reads::READ_TIMEOUT;
 
-use crate::queue::QuorumQueue;
+use crate::queue::{QuorumEvent, QuorumQueue};
 use crate::replica::stream::{ReadFailure, StreamRead};
+use crate::stream::StreamEvent;
 
 /// The pause before reading again from an entry that is still being synced.
 const SYNC_DELAY: Millis = Millis(1);
@@ -28,15 +29,13 @@ const LOG_INTERVAL: Millis = Millis(10_000);
 
 /// The result of a journal read, posted to the stream's shard.
 #[derive(Debug)]
-pub(crate) struct ReadCompleted {
+pub struct ReadCompleted {
     requester: NodeId,
     offset: u64,
     expires_at: Timestamp,
     /// `None` if the first message is not durable yet.
     response: Option<ReadMessage>,
 }
-
-impl InternalEvent for ReadCompleted {}
 
 /// The read requests that wait for their offset or for memory.
 #[derive(Debug, Default)]
@@ -72,7 +71,8 @@ impl ReadServer {
             let on_read = move |read| {
                 let response = to_response(offset, end, read);
                 let completed = ReadCompleted { requester, offset, expires_at, response };
-                inbox.post(Batch::single(Command::internal(queue, completed)));
+                let event = QuorumEvent::Stream(StreamEvent::ReadCompleted(completed));
+                inbox.post(Batch::single(Command::internal(queue, event)));
             };
             if expires_at > cx.now && !group.read_stream(cx, offset, on_read) {
                 return;

@@ -8,7 +8,6 @@ use crate::context::ShardContext;
 use crate::rpc::client::{QueueClient, Waiter};
 use crate::rpc::command::{self, QueueCommand};
 use crate::rpc::reply_to::ReplyTo;
-use crate::rpc::response::QueueResponse;
 use crate::spec::QueueSpec;
 use crate::view::QueueView;
 
@@ -74,10 +73,8 @@ impl QueueProxy {
                 self.client.add_consumer(&mut cx.outboxes, &connection, spec.clone(), credit);
                 self.submit(cx, QueueCommand::Consume(spec), reply_to);
             }
-            QueueOp::Internal(event) => {
-                if let Ok(response) = event.downcast::<QueueResponse>() {
-                    self.client.on_response(cx.now, &mut cx.outboxes, *response);
-                }
+            QueueOp::Response(response) => {
+                self.client.on_response(cx.now, &mut cx.outboxes, *response);
             }
             _ => {}
         }

@@ -8,7 +8,7 @@ use journal::op::Lsn;
 use model::id::{NodeId, QueueId, Seq};
 use model::time::Timestamp;
 
-use crate::command::{self, Enqueue, QueueOp, ShardEvent};
+use crate::command::{self, Enqueue, InternalEvent, QueueOp, ShardEvent};
 use crate::context::ShardContext;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
 use crate::rpc::client::Waiter;
@@ -22,6 +22,9 @@ use crate::view::QueueView;
 pub trait RpcQueue: fmt::Debug + Send {
     /// The cluster services that the queue uses.
     type Cluster: QueueTransport + ?Sized;
+
+    /// The events that the queue receives through [`command::Command::internal`].
+    type Event: InternalEvent;
 
     /// Whether a queue has this type on node `local_id`.
     fn accepts(spec: &QueueSpec, local_id: NodeId) -> bool;
@@ -37,6 +40,9 @@ pub trait RpcQueue: fmt::Debug + Send {
 
     /// Applies an operation, passing those of clients to [`QueueProxy::handle`].
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp);
+
+    /// Handles an event of this queue type.
+    fn on_event(&mut self, cx: &mut ShardContext, event: Self::Event);
 
     /// See [`QueueType::on_shard_event`].
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent);
@@ -135,6 +141,11 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
                 cx.unschedule(id, queue.proxy().deadline);
                 if let Some(removed) = self.queues.remove(&id) {
                     removed.close(cx);
+                }
+            }
+            QueueOp::Internal(event) => {
+                if let Ok(event) = event.downcast() {
+                    queue.on_event(cx, *event);
                 }
             }
             op => queue.handle(cx, op),

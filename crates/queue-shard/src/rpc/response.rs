@@ -11,7 +11,7 @@ use model::DecodeError;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 
-use crate::command::{ConsumeResult, DeleteResult, InternalEvent, QueueCounts};
+use crate::command::{ConsumeResult, DeleteResult, QueueCounts};
 use crate::rpc::command::{
     put_bytes, put_frame, put_header, put_seqs, take_bytes, take_seqs, take_string,
 };
@@ -118,8 +118,6 @@ mod kind {
     pub(super) const OFFSETS: u8 = 27;
     pub(super) const NO_QUEUE: u8 = 28;
 }
-
-impl InternalEvent for QueueResponse {}
 
 impl QueueResponse {
     /// Approximate encoded size of the events in bytes.

@@ -27,6 +27,7 @@ use queue_quorum::body_fetch::{BodyFetch, FetchedBody};
 use queue_quorum::local_replicas::LocalReplicas;
 use queue_quorum::queue::QuorumEvent;
 use queue_quorum::replica_host::{ReplicaHost, ReplicaSpec};
+use queue_quorum::stream::StreamEvent;
 use queue_shard::body_cache::MemoryUsage;
 use queue_shard::cluster_status::ClusterStatus;
 use queue_shard::command::{
@@ -212,11 +213,7 @@ impl QueueTransport for TestClusterHandle {
 
     fn send_response(&self, to: NodeId, response: &QueueResponse) {
         let response = QueueResponse::decode(response.encode()).expect("valid encoding");
-        self.network.send(
-            self.local.node,
-            to,
-            Packet::Command(Command::internal(response.queue, response)),
-        );
+        self.network.send(self.local.node, to, Packet::Command(Command::response(response)));
     }
 }
 
@@ -271,7 +268,7 @@ impl ReplicaHost for TestClusterHandle {
         message: &stream_core::protocol::ReadMessage,
     ) {
         let (from, message) = (self.local.node, message.clone());
-        let event = queue_quorum::replica_host::StreamReadReceived { from, message };
+        let event = QuorumEvent::Stream(StreamEvent::Received { from, message });
         self.network.send(from, to, Packet::Command(Command::internal(queue, event)));
     }
 
