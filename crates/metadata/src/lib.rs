@@ -19,7 +19,6 @@ pub mod command;
 pub mod coordination;
 pub mod object_name;
 pub mod outcome;
-pub mod refusal;
 
 pub mod access;
 pub mod arguments;
@@ -42,6 +41,8 @@ pub mod placement;
 pub mod store;
 
 mod compact_map;
+
+pub use model::refusal;
 #[cfg(test)]
 mod fixture;
 mod ids;

@@ -1,4 +1,4 @@
-//! Types shared across crates: IDs, timestamps, addresses and the opaque message.
+//! Types shared across crates: IDs, timestamps, addresses, refusals and the opaque message.
 //!
 //! A type belongs here only if at least two crates need it. This crate performs no I/O.
 
@@ -7,6 +7,7 @@ pub mod codec;
 pub mod id;
 pub mod latency;
 pub mod message;
+pub mod refusal;
 pub mod sequencing;
 pub mod settings;
 pub mod time;
