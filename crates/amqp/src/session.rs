@@ -34,8 +34,8 @@ use std::sync::Arc;
 use amqp_codec::frame::{self, FrameError, FrameKind, ProtocolHeader};
 use amqp_codec::output::OutputBuffer;
 use bytes::{Buf, BytesMut};
-use client_api::error::code;
 use client_api::request::{ChannelId, Error, MethodFailure, Publish, Request, WrittenDeliveries};
+use model::refusal::code;
 
 use crate::channel::{ChannelSlot, Channels};
 use crate::config::SessionConfig;

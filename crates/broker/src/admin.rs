@@ -47,7 +47,7 @@ use admin_api::view::reconciliation::{PlanReport, ReconciliationReport};
 use admin_api::view::report::NodeReport;
 use auth::{Principal, Secret};
 use client_api::request::{
-    Binding, Error, ExchangeDeclare, Outcome, QueueDeclare, Reply, Request, Unsettled,
+    Binding, ExchangeDeclare, Outcome, QueueDeclare, Reply, Request, Unsettled,
 };
 use client_api::session::ClientSession;
 use cluster::proposer::no_majority;
@@ -130,7 +130,7 @@ impl AdminBackend {
         let reply = gateway.call(request).await;
         gateway.wait_until_durable().await;
         match reply {
-            Reply::Refused(error) => Err(to_refusal(error)),
+            Reply::Refused(error) => Err(error),
             reply => Ok(reply),
         }
     }
@@ -138,21 +138,6 @@ impl AdminBackend {
 
 async fn sync_metadata(node: &Node) -> Result<(), Refusal> {
     node.metadata_store.submit(Command::barrier()).await.map(drop)
-}
-
-/// Converts an AMQP error to a [`Refusal`], from which the HTTP API derives the status code.
-fn to_refusal(error: Error) -> Refusal {
-    match error.code {
-        403 => Refusal::access_refused(error.text),
-        404 => Refusal::not_found(error.text),
-        405 => Refusal::locked(error.text),
-        530 => Refusal::not_allowed(error.text),
-        541 => Refusal::unavailable(error.text),
-        _ if error.text.ends_with(" in use") || error.text.ends_with(" not empty") => {
-            Refusal::in_use(error.text)
-        }
-        _ => Refusal::precondition(error.text),
-    }
 }
 
 impl admin_api::AdminApi for AdminBackend {
@@ -318,7 +303,7 @@ impl admin_api::AdminApi for AdminBackend {
                 "the message has no route, but this node's metadata may be outdated; use another \
                  node or try again",
             )),
-            Ok(Err(error)) => Err(to_refusal(error)),
+            Ok(Err(error)) => Err(error),
             Err(_) => Ok(PublishOutcome::TimedOut),
         }
     }
@@ -364,7 +349,7 @@ impl admin_api::AdminApi for AdminBackend {
                     }
                 }
                 // Messages that were already taken would be lost with an error.
-                Reply::Refused(error) if messages.is_empty() => return Err(to_refusal(error)),
+                Reply::Refused(error) if messages.is_empty() => return Err(error),
                 _ => break,
             }
         }

@@ -4,7 +4,6 @@
 //! [`session::ClientSession`]. Deliveries, confirms and other events come back through a
 //! [`mailbox::Mailbox`].
 
-pub mod error;
 pub mod mailbox;
 pub mod request;
 pub mod session;

@@ -407,14 +407,7 @@ pub enum Event {
 }
 
 /// An AMQP error to send to the client.
-///
-/// Codes 311, 312, 313, 403, 404, 405 and 406 close the channel; all others close the connection.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Error {
-    pub code: u16,
-    /// The reply text without the `NAME - ` prefix, which the session adds.
-    pub text: String,
-}
+pub type Error = model::refusal::Refusal;
 
 /// Deliveries to one consumer that have been written to the socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use client_api::error::code;
 use client_api::request::{
     ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Reply, Request,
 };
 use metadata::arguments;
 use metadata::objects::queue::Queue;
 use model::id::{ConsumerId, QueueId};
+use model::refusal::code;
 use model::time::Millis;
 use queue_shard::command::{Command, ConsumeRequest, ConsumeResult};
 use queue_shard::credit::StandingCredit;
 use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand};
 use queue_shard::rpc::response::Reply as QueueReply;
 
-use crate::{Gateway, VhostSession, reply_to, stream, to_amqp_error};
+use crate::{Gateway, VhostSession, reply_to, stream};
 
 impl Gateway {
     pub(super) async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
@@ -163,8 +163,7 @@ impl Gateway {
         let queue = self.check_readable(&consume.queue).await?;
         let (id, capabilities) = (queue.id, queue.kind.capabilities());
         let session = self.session()?;
-        metadata::limits::check_session_table("the argument table", &consume.arguments)
-            .map_err(to_amqp_error)?;
+        metadata::limits::check_session_table("the argument table", &consume.arguments)?;
         // Stream consumers do not hold or compete for messages, so timeouts and exclusivity do not
         // apply to them.
         let holds_messages = capabilities.destructive_reads;
@@ -179,7 +178,7 @@ impl Gateway {
             Some(value) => arguments::as_integer(value).ok_or_else(|| {
                 let (queue, vhost) = (&consume.queue, &session.vhost);
                 let kind = arguments::type_name(value);
-                Error::precondition_failed(format!(
+                Error::precondition(format!(
                     "invalid arg 'x-priority' for queue '{queue}' in vhost '{vhost}': \
                      \"expected integer, got {kind}\""
                 ))
@@ -195,7 +194,7 @@ impl Gateway {
                      negative",
                     consume.queue, session.vhost
                 );
-                return Err(Error::precondition_failed(text));
+                return Err(Error::precondition(text));
             }
             None => None,
         };
@@ -254,13 +253,13 @@ impl Gateway {
     /// Registers a direct reply-to consumer. Each channel can have at most one.
     fn consume_replies(&mut self, consume: &Consume) -> Result<Reply, Error> {
         let access = &self.session()?.access;
-        access.check_not_revoked().map_err(to_amqp_error)?;
+        access.check_not_revoked()?;
         let vhost = access.vhost_incarnation;
         if !consume.no_ack {
-            return Err(Error::precondition_failed("reply consumer cannot acknowledge"));
+            return Err(Error::precondition("reply consumer cannot acknowledge"));
         }
         if self.reply_consumers.contains_key(&consume.channel) {
-            return Err(Error::precondition_failed("reply consumer already set"));
+            return Err(Error::precondition("reply consumer already set"));
         }
         let consumer = self.cx.next_consumer_id();
         let name = self.cx.reply_to.register(vhost, &self.handle, consume.channel, consumer);

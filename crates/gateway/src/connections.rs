@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use auth::Principal;
-use client_api::error::code;
 use client_api::mailbox::Mailbox;
 use client_api::request::{Error, Event};
 use metadata::access::Access;
 use metadata::state::State;
 use model::id::ConnectionId;
+use model::refusal::code;
 use parking_lot::Mutex;
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use client_api::error::code;
 use client_api::request::{
     Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply, Request,
 };
@@ -16,11 +15,12 @@ use metadata::objects::queue::Queue;
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
+use model::refusal::code;
 use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::response::Reply as QueueReply;
 
-use crate::{Gateway, ShardReply, VhostSession, reply_to, to_amqp_error};
+use crate::{Gateway, ShardReply, VhostSession, reply_to};
 
 /// Backoff for redeclaring a queue that its home node does not know. The delay doubles from the
 /// minimum to the maximum, about eight seconds in total.
@@ -57,8 +57,7 @@ impl Gateway {
     /// Applies a metadata command. The caller may reply at once: replies are withheld until the
     /// change is durable.
     pub(super) async fn change_metadata(&mut self, command: Command) -> Result<Outcome, Error> {
-        let (outcome, lsn) =
-            self.cx.metadata_store.submit_unsynced(command).await.map_err(to_amqp_error)?;
+        let (outcome, lsn) = self.cx.metadata_store.submit_unsynced(command).await?;
         self.unsynced_lsn = self.unsynced_lsn.max(lsn);
         Ok(outcome)
     }
@@ -86,7 +85,7 @@ impl Gateway {
             session.authorize(|access| state.check_declare_exchange(&declare, access)).await?;
         if existing.is_none() {
             if declare.is_delayed() {
-                self.cx.check_queue_limit(state).map_err(to_amqp_error)?;
+                self.cx.check_queue_limit(state)?;
             }
             self.change_metadata(Command::DeclareExchange(declare)).await?;
         }
@@ -188,7 +187,7 @@ impl Gateway {
             let queue = if let Some(queue) = existing {
                 queue
             } else {
-                self.cx.check_queue_limit(state).map_err(to_amqp_error)?;
+                self.cx.check_queue_limit(state)?;
                 let outcome = self.change_metadata(Command::DeclareQueue(command.clone())).await?;
                 let Some(queue) = outcome.queue else {
                     let text = "the metadata store returned no queue for the declaration";
@@ -268,7 +267,7 @@ impl Gateway {
     /// Declares a direct reply-to pseudo-queue, which exists as long as its consumer does.
     async fn declare_reply_to(&mut self, declare: &QueueDeclare) -> Result<Reply, Error> {
         let name = &declare.queue;
-        self.session()?.access.check_not_revoked().map_err(to_amqp_error)?;
+        self.session()?.access.check_not_revoked()?;
         let exists = name == reply_to::PSEUDO_QUEUE_NAME
             || (self.may_reply_to(name) && self.cx.reply_to.has_consumer(name).await);
         if exists {
@@ -296,7 +295,7 @@ impl Gateway {
         let (if_unused, if_empty) = (if_unused && !is_stream, if_empty && !is_stream);
         // Do not drop the messages if the metadata record cannot be deleted afterwards.
         if !self.cx.metadata_store.wait_available().await {
-            return Err(to_amqp_error(no_majority()));
+            return Err(no_majority());
         }
         if !if_empty && self.cx.replica_health.are_all_lost(&queue).await {
             // The queue can never elect a leader to process the deletion.
@@ -345,7 +344,7 @@ impl Gateway {
         };
         let refuse = |reason: &str| {
             let text = format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost);
-            to_amqp_error(Refusal::in_use(text))
+            Refusal::in_use(text)
         };
         let count = match result {
             DeleteResult::Deleted(count) if !is_stream => count,

@@ -9,18 +9,18 @@ use std::sync::Arc;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
 use auth::Principal;
-use client_api::error::code;
 use client_api::mailbox::Mailbox;
 use client_api::request::{
     ChannelId, Consume, Error, Event, Flow, QueueDeclare, Reply, Request, SaslCredentials,
 };
 use client_api::session::ClientSession;
 use client_api::status::{ChannelStatus, ConnectionStatus, ConsumerStatus, SessionStatus};
+use model::refusal::code;
 use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::event_sink::EventSink;
 
 use crate::context::GatewayContext;
-use crate::{ClientEndpoint, Gateway, to_amqp_error};
+use crate::{ClientEndpoint, Gateway};
 
 /// The only channel of a [`LocalConnection`].
 pub const CHANNEL: ChannelId = 1;
@@ -98,7 +98,7 @@ impl LocalConnection {
                 self.gateway.authenticate(credentials, properties).await?;
             }
             LocalLogin::Trusted(user) => {
-                self.gateway.cx.cluster.admit_client().await.map_err(to_amqp_error)?;
+                self.gateway.cx.cluster.admit_client().await?;
                 self.gateway.client_name = Some(self.gateway.record.name.clone());
                 self.gateway.set_user(&user);
             }

@@ -42,7 +42,6 @@ use std::sync::atomic::Ordering;
 
 use admin_api::view::counters::{ByteCounters, MessageCounters};
 use auth::Principal;
-use client_api::error::code;
 use client_api::request::{
     ChannelId, CreditRequest, Delivery, Error, Event, MethodFailure, Outcome, Publish, Reply,
     Request, Unsettled, WrittenDeliveries,
@@ -58,6 +57,7 @@ use metadata::routes::VhostRoutes;
 use metadata::routes::targets::{RouteSet, Target};
 use metadata::state::State;
 use model::id::{ConnectionId, ConsumerId, QueueId};
+use model::refusal::code;
 use model::time::Millis;
 use queue_core::command::Detach;
 use queue_shard::command::{Batch, Command, QueueOp, Settlement};
@@ -117,8 +117,7 @@ impl VhostSession {
         &self,
         check: impl Fn(Option<&Access>) -> Result<T, Refusal>,
     ) -> Result<T, Error> {
-        let result = self.principal.authorize(&self.access, |access| check(Some(access))).await;
-        result.map_err(to_amqp_error)
+        self.principal.authorize(&self.access, |access| check(Some(access))).await
     }
 }
 
@@ -708,10 +707,6 @@ impl Drop for Gateway {
         self.cx.totals.add(&mut self.pending_counters);
         self.cx.connections.remove(self.record.id);
     }
-}
-
-fn to_amqp_error(refusal: Refusal) -> Error {
-    Error::new(refusal.code, refusal.text)
 }
 
 #[cfg(test)]

@@ -6,18 +6,18 @@ use std::sync::atomic::Ordering;
 
 use amq_protocol_types::FieldTable;
 use auth::{Principal, Secret};
-use client_api::error::code;
 use client_api::request::{Error, Reply, SaslCredentials};
 use metadata::command::Command;
 use metadata::objects::limit::{UserLimit, VhostLimit};
 use metadata::{access, arguments, limits};
 use model::address::ClientAddress;
+use model::refusal::code;
 
 use crate::connection_limits::{Counter, Permit};
 use crate::context::GatewayContext;
 use crate::login::{self, Attempt, Protocol};
 use crate::revocation::{self, ExpiryTimer};
-use crate::{Gateway, SHOVEL_NAME_PREFIX, VhostSession, to_amqp_error};
+use crate::{Gateway, SHOVEL_NAME_PREFIX, VhostSession};
 
 impl Gateway {
     pub(super) async fn authenticate(
@@ -33,7 +33,7 @@ impl Gateway {
         let within_limits = limits::check_session_table("client_properties", &client_properties);
         // A throttled login must not keep the parsed table while it waits.
         drop(client_properties);
-        self.cx.cluster.admit_client().await.map_err(to_amqp_error)?;
+        self.cx.cluster.admit_client().await?;
         let (name, user, secret) = match &mechanism {
             SaslCredentials::Password { name, user, password } => {
                 (*name, Some(user), Secret::Password(password))
@@ -94,16 +94,15 @@ impl Gateway {
             let text = format!("connection refused: node connection limit ({limit}) is reached");
             Error::not_allowed(text)
         })?;
-        state.check_vhost(vhost).map_err(to_amqp_error)?;
+        state.check_vhost(vhost)?;
         let limit = state.vhost_limit(vhost, VhostLimit::MaxConnections);
         let vhost_permit = slots.reserve(Counter::VhostConnections(vhost.into()), limit).await;
-        let vhost_permit = vhost_permit.map_err(|limit| {
-            to_amqp_error(access::vhost_connection_limit_error(vhost, &user, limit))
-        })?;
+        let vhost_permit = vhost_permit
+            .map_err(|limit| access::vhost_connection_limit_error(vhost, &user, limit))?;
         let user_permit = reserve_user_slot(&self.cx, &principal, UserLimit::MaxConnections).await;
-        let user_permit = user_permit
-            .map_err(|limit| to_amqp_error(access::user_connection_limit_error(&user, limit)))?;
-        let access = access.map_err(to_amqp_error)?;
+        let user_permit =
+            user_permit.map_err(|limit| access::user_connection_limit_error(&user, limit))?;
+        let access = access?;
         let Some(routes) = state.routes().vhost(vhost).map(Arc::clone) else {
             return Err(Error::not_allowed(format!("vhost {vhost} not found")));
         };
@@ -141,9 +140,8 @@ impl Gateway {
             ))
         })?;
         let user_permit = reserve_user_slot(&self.cx, &principal, UserLimit::MaxChannels).await;
-        let user_permit = user_permit.map_err(|limit| {
-            to_amqp_error(access::user_channel_limit_error(&principal.name, limit))
-        })?;
+        let user_permit = user_permit
+            .map_err(|limit| access::user_channel_limit_error(&principal.name, limit))?;
         self.channel_permits.push((node_permit.commit(), user_permit.map(Permit::commit)));
         self.pending_counters.channels_opened += 1;
         Ok(())
@@ -165,7 +163,7 @@ impl Gateway {
             tracing::warn!(%peer, user, reason, "new secret refused");
             Error::not_allowed("New secret was refused. For details see the broker logfile.")
         })?;
-        let access = renewed.access(state, vhost).await.map_err(to_amqp_error)?;
+        let access = renewed.access(state, vhost).await?;
         self.set_user(&renewed);
         self.record.set_access(access.clone());
         if let Some(session) = &mut self.session {

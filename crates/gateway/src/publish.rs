@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use amqp_codec::properties::Properties;
-use client_api::error::code;
 use client_api::request::{ChannelId, Error, Event, Outcome, Publish, Unsettled};
 use metadata::access::{Access, Right};
 use metadata::objects::exchange::ExchangeKind;
@@ -15,6 +14,7 @@ use metadata::routes::exchange::ExchangeRoutes;
 use metadata::routes::targets::Target;
 use model::id::QueueId;
 use model::message::Message;
+use model::refusal::code;
 use model::time::Millis;
 use queue_shard::cc_bcc;
 use queue_shard::command::{Command, ConfirmTarget, Content, Enqueue};
@@ -25,7 +25,7 @@ use runtime::lease_clock;
 use tokio::sync::oneshot;
 
 use crate::pacing::PacedCommands;
-use crate::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, reply_to, to_amqp_error};
+use crate::{Gateway, MAX_ROUTING_STEPS_PER_BATCH, StagedCommands, reply_to};
 
 /// How the outcome of a publish is reported.
 enum ConfirmMode {
@@ -74,7 +74,7 @@ impl Gateway {
         self.refresh_metadata();
         let session = self.session()?;
         let check = |access: &Access| access.check_exchange(Right::Write, "");
-        session.principal.authorize(&session.access, check).await.map_err(to_amqp_error)?;
+        session.principal.authorize(&session.access, check).await?;
         let properties = parse_properties(&publish.message)?;
         self.check_user_id(&properties)?;
         let options = DeliveryOptions {
@@ -83,7 +83,7 @@ impl Gateway {
         };
         let mut target = None;
         if let Some(queue) = session.state.queue(&session.vhost, queue) {
-            queue.check_client_access().map_err(to_amqp_error)?;
+            queue.check_client_access()?;
             target = Some(Target { id: queue.id, durable: queue.durable });
         }
         let vhost = Arc::clone(&session.vhost);
@@ -126,7 +126,7 @@ impl Gateway {
             }
             Ok(Some(access.clone()))
         };
-        session.principal.authorize(&session.access, check).await.map_err(to_amqp_error)
+        session.principal.authorize(&session.access, check).await
     }
 
     fn publish_with_mode(
@@ -173,10 +173,7 @@ impl Gateway {
         let session = self.session()?;
         let vhost = Arc::clone(&session.vhost);
         let name = message.exchange();
-        remote_access
-            .unwrap_or(&session.access)
-            .check_exchange(Right::Write, name)
-            .map_err(to_amqp_error)?;
+        remote_access.unwrap_or(&session.access).check_exchange(Right::Write, name)?;
         let Some(exchange) = session.routes.exchange(name).map(Arc::clone) else {
             return Err(Error::not_found(format!("no exchange '{name}' in vhost '{vhost}'")));
         };
@@ -193,7 +190,7 @@ impl Gateway {
         let ttl = expiration(&properties)?;
         let extra_keys = Self::extra_routing_keys(&properties)?;
         let access = remote_access.unwrap_or(&self.session()?.access);
-        check_topic_permissions(access, &exchange, &message, &extra_keys).map_err(to_amqp_error)?;
+        check_topic_permissions(access, &exchange, &message, &extra_keys)?;
         publish.message = self.rewrite_reply_to(publish.channel, message.clone(), &properties)?;
 
         let options = delivery_options(&properties, ttl);
@@ -218,7 +215,7 @@ impl Gateway {
                 "routing the message takes too many steps in exchange '{name}'; use fewer CC and \
                  BCC keys or fewer wildcard bindings"
             );
-            return Err(Error::precondition_failed(text));
+            return Err(Error::precondition(text));
         }
         let targets: Vec<Target> = self.routes.targets().to_vec();
         if routed.depends_only_on_keys
@@ -246,7 +243,7 @@ impl Gateway {
             return Ok(());
         }
         let detail = if is_same_name { " of another authentication backend" } else { "" };
-        Err(Error::precondition_failed(format!(
+        Err(Error::precondition(format!(
             "user_id property set to '{}' but authenticated user was '{user}'{detail}",
             String::from_utf8_lossy(claimed)
         )))
@@ -260,7 +257,7 @@ impl Gateway {
         let mut keys = Vec::new();
         for header in ["CC", "BCC"] {
             let recipients = properties.recipients(header).map_err(|kind| {
-                Error::precondition_failed(format!(
+                Error::precondition(format!(
                     "invalid message: {{unacceptable_type_in_header,\"{header}\",{kind}}}"
                 ))
             })?;
@@ -281,7 +278,7 @@ impl Gateway {
             return Ok(message);
         }
         let Some((_, address)) = self.reply_consumers.get(&channel) else {
-            return Err(Error::precondition_failed("fast reply consumer does not exist"));
+            return Err(Error::precondition("fast reply consumer does not exist"));
         };
         let rewritten = Properties { reply_to: Some(address.as_bytes()), ..*properties };
         Ok(message.with_properties(&rewritten.encode()))
@@ -498,7 +495,7 @@ impl Gateway {
         if wait_all_accepted(mode).await {
             Ok(())
         } else {
-            Err(Error::precondition_failed("partial tx completion"))
+            Err(Error::precondition("partial tx completion"))
         }
     }
 }
@@ -534,7 +531,7 @@ fn parse_properties(message: &Message) -> Result<Properties<'_>, Error> {
 fn expiration(properties: &Properties<'_>) -> Result<Option<Millis>, Error> {
     let Some(text) = properties.expiration else { return Ok(None) };
     parse_expiration(text).map(Some).map_err(|reason| {
-        Error::precondition_failed(format!(
+        Error::precondition(format!(
             "invalid expiration '{}': {reason}",
             String::from_utf8_lossy(text)
         ))

@@ -26,7 +26,7 @@ pub(crate) fn refuse_offset(queue: &Queue, consume: &Consume) -> Result<(), Erro
         return Ok(());
     }
     let text = format!("invalid arg '{OFFSET}' for {}: it is not a stream", describe(queue));
-    Err(Error::precondition_failed(text))
+    Err(Error::precondition(text))
 }
 
 /// Validates `basic.consume` on a stream: 540 without acknowledgements, and 406 for an invalid
@@ -34,14 +34,14 @@ pub(crate) fn refuse_offset(queue: &Queue, consume: &Consume) -> Result<(), Erro
 pub(crate) fn check_consume(queue: &Queue, consume: &Consume) -> Result<(), Error> {
     let object = describe(queue);
     if consume.arguments.contains_key("x-priority") {
-        return Err(Error::precondition_failed(format!(
+        return Err(Error::precondition(format!(
             "invalid arg 'x-priority' for {object} of queue type rabbit_stream_queue"
         )));
     }
     if let Err(invalid) = ConsumerOptions::parse(&consume.arguments) {
         let (name, reason) = (invalid.name, invalid.reason);
         let text = format!("invalid arg '{name}' for {object}: {reason}");
-        return Err(Error::precondition_failed(text));
+        return Err(Error::precondition(text));
     }
     if consume.no_ack {
         let text = format!("automatic acknowledgement not supported by stream {object}");
@@ -49,7 +49,7 @@ pub(crate) fn check_consume(queue: &Queue, consume: &Consume) -> Result<(), Erro
     }
     if consume.flow == Flow::Prefetch(0) {
         let text = format!("consumer prefetch count is not set for stream {object}");
-        return Err(Error::precondition_failed(text));
+        return Err(Error::precondition(text));
     }
     Ok(())
 }
@@ -64,7 +64,7 @@ pub(crate) fn convert_start_time(arguments: &mut FieldTable) {
 
 /// The 406 error for a new consumer name that the stream has no room to track.
 pub(crate) fn too_many_offsets_error(queue: &Queue) -> Error {
-    Error::precondition_failed(format!(
+    Error::precondition(format!(
         "invalid arg '{TRACKING}' for {}: the stream already tracks {MAX_TRACKED_OFFSETS} consumer \
          tags; use a fixed tag, and delete unused offsets",
         describe(queue)

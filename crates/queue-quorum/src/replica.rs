@@ -651,7 +651,7 @@ impl Replica {
                          increase the consumer timeout"
                     );
                 }
-                let Error { code, text } = Error::ack_timeout(channel, timeout);
+                let Error { code, text, .. } = Error::ack_timeout(channel, timeout);
                 let event = QueueEvent::TimedOut { consumer, code, text };
                 self.notify_consumer(queue, consumer, event);
             }

@@ -208,7 +208,7 @@ impl ScriptedBroker<'_> {
             4 => Event::Blocked { reason: "memory".repeat(self.choices.below(60)) },
             5 | 6 => Event::Unblocked,
             7 if self.choices.one_in(5) => {
-                Event::CloseChannel { channel, error: Error::precondition_failed("late") }
+                Event::CloseChannel { channel, error: Error::precondition("late") }
             }
             8 if self.choices.one_in(20) => Event::Close(Error::new(320, "bye")),
             9 => Event::Returned {

@@ -42,10 +42,10 @@ impl Session {
         let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
         if queue == REPLY_TO_QUEUE {
             if !consume.no_ack {
-                return Err(Error::precondition_failed("reply consumer cannot acknowledge"));
+                return Err(Error::precondition("reply consumer cannot acknowledge"));
             }
             if channel.consumers.iter().any(|consumer| consumer.queue_name == REPLY_TO_QUEUE) {
-                return Err(Error::precondition_failed("reply consumer already set"));
+                return Err(Error::precondition("reply consumer already set"));
             }
         }
         if channel.consumers.by_tag(&tag).is_some() {
@@ -114,7 +114,7 @@ impl Session {
         };
         let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
         let unsettled_before = channel.unsettled.len();
-        let unknown_tag = |_| Error::precondition_failed(format!("unknown delivery tag {tag}"));
+        let unknown_tag = |_| Error::precondition(format!("unknown delivery tag {tag}"));
         if let Some(transaction) = &mut channel.transaction {
             if !multiple {
                 let message = channel.unsettled.take(tag).map_err(unknown_tag)?;

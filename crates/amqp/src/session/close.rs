@@ -3,8 +3,8 @@
 use amq_protocol::protocol::{AMQPClass, channel, connection};
 use amqp_codec::frame::{FrameError, FrameKind, PROTOCOL_HEADER};
 use amqp_codec::method;
-use client_api::error::{code, is_channel_error};
 use client_api::request::{ChannelId, Error, MethodFailure, Request};
+use model::refusal::{code, is_channel_error};
 
 use super::{Phase, Session};
 use crate::channel::ChannelSlot;

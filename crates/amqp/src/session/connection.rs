@@ -4,9 +4,9 @@ use amq_protocol::protocol::{AMQPClass, connection};
 use amq_protocol::types::AMQPValue;
 use amqp_codec::frame::FrameKind;
 use amqp_codec::{method, table};
-use client_api::error::code;
 use client_api::request::{Error, MethodFailure, Request, SaslCredentials};
 use client_api::status::SaslMechanism;
+use model::refusal::code;
 
 use super::malformed::malformed_method;
 use super::reply::PendingRequest;

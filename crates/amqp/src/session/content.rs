@@ -4,9 +4,9 @@ use amqp_codec::content::{ContentHeader, MessageAssembler};
 use amqp_codec::frame::{self, FrameKind, FrameRef};
 use amqp_codec::publish;
 use bytes::BytesMut;
-use client_api::error::code;
 use client_api::request::{ChannelId, Error, MethodFailure, Publish};
 use model::message::Message;
+use model::refusal::code;
 
 use super::malformed::malformed_method;
 use super::{FrameResult, Session, unknown_frame};
@@ -187,7 +187,7 @@ impl Session {
     fn message_too_large(&self, channel: ChannelId, size: u64) -> MethodFailure {
         let max = self.config.max_message_size;
         let text = format!("message size {size} is larger than configured max size {max}");
-        MethodFailure { channel, ids: publish::IDS, error: Error::precondition_failed(text) }
+        MethodFailure { channel, ids: publish::IDS, error: Error::precondition(text) }
     }
 
     /// Whether the first frame of `input` is part of a publish, or commits a transaction that has

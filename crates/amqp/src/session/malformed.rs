@@ -1,8 +1,8 @@
 //! Errors for malformed methods, using RabbitMQ's codes and texts where they exist.
 
 use amqp_codec::method::{ArgumentsError, MethodError};
-use client_api::error::code;
 use client_api::request::{ChannelId, Error, MethodFailure};
+use model::refusal::code;
 
 /// Converts a method decoding error into the failure to send to the client.
 pub(super) fn malformed_method(

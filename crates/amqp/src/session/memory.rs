@@ -1,7 +1,7 @@
 //! The memory that a session holds outside queues.
 
-use client_api::error::code;
 use client_api::request::{ChannelId, CreditRequest, Error, MethodFailure};
+use model::refusal::code;
 
 use super::{Phase, Session};
 
@@ -63,7 +63,7 @@ impl Session {
         if held <= limit {
             return Ok(());
         }
-        let error = Error::precondition_failed(format!(
+        let error = Error::precondition(format!(
             "uncommitted transactions and incomplete messages of this connection exceed {limit} \
              bytes; commit more often or raise memory.limit"
         ));

@@ -3,10 +3,10 @@
 use amq_protocol::protocol::{AMQPClass, access, basic, channel, confirm, exchange, queue, tx};
 use amqp_codec::frame::FrameKind;
 use amqp_codec::{ack, method};
-use client_api::error::code;
 use client_api::request::{
     Binding, ChannelId, Error, ExchangeDeclare, MethodFailure, QueueDeclare, Request,
 };
+use model::refusal::code;
 
 use super::content::expected_method;
 use super::malformed::malformed_method;
@@ -303,7 +303,7 @@ impl Session {
     fn on_confirm_select(&mut self, number: ChannelId, no_wait: bool) -> Result<(), Error> {
         let Some(channel) = self.channels.get_mut(number) else { return Ok(()) };
         if channel.transaction.is_some() {
-            return Err(Error::precondition_failed("cannot switch from tx to confirm mode"));
+            return Err(Error::precondition("cannot switch from tx to confirm mode"));
         }
         let offset = self.max_confirm_number;
         channel.confirms.get_or_insert_with(|| Box::new(ConfirmTracker::new(offset)));
@@ -325,9 +325,7 @@ impl Session {
         match method {
             M::Select(_) => {
                 if channel.confirms.is_some() {
-                    return Err(Error::precondition_failed(
-                        "cannot switch from confirm to tx mode",
-                    ));
+                    return Err(Error::precondition("cannot switch from confirm to tx mode"));
                 }
                 channel.transaction.get_or_insert_default();
                 self.outbox.write_method(number, &AMQPClass::Tx(M::SelectOk(tx::SelectOk {})));
@@ -403,5 +401,5 @@ fn unimplemented_method() -> Error {
 }
 
 fn not_transactional() -> Error {
-    Error::precondition_failed("channel is not transactional")
+    Error::precondition("channel is not transactional")
 }

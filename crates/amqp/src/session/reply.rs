@@ -1,11 +1,11 @@
 //! Matches the broker's replies to pending requests and responds to the client.
 
 use amq_protocol::protocol::{AMQPClass, basic, channel, connection, queue};
-use client_api::error::code;
 use client_api::request::{
     ChannelId, Error, FetchedMessage, MethodFailure, Outcome, Reply, Request, Unsettled,
 };
 use model::id::ConsumerId;
+use model::refusal::code;
 
 use super::{Phase, Session};
 use crate::consumers::Consumer;

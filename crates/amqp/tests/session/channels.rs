@@ -203,7 +203,7 @@ fn events_for_unknown_channels_and_consumers_are_ignored() {
 fn the_broker_may_close_a_channel() {
     let mut harness = Harness::open();
     harness.take_frames();
-    let error = Error::precondition_failed("delivery acknowledgement on channel 1 timed out");
+    let error = Error::precondition("delivery acknowledgement on channel 1 timed out");
     harness.event(Event::CloseChannel { channel: 1, error });
     harness.expect_channel_close(
         1,

@@ -246,7 +246,7 @@ fn a_failed_commit_closes_the_channel() {
     harness.send_method(1, select());
     harness.publish(1, "", "q", b"one");
     harness.take_frames();
-    harness.replies.push(Reply::Refused(Error::precondition_failed("partial tx completion")));
+    harness.replies.push(Reply::Refused(Error::precondition("partial tx completion")));
     harness.send_method(1, commit());
     harness.expect_channel_close(1, 406, "PRECONDITION_FAILED - partial tx completion");
 }

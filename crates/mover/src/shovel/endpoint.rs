@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use admin_api::shovels::Target;
-use client_api::error::code;
+use model::refusal::code;
 use tokio::sync::mpsc;
 
 use super::budget::HeldMessage;

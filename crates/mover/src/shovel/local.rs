@@ -8,9 +8,9 @@ use std::sync::Arc;
 use admin_api::shovels::{EndpointUri, Owner, QueueTarget};
 use amq_protocol_types::FieldTable;
 use auth::Principal;
-use client_api::error::{self, code};
 use client_api::request::{Error, QueueDeclare};
 use gateway::in_process::{CHANNEL, LocalConnection as Connection, LocalLogin};
+use model::refusal::code;
 
 pub(super) use self::destination::run_destination;
 pub(super) use self::source::run_source;
@@ -79,5 +79,5 @@ fn durable_queue(name: &str) -> QueueDeclare {
 
 /// Formats `failed to ACTION 'NAME': CODE - text`.
 pub(super) fn failure(action: &str, name: &str, cause: &Error) -> String {
-    format!("failed to {action} '{name}': {} - {}", error::name(cause.code), cause.text)
+    format!("failed to {action} '{name}': {cause}")
 }

@@ -539,7 +539,7 @@ impl QueueClient {
             // ends up here.
             QueueEvent::Cancelled { consumer } => self.cancel_consumer(outboxes, consumer),
             QueueEvent::TimedOut { consumer, code, text } => {
-                let error = Error { code, text };
+                let error = Error::new(code, text);
                 let event = |channel| Event::ConsumerTimedOut { channel, consumer, error };
                 self.notify_consumer(outboxes, consumer, event);
             }
