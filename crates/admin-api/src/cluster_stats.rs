@@ -387,7 +387,7 @@ fn merge_classic<'a>(
 ) -> (Option<&'a QueueReport>, PlacementIds) {
     let home = entries.iter().find(|entry| entry.node == queue.home);
     // A running node does not necessarily serve the named journal that it served last.
-    let home = home.filter(|home| queue.journal.is_none() || home.hosted.is_some());
+    let home = home.filter(|home| !queue.is_paired() || home.hosted.is_some());
     let mut ids = PlacementIds::from_metadata(queue);
     if home.is_none() {
         ids.online.clear();

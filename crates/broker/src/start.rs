@@ -55,7 +55,7 @@ use queue_shard::context::{ShardConfig, ShardContext};
 use queue_shard::router::Router;
 use queue_shard::rpc::version;
 use queue_shard::shards::Shards;
-use queue_shard::spec::{QueueSpec, uses_queue_rpc};
+use queue_shard::spec::QueueSpec;
 use queue_shard::storage::ShardStorage;
 use queue_shard::totals::Totals;
 use raft::hibernation::policy::HibernationPolicy;
@@ -442,7 +442,7 @@ impl OpenedStorage {
         let ClusterComponents { router, metadata_store, subsystems, number, .. } = components;
         let cluster = Arc::clone(&subsystems.cluster);
         let state = metadata_store.finish_startup(|state| {
-            for queue in state.all_queues().filter(|queue| uses_queue_rpc(queue, local.node)) {
+            for queue in state.all_queues().filter(|queue| !queue.is_local_to(local.node)) {
                 let spec = QueueSpec::new(state, queue, metadata_store.local_node.consumer_timeout);
                 let open = ShardCommand::Open(Box::new(spec));
                 shards.post(queue.id, Batch::single(open));
@@ -724,15 +724,15 @@ fn restore_queues(
         // as orphaned below.
         let Some(stream) = queue.stream(metadata_store.local_id()) else { continue };
         used.insert(stream);
-        if queue.journal.is_some() && highest.contains_key(&stream) {
+        if queue.is_paired() && highest.contains_key(&stream) {
             // The queue has been moved into a named journal.
             ops.push(Op::Drop { stream });
         }
-        if queue.kind.capabilities().raft_group {
+        if queue.has_raft_group() {
             let highest = highest.get(&stream).copied().unwrap_or(Seq(0));
             groups.insert(stream, RecoveredLog::new(highest));
         }
-        if uses_queue_rpc(queue, metadata_store.local_id()) {
+        if !queue.is_local_to(metadata_store.local_id()) {
             continue;
         }
         let spec = QueueSpec::new(state, queue, metadata_store.local_node.consumer_timeout);

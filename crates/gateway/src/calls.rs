@@ -80,9 +80,8 @@ impl Gateway {
     pub(super) fn queue_not_found_error(&self, queue: &str) -> Error {
         if let Some(session) = &self.session
             && let Some(record) = session.state.queue(&session.vhost, queue)
-            && self.is_remote_classic(record)
             && self.cx.router.state().queue_by_id(record.id).is_some()
-            && (record.journal.is_some() || !self.is_home_connected(record))
+            && (record.is_paired() || self.is_home_down(record))
         {
             return self.home_down_error(record);
         }
@@ -161,12 +160,12 @@ impl Gateway {
             return self.consume_replies(&consume);
         }
         let queue = self.check_readable(&consume.queue).await?;
-        let (id, capabilities) = (queue.id, queue.kind.capabilities());
+        let id = queue.id;
         let session = self.session()?;
         metadata::limits::check_session_table("the argument table", &consume.arguments)?;
         // Stream consumers do not hold or compete for messages, so timeouts and exclusivity do not
         // apply to them.
-        let holds_messages = capabilities.destructive_reads;
+        let holds_messages = queue.kind.capabilities().destructive_reads;
         if holds_messages {
             stream::refuse_offset(&queue, &consume)?;
         } else {
@@ -208,7 +207,7 @@ impl Gateway {
         // Without a prefetch limit, a larger window would let a slow consumer hoard messages.
         let wants_large_window = !consume.no_ack
             && matches!(consume.flow, Flow::Prefetch(1..))
-            && capabilities.raft_group;
+            && queue.has_raft_group();
         let credit =
             StandingCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
         let priority =
@@ -291,7 +290,7 @@ impl Gateway {
 fn ack_mode(queue: &Queue, no_ack: bool) -> AckMode {
     match no_ack {
         false => AckMode::Client,
-        true if queue.kind.capabilities().raft_group => AckMode::Node,
+        true if queue.has_raft_group() => AckMode::Node,
         // No other node would resend the deliveries of a classic queue.
         true => AckMode::Untracked,
     }

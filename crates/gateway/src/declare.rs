@@ -11,7 +11,7 @@ use cluster::proposer::no_majority;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers, SerdeQueueId};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
-use metadata::objects::queue::Queue;
+use metadata::objects::queue::{Location, Queue};
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
@@ -209,9 +209,7 @@ impl Gateway {
                 continue;
             }
             if self.is_remote_classic(&queue) {
-                if delay > MAX_RETRY_DELAY
-                    || !(queue.journal.is_some() || self.is_home_connected(&queue))
-                {
+                if delay > MAX_RETRY_DELAY || self.is_home_down(&queue) {
                     return Err(self.home_down_error(&queue));
                 }
                 // The home node is deleting the queue, has not created it yet, or has just
@@ -229,14 +227,14 @@ impl Gateway {
     }
 
     /// Whether this is a classic queue on another node or in a journal pair.
-    pub(super) fn is_remote_classic(&self, queue: &Queue) -> bool {
-        let is_local = queue.home == self.cx.cluster.local.node;
+    fn is_remote_classic(&self, queue: &Queue) -> bool {
         // A journal pair can be briefly unavailable even when this node is the active one.
-        queue.kind.capabilities().home_node && (queue.journal.is_some() || !is_local)
+        !queue.has_raft_group() && !queue.is_local_to(self.cx.cluster.local.node)
     }
 
-    pub(super) fn is_home_connected(&self, queue: &Queue) -> bool {
-        self.cx.cluster.boot_of(queue.home).is_some()
+    /// Whether the queue is stored only on a node that is not connected.
+    pub(super) fn is_home_down(&self, queue: &Queue) -> bool {
+        matches!(queue.location(), Location::Node(home) if self.cx.cluster.boot_of(home).is_none())
     }
 
     /// The 404 error for a queue that exists but whose home node is unreachable.
@@ -318,9 +316,7 @@ impl Gateway {
             }
             ShardReply::Received(_) => DeleteResult::NoQueue,
             // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
-            ShardReply::TimedOut(..)
-                if !if_unused && !if_empty && queue.kind.capabilities().raft_group =>
-            {
+            ShardReply::TimedOut(..) if !if_unused && !if_empty && queue.has_raft_group() => {
                 DeleteResult::Deleted(0)
             }
             ShardReply::TimedOut(reply_rx, error) => {

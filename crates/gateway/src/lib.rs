@@ -51,7 +51,7 @@ use client_api::status::TlsPeer;
 use journal::op::Lsn;
 use metadata::access::Access;
 use metadata::objects::Name;
-use metadata::objects::queue::Queue;
+use metadata::objects::queue::{Location, Queue};
 use metadata::refusal::Refusal;
 use metadata::routes::VhostRoutes;
 use metadata::routes::targets::{RouteSet, Target};
@@ -472,19 +472,18 @@ impl Gateway {
         // when the gateway is dropped.
         self.pending_requests += 1;
         let state = self.cx.router.state();
-        let may_wait =
-            |queue: &&Arc<Queue>| queue.kind.capabilities().raft_group || queue.journal.is_some();
+        let may_wait = |queue: &&Arc<Queue>| !matches!(queue.location(), Location::Node(_));
         let replicated = state.queue_by_id(queue).filter(may_wait);
         let reply = if let Some(queue) = replicated {
             let timeout = self.cx.config.request_timeout;
             let Ok(reply) = tokio::time::timeout(timeout, &mut reply_rx).await else {
                 let (name, vhost) = (&queue.name, &queue.vhost);
-                let text = match &queue.journal {
-                    Some(journal) => format!(
+                let text = match queue.location() {
+                    Location::Pair(journal) => format!(
                         "queue '{name}' in vhost '{vhost}': timed out waiting for a node to \
                          serve its journal '{journal}'"
                     ),
-                    None => format!(
+                    _ => format!(
                         "queue '{name}' in vhost '{vhost}': no majority of its members responded \
                          in time"
                     ),

@@ -8,7 +8,6 @@ use amqp_codec::properties::Properties;
 use client_api::request::{ChannelId, Error, Event, Outcome, Publish, Unsettled};
 use metadata::access::{Access, Right};
 use metadata::objects::exchange::ExchangeKind;
-use metadata::objects::queue::QueueKind;
 use metadata::refusal::Refusal;
 use metadata::routes::exchange::ExchangeRoutes;
 use metadata::routes::targets::Target;
@@ -382,11 +381,7 @@ impl Gateway {
     /// Whether `queue` is stored directly in this node's journal, which writes a body only once.
     fn shares_bodies(&self, queue: QueueId) -> bool {
         let queue = self.session.as_ref().and_then(|session| session.state.queue_by_id(queue));
-        queue.is_some_and(|queue| {
-            queue.kind == QueueKind::Classic
-                && queue.journal.is_none()
-                && queue.home == self.cx.cluster.local.node
-        })
+        queue.is_some_and(|queue| queue.is_local_to(self.cx.cluster.local.node))
     }
 
     fn confirm_target(&self, mode: &mut ConfirmMode, targets: usize) -> ConfirmTarget {

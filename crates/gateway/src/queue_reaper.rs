@@ -33,7 +33,7 @@ impl GatewayContext {
     /// Deletes a queue unless its shard reports that it is in use.
     pub(crate) async fn delete_unused(&self, queue: QueueId, conditions: DeleteConditions) {
         let record = self.router.state().queue_by_id(queue).map(Arc::clone);
-        let is_paired = record.as_ref().is_some_and(|record| record.journal.is_some());
+        let is_paired = record.as_ref().is_some_and(|record| record.is_paired());
         if let Some(record) = record {
             tracing::debug!(
                 queue = %record.name, vhost = %record.vhost, ?conditions,

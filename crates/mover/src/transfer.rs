@@ -443,7 +443,7 @@ impl<H: MoveHost> Transfer<H> {
             // A journal pair forgets the holders even in a planned handover. Acquiring again is
             // safe: each activation numbers new messages in the range of its own term, so these
             // numbers cannot refer to other messages.
-            if self.plan.source.journal.is_some() {
+            if self.plan.source.is_paired() {
                 self.post_to_source(self.step_command(MoveStep::Acquire, seqs), ReplyTo::None);
             }
             if let Some(removed) = self.request(MoveStep::Remove, seqs).await {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use journal_activation::file::JournalUid;
 use metadata::objects::Name;
 use metadata::objects::member::Member;
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::{Location, Queue, QueueKind};
 use metadata::state::State;
 use model::id::{NodeId, QueueId};
 use model::sequencing::NodeBoot;
@@ -39,10 +39,11 @@ impl QueueSpec {
             vhost: Arc::clone(&queue.vhost),
             name: Arc::clone(&queue.name),
             durable: queue.durable,
-            placement: match queue.kind {
-                QueueKind::Classic => journal_owner(state, queue)
+            placement: match queue.location() {
+                Location::Node(home) => Placement::Home(home),
+                Location::Pair(_) => journal_owner(state, queue)
                     .map_or(Placement::Home(queue.home), Placement::Paired),
-                QueueKind::Quorum | QueueKind::Stream => {
+                Location::RaftGroup => {
                     Placement::Quorum { members: queue.members.clone(), initial_leader: None }
                 }
             },
@@ -137,11 +138,6 @@ pub struct JournalOwner {
 pub struct DeadLetterTarget {
     pub exchange: Name,
     pub routing_key: Option<Name>,
-}
-
-/// Returns whether `queue` is replicated or has its home on another node.
-pub fn uses_queue_rpc(queue: &Queue, local_id: NodeId) -> bool {
-    queue.kind.capabilities().raft_group || queue.journal.is_some() || queue.home != local_id
 }
 
 /// Returns the named journal that stores `queue` and the boot on which it is active.

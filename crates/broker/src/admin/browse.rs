@@ -10,7 +10,7 @@ use admin_api::browse::{
 use admin_api::unacknowledged::{UnacknowledgedPage, UnacknowledgedQuery};
 use admin_api::view::message::PeekedMessage;
 use amq_protocol_types::AMQPValue;
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::{Location, Queue, QueueKind};
 use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
 use model::message::Message;
@@ -96,10 +96,10 @@ pub(super) async fn unacknowledged_local(
 pub(super) async fn find_server(node: &Node, queue: QueueId, may_wake: bool) -> Option<NodeId> {
     let state = node.router.state();
     let queue = state.queue_by_id(queue)?;
-    match (queue.kind, &queue.journal) {
-        (QueueKind::Classic, None) => Some(queue.home),
-        (QueueKind::Classic, Some(journal)) => Some(state.journal(journal)?.home()),
-        (QueueKind::Quorum | QueueKind::Stream, _) => {
+    match queue.location() {
+        Location::Node(home) => Some(home),
+        Location::Pair(journal) => Some(state.journal(journal)?.home()),
+        Location::RaftGroup => {
             let leader = node.members.find_leader(queue.id).await;
             if leader.is_some() || !may_wake {
                 return leader;

@@ -85,13 +85,13 @@ fn unreplicated_queues(state: &State, local_id: NodeId) -> Vec<String> {
         .all_queues()
         .filter(|queue| queue.durable && queue.stream(local_id).is_some())
         .filter(|queue| {
-            if queue.kind.capabilities().raft_group {
+            if queue.has_raft_group() {
                 !queue
                     .members
                     .iter()
                     .any(|member| member.node != local_id && has_copy(state, member))
             } else {
-                queue.home == local_id && queue.journal.is_none()
+                queue.is_local_to(local_id)
             }
         })
         .map(|queue| format!("'{}' in vhost '{}'", queue.name, queue.vhost))

@@ -88,7 +88,7 @@ pub(crate) fn recover(
 
     let OpenedStorage { journal, recovery, .. } = opened;
     let mut groups: BTreeMap<StreamId, RecoveredLog> = BTreeMap::new();
-    let members = state.all_queues().filter(|queue| queue.kind.capabilities().raft_group);
+    let members = state.all_queues().filter(|queue| queue.has_raft_group());
     let local_streams: BTreeSet<StreamId> =
         members.filter_map(|queue| queue.stream(local.node)).collect();
     for info in recovery.streams().iter().filter(|info| local_streams.contains(&info.stream)) {
@@ -323,9 +323,7 @@ impl RecoveryPlan {
             "Nodes to forget, which must never be restarted with their current data: {}.",
             if nodes.is_empty() { "none".to_owned() } else { nodes.join(", ") }
         ));
-        let classic = state.all_queues().filter(|queue| {
-            queue.kind.capabilities().home_node && queue.journal.is_none() && queue.home == local.id
-        });
+        let classic = state.all_queues().filter(|queue| queue.is_local_to(local.id));
         print(&format!("Classic queues on this node, kept unchanged: {}.", classic.count()));
         let streams = self.kept.iter().filter(|queue| queue.kind == QueueKind::Stream).count();
         print(&format!(

@@ -111,13 +111,11 @@ fn report_losses(
 ) -> Result<bool, StartError> {
     let OfflineMetadata { state, opened, .. } = offline;
     let local_id = opened.local.node;
-    let members = state.all_queues().filter(|queue| queue.kind.capabilities().raft_group);
+    let members = state.all_queues().filter(|queue| queue.has_raft_group());
     let members = members.filter(|queue| queue.member(local_id).is_some()).count();
     print(&format!("Quorum queue members that will have to be replaced: {members}."));
     let mut messages = 0;
-    let classic = state.all_queues().filter(|queue| queue.kind.capabilities().home_node);
-    let local = classic.filter(|queue| queue.home == local_id && queue.journal.is_none());
-    for queue in local.filter(|queue| queue.durable) {
+    for queue in state.all_queues().filter(|queue| queue.durable && queue.is_local_to(local_id)) {
         let records = opened.recovery.streams().iter().find(|info| info.stream == queue.id.into());
         let count = records.map_or(0, |info| info.records);
         messages += count;

@@ -14,7 +14,7 @@ use model::sequencing::NodeBoot;
 use queue_shard::command::{Batch, Command, DeleteConditions, QueueOp};
 use queue_shard::rpc::command::QueueCommand;
 use queue_shard::shards::Shards;
-use queue_shard::spec::{Placement, QueueSpec, journal_owner, uses_queue_rpc};
+use queue_shard::spec::{Placement, QueueSpec, journal_owner};
 use queue_shard::totals::{Counters, Totals};
 
 /// The [`MetadataObserver`] of a node.
@@ -69,11 +69,11 @@ impl MetadataObserver for MetadataFanout {
             if let Some(owner) = journal_owner(state, queue) {
                 self.pairs.post(owner.journal, delete);
             }
-            if uses_queue_rpc(queue, node.local.node) {
+            if queue.is_local_to(node.local.node) {
+                self.post(queue.id, delete());
+            } else {
                 self.post(queue.id, Command::Queue(queue.id, QueueOp::Remove));
-                continue;
             }
-            self.post(queue.id, delete());
         }
         for id in &outcome.queues_changed {
             if let Some(queue) = state.queue_by_id(*id) {

@@ -12,7 +12,7 @@ use axum::http::StatusCode;
 use futures_util::{StreamExt as _, stream};
 use metadata::objects::journal::Journal;
 use metadata::objects::member::{Member, MemberStage};
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::{Location, Queue};
 use model::id::NodeId;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -20,7 +20,6 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::quorum::is_quorum;
 use super::replicas;
 use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
@@ -158,7 +157,7 @@ async fn forget<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     }
     // These quorum queues have no member left to lead them. Classic queues are deleted together
     // with the node record.
-    for queue in lost_queues.into_iter().filter(|queue| is_quorum(queue) && !keep_members) {
+    for queue in lost_queues.into_iter().filter(|queue| queue.has_raft_group() && !keep_members) {
         cx.node.delete_lost_queue(queue.id).await?;
         let (vhost, name) = (&*queue.vhost, &*queue.name);
         rows.push(json!({"vhost": vhost, "name": name, "size": 0, "result": "lost"}));
@@ -244,12 +243,11 @@ async fn journals_at_risk<N: AdminApi>(cx: &RequestContext<N>, nodes: &[NodeId])
 }
 
 fn is_only_on(queue: &Queue, nodes: &[NodeId]) -> bool {
-    match queue.kind {
+    match queue.location() {
+        Location::Node(home) => queue.durable && nodes.contains(&home),
         // Queues in named journals are covered by `journals_at_risk`.
-        QueueKind::Classic => {
-            queue.durable && queue.journal.is_none() && nodes.contains(&queue.home)
-        }
-        QueueKind::Quorum | QueueKind::Stream => queue.nodes().all(|node| nodes.contains(&node)),
+        Location::Pair(_) => false,
+        Location::RaftGroup => queue.nodes().all(|node| nodes.contains(&node)),
     }
 }
 
@@ -375,7 +373,7 @@ mod tests {
             id: QueueId(id),
             vhost: "/".into(),
             name: format!("q{id}").into(),
-            kind: QueueKind::Quorum,
+            kind: metadata::objects::queue::QueueKind::Quorum,
             durable: true,
             auto_delete: false,
             exclusive_owner: None,

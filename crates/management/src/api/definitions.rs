@@ -17,7 +17,7 @@ use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::parameter::GlobalParameter;
 use metadata::objects::policy::Policy;
-use metadata::objects::queue::Queue;
+use metadata::objects::queue::{Location, Queue};
 use metadata::refusal::RefusalKind;
 use metadata::state::State;
 use model::id::NodeId;
@@ -194,8 +194,7 @@ fn queue_to_json(state: &State, queue: &Queue) -> Value {
         "auto_delete": queue.auto_delete,
     });
     // A policy selects a journal only for new queues, and fails them if the journal is missing.
-    if queue.kind.capabilities().home_node
-        && queue.journal.is_none()
+    if matches!(queue.location(), Location::Node(_))
         && state.journal_from_policy(&queue.vhost, &queue.name).is_some()
     {
         item["precedes_policies"] = true.into();

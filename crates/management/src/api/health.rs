@@ -20,7 +20,6 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::{Api, RequestContext};
-use super::quorum::is_quorum;
 use super::router::Route;
 use crate::clock::now_ms;
 use crate::http::error::{ApiError, ApiResult};
@@ -361,7 +360,7 @@ async fn check_leaders<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let pattern = Matcher::pattern(pattern)
         .map_err(|error| ApiError::bad_request(format!("invalid pattern: {error}")))?;
     let is_selected = |queue: &&Arc<Queue>| {
-        is_quorum(queue)
+        queue.has_raft_group()
             && vhost.is_none_or(|vhost| *queue.vhost == *vhost)
             && cx.can_view_vhost(&queue.vhost)
             && pattern.matches(&queue.name)

@@ -18,7 +18,6 @@ use utoipa_axum::routes;
 use super::access::Access;
 use super::context::RequestContext;
 use super::queues;
-use super::quorum::is_quorum;
 use super::router::{BodyKind, Route};
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::name::validate_short_string;
@@ -152,7 +151,7 @@ async fn get<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
 async fn peek<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     let [vhost, name, position] = cx.params();
     let queue = queues::find(&cx, vhost, name)?;
-    if !is_quorum(queue) {
+    if !queue.has_raft_group() {
         return Err(ApiError::bad_request("Cannot peek into a classic queue"));
     }
     let position: Option<u64> = position.parse().ok().filter(|position| *position > 0);

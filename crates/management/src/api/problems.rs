@@ -15,7 +15,6 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::quorum::is_quorum;
 use super::replicas::resolve_node;
 use super::router::Route;
 use crate::clock::now_ms;
@@ -234,7 +233,7 @@ async fn collect_facts<N: AdminApi>(node: &N) -> Facts {
     // A queue that was declared or deleted meanwhile would seem to lack members.
     let mut queues = Vec::new();
     for queue in state.all_queues().filter(|queue| before.queue_by_id(queue.id).is_some()) {
-        let target = if is_quorum(queue) { node.target_size(&state, queue) } else { 0 };
+        let target = if queue.has_raft_group() { node.target_size(&state, queue) } else { 0 };
         queues.push((Arc::clone(queue), target));
     }
     Facts {

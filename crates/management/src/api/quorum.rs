@@ -79,18 +79,13 @@ async fn snapshot_matching<N: AdminApi>(cx: RequestContext<N>) -> ApiResult {
     Ok(ApiResponse::Json(queues.iter().map(row).collect()))
 }
 
-/// Whether the queue is a Raft group, with members, a leader and a log. This includes streams.
-pub(super) fn is_quorum(queue: &Queue) -> bool {
-    queue.kind.capabilities().raft_group
-}
-
 pub(super) fn find<'a, N: AdminApi>(
     cx: &'a RequestContext<N>,
     vhost: &str,
     name: &str,
 ) -> ApiResult<&'a Queue> {
     let queue = queues::find(cx, vhost, name)?;
-    if is_quorum(queue) {
+    if queue.has_raft_group() {
         return Ok(queue);
     }
     Err(ApiError::bad_request("not a quorum queue"))

@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::context::RequestContext;
-use super::quorum::{self, is_quorum};
+use super::quorum;
 use super::router::Route;
 use crate::http::error::{ApiError, ApiResult};
 use crate::http::response::ApiResponse;
@@ -270,7 +270,7 @@ async fn is_stable<N: AdminApi>(cx: &RequestContext<N>, queue: &Queue) -> bool {
 
 fn quorum_queues<N: AdminApi>(cx: &RequestContext<N>) -> impl Iterator<Item = &Queue> {
     let queues = cx.state.vhosts().flat_map(|vhost| cx.state.queues(&vhost.name));
-    queues.map(|queue| &**queue).filter(|queue| is_quorum(queue))
+    queues.map(|queue| &**queue).filter(|queue| queue.has_raft_group())
 }
 
 pub(super) fn matching_queues<N: AdminApi>(cx: &RequestContext<N>) -> ApiResult<Vec<&Queue>> {

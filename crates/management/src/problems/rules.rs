@@ -14,7 +14,7 @@ use admin_api::view::copy::NodeCopies;
 use admin_api::view::node::{ListenerCertificates, NodeStats, RemoteNodeStatus};
 use admin_api::view::queue::{QueueState, QueueStats};
 use metadata::objects::member::MemberStage;
-use metadata::objects::queue::{Queue, QueueKind};
+use metadata::objects::queue::{Location, Queue};
 use metadata::state::State;
 use model::id::QueueId;
 
@@ -353,7 +353,7 @@ fn check_queue(
         findings.add(kind, cause, ProblemExample::queue(queue));
         return;
     }
-    if queue.kind.capabilities().raft_group {
+    if queue.has_raft_group() {
         check_members(facts, queue, target, findings);
     }
     if queue.delayed_exchange.is_some() {
@@ -394,16 +394,16 @@ fn explain_outage(
     placement: &QueuePlacement,
 ) -> (ProblemKind, String) {
     let node = &placement.node;
-    match queue.kind {
+    match queue.location() {
         // Only monitoring users may see which journal it is.
-        QueueKind::Classic if queue.journal.is_some() => {
+        Location::Pair(_) => {
             let cause = "The journal that stores the messages has no active node.";
             (ProblemKind::QueueUnavailable, cause.to_owned())
         }
-        QueueKind::Classic => {
+        Location::Node(_) => {
             (ProblemKind::QueueUnavailable, format!("The home node {node} does not respond."))
         }
-        QueueKind::Quorum | QueueKind::Stream => explain_missing_leader(facts, queue),
+        Location::RaftGroup => explain_missing_leader(facts, queue),
     }
 }
 

@@ -96,6 +96,6 @@ fn explain_majority(
 fn is_unreplicated_on(state: &State, queue: &Queue, node: NodeId) -> bool {
     match &queue.journal {
         Some(name) => state.journal(name).is_some_and(|journal| journal.nodes().eq([node])),
-        None => queue.kind.capabilities().home_node && queue.home == node,
+        None => queue.is_local_to(node),
     }
 }

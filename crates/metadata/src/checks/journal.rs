@@ -60,8 +60,7 @@ impl State {
             return BTreeSet::new();
         }
         self.all_queues()
-            .filter(|queue| queue.kind.capabilities().home_node && queue.home == journal.node)
-            .filter(|queue| queue.durable && queue.journal.is_none())
+            .filter(|queue| queue.durable && queue.is_local_to(journal.node))
             .filter(|queue| {
                 self.journal_from_policy(&queue.vhost, &queue.name).as_ref() == Some(&journal.name)
             })

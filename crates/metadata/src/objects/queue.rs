@@ -64,6 +64,31 @@ impl Queue {
         )))
     }
 
+    /// Where the messages are stored.
+    pub fn location(&self) -> Location<'_> {
+        match &self.journal {
+            _ if self.kind.capabilities().raft_group => Location::RaftGroup,
+            Some(journal) => Location::Pair(journal),
+            None => Location::Node(self.home),
+        }
+    }
+
+    /// Whether the queue is stored in the journal of `node`, and nowhere else. Only such a queue is
+    /// used without queue RPC.
+    pub fn is_local_to(&self, node: NodeId) -> bool {
+        self.location() == Location::Node(node)
+    }
+
+    /// Whether the queue is stored in a journal pair.
+    pub fn is_paired(&self) -> bool {
+        matches!(self.location(), Location::Pair(_))
+    }
+
+    /// Whether the queue has members, a leader and a log, as quorum queues and streams do.
+    pub fn has_raft_group(&self) -> bool {
+        self.location() == Location::RaftGroup
+    }
+
     /// Returns the member on `node`, if any.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.iter().find(|member| member.node == node)
@@ -87,6 +112,17 @@ impl Queue {
             QueueKind::Quorum | QueueKind::Stream => self.member(node).map(|member| member.stream),
         }
     }
+}
+
+/// Where a queue stores its messages, which also determines the node that serves it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Location<'a> {
+    /// In the journal of this home node.
+    Node(NodeId),
+    /// In the journal pair of this name, whose active node serves the queue.
+    Pair(&'a str),
+    /// In the log of the queue's Raft group, whose leader serves the queue.
+    RaftGroup,
 }
 
 /// The queue type.

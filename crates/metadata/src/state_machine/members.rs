@@ -24,7 +24,7 @@ impl State {
     ) -> Result {
         let queue = self.queue_by_id(id).cloned();
         let queue = queue.ok_or_else(|| Refusal::not_found(format!("no {id}")))?;
-        if !queue.kind.capabilities().raft_group {
+        if !queue.has_raft_group() {
             return Err(Refusal::precondition("only quorum queues and streams have members"));
         }
         let host = self.require_node(node)?;

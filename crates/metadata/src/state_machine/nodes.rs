@@ -126,10 +126,7 @@ impl State {
     pub(super) fn forget_node(&mut self, id: NodeId, out: &mut Outcome) -> Result {
         let node = self.require_node(id)?;
         self.drop_transient_queues(&node, out);
-        let is_stored_only_on_node = |queue: &Queue| {
-            queue.kind.capabilities().home_node && queue.home == id && queue.journal.is_none()
-        };
-        self.drop_queues(is_stored_only_on_node, out);
+        self.drop_queues(|queue| queue.is_local_to(id), out);
         self.forget_copies(id, out);
         self.nodes.remove(&id.0);
         out.delete_record(Record::Node(&node));

@@ -87,9 +87,7 @@ impl State {
         home: NodeId,
         out: &mut Outcome,
     ) {
-        let queues = self.all_queues().filter(|queue| {
-            queue.kind.capabilities().home_node && queue.home == lost && queue.journal.is_none()
-        });
+        let queues = self.all_queues().filter(|queue| queue.is_local_to(lost));
         for old in queues.cloned().collect::<Vec<_>>() {
             let destination = Destination::Queue(Arc::clone(&old.name));
             let bindings: Vec<_> = self.bindings_to(&old.vhost, &destination).cloned().collect();
