@@ -94,10 +94,10 @@ impl PeerObserver for Subsystems {
             PeerEvent::Disconnected(node) => self.queues.forget_announcements(node),
             PeerEvent::Down(node) => {
                 self.triggers.on_peers_changed();
-                self.broadcast_to_shards(|| ShardEvent::NodeLost(node));
+                self.broadcast_to_shards(|| ShardEvent::NodeDisconnected(node));
                 self.pairs.on_node_status(node, false);
             }
-            PeerEvent::Expired(node) => self.broadcast_to_shards(|| ShardEvent::NodeExpired(node)),
+            PeerEvent::Expired(node) => self.broadcast_to_shards(|| ShardEvent::NodeTimedOut(node)),
         }
     }
 }

@@ -44,7 +44,7 @@ struct Queues {
 
 impl Queues {
     fn publish(&mut self, enqueue: Enqueue) {
-        let ConfirmTarget::DeadLetter(receipt) = enqueue.confirm_target else {
+        let ConfirmTarget::Forwarder(receipt) = enqueue.confirm_target else {
             panic!("no receipt")
         };
         assert!(enqueue.persistent);

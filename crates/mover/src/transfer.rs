@@ -426,7 +426,7 @@ impl<H: MoveHost> Transfer<H> {
                 priority: options.priority,
                 ttl: options.ttl,
                 restored: None,
-                confirm_target: ConfirmTarget::DeadLetter(Box::new(receipt)),
+                confirm_target: ConfirmTarget::Forwarder(Box::new(receipt)),
             }));
         }
         for (target, commands) in commands {

@@ -202,14 +202,14 @@ impl QueueType for ClassicQueues {
     ) -> Enqueued {
         let (accepted, needs_sync) = match self.mark_dirty(cx, enqueue.queue) {
             Some(queue) => {
-                let (accepted, needs_sync) = queue.publish(cx, &enqueue, enqueue.is_dead_letter());
-                if !accepted && !enqueue.is_dead_letter() {
+                let (accepted, needs_sync) = queue.publish(cx, &enqueue, enqueue.is_forwarded());
+                if !accepted && !enqueue.is_forwarded() {
                     cx.discards.add_refused(&queue.spec.settings, 1);
                 }
                 (accepted, needs_sync)
             }
             // Dropping the receipt makes the source queue route the message again.
-            None if enqueue.is_dead_letter() => return Enqueued::Deferred { bytes: 0 },
+            None if enqueue.is_forwarded() => return Enqueued::Deferred { bytes: 0 },
             None if publisher.connection.is_some_and(|connection| connection.is_shovel()) => {
                 (false, false)
             }
@@ -279,8 +279,8 @@ impl QueueType for ClassicQueues {
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
-            ShardEvent::NodeLost(node) => self.on_remote_node_lost(cx, node),
-            ShardEvent::NodeUp(_) | ShardEvent::NodeExpired(_) => {}
+            ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
+            ShardEvent::NodeUp(_) | ShardEvent::NodeTimedOut(_) => {}
         }
     }
 

@@ -303,7 +303,7 @@ impl ClassicQueues {
     }
 
     /// Detaches a disconnected node from all classic queues.
-    pub(super) fn on_remote_node_lost(&mut self, cx: &mut ShardContext, node: NodeId) {
+    pub(super) fn on_node_disconnected(&mut self, cx: &mut ShardContext, node: NodeId) {
         let clients = self.remote_clients.connection_prefixes.keys();
         let lost: Vec<_> = clients.filter(|(_, peer)| *peer == node).copied().collect();
         for (queue, _) in lost {

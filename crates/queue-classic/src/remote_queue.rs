@@ -71,7 +71,7 @@ impl RemoteQueue {
         }
     }
 
-    fn on_node_down(&mut self, cx: &mut ShardContext, node: NodeId) {
+    fn on_node_disconnected(&mut self, cx: &mut ShardContext, node: NodeId) {
         let was_leader = self.proxy.client.leader().is_some_and(|leader| leader.node == node);
         match self.proxy.spec.placement {
             // The other node of the pair is expected to take over.
@@ -105,7 +105,7 @@ impl RpcQueue for RemoteQueue {
         &mut self.proxy
     }
 
-    fn on_dead_letter_deferred(&mut self, _: Timestamp) {}
+    fn on_forward_deferred(&mut self, _: Timestamp) {}
 
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
         match op {
@@ -134,8 +134,8 @@ impl RpcQueue for RemoteQueue {
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
             ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
-            ShardEvent::NodeLost(node) => self.on_node_down(cx, node),
-            ShardEvent::NodeExpired(_) => {}
+            ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
+            ShardEvent::NodeTimedOut(_) => {}
         }
     }
 

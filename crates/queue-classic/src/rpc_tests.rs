@@ -267,7 +267,7 @@ async fn only_the_move_that_holds_a_message_removes_it() {
     assert_eq!(apply(2, MoveStep::Remove, &[1, 2]), []);
     assert_eq!(apply(1, MoveStep::Remove, &[3]), [Seq(3)]);
     assert_eq!(fixture.stored(), 1);
-    fixture.home.on_shard_event(&mut fixture.cx, ShardEvent::NodeLost(NodeId(2)));
+    fixture.home.on_shard_event(&mut fixture.cx, ShardEvent::NodeDisconnected(NodeId(2)));
     assert_eq!(fixture.stored(), 2, "the message of the lost node is put back");
 }
 
@@ -286,7 +286,7 @@ async fn commands_abandoned_after_a_disconnect_are_skipped_without_a_resend() {
     let mut fixture = Fixture::new(QUEUE);
     fixture.publish(1);
     fixture.link.commands.lock().clear();
-    for event in [ShardEvent::NodeLost(HOME.node), ShardEvent::NodeUp(HOME)] {
+    for event in [ShardEvent::NodeDisconnected(HOME.node), ShardEvent::NodeUp(HOME)] {
         fixture.remote.on_shard_event(&mut fixture.cx, event);
     }
     fixture.publish(2);

@@ -211,8 +211,7 @@ fn scan_includes_pending_dead_letters() {
     }
     assert_eq!((copy.ready(), copy.view(&cx).dead_letters), (MAX_LENGTH, 2));
     let first = batches.pop_front().unwrap().commands.remove(0);
-    let Command::Publish(Enqueue { confirm_target: ConfirmTarget::DeadLetter(receipt), .. }) =
-        first
+    let Command::Publish(Enqueue { confirm_target: ConfirmTarget::Forwarder(receipt), .. }) = first
     else {
         panic!("{first:?}")
     };
@@ -269,7 +268,7 @@ fn a_target_that_stores_a_refused_dead_letter_answers_after_the_sync() {
         ..dead_letter
     })));
     assert!(
-        matches!(&shard.cx.batch_confirms[..], [(pending, true)] if pending.dead_letters.len() == 1)
+        matches!(&shard.cx.batch_confirms[..], [(pending, true)] if pending.receipts.len() == 1)
     );
 }
 

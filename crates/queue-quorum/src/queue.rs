@@ -230,7 +230,7 @@ impl QuorumQueue {
     }
 
     /// Handles a node disconnecting. If it was the leader, commands wait for the next leader.
-    fn on_node_down(&mut self, cx: &mut ShardContext, node: NodeId) {
+    fn on_node_disconnected(&mut self, cx: &mut ShardContext, node: NodeId) {
         if self.proxy.client.leader().is_some_and(|leader| leader.node == node) {
             self.proxy.client.set_leader(cx.now, None);
         }
@@ -249,7 +249,7 @@ impl QuorumQueue {
 
     /// Removes the consumers of a node whose grace period has ended. The command is proposed now,
     /// or when this node becomes leader.
-    fn on_node_lost(&mut self, node: NodeId) {
+    fn on_node_timed_out(&mut self, node: NodeId) {
         self.lost_nodes.insert(node);
         if let Some(replica) = &mut self.replica {
             replica.on_node_lost(node);
@@ -483,7 +483,7 @@ impl QuorumQueue {
             self.reconnect_deadlines.iter().find(|(_, deadline)| **deadline <= now)
         {
             self.reconnect_deadlines.remove(&node);
-            self.on_node_lost(node);
+            self.on_node_timed_out(node);
         }
         self.restart_publish_timeout(cx);
         self.proxy.tick(cx);
@@ -532,7 +532,7 @@ impl RpcQueue for QuorumQueue {
         &mut self.proxy
     }
 
-    fn on_dead_letter_deferred(&mut self, now: Timestamp) {
+    fn on_forward_deferred(&mut self, now: Timestamp) {
         // Wakes a hibernating group, which elects a leader only for a pending command.
         if self.proxy.client.leader().is_none() && !self.proxy.client.needs_leader() {
             self.proxy.client.submit(now, QueueCommand::Noop, Waiter::None);
@@ -606,8 +606,8 @@ impl RpcQueue for QuorumQueue {
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
             ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
-            ShardEvent::NodeLost(node) => self.on_node_down(cx, node),
-            ShardEvent::NodeExpired(node) => self.on_node_lost(node),
+            ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
+            ShardEvent::NodeTimedOut(node) => self.on_node_timed_out(node),
         }
     }
 

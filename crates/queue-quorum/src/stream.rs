@@ -162,8 +162,8 @@ impl RpcQueue for StreamQueue {
         self.group.proxy()
     }
 
-    fn on_dead_letter_deferred(&mut self, now: Timestamp) {
-        self.group.on_dead_letter_deferred(now);
+    fn on_forward_deferred(&mut self, now: Timestamp) {
+        self.group.on_forward_deferred(now);
     }
 
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
@@ -196,8 +196,8 @@ impl RpcQueue for StreamQueue {
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
             // Requests or responses may have been lost with the link.
-            ShardEvent::NodeUp(_) | ShardEvent::NodeLost(_) => self.reads.restart(),
-            ShardEvent::NodeExpired(_) => {}
+            ShardEvent::NodeUp(_) | ShardEvent::NodeDisconnected(_) => self.reads.restart(),
+            ShardEvent::NodeTimedOut(_) => {}
         }
         self.group.on_shard_event(cx, event);
     }

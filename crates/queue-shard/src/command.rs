@@ -140,9 +140,9 @@ pub enum ShardEvent {
     /// A node has connected.
     NodeUp(NodeBoot),
     /// A node has disconnected, so the queues that it led have no leader.
-    NodeLost(NodeId),
+    NodeDisconnected(NodeId),
     /// A disconnected node has terminated or outlasted its grace period: removes its consumers.
-    NodeExpired(NodeId),
+    NodeTimedOut(NodeId),
 }
 
 /// Sends a reply, ignoring a dropped receiver.
@@ -166,8 +166,9 @@ pub struct Enqueue {
 }
 
 impl Enqueue {
-    pub fn is_dead_letter(&self) -> bool {
-        matches!(self.confirm_target, ConfirmTarget::DeadLetter(_))
+    /// Whether the message comes from another queue: a dead letter, or a delayed or moved message.
+    pub fn is_forwarded(&self) -> bool {
+        matches!(self.confirm_target, ConfirmTarget::Forwarder(_))
     }
 
     /// Bytes charged to the connection's in-flight limit.
@@ -216,9 +217,10 @@ pub enum ConfirmTarget {
     Confirm { channel: ChannelId, number: u64 },
     /// A confirm that combines the results of all target queues.
     Fanout(Arc<FanoutConfirm>),
-    /// The source queue of a dead letter, or the task that moves a message. Unlike a publisher,
-    /// neither is told that a deleted queue has accepted the message.
-    DeadLetter(Box<ForwardReceipt>),
+    /// Whatever forwards the message from another queue: that queue, for a dead letter or a delayed
+    /// message, or the task of a move. Unlike a publisher, it is not told that a deleted queue has
+    /// accepted the message.
+    Forwarder(Box<ForwardReceipt>),
 }
 
 /// How a delivered message is settled.

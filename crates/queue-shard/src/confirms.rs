@@ -24,7 +24,7 @@ pub struct PendingConfirms {
     pub bytes: usize,
     pub confirms: Vec<(ChannelId, u64)>,
     pub fanouts: Vec<Arc<FanoutConfirm>>,
-    pub dead_letters: Vec<ForwardReceipt>,
+    pub receipts: Vec<ForwardReceipt>,
     /// The response to send if the commands came from another node.
     pub response: Option<Box<dyn RemoteResponse>>,
 }
@@ -37,7 +37,7 @@ impl PendingConfirms {
             ConfirmTarget::None => {}
             ConfirmTarget::Confirm { channel, number } => self.confirms.push((channel, number)),
             ConfirmTarget::Fanout(fanout) => self.fanouts.push(fanout),
-            ConfirmTarget::DeadLetter(receipt) => self.dead_letters.push(*receipt),
+            ConfirmTarget::Forwarder(receipt) => self.receipts.push(*receipt),
         }
     }
 
@@ -46,7 +46,7 @@ impl PendingConfirms {
         for fanout in &self.fanouts {
             fanout.complete_one(true);
         }
-        for receipt in self.dead_letters {
+        for receipt in self.receipts {
             receipt.complete(true);
         }
         if let Some(response) = self.response {

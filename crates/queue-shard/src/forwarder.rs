@@ -591,7 +591,7 @@ fn publish(
         priority: routed.options.priority,
         ttl: routed.options.ttl,
         restored: None,
-        confirm_target: ConfirmTarget::DeadLetter(Box::new(receipt)),
+        confirm_target: ConfirmTarget::Forwarder(Box::new(receipt)),
     };
     cx.shards.post(target, Batch::single(Command::Publish(enqueue)));
 }

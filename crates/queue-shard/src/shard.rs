@@ -199,7 +199,7 @@ impl Shard {
                             nacks.push(Event::Confirmed { channel, number, accepted: false });
                         }
                         ConfirmTarget::Fanout(fanout) => fanout.complete_one(false),
-                        ConfirmTarget::DeadLetter(receipt) => receipt.complete(false),
+                        ConfirmTarget::Forwarder(receipt) => receipt.complete(false),
                     }
                     needs_sync |= durable;
                 }
@@ -220,7 +220,7 @@ impl Shard {
         if pending.bytes > 0
             || !pending.confirms.is_empty()
             || !pending.fanouts.is_empty()
-            || !pending.dead_letters.is_empty()
+            || !pending.receipts.is_empty()
         {
             self.cx.batch_confirms.push((pending, needs_sync));
         }

@@ -656,7 +656,7 @@ async fn inbox_is_bounded_while_the_shard_is_not_started_or_paused() {
         for _ in 0..1000 {
             cx.pairs.post_commands(*uid, QueueId(1024), batch.clone());
         }
-        cx.pairs.post_all(|| Command::Event(ShardEvent::NodeLost(PEER)));
+        cx.pairs.post_all(|| Command::Event(ShardEvent::NodeDisconnected(PEER)));
         let mut batches = std::collections::VecDeque::new();
         cx.pairs.inboxes()[0].drain_into(&mut batches);
         assert!((2..100).contains(&batches.len()), "{} batches", batches.len());

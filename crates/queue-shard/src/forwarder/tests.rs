@@ -115,7 +115,7 @@ impl Fixture {
                     self.forwarder.on_result(&self.cx, source, result);
                 }
                 Command::Publish(Enqueue {
-                    confirm_target: ConfirmTarget::DeadLetter(receipt),
+                    confirm_target: ConfirmTarget::Forwarder(receipt),
                     ..
                 }) => {
                     self.pending_receipts.push(*receipt);

@@ -491,7 +491,7 @@ impl QueueClient {
                         continue;
                     }
                     match confirm {
-                        ConfirmTarget::DeadLetter(receipt) => receipt.complete(true),
+                        ConfirmTarget::Forwarder(receipt) => receipt.complete(true),
                         confirm => confirms.add(confirm),
                     }
                 }
@@ -892,8 +892,8 @@ impl QueueClient {
                     }
                     let mut confirms =
                         PendingConfirms { connection, bytes, ..PendingConfirms::default() };
-                    // Dropping the receipt of a dead letter makes its source route it again.
-                    if !matches!(confirm, ConfirmTarget::DeadLetter(_)) {
+                    // Dropping the receipt makes the forwarder route the message again.
+                    if !matches!(confirm, ConfirmTarget::Forwarder(_)) {
                         confirms.add(confirm);
                     }
                     confirms.send();

@@ -35,8 +35,8 @@ pub trait RpcQueue: fmt::Debug + Send {
     /// The proxy through which local connections use the queue.
     fn proxy(&mut self) -> &mut QueueProxy;
 
-    /// Called when a dead letter stays in its source queue because this queue is unresponsive.
-    fn on_dead_letter_deferred(&mut self, now: Timestamp);
+    /// Called when a forwarded message stays in its source queue because this queue is unresponsive.
+    fn on_forward_deferred(&mut self, now: Timestamp);
 
     /// Applies an operation, passing those of clients to [`QueueProxy::handle`].
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp);
@@ -107,12 +107,12 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             self.mark_dirty(cx, enqueue.queue).expect("unknown queues go to the local type");
         let proxy = queue.proxy();
         proxy.used_at = cx.now;
-        if enqueue.is_dead_letter() && !proxy.client.is_responsive(cx.now) {
-            // Leave the dead letter on disk in its source queue instead of buffering it here.
-            queue.on_dead_letter_deferred(cx.now);
+        if enqueue.is_forwarded() && !proxy.client.is_responsive(cx.now) {
+            // Leave the message on disk in its source queue instead of buffering it here.
+            queue.on_forward_deferred(cx.now);
             return Enqueued::Deferred { bytes };
         }
-        let is_forwarded = enqueue.is_dead_letter();
+        let is_forwarded = enqueue.is_forwarded();
         let is_moved =
             is_forwarded || publisher.connection.is_some_and(|client| client.is_shovel());
         let Enqueue {

@@ -543,7 +543,10 @@ impl TestCluster {
         victim.host.close().await;
         for other in self.nodes.iter().filter(|other| !other.dead.load(Ordering::Relaxed)) {
             other.host.on_down(node);
-            other.shards.inbox(0).post(Batch::single(Command::Event(ShardEvent::NodeLost(node))));
+            other
+                .shards
+                .inbox(0)
+                .post(Batch::single(Command::Event(ShardEvent::NodeDisconnected(node))));
         }
     }
 

@@ -33,7 +33,7 @@ pub(super) fn nack_refused(connection: Option<&ConnectionHandle>, confirm: Confi
             }
         }
         ConfirmTarget::Fanout(group) => group.complete_one(false),
-        ConfirmTarget::DeadLetter(receipt) => receipt.complete(false),
+        ConfirmTarget::Forwarder(receipt) => receipt.complete(false),
     }
 }
 
@@ -43,8 +43,8 @@ pub(super) fn nack_unavailable(
     bytes: usize,
     confirm: ConfirmTarget,
 ) {
-    // Dropping the receipt of a dead letter makes its source retry.
-    if !matches!(confirm, ConfirmTarget::DeadLetter(_)) {
+    // Dropping the receipt makes the forwarder retry.
+    if !matches!(confirm, ConfirmTarget::Forwarder(_)) {
         nack_refused(connection, confirm);
     }
     if let Some(connection) = connection {
