@@ -2,18 +2,20 @@
 
 use std::sync::Arc;
 
-use client_api::error::code;
 use client_api::request::{
     ChannelId, Consume, Delivery, Error, FetchedMessage, Flow, Reply, Request,
 };
 use metadata::arguments;
 use metadata::objects::queue::Queue;
 use model::id::{ConsumerId, QueueId};
+use model::refusal::code;
 use model::time::Millis;
-use queue_shard::command::{ConsumeRequest, ConsumeResult, GetResult, QueueOp};
+use queue_shard::command::{Command, ConsumeRequest, ConsumeResult};
 use queue_shard::credit::StandingCredit;
+use queue_shard::rpc::command::{AckMode, ConsumerSpec, QueueCommand};
+use queue_shard::rpc::response::Reply as QueueReply;
 
-use crate::{Gateway, VhostSession, reply_to, stream, to_amqp_error};
+use crate::{Gateway, VhostSession, reply_to, stream};
 
 impl Gateway {
     pub(super) async fn dispatch_call(&mut self, request: Request) -> Result<Reply, Error> {
@@ -66,9 +68,10 @@ impl Gateway {
     }
 
     async fn queue_purge(&mut self, queue: &str) -> Result<Reply, Error> {
-        let id = self.check_removable(queue, "queue.purge").await?;
-        let purged = self.call_shard(id, |reply_tx| QueueOp::Purge { reply_tx }).await?;
-        let Some(count) = purged else { return Err(self.queue_not_found_error(queue)) };
+        let id = self.check_removable(queue, "queue.purge").await?.id;
+        let QueueReply::Purged(count) = self.call_shard(id, QueueCommand::Purge).await? else {
+            return Err(self.queue_not_found_error(queue));
+        };
         Ok(Reply::Count(u32::try_from(count).unwrap_or(u32::MAX)))
     }
 
@@ -77,9 +80,8 @@ impl Gateway {
     pub(super) fn queue_not_found_error(&self, queue: &str) -> Error {
         if let Some(session) = &self.session
             && let Some(record) = session.state.queue(&session.vhost, queue)
-            && self.is_remote_classic(record)
             && self.cx.router.state().queue_by_id(record.id).is_some()
-            && (record.journal.is_some() || !self.is_home_connected(record))
+            && (record.is_paired() || self.is_home_down(record))
         {
             return self.home_down_error(record);
         }
@@ -95,10 +97,10 @@ impl Gateway {
     }
 
     /// Like [`Self::check_readable`], for a `method` that removes messages.
-    async fn check_removable(&mut self, queue: &str, method: &str) -> Result<QueueId, Error> {
+    async fn check_removable(&mut self, queue: &str, method: &str) -> Result<Arc<Queue>, Error> {
         let queue = self.check_readable(queue).await?;
         stream::check_removal(&queue, method)?;
-        Ok(queue.id)
+        Ok(queue)
     }
 
     /// The acknowledgement timeout of a queue, from its arguments, its policies or the configuration.
@@ -119,12 +121,12 @@ impl Gateway {
         no_ack: bool,
         max_bytes: u64,
     ) -> Result<Reply, Error> {
-        let id = self.check_removable(queue, "basic.get").await?;
+        let record = self.check_removable(queue, "basic.get").await?;
+        let id = record.id;
         self.track_use(id);
-        let connection = self.id();
-        let get = |reply_tx| QueueOp::Get { connection, no_ack, max_bytes, reply_tx };
+        let get = QueueCommand::get(self.id(), ack_mode(&record, no_ack), max_bytes);
         match self.call_shard(id, get).await? {
-            GetResult::Message { seq, redelivered, message, remaining } => {
+            QueueReply::GetOk { seq, redelivered, message, remaining } => {
                 let delivery =
                     Delivery { channel, consumer: None, queue: id, seq, redelivered, message };
                 self.trace_delivery(&delivery);
@@ -136,13 +138,12 @@ impl Gateway {
                 let timeout = if no_ack { None } else { self.consumer_timeout(id) };
                 Ok(Reply::Get(Some(FetchedMessage { delivery, remaining, timeout })))
             }
-            GetResult::TooLarge(bytes) => Ok(Reply::TooLarge(bytes)),
-            GetResult::Empty => {
+            QueueReply::TooLarge(bytes) => Ok(Reply::TooLarge(bytes)),
+            QueueReply::Empty => {
                 self.delivery_counters(id).get_empty += 1;
                 Ok(Reply::Get(None))
             }
-            GetResult::NoQueue => Err(self.queue_not_found_error(queue)),
-            GetResult::SingleActive => {
+            QueueReply::SingleActive => {
                 let vhost = &self.session()?.vhost;
                 let text = format!(
                     "cannot obtain access to queue '{queue}' in vhost '{vhost}'. basic.get \
@@ -150,6 +151,7 @@ impl Gateway {
                 );
                 Err(Error::new(code::RESOURCE_LOCKED, text))
             }
+            _ => Err(self.queue_not_found_error(queue)),
         }
     }
 
@@ -158,13 +160,12 @@ impl Gateway {
             return self.consume_replies(&consume);
         }
         let queue = self.check_readable(&consume.queue).await?;
-        let (id, capabilities) = (queue.id, queue.kind.capabilities());
+        let id = queue.id;
         let session = self.session()?;
-        metadata::limits::check_session_table("the argument table", &consume.arguments)
-            .map_err(to_amqp_error)?;
+        metadata::limits::check_session_table("the argument table", &consume.arguments)?;
         // Stream consumers do not hold or compete for messages, so timeouts and exclusivity do not
         // apply to them.
-        let holds_messages = capabilities.destructive_reads;
+        let holds_messages = queue.kind.capabilities().destructive_reads;
         if holds_messages {
             stream::refuse_offset(&queue, &consume)?;
         } else {
@@ -176,7 +177,7 @@ impl Gateway {
             Some(value) => arguments::as_integer(value).ok_or_else(|| {
                 let (queue, vhost) = (&consume.queue, &session.vhost);
                 let kind = arguments::type_name(value);
-                Error::precondition_failed(format!(
+                Error::precondition(format!(
                     "invalid arg 'x-priority' for queue '{queue}' in vhost '{vhost}': \
                      \"expected integer, got {kind}\""
                 ))
@@ -192,12 +193,12 @@ impl Gateway {
                      negative",
                     consume.queue, session.vhost
                 );
-                return Err(Error::precondition_failed(text));
+                return Err(Error::precondition(text));
             }
             None => None,
         };
         let user_incarnation = session.access.user.incarnation;
-        let (user, vhost) = (Arc::clone(&session.access.user.name), Arc::clone(&session.vhost));
+        let (user, vhost) = (session.access.user.name.to_string(), Arc::clone(&session.vhost));
         let connection = Arc::clone(&self.handle);
         let consumer = self.cx.next_consumer_id();
         let name = consume.queue;
@@ -206,56 +207,58 @@ impl Gateway {
         // Without a prefetch limit, a larger window would let a slow consumer hoard messages.
         let wants_large_window = !consume.no_ack
             && matches!(consume.flow, Flow::Prefetch(1..))
-            && capabilities.raft_group;
+            && queue.has_raft_group();
         let credit =
             StandingCredit::reserve(pool, &self.consumer_credit, window, wants_large_window);
         let priority =
             i32::try_from(priority).unwrap_or(if priority < 0 { i32::MIN } else { i32::MAX });
-        let subscribe = |reply_tx| {
-            QueueOp::Consume(Box::new(ConsumeRequest {
-                queue: id,
-                consumer,
-                connection,
-                channel: consume.channel,
-                tag: consume.tag,
-                no_ack: consume.no_ack,
-                exclusive: consume.exclusive && holds_messages,
-                priority,
-                timeout,
-                flow: consume.flow,
-                credit,
-                arguments: consume.arguments,
-                user,
-                user_incarnation,
-                reply_tx,
-            }))
+        let spec = ConsumerSpec {
+            node_boot: self.cx.cluster.local,
+            connection: connection.id,
+            channel: consume.channel,
+            consumer,
+            tag: consume.tag,
+            acks: ack_mode(&queue, consume.no_ack),
+            exclusive: consume.exclusive && holds_messages,
+            priority,
+            timeout,
+            flow: consume.flow,
+            window: credit.window(window),
+            credit: credit.bytes,
+            arguments: consume.arguments,
+            user,
+            user_incarnation,
         };
+        let subscribe =
+            |reply_to| Command::consume(id, ConsumeRequest { spec, connection, credit, reply_to });
         self.track_use(id);
-        match self.call_shard(id, subscribe).await? {
-            ConsumeResult::Subscribed => {
+        match self.try_call_shard(id, subscribe).await?.into_result()? {
+            QueueReply::Consumed(ConsumeResult::Subscribed) => {
                 let timeout =
                     timeout.or_else(|| self.consumer_timeout(id)).filter(|_| holds_messages);
                 Ok(Reply::Consuming { consumer, queue: id, timeout })
             }
-            ConsumeResult::ExclusiveUse => Err(Error::new(
+            QueueReply::Consumed(ConsumeResult::ExclusiveUse) => Err(Error::new(
                 code::ACCESS_REFUSED,
                 format!("queue '{name}' in vhost '{vhost}' in exclusive use"),
             )),
-            ConsumeResult::TooManyOffsets => Err(stream::too_many_offsets_error(&queue)),
-            ConsumeResult::NoQueue => Err(self.queue_not_found_error(&name)),
+            QueueReply::Consumed(ConsumeResult::TooManyOffsets) => {
+                Err(stream::too_many_offsets_error(&queue))
+            }
+            _ => Err(self.queue_not_found_error(&name)),
         }
     }
 
     /// Registers a direct reply-to consumer. Each channel can have at most one.
     fn consume_replies(&mut self, consume: &Consume) -> Result<Reply, Error> {
         let access = &self.session()?.access;
-        access.check_not_revoked().map_err(to_amqp_error)?;
+        access.check_not_revoked()?;
         let vhost = access.vhost_incarnation;
         if !consume.no_ack {
-            return Err(Error::precondition_failed("reply consumer cannot acknowledge"));
+            return Err(Error::precondition("reply consumer cannot acknowledge"));
         }
         if self.reply_consumers.contains_key(&consume.channel) {
-            return Err(Error::precondition_failed("reply consumer already set"));
+            return Err(Error::precondition("reply consumer already set"));
         }
         let consumer = self.cx.next_consumer_id();
         let name = self.cx.reply_to.register(vhost, &self.handle, consume.channel, consumer);
@@ -275,11 +278,20 @@ impl Gateway {
             }
             return Ok(());
         }
-        let cancel = |reply_tx| QueueOp::Cancel { consumer, reply_tx };
-        let should_delete = self.call_shard(queue, cancel).await?;
-        if should_delete {
+        let reply = self.call_shard(queue, QueueCommand::Cancel { consumer }).await?;
+        if let QueueReply::Cancelled(true) = reply {
             self.delete_unused(queue).await?;
         }
         Ok(())
+    }
+}
+
+/// How the deliveries of `queue` to a client are acknowledged.
+fn ack_mode(queue: &Queue, no_ack: bool) -> AckMode {
+    match no_ack {
+        false => AckMode::Client,
+        true if queue.has_raft_group() => AckMode::Node,
+        // No other node would resend the deliveries of a classic queue.
+        true => AckMode::Untracked,
     }
 }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use client_api::error::code;
 use client_api::request::{
     Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply, Request,
 };
@@ -12,13 +11,16 @@ use cluster::proposer::no_majority;
 use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers, SerdeQueueId};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
-use metadata::objects::queue::Queue;
+use metadata::objects::queue::{Location, Queue};
 use metadata::outcome::Outcome;
 use metadata::refusal::Refusal;
 use model::id::{NodeId, QueueId};
-use queue_shard::command::{DeleteConditions, DeleteResult, QueueOp};
+use model::refusal::code;
+use queue_shard::command::{Command as ShardCommand, DeleteConditions, DeleteResult};
+use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::response::Reply as QueueReply;
 
-use crate::{Gateway, ShardReply, VhostSession, reply_to, to_amqp_error};
+use crate::{Gateway, ShardReply, VhostSession, reply_to};
 
 /// Backoff for redeclaring a queue that its home node does not know. The delay doubles from the
 /// minimum to the maximum, about eight seconds in total.
@@ -55,8 +57,7 @@ impl Gateway {
     /// Applies a metadata command. The caller may reply at once: replies are withheld until the
     /// change is durable.
     pub(super) async fn change_metadata(&mut self, command: Command) -> Result<Outcome, Error> {
-        let (outcome, lsn) =
-            self.cx.metadata_store.submit_unsynced(command).await.map_err(to_amqp_error)?;
+        let (outcome, lsn) = self.cx.metadata_store.submit_unsynced(command).await?;
         self.unsynced_lsn = self.unsynced_lsn.max(lsn);
         Ok(outcome)
     }
@@ -84,7 +85,7 @@ impl Gateway {
             session.authorize(|access| state.check_declare_exchange(&declare, access)).await?;
         if existing.is_none() {
             if declare.is_delayed() {
-                self.cx.check_queue_limit(state).map_err(to_amqp_error)?;
+                self.cx.check_queue_limit(state)?;
             }
             self.change_metadata(Command::DeclareExchange(declare)).await?;
         }
@@ -186,7 +187,7 @@ impl Gateway {
             let queue = if let Some(queue) = existing {
                 queue
             } else {
-                self.cx.check_queue_limit(state).map_err(to_amqp_error)?;
+                self.cx.check_queue_limit(state)?;
                 let outcome = self.change_metadata(Command::DeclareQueue(command.clone())).await?;
                 let Some(queue) = outcome.queue else {
                     let text = "the metadata store returned no queue for the declaration";
@@ -208,9 +209,7 @@ impl Gateway {
                 continue;
             }
             if self.is_remote_classic(&queue) {
-                if delay > MAX_RETRY_DELAY
-                    || !(queue.journal.is_some() || self.is_home_connected(&queue))
-                {
+                if delay > MAX_RETRY_DELAY || self.is_home_down(&queue) {
                     return Err(self.home_down_error(&queue));
                 }
                 // The home node is deleting the queue, has not created it yet, or has just
@@ -228,14 +227,14 @@ impl Gateway {
     }
 
     /// Whether this is a classic queue on another node or in a journal pair.
-    pub(super) fn is_remote_classic(&self, queue: &Queue) -> bool {
-        let is_local = queue.home == self.cx.cluster.local.node;
+    fn is_remote_classic(&self, queue: &Queue) -> bool {
         // A journal pair can be briefly unavailable even when this node is the active one.
-        queue.kind.capabilities().home_node && (queue.journal.is_some() || !is_local)
+        !queue.has_raft_group() && !queue.is_local_to(self.cx.cluster.local.node)
     }
 
-    pub(super) fn is_home_connected(&self, queue: &Queue) -> bool {
-        self.cx.cluster.boot_of(queue.home).is_some()
+    /// Whether the queue is stored only on a node that is not connected.
+    pub(super) fn is_home_down(&self, queue: &Queue) -> bool {
+        matches!(queue.location(), Location::Node(home) if self.cx.cluster.boot_of(home).is_none())
     }
 
     /// The 404 error for a queue that exists but whose home node is unreachable.
@@ -253,9 +252,10 @@ impl Gateway {
     /// Marks an existing queue as used and builds its `declare-ok`. Returns `None` if the shard
     /// does not have the queue, for example during a deletion.
     async fn fetch_declare_ok(&mut self, queue: &Queue) -> Result<Option<Reply>, Error> {
-        self.stage(queue.id, QueueOp::Touch);
-        let counts = self.call_shard(queue.id, |reply_tx| QueueOp::Count { reply_tx }).await?;
-        Ok(counts.map(|counts| Reply::QueueDeclared {
+        self.stage(queue.id, QueueCommand::Touch);
+        let reply = self.call_shard(queue.id, QueueCommand::Count).await?;
+        let QueueReply::Counted(counts) = reply else { return Ok(None) };
+        Ok(Some(Reply::QueueDeclared {
             queue: queue.name.to_string(),
             messages: u32::try_from(counts.ready).unwrap_or(u32::MAX),
             consumers: u32::try_from(counts.consumers).unwrap_or(u32::MAX),
@@ -265,7 +265,7 @@ impl Gateway {
     /// Declares a direct reply-to pseudo-queue, which exists as long as its consumer does.
     async fn declare_reply_to(&mut self, declare: &QueueDeclare) -> Result<Reply, Error> {
         let name = &declare.queue;
-        self.session()?.access.check_not_revoked().map_err(to_amqp_error)?;
+        self.session()?.access.check_not_revoked()?;
         let exists = name == reply_to::PSEUDO_QUEUE_NAME
             || (self.may_reply_to(name) && self.cx.reply_to.has_consumer(name).await);
         if exists {
@@ -293,7 +293,7 @@ impl Gateway {
         let (if_unused, if_empty) = (if_unused && !is_stream, if_empty && !is_stream);
         // Do not drop the messages if the metadata record cannot be deleted afterwards.
         if !self.cx.metadata_store.wait_available().await {
-            return Err(to_amqp_error(no_majority()));
+            return Err(no_majority());
         }
         if !if_empty && self.cx.replica_health.are_all_lost(&queue).await {
             // The queue can never elect a leader to process the deletion.
@@ -302,21 +302,21 @@ impl Gateway {
         }
         let id = queue.id;
         let conditions = DeleteConditions { unused: if_unused, empty: if_empty, expired: false };
-        let delete = |reply_tx| QueueOp::Delete { conditions, reply_tx };
+        let delete =
+            |reply_to| ShardCommand::request(id, QueueCommand::Delete(conditions), reply_to);
         let result = match self.try_call_shard(id, delete).await? {
+            ShardReply::Received(QueueReply::Deleted(result)) => result,
             // Emptiness cannot be verified while the home node is down.
-            ShardReply::Received(DeleteResult::NoQueue)
+            ShardReply::Received(_)
                 if if_empty
                     && self.is_remote_classic(&queue)
                     && self.cx.router.state().queue_by_id(id).is_some() =>
             {
                 DeleteResult::NotEmpty
             }
-            ShardReply::Received(result) => result,
+            ShardReply::Received(_) => DeleteResult::NoQueue,
             // As in RabbitMQ, a queue that cannot commit, such as on a full disk, is deleted anyway.
-            ShardReply::TimedOut(..)
-                if !if_unused && !if_empty && queue.kind.capabilities().raft_group =>
-            {
+            ShardReply::TimedOut(..) if !if_unused && !if_empty && queue.has_raft_group() => {
                 DeleteResult::Deleted(0)
             }
             ShardReply::TimedOut(reply_rx, error) => {
@@ -324,7 +324,8 @@ impl Gateway {
                 // too.
                 let cx = Arc::clone(&self.cx);
                 runtime::task::spawn(async move {
-                    if let Ok(DeleteResult::Deleted(_) | DeleteResult::NoQueue) = reply_rx.await
+                    if let Ok(QueueReply::Deleted(DeleteResult::Deleted(_)) | QueueReply::NoQueue) =
+                        reply_rx.await
                         && let Err(refusal) = cx.delete_queue_by_id(id).await
                     {
                         tracing::error!(
@@ -339,7 +340,7 @@ impl Gateway {
         };
         let refuse = |reason: &str| {
             let text = format!("queue '{}' in vhost '{}' {reason}", queue.name, queue.vhost);
-            to_amqp_error(Refusal::in_use(text))
+            Refusal::in_use(text)
         };
         let count = match result {
             DeleteResult::Deleted(count) if !is_stream => count,
@@ -361,9 +362,9 @@ impl Gateway {
             if self.record.force_closed.load(Ordering::Relaxed) {
                 continue;
             }
-            let delete =
-                |reply_tx| QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx };
-            if let Ok(DeleteResult::Deleted(_)) = self.call_shard(queue, delete).await {
+            let delete = QueueCommand::Delete(DeleteConditions::UNUSED);
+            let reply = self.call_shard(queue, delete).await;
+            if let Ok(QueueReply::Deleted(DeleteResult::Deleted(_))) = reply {
                 self.cx.metadata_store.submit_detached(delete_command(&record));
             }
         }
@@ -372,8 +373,8 @@ impl Gateway {
     /// Deletes an auto-delete queue after this connection cancelled its last consumer, unless a new
     /// consumer has subscribed since.
     pub(super) async fn delete_unused(&mut self, queue: QueueId) -> Result<(), Error> {
-        let delete = |reply_tx| QueueOp::Delete { conditions: DeleteConditions::UNUSED, reply_tx };
-        if self.call_shard(queue, delete).await? == DeleteResult::InUse {
+        let delete = QueueCommand::Delete(DeleteConditions::UNUSED);
+        if let QueueReply::Deleted(DeleteResult::InUse) = self.call_shard(queue, delete).await? {
             return Ok(());
         }
         self.refresh_metadata();

@@ -1,15 +1,16 @@
 //! A classic queue that is hosted elsewhere: on another node, or by the shard of a journal pair.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use model::cancel::CancelReason;
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
 use model::time::Timestamp;
 use queue_shard::command::{QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
 use queue_shard::rpc::client::Leader;
-use queue_shard::rpc::command::AckMode;
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::rpc::transport::QueueTransport;
@@ -71,14 +72,14 @@ impl RemoteQueue {
         }
     }
 
-    fn on_node_down(&mut self, cx: &mut ShardContext, node: NodeId) {
+    fn on_node_disconnected(&mut self, cx: &mut ShardContext, node: NodeId) {
         let was_leader = self.proxy.client.leader().is_some_and(|leader| leader.node == node);
         match self.proxy.spec.placement {
             // The other node of the pair is expected to take over.
             Placement::Paired(_) if was_leader => self.fail_over(cx, None),
             Placement::Home(home) if home == node => {
                 self.proxy.client.set_leader(cx.now, None);
-                self.proxy.client.fail_all(&mut cx.outboxes);
+                self.proxy.client.fail_all(&mut cx.outboxes, CancelReason::QueueUnavailable);
             }
             _ => {}
         }
@@ -87,6 +88,7 @@ impl RemoteQueue {
 
 impl RpcQueue for RemoteQueue {
     type Cluster = dyn QueueTransport;
+    type Event = Infallible;
 
     fn accepts(QueueSpec { placement, .. }: &QueueSpec, local_id: NodeId) -> bool {
         matches!(placement, Placement::Home(_) | Placement::Paired(_))
@@ -94,8 +96,7 @@ impl RpcQueue for RemoteQueue {
     }
 
     fn open(cx: &ShardContext, transport: Arc<dyn QueueTransport>, spec: QueueSpec) -> Self {
-        // `no_ack` deliveries need no tracking, because consumers do not outlive the home node.
-        let proxy = QueueProxy::new(spec, transport.local_boot(), AckMode::Untracked, cx.now);
+        let proxy = QueueProxy::new(spec, transport.local_boot(), cx.now);
         let mut queue = Self { proxy, transport };
         queue.proxy.client.set_leader(cx.now, queue.find_leader());
         queue
@@ -105,7 +106,7 @@ impl RpcQueue for RemoteQueue {
         &mut self.proxy
     }
 
-    fn on_dead_letter_deferred(&mut self, _: Timestamp) {}
+    fn on_forward_deferred(&mut self, _: Timestamp) {}
 
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
         match op {
@@ -127,19 +128,23 @@ impl RpcQueue for RemoteQueue {
         }
     }
 
+    fn on_event(&mut self, _: &mut ShardContext, event: Infallible) {
+        match event {}
+    }
+
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
             ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
-            ShardEvent::NodeLost(node) => self.on_node_down(cx, node),
-            ShardEvent::NodeExpired(_) => {}
+            ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
+            ShardEvent::NodeTimedOut(_) => {}
         }
     }
 
     fn flush(&mut self, cx: &mut ShardContext) -> Option<Timestamp> {
-        if self.journal().is_some() {
-            self.proxy.client.fail_requests_if_leaderless(&mut cx.outboxes);
-        } else {
-            self.proxy.client.fail_all_if_leaderless(&mut cx.outboxes);
+        match self.journal() {
+            _ if !self.proxy.client.needs_leader() => {}
+            Some(_) => self.proxy.client.fail_requests(&mut cx.outboxes),
+            None => self.proxy.client.fail_all(&mut cx.outboxes, CancelReason::QueueUnavailable),
         }
         // A classic queue forgets this node's numbers after a disconnect, restart or failover.
         self.proxy.client.skip_finished_commands();

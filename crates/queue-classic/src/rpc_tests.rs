@@ -20,8 +20,10 @@ use queue_shard::connection_handle::{ConnectionHandle, InFlightBytes};
 use queue_shard::context::ShardContext;
 use queue_shard::event_sink::EventSink;
 use queue_shard::queue_type::{Publisher, QueueType};
+use queue_shard::rpc::command::QueueCommand;
 use queue_shard::rpc::queues::RpcQueues;
-use queue_shard::rpc::response::QueueResponse;
+use queue_shard::rpc::reply_to::ReplyTo;
+use queue_shard::rpc::response::{QueueResponse, Reply};
 use queue_shard::rpc::transport::QueueTransport;
 use queue_shard::spec::{JournalOwner, Placement, QueueSpec};
 
@@ -152,7 +154,7 @@ impl Fixture {
             }
             let responses = std::mem::take(&mut *self.link.responses.lock());
             for response in responses {
-                self.remote.handle(&mut self.cx, QUEUE, QueueOp::Internal(Box::new(response)));
+                self.remote.handle(&mut self.cx, QUEUE, QueueOp::Response(Box::new(response)));
             }
         }
         panic!("the nodes keep resending");
@@ -220,7 +222,7 @@ async fn delayed_gap_response_does_not_repeat_a_publish_in_the_next_term() {
     let events = Vec::new();
     let gap =
         QueueResponse { queue: QUEUE, term: 1, boot: 1, first: 0, up_to: 0, expected: 1, events };
-    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Internal(Box::new(gap)));
+    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Response(Box::new(gap)));
     fixture.exchange();
     assert_eq!(fixture.stored(), 0);
     fixture.configure_pair(2);
@@ -237,7 +239,7 @@ async fn failover_nacks_a_publish_that_was_about_to_be_resent() {
     let events = Vec::new();
     let gap =
         QueueResponse { queue: QUEUE, term: 1, boot: 1, first: 0, up_to: 0, expected: 1, events };
-    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Internal(Box::new(gap)));
+    fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Response(Box::new(gap)));
     fixture.configure_pair(2);
     let mut events = Vec::new();
     fixture.mailbox.take_events(&mut events);
@@ -253,16 +255,19 @@ async fn only_the_move_that_holds_a_message_removes_it() {
     let mut apply = |counter, step, seqs: &[u64]| {
         let seqs = seqs.iter().copied().map(Seq).collect();
         let command = MoveCommand { connection: ConnectionId::new(2, 1, counter), step, seqs };
-        let (reply_tx, _reply_rx) = tokio::sync::oneshot::channel();
-        fixture.remote.handle(&mut fixture.cx, QUEUE, QueueOp::Move { command, reply_tx });
+        let (reply_to, mut reply_rx) = ReplyTo::channel();
+        let request = QueueOp::Request(QueueCommand::Move(command), reply_to);
+        fixture.remote.handle(&mut fixture.cx, QUEUE, request);
         fixture.exchange();
+        let Ok(Reply::Moved(seqs)) = reply_rx.try_recv() else { panic!("no reply to {step:?}") };
+        seqs
     };
-    apply(1, MoveStep::Acquire, &[2, 3]);
-    apply(2, MoveStep::Acquire, &[2]);
-    apply(2, MoveStep::Remove, &[1, 2]);
-    apply(1, MoveStep::Remove, &[3]);
+    assert_eq!(apply(1, MoveStep::Acquire, &[2, 3]), [Seq(2), Seq(3)]);
+    assert_eq!(apply(2, MoveStep::Acquire, &[2]), []);
+    assert_eq!(apply(2, MoveStep::Remove, &[1, 2]), []);
+    assert_eq!(apply(1, MoveStep::Remove, &[3]), [Seq(3)]);
     assert_eq!(fixture.stored(), 1);
-    fixture.home.on_shard_event(&mut fixture.cx, ShardEvent::NodeLost(NodeId(2)));
+    fixture.home.on_shard_event(&mut fixture.cx, ShardEvent::NodeDisconnected(NodeId(2)));
     assert_eq!(fixture.stored(), 2, "the message of the lost node is put back");
 }
 
@@ -281,7 +286,7 @@ async fn commands_abandoned_after_a_disconnect_are_skipped_without_a_resend() {
     let mut fixture = Fixture::new(QUEUE);
     fixture.publish(1);
     fixture.link.commands.lock().clear();
-    for event in [ShardEvent::NodeLost(HOME.node), ShardEvent::NodeUp(HOME)] {
+    for event in [ShardEvent::NodeDisconnected(HOME.node), ShardEvent::NodeUp(HOME)] {
         fixture.remote.on_shard_event(&mut fixture.cx, event);
     }
     fixture.publish(2);

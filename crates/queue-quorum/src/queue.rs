@@ -15,7 +15,7 @@ use queue_shard::command::{Batch, Command, DeleteConditions, InternalEvent, Queu
 use queue_shard::context::ShardContext;
 use queue_shard::forwarder::Admission;
 use queue_shard::rpc::client::{Leader, Waiter};
-use queue_shard::rpc::command::{self, AckMode, QueueCommand};
+use queue_shard::rpc::command::{self, QueueCommand};
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::rpc::version::FormatError;
@@ -36,8 +36,9 @@ use crate::replica::compaction::Compaction;
 use crate::replica::read::ReadResult;
 use crate::replica::stream::StreamRead;
 use crate::replica_host::{ReplicaHost, ReplicaSpec};
+use crate::stream::StreamEvent;
 
-/// The [`QueueOp::Internal`] events of a quorum queue.
+/// The [`QueueOp::Internal`] events of a quorum queue or stream.
 #[derive(Debug)]
 pub enum QuorumEvent {
     /// Input from the Raft host for the local replica identified by `stream`.
@@ -55,6 +56,8 @@ pub enum QuorumEvent {
     ServeBodies { to: NodeId, seqs: Vec<Seq> },
     /// Another replica's response to `ServeBodies`.
     BodiesFetched { from: NodeId, bodies: Vec<(Seq, FetchedBody)> },
+    /// Handled by the stream that wraps the queue.
+    Stream(StreamEvent),
 }
 
 impl InternalEvent for QuorumEvent {}
@@ -174,42 +177,6 @@ impl QuorumQueue {
         self.replica = Some(replica.with_entry_limit(self.host.send_budget().capacity()));
     }
 
-    fn on_event(&mut self, cx: &mut ShardContext, event: QuorumEvent) {
-        let spec = &self.proxy.spec;
-        match (event, &mut self.replica) {
-            (QuorumEvent::Raft { stream, input }, _) => {
-                if let Some(leader) = self.on_raft_event(cx, stream, input) {
-                    self.host.announce_leader(self.proxy.spec.id, leader);
-                }
-            }
-            (QuorumEvent::LeaderAnnounced { leader }, _) => {
-                if self.proxy.client.leader().is_none_or(|current| current.term <= leader.term) {
-                    self.proxy.client.set_leader(cx.now, Some(leader));
-                }
-            }
-            (QuorumEvent::KeyQuotaExceeded { keep }, _) => {
-                key_quota::shrink_window(cx, &mut self.proxy, keep);
-            }
-            (QuorumEvent::BodiesRead { stream, bodies, compact }, _) => {
-                cx.bodies_loaded = true;
-                self.on_bodies(cx, stream, bodies, compact);
-            }
-            (QuorumEvent::ServeBodies { to, seqs }, Some(replica)) => {
-                replica.serve_bodies(cx, Arc::clone(&self.host), spec, to, seqs);
-            }
-            (QuorumEvent::BodiesFetched { from, bodies }, Some(replica)) => {
-                replica.on_bodies_fetched(cx, &*self.host, spec, from, bodies);
-            }
-            (QuorumEvent::BrowseIncomplete { request, batch }, replica) => {
-                if let Some(replica) = replica {
-                    replica.fetch_for_browse(request, batch);
-                }
-            }
-            // Do not report requested bodies as missing: a replica may still start.
-            (QuorumEvent::ServeBodies { .. } | QuorumEvent::BodiesFetched { .. }, None) => {}
-        }
-    }
-
     /// Applies changed settings or membership.
     fn configure(&mut self, cx: &mut ShardContext, spec: QueueSpec) {
         let stream = self.replica.as_ref().map(Replica::stream);
@@ -267,7 +234,7 @@ impl QuorumQueue {
     }
 
     /// Handles a node disconnecting. If it was the leader, commands wait for the next leader.
-    fn on_node_down(&mut self, cx: &mut ShardContext, node: NodeId) {
+    fn on_node_disconnected(&mut self, cx: &mut ShardContext, node: NodeId) {
         if self.proxy.client.leader().is_some_and(|leader| leader.node == node) {
             self.proxy.client.set_leader(cx.now, None);
         }
@@ -286,7 +253,7 @@ impl QuorumQueue {
 
     /// Removes the consumers of a node whose grace period has ended. The command is proposed now,
     /// or when this node becomes leader.
-    fn on_node_lost(&mut self, node: NodeId) {
+    fn on_node_timed_out(&mut self, node: NodeId) {
         self.lost_nodes.insert(node);
         if let Some(replica) = &mut self.replica {
             replica.on_node_lost(node);
@@ -520,7 +487,7 @@ impl QuorumQueue {
             self.reconnect_deadlines.iter().find(|(_, deadline)| **deadline <= now)
         {
             self.reconnect_deadlines.remove(&node);
-            self.on_node_lost(node);
+            self.on_node_timed_out(node);
         }
         self.restart_publish_timeout(cx);
         self.proxy.tick(cx);
@@ -540,6 +507,7 @@ impl QuorumQueue {
 
 impl RpcQueue for QuorumQueue {
     type Cluster = dyn ReplicaHost;
+    type Event = QuorumEvent;
 
     fn accepts(spec: &QueueSpec, _: NodeId) -> bool {
         matches!(spec.placement, Placement::Quorum { .. }) && spec.settings.retention.is_none()
@@ -547,7 +515,7 @@ impl RpcQueue for QuorumQueue {
 
     fn open(cx: &ShardContext, host: Arc<dyn ReplicaHost>, spec: QueueSpec) -> Self {
         let mut queue = Self {
-            proxy: QueueProxy::new(spec, host.local_boot(), AckMode::Node, cx.now),
+            proxy: QueueProxy::new(spec, host.local_boot(), cx.now),
             in_flight: host.send_budget().charge(0),
             admission: None,
             key_usage: KeyUsage::default(),
@@ -569,7 +537,7 @@ impl RpcQueue for QuorumQueue {
         &mut self.proxy
     }
 
-    fn on_dead_letter_deferred(&mut self, now: Timestamp) {
+    fn on_forward_deferred(&mut self, now: Timestamp) {
         // Wakes a hibernating group, which elects a leader only for a pending command.
         if self.proxy.client.leader().is_none() && !self.proxy.client.needs_leader() {
             self.proxy.client.submit(now, QueueCommand::Noop, Waiter::None);
@@ -580,7 +548,7 @@ impl RpcQueue for QuorumQueue {
         match (op, &mut self.replica) {
             (QueueOp::Consume(mut consume), _) => {
                 // Quorum queues ignore the exclusive flag, as in RabbitMQ.
-                consume.exclusive = false;
+                consume.spec.exclusive = false;
                 self.proxy.handle(cx, QueueOp::Consume(consume));
             }
             (QueueOp::Configure(spec), _) => self.configure(cx, *spec),
@@ -602,19 +570,52 @@ impl RpcQueue for QuorumQueue {
                 replica.resume(cx, &self.proxy.spec);
                 replica.start_compaction(cx, self.proxy.spec.id);
             }
-            (QueueOp::Internal(event), _) => match event.downcast::<QuorumEvent>() {
-                Ok(event) => self.on_event(cx, *event),
-                Err(other) => self.proxy.handle(cx, QueueOp::Internal(other)),
-            },
             (op, _) => self.proxy.handle(cx, op),
+        }
+    }
+
+    fn on_event(&mut self, cx: &mut ShardContext, event: QuorumEvent) {
+        let spec = &self.proxy.spec;
+        match (event, &mut self.replica) {
+            (QuorumEvent::Raft { stream, input }, _) => {
+                if let Some(leader) = self.on_raft_event(cx, stream, input) {
+                    self.host.announce_leader(self.proxy.spec.id, leader);
+                }
+            }
+            (QuorumEvent::LeaderAnnounced { leader }, _) => {
+                if self.proxy.client.leader().is_none_or(|current| current.term <= leader.term) {
+                    self.proxy.client.set_leader(cx.now, Some(leader));
+                }
+            }
+            (QuorumEvent::KeyQuotaExceeded { keep }, _) => {
+                key_quota::shrink_window(cx, &mut self.proxy, keep);
+            }
+            (QuorumEvent::BodiesRead { stream, bodies, compact }, _) => {
+                cx.bodies_loaded = true;
+                self.on_bodies(cx, stream, bodies, compact);
+            }
+            (QuorumEvent::ServeBodies { to, seqs }, Some(replica)) => {
+                replica.serve_bodies(cx, Arc::clone(&self.host), spec, to, seqs);
+            }
+            (QuorumEvent::BodiesFetched { from, bodies }, Some(replica)) => {
+                replica.on_bodies_fetched(cx, &*self.host, spec, from, bodies);
+            }
+            (QuorumEvent::BrowseIncomplete { request, batch }, replica) => {
+                if let Some(replica) = replica {
+                    replica.fetch_for_browse(request, batch);
+                }
+            }
+            // Do not report requested bodies as missing: a replica may still start.
+            (QuorumEvent::ServeBodies { .. } | QuorumEvent::BodiesFetched { .. }, None)
+            | (QuorumEvent::Stream(_), _) => {}
         }
     }
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
             ShardEvent::NodeUp(node) => self.on_node_up(cx, node),
-            ShardEvent::NodeLost(node) => self.on_node_down(cx, node),
-            ShardEvent::NodeExpired(node) => self.on_node_lost(node),
+            ShardEvent::NodeDisconnected(node) => self.on_node_disconnected(cx, node),
+            ShardEvent::NodeTimedOut(node) => self.on_node_timed_out(node),
         }
     }
 

@@ -25,8 +25,7 @@ use queue_shard::browse::BrowseRequest;
 use queue_shard::command::{QueueOp, ShardEvent};
 use queue_shard::context::ShardContext;
 use queue_shard::discards::DiscardReason;
-use queue_shard::rpc::client::{Leader, Waiter};
-use queue_shard::rpc::command::QueueCommand;
+use queue_shard::rpc::client::Leader;
 use queue_shard::rpc::proxy::QueueProxy;
 use queue_shard::rpc::queues::RpcQueue;
 use queue_shard::spec::QueueSpec;
@@ -35,14 +34,23 @@ use stream_core::log::{SKIP_UNIT, StreamLog};
 use stream_core::protocol::{Chunk, ReadMessage};
 use stream_core::reads::{ReadScheduler, Sources};
 
-use crate::queue::QuorumQueue;
-use crate::replica_host::{ReplicaHost, StreamReadReceived};
+use crate::queue::{QuorumEvent, QuorumQueue};
+use crate::replica_host::ReplicaHost;
 use crate::stream::chunks::Chunks;
 use crate::stream::consumers::Consumers;
 use crate::stream::server::{ReadCompleted, ReadServer};
 
 // Otherwise the offsets that a restore skips would count as missed messages.
 const _: () = assert!(RESTORE_OFFSETS_PER_SECOND.is_multiple_of(SKIP_UNIT));
+
+/// The events that a stream has in addition to those of its Raft group.
+#[derive(Debug)]
+pub enum StreamEvent {
+    /// A message that another node sent with [`ReplicaHost::send_stream_read`].
+    Received { from: NodeId, message: ReadMessage },
+    /// A journal read for a read request has completed.
+    ReadCompleted(ReadCompleted),
+}
 
 /// A stream on one node: its local consumers and, on a member, the server for reads.
 #[derive(Debug)]
@@ -136,6 +144,7 @@ impl StreamQueue {
 
 impl RpcQueue for StreamQueue {
     type Cluster = dyn ReplicaHost;
+    type Event = QuorumEvent;
 
     fn accepts(spec: &QueueSpec, _: NodeId) -> bool {
         spec.settings.retention.is_some()
@@ -158,45 +167,42 @@ impl RpcQueue for StreamQueue {
         self.group.proxy()
     }
 
-    fn on_dead_letter_deferred(&mut self, now: Timestamp) {
-        self.group.on_dead_letter_deferred(now);
+    fn on_forward_deferred(&mut self, now: Timestamp) {
+        self.group.on_forward_deferred(now);
     }
 
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp) {
         let Some(op) = self.consumers.handle(cx, self.group.proxy(), op) else { return };
         match op {
             QueueOp::Browse(request) => self.browse_requests.push(*request),
-            QueueOp::Offsets { command, reply_tx } => {
-                let waiter = Waiter::Offsets(command.clone(), reply_tx);
-                self.group.proxy().client.submit(cx.now, QueueCommand::Offsets(command), waiter);
-            }
             QueueOp::Resume => {
                 self.server.start_reads(cx, &mut self.group);
                 self.group.handle(cx, QueueOp::Resume);
             }
-            QueueOp::Internal(event) => match event.downcast::<StreamReadReceived>() {
-                Ok(received) => self.on_read_message(cx, received.from, received.message),
-                Err(event) => match event.downcast::<ReadCompleted>() {
-                    Ok(completed) => {
-                        let spec = &self.group.proxy().spec;
-                        if let Some((to, response)) =
-                            self.server.on_completed(cx.now, spec, *completed)
-                        {
-                            self.send(cx, to, response);
-                        }
-                    }
-                    Err(event) => self.group.handle(cx, QueueOp::Internal(event)),
-                },
-            },
             op => self.group.handle(cx, op),
+        }
+    }
+
+    fn on_event(&mut self, cx: &mut ShardContext, event: QuorumEvent) {
+        match event {
+            QuorumEvent::Stream(StreamEvent::Received { from, message }) => {
+                self.on_read_message(cx, from, message);
+            }
+            QuorumEvent::Stream(StreamEvent::ReadCompleted(completed)) => {
+                let spec = &self.group.proxy().spec;
+                if let Some((to, response)) = self.server.on_completed(cx.now, spec, completed) {
+                    self.send(cx, to, response);
+                }
+            }
+            event => self.group.on_event(cx, event),
         }
     }
 
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent) {
         match event {
             // Requests or responses may have been lost with the link.
-            ShardEvent::NodeUp(_) | ShardEvent::NodeLost(_) => self.reads.restart(),
-            ShardEvent::NodeExpired(_) => {}
+            ShardEvent::NodeUp(_) | ShardEvent::NodeDisconnected(_) => self.reads.restart(),
+            ShardEvent::NodeTimedOut(_) => {}
         }
         self.group.on_shard_event(cx, event);
     }

@@ -17,6 +17,8 @@ use crate::confirms::{ConfirmQueue, PendingConfirms};
 use crate::context::ShardContext;
 use crate::memory::PoolKind;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
+use crate::rpc::command::QueueCommand;
+use crate::rpc::reply_to::ReplyTo;
 use crate::spec::QueueSpec;
 use crate::view::ShardView;
 
@@ -142,7 +144,7 @@ impl Shard {
         let mut restored = self.types[LOCAL_TYPE].queue_ids();
         restored.sort_unstable();
         for id in restored {
-            self.handle(id, QueueOp::Touch);
+            self.handle(id, QueueOp::Request(QueueCommand::Touch, ReplyTo::None));
         }
     }
 
@@ -197,7 +199,7 @@ impl Shard {
                             nacks.push(Event::Confirmed { channel, number, accepted: false });
                         }
                         ConfirmTarget::Fanout(fanout) => fanout.complete_one(false),
-                        ConfirmTarget::DeadLetter(receipt) => receipt.complete(false),
+                        ConfirmTarget::Forwarder(receipt) => receipt.complete(false),
                     }
                     needs_sync |= durable;
                 }
@@ -218,7 +220,7 @@ impl Shard {
         if pending.bytes > 0
             || !pending.confirms.is_empty()
             || !pending.fanouts.is_empty()
-            || !pending.dead_letters.is_empty()
+            || !pending.receipts.is_empty()
         {
             self.cx.batch_confirms.push((pending, needs_sync));
         }

@@ -94,7 +94,7 @@ pub struct StoredMessage {
 /// salvage has skipped. Across such a skip, it is the remainder modulo 2^20.
 pub fn messages_between(from: u64, to: u64) -> u64 {
     let gap = to.saturating_sub(from);
-    if gap < LOST_OFFSETS { gap } else { gap % SKIP_UNIT }
+    if gap < LOST_OFFSETS && !gap.is_multiple_of(SKIP_UNIT) { gap } else { gap % SKIP_UNIT }
 }
 
 /// The retained messages and the consumer positions of a stream.

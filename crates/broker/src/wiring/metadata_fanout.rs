@@ -12,8 +12,9 @@ use metadata::state::State;
 use model::id::QueueId;
 use model::sequencing::NodeBoot;
 use queue_shard::command::{Batch, Command, DeleteConditions, QueueOp};
+use queue_shard::rpc::command::QueueCommand;
 use queue_shard::shards::Shards;
-use queue_shard::spec::{Placement, QueueSpec, journal_owner, uses_queue_rpc};
+use queue_shard::spec::{Placement, QueueSpec, journal_owner};
 use queue_shard::totals::{Counters, Totals};
 
 /// The [`MetadataObserver`] of a node.
@@ -63,19 +64,16 @@ impl MetadataObserver for MetadataFanout {
                     "the home node of a classic queue rejoined without its data; the queue is empty"
                 );
             }
-            let delete = || {
-                let (reply_tx, _) = tokio::sync::oneshot::channel();
-                let conditions = DeleteConditions::default();
-                Command::Queue(queue.id, QueueOp::Delete { conditions, reply_tx })
-            };
+            let delete =
+                || Command::cast(queue.id, QueueCommand::Delete(DeleteConditions::default()));
             if let Some(owner) = journal_owner(state, queue) {
                 self.pairs.post(owner.journal, delete);
             }
-            if uses_queue_rpc(queue, node.local.node) {
+            if queue.is_local_to(node.local.node) {
+                self.post(queue.id, delete());
+            } else {
                 self.post(queue.id, Command::Queue(queue.id, QueueOp::Remove));
-                continue;
             }
-            self.post(queue.id, delete());
         }
         for id in &outcome.queues_changed {
             if let Some(queue) = state.queue_by_id(*id) {

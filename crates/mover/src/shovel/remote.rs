@@ -10,8 +10,8 @@ use admin_api::shovels::{EndpointUri, QueueTarget, RemoteUri};
 use amq_protocol::protocol::AMQPClass;
 use amq_protocol::protocol::queue::{AMQPMethod as Queue, Declare, DeclareOk};
 use amqp_client::{Client, Error, Options};
-use client_api::error::code;
 use gateway::SHOVEL_NAME_PREFIX;
+use model::refusal::code;
 use runtime::net::{Socket, TcpStream};
 use tokio::time::timeout;
 

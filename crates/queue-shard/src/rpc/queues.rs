@@ -8,7 +8,7 @@ use journal::op::Lsn;
 use model::id::{NodeId, QueueId, Seq};
 use model::time::Timestamp;
 
-use crate::command::{self, Enqueue, QueueOp, ShardEvent};
+use crate::command::{self, Enqueue, InternalEvent, QueueOp, ShardEvent};
 use crate::context::ShardContext;
 use crate::queue_type::{Enqueued, Publisher, QueueType};
 use crate::rpc::client::Waiter;
@@ -23,6 +23,9 @@ pub trait RpcQueue: fmt::Debug + Send {
     /// The cluster services that the queue uses.
     type Cluster: QueueTransport + ?Sized;
 
+    /// The events that the queue receives through [`command::Command::internal`].
+    type Event: InternalEvent;
+
     /// Whether a queue has this type on node `local_id`.
     fn accepts(spec: &QueueSpec, local_id: NodeId) -> bool;
 
@@ -32,11 +35,14 @@ pub trait RpcQueue: fmt::Debug + Send {
     /// The proxy through which local connections use the queue.
     fn proxy(&mut self) -> &mut QueueProxy;
 
-    /// Called when a dead letter stays in its source queue because this queue is unresponsive.
-    fn on_dead_letter_deferred(&mut self, now: Timestamp);
+    /// Called when a forwarded message stays in its source queue because this queue is unresponsive.
+    fn on_forward_deferred(&mut self, now: Timestamp);
 
     /// Applies an operation, passing those of clients to [`QueueProxy::handle`].
     fn handle(&mut self, cx: &mut ShardContext, op: QueueOp);
+
+    /// Handles an event of this queue type.
+    fn on_event(&mut self, cx: &mut ShardContext, event: Self::Event);
 
     /// See [`QueueType::on_shard_event`].
     fn on_shard_event(&mut self, cx: &mut ShardContext, event: ShardEvent);
@@ -101,12 +107,12 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
             self.mark_dirty(cx, enqueue.queue).expect("unknown queues go to the local type");
         let proxy = queue.proxy();
         proxy.used_at = cx.now;
-        if enqueue.is_dead_letter() && !proxy.client.is_responsive(cx.now) {
-            // Leave the dead letter on disk in its source queue instead of buffering it here.
-            queue.on_dead_letter_deferred(cx.now);
+        if enqueue.is_forwarded() && !proxy.client.is_responsive(cx.now) {
+            // Leave the message on disk in its source queue instead of buffering it here.
+            queue.on_forward_deferred(cx.now);
             return Enqueued::Deferred { bytes };
         }
-        let is_forwarded = enqueue.is_dead_letter();
+        let is_forwarded = enqueue.is_forwarded();
         let is_moved =
             is_forwarded || publisher.connection.is_some_and(|client| client.is_shovel());
         let Enqueue {
@@ -135,6 +141,11 @@ impl<Q: RpcQueue> QueueType for RpcQueues<Q> {
                 cx.unschedule(id, queue.proxy().deadline);
                 if let Some(removed) = self.queues.remove(&id) {
                     removed.close(cx);
+                }
+            }
+            QueueOp::Internal(event) => {
+                if let Ok(event) = event.downcast() {
+                    queue.on_event(cx, *event);
                 }
             }
             op => queue.handle(cx, op),

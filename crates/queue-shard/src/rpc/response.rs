@@ -11,7 +11,7 @@ use model::DecodeError;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 
-use crate::command::{ConsumeResult, DeleteResult, InternalEvent, QueueCounts};
+use crate::command::{ConsumeResult, DeleteResult, QueueCounts};
 use crate::rpc::command::{
     put_bytes, put_frame, put_header, put_seqs, take_bytes, take_seqs, take_string,
 };
@@ -87,6 +87,8 @@ pub enum Reply {
     Offsets(OffsetReply),
     Purged(u64),
     Deleted(DeleteResult),
+    /// The queue is deleted, or the node that serves it is unreachable.
+    NoQueue,
 }
 
 const UNKNOWN_EVENT: DecodeError = DecodeError("unknown event kind");
@@ -114,9 +116,8 @@ mod kind {
     pub(super) const TOO_LARGE: u8 = 25;
     pub(super) const MOVED: u8 = 26;
     pub(super) const OFFSETS: u8 = 27;
+    pub(super) const NO_QUEUE: u8 = 28;
 }
-
-impl InternalEvent for QueueResponse {}
 
 impl QueueResponse {
     /// Approximate encoded size of the events in bytes.
@@ -277,6 +278,7 @@ impl QueueEvent {
                     put_header(out, kind::TOO_LARGE, *number);
                     out.put_u64_le(*bytes);
                 }
+                Reply::NoQueue => put_header(out, kind::NO_QUEUE, *number),
                 Reply::Lost => put_header(out, kind::LOST, *number),
                 Reply::SingleActive => put_header(out, kind::SINGLE_ACTIVE, *number),
                 Reply::Moved(seqs) => {
@@ -357,6 +359,7 @@ impl QueueEvent {
             }
             kind::EMPTY => reply(Reply::Empty),
             kind::TOO_LARGE => reply(Reply::TooLarge(bytes.try_get_u64_le()?)),
+            kind::NO_QUEUE => reply(Reply::NoQueue),
             kind::LOST => reply(Reply::Lost),
             kind::SINGLE_ACTIVE => reply(Reply::SingleActive),
             kind::MOVED => reply(Reply::Moved(take_seqs(&mut bytes)?)),
@@ -522,6 +525,7 @@ mod tests {
         for (event, kind, fields) in [
             (QueueEvent::Started { consumer: ConsumerId(3), offset: 9 }, 10, &nine[..]),
             (reply(Reply::Consumed(ConsumeResult::TooManyOffsets)), 16, &[3]),
+            (reply(Reply::NoQueue), 28, &[]),
             (reply(Reply::Offsets(OffsetReply::Listed(vec![tracked]))), 27, &listed),
             (reply(Reply::Offsets(OffsetReply::Changed)), 27, &[1]),
             (reply(Reply::Offsets(OffsetReply::NotFound)), 27, &[2]),
@@ -538,7 +542,7 @@ mod tests {
     fn responses_match_golden() {
         use QueueEvent as E;
         let mut response = sample_response();
-        // `Moved`, `Offsets` and `Started` have separate tests.
+        // `Moved`, `Offsets`, `NoQueue` and `Started` have separate tests.
         golden::assert_covers! { response.events;
             E::Refused { .. }, E::Deliver { .. }, E::Attaching { .. }, E::Attached { .. },
             E::Cancelled { .. }, E::TimedOut { .. }, E::Demand { .. }, E::CreditRequest { .. },
@@ -548,7 +552,7 @@ mod tests {
             E::Reply { reply: Reply::Empty, .. }, E::Reply { reply: Reply::TooLarge(..), .. },
             E::Reply { reply: Reply::Lost, .. }, E::Reply { reply: Reply::SingleActive, .. },
             E::Reply { reply: Reply::Purged(..) | Reply::Moved(..) | Reply::Offsets(..), .. }
-                | E::Started { .. },
+                | E::Reply { reply: Reply::NoQueue, .. } | E::Started { .. },
             E::Reply { reply: Reply::Deleted(..), .. },
         };
         golden::assert_values(

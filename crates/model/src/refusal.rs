@@ -1,6 +1,7 @@
-//! AMQP reply codes, their names and their scope (channel or connection).
+//! Errors returned to clients for refused commands and requests.
 
-use crate::request::Error;
+/// The result of an operation that can be refused.
+pub type Result<T = (), E = Refusal> = std::result::Result<T, E>;
 
 /// Reply codes of AMQP 0.9.1 that this server sends.
 pub mod code {
@@ -35,7 +36,7 @@ pub mod code {
 }
 
 /// The name that precedes the text of an error.
-pub fn name(code: u16) -> &'static str {
+pub fn code_name(code: u16) -> &'static str {
     match code {
         311 => "CONTENT_TOO_LARGE",
         312 => "NO_ROUTE",
@@ -63,21 +64,88 @@ pub fn is_channel_error(code: u16) -> bool {
     matches!(code, 311 | 312 | 313 | 403..=406)
 }
 
-impl Error {
-    pub fn new(code: u16, text: impl Into<String>) -> Self {
-        Self { code, text: text.into() }
-    }
+/// A rejected request, with RabbitMQ's reply code and error text.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{} - {}", code_name(self.code), self.text)]
+pub struct Refusal {
+    pub kind: RefusalKind,
+    /// The AMQP reply [`code`]; see [`is_channel_error`] for its scope.
+    pub code: u16,
+    /// The reply text, without the code name prefix.
+    pub text: String,
+}
 
-    pub fn precondition_failed(text: impl Into<String>) -> Self {
-        Self::new(code::PRECONDITION_FAILED, text)
+/// The category of a refusal, which determines the HTTP status.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RefusalKind {
+    /// 404: the object or one of its dependencies does not exist.
+    NotFound,
+    /// 403: no permission, or a reserved name.
+    AccessRefused,
+    /// 405: exclusive to another connection.
+    Locked,
+    /// 406: the arguments are invalid or differ from those of the existing object.
+    Precondition,
+    /// 406 (HTTP 400): an `if-unused` or `if-empty` condition failed.
+    InUse,
+    /// 530: access to the vhost is denied or a limit was reached.
+    NotAllowed,
+    /// HTTP 400: a value supplied through the HTTP API is invalid.
+    Invalid,
+    /// HTTP 412: the vhost is protected from deletion.
+    Protected,
+    /// 541 (HTTP 503): the request cannot be processed at the moment.
+    Unavailable,
+}
+
+impl Refusal {
+    /// Creates a refusal of the most general kind that has this reply code.
+    pub fn new(code: u16, text: impl Into<String>) -> Self {
+        let kind = match code {
+            code::ACCESS_REFUSED => RefusalKind::AccessRefused,
+            code::NOT_FOUND => RefusalKind::NotFound,
+            code::RESOURCE_LOCKED => RefusalKind::Locked,
+            code::NOT_ALLOWED => RefusalKind::NotAllowed,
+            code::INTERNAL_ERROR => RefusalKind::Unavailable,
+            _ => RefusalKind::Precondition,
+        };
+        Self { kind, code, text: text.into() }
     }
 
     pub fn not_found(text: impl Into<String>) -> Self {
-        Self::new(code::NOT_FOUND, text)
+        Self { kind: RefusalKind::NotFound, code: 404, text: text.into() }
+    }
+
+    pub fn access_refused(text: impl Into<String>) -> Self {
+        Self { kind: RefusalKind::AccessRefused, code: 403, text: text.into() }
+    }
+
+    pub fn locked(text: impl Into<String>) -> Self {
+        Self { kind: RefusalKind::Locked, code: 405, text: text.into() }
+    }
+
+    pub fn precondition(text: impl Into<String>) -> Self {
+        Self { kind: RefusalKind::Precondition, code: 406, text: text.into() }
+    }
+
+    pub fn in_use(text: impl Into<String>) -> Self {
+        Self { kind: RefusalKind::InUse, code: 406, text: text.into() }
     }
 
     pub fn not_allowed(text: impl Into<String>) -> Self {
-        Self::new(code::NOT_ALLOWED, text)
+        Self { kind: RefusalKind::NotAllowed, code: 530, text: text.into() }
+    }
+
+    pub fn invalid(text: impl Into<String>) -> Self {
+        Self { kind: RefusalKind::Invalid, code: 406, text: text.into() }
+    }
+
+    pub fn protected(text: impl Into<String>) -> Self {
+        Self { kind: RefusalKind::Protected, code: 406, text: text.into() }
+    }
+
+    pub fn unavailable(text: impl Into<String>) -> Self {
+        Self { kind: RefusalKind::Unavailable, code: 541, text: text.into() }
     }
 
     pub fn not_implemented(text: impl Into<String>) -> Self {
@@ -86,7 +154,7 @@ impl Error {
 
     /// 406: a delivery on this channel stayed unacknowledged for `timeout_ms`.
     pub fn ack_timeout(channel: u16, timeout_ms: u64) -> Self {
-        Self::precondition_failed(format!(
+        Self::precondition(format!(
             "delivery acknowledgement on channel {channel} timed out. Timeout value used: \
              {timeout_ms} ms. This timeout value can be configured, see consumers doc guide to learn more"
         ))
@@ -94,7 +162,7 @@ impl Error {
 
     /// The `reply_text` of a close method: `NAME - text`, truncated to 255 bytes as in RabbitMQ.
     pub fn reply_text(&self) -> String {
-        let mut text = format!("{} - {}", name(self.code), self.text);
+        let mut text = self.to_string();
         if text.len() > 255 {
             text.truncate(text.floor_char_boundary(252));
             text.push_str("...");
@@ -109,11 +177,11 @@ mod tests {
 
     #[test]
     fn reply_text_is_truncated_to_255_bytes() {
-        let error = Error::not_found("é".repeat(200));
+        let error = Refusal::not_found("é".repeat(200));
         assert!(error.reply_text().len() <= 255);
         assert!(error.reply_text().starts_with("NOT_FOUND - é"));
         assert!(error.reply_text().ends_with("..."));
-        assert_eq!(Error::not_found("x").reply_text(), "NOT_FOUND - x");
+        assert_eq!(Refusal::not_found("x").reply_text(), "NOT_FOUND - x");
     }
 
     #[test]
