@@ -11,7 +11,6 @@ use crate::delayed::DelayedQuery;
 use crate::members::{MemberChangeOutcome, MemberError};
 use crate::unacknowledged::UnacknowledgedQuery;
 use crate::view::copy::CopyAmendment;
-use crate::view::report::{node_id, queue_id};
 
 /// A management query or command sent to another node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -20,36 +19,24 @@ pub enum AdminRequest {
     Report(StatsQuery),
     /// Reads the status of the node's member of a quorum queue. Response: an optional
     /// [`RaftMember`](crate::view::raft::RaftMember).
-    MemberStatus(#[serde(with = "queue_id")] QueueId),
+    MemberStatus(QueueId),
     /// Reads the log position of the node's replica of `queue`, or of all its replicas. Response:
     /// [`NodeProgress`](crate::member_health::NodeProgress).
     Progress { queue: Option<u64> },
     /// Transfers the leadership of a quorum queue. Response: [`AdminResult`].
-    TransferLeadership {
-        #[serde(with = "queue_id")]
-        queue: QueueId,
-        #[serde(with = "node_id")]
-        to: NodeId,
-    },
+    TransferLeadership { queue: QueueId, to: NodeId },
     /// Adds a member to a quorum queue that the node leads. Response: [`MemberChangeResult`].
-    AddMember {
-        #[serde(with = "queue_id")]
-        queue: QueueId,
-        #[serde(with = "node_id")]
-        node: NodeId,
-    },
+    AddMember { queue: QueueId, node: NodeId },
     /// Removes a member from a quorum queue that the node leads. Response: [`MemberChangeResult`].
     DeleteMember {
-        #[serde(with = "queue_id")]
         queue: QueueId,
-        #[serde(with = "node_id")]
         node: NodeId,
         /// Remove the member even if the remaining running members are not a majority.
         force: bool,
     },
     /// Reduces a quorum queue that has lost its majority to the node's member. Response:
     /// [`MemberChangeResult`].
-    ForceShrink(#[serde(with = "queue_id")] QueueId),
+    ForceShrink(QueueId),
     /// Snapshots the node's members of these quorum queues. Response: the queue ID and error of
     /// each failure.
     Snapshot(Vec<u64>),
@@ -91,11 +78,11 @@ pub enum AdminRequest {
     Shutdown,
     /// Removes a stopped node from the cluster. Sent to the metadata leader. Response:
     /// [`AdminResult`].
-    Forget(#[serde(with = "node_id")] NodeId),
+    Forget(NodeId),
     /// Checks whether `Forget` would be accepted. Response: [`AdminResult`].
-    CheckForget(#[serde(with = "node_id")] NodeId),
+    CheckForget(NodeId),
     /// Reads the node's member of a quorum queue in full. Response: [`AdminResult`].
-    VerifyMember(#[serde(with = "queue_id")] QueueId),
+    VerifyMember(QueueId),
     /// Lists the quorum queues of which the node is a member but has no data. Response: queue IDs.
     LostMembers,
     /// Reads the reconciler status. Response:
@@ -105,7 +92,7 @@ pub enum AdminRequest {
     ReconcileNow,
     /// Performs a reconciliation dry run for a queue that the node leads. Response: an optional
     /// [`PlanReport`](crate::view::reconciliation::PlanReport).
-    ReconciliationPlan(#[serde(with = "queue_id")] QueueId),
+    ReconciliationPlan(QueueId),
     /// Lists the node's copies of named journals. Response:
     /// [`NodeCopies`](crate::view::copy::NodeCopies).
     JournalCopies,

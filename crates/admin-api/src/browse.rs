@@ -18,7 +18,6 @@ use model::time::Millis;
 use serde::{Deserialize, Serialize};
 
 use crate::delayed::DelayedPosition;
-use crate::view::report::queue_id;
 
 /// The global parameter that exists while a restore is unfinished. Its value identifies the run.
 pub const RESTORE_PARAMETER: &str = "restore_in_progress";
@@ -29,7 +28,6 @@ pub const RESTORE_OFFSETS_PER_SECOND: u64 = 1 << 20;
 /// A request for one page.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct BrowseQuery {
-    #[serde(with = "queue_id")]
     pub queue: QueueId,
     pub cursor: Cursor,
     /// The page also ends when it reaches [`Page::TARGET_BYTES`], counted before truncation.

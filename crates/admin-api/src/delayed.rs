@@ -3,8 +3,6 @@
 use model::id::QueueId;
 use serde::{Deserialize, Serialize};
 
-use crate::view::report::queue_id;
-
 /// The place of a message in due order. The default precedes every message.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct DelayedPosition {
@@ -18,7 +16,6 @@ pub struct DelayedPosition {
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct DelayedQuery {
     /// The delay queue.
-    #[serde(with = "queue_id")]
     pub queue: QueueId,
     /// Selects the messages after this position.
     pub after: DelayedPosition,

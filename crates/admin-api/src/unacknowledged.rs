@@ -4,12 +4,10 @@ use model::id::QueueId;
 use serde::{Deserialize, Serialize};
 
 use crate::browse::SeqRange;
-use crate::view::report::queue_id;
 
 /// A request for one page.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct UnacknowledgedQuery {
-    #[serde(with = "queue_id")]
     pub queue: QueueId,
     pub range: SeqRange,
     /// Clamped to between 1 and [`UnacknowledgedPage::MAX_MESSAGES`].

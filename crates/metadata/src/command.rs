@@ -89,7 +89,6 @@ pub enum Command {
     },
     /// Deletes the exclusive queues of a closed connection.
     DeleteExclusiveQueues {
-        #[serde(with = "ids::Connection")]
         owner: ConnectionId,
     },
     /// `queue.bind` or `exchange.bind`. A no-op if the binding exists.
@@ -294,9 +293,7 @@ pub struct DeclareExchange {
 /// See [`DeclareQueue::members`] and [`DeclareQueue::offline_members`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitialMembers {
-    #[serde(with = "ids::nodes")]
     pub nodes: Vec<NodeId>,
-    #[serde(with = "ids::nodes")]
     pub offline: Vec<NodeId>,
 }
 
@@ -320,21 +317,21 @@ pub struct DeclareQueue {
     /// Delete the queue when its last consumer is cancelled.
     pub auto_delete: bool,
     /// The declaring connection, if the queue is exclusive.
-    #[serde(default, with = "ids::optional_connection", skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exclusive_owner: Option<ConnectionId>,
     #[serde(with = "crate::arguments::text")]
     pub arguments: FieldTable,
     /// The declaring user.
     pub user: Name,
     /// The home node of a classic queue, assigned by the metadata store.
-    #[serde(default = "ids::no_node", with = "ids::Node", skip_serializing_if = "ids::is_no_node")]
+    #[serde(default = "ids::no_node", skip_serializing_if = "ids::is_no_node")]
     pub home: NodeId,
     /// The member nodes of a quorum queue, initial leader first. See [`crate::placement`].
-    #[serde(default, with = "ids::nodes", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<NodeId>,
     /// The subset of `members` that is down. These members do not bootstrap the group and start
     /// when their node returns.
-    #[serde(default, with = "ids::nodes", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub offline_members: Vec<NodeId>,
 }
 
@@ -356,7 +353,7 @@ impl MemberRef {
 /// A serializable [`QueueId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct SerdeQueueId(#[serde(with = "ids::Queue")] pub QueueId);
+pub struct SerdeQueueId(pub QueueId);
 
 /// The error returned by [`Command::decode`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

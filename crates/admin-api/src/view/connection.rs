@@ -10,7 +10,6 @@ use super::counters::MessageCounters;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ConnectionInfo {
     /// Unique in the cluster.
-    #[serde(with = "super::report::connection_id")]
     pub id: ConnectionId,
     /// The node that the client is connected to.
     pub node: String,
@@ -103,7 +102,6 @@ pub struct TlsInfo {
 pub struct ChannelInfo {
     /// The node that the client is connected to.
     pub node: String,
-    #[serde(with = "super::report::connection_id")]
     pub connection: ConnectionId,
     pub connection_name: String,
     pub peer_host: String,

@@ -3,13 +3,10 @@
 use model::id::QueueId;
 use serde::{Deserialize, Serialize};
 
-use super::report::queue_id;
-
 /// The Raft status of one member of a quorum queue. An index of 0 means none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct RaftMember {
-    #[serde(with = "queue_id")]
     pub queue: QueueId,
     pub role: RaftRole,
     /// Whether the member knows the current leader.

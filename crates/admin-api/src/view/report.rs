@@ -16,7 +16,6 @@ use super::queue::QueueStats;
 /// One node's response to a statistics query.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct NodeReport {
-    #[serde(with = "node_id")]
     pub id: NodeId,
     /// The classic queues that the node hosts and the quorum queues that it leads, sorted by ID.
     pub queues: Vec<QueueReport>,
@@ -50,17 +49,16 @@ pub struct NodeReport {
 /// A queue, as reported by its home node or leader.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct QueueReport {
-    #[serde(with = "queue_id")]
     pub id: QueueId,
     /// The leader's Raft term; 0 for a classic queue.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub term: u64,
     pub stats: QueueStats,
     /// Empty for a classic queue.
-    #[serde(default, with = "node_ids", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub voters: Vec<NodeId>,
     /// Empty for a classic queue.
-    #[serde(default, with = "node_ids", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub learners: Vec<NodeId>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub consumers: Vec<ConsumerReport>,
@@ -84,7 +82,6 @@ pub struct QueueSum {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[expect(clippy::struct_excessive_bools, reason = "independent flags")]
 pub struct ConsumerReport {
-    #[serde(with = "connection_id")]
     pub connection: ConnectionId,
     pub channel: u16,
     pub tag: String,
@@ -137,7 +134,6 @@ pub struct ExchangeReport {
 /// The details of a connection that its consumers are listed with.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClientReport {
-    #[serde(with = "connection_id")]
     pub id: ConnectionId,
     pub name: String,
     pub peer_host: String,
@@ -184,45 +180,4 @@ impl NodeReport {
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 pub(crate) fn is_zero(number: &u64) -> bool {
     *number == 0
-}
-
-/// Defines a module for `#[serde(with)]` that serializes an ID as an integer.
-macro_rules! integer_id {
-    ($module:ident, $id:ident) => {
-        pub(crate) mod $module {
-            use model::id::$id;
-            use serde::{Deserialize as _, Deserializer, Serializer};
-
-            pub(crate) fn serialize<S: Serializer>(id: &$id, to: S) -> Result<S::Ok, S::Error> {
-                to.serialize_u64(id.0)
-            }
-
-            pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<$id, D::Error> {
-                u64::deserialize(from).map($id)
-            }
-        }
-    };
-}
-
-integer_id!(connection_id, ConnectionId);
-integer_id!(queue_id, QueueId);
-integer_id!(node_id, NodeId);
-
-/// Serializes node IDs as an array of integers.
-mod node_ids {
-    use model::id::NodeId;
-    use serde::{Deserialize as _, Deserializer, Serializer};
-
-    pub(super) fn serialize<S: Serializer>(
-        ids: &[NodeId],
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.collect_seq(ids.iter().map(|id| id.0))
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Vec<NodeId>, D::Error> {
-        Ok(Vec::<u64>::deserialize(deserializer)?.into_iter().map(NodeId).collect())
-    }
 }

@@ -16,10 +16,9 @@ pub struct Journal {
     pub uid: Name,
     /// The first of the two nodes that may have a copy, initially the node on which the journal was
     /// created.
-    #[serde(with = "ids::Node")]
     pub node: NodeId,
     /// The second node, or 0 if there is no backup.
-    #[serde(default = "ids::no_node", with = "ids::Node", skip_serializing_if = "ids::is_no_node")]
+    #[serde(default = "ids::no_node", skip_serializing_if = "ids::is_no_node")]
     pub backup: NodeId,
     /// Whether the journal has a register. Stays set after the backup is removed.
     pub paired: bool,

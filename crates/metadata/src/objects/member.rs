@@ -20,17 +20,15 @@ use crate::ids;
 /// A member of a quorum queue's Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    #[serde(with = "ids::Node")]
     pub node: NodeId,
     /// The member's stream in the node's journal.
-    #[serde(with = "ids::Stream")]
     pub stream: StreamId,
     pub stage: MemberStage,
     /// The group address. 0 stands for the queue ID, which is used until the group is force-shrunk.
     #[serde(default, skip_serializing_if = "ids::is_zero")]
     pub group: u64,
     /// The node whose member is to be removed once this one votes. Cleared with that member.
-    #[serde(default, with = "ids::optional_node", skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaces: Option<NodeId>,
     /// Whether the queue keeps its previous size if this member is withdrawn before it votes. Not
     /// set for a declared member, or one that takes the place of a lost member on the same node.

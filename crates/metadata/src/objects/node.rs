@@ -11,7 +11,6 @@ use crate::objects::Name;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     /// Identifies this incarnation of the node.
-    #[serde(with = "ids::Node")]
     pub id: NodeId,
     pub name: Name,
     /// A compact ID used in connection IDs. Starts at 1 and is never reused.

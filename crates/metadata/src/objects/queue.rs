@@ -15,7 +15,6 @@ use crate::{ids, quoted};
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Queue {
     /// Never reused, not even for a queue of the same name.
-    #[serde(with = "ids::Queue")]
     pub id: QueueId,
     pub vhost: Name,
     pub name: Name,
@@ -26,14 +25,14 @@ pub struct Queue {
     pub auto_delete: bool,
     /// The only connection that may use the queue. The queue is deleted when that connection
     /// closes.
-    #[serde(default, with = "ids::optional_connection", skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exclusive_owner: Option<ConnectionId>,
     #[serde(with = "crate::arguments::text")]
     pub arguments: FieldTable,
     /// The declaring user.
     pub user_who_performed_action: Name,
     /// The home node of a classic queue.
-    #[serde(default = "ids::no_node", with = "ids::Node", skip_serializing_if = "ids::is_no_node")]
+    #[serde(default = "ids::no_node", skip_serializing_if = "ids::is_no_node")]
     pub home: NodeId,
     /// The named journal that stores a classic queue. The journal's active node is the home node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
