@@ -10,6 +10,7 @@ use std::fmt::{Debug, Write as _};
 use std::fs;
 
 use bytes::{Bytes, BytesMut};
+use model::codec;
 use model::message::Message;
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/golden/messages");
@@ -107,5 +108,5 @@ pub(crate) fn capture(write: impl FnOnce(&mut BytesMut)) -> Bytes {
 /// Returns a message with the buffer layout, and thus the `Debug` output, of a decoded message.
 pub(crate) fn sample_message() -> Message {
     let message = Message::from_parts("ex", "key", &[0, 0], b"body");
-    Message::decode(capture(|out| message.encode_into(out))).unwrap()
+    codec::decode_shared(codec::encode(&message)).unwrap()
 }

@@ -21,7 +21,7 @@ pub struct StreamStats {
 }
 
 /// An operation on the offsets of a stream. Repeating it is harmless.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OffsetCommand {
     List,
     /// Sets the offset at which the named consumer resumes, forwards or backwards.
@@ -41,7 +41,7 @@ pub enum OffsetCommand {
 }
 
 /// The result of an [`OffsetCommand`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OffsetReply {
     /// Sorted by name.
     Listed(Vec<TrackedOffset>),

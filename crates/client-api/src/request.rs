@@ -8,6 +8,7 @@ use amq_protocol::types::FieldTable;
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
 use model::time::Millis;
+use serde::{Deserialize, Serialize};
 
 /// A channel number, 1 to the negotiated maximum.
 pub type ChannelId = u16;
@@ -236,7 +237,7 @@ pub struct Consume {
 }
 
 /// The flow control mode that limits a consumer's unsettled deliveries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Flow {
     /// A per-consumer prefetch count (`basic.qos` with `global=false`); 0 means unlimited.
     Prefetch(u16),
@@ -266,7 +267,7 @@ pub struct Unsettled {
 }
 
 /// How a message is settled.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// Acknowledged (`basic.ack`).
     Accept,

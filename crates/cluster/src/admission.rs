@@ -1,11 +1,5 @@
 //! Peer admission checks, and handling of refusals received from peers.
 //!
-//! ```text
-//!  handshake info = version u8 (3) · has cluster ID u8 · cluster ID u64
-//!                   · queue state machine version u8 · count u32 · (boot nonce u64)*
-//!                   · fields of later releases, which are ignored
-//! ```
-//!
 //! The *cluster ID* identifies one history of the metadata. The bootstrapping node chooses it at
 //! random, so it distinguishes clusters with the same name and secret. Each node persists it before
 //! sending its first Raft message. Recovering the metadata from a survivor, after permanent loss of
@@ -21,19 +15,21 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use metadata::state::State;
+use model::codec;
 use model::sequencing::NodeBoot;
 use peer::identity::Identity;
 use peer::refusal::{Reason, Refusal};
 use raft::recovered::RecoveredLog;
+use serde::{Deserialize, Serialize};
 
 use crate::Cluster;
 
-const VERSION: u8 = 3;
+const VERSION: u8 = 4;
 
 /// Application data sent with the node's identity in the link handshake.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandshakeInfo {
     /// Nonces of the boots on this data directory; see [`PutNode`](metadata::command::PutNode).
     pub boot_nonces: Vec<u64>,
@@ -45,32 +41,13 @@ pub struct HandshakeInfo {
 
 impl HandshakeInfo {
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(15 + 8 * self.boot_nonces.len());
-        out.put_u8(VERSION);
-        out.put_u8(self.cluster_id.is_some().into());
-        out.put_u64_le(self.cluster_id.unwrap_or_default());
-        out.put_u8(self.machine_version);
-        out.put_u32_le(u32::try_from(self.boot_nonces.len()).expect("count fits in u32"));
-        for nonce in &self.boot_nonces {
-            out.put_u64_le(*nonce);
-        }
-        out.freeze()
+        codec::encode(&(VERSION, self))
     }
 
-    /// Returns `None` if `bytes` is malformed or has an unsupported version.
-    pub fn decode(mut bytes: &[u8]) -> Option<Self> {
-        if bytes.try_get_u8().ok()? != VERSION {
-            return None;
-        }
-        let has_cluster_id = bytes.try_get_u8().ok()?;
-        let cluster_id = bytes.try_get_u64_le().ok()?;
-        let machine_version = bytes.try_get_u8().ok()?;
-        let mut boot_nonces = Vec::new();
-        for _ in 0..bytes.try_get_u32_le().ok()? {
-            boot_nonces.push(bytes.try_get_u64_le().ok()?);
-        }
-        let cluster_id = (has_cluster_id == 1).then_some(cluster_id);
-        (has_cluster_id <= 1).then_some(Self { boot_nonces, cluster_id, machine_version })
+    /// Returns `None` if `bytes` is malformed or has an unsupported version. Ignores the fields
+    /// that a later release appends.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        codec::peek(bytes.strip_prefix(&[VERSION])?).ok()
     }
 }
 
@@ -418,7 +395,7 @@ mod tests {
     fn handshake_info_ignores_appended_fields() {
         let info = HandshakeInfo { boot_nonces: vec![7], cluster_id: None, machine_version: 2 };
         let mut extended = info.encode().to_vec();
-        extended.put_u64_le(9);
+        extended.extend_from_slice(b"later fields");
         assert_eq!(HandshakeInfo::decode(&extended), Some(info));
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use journal::{atomic_file, disk};
+use model::codec;
 use model::id::NodeId;
 use model::time::{Millis, Timestamp};
 use parking_lot::Mutex;
@@ -78,7 +79,7 @@ impl ClusterClock {
     }
 
     pub(crate) fn response(&self) -> Bytes {
-        self.read().encode()
+        codec::encode(&self.read())
     }
 
     /// Writes the file, unless the clock is not set. Returns whether it did.
@@ -177,7 +178,7 @@ impl Cluster {
         let requests = peers.into_iter().map(|peer| async move {
             let request =
                 self.transport.request(peer, channel::CLOCKS, Bytes::new(), REQUEST_TIMEOUT);
-            Some((peer, Reading::decode(&request.await?)?, Instant::now()))
+            Some((peer, codec::peek::<Reading>(&request.await?).ok()?, Instant::now()))
         });
         let responses = join_all(requests).await;
         let voters = self.host.voters(METADATA_GROUP);

@@ -12,6 +12,7 @@ use metadata::command::{Command, PutNode};
 use metadata::objects::Name;
 use metadata::objects::node::NodeRole;
 use metadata::state::State;
+use model::codec;
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
@@ -445,10 +446,11 @@ impl Cluster {
     pub(crate) async fn poll_peers(&self, configured: &[String]) -> Vec<PeerStatus> {
         let mut peers = Vec::new();
         for peer in self.connected_peers() {
-            let request = FormationRequest::Status.encode();
+            let request = codec::encode(&FormationRequest::Status);
             let response =
                 self.transport.request(peer.id, channel::FORMATION, request, STATUS_TIMEOUT).await;
-            let status = response.and_then(|response| FormationStatus::decode(response).ok());
+            let status =
+                response.and_then(|response| codec::peek::<FormationStatus>(&response).ok());
             if let (Some(status), Some(links)) = (&status, self.transport.links()) {
                 let others = status.nodes.iter().filter(|(name, _)| **name != *self.name);
                 self.discovered_peers.lock().add(links, configured, others.cloned().collect());
@@ -503,8 +505,10 @@ impl Cluster {
         request: &FormationRequest,
     ) -> Result<(), String> {
         let name = self.peer_name(node);
-        let response =
-            self.transport.request(node, channel::FORMATION, request.encode(), JOIN_TIMEOUT).await;
+        let response = self
+            .transport
+            .request(node, channel::FORMATION, codec::encode(request), JOIN_TIMEOUT)
+            .await;
         let response = response.ok_or_else(|| format!("node {name} did not respond"))?;
         formation::decode_result(&response).map_err(|reason| format!("node {name}: {reason}"))
     }

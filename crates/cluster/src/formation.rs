@@ -13,15 +13,15 @@
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use metadata::objects::Name;
-use model::DecodeError;
 use model::id::NodeId;
 use model::time::Millis;
+use serde::{Deserialize, Serialize};
 
 /// A request on the formation channel. Except for `Status`, the response is written by
 /// [`encode_result`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum FormationRequest {
     /// Requests the peer's [`FormationStatus`].
     Status,
@@ -39,9 +39,9 @@ pub(crate) enum FormationRequest {
 }
 
 /// A node's view of its metadata group.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct FormationStatus {
-    /// `None` if the node has no group. Never 0.
+    /// `None` if the node has no group.
     pub(crate) cluster_id: Option<u64>,
     /// Voters and learners.
     pub(crate) members: Vec<NodeId>,
@@ -51,139 +51,6 @@ pub(crate) struct FormationStatus {
     pub(crate) absences: BTreeMap<NodeId, Millis>,
     /// Names and addresses of the other nodes, for peer discovery.
     pub(crate) nodes: Vec<(Name, String)>,
-}
-
-const TAG_STATUS: u8 = 1;
-const TAG_BOOTSTRAP: u8 = 2;
-const TAG_JOIN: u8 = 3;
-const TAG_LEAVE: u8 = 4;
-const TAG_LEADER_UNREACHABLE: u8 = 5;
-const TAG_TRANSFER_LEADERSHIP: u8 = 6;
-
-impl FormationRequest {
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        match self {
-            Self::Status => out.put_u8(TAG_STATUS),
-            Self::Leave => out.put_u8(TAG_LEAVE),
-            Self::LeaderUnreachable { leader } => {
-                out.put_u8(TAG_LEADER_UNREACHABLE);
-                out.put_u64_le(leader.0);
-            }
-            Self::TransferLeadership { connected } => {
-                out.put_u8(TAG_TRANSFER_LEADERSHIP);
-                put_nodes(&mut out, connected);
-            }
-            Self::Bootstrap { names, members, cluster_id } => {
-                out.put_u8(TAG_BOOTSTRAP);
-                out.put_u64_le(*cluster_id);
-                put_count(&mut out, names.len());
-                for name in names {
-                    put_string(&mut out, name);
-                }
-                put_nodes(&mut out, members);
-            }
-            Self::Join { name } => {
-                out.put_u8(TAG_JOIN);
-                put_string(&mut out, name);
-            }
-        }
-        out.freeze()
-    }
-
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let request = match bytes.try_get_u8().map_err(truncated)? {
-            TAG_STATUS => Self::Status,
-            TAG_LEAVE => Self::Leave,
-            TAG_LEADER_UNREACHABLE => Self::LeaderUnreachable {
-                leader: NodeId(bytes.try_get_u64_le().map_err(truncated)?),
-            },
-            TAG_TRANSFER_LEADERSHIP => {
-                Self::TransferLeadership { connected: get_nodes(&mut bytes)? }
-            }
-            TAG_BOOTSTRAP => {
-                let cluster_id = bytes.try_get_u64_le().map_err(truncated)?;
-                let count = bytes.try_get_u32_le().map_err(truncated)?;
-                let names = (0..count).map(|_| get_string(&mut bytes)).collect::<Result<_, _>>()?;
-                Self::Bootstrap { names, members: get_nodes(&mut bytes)?, cluster_id }
-            }
-            TAG_JOIN => Self::Join { name: get_string(&mut bytes)? },
-            _ => return Err(DecodeError("unknown request type")),
-        };
-        if bytes.has_remaining() {
-            return Err(DecodeError("trailing bytes"));
-        }
-        Ok(request)
-    }
-}
-
-impl FormationStatus {
-    pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::new();
-        out.put_u64_le(self.cluster_id.unwrap_or(0));
-        out.put_u64_le(self.leader.map_or(0, |leader| leader.0));
-        put_nodes(&mut out, &self.members);
-        put_count(&mut out, self.absences.len());
-        for (node, duration) in &self.absences {
-            out.put_u64_le(node.0);
-            out.put_u64_le(duration.0);
-        }
-        put_count(&mut out, self.nodes.len());
-        for (name, address) in &self.nodes {
-            put_string(&mut out, name);
-            put_string(&mut out, address);
-        }
-        out.freeze()
-    }
-
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let cluster_id = Some(bytes.try_get_u64_le().map_err(truncated)?).filter(|id| *id != 0);
-        let leader = bytes.try_get_u64_le().map_err(truncated)?;
-        let leader = (leader != 0).then_some(NodeId(leader));
-        let members = get_nodes(&mut bytes)?;
-        let mut absences = BTreeMap::new();
-        for _ in 0..bytes.try_get_u32_le().map_err(truncated)? {
-            let node = NodeId(bytes.try_get_u64_le().map_err(truncated)?);
-            absences.insert(node, Millis(bytes.try_get_u64_le().map_err(truncated)?));
-        }
-        let count = bytes.try_get_u32_le().map_err(truncated)?;
-        let mut get_node = || Ok((get_string(&mut bytes)?.into(), get_string(&mut bytes)?));
-        let nodes = (0..count).map(|_| get_node()).collect::<Result<_, DecodeError>>()?;
-        Ok(Self { cluster_id, members, leader, absences, nodes })
-    }
-}
-
-fn put_count(out: &mut BytesMut, count: usize) {
-    out.put_u32_le(u32::try_from(count).expect("count fits in u32"));
-}
-
-fn put_nodes(out: &mut BytesMut, nodes: &[NodeId]) {
-    put_count(out, nodes.len());
-    for node in nodes {
-        out.put_u64_le(node.0);
-    }
-}
-
-fn put_string(out: &mut BytesMut, text: &str) {
-    put_count(out, text.len());
-    out.put_slice(text.as_bytes());
-}
-
-fn truncated<E>(_: E) -> DecodeError {
-    DecodeError("truncated input")
-}
-
-fn get_string(bytes: &mut Bytes) -> Result<String, DecodeError> {
-    let length = bytes.try_get_u32_le().map_err(truncated)? as usize;
-    if length > bytes.len() {
-        return Err(truncated(()));
-    }
-    String::from_utf8(bytes.split_to(length).to_vec()).map_err(|_| DecodeError("invalid UTF-8"))
-}
-
-fn get_nodes(bytes: &mut Bytes) -> Result<Vec<NodeId>, DecodeError> {
-    let count = bytes.try_get_u32_le().map_err(truncated)?;
-    (0..count).map(|_| bytes.try_get_u64_le().map(NodeId).map_err(truncated)).collect()
 }
 
 /// The success response. Any other response is an error message.
@@ -284,6 +151,8 @@ pub(crate) fn bootstrap_names(local_name: &str, configured: &[String]) -> Vec<St
 
 #[cfg(test)]
 mod tests {
+    use model::codec;
+
     use super::*;
     use crate::golden;
 
@@ -402,15 +271,9 @@ mod tests {
             FormationRequest::Join { .. }, FormationRequest::LeaderUnreachable { .. },
             FormationRequest::TransferLeadership { .. },
         };
-        golden::assert_values("formation-requests", &requests, FormationRequest::encode, |bytes| {
-            FormationRequest::decode(bytes).unwrap()
+        golden::assert_values("formation-requests", &requests, codec::encode, |bytes| {
+            codec::decode(&bytes).unwrap()
         });
-        for request in requests {
-            let bytes = request.encode();
-            for length in 0..bytes.len() {
-                assert!(FormationRequest::decode(bytes.slice(..length)).is_err());
-            }
-        }
         let mut statuses = Vec::new();
         for leader in [None, Some(B)] {
             let nodes = vec![("a".into(), "host:1".to_owned()), ("b".into(), String::new())];
@@ -421,13 +284,10 @@ mod tests {
                 absences: [(C, Millis(1500))].into(),
                 nodes,
             };
-            for length in 0..status.encode().len() {
-                assert!(FormationStatus::decode(status.encode().slice(..length)).is_err());
-            }
             statuses.push(status);
         }
-        golden::assert_values("formation-status", &statuses, FormationStatus::encode, |bytes| {
-            FormationStatus::decode(bytes).unwrap()
+        golden::assert_values("formation-status", &statuses, codec::encode, |bytes| {
+            codec::peek(&bytes).unwrap()
         });
     }
 }

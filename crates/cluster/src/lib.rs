@@ -60,6 +60,7 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use journal::handle::JournalHandle;
 use journal::journal::Journal;
+use model::codec;
 use model::id::NodeId;
 use model::sequencing::NodeBoot;
 use parking_lot::Mutex;
@@ -328,7 +329,7 @@ impl Cluster {
         runtime::task::spawn(async move {
             let result = match request {
                 FormationRequest::Status => {
-                    return responder.send(self.formation_status().encode());
+                    return responder.send(codec::encode(&self.formation_status()));
                 }
                 FormationRequest::Bootstrap { names, members, cluster_id } => {
                     let result =
@@ -613,7 +614,7 @@ impl Handler for PeerDispatcher {
             channel::READ_LEASES => cluster.on_renewal(from, &payload, responder),
             channel::PROBES => cluster.on_probe(&payload, responder),
             channel::CLOCKS => responder.send(cluster.clock.response()),
-            channel::FORMATION => match FormationRequest::decode(payload) {
+            channel::FORMATION => match codec::decode(&payload) {
                 Ok(request) => cluster.on_formation_request(from, request, responder),
                 Err(error) => tracing::warn!(
                     node = %cluster.peer_name(from), %error,

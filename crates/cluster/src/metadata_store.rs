@@ -103,8 +103,8 @@ pub enum ApplyError {
     UnsupportedEntry { index: u64, reason: String },
     #[error("unsupported metadata snapshot version {0} (expected {VERSION})")]
     SnapshotVersion(u8),
-    #[error("metadata snapshot is truncated")]
-    TruncatedSnapshot(#[from] bytes::TryGetError),
+    #[error("invalid header of a metadata snapshot: {0}")]
+    SnapshotHeader(#[from] model::DecodeError),
     #[error("{0}")]
     CorruptSnapshot(String),
 }

@@ -10,6 +10,7 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use model::codec;
 use model::id::NodeId;
 use raft::status::MemberStatus;
 
@@ -46,10 +47,10 @@ impl Cluster {
     /// Probes all peers, and asks those that follow an unresponsive leader to take over.
     pub(crate) async fn request_reachable_leader(&self) {
         let probes = self.connected_peers().into_iter().map(async |peer| {
-            let request = FormationRequest::Status.encode();
+            let request = codec::encode(&FormationRequest::Status);
             let response =
                 self.transport.request(peer.id, channel::FORMATION, request, PROBE_TIMEOUT).await?;
-            Some((peer.id, FormationStatus::decode(response).ok()?.leader?))
+            Some((peer.id, codec::peek::<FormationStatus>(&response).ok()?.leader?))
         });
         let leaders: Vec<_> = join_all(probes).await.into_iter().flatten().collect();
         if leaders.iter().any(|(peer, leader)| leader == peer || *leader == self.local.node) {

@@ -1,14 +1,13 @@
 //! Encoding of metadata proposals, used both on the wire and in the Raft log.
 //!
 //! ```text
-//!  proposal = version u8 (1) · sender node u64 · sender boot u64 · first seq u64 · command*
+//!  proposal = version u8 (1) · sender and first seq in the derived encoding · command*
 //!  command  = length u32 · bytes     (length 0: placeholder for a cancelled command)
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use model::DecodeError;
-use model::id::NodeId;
 use model::sequencing::NodeBoot;
+use model::{DecodeError, codec};
 
 const VERSION: u8 = 1;
 
@@ -27,14 +26,10 @@ impl Proposal {
 
     pub fn encode(&self) -> Bytes {
         let size: usize = self.commands.iter().map(|command| command.len() + 4).sum();
-        let mut out = BytesMut::with_capacity(25 + size);
-        out.put_u8(VERSION);
-        out.put_u64_le(self.sender.node.0);
-        out.put_u64_le(self.sender.boot);
-        out.put_u64_le(self.first_seq);
+        let mut out = BytesMut::with_capacity(32 + size);
+        codec::put(&mut out, &(VERSION, self.sender, self.first_seq));
         for command in &self.commands {
-            out.put_u32_le(u32::try_from(command.len()).expect("command is smaller than 4 GiB"));
-            out.put_slice(command);
+            codec::put_frame(&mut out, |out| out.put_slice(command));
         }
         out.freeze()
     }
@@ -43,17 +38,10 @@ impl Proposal {
         if bytes.try_get_u8() != Ok(VERSION) {
             return Err(Self::UNKNOWN_VERSION);
         }
-        let mut get_u64 = || bytes.try_get_u64_le().map_err(|_| DecodeError("truncated header"));
-        let sender = NodeBoot { node: NodeId(get_u64()?), boot: get_u64()? };
-        let first_seq = get_u64()?;
+        let (sender, first_seq): (NodeBoot, u64) = codec::take(&mut bytes)?;
         let mut commands = Vec::new();
         while bytes.has_remaining() {
-            let truncated = DecodeError("truncated command length");
-            let length = bytes.try_get_u32_le().map_err(|_| truncated)? as usize;
-            if length > bytes.len() {
-                return Err(DecodeError("truncated command"));
-            }
-            commands.push(bytes.split_to(length));
+            commands.push(codec::take_frame(&mut bytes)?);
         }
         first_seq
             .checked_add(commands.len() as u64 + 1)
@@ -64,6 +52,8 @@ impl Proposal {
 
 #[cfg(test)]
 mod tests {
+    use model::id::NodeId;
+
     use super::*;
     use crate::golden;
 
@@ -79,7 +69,7 @@ mod tests {
             Proposal::decode(bytes).unwrap()
         });
         // Truncation after the header or after a command yields a valid proposal.
-        let boundaries = [25, 32, 36, bytes.len()];
+        let boundaries = [4, 11, 15, bytes.len()];
         for length in 0..bytes.len() {
             let truncated = Proposal::decode(bytes.slice(..length));
             assert_eq!(truncated.is_ok(), boundaries.contains(&length), "{length}: {truncated:?}");

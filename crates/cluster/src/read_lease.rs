@@ -19,6 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use metadata::command::Command;
 use metadata::refusal::Refusal;
+use model::codec;
 use model::id::NodeId;
 use model::time::Millis;
 use peer::responder::Responder;
@@ -224,9 +225,9 @@ impl Cluster {
             if leader == self.local.node {
                 return self.grant(lease.accept(leader, renewal)?).await;
             }
-            let (channel, request) = (channel::READ_LEASES, renewal.encode());
+            let (channel, request) = (channel::READ_LEASES, codec::encode(&renewal));
             let response = self.transport.request(leader, channel, request, RENEWAL_TIMEOUT);
-            Grant::decode(&response.await?)
+            codec::decode::<Grant>(&response.await?).ok()
         };
         let grant = tokio::select! {
             grant = request => grant?,
@@ -239,10 +240,10 @@ impl Cluster {
     /// On the leader: answers a renewal. Responds only on success.
     pub(crate) fn on_renewal(self: Arc<Self>, from: NodeId, request: &Bytes, responder: Responder) {
         let accept = |renewal| self.read_lease().accept(from, renewal);
-        let Some(term) = Renewal::decode(request).and_then(accept) else { return };
+        let Some(term) = codec::decode::<Renewal>(request).ok().and_then(accept) else { return };
         runtime::task::spawn(async move {
             if let Some(grant) = self.grant(term).await {
-                responder.send(grant.encode());
+                responder.send(codec::encode(&grant));
             }
         });
     }

@@ -2,10 +2,11 @@
 //!
 //! ```text
 //!  snapshot         version u8 (1) · dedup table · state dump
-//!  dedup table      count u32 · (node u64 · boot u64 · last seq u64)*
 //!  owner record     "Ao"              → node u64
-//!  position record  "Ap" · index u64  → version u8 (1) · term u64 · dedup table
+//!  position record  "Ap" · index u64  → version u8 (1) · term · dedup table
 //! ```
+//!
+//! The term and the dedup table have the derived encoding.
 //!
 //! The two records reveal writes that the store has lost silently. Only a full rewrite puts the
 //! owner, so losing the oldest writes loses the owner. Every batch deletes the previous position
@@ -13,12 +14,13 @@
 
 use std::sync::Arc;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Bytes, BytesMut};
 use metadata::outcome::Outcome;
 use metadata::state::State;
 use metadata::store::{self, CALLER_KEY_PREFIX, KvStore, StoreError, WriteOp, dump};
+use model::codec;
 use model::id::NodeId;
-use model::sequencing::{DedupTable, NodeBoot};
+use model::sequencing::DedupTable;
 use raft::offline::LogEnd;
 
 use crate::metadata_store::ApplyError;
@@ -54,69 +56,44 @@ impl AppliedMetadata {
             positions.push(Bytes::copy_from_slice(value));
             true
         })?;
-        let (Some(stored_owner), [position]) = (kv.get(OWNER_KEY)?, &mut positions[..]) else {
+        let (Some(stored_owner), [position]) = (kv.get(OWNER_KEY)?, &positions[..]) else {
             return Err(error("has lost writes"));
         };
         if stored_owner != owner.0.to_le_bytes() {
             return Err(error("belongs to another node"));
         }
-        match (position.try_get_u8(), position.try_get_u64_le(), get_dedup(position)) {
-            (Ok(VERSION), Ok(term), Ok(dedup)) => {
-                Ok(Self { state, last: LogEnd { term, index }, dedup })
-            }
+        match codec::decode(position) {
+            Ok((VERSION, term, dedup)) => Ok(Self { state, last: LogEnd { term, index }, dedup }),
             _ => Err(error("has an invalid position record")),
         }
     }
 
     pub fn to_snapshot(&self) -> Bytes {
         let mut out = BytesMut::new();
-        out.put_u8(VERSION);
-        put_dedup(&mut out, &self.dedup);
+        codec::put(&mut out, &(VERSION, &self.dedup));
         dump::write(&self.state, &mut out);
         out.freeze()
     }
 
     pub(crate) fn from_snapshot(index: u64, mut snapshot: Bytes) -> Result<Self, ApplyError> {
-        let version = snapshot.try_get_u8()?;
+        let version = codec::take(&mut snapshot)?;
         if version != VERSION {
             return Err(ApplyError::SnapshotVersion(version));
         }
-        let dedup = get_dedup(&mut snapshot)?;
+        let dedup = codec::take(&mut snapshot)?;
         let state =
             dump::read(&snapshot).map_err(|error| ApplyError::CorruptSnapshot(error.reason))?;
         Ok(Self { state, last: LogEnd { term: 0, index }, dedup })
     }
 
     fn position_record(&self) -> WriteOp {
-        let mut value = vec![VERSION];
-        value.put_u64_le(self.last.term);
-        put_dedup(&mut value, &self.dedup);
-        WriteOp::Put(position_key(self.last.index), value)
+        let value = codec::encode(&(VERSION, self.last.term, &self.dedup));
+        WriteOp::Put(position_key(self.last.index), value.into())
     }
 }
 
 fn position_key(index: u64) -> Vec<u8> {
     [POSITION_PREFIX, &index.to_be_bytes()].concat()
-}
-
-fn put_dedup(out: &mut impl BufMut, dedup: &DedupTable) {
-    let entries = dedup.entries();
-    out.put_u32_le(u32::try_from(entries.len()).expect("proposer count fits in u32"));
-    for (sender, last) in entries {
-        for value in [sender.node.0, sender.boot, last] {
-            out.put_u64_le(value);
-        }
-    }
-}
-
-fn get_dedup(bytes: &mut Bytes) -> Result<DedupTable, bytes::TryGetError> {
-    let mut entries = Vec::new();
-    for _ in 0..bytes.try_get_u32_le()? {
-        let mut get_u64 = || bytes.try_get_u64_le();
-        let sender = NodeBoot { node: NodeId(get_u64()?), boot: get_u64()? };
-        entries.push((sender, get_u64()?));
-    }
-    Ok(DedupTable::restore(entries))
 }
 
 /// Keeps the key-value store up to date, without syncing it. Its methods block.
@@ -157,6 +134,7 @@ mod tests {
     use metadata::command::Command;
     use metadata::objects::vhost::Vhost;
     use metadata::store::MemoryStore;
+    use model::sequencing::NodeBoot;
 
     use super::*;
     use crate::golden;

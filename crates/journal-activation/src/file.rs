@@ -20,6 +20,8 @@
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize};
+
 use crate::copy_state::{CopyMark, CopyState, StateRecord};
 use crate::register::Incarnation;
 use crate::sequence::ActivationSequence;
@@ -31,7 +33,7 @@ const MAGIC: [u8; 4] = *b"LVAS";
 const VERSION: u8 = 1;
 
 /// Permanent identifier of a journal, chosen at random on creation.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct JournalUid(pub u128);
 
 /// An error from decoding a state file.

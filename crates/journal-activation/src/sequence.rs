@@ -2,11 +2,20 @@
 
 use std::fmt;
 
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
+
 /// A counter that is incremented whenever a node starts to serve a journal without a replica.
 ///
 /// Ranges from 0 to [`Self::MAX`]. Only an operator command can decrease it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct ActivationSequence(u64);
+
+impl<'de> Deserialize<'de> for ActivationSequence {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        Self::new(u64::deserialize(from)?).ok_or_else(|| D::Error::custom("sequence out of range"))
+    }
+}
 
 impl ActivationSequence {
     /// The journal has never been activated.

@@ -43,7 +43,7 @@ impl PairSession {
             ActiveMessage::Request(_, request) => request.size(),
             _ => 0,
         };
-        let mut out = self.encode_header(payload_len + 32);
+        let mut out = self.encode_header(payload_len + 48);
         wire::encode_active_message(message, &mut out);
         out.freeze()
     }

@@ -8,16 +8,28 @@
 //!
 //! All three spans point into **one** buffer, usually the socket read buffer, so a message costs
 //! one reference count and no copy. `route` and `properties` keep their AMQP 0.9.1 encoding because
-//! deliveries repeat them unchanged. Layers below `amqp-codec` treat them as opaque.
+//! deliveries repeat them unchanged. This crate treats the properties as opaque; `amqp-codec` reads
+//! them.
 
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::DecodeError;
+use crate::{DecodeError, codec};
 
-/// A route is at most 512 bytes long, so its length leaves this bit free.
+// A route is at most 512 bytes long, so its stored length leaves the upper bits free.
+const ROUTE_LEN_MASK: u16 = (1 << FORMAT_SHIFT) - 1;
+const FORMAT_SHIFT: u16 = 12;
 const DEAD_LETTERED_FLAG: u16 = 1 << 15;
+
+/// The protocol whose encoding the route and the properties of a message have. Every encoding of a
+/// message includes this tag, and decoding fails if it is unknown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Format {
+    Amqp091 = 0,
+}
 
 /// A half-open range of the buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -111,6 +123,10 @@ impl Message {
             .expect("the spans were just laid out")
     }
 
+    pub fn format(&self) -> Format {
+        Format::Amqp091
+    }
+
     /// The exchange that the message was published to; empty for the default exchange.
     pub fn exchange(&self) -> &str {
         std::str::from_utf8(self.raw_route().0).unwrap_or_default()
@@ -186,10 +202,11 @@ impl Message {
     /// `[route len: u16][properties len: u32][route][properties][body]`.
     ///
     /// The body length is implicit, so the caller must frame the bytes. The top bit of the route
-    /// length is the dead-lettered flag.
+    /// length is the dead-lettered flag, and the next three bits are the [`Format`].
     pub fn encode_into(&self, out: &mut impl BufMut) {
         let route = u16::try_from(self.route.len()).expect("a route is at most 512 bytes");
-        out.put_u16_le(if self.dead_lettered { route | DEAD_LETTERED_FLAG } else { route });
+        let flag = if self.dead_lettered { DEAD_LETTERED_FLAG } else { 0 };
+        out.put_u16_le(flag | (self.format() as u16) << FORMAT_SHIFT | route);
         out.put_u32_le(self.properties.end - self.properties.start);
         out.put_slice(self.route());
         out.put_slice(self.properties());
@@ -201,12 +218,22 @@ impl Message {
         let mut header = bytes.get(..Self::OVERHEAD).ok_or(MALFORMED)?;
         let (route, properties) = (header.get_u16_le(), header.get_u32_le() as usize);
         let dead_lettered = route & DEAD_LETTERED_FLAG != 0;
-        let route = usize::from(route & !DEAD_LETTERED_FLAG);
-        let route_end = Self::OVERHEAD + route;
+        if (route & !DEAD_LETTERED_FLAG) >> FORMAT_SHIFT != Format::Amqp091 as u16 {
+            return Err(DecodeError("unknown message format"));
+        }
+        let route_end = Self::OVERHEAD + usize::from(route & ROUTE_LEN_MASK);
         let properties_end = route_end.checked_add(properties).ok_or(MALFORMED)?;
         let body = properties_end..bytes.len().max(properties_end);
-        let message =
-            Self::from_spans(bytes, Self::OVERHEAD..route_end, route_end..properties_end, body)?;
+        let spans = [Self::OVERHEAD..route_end, route_end..properties_end, body];
+        Self::from_decoded(bytes, spans, dead_lettered)
+    }
+
+    fn from_decoded(
+        buffer: Bytes,
+        [route, properties, body]: [Range<usize>; 3],
+        dead_lettered: bool,
+    ) -> Result<Self, DecodeError> {
+        let message = Self::from_spans(buffer, route, properties, body)?;
         if message.has_utf8_route() {
             Ok(Self { dead_lettered, ..message })
         } else {
@@ -224,6 +251,37 @@ impl Message {
     #[must_use]
     pub fn detach(&self) -> Self {
         self.with_properties(self.properties())
+    }
+}
+
+/// A message as a field of a derived encoding, which is at most 8 bytes longer than
+/// [`Message::encoded_len`]. The storage encoding would need a copy, to join the parts.
+#[derive(Serialize, Deserialize)]
+struct Fields<'a> {
+    format: Format,
+    dead_lettered: bool,
+    #[serde(serialize_with = "codec::byte_string::serialize")]
+    route: &'a [u8],
+    #[serde(serialize_with = "codec::byte_string::serialize")]
+    properties: &'a [u8],
+    #[serde(serialize_with = "codec::byte_string::serialize")]
+    body: &'a [u8],
+}
+
+impl Serialize for Message {
+    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+        let (route, properties, body) = (self.route(), self.properties(), self.body());
+        let (format, dead_lettered) = (self.format(), self.dead_lettered);
+        Fields { format, dead_lettered, route, properties, body }.serialize(to)
+    }
+}
+
+impl<'de> Deserialize<'de> for Message {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
+        let Fields { format: Format::Amqp091, dead_lettered, route, properties, body } =
+            Fields::deserialize(from)?;
+        let (buffer, spans) = codec::share([route, properties, body]);
+        Self::from_decoded(buffer, spans, dead_lettered).map_err(D::Error::custom)
     }
 }
 
@@ -267,6 +325,19 @@ mod tests {
                 "cut at {length}"
             );
         }
+    }
+
+    #[test]
+    fn unknown_format_is_rejected() {
+        let message = Message::from_parts("e", "k", &[0, 0], b"");
+        let mut stored = BytesMut::new();
+        message.encode_into(&mut stored);
+        stored[1] |= 1 << (FORMAT_SHIFT - 8);
+        let error = Message::decode(stored.freeze()).unwrap_err();
+        assert_eq!(error, DecodeError("unknown message format"));
+        let mut derived = codec::encode(&message).to_vec();
+        derived[0] = 1;
+        assert_eq!(codec::decode::<Message>(&derived).unwrap_err(), codec::UNKNOWN_VALUE);
     }
 
     #[test]

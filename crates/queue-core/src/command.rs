@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use model::id::{ConsumerId, Seq};
 use model::time::Millis;
+use serde::{Deserialize, Serialize};
 
 use crate::effect::DeadLetterReason;
 use crate::settings::Settings;
@@ -104,7 +105,7 @@ pub enum Command {
 }
 
 /// Consumers and `basic.get` deliveries to remove in one step. Unknown entries are ignored.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detach {
     /// The consumers, including cancelled ones that still hold messages.
     pub consumers: BTreeSet<ConsumerId>,
@@ -135,7 +136,7 @@ pub struct NewMessage {
 }
 
 /// The state that a message had in its queue when it was backed up.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoredState {
     pub delivered: bool,
     /// Number of failed deliveries.

@@ -1,6 +1,7 @@
 //! Side effects that the state machine asks its driver to perform.
 
 use model::id::{ConsumerId, Seq};
+use serde::{Deserialize, Serialize};
 
 /// An action for the driver. Effects must be performed in order.
 ///
@@ -87,7 +88,7 @@ pub struct Removals {
 }
 
 /// The reason a message is dead-lettered or dropped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeadLetterReason {
     /// A consumer rejected the message without requeueing it.
     Rejected,

@@ -16,6 +16,7 @@ use cluster::channel::{self, ChannelHandler};
 use journal_activation::file::JournalUid;
 use metadata::access::Right;
 use metadata::objects::user::User;
+use model::codec;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use model::sequencing::NodeBoot;
 use model::time::Millis;
@@ -41,7 +42,6 @@ use crate::restore::RecordRequest;
 
 /// Larger responses are split, because frames have a size limit and delay the frames behind them.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
-const ANNOUNCEMENT_BYTES: usize = 24;
 const MAX_ANNOUNCEMENTS_PER_MESSAGE: usize = 4096;
 
 /// Follows which quorum queues this node leads. The methods may run under a lock of
@@ -173,18 +173,15 @@ impl ReplicaHost for NodeClusterHandle {
     }
 
     fn fetch_bodies(&self, from: NodeId, queue: QueueId, seqs: Vec<Seq>) {
-        self.send(from, channel::BODY_FETCH, BodyFetch::Request(queue, seqs).encode());
+        self.send(from, channel::BODY_FETCH, codec::encode(&BodyFetch::Request(queue, seqs)));
     }
 
     fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>) {
-        self.send(to, channel::BODY_FETCH, BodyFetch::Response(queue, bodies).encode());
+        self.send(to, channel::BODY_FETCH, codec::encode(&BodyFetch::Response(queue, bodies)));
     }
 
     fn send_stream_read(&self, to: NodeId, queue: QueueId, message: &ReadMessage) {
-        let mut out = BytesMut::new();
-        out.put_u64_le(queue.0);
-        message.encode_into(&mut out);
-        self.send(to, channel::STREAM_READS, out.freeze());
+        self.send(to, channel::STREAM_READS, codec::encode(&(queue, message)));
     }
 
     fn propose(&self, queue: QueueId, entry: Bytes) -> bool {
@@ -199,7 +196,7 @@ impl ReplicaHost for NodeClusterHandle {
         self.led_queues.lock().insert(queue, leader);
         self.remote_leaders.lock().remove(&queue);
         self.observer.on_leadership_gained(queue);
-        let bytes = encode_announcements(&[(queue, leader)]);
+        let bytes = codec::encode([(queue, leader)].as_slice());
         for peer in self.cluster.connected_peers() {
             self.send(peer.id, channel::LEADER_ANNOUNCEMENTS, bytes.clone());
         }
@@ -242,7 +239,9 @@ impl ChannelHandler for NodeClusterHandle {
         request: Bytes,
         responder: Responder,
     ) {
-        if let (channel::BODY_FETCH, Ok(request)) = (channel, RecordRequest::decode(request)) {
+        if let (channel::BODY_FETCH, Ok(request)) =
+            (channel, codec::decode::<RecordRequest>(&request))
+        {
             let label =
                 self.cluster.metadata_group.replica.metadata.state().queue_label(request.queue);
             self.replicas.serve_record(request, label, responder);
@@ -257,7 +256,7 @@ impl ChannelHandler for NodeClusterHandle {
             channel::QUEUE_RESPONSES => self.on_queue_response(from, message),
             channel::BODY_FETCH => self.on_body_fetch(from, message),
             channel::STREAM_READS => self.on_stream_read(from, message),
-            channel::LEADER_ANNOUNCEMENTS => self.on_announcements(from, message),
+            channel::LEADER_ANNOUNCEMENTS => self.on_announcements(from, &message),
             _ => tracing::warn!(
                 node = %self.cluster.peer_name(from), channel,
                 "dropping queue message on unknown channel"
@@ -347,7 +346,7 @@ impl NodeClusterHandle {
 
     /// Forwards a body fetch request or response to the queue's shard.
     fn on_body_fetch(&self, from: NodeId, message: Bytes) {
-        match BodyFetch::decode(message) {
+        match codec::decode_shared(message) {
             Ok(BodyFetch::Request(queue, seqs)) => {
                 self.post_event(queue, QuorumEvent::ServeBodies { to: from, seqs });
             }
@@ -362,8 +361,8 @@ impl NodeClusterHandle {
     }
 
     fn on_stream_read(&self, from: NodeId, mut bytes: Bytes) {
-        let queue = bytes.try_get_u64_le().map(QueueId).map_err(model::DecodeError::from);
-        match queue.and_then(|queue| Ok((queue, ReadMessage::decode(bytes)?))) {
+        let queue = codec::take::<QueueId>(&mut bytes);
+        match queue.and_then(|queue| Ok((queue, ReadMessage::decode(&bytes)?))) {
             Ok((queue, message)) => self.post_event(queue, StreamReadReceived { from, message }),
             Err(error) => tracing::warn!(
                 node = %self.cluster.peer_name(from), %error,
@@ -373,10 +372,14 @@ impl NodeClusterHandle {
     }
 
     /// Records the leaders announced by a peer and notifies the shards.
-    fn on_announcements(&self, from: NodeId, mut message: Bytes) {
-        while message.len() >= ANNOUNCEMENT_BYTES {
-            let queue = QueueId(message.get_u64_le());
-            let leader = Leader { node: NodeId(message.get_u64_le()), term: message.get_u64_le() };
+    fn on_announcements(&self, from: NodeId, message: &[u8]) {
+        let Ok(announcements) = codec::decode::<Vec<(QueueId, Leader)>>(message) else {
+            return tracing::warn!(
+                node = %self.cluster.peer_name(from),
+                "dropping malformed leader announcements"
+            );
+        };
+        for (queue, leader) in announcements {
             if leader.node != from {
                 let (vhost, name) =
                     self.cluster.metadata_group.replica.metadata.state().queue_label(queue);
@@ -421,19 +424,9 @@ impl NodeClusterHandle {
         let led_queues: Vec<(QueueId, Leader)> =
             self.led_queues.lock().iter().map(|(queue, leader)| (*queue, *leader)).collect();
         for chunk in led_queues.chunks(MAX_ANNOUNCEMENTS_PER_MESSAGE) {
-            self.send(to, channel::LEADER_ANNOUNCEMENTS, encode_announcements(chunk));
+            self.send(to, channel::LEADER_ANNOUNCEMENTS, codec::encode(chunk));
         }
     }
-}
-
-fn encode_announcements(led_queues: &[(QueueId, Leader)]) -> Bytes {
-    let mut out = BytesMut::with_capacity(led_queues.len() * ANNOUNCEMENT_BYTES);
-    for (queue, leader) in led_queues {
-        out.put_u64_le(queue.0);
-        out.put_u64_le(leader.node.0);
-        out.put_u64_le(leader.term);
-    }
-    out.freeze()
 }
 
 #[cfg(test)]
@@ -443,7 +436,7 @@ mod tests {
 
     #[test]
     fn announcement_matches_golden() {
-        let bytes = encode_announcements(&[(QueueId(1), Leader { node: NodeId(2), term: 3 })]);
+        let bytes = codec::encode([(QueueId(1), Leader { node: NodeId(2), term: 3 })].as_slice());
         golden::assert_bytes("leader-announcements", &[("Announcement", bytes)]);
     }
 }

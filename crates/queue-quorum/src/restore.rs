@@ -3,21 +3,15 @@
 //!
 //! The copies are durable before a shrink is committed, because the other members then delete
 //! their data. Each request transfers one record.
-//!
-//! ```text
-//!  request  = 1 · queue u64 · stream u64 · index u64 · anchor term u64 · anchor index u64
-//!           | 2 · queue u64 · stream u64 · index u64 · body key u64
-//!  response = nothing | term u64 · entry type u8 · payload        (term and type 0 for a body)
-//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use cluster::{Cluster, channel};
-use model::DecodeError;
+use model::codec;
 use model::id::{NodeId, QueueId, Seq, StreamId};
 use queue_shard::rpc::command;
 use raft::group::GroupId;
@@ -25,6 +19,7 @@ use raft::host::Host;
 use raft::offline::LogEnd;
 use raft::restore::EntryHeader;
 use raft::salvage::StoredLog;
+use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use crate::body_index::{decode_body_key, encode_body_key};
@@ -35,10 +30,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
 const MAX_MISSES: u32 = 1024;
 const BATCH_BYTES: usize = 4 << 20;
 
-const ENTRY: u8 = 1;
-const BODY: u8 = 2;
-
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) enum RecordId {
     /// Entry `index` of the log that contains `anchor`.
     Entry { index: u64, anchor: LogEnd },
@@ -46,39 +38,12 @@ pub(crate) enum RecordId {
     Body { index: u64, key: u64 },
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct RecordRequest {
     pub(crate) queue: QueueId,
     /// Excludes a former member on the same node, whose log may have another history.
     pub(crate) stream: StreamId,
     pub(crate) record: RecordId,
-}
-
-impl RecordRequest {
-    fn encode(&self) -> Bytes {
-        let (kind, fields) = match self.record {
-            RecordId::Entry { index, anchor } => (ENTRY, vec![index, anchor.term, anchor.index]),
-            RecordId::Body { index, key } => (BODY, vec![index, key]),
-        };
-        let mut out = BytesMut::new();
-        out.put_u8(kind);
-        for field in [self.queue.0, self.stream.0].into_iter().chain(fields) {
-            out.put_u64_le(field);
-        }
-        out.freeze()
-    }
-
-    pub(crate) fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let kind = bytes.try_get_u8()?;
-        let mut take = || bytes.try_get_u64_le();
-        let (queue, stream, index) = (QueueId(take()?), StreamId(take()?), take()?);
-        let record = match kind {
-            ENTRY => RecordId::Entry { index, anchor: LogEnd { term: take()?, index: take()? } },
-            BODY => RecordId::Body { index, key: take()? },
-            _ => return Err(DecodeError("unknown kind")),
-        };
-        Ok(Self { queue, stream, record })
-    }
 }
 
 impl RecordId {
@@ -108,17 +73,16 @@ fn find_key(records: &[(u64, Seq)], key: u64) -> Option<Seq> {
     records.iter().rfind(|(stored, _)| *stored == key).map(|(_, position)| *position)
 }
 
+/// Encodes a record; a body has the default header. An empty response means that there is no copy.
 pub(crate) fn encode_response(header: EntryHeader, payload: &[u8]) -> Bytes {
-    let mut out = BytesMut::with_capacity(9 + payload.len());
-    out.put_u64_le(header.term);
-    out.put_u8(header.kind);
+    let mut out = BytesMut::with_capacity(codec::encoded_len(&header) + payload.len());
+    codec::put(&mut out, &header);
     out.put_slice(payload);
     out.freeze()
 }
 
 fn decode_response(mut bytes: Bytes) -> Option<(EntryHeader, Bytes)> {
-    let header = EntryHeader { term: bytes.try_get_u64_le().ok()?, kind: bytes.try_get_u8().ok()? };
-    Some((header, bytes))
+    Some((codec::take(&mut bytes).ok()?, bytes))
 }
 
 /// The other reachable members of a queue.
@@ -134,7 +98,7 @@ impl RestoreSources {
     async fn fetch(&self, record: RecordId) -> io::Result<Option<(EntryHeader, Bytes)>> {
         let mut newest: Option<(EntryHeader, Bytes)> = None;
         for &(node, stream) in &self.members {
-            let request = RecordRequest { queue: self.queue, stream, record }.encode();
+            let request = codec::encode(&RecordRequest { queue: self.queue, stream, record });
             let transport = &self.cluster.transport;
             let response = transport.request(node, channel::BODY_FETCH, request, REQUEST_TIMEOUT);
             let Some(response) = response.await else {
@@ -357,8 +321,8 @@ mod tests {
         ];
         let samples =
             records.map(|record| RecordRequest { queue: QueueId(1), stream: StreamId(2), record });
-        golden::assert_values("record-requests", &samples, RecordRequest::encode, |bytes| {
-            RecordRequest::decode(bytes).unwrap()
+        golden::assert_values("record-requests", &samples, codec::encode, |bytes| {
+            codec::decode(&bytes).unwrap()
         });
         let (header, payload) = (EntryHeader::proposal(4), Bytes::from_static(b"payload"));
         let response = encode_response(header, &payload);

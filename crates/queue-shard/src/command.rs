@@ -11,6 +11,7 @@ use model::message::Message;
 use model::sequencing::NodeBoot;
 use model::time::Millis;
 use queue_core::command::{Detach, RestoredState};
+use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::browse::BrowseRequest;
@@ -231,7 +232,7 @@ pub enum ConfirmTarget {
 }
 
 /// How a delivered message is settled.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Settlement {
     /// The client acknowledged, rejected or requeued the message.
     Client(Outcome),
@@ -275,7 +276,7 @@ pub struct ConsumeRequest {
 }
 
 /// The result of `basic.consume`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConsumeResult {
     Subscribed,
     /// The queue has an exclusive consumer, or exclusive access was requested while it has
@@ -304,7 +305,7 @@ pub enum GetResult {
 }
 
 /// One step of moving messages out of a queue. Repeating a step is harmless.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MoveCommand {
     /// Holds the acquired messages. They are put back when they are listed in a
     /// [`QueueOp::Detach`] of this connection, or when its node is lost.
@@ -314,7 +315,7 @@ pub struct MoveCommand {
 }
 
 /// The operation that a [`MoveCommand`] applies to its messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MoveStep {
     /// Acquires the ready messages for the connection, which hides them from consumers.
     Acquire,
@@ -333,7 +334,7 @@ pub enum MoveResult {
 }
 
 /// Preconditions for deleting a queue. All conditions that are set must hold.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeleteConditions {
     /// The queue has no consumers.
     pub unused: bool,
@@ -351,7 +352,7 @@ impl DeleteConditions {
 }
 
 /// The result of [`QueueOp::Delete`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeleteResult {
     /// The queue has stopped. Contains the number of ready messages dropped.
     Deleted(u64),
@@ -361,7 +362,7 @@ pub enum DeleteResult {
 }
 
 /// The counts reported in `queue.declare-ok`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueCounts {
     pub ready: u64,
     pub consumers: u64,

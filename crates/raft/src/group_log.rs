@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::{fmt, io};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use journal::handle::JournalHandle;
 use journal::op::{self, Lsn, Op, PutClass};
 use model::DecodeError;
@@ -29,7 +29,7 @@ use tokio::sync::oneshot;
 use crate::api::{BodyRecord, StateMachine};
 use crate::bootstrap::Bootstrap;
 use crate::cache_budget::{EntryCacheBudget, GROUP_ALLOWANCE_BYTES};
-use crate::codec::{Reader, WriteExt};
+use crate::codec::{decode_membership, encode_membership};
 use crate::record::{EntryKind, RecordHeader};
 use crate::recovered::{RecoveredEntry, RecoveredLog};
 use crate::snapshot::{self, StoredSnapshot};
@@ -981,11 +981,7 @@ pub(crate) fn encode_payload(payload: &Payload) -> (EntryKind, Bytes) {
     match payload {
         Payload::Blank => (EntryKind::Blank, Bytes::new()),
         Payload::Normal(data) => (EntryKind::Normal, data.bytes().clone()),
-        Payload::Membership(membership) => {
-            let mut bytes = BytesMut::new();
-            bytes.put_membership(membership);
-            (EntryKind::Membership, bytes.freeze())
-        }
+        Payload::Membership(membership) => (EntryKind::Membership, encode_membership(membership)),
     }
 }
 
@@ -993,12 +989,7 @@ pub(crate) fn decode_payload(kind: EntryKind, bytes: Bytes) -> Result<Payload, D
     Ok(match kind {
         EntryKind::Blank => Payload::Blank,
         EntryKind::Normal => Payload::Normal(ProposalData::Opaque(bytes)),
-        EntryKind::Membership => {
-            let mut reader = Reader::new(bytes);
-            let membership = reader.membership()?;
-            reader.finish()?;
-            Payload::Membership(membership)
-        }
+        EntryKind::Membership => Payload::Membership(decode_membership(&bytes)?),
     })
 }
 

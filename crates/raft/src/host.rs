@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use journal::handle::JournalHandle;
 use journal::op::PutClass;
+use model::codec;
 use model::id::NodeId;
 use openraft::Instant as _;
 use openraft::errors::{InitializeError, RaftError};
@@ -31,7 +32,7 @@ use crate::log_budget;
 use crate::maintenance::{self, MaintenanceEvent};
 use crate::records::GroupRecords;
 use crate::recovered::RecoveredLog;
-use crate::rpc::{self, Message, Request};
+use crate::rpc::{Message, Request};
 use crate::session::{AppendSessions, FollowerResponse};
 use crate::snapshot_transfer::{self, Chunk, IncomingTransfer, TransferProgress};
 use crate::state_machine_adapter::{AppliedState, restore_state_machine};
@@ -752,12 +753,12 @@ impl HostShared {
             Request::Vote { group, request } => {
                 let group = self.wait_for_group(group).await?;
                 let response = self.handle_vote(&group, from, request).await?;
-                Some(rpc::encode_vote_response(&response))
+                Some(codec::encode(&response))
             }
             Request::PreVote { group, request } => {
                 let group = self.wait_for_group(group).await?;
                 let response = group.wake().await.ok()?.raft.pre_vote(request).await.ok()?;
-                Some(rpc::encode_vote_response(&response))
+                Some(codec::encode(&response))
             }
             Request::Transfer { group, request } => {
                 let group = self.wait_for_group(group).await?;
@@ -782,7 +783,7 @@ impl HostShared {
                 Some(Bytes::new())
             }
             Request::LeaderProbe { groups } => {
-                Some(rpc::encode_probe_replies(&self.handle_probe(from, &groups)))
+                Some(codec::encode(&self.handle_probe(from, &groups)))
             }
             Request::SnapshotChunk { group, session, seq, chunk } => {
                 let group = self.wait_for_group(group).await?;
@@ -930,12 +931,12 @@ impl Group {
             TransferProgress::InProgress { last_lsn } => {
                 // Apply backpressure if the disk is full or slower than the network.
                 self.log.wait_durable(last_lsn).await.ok()?;
-                return Some(snapshot_transfer::encode_ack(self.applied()));
+                return Some(codec::encode(&self.applied()));
             }
             TransferProgress::Complete(complete) => {
                 snapshot_transfer::install(&instance.raft, &self.log, *complete).await?
             }
         };
-        Some(rpc::encode_vote(&vote))
+        Some(codec::encode(&vote))
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{BoxStream, Stream};
+use model::codec;
 use model::id::NodeId;
 use openraft::async_runtime::Select2;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -20,7 +21,7 @@ use openraft::type_config::TypeConfigExt;
 use crate::api::{RequestError, Transport};
 use crate::group::GroupAddress;
 use crate::links::Links;
-use crate::rpc::{self, Request};
+use crate::rpc::Request;
 use crate::session::{AppendSession, AppendSessions, Route, wait_connected};
 use crate::snapshot::SnapshotPayload;
 use crate::snapshot_transfer::SnapshotSender;
@@ -106,9 +107,8 @@ impl NetVote<Types> for PeerClient {
         let term = request.vote.leader_id.term;
         let request = Request::Vote { group: self.route.address.get(), request };
         let reply = self.request(request, &option).await;
-        let response = reply.and_then(|reply| {
-            rpc::decode_vote_response(reply).map_err(|error| network_error(&error))
-        });
+        let response: RpcResult<VoteResponse> =
+            reply.and_then(|reply| codec::decode(&reply).map_err(|error| network_error(&error)));
         // Report rejections so that the supervisor does not wait for an election that is lost.
         if !response.as_ref().is_ok_and(|response| response.vote_granted) {
             self.state_machine.ballot.on_rejected(term, self.route.to);
@@ -123,7 +123,7 @@ impl NetVote<Types> for PeerClient {
     ) -> RpcResult<VoteResponse> {
         let request = Request::PreVote { group: self.route.address.get(), request };
         let reply = self.request(request, &option).await?;
-        rpc::decode_vote_response(reply).map_err(|error| network_error(&error))
+        codec::decode(&reply).map_err(|error| network_error(&error))
     }
 }
 

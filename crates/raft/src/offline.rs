@@ -13,15 +13,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use journal::error::ReadError;
 use journal::handle::JournalHandle;
 use journal::op::{Op, Payload, PutClass};
 use model::DecodeError;
 use model::id::{NodeId, Seq, StreamId};
+use serde::{Deserialize, Serialize};
 
 use crate::api::CommittedEntry;
-use crate::codec::WriteExt;
+use crate::codec::encode_membership;
 use crate::record::{EntryKind, RecordHeader};
 use crate::recovered::{RecoveredEntry, RecoveredLog};
 use crate::snapshot;
@@ -37,7 +38,7 @@ pub struct OfflineLog {
 }
 
 /// The index and term of the last log entry.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogEnd {
     pub term: u64,
     pub index: u64,
@@ -150,12 +151,11 @@ impl OfflineLog {
         let vote_term = self.recovered.vote.map_or(0, |(vote, _)| vote.leader_id.term);
         // Exceed every term this member has seen, so that no earlier leader has written in it.
         let term = term.max(vote_term) + 1;
-        let mut encoded = BytesMut::new();
-        encoded.put_membership(&sole_membership(local_id));
+        let encoded = encode_membership(&sole_membership(local_id));
         let kind = EntryKind::Membership;
         let mut records = vec![
             (RecordHeader::Vote(vote(term, local_id.0, false)), Bytes::new()),
-            (RecordHeader::Entry { kind, id: log_id(term, index + 1) }, encoded.freeze()),
+            (RecordHeader::Entry { kind, id: log_id(term, index + 1) }, encoded),
         ];
         if let Some(id) = self.snapshot_ahead() {
             // Otherwise the log would have a gap before the new entries.

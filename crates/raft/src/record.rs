@@ -14,12 +14,11 @@
 //! Body(key)           A body that the state machine relocated or that a snapshot transfer brought.
 //! ```
 
-use bytes::{BufMut, Bytes};
+use bytes::{Buf, BufMut};
 use journal::op;
 use model::DecodeError;
 
-use crate::codec::{Reader, WriteExt};
-use crate::types::{LogId, Vote};
+use crate::types::{LogId, Vote, log_id, vote};
 
 /// The type of a log entry, which determines its payload format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,7 +77,8 @@ impl RecordHeader {
         let mut bytes = Vec::with_capacity(op::RecordMeta::MAX_LEN);
         let put_id = |bytes: &mut Vec<u8>, code: u8, id: &LogId| {
             bytes.put_u8(code);
-            bytes.put_log_id(id);
+            bytes.put_u64_le(id.leader_id.term);
+            bytes.put_u64_le(id.index);
         };
         match self {
             Self::Entry { kind, id } => put_id(&mut bytes, kind.code(), id),
@@ -88,7 +88,9 @@ impl RecordHeader {
             }
             Self::Vote(vote) => {
                 bytes.put_u8(VOTE);
-                bytes.put_vote(vote);
+                bytes.put_u64_le(vote.leader_id.term);
+                bytes.put_u64_le(vote.leader_id.voted_for);
+                bytes.put_u8(vote.committed.into());
             }
             Self::Purged(id) => put_id(&mut bytes, PURGED, id),
             Self::Committed(id) => put_id(&mut bytes, COMMITTED, id),
@@ -101,32 +103,35 @@ impl RecordHeader {
         op::RecordMeta::new(&bytes)
     }
 
-    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let mut reader = Reader::new(Bytes::copy_from_slice(bytes));
-        let header = match reader.u8()? {
+    pub(crate) fn decode(mut bytes: &[u8]) -> Result<Self, DecodeError> {
+        let take_id = |bytes: &mut &[u8]| -> Result<LogId, DecodeError> {
+            Ok(log_id(bytes.try_get_u64_le()?, bytes.try_get_u64_le()?))
+        };
+        let header = match bytes.try_get_u8()? {
             code @ (BLANK | NORMAL | MEMBERSHIP) => {
-                Self::Entry { kind: EntryKind::from_code(code)?, id: reader.log_id()? }
+                Self::Entry { kind: EntryKind::from_code(code)?, id: take_id(&mut bytes)? }
             }
             RESTORED_ENTRY => Self::RestoredEntry {
-                kind: EntryKind::from_code(reader.u8()?)?,
-                id: reader.log_id()?,
+                kind: EntryKind::from_code(bytes.try_get_u8()?)?,
+                id: take_id(&mut bytes)?,
             },
-            VOTE => Self::Vote(reader.vote()?),
-            PURGED => Self::Purged(reader.log_id()?),
-            COMMITTED => Self::Committed(reader.log_id()?),
-            SNAPSHOT => Self::Snapshot(reader.log_id()?),
-            BODY => Self::Body { key: reader.u64()? },
+            VOTE => match (bytes.try_get_u64_le()?, bytes.try_get_u64_le()?, bytes.try_get_u8()?) {
+                (term, node, committed @ (0 | 1)) => Self::Vote(vote(term, node, committed == 1)),
+                _ => return Err(DecodeError("invalid vote")),
+            },
+            PURGED => Self::Purged(take_id(&mut bytes)?),
+            COMMITTED => Self::Committed(take_id(&mut bytes)?),
+            SNAPSHOT => Self::Snapshot(take_id(&mut bytes)?),
+            BODY => Self::Body { key: bytes.try_get_u64_le()? },
             _ => return Err(DecodeError("unknown record type")),
         };
-        reader.finish()?;
-        Ok(header)
+        if bytes.is_empty() { Ok(header) } else { Err(DecodeError("trailing bytes")) }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{log_id, vote};
 
     #[test]
     fn headers_round_trip() {

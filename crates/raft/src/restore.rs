@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use journal::op::{Payload, PutClass};
 use model::id::{Seq, StreamId};
+use serde::{Deserialize, Serialize};
 
 use crate::api::{BodySpan, EntryBodies};
 use crate::group::GroupId;
@@ -16,7 +17,7 @@ use crate::recovered::RecoveredEntry;
 use crate::types::log_id;
 
 /// The term and type of an entry, returned with its payload.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryHeader {
     pub term: u64,
     /// The entry's type, as in a stored record.

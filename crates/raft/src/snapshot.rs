@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use model::DecodeError;
 use model::id::Seq;
 use parking_lot::Mutex;
 
-use crate::codec::{Reader, WriteExt};
+use crate::codec::{encode_meta, take_meta};
 use crate::types::SnapshotMeta;
 
 /// A snapshot as stored in the journal.
@@ -39,25 +39,9 @@ impl SnapshotPayload {
 }
 
 pub(crate) fn encode(meta: &SnapshotMeta, state: &Bytes) -> Bytes {
-    let mut bytes = BytesMut::with_capacity(state.len() + 128);
-    encode_meta(&mut bytes, meta);
-    bytes.put_slice(state);
-    bytes.freeze()
+    [&encode_meta(meta)[..], &state[..]].concat().into()
 }
 
-pub(crate) fn decode(bytes: Bytes) -> Result<StoredSnapshot, DecodeError> {
-    let mut reader = Reader::new(bytes);
-    let meta = decode_meta(&mut reader)?;
-    Ok(StoredSnapshot { meta, state: reader.into_remaining() })
-}
-
-pub(crate) fn encode_meta(bytes: &mut BytesMut, meta: &SnapshotMeta) {
-    bytes.put_optional_log_id(meta.last_log_id.as_ref());
-    bytes.put_stored_membership(&meta.last_membership);
-}
-
-pub(crate) fn decode_meta(reader: &mut Reader) -> Result<SnapshotMeta, DecodeError> {
-    let last_log_id = reader.optional_log_id()?;
-    let last_membership = reader.stored_membership()?;
-    Ok(SnapshotMeta { last_log_id, last_membership })
+pub(crate) fn decode(mut bytes: Bytes) -> Result<StoredSnapshot, DecodeError> {
+    Ok(StoredSnapshot { meta: take_meta(&mut bytes)?, state: bytes })
 }

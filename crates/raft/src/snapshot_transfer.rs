@@ -17,19 +17,20 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use journal::error::ReadError;
 use journal::op::{Lsn, Payload, PutClass};
-use model::DecodeError;
 use model::id::{NodeId, Seq};
+use model::{DecodeError, codec};
 use openraft::type_config::TypeConfigExt;
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::api::{EntryBodies, RequestError, Transport, UnreadableRecord};
-use crate::codec::{Reader, WriteExt};
+use crate::codec::{encode_meta, take_meta};
 use crate::group::GroupAddress;
 use crate::group_log::GroupLog;
 use crate::inbox::Raft;
 use crate::rpc::Request;
-use crate::snapshot::{self, ReceivedBodies, SnapshotPayload};
+use crate::snapshot::{ReceivedBodies, SnapshotPayload};
 use crate::state_machine_handle::StateMachineHandle;
 use crate::types::{LogId, Snapshot, Types, Vote};
 
@@ -42,63 +43,22 @@ const INSTALL_TIMEOUT: Duration = Duration::from_mins(10);
 static NEXT_TRANSFER_ID: AtomicU64 = AtomicU64::new(1);
 
 /// One request of a snapshot transfer.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Chunk {
     /// A fragment of the serialized state.
-    State(Bytes),
-    /// Body fragments, as (key, is last fragment of the body, data).
-    Bodies(Vec<(u64, bool, Bytes)>),
+    State(#[serde(with = "codec::byte_string")] Bytes),
+    Bodies(Vec<BodyFragment>),
     /// The final chunk: the leader's vote and the encoded snapshot metadata.
-    End(Vote, Bytes),
+    End(Vote, #[serde(with = "codec::byte_string")] Bytes),
 }
 
-const STATE: u8 = 1;
-const BODIES: u8 = 2;
-const END: u8 = 3;
-
-impl Chunk {
-    pub(crate) fn encode(&self, bytes: &mut BytesMut) {
-        match self {
-            Self::State(part) => {
-                bytes.put_u8(STATE);
-                bytes.put_len_prefixed(part);
-            }
-            Self::Bodies(bodies) => {
-                bytes.put_u8(BODIES);
-                bytes.put_count(bodies.len());
-                for (key, is_last, part) in bodies {
-                    bytes.put_u64_le(*key);
-                    bytes.put_bool(*is_last);
-                    bytes.put_len_prefixed(part);
-                }
-            }
-            Self::End(vote, meta) => {
-                bytes.put_u8(END);
-                bytes.put_vote(vote);
-                bytes.put_len_prefixed(meta);
-            }
-        }
-    }
-
-    pub(crate) fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
-        match reader.u8()? {
-            STATE => Ok(Self::State(reader.slice()?)),
-            BODIES => {
-                let count = reader.count(13)?;
-                let mut body = || Ok((reader.u64()?, reader.bool()?, reader.slice()?));
-                Ok(Self::Bodies((0..count).map(|_| body()).collect::<Result<_, DecodeError>>()?))
-            }
-            END => Ok(Self::End(reader.vote()?, reader.slice()?)),
-            _ => Err(DecodeError("unknown snapshot chunk type")),
-        }
-    }
-}
-
-/// Encodes the response to any chunk but the last. The sender ignores fields appended in future.
-pub(crate) fn encode_ack(applied: Option<LogId>) -> Bytes {
-    let mut bytes = BytesMut::new();
-    bytes.put_optional_log_id(applied.as_ref());
-    bytes.freeze()
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct BodyFragment {
+    pub(crate) key: u64,
+    /// Whether the fragment completes the body.
+    pub(crate) is_last: bool,
+    #[serde(with = "codec::byte_string")]
+    pub(crate) part: Bytes,
 }
 
 /// Sends the snapshots of one group.
@@ -129,7 +89,7 @@ struct OutgoingTransfer<'a> {
     to: NodeId,
     session: u64,
     seq: u64,
-    bodies: Vec<(u64, bool, Bytes)>,
+    bodies: Vec<BodyFragment>,
     bytes: usize,
 }
 
@@ -148,20 +108,15 @@ impl SnapshotSender {
         let state = snapshot.snapshot.state().clone();
         // The first chunk opens the transfer, so send it even if the state is empty.
         let first_chunk = Chunk::State(state.slice(..state.len().min(CHUNK_BYTES)));
-        let applied = Reader::new(transfer.send_chunk(first_chunk).await?).optional_log_id()?;
+        let applied = codec::peek(&transfer.send_chunk(first_chunk).await?)?;
         for offset in (CHUNK_BYTES..state.len()).step_by(CHUNK_BYTES) {
             let end = state.len().min(offset + CHUNK_BYTES);
             transfer.send_chunk(Chunk::State(state.slice(offset..end))).await?;
         }
         let next_index = |id: Option<LogId>| id.map_or(0, |id| id.index + 1);
         transfer.send_bodies(next_index(applied)..next_index(snapshot.meta.last_log_id)).await?;
-        let mut meta = BytesMut::new();
-        snapshot::encode_meta(&mut meta, &snapshot.meta);
-        let response = transfer.send_chunk(Chunk::End(vote, meta.freeze())).await?;
-        let mut reader = Reader::new(response);
-        let vote = reader.vote()?;
-        reader.finish()?;
-        Ok(vote)
+        let response = transfer.send_chunk(Chunk::End(vote, encode_meta(&snapshot.meta))).await?;
+        Ok(codec::decode(&response)?)
     }
 }
 
@@ -234,7 +189,7 @@ impl OutgoingTransfer<'_> {
             let part = data.split_to(data.len().min(CHUNK_BYTES - self.bytes));
             self.bytes += part.len() + 16;
             let is_last = data.is_empty();
-            self.bodies.push((key, is_last, part));
+            self.bodies.push(BodyFragment { key, is_last, part });
             if self.bytes >= CHUNK_BYTES {
                 self.flush().await?;
             }
@@ -314,10 +269,9 @@ impl IncomingTransfer {
         match chunk {
             Chunk::State(part) => transfer.state.put_slice(&part),
             Chunk::Bodies(parts) => transfer.store_bodies(log, parts),
-            Chunk::End(vote, meta) => {
+            Chunk::End(vote, mut meta) => {
                 let transfer = slot.take()?;
-                let mut reader = Reader::new(meta);
-                let Ok(meta) = snapshot::decode_meta(&mut reader) else {
+                let Ok(meta) = take_meta(&mut meta) else {
                     Self::abort(&mut Some(transfer), log);
                     return None;
                 };
@@ -332,9 +286,9 @@ impl IncomingTransfer {
         Some(TransferProgress::InProgress { last_lsn })
     }
 
-    fn store_bodies(&mut self, log: &GroupLog, parts: Vec<(u64, bool, Bytes)>) {
+    fn store_bodies(&mut self, log: &GroupLog, parts: Vec<BodyFragment>) {
         let mut complete = Vec::new();
-        for (key, is_last, part) in parts {
+        for BodyFragment { key, is_last, part } in parts {
             if is_last && self.partial_body.is_empty() {
                 complete.push((key, part));
             } else {

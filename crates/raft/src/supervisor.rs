@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
+use model::codec;
 use model::id::NodeId;
 use openraft::Instant;
 use openraft::type_config::TypeConfigExt;
@@ -29,7 +30,7 @@ use tokio::sync::Notify;
 
 use crate::group::GroupId;
 use crate::host::{FailureDetection, Group, HostShared};
-use crate::rpc::{self, Request};
+use crate::rpc::Request;
 use crate::supervisor::plan::{ElectionPlanner, LeaderProbeReply, Plan};
 use crate::types::{LogId, Types};
 
@@ -272,7 +273,7 @@ async fn probe_voters(
         let request = Request::LeaderProbe { groups }.encode();
         let response = shared.transport.request(node, request, PROBE_TIMEOUT);
         async move {
-            let replies = rpc::decode_probe_replies(response.await.ok()?).ok()?;
+            let replies: Vec<LeaderProbeReply> = codec::decode(&response.await.ok()?).ok()?;
             (replies.len() == probed.len()).then_some((node, probed, replies))
         }
     };

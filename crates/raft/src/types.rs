@@ -7,6 +7,7 @@ use openraft::impls;
 use openraft::raft::responder::Responder;
 use openraft::type_config::alias;
 use openraft::vote::RaftLeaderId;
+use serde::{Deserialize, Serialize};
 
 use crate::async_runtime::Runtime;
 
@@ -42,10 +43,11 @@ impl<T: 'static> Responder<Types, T> for Callback<T> {
 }
 
 /// The payload of a proposal.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum ProposalData {
-    Opaque(Bytes),
+    Opaque(#[serde(with = "model::codec::byte_string")] Bytes),
     /// Stands in for an unreadable entry when replication reads it. Never sent, stored or applied.
+    #[serde(skip)]
     Placeholder,
 }
 

@@ -16,3 +16,7 @@ pub mod log;
 pub mod options;
 pub mod protocol;
 pub mod reads;
+
+#[cfg(test)]
+#[path = "../../../tests/golden/messages.rs"]
+mod golden;

@@ -1,11 +1,7 @@
 //! Decides how a node adjusts its cluster time. All times are milliseconds since the Unix epoch.
-//!
-//! ```text
-//!  reading = cluster time u64 · system time u64 · saved time u64, or all ones once the clock is set
-//!  record  = cluster time u64 · system time u64 · CRC-32
-//! ```
 
-use bytes::{Buf, Bytes};
+use bytes::Buf;
+use serde::{Deserialize, Serialize};
 
 /// A peer's clock counts as equal to the local one within this margin and the round-trip time.
 const MARGIN_MS: u64 = 100;
@@ -13,9 +9,9 @@ const MARGIN_MS: u64 = 100;
 const MIN_STEP_MS: u64 = 2000;
 /// The start of 2025. A new node whose hardware clock was never set does not start in 1970.
 const EARLIEST_TIME: u64 = 1_735_689_600_000;
-const IS_SET: u64 = u64::MAX;
 
-/// Simultaneous readings of both clocks, which a node saves for its next boot.
+/// Simultaneous readings of both clocks, which a node saves for its next boot as two
+/// little-endian integers and a CRC-32.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Record {
     pub(super) time: u64,
@@ -53,7 +49,7 @@ impl Record {
 }
 
 /// The clocks of one node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Reading {
     /// Only an estimate while `saved_time` is present.
     pub(super) time: u64,
@@ -77,17 +73,6 @@ impl Reading {
 
     fn set_time(self) -> Option<u64> {
         self.saved_time.is_none().then_some(self.time)
-    }
-
-    pub(super) fn encode(self) -> Bytes {
-        let fields = [self.time, self.system, self.saved_time.unwrap_or(IS_SET)];
-        fields.map(u64::to_le_bytes).concat().into()
-    }
-
-    pub(super) fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let mut next = || bytes.try_get_u64_le().ok();
-        let (time, system, saved_time) = (next()?, next()?, next()?);
-        Some(Self { time, system, saved_time: (saved_time != IS_SET).then_some(saved_time) })
     }
 }
 
@@ -253,7 +238,7 @@ mod tests {
     #[test]
     fn encodings_round_trip_and_damage_is_detected() {
         for reading in [running(NOW, FAST), starting(SLOW, NOW)] {
-            assert_eq!(Reading::decode(&reading.encode()), Some(reading));
+            assert_eq!(model::codec::peek(&model::codec::encode(&reading)), Ok(reading));
         }
         let record = Record { time: NOW, system: FAST };
         let mut bytes = record.encode();

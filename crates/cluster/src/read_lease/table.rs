@@ -1,25 +1,19 @@
 //! The state of the read leases on one node, and their messages. Times are readings of that node's
 //! lease clock.
-//!
-//! ```text
-//!  renewal = applied index u64 · wants lease u8
-//!  grant   = read index u64 · (node u64 · applied index u64, or all ones without a lease)*
-//! ```
 
 use std::collections::BTreeMap;
 
-use bytes::{Buf, BufMut, Bytes};
 use model::id::NodeId;
 use model::time::Millis;
+use serde::{Deserialize, Serialize};
 
 /// How long the leader assumes that a lease is in use. After a node fails, changes wait this long.
 pub(super) const LEASE: Millis = Millis(3_000);
 /// How long the holder uses a lease. The difference allows for clocks that run at different rates.
 const USABLE_LEASE: Millis = Millis(LEASE.0 / 10 * 9);
-const NO_LEASE: u64 = u64::MAX;
 
 /// A request for a [`Grant`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Renewal {
     pub(super) applied: u64,
     /// If `false`, the sender has given up any earlier lease.
@@ -27,7 +21,7 @@ pub(super) struct Renewal {
 }
 
 /// The leader's response to a [`Renewal`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Grant {
     /// Includes every change that was committed before the renewal was sent.
     pub(super) read_index: u64,
@@ -209,36 +203,5 @@ impl Table {
         };
         let members = self.members.iter().map(member).collect();
         (self.leader == Some((term, self.local_id))).then_some(Grant { read_index, members })
-    }
-}
-
-impl Renewal {
-    pub(super) fn encode(&self) -> Bytes {
-        [&self.applied.to_le_bytes()[..], &[self.wants_lease.into()]].concat().into()
-    }
-
-    pub(super) fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let applied = bytes.try_get_u64_le().ok()?;
-        matches!(bytes, [0 | 1]).then(|| Self { applied, wants_lease: bytes == [1] })
-    }
-}
-
-impl Grant {
-    pub(super) fn encode(&self) -> Bytes {
-        let mut out = self.read_index.to_le_bytes().to_vec();
-        for (node, applied) in &self.members {
-            out.put_u64_le(node.0);
-            out.put_u64_le(applied.unwrap_or(NO_LEASE));
-        }
-        out.into()
-    }
-
-    pub(super) fn decode(mut bytes: &[u8]) -> Option<Self> {
-        let (read_index, mut members) = (bytes.try_get_u64_le().ok()?, Vec::new());
-        while !bytes.is_empty() {
-            let (node, applied) = (bytes.try_get_u64_le().ok()?, bytes.try_get_u64_le().ok()?);
-            members.push((NodeId(node), (applied != NO_LEASE).then_some(applied)));
-        }
-        Some(Self { read_index, members })
     }
 }

@@ -1,3 +1,4 @@
+use model::codec;
 use proptest::prelude::*;
 
 use super::*;
@@ -174,12 +175,12 @@ fn only_a_voter_among_one_or_two_admits_clients_without_a_lease() {
 #[test]
 fn messages_match_golden() {
     let renewals = [true, false].map(|wants_lease| Renewal { applied: 9, wants_lease });
-    golden::assert_values("read-lease-renewals", &renewals, Renewal::encode, |bytes| {
-        Renewal::decode(&bytes).unwrap()
+    golden::assert_values("read-lease-renewals", &renewals, codec::encode, |bytes| {
+        codec::decode(&bytes).unwrap()
     });
     let grant = Grant { read_index: 9, members: vec![(NodeId(1), Some(8)), (NodeId(2), None)] };
-    golden::assert_values("read-lease-grants", &[grant], Grant::encode, |bytes| {
-        Grant::decode(&bytes).unwrap()
+    golden::assert_values("read-lease-grants", &[grant], codec::encode, |bytes| {
+        codec::decode(&bytes).unwrap()
     });
 }
 

@@ -1,17 +1,19 @@
 //! Messages exchanged by the active node and its backup.
 
 use bytes::Bytes;
+use model::codec;
 use model::id::{Seq, StreamId};
+use serde::{Deserialize, Serialize};
 
 use crate::file::JournalUid;
 use crate::sequence::ActivationSequence;
 
 /// Numbers the requests of a connection consecutively, starting at 1.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestNumber(pub u64);
 
 /// A message from the backup to the active node.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum BackupMessage {
     /// Asks to become the backup. The first message on a connection.
     Register { journal: JournalUid },
@@ -25,7 +27,7 @@ pub enum BackupMessage {
 }
 
 /// A message from the active node to the backup.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ActiveMessage {
     /// The registration is accepted; requests follow.
     Accepted,
@@ -47,7 +49,7 @@ pub enum ActiveMessage {
 pub type Digest = u128;
 
 /// A query about the records on the backup's disk.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Lookup {
     /// Requests a payload that the active node cannot read.
     Fetch(StreamId, Seq),
@@ -56,9 +58,9 @@ pub enum Lookup {
 }
 
 /// The response to a [`Lookup`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum LookupResult {
-    Payload(Bytes),
+    Payload(#[serde(with = "codec::byte_string")] Bytes),
     /// The backup has no intact copy of the payload.
     Absent,
     /// An I/O error occurred, so the backup may still have the payload.
@@ -73,7 +75,7 @@ pub enum LookupResult {
 }
 
 /// Data or a marker that the backup must acknowledge.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
     /// A chunk of the initial sync.
     Chunk {
@@ -82,6 +84,7 @@ pub enum Request {
         /// The start of the chunk within the stream.
         offset: u64,
         /// Encoded journal operations.
+        #[serde(with = "codec::byte_string")]
         bytes: Bytes,
     },
     /// Operations appended during or after the initial sync, in journal order.
@@ -89,6 +92,7 @@ pub enum Request {
         /// The position of the batch in journal order, starting at 1.
         position: u64,
         /// Encoded journal operations.
+        #[serde(with = "codec::byte_string")]
         bytes: Bytes,
     },
     /// All data that existed when the initial sync began has been sent.

@@ -22,6 +22,7 @@ use client_api::request::{ChannelId, CreditRequest, Delivery, Error, Event, Outc
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::sequencing::{NodeBoot, ResendBuffer};
 use model::time::Timestamp;
+use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 
 use crate::command::{
@@ -52,7 +53,7 @@ const RESEND_TIMEOUT_MS: u64 = 5000;
 const LEADER_HINT_DELAY_MS: u64 = 1000;
 
 /// The leader of a queue, as known to this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leader {
     pub node: NodeId,
     pub term: u64,

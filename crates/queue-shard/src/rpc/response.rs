@@ -1,24 +1,23 @@
 //! Responses from a queue's leader to a node: command results and consumer deliveries.
 //!
 //! ```text
-//! response = queue u64 · term u64 · boot u64 · first u64 · up_to u64 · expected u64 · event*
-//! event    = length of the rest u32 · kind u8 · command number or consumer u64 · fields
+//! response = `QueueResponse` without its events · event*
+//! event    = length of the rest u32 · `QueueEvent`
 //! ```
+//!
+//! Both types have the derived encoding.
 
 use admin_api::stream::OffsetReply;
-use bytes::{Buf, BufMut, Bytes, BytesMut};
-use model::DecodeError;
+use bytes::{Bytes, BytesMut};
 use model::id::{ConsumerId, QueueId, Seq};
 use model::message::Message;
+use model::{DecodeError, codec};
+use serde::{Deserialize, Serialize};
 
 use crate::command::{ConsumeResult, DeleteResult, InternalEvent, QueueCounts};
-use crate::rpc::command::{
-    put_bytes, put_frame, put_header, put_seqs, take_bytes, take_seqs, take_string,
-};
-use crate::rpc::stream;
 
 /// A message from a queue's leader to the client on one node.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct QueueResponse {
     pub queue: QueueId,
     /// The leader's term. Responses from older terms are ignored.
@@ -31,11 +30,12 @@ pub struct QueueResponse {
     pub up_to: u64,
     /// The command number to resend from after a gap; 0 if there is no gap.
     pub expected: u64,
+    #[serde(skip)]
     pub events: Vec<QueueEvent>,
 }
 
 /// One element of a [`QueueResponse`].
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum QueueEvent {
     /// The publish with this number was refused.
     Refused { number: u64 },
@@ -63,7 +63,7 @@ pub enum QueueEvent {
 }
 
 /// The result of a command that has a waiting caller.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum Reply {
     Consumed(ConsumeResult),
     /// Holds `true` if the last consumer left and the queue must be auto-deleted.
@@ -89,37 +89,10 @@ pub enum Reply {
     Deleted(DeleteResult),
 }
 
-const UNKNOWN_EVENT: DecodeError = DecodeError("unknown event kind");
-
-mod kind {
-    pub(super) const REFUSED: u8 = 1;
-    pub(super) const DELIVER: u8 = 2;
-    pub(super) const ATTACHED: u8 = 3;
-    pub(super) const CONSUMER_CANCELLED: u8 = 4;
-    pub(super) const TIMED_OUT: u8 = 5;
-    pub(super) const DEMAND: u8 = 6;
-    pub(super) const GRANT_UNUSED: u8 = 7;
-    pub(super) const ATTACHING: u8 = 8;
-    pub(super) const CREDIT_REQUEST: u8 = 9;
-    pub(super) const STARTED: u8 = 10;
-    pub(super) const CONSUMED: u8 = 16;
-    pub(super) const CANCELLED: u8 = 17;
-    pub(super) const GET_OK: u8 = 18;
-    pub(super) const EMPTY: u8 = 19;
-    pub(super) const SINGLE_ACTIVE: u8 = 20;
-    pub(super) const PURGED: u8 = 21;
-    pub(super) const DELETED: u8 = 22;
-    pub(super) const COUNTED: u8 = 23;
-    pub(super) const LOST: u8 = 24;
-    pub(super) const TOO_LARGE: u8 = 25;
-    pub(super) const MOVED: u8 = 26;
-    pub(super) const OFFSETS: u8 = 27;
-}
-
 impl InternalEvent for QueueResponse {}
 
 impl QueueResponse {
-    /// Approximate encoded size of the events in bytes.
+    /// An upper bound of the encoded size of the events in bytes.
     pub fn size_hint(&self) -> usize {
         self.events.iter().map(QueueEvent::size_hint).sum()
     }
@@ -170,32 +143,23 @@ impl QueueResponse {
     }
 
     pub fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(48 + self.size_hint());
-        let Self { queue, term, boot, first, up_to, expected, .. } = *self;
-        for number in [queue.0, term, boot, first, up_to, expected] {
-            out.put_u64_le(number);
-        }
+        let mut out = BytesMut::with_capacity(codec::encoded_len(self) + self.size_hint());
+        codec::put(&mut out, self);
         for event in &self.events {
-            put_frame(&mut out, |out| event.encode(out));
+            codec::put_frame(&mut out, |out| codec::put(out, event));
         }
         out.freeze()
     }
 
+    /// Decodes the output of [`Self::encode`]. Messages share `bytes`.
     pub fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let mut response = Self {
-            queue: QueueId(bytes.try_get_u64_le()?),
-            term: bytes.try_get_u64_le()?,
-            boot: bytes.try_get_u64_le()?,
-            first: bytes.try_get_u64_le()?,
-            up_to: bytes.try_get_u64_le()?,
-            expected: bytes.try_get_u64_le()?,
-            events: Vec::new(),
-        };
-        while bytes.has_remaining() {
-            let event = take_bytes(&mut bytes)?;
-            match QueueEvent::decode(event) {
+        let mut response: Self = codec::take(&mut bytes)?;
+        while !bytes.is_empty() {
+            match codec::decode_shared(codec::take_frame(&mut bytes)?) {
                 // An event of a later release must not discard the confirms and deliveries.
-                Err(UNKNOWN_EVENT) => {}
+                Err(error @ codec::UNKNOWN_VALUE) => {
+                    tracing::warn!(queue_id = response.queue.0, %error, "skipping a queue event");
+                }
                 event => response.events.push(event?),
             }
         }
@@ -204,175 +168,12 @@ impl QueueResponse {
 }
 
 impl QueueEvent {
-    /// Approximate encoded size in bytes.
+    /// An upper bound of the encoded size in bytes.
     pub fn size_hint(&self) -> usize {
         match self {
-            Self::Deliver { message, .. }
-            | Self::Reply { reply: Reply::GetOk { message, .. }, .. } => message.encoded_len() + 40,
-            Self::Reply { reply: Reply::Moved(seqs), .. } => 40 + seqs.len() * 8,
-            _ => 40,
+            Self::Deliver { message, .. } => message.encoded_len() + 40,
+            _ => 32 + codec::encoded_len(self),
         }
-    }
-
-    fn encode(&self, out: &mut BytesMut) {
-        match self {
-            Self::Refused { number } => put_header(out, kind::REFUSED, *number),
-            Self::Deliver { consumer, seq, redelivered, resent, message } => {
-                put_header(out, kind::DELIVER, consumer.0);
-                out.put_u64_le(seq.0);
-                out.put_u8(u8::from(*redelivered) | (u8::from(*resent) << 1));
-                message.encode_into(out);
-            }
-            Self::Attaching { number } => put_header(out, kind::ATTACHING, *number),
-            Self::Attached { number } => put_header(out, kind::ATTACHED, *number),
-            Self::Cancelled { consumer } => put_header(out, kind::CONSUMER_CANCELLED, consumer.0),
-            Self::TimedOut { consumer, code, text } => {
-                put_header(out, kind::TIMED_OUT, consumer.0);
-                out.put_u16_le(*code);
-                put_bytes(out, text.as_bytes());
-            }
-            Self::Demand { consumer } => put_header(out, kind::DEMAND, consumer.0),
-            Self::CreditRequest { consumer, last, bytes } => {
-                put_header(out, kind::CREDIT_REQUEST, consumer.0);
-                out.put_u64_le(last.0);
-                out.put_u64_le(*bytes);
-            }
-            Self::Started { consumer, offset } => {
-                put_header(out, kind::STARTED, consumer.0);
-                out.put_u64_le(*offset);
-            }
-            Self::GrantUnused { consumer, count } => {
-                put_header(out, kind::GRANT_UNUSED, consumer.0);
-                out.put_u32_le(*count);
-            }
-            Self::Reply { number, reply } => match reply {
-                Reply::Consumed(consumed) => {
-                    put_header(out, kind::CONSUMED, *number);
-                    out.put_u8(match consumed {
-                        ConsumeResult::Subscribed => 0,
-                        ConsumeResult::ExclusiveUse => 1,
-                        ConsumeResult::NoQueue => 2,
-                        ConsumeResult::TooManyOffsets => 3,
-                    });
-                }
-                Reply::Cancelled(last) => {
-                    put_header(out, kind::CANCELLED, *number);
-                    out.put_u8(u8::from(*last));
-                }
-                Reply::Counted(counts) => {
-                    put_header(out, kind::COUNTED, *number);
-                    out.put_u64_le(counts.ready);
-                    out.put_u64_le(counts.consumers);
-                    out.put_u8(counts.is_draining.into());
-                }
-                Reply::GetOk { seq, redelivered, message, remaining } => {
-                    put_header(out, kind::GET_OK, *number);
-                    out.put_u64_le(seq.0);
-                    out.put_u8(u8::from(*redelivered));
-                    out.put_u64_le(*remaining);
-                    message.encode_into(out);
-                }
-                Reply::Empty => put_header(out, kind::EMPTY, *number),
-                Reply::TooLarge(bytes) => {
-                    put_header(out, kind::TOO_LARGE, *number);
-                    out.put_u64_le(*bytes);
-                }
-                Reply::Lost => put_header(out, kind::LOST, *number),
-                Reply::SingleActive => put_header(out, kind::SINGLE_ACTIVE, *number),
-                Reply::Moved(seqs) => {
-                    put_header(out, kind::MOVED, *number);
-                    put_seqs(out, seqs);
-                }
-                Reply::Offsets(reply) => {
-                    put_header(out, kind::OFFSETS, *number);
-                    stream::put_offset_reply(out, reply);
-                }
-                Reply::Purged(count) => {
-                    put_header(out, kind::PURGED, *number);
-                    out.put_u64_le(*count);
-                }
-                Reply::Deleted(deleted) => {
-                    put_header(out, kind::DELETED, *number);
-                    let (status, count) = match deleted {
-                        DeleteResult::Deleted(count) => (0, *count),
-                        DeleteResult::InUse => (1, 0),
-                        DeleteResult::NotEmpty => (2, 0),
-                        DeleteResult::NoQueue => (3, 0),
-                    };
-                    out.put_u8(status);
-                    out.put_u64_le(count);
-                }
-            },
-        }
-    }
-
-    fn decode(mut bytes: Bytes) -> Result<Self, DecodeError> {
-        let kind = bytes.try_get_u8()?;
-        let number = bytes.try_get_u64_le()?;
-        let consumer = ConsumerId(number);
-        let reply = |reply| Self::Reply { number, reply };
-        Ok(match kind {
-            kind::REFUSED => Self::Refused { number },
-            kind::DELIVER => {
-                let seq = Seq(bytes.try_get_u64_le()?);
-                let flags = bytes.try_get_u8()?;
-                let (redelivered, resent) = (flags & 1 != 0, flags & 2 != 0);
-                let message = Message::decode(bytes)?;
-                Self::Deliver { consumer, seq, redelivered, resent, message }
-            }
-            kind::ATTACHING => Self::Attaching { number },
-            kind::ATTACHED => Self::Attached { number },
-            kind::CONSUMER_CANCELLED => Self::Cancelled { consumer },
-            kind::TIMED_OUT => Self::TimedOut {
-                consumer,
-                code: bytes.try_get_u16_le()?,
-                text: take_string(&mut bytes)?,
-            },
-            kind::DEMAND => Self::Demand { consumer },
-            kind::CREDIT_REQUEST => Self::CreditRequest {
-                consumer,
-                last: Seq(bytes.try_get_u64_le()?),
-                bytes: bytes.try_get_u64_le()?,
-            },
-            kind::STARTED => Self::Started { consumer, offset: bytes.try_get_u64_le()? },
-            kind::GRANT_UNUSED => Self::GrantUnused { consumer, count: bytes.try_get_u32_le()? },
-            kind::CONSUMED => reply(Reply::Consumed(match bytes.try_get_u8()? {
-                0 => ConsumeResult::Subscribed,
-                1 => ConsumeResult::ExclusiveUse,
-                3 => ConsumeResult::TooManyOffsets,
-                _ => ConsumeResult::NoQueue,
-            })),
-            kind::CANCELLED => reply(Reply::Cancelled(bytes.try_get_u8()? != 0)),
-            kind::COUNTED => reply(Reply::Counted(QueueCounts {
-                ready: bytes.try_get_u64_le()?,
-                consumers: bytes.try_get_u64_le()?,
-                is_draining: bytes.try_get_u8()? != 0,
-            })),
-            kind::GET_OK => {
-                let seq = Seq(bytes.try_get_u64_le()?);
-                let redelivered = bytes.try_get_u8()? != 0;
-                let remaining = bytes.try_get_u64_le()?;
-                let message = Message::decode(bytes)?;
-                reply(Reply::GetOk { seq, redelivered, message, remaining })
-            }
-            kind::EMPTY => reply(Reply::Empty),
-            kind::TOO_LARGE => reply(Reply::TooLarge(bytes.try_get_u64_le()?)),
-            kind::LOST => reply(Reply::Lost),
-            kind::SINGLE_ACTIVE => reply(Reply::SingleActive),
-            kind::MOVED => reply(Reply::Moved(take_seqs(&mut bytes)?)),
-            kind::OFFSETS => reply(Reply::Offsets(stream::take_offset_reply(&mut bytes)?)),
-            kind::PURGED => reply(Reply::Purged(bytes.try_get_u64_le()?)),
-            kind::DELETED => {
-                let (status, count) = (bytes.try_get_u8()?, bytes.try_get_u64_le()?);
-                reply(Reply::Deleted(match status {
-                    0 => DeleteResult::Deleted(count),
-                    1 => DeleteResult::InUse,
-                    2 => DeleteResult::NotEmpty,
-                    _ => DeleteResult::NoQueue,
-                }))
-            }
-            _ => return Err(UNKNOWN_EVENT),
-        })
     }
 }
 
@@ -436,6 +237,7 @@ mod tests {
         let message = golden::sample_message();
         let consumer = ConsumerId(9);
         let reply = |reply| QueueEvent::Reply { number: 3, reply };
+        let tracked = admin_api::stream::TrackedOffset { name: "n".to_owned(), offset: 9, lag: 3 };
         QueueResponse {
             queue: QueueId(16),
             term: 2,
@@ -474,6 +276,14 @@ mod tests {
                 reply(Reply::Deleted(DeleteResult::NoQueue)),
                 reply(Reply::Consumed(ConsumeResult::Subscribed)),
                 reply(Reply::Consumed(ConsumeResult::NoQueue)),
+                reply(Reply::Consumed(ConsumeResult::TooManyOffsets)),
+                reply(Reply::Moved(vec![Seq(9)])),
+                QueueEvent::Started { consumer, offset: 9 },
+                reply(Reply::Offsets(OffsetReply::Listed(vec![tracked]))),
+                reply(Reply::Offsets(OffsetReply::Changed)),
+                reply(Reply::Offsets(OffsetReply::NotFound)),
+                reply(Reply::Offsets(OffsetReply::LimitReached)),
+                reply(Reply::Offsets(OffsetReply::NextOffset(9))),
             ],
         }
     }
@@ -481,10 +291,10 @@ mod tests {
     #[test]
     fn unknown_event_is_skipped() {
         let known = sample_response().encode();
-        let (header, events) = known.split_at(48);
+        let (header, events) = known.split_at(codec::encoded_len(&sample_response()));
         let mut extended = BytesMut::from(header);
-        put_frame(&mut extended, |out| put_header(out, u8::MAX, 1));
-        extended.put_slice(events);
+        codec::put_frame(&mut extended, |out| out.extend_from_slice(&[99, 1]));
+        extended.extend_from_slice(events);
         assert_eq!(QueueResponse::decode(extended.freeze()).unwrap().encode(), known);
     }
 
@@ -506,39 +316,9 @@ mod tests {
     }
 
     #[test]
-    fn moved_reply_encoding_is_stable() {
-        let event = QueueEvent::Reply { number: 3, reply: Reply::Moved(vec![Seq(9)]) };
-        let bytes = golden::capture(|out| event.encode(out));
-        assert_eq!(bytes[..], [26, 3, 0, 0, 0, 0, 0, 0, 0, 9, 0, 0, 0, 0, 0, 0, 0]);
-        assert_eq!(format!("{:?}", QueueEvent::decode(bytes).unwrap()), format!("{event:?}"));
-    }
-
-    #[test]
-    fn stream_event_encoding_is_stable() {
-        let reply = |reply| QueueEvent::Reply { number: 3, reply };
-        let (three, nine) = (3_u64.to_le_bytes(), 9_u64.to_le_bytes());
-        let tracked = admin_api::stream::TrackedOffset { name: "n".to_owned(), offset: 9, lag: 3 };
-        let listed = [&[0, 1, 0, 0, 0, b'n'][..], &nine, &three].concat();
-        for (event, kind, fields) in [
-            (QueueEvent::Started { consumer: ConsumerId(3), offset: 9 }, 10, &nine[..]),
-            (reply(Reply::Consumed(ConsumeResult::TooManyOffsets)), 16, &[3]),
-            (reply(Reply::Offsets(OffsetReply::Listed(vec![tracked]))), 27, &listed),
-            (reply(Reply::Offsets(OffsetReply::Changed)), 27, &[1]),
-            (reply(Reply::Offsets(OffsetReply::NotFound)), 27, &[2]),
-            (reply(Reply::Offsets(OffsetReply::LimitReached)), 27, &[3]),
-            (reply(Reply::Offsets(OffsetReply::NextOffset(9))), 27, &[4, 9, 0, 0, 0, 0, 0, 0, 0]),
-        ] {
-            let bytes = golden::capture(|out| event.encode(out));
-            assert_eq!(bytes, [&[kind][..], &three, fields].concat());
-            assert_eq!(format!("{:?}", QueueEvent::decode(bytes).unwrap()), format!("{event:?}"));
-        }
-    }
-
-    #[test]
     fn responses_match_golden() {
         use QueueEvent as E;
         let mut response = sample_response();
-        // `Moved`, `Offsets` and `Started` have separate tests.
         golden::assert_covers! { response.events;
             E::Refused { .. }, E::Deliver { .. }, E::Attaching { .. }, E::Attached { .. },
             E::Cancelled { .. }, E::TimedOut { .. }, E::Demand { .. }, E::CreditRequest { .. },
@@ -547,16 +327,13 @@ mod tests {
             E::Reply { reply: Reply::Counted(..), .. }, E::Reply { reply: Reply::GetOk { .. }, .. },
             E::Reply { reply: Reply::Empty, .. }, E::Reply { reply: Reply::TooLarge(..), .. },
             E::Reply { reply: Reply::Lost, .. }, E::Reply { reply: Reply::SingleActive, .. },
-            E::Reply { reply: Reply::Purged(..) | Reply::Moved(..) | Reply::Offsets(..), .. }
-                | E::Started { .. },
+            E::Reply { reply: Reply::Purged(..), .. }, E::Reply { reply: Reply::Moved(..), .. },
+            E::Reply { reply: Reply::Offsets(..), .. }, E::Started { .. },
             E::Reply { reply: Reply::Deleted(..), .. },
         };
-        golden::assert_values(
-            "queue-events",
-            &response.events,
-            |event| golden::capture(|out| event.encode(out)),
-            |bytes| QueueEvent::decode(bytes).unwrap(),
-        );
+        golden::assert_values("queue-events", &response.events, codec::encode, |bytes| {
+            codec::decode_shared(bytes).unwrap()
+        });
         response.events.truncate(2);
         golden::assert_values("queue-responses", &[response], QueueResponse::encode, |bytes| {
             QueueResponse::decode(bytes).unwrap()

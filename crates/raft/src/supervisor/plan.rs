@@ -12,12 +12,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use model::id::NodeId;
+use serde::{Deserialize, Serialize};
 
 use crate::group::GroupId;
 use crate::types::LogId;
 
 /// A node's view of the leader of one group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeaderProbeReply {
     /// The group is not started on the node, or has failed.
     Unknown,

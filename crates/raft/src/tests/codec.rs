@@ -3,22 +3,21 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use model::codec;
 use model::id::NodeId;
 use openraft::raft::StreamAppendError;
 use proptest::prelude::*;
 
+use crate::codec::{encode_meta, take_meta};
+use crate::golden;
 use crate::group::GroupId;
-use crate::rpc::{
-    Message, Request, decode_probe_replies, decode_vote_response, encode_probe_replies,
-    encode_vote, encode_vote_response,
-};
-use crate::snapshot_transfer::{Chunk, encode_ack};
+use crate::rpc::{Message, Request, is_election_request, message_group};
+use crate::snapshot_transfer::{BodyFragment, Chunk};
 use crate::supervisor::plan::LeaderProbeReply;
 use crate::types::{
     AppendRequest, Entry, Membership, Payload, ProposalData, SnapshotMeta, StoredMembership,
     TransferRequest, VoteRequest, VoteResponse, log_id, vote,
 };
-use crate::{golden, snapshot};
 
 fn entries() -> impl Strategy<Value = Vec<Entry>> {
     let normal = proptest::collection::vec(any::<u8>(), 0..300)
@@ -57,8 +56,7 @@ proptest! {
     fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         let bytes = Bytes::from(bytes);
         drop(Message::decode(bytes.clone()));
-        drop(Request::decode(bytes.clone()));
-        drop(decode_vote_response(bytes));
+        drop(Request::decode(bytes));
     }
 
     #[test]
@@ -111,8 +109,26 @@ fn messages_match_golden() {
         Message::LeaderClosed { .. }, Message::LeaderHibernated { .. },
     };
     golden::assert_values("raft-messages", &messages, Message::encode, |bytes| {
+        assert_eq!(message_group(&bytes), Some(group));
         Message::decode(bytes).unwrap()
     });
+}
+
+#[test]
+fn append_with_a_voter_that_is_no_member_is_rejected() {
+    let voters_and_nodes = (vec![vec![1_u64]], Vec::<u64>::new());
+    let payload = Payload::Membership(codec::decode(&codec::encode(&voters_and_nodes)).unwrap());
+    let entries = vec![Entry { log_id: log_id(1, 1), payload }];
+    let request =
+        AppendRequest { vote: vote(1, 2, true), prev_log_id: None, entries, leader_commit: None };
+    let message = Message::Append { group: GroupId(1), session: 2, seq: 3, request };
+    assert!(Message::decode(message.encode()).is_err());
+}
+
+#[test]
+#[should_panic(expected = "no skipped variant")]
+fn placeholder_is_never_encoded() {
+    codec::encode(&ProposalData::Placeholder);
 }
 
 #[test]
@@ -124,10 +140,15 @@ fn requests_match_golden() {
         last_log_id: Some(log_id(4, 9)),
         last_membership: StoredMembership::new(Some(log_id(3, 8)), sample_membership()),
     };
+    assert_eq!(take_meta(&mut encode_meta(&meta)).unwrap(), meta);
     let chunks = [
         Chunk::State(Bytes::from_static(b"state")),
-        Chunk::Bodies(vec![(4, true, Bytes::from_static(b"body"))]),
-        Chunk::End(vote(4, 5, true), golden::capture(|out| snapshot::encode_meta(out, &meta))),
+        Chunk::Bodies(vec![BodyFragment {
+            key: 4,
+            is_last: true,
+            part: Bytes::from_static(b"body"),
+        }]),
+        Chunk::End(vote(4, 5, true), encode_meta(&meta)),
     ];
     golden::assert_covers! { chunks;
         Chunk::State(..), Chunk::Bodies(..), Chunk::End(..),
@@ -150,13 +171,17 @@ fn requests_match_golden() {
     golden::assert_values("raft-requests", &requests, Request::encode, |bytes| {
         Request::decode(bytes).unwrap()
     });
+    for request in requests {
+        let is_other = matches!(request, Request::Transfer { .. } | Request::SnapshotChunk { .. });
+        assert_eq!(is_election_request(&request.encode()), !is_other, "{request:?}");
+    }
 }
 
 #[test]
 fn responses_match_golden() {
     let response = VoteResponse::new(vote(1, 2, false), Some(log_id(3, 4)), true);
-    golden::assert_values("raft-vote-responses", &[response], encode_vote_response, |bytes| {
-        decode_vote_response(bytes).unwrap()
+    golden::assert_values("raft-vote-responses", &[response], codec::encode, |bytes| {
+        codec::decode(&bytes).unwrap()
     });
     let replies = [
         LeaderProbeReply::Unknown,
@@ -168,12 +193,10 @@ fn responses_match_golden() {
         LeaderProbeReply::Unknown, LeaderProbeReply::Leader { .. },
         LeaderProbeReply::Following { .. }, LeaderProbeReply::Leaderless { .. },
     };
-    golden::assert_values(
-        "raft-probe-replies",
-        &replies,
-        |reply| encode_probe_replies(&[*reply]),
-        |bytes| decode_probe_replies(bytes).unwrap()[0],
-    );
-    let lines = [("Ack", encode_ack(Some(log_id(1, 2)))), ("End", encode_vote(&vote(3, 4, true)))];
+    golden::assert_values("raft-probe-replies", &replies, codec::encode, |bytes| {
+        codec::decode(&bytes).unwrap()
+    });
+    let lines =
+        [("Ack", codec::encode(&Some(log_id(1, 2)))), ("End", codec::encode(&vote(3, 4, true)))];
     golden::assert_bytes("raft-snapshot-responses", &lines);
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use journal::op::{Payload, PutClass};
+use model::codec;
 use model::id::{NodeId, Seq};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
@@ -19,9 +20,9 @@ use crate::group::{GroupAddress, GroupId};
 use crate::group_log::{GroupLog, SharedStorage};
 use crate::records::GroupRecords;
 use crate::recovered::RecoveredLog;
-use crate::rpc::{Request, encode_vote};
+use crate::rpc::Request;
 use crate::snapshot::SnapshotPayload;
-use crate::snapshot_transfer::{Chunk, SendError, SnapshotSender, encode_ack};
+use crate::snapshot_transfer::{Chunk, SendError, SnapshotSender};
 use crate::state_machine_handle::StateMachineHandle;
 use crate::supervisor::ballot::Ballot;
 use crate::tests::support::{LIMITS, MemoryJournal, node};
@@ -80,13 +81,13 @@ impl Transport for RecordingTransport {
         let Ok(Request::SnapshotChunk { chunk, .. }) = Request::decode(payload) else {
             panic!("expected a snapshot chunk");
         };
-        let mut response = encode_ack(None);
+        let mut response = codec::encode(&None::<crate::types::LogId>);
         match chunk {
             Chunk::State(_) => {}
             Chunk::Bodies(bodies) => {
-                self.0.lock().extend(bodies.into_iter().map(|(key, _, body)| (key, body)));
+                self.0.lock().extend(bodies.into_iter().map(|body| (body.key, body.part)));
             }
-            Chunk::End(vote, _) => response = encode_vote(&vote),
+            Chunk::End(vote, _) => response = codec::encode(&vote),
         }
         Box::pin(std::future::ready(Ok(response)))
     }

@@ -113,5 +113,5 @@ fn snapshot_encoding_is_stable_and_truncation_is_detected() {
     let bytes = log.encode();
     assert_eq!(StreamLog::decode(&bytes).unwrap().encode(), bytes);
     assert!((0..bytes.len()).all(|len| StreamLog::decode(&bytes[..len]).is_err()));
-    assert_eq!(bytes, [2, 0, 1, 1, 2, 200, 1, 0, 0, 6, 1, 100, 0, 1, 1, b'b', 3, 1, 5, 3]);
+    assert_eq!(bytes[..], [2, 0, 1, 1, 2, 200, 1, 0, 0, 6, 1, 100, 0, 1, 1, b'b', 3, 1, 5, 3]);
 }

@@ -249,9 +249,9 @@ impl ReplicaHost for TestClusterHandle {
     }
 
     fn send_bodies(&self, to: NodeId, queue: QueueId, bodies: Vec<(Seq, FetchedBody)>) {
-        let encoded = BodyFetch::Response(queue, bodies).encode();
+        let encoded = model::codec::encode(&BodyFetch::Response(queue, bodies));
         self.network.count(to, &encoded);
-        let decoded = BodyFetch::decode(encoded);
+        let decoded = model::codec::decode_shared(encoded);
         let Ok(BodyFetch::Response(queue, bodies)) = decoded else {
             panic!("expected a body fetch response")
         };

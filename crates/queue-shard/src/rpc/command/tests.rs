@@ -1,9 +1,12 @@
 //! Round-trip and validation tests for the command encoding.
 
 use amq_protocol_types::{AMQPValue, FieldTable};
+use client_api::request::Outcome;
 use proptest::prelude::*;
+use queue_core::effect::DeadLetterReason;
 
 use super::*;
+use crate::command::MoveStep;
 use crate::rpc::golden;
 use crate::rpc::version::LATEST;
 
@@ -238,57 +241,48 @@ fn commands_match_golden() {
             message: golden::sample_message(),
         }));
     }
-    // `Invalid` has no encoding of its own, and the commands after it have separate tests.
+    for step in [MoveStep::Acquire, MoveStep::Remove] {
+        commands.push(C::Move(MoveCommand {
+            connection: ConnectionId(2),
+            step,
+            seqs: vec![Seq(9)],
+        }));
+    }
+    let name = || "n".to_owned();
+    let progress = StreamProgress { delivered: 1, acknowledged: 2, offsets: vec![(name(), 1)] };
+    commands.extend([
+        C::Progress(Box::new(progress)),
+        C::Offsets(OffsetCommand::List),
+        C::Offsets(OffsetCommand::Set { name: name(), offset: 2 }),
+        C::Offsets(OffsetCommand::Delete { name: name() }),
+        C::Offsets(OffsetCommand::NextOffset),
+        C::Offsets(OffsetCommand::SkipLost { next_offset: 2 }),
+    ]);
+    // `Invalid` has no encoding of its own.
     golden::assert_covers! { commands;
         C::Publish(..), C::Settle { .. }, C::Sent { .. }, C::Limit { .. }, C::Grant { .. },
         C::Credit { .. }, C::Detach { .. }, C::Consume(..), C::Cancel { .. }, C::Get { .. },
         C::ConnectionLost { .. }, C::Count, C::Purge, C::Touch, C::Delete(..), C::Hello,
         C::Attach { .. }, C::Configure(..), C::Tick, C::NodeRestarted { .. }, C::NodeLost { .. },
-        C::AckDeadLetters { .. }, C::Version(..),
-        C::Noop | C::Invalid { .. } | C::Move(..) | C::Progress(..) | C::Offsets(..),
+        C::AckDeadLetters { .. }, C::Version(..), C::Move(..), C::Progress(..), C::Offsets(..),
+        C::Noop | C::Invalid { .. },
     };
-    golden::assert_values(
-        "queue-commands",
-        &commands,
-        |command| golden::capture(|out| command.encode_body(out)),
-        |bytes| C::decode(bytes).unwrap(),
-    );
-}
-
-#[test]
-fn move_encoding_is_stable() {
-    for (step, code) in [(MoveStep::Acquire, 0), (MoveStep::Remove, 1)] {
-        let command = MoveCommand { connection: ConnectionId(2), step, seqs: vec![Seq(9)] };
-        let bytes = golden::capture(|out| QueueCommand::Move(command.clone()).encode_body(out));
-        assert_eq!(bytes[..], [27, 2, 0, 0, 0, 0, 0, 0, 0, code, 9, 0, 0, 0, 0, 0, 0, 0]);
-        let decoded = QueueCommand::decode(bytes).unwrap();
-        assert!(matches!(decoded, QueueCommand::Move(decoded) if decoded == command));
+    golden::assert_values("queue-commands", &commands, codec::encode, |bytes| {
+        C::decode(bytes).unwrap()
+    });
+    for command in commands {
+        let bytes = golden::capture(|out| command.encode(out));
+        assert_eq!(bytes[4] == PUBLISH_KIND, command.is_publish(), "{command:?}");
+        assert!(bytes.len() <= command.size_hint(), "{command:?}");
     }
 }
 
 #[test]
-fn stream_command_encoding_is_stable() {
-    let name = || "n".to_owned();
-    let (text, one, two) = ([1, 0, 0, 0, b'n'], 1_u64.to_le_bytes(), 2_u64.to_le_bytes());
-    let progress = StreamProgress { delivered: 1, acknowledged: 2, offsets: vec![(name(), 1)] };
-    let set = OffsetCommand::Set { name: name(), offset: 2 };
-    for (command, expected) in [
-        (QueueCommand::Progress(Box::new(progress)), [&[28][..], &one, &two, &text, &one].concat()),
-        (QueueCommand::Offsets(OffsetCommand::List), vec![29, 0]),
-        (QueueCommand::Offsets(OffsetCommand::NextOffset), vec![29, 3]),
-        (
-            QueueCommand::Offsets(OffsetCommand::SkipLost { next_offset: 2 }),
-            [&[29, 4][..], &two].concat(),
-        ),
-        (QueueCommand::Offsets(set), [&[29, 1][..], &text, &two].concat()),
-        (
-            QueueCommand::Offsets(OffsetCommand::Delete { name: name() }),
-            [&[29, 2][..], &text].concat(),
-        ),
-    ] {
-        let bytes = golden::capture(|out| command.encode_body(out));
-        assert_eq!(bytes, expected);
-        assert_eq!(format!("{:?}", QueueCommand::decode(bytes).unwrap()), format!("{command:?}"));
+fn padded_kind_is_rejected() {
+    for command in sample_commands() {
+        let bytes = codec::encode(&command);
+        let padded = [&[bytes[0] | 0x80, 0][..], &bytes[1..]].concat();
+        assert!(QueueCommand::decode(padded.into()).is_err(), "{command:?}");
     }
 }
 
