@@ -11,8 +11,30 @@
 //! Short strings (`s`) need not be UTF-8: clients store binary IDs in them, and consumers must
 //! receive them unchanged.
 
+use model::message::{Format, Message};
+
 use crate::reader::{ReadError, Reader};
 use crate::table::{self, TableError, Value};
+
+/// Reads the headers of a message without parsing its other properties.
+pub trait MessageHeaders {
+    /// The entries of the header table, as the functions of [`table`] take them.
+    fn headers(&self) -> Option<&[u8]>;
+
+    /// The value of a header.
+    fn header(&self, name: &str) -> Option<Value<'_>> {
+        table::get(self.headers()?, name)
+    }
+}
+
+impl MessageHeaders for Message {
+    #[inline]
+    fn headers(&self) -> Option<&[u8]> {
+        match self.format() {
+            Format::Amqp091 => Properties::find_headers(self.properties()),
+        }
+    }
+}
 
 /// A borrowed view of the `basic` properties. To modify them, parse, assign fields and call
 /// [`Properties::encode`].

@@ -8,7 +8,7 @@
 //! marker, because a `BCC` that is not an array is refused.
 
 use amq_protocol_types::AMQPValue;
-use amqp_codec::properties::Properties;
+use amqp_codec::properties::{MessageHeaders, Properties};
 use amqp_codec::table::{self, Value};
 use model::message::Message;
 
@@ -46,8 +46,7 @@ pub(crate) fn mark_overridden(headers: &mut Vec<u8>) {
 
 /// Removes the `BCC` header, which clients must not see.
 pub fn strip_bcc(message: Message) -> Message {
-    let headers = Properties::find_headers(message.properties());
-    if headers.is_none_or(|headers| table::get(headers, BCC_HEADER).is_none()) {
+    if message.header(BCC_HEADER).is_none() {
         return message;
     }
     let properties = Properties::parse(message.properties()).unwrap_or_default();

@@ -10,7 +10,7 @@ pub mod replay;
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable};
 use amqp_codec::delay::{DELAY_HEADER, DelayRequest};
-use amqp_codec::properties::Properties;
+use amqp_codec::properties::{MessageHeaders, Properties};
 use amqp_codec::table::{self, Value};
 use model::message::Message;
 use queue_core::effect::DeadLetterReason;
@@ -96,7 +96,7 @@ pub(crate) fn build_dead_letter(
 /// Prepares a due message of a delay queue for routing. Its delay is negated, which also keeps
 /// delayed exchanges from holding it again.
 pub(crate) fn build_due_message(message: &Message) -> DeadLetter {
-    let headers = Properties::find_headers(message.properties()).unwrap_or_default();
+    let headers = message.headers().unwrap_or_default();
     let ExtraRoutingKeys { cc, bcc } = ExtraRoutingKeys::from_headers(headers);
     let routing_keys =
         [message.routing_key().to_owned()].into_iter().chain(cc).chain(bcc).collect();
@@ -119,7 +119,7 @@ fn truncate_short_string(text: &str) -> &str {
 /// message before, with no rejection or move since. A loop that includes either is driven by a
 /// client and is allowed.
 pub(crate) fn is_cycle(message: &Message, queue: &str) -> bool {
-    death_entries(Properties::find_headers(message.properties()).unwrap_or_default())
+    death_entries(message.headers().unwrap_or_default())
         .take_while(|entry| counts_towards_cycle(entry))
         .any(|entry| string_field(entry, "queue") == queue.as_bytes())
 }

@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 
 use amq_protocol_types::{AMQPValue, FieldTable};
-use amqp_codec::properties::Properties;
-use amqp_codec::table;
+use amqp_codec::properties::MessageHeaders;
 use metadata::{arguments, interval};
 use model::message::Message;
 use model::time::{Millis, Timestamp};
@@ -45,9 +44,7 @@ pub struct Filter {
 
 impl Filter {
     pub(crate) fn matches(&self, message: &Message) -> bool {
-        let headers = Properties::find_headers(message.properties());
-        let value = headers.and_then(|headers| table::get(headers, FILTER_VALUE_HEADER));
-        let value = value.and_then(|value| value.as_string());
+        let value = message.header(FILTER_VALUE_HEADER).and_then(|value| value.as_string());
         value.map_or(self.match_unfiltered, |value| self.values.contains(value))
     }
 }
@@ -143,6 +140,8 @@ fn as_bytes(value: &AMQPValue) -> Option<&[u8]> {
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
+    use amqp_codec::properties::Properties;
+    use amqp_codec::table;
 
     pub(crate) fn text(text: &str) -> AMQPValue {
         AMQPValue::LongString(text.into())

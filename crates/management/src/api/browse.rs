@@ -9,7 +9,7 @@ use admin_api::AdminApi;
 use admin_api::browse::{
     BrowseQuery, BrowsedMessage, Cursor, MessageState, Page, SeqRange, truncated_len,
 };
-use amqp_codec::properties::Properties;
+use amqp_codec::properties::{MessageHeaders, Properties};
 use axum::extract::{OriginalUri, Query};
 use axum::http::{StatusCode, Uri};
 use base64::Engine as _;
@@ -315,7 +315,7 @@ impl BrowseParams {
 
 /// The encoded headers without `BCC`, which consumers must not see and searches must not reveal.
 fn visible_headers(message: &Message) -> Option<Vec<u8>> {
-    let headers = Properties::find_headers(message.properties())?;
+    let headers = message.headers()?;
     (headers.len() <= MAX_HEADER_BYTES).then(|| amqp_codec::table::without_key(headers, "BCC"))
 }
 

@@ -5,7 +5,7 @@
 use admin_api::from_json;
 use admin_api::shovels::{EndpointUri, Origin, ShovelSpec, Target};
 use amq_protocol_types::{AMQPValue, FieldTable, LongString};
-use amqp_codec::properties::Properties;
+use amqp_codec::properties::{MessageHeaders, Properties};
 use amqp_codec::table;
 use model::message::Message;
 
@@ -76,10 +76,7 @@ impl Rewriter {
             properties.as_deref().unwrap_or(message.properties()),
             message.body(),
         );
-        let has_deaths = || {
-            let headers = Properties::find_headers(message.properties()).unwrap_or_default();
-            self.has_remote_source && table::get(headers, "x-death").is_some()
-        };
+        let has_deaths = || self.has_remote_source && message.header("x-death").is_some();
         let is_dead_letter =
             self.keeps_dead_letters && (message.is_dead_lettered() || has_deaths());
         if is_dead_letter { copy.mark_dead_lettered() } else { copy }
@@ -263,7 +260,7 @@ mod tests {
         let first = rewriter("first", definition.clone()).apply(&original, 1);
         let second = rewriter("second", definition).apply(&first, 2);
 
-        let headers = Properties::find_headers(second.properties()).unwrap();
+        let headers = second.headers().unwrap();
         let added = headers.strip_prefix(other_headers.as_slice()).unwrap();
         let hop = |name: &str| {
             json!({

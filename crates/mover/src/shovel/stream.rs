@@ -14,8 +14,7 @@ use std::time::Duration;
 use admin_api::browse::RESTORE_OFFSETS_PER_SECOND;
 pub(super) use admin_api::shovels::Position;
 use admin_api::shovels::{Fingerprint, Origin, STREAM_OFFSET, SourceSpec, StreamPosition};
-use amqp_codec::properties::Properties;
-use amqp_codec::table;
+use amqp_codec::properties::MessageHeaders;
 use model::message::Message;
 use stream_core::log::LOST_OFFSETS;
 
@@ -26,8 +25,7 @@ const REPLACED: &str = "the source stream was declared again; starting with its 
 
 /// The offset in the header of a delivery.
 pub(super) fn offset_of(message: &Message) -> Option<u64> {
-    let headers = Properties::find_headers(message.properties())?;
-    u64::try_from(table::get(headers, STREAM_OFFSET)?.as_integer()?).ok()
+    u64::try_from(message.header(STREAM_OFFSET)?.as_integer()?).ok()
 }
 
 /// The length of a gap in the offsets, without those that a restore or a salvage has skipped.

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 
-use amqp_codec::properties::Properties;
+use amqp_codec::properties::MessageHeaders;
 use amqp_codec::table;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use model::DecodeError;
@@ -33,7 +33,7 @@ pub(super) struct PublishKey {
 impl PublishKey {
     /// Returns `None` if the header is missing, void or empty.
     pub(super) fn new(settings: &Deduplication, publish: &PublishedMessage) -> Option<Self> {
-        let headers = Properties::find_headers(publish.message.properties())?;
+        let headers = publish.message.headers()?;
         let key = table::get(headers, &settings.header)?.as_key().filter(|key| !key.is_empty())?;
         // `x-death` also covers dead letters that a client publishes back.
         let is_exempt = publish.is_moved

@@ -4,7 +4,7 @@
 //! up in the same way. Deliveries and settlements are not: each consumer's node reads on its own.
 
 use admin_api::stream::{OffsetCommand, OffsetReply, StreamStats, TrackedOffset};
-use amqp_codec::properties::Properties;
+use amqp_codec::properties::MessageHeaders;
 use amqp_codec::table;
 use model::id::{ConsumerId, Seq};
 use model::time::Timestamp;
@@ -28,7 +28,7 @@ pub(crate) fn append(
 ) {
     let mut bytes = message.encoded_len();
     if restored.is_some()
-        && let Some(headers) = Properties::find_headers(message.properties())
+        && let Some(headers) = message.headers()
         && let Some(offset) = table::get(headers, options::OFFSET).and_then(|v| v.as_integer())
     {
         stream.skip_to(u64::try_from(offset).unwrap_or(0));

@@ -1,7 +1,7 @@
 //! Prepares dead letters for a move or a replay.
 
 use amq_protocol_types::AMQPValue;
-use amqp_codec::properties::Properties;
+use amqp_codec::properties::{MessageHeaders, Properties};
 use amqp_codec::table;
 use model::message::Message;
 
@@ -18,7 +18,7 @@ pub struct Origin<'a> {
 /// Returns `None` unless the broker has dead-lettered the message. An `x-death` header from a
 /// publisher would otherwise choose the queue that a replay writes to.
 pub fn origin(message: &Message) -> Option<Origin<'_>> {
-    let headers = Properties::find_headers(message.properties())?;
+    let headers = message.headers()?;
     let entry = death_entries(headers).next().filter(|_| message.is_dead_lettered())?;
     Some(Origin {
         queue: short_string(table::get(entry, "queue")?)?,

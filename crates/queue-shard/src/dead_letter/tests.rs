@@ -18,7 +18,7 @@ fn message(headers: Vec<(&str, AMQPValue)>, expiration: Option<&str>) -> Message
 }
 
 fn headers(message: &Message) -> FieldTable {
-    table::parse(Properties::find_headers(message.properties()).unwrap()).unwrap()
+    table::parse(message.headers().unwrap()).unwrap()
 }
 
 fn tables(value: Option<&AMQPValue>) -> Vec<FieldTable> {
@@ -216,8 +216,7 @@ fn entry_fields_keep_rabbitmqs_order() {
         let twice = build_dead_letter(&once, "x", death("a", DeadLetterReason::Expired)).message;
         let redelivered = with_header(&twice, "x-delivery-count", AMQPValue::LongLongInt(1));
         for dead in [once, twice, redelivered] {
-            let entry =
-                death_entries(Properties::find_headers(dead.properties()).unwrap()).next().unwrap();
+            let entry = death_entries(dead.headers().unwrap()).next().unwrap();
             let names: Vec<_> =
                 table::entries(entry).map(|(name, _)| String::from_utf8_lossy(name)).collect();
             assert_eq!(names, expected);

@@ -1,6 +1,7 @@
 //! Tests of the cursor against a model of a stream.
 
 use admin_api::shovels::ShovelSpec;
+use amqp_codec::properties::Properties;
 use serde_json::{Value, json};
 
 use super::*;
