@@ -9,7 +9,7 @@ use client_api::request::{
     Binding as BindingRequest, Error, ExchangeDeclare, QueueDeclare, Reply, Request,
 };
 use cluster::proposer::no_majority;
-use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers, SerdeQueueId};
+use metadata::command::{Command, DeclareExchange, DeclareQueue, InitialMembers};
 use metadata::objects::Name;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::queue::Queue;
@@ -391,7 +391,7 @@ pub fn delete_command(queue: &Queue) -> Command {
     Command::DeleteQueue {
         vhost: Arc::clone(&queue.vhost),
         name: Arc::clone(&queue.name),
-        id: Some(SerdeQueueId(queue.id)),
+        id: Some(queue.id),
     }
 }
 

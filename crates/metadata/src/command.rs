@@ -85,7 +85,7 @@ pub enum Command {
         /// If set, the queue must have this ID. Prevents a delayed command from deleting a newer
         /// queue with the same name.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        id: Option<SerdeQueueId>,
+        id: Option<QueueId>,
     },
     /// Deletes the exclusive queues of a closed connection.
     DeleteExclusiveQueues {
@@ -158,14 +158,14 @@ pub enum Command {
     /// Adds an unstarted member to a quorum queue, replacing a lost member on the same node. A
     /// no-op if the node already has a member that is not lost.
     AddMember {
-        queue: SerdeQueueId,
+        queue: QueueId,
         /// The ID of a node that can host queues.
         node: u64,
     },
     /// Like `AddMember` on `to`, and records that the new member replaces the one on `from`.
     /// Refused unless `from` has a member that is not being replaced yet, and `to` has none.
     RelocateMember {
-        queue: SerdeQueueId,
+        queue: QueueId,
         from: u64,
         to: u64,
     },
@@ -207,7 +207,7 @@ pub enum JournalChange {
     SetBackup { name: Name, node: u64 },
     /// Assigns queues to the journal after their records were copied into it. Proposed by their
     /// home node before its queues start; see [`crate::state::State::queues_to_move`].
-    MoveQueues { uid: Name, queues: Vec<SerdeQueueId> },
+    MoveQueues { uid: Name, queues: Vec<QueueId> },
     /// Removes the passive node from the pair.
     RemoveBackup { name: Name },
     /// Creates the journal's register. Proposed by the active node; idempotent.
@@ -338,7 +338,7 @@ pub struct DeclareQueue {
 /// Uniquely identifies a member of a quorum queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MemberRef {
-    pub queue: SerdeQueueId,
+    pub queue: QueueId,
     pub node: u64,
     /// The member's stream in the node's journal.
     pub stream: u64,
@@ -346,14 +346,9 @@ pub struct MemberRef {
 
 impl MemberRef {
     pub fn new(queue: QueueId, member: &Member) -> Self {
-        Self { queue: SerdeQueueId(queue), node: member.node.0, stream: member.stream.0 }
+        Self { queue, node: member.node.0, stream: member.stream.0 }
     }
 }
-
-/// A serializable [`QueueId`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct SerdeQueueId(pub QueueId);
 
 /// The error returned by [`Command::decode`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

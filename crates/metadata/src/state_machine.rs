@@ -55,7 +55,7 @@ impl State {
             }
             Command::DeclareQueue(declare) => self.declare_queue(declare, out)?,
             Command::DeleteQueue { vhost, name, id } => {
-                self.delete_queue(&vhost, &name, id.map(|id| id.0), out);
+                self.delete_queue(&vhost, &name, id, out);
             }
             Command::DeleteExclusiveQueues { owner } => self.delete_exclusive_queues(owner, out),
             Command::Bind(binding) => self.bind(binding, out)?,
@@ -93,10 +93,10 @@ impl State {
                 self.set_maintenance(NodeId(id), enabled, out)?;
             }
             Command::AddMember { queue, node } => {
-                self.add_member(queue.0, NodeId(node), None, out)?;
+                self.add_member(queue, NodeId(node), None, out)?;
             }
             Command::RelocateMember { queue, from, to } => {
-                self.add_member(queue.0, NodeId(to), Some(NodeId(from)), out)?;
+                self.add_member(queue, NodeId(to), Some(NodeId(from)), out)?;
             }
             Command::MembersStarted(members) => self.mark_members_started(&members, out),
             Command::MemberLost(member) => self.mark_member_lost(member, out),

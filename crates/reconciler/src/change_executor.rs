@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use admin_api::admin_request::MemberChangeResult;
 use admin_api::members::{MemberChangeOutcome, MemberError};
-use metadata::command::{Command, MemberRef, SerdeQueueId};
+use metadata::command::{Command, MemberRef};
 use metadata::objects::member::{Member, MemberStage};
 use metadata::objects::node::NodeRole;
 use metadata::objects::queue::Queue;
@@ -467,10 +467,8 @@ impl<S: MembershipBackend> ChangeExecutor<S> {
             None => {}
         }
         let add = match outgoing {
-            None => Command::AddMember { queue: SerdeQueueId(id), node: node.0 },
-            Some(from) => {
-                Command::RelocateMember { queue: SerdeQueueId(id), from: from.0, to: node.0 }
-            }
+            None => Command::AddMember { queue: id, node: node.0 },
+            Some(from) => Command::RelocateMember { queue: id, from: from.0, to: node.0 },
         };
         let outcome = self.backend.submit(add).await.map_err(unavailable_error)?;
         let member = outcome.queue.as_ref().and_then(|queue| queue.member(node)).copied();

@@ -18,7 +18,7 @@ use cluster::proposal::Proposal;
 use journal::atomic_file;
 use journal_pair::import::copy_queues;
 use journal_pair::loss_log;
-use metadata::command::{Command, JournalChange, SerdeQueueId};
+use metadata::command::{Command, JournalChange};
 use queue_shard::discards::DiscardReason;
 use raft::api::CommittedEntry;
 use raft::offline::{OfflineLog, ReplayItem};
@@ -149,7 +149,7 @@ pub(super) async fn run(
                  publish them again"
             );
         }
-        let queues = queues.into_iter().map(SerdeQueueId).collect();
+        let queues = queues.into_iter().collect();
         let change = JournalChange::MoveQueues { uid: journal.uid.clone(), queues };
         // The command may still be applied after an error, so the queues must not start.
         metadata.submit(Command::ChangeJournal(change)).await.map_err(|refusal| {

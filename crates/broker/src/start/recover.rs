@@ -21,7 +21,7 @@ use cluster::identity::NodeIdentity;
 use cluster::proposal::Proposal;
 use cluster::{METADATA_GROUP, identity};
 use journal::handle::JournalHandle;
-use metadata::command::{Command, MemberRef, PutNode, SerdeQueueId};
+use metadata::command::{Command, MemberRef, PutNode};
 use metadata::coordination::CoordinationCommand;
 use metadata::objects::node::Node;
 use metadata::objects::queue::{Queue, QueueKind};
@@ -293,7 +293,7 @@ impl RecoveryPlan {
         commands.extend(self.lost.iter().map(|(queue, _)| Command::DeleteQueue {
             vhost: Arc::clone(&queue.vhost),
             name: Arc::clone(&queue.name),
-            id: Some(SerdeQueueId(queue.id)),
+            id: Some(queue.id),
         }));
         commands
             .extend(self.forgotten_nodes.iter().map(|node| Command::ForgetNode { id: node.id.0 }));

@@ -36,7 +36,7 @@ use amq_protocol_types::{AMQPValue, FieldTable};
 use auth::{Authenticator, Login, Principal, Secret};
 use metadata::access::{Access, LoginRefusal, Right};
 use metadata::boot::{self, DefaultUser};
-use metadata::command::{Command, DeclareExchange, DeclareQueue, MemberRef, PutNode, SerdeQueueId};
+use metadata::command::{Command, DeclareExchange, DeclareQueue, MemberRef, PutNode};
 use metadata::declarations::Declarations;
 use metadata::objects::binding::{Binding, Destination};
 use metadata::objects::node::NodeRole;
@@ -714,7 +714,6 @@ impl AdminApi for FakeNode {
     }
 
     async fn add_member(&self, queue: QueueId, node: NodeId) -> MemberChangeResult {
-        let queue = SerdeQueueId(queue);
         let added = self.apply(Command::AddMember { queue, node: node.0 });
         let added = added.map_err(|refusal| MemberError::Failed(refusal.text))?;
         let size = added.queue.map_or(0, |queue| queue.members.len());
@@ -854,7 +853,7 @@ impl AdminApi for FakeNode {
         let found = self.state().queue_by_id(queue).map(Arc::clone).ok_or(MemberError::NotFound)?;
         let Some(member) = found.member(node) else { return Err(MemberError::NoLocalMember) };
         let stream = member.stream.0;
-        let name = MemberRef { queue: SerdeQueueId(queue), node: node.0, stream };
+        let name = MemberRef { queue, node: node.0, stream };
         self.apply(Command::MembersStarted(vec![name])).expect("member exists");
         self.apply(Command::ForceShrink(name)).expect("member has started");
         Ok(MemberChangeOutcome { changed: true, size: 1 })
@@ -875,7 +874,7 @@ impl AdminApi for FakeNode {
             _ => {}
         }
         let stream = member.stream.0;
-        let name = MemberRef { queue: SerdeQueueId(queue), node: node.0, stream };
+        let name = MemberRef { queue, node: node.0, stream };
         self.apply(Command::RemoveMember(name)).expect("member exists");
         Ok(MemberChangeOutcome { changed: true, size: found.members.len() - 1 })
     }
@@ -931,7 +930,7 @@ impl AdminApi for FakeNode {
     async fn delete_lost_queue(&self, queue: QueueId) -> Result<(), Refusal> {
         let queue = self.state().queue_by_id(queue).map(Arc::clone).expect("queue exists");
         let (vhost, name) = (Arc::clone(&queue.vhost), Arc::clone(&queue.name));
-        let id = Some(SerdeQueueId(queue.id));
+        let id = Some(queue.id);
         self.apply(Command::DeleteQueue { vhost, name, id }).map(drop)
     }
 

@@ -2,7 +2,7 @@
 
 use admin_api::AdminApi as _;
 use admin_api::view::raft::{RaftMember, RaftRole};
-use metadata::command::{Command, PutNode, SerdeQueueId};
+use metadata::command::{Command, PutNode};
 use metadata::objects::node::NodeRole;
 use model::id::{NodeId, QueueId};
 use serde_json::{Value, json};
@@ -275,7 +275,7 @@ async fn lone_survivor_of_three_members_is_not_known_to_be_up_to_date() {
         let members = [LOCAL_ID, third, SECOND];
         let initial = if is_unstarted { &members[..2] } else { &members[..] };
         let id = api.node.declare_quorum_queue("shared", initial);
-        api.node.apply(Command::AddMember { queue: SerdeQueueId(id), node: SECOND.0 }).unwrap();
+        api.node.apply(Command::AddMember { queue: id, node: SECOND.0 }).unwrap();
         api.node.add_member(RaftMember { role: RaftRole::Follower, ..leader_status(id) });
         api.node.mark_stopped(SECOND);
         let body = json!({"keep_members": true});

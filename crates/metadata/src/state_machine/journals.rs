@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use model::id::{NodeId, QueueId};
 
-use crate::command::{DeclareExchange, JournalChange, SerdeQueueId};
+use crate::command::{DeclareExchange, JournalChange};
 use crate::objects::Name;
 use crate::objects::journal::{ActiveBoot, Journal};
 use crate::objects::queue::Queue;
@@ -245,13 +245,13 @@ impl State {
         }
     }
 
-    fn move_queues(&mut self, uid: &Name, ids: &[SerdeQueueId], out: &mut Outcome) {
+    fn move_queues(&mut self, uid: &Name, ids: &[QueueId], out: &mut Outcome) {
         // The journal can be deleted during the copy. A new journal of that name lacks the records.
         let Ok(journal) = self.require_journal_by_uid(uid) else { return };
         let name = &journal.name;
         let movable = self.queues_to_move(&journal);
-        for id in ids.iter().filter(|id| movable.contains(&id.0)) {
-            let Some(queue) = self.queue_by_id(id.0) else { continue };
+        for id in ids.iter().filter(|id| movable.contains(id)) {
+            let Some(queue) = self.queue_by_id(*id) else { continue };
             let queue = Arc::new(Queue { journal: Some(Name::clone(name)), ..Queue::clone(queue) });
             out.put_record(Record::Queue(&queue));
             self.replace_queue(queue);

@@ -71,7 +71,7 @@ impl State {
 
     pub(super) fn mark_members_started(&mut self, started: &[MemberRef], out: &mut Outcome) {
         for member_ref in started {
-            let Some(queue) = self.queue_by_id(member_ref.queue.0) else { continue };
+            let Some(queue) = self.queue_by_id(member_ref.queue) else { continue };
             let is_newly_started =
                 |candidate: &Member| matches_ref(candidate, member_ref) && is_starting(candidate);
             if !queue.members.iter().any(is_newly_started) {
@@ -89,7 +89,7 @@ impl State {
     }
 
     pub(super) fn mark_member_lost(&mut self, member_ref: MemberRef, out: &mut Outcome) {
-        let Some(queue) = self.queue_by_id(member_ref.queue.0) else { return };
+        let Some(queue) = self.queue_by_id(member_ref.queue) else { return };
         let mut changed = Queue::clone(queue);
         // Applies at any stage, because an initial member votes before it is recorded as started.
         let is_newly_lost = |candidate: &&mut Member| {
@@ -101,7 +101,7 @@ impl State {
     }
 
     pub(super) fn force_shrink(&mut self, member_ref: MemberRef, out: &mut Outcome) -> Result {
-        let (id, node) = (member_ref.queue.0, member_ref.node);
+        let (id, node) = (member_ref.queue, member_ref.node);
         let queue = self.queue_by_id(id).cloned();
         let queue = queue.ok_or_else(|| Refusal::not_found(format!("no {id}")))?;
         let member = queue.members.iter().find(|candidate| matches_ref(candidate, &member_ref));
@@ -136,7 +136,7 @@ impl State {
     }
 
     pub(super) fn remove_member(&mut self, member_ref: MemberRef, out: &mut Outcome) {
-        let Some(queue) = self.queue_by_id(member_ref.queue.0) else { return };
+        let Some(queue) = self.queue_by_id(member_ref.queue) else { return };
         if !queue.members.iter().any(|candidate| matches_ref(candidate, &member_ref)) {
             return;
         }
@@ -149,7 +149,7 @@ impl State {
 
     pub(super) fn withdraw_member(&mut self, member_ref: MemberRef, out: &mut Outcome) {
         let mut members =
-            self.queue_by_id(member_ref.queue.0).into_iter().flat_map(|queue| &queue.members);
+            self.queue_by_id(member_ref.queue).into_iter().flat_map(|queue| &queue.members);
         let is_new = |candidate: &Member| {
             matches!(candidate.stage, MemberStage::Initial | MemberStage::Unstarted)
         };
@@ -198,7 +198,7 @@ fn end_bootstrap(queue: &mut Queue) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::command::{Command, DeclareQueue, PutNode, SerdeQueueId};
+    use crate::command::{Command, DeclareQueue, PutNode};
     use crate::fixture::{StateExt, queue, state, table, text};
 
     fn add_node(state: &mut State, id: u64, role: NodeRole) {
@@ -246,7 +246,7 @@ mod tests {
     }
 
     fn member_ref(queue: QueueId, node: u64, stream: u64) -> MemberRef {
-        MemberRef { queue: SerdeQueueId(queue), node, stream }
+        MemberRef { queue, node, stream }
     }
 
     #[test]
@@ -261,7 +261,7 @@ mod tests {
             ],
             "an offline member must not bootstrap the group"
         );
-        let add = |node| Command::AddMember { queue: SerdeQueueId(id), node };
+        let add = |node| Command::AddMember { queue: id, node };
         let outcome = state.apply(add(3)).unwrap();
         assert!(outcome.created && outcome.queues_changed == [id]);
         let third = initial_stream + 1;
@@ -294,7 +294,7 @@ mod tests {
         let (mut state, id) = cluster();
         let initial_stream = id.0;
         let withdraw = |node, stream| Command::WithdrawMember(member_ref(id, node, stream));
-        state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 3 }).unwrap();
+        state.apply(Command::AddMember { queue: id, node: 3 }).unwrap();
         let third = initial_stream + 1;
         assert!(
             !state.apply(withdraw(3, initial_stream)).unwrap().deleted,
@@ -330,7 +330,7 @@ mod tests {
         // A lost member cannot start again, but can be replaced on the same node.
         state.apply(Command::MembersStarted(vec![member_ref(id, 1, initial_stream)])).unwrap();
         assert_eq!(stages(&state, id)[0].2, MemberStage::Lost);
-        let add = Command::AddMember { queue: SerdeQueueId(id), node: 1 };
+        let add = Command::AddMember { queue: id, node: 1 };
         assert!(state.apply(add.clone()).unwrap().created);
         let next = initial_stream + 1;
         assert_eq!(
@@ -379,7 +379,7 @@ mod tests {
         assert_eq!(initial_members, []);
         state.apply(Command::MembersStarted(vec![member_ref(id, 2, initial_stream)])).unwrap();
         // Members added later get the new group address.
-        state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 1 }).unwrap();
+        state.apply(Command::AddMember { queue: id, node: 1 }).unwrap();
         assert!(
             state
                 .expect_refusal(force_shrink(1, initial_stream + 2))
@@ -409,7 +409,7 @@ mod tests {
     #[test]
     fn removing_a_member_ends_bootstrap() {
         let (mut state, id) = cluster();
-        state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 3 }).unwrap();
+        state.apply(Command::AddMember { queue: id, node: 3 }).unwrap();
         state.apply(Command::RemoveMember(member_ref(id, 3, id.0 + 1))).unwrap();
         let members = &state.queue_by_id(id).unwrap().members;
         assert_eq!(crate::objects::member::initial_members(members), []);
@@ -428,19 +428,17 @@ mod tests {
             (id, 3, "was replaced"),
             (id, 4, "cannot host queues"),
         ] {
-            let add = Command::AddMember { queue: SerdeQueueId(queue), node };
+            let add = Command::AddMember { queue, node };
             assert!(state.expect_refusal(add).text.contains(expected), "{expected}");
         }
-        assert!(
-            state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 33 }).unwrap().created
-        );
+        assert!(state.apply(Command::AddMember { queue: id, node: 33 }).unwrap().created);
     }
 
     #[test]
     fn relocation_is_recorded_once_and_until_the_old_member_is_removed() {
         let (mut state, id) = cluster();
         add_node(&mut state, 5, NodeRole::Full);
-        let relocate = |from, to| Command::RelocateMember { queue: SerdeQueueId(id), from, to };
+        let relocate = |from, to| Command::RelocateMember { queue: id, from, to };
         let new_member = |state: &State| *state.queue_by_id(id).unwrap().member(NodeId(3)).unwrap();
         state.apply(relocate(2, 3)).unwrap();
         for (from, to) in [(2, 5), (1, 3), (4, 5)] {
@@ -448,12 +446,12 @@ mod tests {
         }
         // The successor of a lost member continues the relocation.
         state.apply(Command::MemberLost(MemberRef::new(id, &new_member(&state)))).unwrap();
-        state.apply(Command::AddMember { queue: SerdeQueueId(id), node: 3 }).unwrap();
+        state.apply(Command::AddMember { queue: id, node: 3 }).unwrap();
         assert_eq!(new_member(&state).replaces, Some(NodeId(2)));
         // So does the member on a node that was wiped and has rejoined.
         let mut wiped = state.clone();
         add_named_node(&mut wiped, 33, "n3", NodeRole::Full);
-        let added = wiped.apply(Command::AddMember { queue: SerdeQueueId(id), node: 33 }).unwrap();
+        let added = wiped.apply(Command::AddMember { queue: id, node: 33 }).unwrap();
         assert_eq!(added.queue.unwrap().member(NodeId(33)).unwrap().replaces, Some(NodeId(2)));
         state.apply(Command::RemoveMember(member_ref(id, 2, id.0))).unwrap();
         assert_eq!(new_member(&state).replaces, None);

@@ -8,7 +8,7 @@ use model::settings::{Overflow, RetryType};
 use model::time::Millis;
 use serde_json::{Value, json};
 
-use crate::command::{Command, DeclareExchange, DeclareQueue, SerdeQueueId};
+use crate::command::{Command, DeclareExchange, DeclareQueue};
 use crate::effective::QueueSettings;
 use crate::fixture::{
     StateExt, exchange, exclusive, integer, policy, put_node, queue, records, state, table, text,
@@ -26,7 +26,6 @@ use crate::routes::content::NoContent;
 use crate::state::State;
 
 fn delete_queue(state: &mut State, name: &str, id: Option<QueueId>) -> Outcome {
-    let id = id.map(SerdeQueueId);
     state.apply(Command::DeleteQueue { vhost: "/".into(), name: name.into(), id }).unwrap()
 }
 

@@ -429,7 +429,7 @@ fn with_wiped_node() -> Fixture {
 fn with_lost_replica() -> Fixture {
     let mut fixture = fixture();
     // Re-add node 3 so that its stream ID differs from that of the other members.
-    let id = SerdeQueueId(fixture.queue);
+    let id = fixture.queue;
     let old = MemberRef { queue: id, node: 3, stream: fixture.queue.0 };
     fixture.state.apply(Command::RemoveMember(old)).expect("remove member");
     fixture.state.apply(Command::AddMember { queue: id, node: 3 }).expect("add member");
@@ -591,7 +591,7 @@ async fn recovery_does_not_promote_a_learner_for_what_an_earlier_replica_acknowl
     for (outdated, empty) in [(Some(node), None), (None, Some(node))] {
         let mut fixture = Fixture { outdated, empty, ..fixture() };
         let queue = fixture.queue;
-        let add = Command::AddMember { queue: SerdeQueueId(queue), node: node.0 };
+        let add = Command::AddMember { queue, node: node.0 };
         fixture.state.apply(add).expect("add member");
         fixture.group.insert(node, false);
         let executor = executor_for(fixture);
@@ -683,7 +683,7 @@ async fn learner_that_fills_its_disk_is_withdrawn() {
     for case in ["addition", "resumed addition", "relocation", "resumed relocation"] {
         let executor = executor_for(Fixture { small_disk: Some(to), ..with_stopped_node() });
         let before = executor.backend.fixture.lock().queue().clone();
-        let queue = SerdeQueueId(before.id);
+        let queue = before.id;
         let recorded = match case {
             "resumed addition" => Command::AddMember { queue, node: to.0 },
             "resumed relocation" => Command::RelocateMember { queue, from: from.0, to: to.0 },
@@ -803,10 +803,10 @@ async fn force_shrink_does_not_count_a_voter_that_is_stuck_behind_damage() {
 async fn force_shrink_accepts_an_unstarted_member_only_if_it_can_be_salvaged() {
     for can_salvage in [true, false] {
         let mut fixture = Fixture { can_salvage, down: [NodeId(2), NodeId(3)].into(), ..fixture() };
-        let (queue, id) = (fixture.queue, SerdeQueueId(fixture.queue));
-        let old = MemberRef { queue: id, node: 1, stream: queue.0 };
+        let queue = fixture.queue;
+        let old = MemberRef { queue, node: 1, stream: queue.0 };
         fixture.state.apply(Command::RemoveMember(old)).expect("remove member");
-        fixture.state.apply(Command::AddMember { queue: id, node: 1 }).expect("add member");
+        fixture.state.apply(Command::AddMember { queue, node: 1 }).expect("add member");
         let executor = executor_for(fixture);
         let result = executor.force_shrink(queue).await;
         let expected = if can_salvage {
@@ -841,7 +841,7 @@ async fn force_shrink_does_not_count_lost_replicas() {
         (Ok(MemberChangeOutcome { changed: true, size: 1 }), Some(MemberStage::SoleSurvivor))
     );
     let mut fixture = with_lost_replica();
-    let name = MemberRef { queue: SerdeQueueId(fixture.queue), node: 2, stream: fixture.queue.0 };
+    let name = MemberRef { queue: fixture.queue, node: 2, stream: fixture.queue.0 };
     fixture.state.apply(Command::MemberLost(name)).expect("record member as lost");
     let (result, stage) = force_shrink(fixture).await;
     assert_eq!(

@@ -449,7 +449,7 @@ fn queues_do_not_move_into_a_journal_recreated_during_the_copy() {
     state.apply(change(JournalChange::Delete { name: "orders".into() })).unwrap();
     state.apply(create("orders", NEW_UID, A, 0)).unwrap();
     for (uid, expected) in [(UID, None), (NEW_UID, Some("orders"))] {
-        let queues = vec![SerdeQueueId(id)];
+        let queues = vec![id];
         state.apply(change(JournalChange::MoveQueues { uid: uid.into(), queues })).unwrap();
         assert_eq!(state.queue_by_id(id).unwrap().journal.as_deref(), expected);
     }
