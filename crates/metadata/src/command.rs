@@ -85,11 +85,10 @@ pub enum Command {
         /// If set, the queue must have this ID. Prevents a delayed command from deleting a newer
         /// queue with the same name.
         #[serde(default, skip_serializing_if = "Option::is_none")]
-        id: Option<SerdeQueueId>,
+        id: Option<QueueId>,
     },
     /// Deletes the exclusive queues of a closed connection.
     DeleteExclusiveQueues {
-        #[serde(with = "ids::Connection")]
         owner: ConnectionId,
     },
     /// `queue.bind` or `exchange.bind`. A no-op if the binding exists.
@@ -159,14 +158,14 @@ pub enum Command {
     /// Adds an unstarted member to a quorum queue, replacing a lost member on the same node. A
     /// no-op if the node already has a member that is not lost.
     AddMember {
-        queue: SerdeQueueId,
+        queue: QueueId,
         /// The ID of a node that can host queues.
         node: u64,
     },
     /// Like `AddMember` on `to`, and records that the new member replaces the one on `from`.
     /// Refused unless `from` has a member that is not being replaced yet, and `to` has none.
     RelocateMember {
-        queue: SerdeQueueId,
+        queue: QueueId,
         from: u64,
         to: u64,
     },
@@ -208,7 +207,7 @@ pub enum JournalChange {
     SetBackup { name: Name, node: u64 },
     /// Assigns queues to the journal after their records were copied into it. Proposed by their
     /// home node before its queues start; see [`crate::state::State::queues_to_move`].
-    MoveQueues { uid: Name, queues: Vec<SerdeQueueId> },
+    MoveQueues { uid: Name, queues: Vec<QueueId> },
     /// Removes the passive node from the pair.
     RemoveBackup { name: Name },
     /// Creates the journal's register. Proposed by the active node; idempotent.
@@ -294,9 +293,7 @@ pub struct DeclareExchange {
 /// See [`DeclareQueue::members`] and [`DeclareQueue::offline_members`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitialMembers {
-    #[serde(with = "ids::nodes")]
     pub nodes: Vec<NodeId>,
-    #[serde(with = "ids::nodes")]
     pub offline: Vec<NodeId>,
 }
 
@@ -320,28 +317,28 @@ pub struct DeclareQueue {
     /// Delete the queue when its last consumer is cancelled.
     pub auto_delete: bool,
     /// The declaring connection, if the queue is exclusive.
-    #[serde(default, with = "ids::optional_connection", skip_serializing_if = "Option::is_none")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exclusive_owner: Option<ConnectionId>,
     #[serde(with = "crate::arguments::text")]
     pub arguments: FieldTable,
     /// The declaring user.
     pub user: Name,
     /// The home node of a classic queue, assigned by the metadata store.
-    #[serde(default = "ids::no_node", with = "ids::Node", skip_serializing_if = "ids::is_no_node")]
+    #[serde(default = "ids::no_node", skip_serializing_if = "ids::is_no_node")]
     pub home: NodeId,
     /// The member nodes of a quorum queue, initial leader first. See [`crate::placement`].
-    #[serde(default, with = "ids::nodes", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<NodeId>,
     /// The subset of `members` that is down. These members do not bootstrap the group and start
     /// when their node returns.
-    #[serde(default, with = "ids::nodes", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub offline_members: Vec<NodeId>,
 }
 
 /// Uniquely identifies a member of a quorum queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct MemberRef {
-    pub queue: SerdeQueueId,
+    pub queue: QueueId,
     pub node: u64,
     /// The member's stream in the node's journal.
     pub stream: u64,
@@ -349,14 +346,9 @@ pub struct MemberRef {
 
 impl MemberRef {
     pub fn new(queue: QueueId, member: &Member) -> Self {
-        Self { queue: SerdeQueueId(queue), node: member.node.0, stream: member.stream.0 }
+        Self { queue, node: member.node.0, stream: member.stream.0 }
     }
 }
-
-/// A serializable [`QueueId`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct SerdeQueueId(#[serde(with = "ids::Queue")] pub QueueId);
 
 /// The error returned by [`Command::decode`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

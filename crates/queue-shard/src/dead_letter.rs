@@ -10,7 +10,7 @@ pub mod replay;
 
 use amq_protocol_types::{AMQPValue, FieldArray, FieldTable};
 use amqp_codec::delay::{DELAY_HEADER, DelayRequest, ID_HEADER};
-use amqp_codec::properties::Properties;
+use amqp_codec::properties::{MessageHeaders, Properties};
 use amqp_codec::table::{self, Value};
 use model::message::Message;
 use queue_core::effect::DeadLetterReason;
@@ -128,7 +128,7 @@ fn truncate_short_string(text: &str) -> &str {
 /// message before, with no rejection or move since. A loop that includes either is driven by a
 /// client and is allowed.
 pub(crate) fn is_cycle(message: &Message, queue: &str) -> bool {
-    death_entries(Properties::find_headers(message.properties()).unwrap_or_default())
+    death_entries(message.headers().unwrap_or_default())
         .take_while(|entry| counts_towards_cycle(entry))
         .any(|entry| string_field(entry, "queue") == queue.as_bytes())
 }

@@ -5,7 +5,7 @@
 use admin_api::from_json;
 use admin_api::shovels::{EndpointUri, Origin, ShovelSpec, Target};
 use amq_protocol_types::{AMQPValue, FieldTable, LongString};
-use amqp_codec::properties::Properties;
+use amqp_codec::properties::{MessageHeaders, Properties};
 use amqp_codec::table::{self, Value};
 use model::message::Message;
 
@@ -97,8 +97,7 @@ impl Rewriter {
         let is_dead_letter = match self.dead_letters {
             DeadLetters::None => false,
             DeadLetters::Marked => message.is_dead_lettered(),
-            DeadLetters::WithHeader => Properties::find_headers(message.properties())
-                .is_some_and(|headers| table::get(headers, "x-death").is_some()),
+            DeadLetters::WithHeader => message.header("x-death").is_some(),
         };
         if is_dead_letter { copy.mark_dead_lettered() } else { copy }
     }
@@ -293,7 +292,7 @@ mod tests {
         let first = rewriter("first", definition.clone()).apply(&original, 1);
         let second = rewriter("second", definition).apply(&first, 2);
 
-        let headers = Properties::find_headers(second.properties()).unwrap();
+        let headers = second.headers().unwrap();
         let added = headers.strip_prefix(other_headers.as_slice()).unwrap();
         let hop = |name: &str| {
             json!({

@@ -31,6 +31,7 @@ use model::cancel::CancelReason;
 use model::id::{ConnectionId, ConsumerId, NodeId, QueueId, Seq};
 use model::sequencing::{NodeBoot, ResendBuffer};
 use model::time::Timestamp;
+use serde::{Deserialize, Serialize};
 
 use crate::command::{ConfirmTarget, ConsumeResult, Settlement};
 use crate::confirms::PendingConfirms;
@@ -59,7 +60,7 @@ const RESEND_TIMEOUT_MS: u64 = 5000;
 const LEADER_HINT_DELAY_MS: u64 = 1000;
 
 /// The leader of a queue, as known to this node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Leader {
     pub node: NodeId,
     pub term: u64,

@@ -2,6 +2,7 @@
 
 use admin_api::browse::RESTORE_OFFSETS_PER_SECOND;
 use admin_api::shovels::ShovelSpec;
+use amqp_codec::properties::Properties;
 use serde_json::{Value, json};
 use stream_core::log::LOST_OFFSETS;
 
