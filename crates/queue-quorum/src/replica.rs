@@ -14,10 +14,10 @@
 
 mod browse;
 pub mod compaction;
-mod dead_letter;
 mod deferral;
 mod delivery_priority;
 mod fetch;
+mod forwarding;
 pub mod read;
 pub(crate) mod snapshot;
 pub mod stream;
